@@ -3,7 +3,8 @@
 fn main() -> std::io::Result<()> {
     // Without this, a change of any file of this crate rebuilds the workspace.
     println!("cargo::rerun-if-changed=schema");
-    let files = ["transport", "queue", "group", "node", "backup"].map(|name| format!("schema/{name}.proto"));
+    let files = ["transport", "queue", "group", "node", "backup"]
+        .map(|name| format!("schema/{name}.proto"));
     tonic_prost_build::configure()
         .codec_path("crate::grpc::Codec")
         .bytes(".")

@@ -7,7 +7,8 @@
 //!                 is assigned         can call
 //! ```
 //!
-//! Only `boot` and its files know the store and the transport; the rest of the broker gets handles for what it needs.
+//! Only `boot` and its files know the store and the transport; the rest of the broker gets handles
+//! for what it needs.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -38,15 +39,16 @@ mod vanished;
 
 pub use self::data::{NewerFormat, open_replicas};
 
-/// How long systemd is kept waiting for a node that cannot serve yet. Whoever starts the nodes of a cluster one after the
-/// other must get to the next one.
+/// How long systemd is kept waiting for a node that cannot serve yet. Whoever starts the nodes of a
+/// cluster one after the other must get to the next one.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// How often a node that waits for its cluster looks why. Nodes that are started together find each other sooner.
+/// How often a node that waits for its cluster looks why. Nodes that are started together find each
+/// other sooner.
 const QUORUM_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Runs the node until a signal or an operator stops it. Returns the [`Stage`] in which the process restarts (serving,
-/// stopped or leaving), or `None` if the process should end.
+/// Runs the node until a signal or an operator stops it. Returns the [`Stage`] in which the process
+/// restarts (serving, stopped or leaving), or `None` if the process should end.
 pub fn run(config: Config, stage: Stage) -> anyhow::Result<Option<Stage>> {
     data::check_format(&config.node.data_dir)?;
     warren_directory::reset::finish(&config.node.data_dir)?;
@@ -57,14 +59,16 @@ pub fn run(config: Config, stage: Stage) -> anyhow::Result<Option<Stage>> {
 }
 
 async fn run_node(config: Config, stage: Stage) -> anyhow::Result<Option<Stage>> {
-    // Read the certificates first: the operator has to fix invalid files before the node can do anything else.
+    // Read the certificates first: the operator has to fix invalid files before the node can do
+    // anything else.
     let certificates = Certificates::read(&config)?;
     actix::spawn(renewal::watch(certificates.all())?);
     let impatience = actix::spawn(async {
         tokio::time::sleep(PATIENCE).await;
         startup::notify("waits for the other nodes of its cluster");
     });
-    // The first process of a container only gets the signals that it listens for, and joining may take any time.
+    // The first process of a container only gets the signals that it listens for, and joining may
+    // take any time.
     let mut signal = Box::pin(terminated());
     let data = tokio::select! {
         biased;
@@ -73,7 +77,10 @@ async fn run_node(config: Config, stage: Stage) -> anyhow::Result<Option<Stage>>
     };
     let (actions_tx, actions_rx) = actions::channel();
     let node = Node::start(&config, &certificates, data, actions_tx)?;
-    let mut shutdown = ShutdownSignal { signal, admin: node.admin.clone() };
+    let mut shutdown = ShutdownSignal {
+        signal,
+        admin: node.admin.clone(),
+    };
     let reporter = actix::spawn(report_quorum_loss(node.admin.clone()));
     let (is_member, mut next) = tokio::select! {
         is_member = node.join(&config), if stage != Stage::Leaves => (is_member?, None),
@@ -91,7 +98,9 @@ async fn run_node(config: Config, stage: Stage) -> anyhow::Result<Option<Stage>>
         data::record(dir.join(CLUSTER_SIZE), move || admin.nodes().len() as u64);
         let admin = node.admin.clone();
         data::record(dir.join(FORMAT), move || admin.catalog().version().into());
-        next = node.serve(&config, &certificates, actions_rx, &mut shutdown).await?;
+        next = node
+            .serve(&config, &certificates, actions_rx, &mut shutdown)
+            .await?;
     }
     node.stop().await?;
     Ok(next)
@@ -123,15 +132,35 @@ struct Certificates {
 impl Certificates {
     fn read(config: &Config) -> anyhow::Result<Self> {
         let cluster = cluster_port::credentials(&config.cluster).context("cluster.tls_*")?;
-        let read = |(prefix, settings)| Credentials::read(settings).with_context(|| format!("{prefix}*"));
-        let enabled = config.listeners().into_iter().filter(|listener| !listener.addresses.is_empty());
-        let listeners = enabled.map(|listener| listener.tls.clone().map(read).transpose().map(|tls| (listener, tls)));
-        let logins = warren_login::start(config).map_err(|error| warren_config::Error::Usage(format!("{error:#}")))?;
-        Ok(Self { cluster, listeners: listeners.collect::<Result<_, _>>()?, logins: Arc::new(logins) })
+        let read =
+            |(prefix, settings)| Credentials::read(settings).with_context(|| format!("{prefix}*"));
+        let enabled = config
+            .listeners()
+            .into_iter()
+            .filter(|listener| !listener.addresses.is_empty());
+        let listeners = enabled.map(|listener| {
+            listener
+                .tls
+                .clone()
+                .map(read)
+                .transpose()
+                .map(|tls| (listener, tls))
+        });
+        let logins = warren_login::start(config)
+            .map_err(|error| warren_config::Error::Usage(format!("{error:#}")))?;
+        Ok(Self {
+            cluster,
+            listeners: listeners.collect::<Result<_, _>>()?,
+            logins: Arc::new(logins),
+        })
     }
 
     fn all(&self) -> Vec<Credentials> {
-        self.cluster.iter().chain(self.listeners.iter().flat_map(|(_, tls)| tls)).cloned().collect()
+        self.cluster
+            .iter()
+            .chain(self.listeners.iter().flat_map(|(_, tls)| tls))
+            .cloned()
+            .collect()
     }
 }
 
@@ -142,8 +171,8 @@ struct ShutdownSignal {
 }
 
 impl ShutdownSignal {
-    /// Waits for a signal or an operator's command to stop, and returns what [`run`] should return. Must not be called
-    /// again after it has returned.
+    /// Waits for a signal or an operator's command to stop, and returns what [`run`] should return.
+    /// Must not be called again after it has returned.
     async fn next(&mut self) -> anyhow::Result<Option<Stage>> {
         tokio::select! {
             signal = &mut self.signal => signal.map(|()| None),
@@ -158,7 +187,8 @@ impl ShutdownSignal {
 /// Reads the files that the configuration names, as a start would.
 pub fn check(config: &Config) -> anyhow::Result<()> {
     if let Some(path) = &config.definitions.path {
-        std::fs::File::open(path).with_context(|| format!("the definitions in {}", path.display()))?;
+        std::fs::File::open(path)
+            .with_context(|| format!("the definitions in {}", path.display()))?;
     }
     Certificates::read(config).map(drop)
 }

@@ -17,7 +17,9 @@ pub fn secret(cluster: &Cluster) -> Secret {
 
 /// The format versions of this build. For tests of rolling upgrades, it can claim the next one too.
 pub fn versions() -> Versions {
-    Versions::new(test_switch("WARREN_TEST_NEXT_VERSION").map_or(version::LATEST, |_| version::NEXT))
+    Versions::new(
+        test_switch("WARREN_TEST_NEXT_VERSION").map_or(version::LATEST, |_| version::NEXT),
+    )
 }
 
 /// How this node presents itself on its cluster port. It advertises no address.
@@ -39,7 +41,12 @@ pub(crate) fn identity(config: &Config, incarnation: u64, data_dir_id: u64) -> I
 
 /// Reads the credentials for mutual TLS; `None` if TLS is off.
 pub fn credentials(cluster: &Cluster) -> Result<Option<Credentials>, tls::Error> {
-    cluster.tls.cert_file.is_some().then(|| Credentials::read(cluster.tls.clone())).transpose()
+    cluster
+        .tls
+        .cert_file
+        .is_some()
+        .then(|| Credentials::read(cluster.tls.clone()))
+        .transpose()
 }
 
 /// Sends a request to the node at `address`. Returns once the node has accepted the call.
@@ -49,16 +56,33 @@ pub async fn call(
     tls: Option<Credentials>,
     request: &Request,
 ) -> Result<AdminRows, Failure> {
-    admin_call(address, &cluster.name, secret(cluster), tls, request.encode()).await.map_err(|error| {
-        match failure(error) {
-            Failure { kind: Cause::Unavailable, text } => Failure::new(Cause::Unreachable, text),
-            other => other,
-        }
+    admin_call(
+        address,
+        &cluster.name,
+        secret(cluster),
+        tls,
+        request.encode(),
+    )
+    .await
+    .map_err(|error| match failure(error) {
+        Failure {
+            kind: Cause::Unavailable,
+            text,
+        } => Failure::new(Cause::Unreachable, text),
+        other => other,
     })
 }
 
 /// Why a call that the node has accepted has failed.
 pub fn failure(error: AdminError) -> Failure {
-    // A call can reach a process that is about to restart. Commands that wait for the restart repeat it.
-    Failure::new(if error.is_broken { Cause::Unreachable } else { Cause::from_code(error.status) }, error.text)
+    // A call can reach a process that is about to restart. Commands that wait for the restart
+    // repeat it.
+    Failure::new(
+        if error.is_broken {
+            Cause::Unreachable
+        } else {
+            Cause::from_code(error.status)
+        },
+        error.text,
+    )
 }

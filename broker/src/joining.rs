@@ -6,7 +6,8 @@
 //!                               ──▶ DATA_DIR/joined, read at every start to find the first peers
 //! ```
 //!
-//! A node can only join with an empty data directory. Joining is idempotent, so a node that is interrupted asks again.
+//! A node can only join with an empty data directory. Joining is idempotent, so a node that is
+//! interrupted asks again.
 
 use std::path::Path;
 use std::time::Duration;
@@ -43,7 +44,11 @@ pub struct Joined {
 impl Joined {
     /// The other members at the time of joining.
     pub fn peers(&self, own: &str) -> Vec<Peer> {
-        let others = self.answer.members.iter().filter(|member| member.name != own);
+        let others = self
+            .answer
+            .members
+            .iter()
+            .filter(|member| member.name != own);
         let peer = |member: &MemberRow| Peer {
             node: node_id(&member.name),
             name: member.name.clone(),
@@ -56,7 +61,10 @@ impl Joined {
 /// Why a node cannot join. Retrying does not help.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    #[error("the data directory {0} is not that of a new node, it holds {1}: only one that holds nothing can join")]
+    #[error(
+        "the data directory {0} is not that of a new node, it holds {1}: only one that holds \
+         nothing can join"
+    )]
     NotEmpty(String, String),
     #[error(transparent)]
     NoAddress(#[from] NoAddress),
@@ -74,7 +82,8 @@ pub fn write(data_dir: &Path, joined: &Joined) -> anyhow::Result<()> {
     data_dir::store_json(&data_dir.join(JOINED), joined)
 }
 
-/// Stores the cluster's answer to a join request that has named the id `asked_id`. The cluster may have chosen a higher one.
+/// Stores the cluster's answer to a join request that has named the id `asked_id`. The cluster may
+/// have chosen a higher one.
 pub fn accept(data_dir: &Path, asked_id: u64, answer: JoinedRow) -> anyhow::Result<Joined> {
     let data_dir_id = asked_id.max(answer.data_dir_id);
     let incarnation = data_dir.join(INCARNATION);
@@ -82,16 +91,30 @@ pub fn accept(data_dir: &Path, asked_id: u64, answer: JoinedRow) -> anyhow::Resu
         data_dir::store_number(&incarnation, data_dir_id)?;
     }
     data_dir::store_number(&data_dir.join(DIRECTORY), data_dir_id)?;
-    let joined = Joined { data_dir_id, begun: false, answer };
+    let joined = Joined {
+        data_dir_id,
+        begun: false,
+        answer,
+    };
     write(data_dir, &joined)?;
     Ok(joined)
 }
 
 /// Checks that the data directory holds no node's data. Returns its id, assigning one if necessary.
 pub fn assign_data_dir_id(data_dir: &Path) -> anyhow::Result<u64> {
-    std::fs::create_dir_all(data_dir).with_context(|| format!("{} cannot be made", data_dir.display()))?;
-    let ours = [INCARNATION, DIRECTORY, JOINED, RESERVE, reset::BLANK, "lost+found"];
-    for held in std::fs::read_dir(data_dir).with_context(|| format!("{} cannot be listed", data_dir.display()))? {
+    std::fs::create_dir_all(data_dir)
+        .with_context(|| format!("{} cannot be made", data_dir.display()))?;
+    let ours = [
+        INCARNATION,
+        DIRECTORY,
+        JOINED,
+        RESERVE,
+        reset::BLANK,
+        "lost+found",
+    ];
+    for held in std::fs::read_dir(data_dir)
+        .with_context(|| format!("{} cannot be listed", data_dir.display()))?
+    {
         let name = held?.file_name().to_string_lossy().into_owned();
         let stem = name.strip_suffix(".new").unwrap_or(&name);
         if !ours.contains(&stem) {
@@ -108,23 +131,37 @@ pub fn assign_data_dir_id(data_dir: &Path) -> anyhow::Result<u64> {
     Ok(first)
 }
 
-/// Returns the stored result of joining, or joins now if the node should. `None` for a founder of its cluster.
-pub async fn at_start(config: &Config, tls: Option<&Credentials>) -> anyhow::Result<Option<Joined>> {
+/// Returns the stored result of joining, or joins now if the node should. `None` for a founder of
+/// its cluster.
+pub async fn at_start(
+    config: &Config,
+    tls: Option<&Credentials>,
+) -> anyhow::Result<Option<Joined>> {
     let data_dir = &config.node.data_dir;
     if let Some(joined) = read(data_dir)? {
         return Ok(Some(joined));
     }
-    let known = config.cluster.seeds.iter().chain(&config.rabbitmq.found.contacts);
+    let known = config
+        .cluster
+        .seeds
+        .iter()
+        .chain(&config.rabbitmq.found.contacts);
     let others: Vec<_> = known.filter(|seed| seed.name != config.node.name).collect();
-    // As in RabbitMQ's peer discovery, every new node first looks for a cluster that exists already.
+    // As in RabbitMQ's peer discovery, every new node first looks for a cluster that exists
+    // already.
     let discovers = config.rabbitmq.config_dir.is_some();
-    let joins = config.cluster.join || ((discovers || reset::is_blank(data_dir)) && !others.is_empty());
+    let joins =
+        config.cluster.join || ((discovers || reset::is_blank(data_dir)) && !others.is_empty());
     if !joins || data_dir.join(LOG).exists() {
         return Ok(None);
     }
     let data_dir_id = assign_data_dir_id(data_dir)?;
-    let request =
-        Request::join(config, data_dir_id, crate::cluster_port::versions().supported()).map_err(Error::NoAddress)?;
+    let request = Request::join(
+        config,
+        data_dir_id,
+        crate::cluster_port::versions().supported(),
+    )
+    .map_err(Error::NoAddress)?;
     let mut said = vec![String::new(); others.len()];
     let mut has_advised = false;
     loop {
@@ -144,12 +181,14 @@ pub async fn at_start(config: &Config, tls: Option<&Credentials>) -> anyhow::Res
             }
         }
         if !config.cluster.join {
-            // No seed has admitted this node. All seeds may be new or reset too, so bootstrap a cluster with them.
-            // If a cluster turns up after all, a blank node starts over and joins that one.
+            // No seed has admitted this node. All seeds may be new or reset too, so bootstrap a
+            // cluster with them. If a cluster turns up after all, a blank node starts over and
+            // joins that one.
             reset::mark_blank(data_dir)?;
             if config.cluster.seeds.len() > 1 {
                 tracing::info!(
-                    "a new cluster forms once all listed nodes run: start them without waiting for this one"
+                    "a new cluster forms once all listed nodes run: start them without waiting for \
+                     this one"
                 );
             }
             return Ok(None);
@@ -165,11 +204,13 @@ pub async fn at_start(config: &Config, tls: Option<&Credentials>) -> anyhow::Res
 fn advise(name: &str, discovers: bool) {
     match discovers {
         true => tracing::warn!(
-            "{name} is not in its own list of nodes, or has cluster.join, so it waits until a listed node admits it. \
-             To form a new cluster with them, add {name} to cluster_formation.classic_config.nodes on all nodes. \
-             To run it alone, remove the list"
+            "{name} is not in its own list of nodes, or has cluster.join, so it waits until a \
+             listed node admits it. To form a new cluster with them, add {name} to \
+             cluster_formation.classic_config.nodes on all nodes. To run it alone, remove the list"
         ),
-        false => tracing::warn!("{name} waits until a seed admits it. To form a new cluster, remove cluster.join"),
+        false => tracing::warn!(
+            "{name} waits until a seed admits it. To form a new cluster, remove cluster.join"
+        ),
     }
 }
 
@@ -182,7 +223,12 @@ pub(crate) async fn ask(
 ) -> Result<JoinedRow, Failure> {
     let rows = call(config, address, tls, request, JOIN_TIMEOUT).await?;
     let row = rows.first().and_then(|row| serde_json::from_str(row).ok());
-    row.ok_or_else(|| Failure::new(Cause::Failed, format!("the node at {address} does not support join requests")))
+    row.ok_or_else(|| {
+        Failure::new(
+            Cause::Failed,
+            format!("the node at {address} does not support join requests"),
+        )
+    })
 }
 
 /// Calls another node of the cluster as the operator's tool does.
@@ -199,19 +245,36 @@ pub(crate) async fn call(
     };
     tokio::time::timeout(within, asked)
         .await
-        .map_err(|_elapsed| Failure::new(Cause::Temporary, format!("the node at {address} takes too long")))?
+        .map_err(|_elapsed| {
+            Failure::new(
+                Cause::Temporary,
+                format!("the node at {address} takes too long"),
+            )
+        })?
 }
 
-/// Asks another node to remove this one from the cluster. This node then deletes its data at its next start.
-pub(crate) async fn leave(config: &Config, tls: Option<&Credentials>, catalog: &Catalog) -> anyhow::Result<()> {
+/// Asks another node to remove this one from the cluster. This node then deletes its data at its
+/// next start.
+pub(crate) async fn leave(
+    config: &Config,
+    tls: Option<&Credentials>,
+    catalog: &Catalog,
+) -> anyhow::Result<()> {
     let own = &config.node.name;
-    let request = Request::new("forget_cluster_node").with("node", own.as_str()).with("leaves", true);
+    let request = Request::new("forget_cluster_node")
+        .with("node", own.as_str())
+        .with("leaves", true);
     let mut reason = "none of the others runs".to_owned();
-    let others = catalog.nodes().filter(|(_, known)| known.live && known.name != *own);
+    let others = catalog
+        .nodes()
+        .filter(|(_, known)| known.live && known.name != *own);
     for (_, other) in others {
-        // The configured address takes precedence: this node may reach the peer by another address than the advertised
-        // one.
-        let configured = config.cluster.address_of(&other.name).map(ToString::to_string);
+        // The configured address takes precedence: this node may reach the peer by another address
+        // than the advertised one.
+        let configured = config
+            .cluster
+            .address_of(&other.name)
+            .map(ToString::to_string);
         let address = configured.unwrap_or_else(|| other.address.clone());
         match call(config, &address, tls.cloned(), &request, LEAVE_TIMEOUT).await {
             Ok(_) => return reset::mark(&config.node.data_dir),

@@ -1,4 +1,5 @@
-//! Writes manual pages and shell completions from the definitions of the command lines, for packages.
+//! Writes manual pages and shell completions from the definitions of the command lines, for
+//! packages.
 
 use std::fs;
 use std::io;
@@ -40,9 +41,18 @@ fn manual(program: &Command) -> io::Result<Vec<u8>> {
         whole.render_extra_section(&mut page)?;
     }
     let mut commands = clap_mangen::roff::Roff::new();
-    for command in program.get_subcommands().filter(|command| !command.is_hide_set()) {
-        let help = command.clone().disable_help_flag(true).render_long_help().to_string();
-        commands.control("SS", [command.get_name()]).control("nf", []);
+    for command in program
+        .get_subcommands()
+        .filter(|command| !command.is_hide_set())
+    {
+        let help = command
+            .clone()
+            .disable_help_flag(true)
+            .render_long_help()
+            .to_string();
+        commands
+            .control("SS", [command.get_name()])
+            .control("nf", []);
         for line in help.lines() {
             commands.text([clap_mangen::roff::roman(line)]);
         }

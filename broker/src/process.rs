@@ -1,8 +1,13 @@
 //! What reaches the node's process from outside: signals, and the switches of tests.
 
-/// The value of a variable with which tests make a node misbehave. A release build has no such switches.
+/// The value of a variable with which tests make a node misbehave. A release build has no such
+/// switches.
 pub(crate) fn test_switch(variable: &str) -> Option<String> {
-    if cfg!(debug_assertions) { std::env::var(variable).ok() } else { None }
+    if cfg!(debug_assertions) {
+        std::env::var(variable).ok()
+    } else {
+        None
+    }
 }
 
 /// Waits for SIGTERM or SIGINT.

@@ -23,31 +23,51 @@ pub(crate) static ALL: &[Descriptor] = &[
 ];
 
 /// The protocols of AMQP's ports.
-pub(crate) static SHARING: LazyLock<Vec<Offer>> =
-    LazyLock::new(|| ALL.iter().filter(|protocol| protocol.ports.is_none()).map(|protocol| protocol.offer).collect());
+pub(crate) static SHARING: LazyLock<Vec<Offer>> = LazyLock::new(|| {
+    ALL.iter()
+        .filter(|protocol| protocol.ports.is_none())
+        .map(|protocol| protocol.offer)
+        .collect()
+});
 
-/// Makes the protocols' options, commands, routes and metrics known. The program must do this first.
+/// Makes the protocols' options, commands, routes and metrics known. The program must do this
+/// first.
 pub fn register() {
     let ports = ALL.iter().filter_map(|protocol| protocol.ports.as_ref());
     warren_config::protocols::register(ports.map(|ports| ports.section.1()).collect());
     warren_ctl::commands::register(ALL.iter().map(|protocol| protocol.commands).collect());
-    warren_management::protocols::register(ALL.iter().filter_map(|protocol| protocol.http).collect());
+    warren_management::protocols::register(
+        ALL.iter().filter_map(|protocol| protocol.http).collect(),
+    );
 }
 
 pub(crate) fn kinds() -> Kinds {
     let machines = ALL.iter().flat_map(|protocol| protocol.machines).copied();
-    Kinds(machines.filter(|_| test_switch("WARREN_TEST_NO_MACHINES").is_none()).collect())
+    Kinds(
+        machines
+            .filter(|_| test_switch("WARREN_TEST_NO_MACHINES").is_none())
+            .collect(),
+    )
 }
 
-/// Fails if the cluster has a store that this build cannot run. The node would count as one of its replicas, and never vote.
+/// Fails if the cluster has a store that this build cannot run. The node would count as one of its
+/// replicas, and never vote.
 pub(crate) fn check_stores(catalog: &Catalog) -> Result<(), warren_config::Error> {
     let kinds = kinds();
-    for store in catalog.all_queues().filter(|queue| queue.purpose == Purpose::Store) {
-        kinds.of(store).map_err(|reason| warren_config::Error::Usage(format!("vhost '{}': {reason}", store.vhost)))?;
+    for store in catalog
+        .all_queues()
+        .filter(|queue| queue.purpose == Purpose::Store)
+    {
+        kinds.of(store).map_err(|reason| {
+            warren_config::Error::Usage(format!("vhost '{}': {reason}", store.vhost))
+        })?;
     }
     Ok(())
 }
 
 pub(crate) fn for_admin() -> Protocols {
-    Protocols { verbs: ALL.iter().flat_map(|protocol| protocol.verbs).collect(), kinds: kinds() }
+    Protocols {
+        verbs: ALL.iter().flat_map(|protocol| protocol.verbs).collect(),
+        kinds: kinds(),
+    }
 }

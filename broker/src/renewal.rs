@@ -1,4 +1,5 @@
-//! Reloads certificates and revocation lists while the node runs. Their files are checked every few seconds, and on SIGHUP.
+//! Reloads certificates and revocation lists while the node runs. Their files are checked every few
+//! seconds, and on SIGHUP.
 
 use std::future::Future;
 use std::io;
@@ -10,8 +11,8 @@ use warren_cluster::tls::Credentials;
 /// How often the files are checked.
 const PERIOD: Duration = Duration::from_secs(10);
 
-/// Returns a future that reloads the credentials when their files change. After this call, SIGHUP no longer ends the
-/// process.
+/// Returns a future that reloads the credentials when their files change. After this call, SIGHUP
+/// no longer ends the process.
 pub fn watch(credentials: Vec<Credentials>) -> io::Result<impl Future<Output = ()>> {
     let mut hangup = signal(SignalKind::hangup())?;
     Ok(async move {
@@ -30,7 +31,9 @@ pub fn watch(credentials: Vec<Credentials>) -> io::Result<impl Future<Output = (
                     Ok(true) => tracing::info!(%file, "a certificate was reloaded"),
                     Ok(false) if asked => tracing::info!(%file, "a certificate is unchanged"),
                     Ok(false) => {}
-                    Err(error) => tracing::error!(%error, "a changed certificate was rejected; keeping the old one"),
+                    Err(error) => {
+                        tracing::error!(%error, "a changed certificate was rejected; keeping the old one")
+                    }
                 }
             }
         }

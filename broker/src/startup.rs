@@ -1,4 +1,5 @@
-//! Tells whoever waits for a starting node that it serves clients: systemd, and tests that watch the log.
+//! Tells whoever waits for a starting node that it serves clients: systemd, and tests that watch
+//! the log.
 
 use std::sync::LazyLock;
 use std::time::Instant;
@@ -16,12 +17,15 @@ pub fn begin(config: &Config) {
     for note in &config.rabbitmq.found.notes {
         match note {
             Note::Warning(text) => tracing::warn!(target: STARTUP_TARGET, "{text}"),
-            Note::Error(text) | Note::Refusal(text) => tracing::error!(target: STARTUP_TARGET, "{text}"),
+            Note::Error(text) | Note::Refusal(text) => {
+                tracing::error!(target: STARTUP_TARGET, "{text}")
+            }
         }
     }
 }
 
-/// Announces that clients are served. Testcontainers and other scripts wait for these lines, so they are RabbitMQ's.
+/// Announces that clients are served. Testcontainers and other scripts wait for these lines, so
+/// they are RabbitMQ's.
 pub(crate) fn complete(config: &Config) {
     if config.rabbitmq.config_dir.is_some() {
         for address in &config.amqp.listen {
@@ -36,7 +40,8 @@ pub(crate) fn complete(config: &Config) {
     notify("serves clients");
 }
 
-/// Tells systemd that the start has ended, and what the node does now. Without systemd it does nothing.
+/// Tells systemd that the start has ended, and what the node does now. Without systemd it does
+/// nothing.
 pub(crate) fn notify(status: &str) {
     if let Err(error) = sd_notify::notify(&[NotifyState::Ready, NotifyState::Status(status)]) {
         tracing::warn!(%error, "systemd cannot be notified");

@@ -1,5 +1,5 @@
-//! Answers the operator's tool while the node is stopped (`stop_app`). Nothing else uses the node's data, so it can be
-//! reset here, and the node can join another cluster.
+//! Answers the operator's tool while the node is stopped (`stop_app`). Nothing else uses the node's
+//! data, so it can be reset here, and the node can join another cluster.
 
 use std::ops::ControlFlow;
 
@@ -19,21 +19,24 @@ use crate::joining;
 use crate::process::terminated;
 use crate::recovery::OpenReplicas;
 
-/// Whether the stopped stage ends once a call is answered, and the process's next stage if it has one.
+/// Whether the stopped stage ends once a call is answered, and the process's next stage if it has
+/// one.
 type Ending = ControlFlow<Option<Stage>>;
 
 pub(crate) struct StoppedNode {
     pub(crate) config: Config,
     pub(crate) tls: Option<Credentials>,
-    /// The store is opened for each call that needs it, because a reset deletes it and a forced recovery locks it.
+    /// The store is opened for each call that needs it, because a reset deletes it and a forced
+    /// recovery locks it.
     pub(crate) open_replicas: OpenReplicas,
-    /// Why the last operator command failed. The next retry by the command-line tool takes this reason.
+    /// Why the last operator command failed. The next retry by the command-line tool takes this
+    /// reason.
     pub(crate) failed: Option<String>,
 }
 
 impl StoppedNode {
-    /// Answers admin calls until a call (such as `start_app`) or a signal ends the stopped stage. Returns the process's
-    /// next stage, if any.
+    /// Answers admin calls until a call (such as `start_app`) or a signal ends the stopped stage.
+    /// Returns the process's next stage, if any.
     pub(crate) async fn serve(
         mut self,
         calls_rx: &mut mpsc::Receiver<(String, AdminAnswer)>,
@@ -56,7 +59,10 @@ impl StoppedNode {
 
     /// Answers for a node that no cluster has admitted yet.
     pub(crate) async fn answer_while_joining(&self, call: &str, answer: AdminAnswer) {
-        let waits = format!("{} is waiting to join a cluster: see its log", self.config.node.name);
+        let waits = format!(
+            "{} is waiting to join a cluster: see its log",
+            self.config.node.name
+        );
         let rows = Request::decode(call).and_then(|request| match request.verb.as_str() {
             "ping" => Ok(Vec::new()),
             "find_node" => self.find_node(request.name("name")),
@@ -77,7 +83,9 @@ impl StoppedNode {
                 "pid": std::process::id(),
                 "data_directory": node.data_dir.display().to_string(),
             })),
-            "await_startup" | "admit_node" => Err(Failure::new(Cause::Temporary, "the node is stopped")),
+            "await_startup" | "admit_node" => {
+                Err(Failure::new(Cause::Temporary, "the node is stopped"))
+            }
             "process" => row(json!(ProcessRow::own(&node.name))),
             "stop" => {
                 *ending = Ending::Break(None);
@@ -85,31 +93,58 @@ impl StoppedNode {
             }
             "environment" => row(environment::of(&self.config)),
             "start_app" => self.order("the node is about to start", Stage::Serves, ending),
-            "reset" => request.check().and_then(|()| self.reset(request.is_set("force"), ending)),
-            "join_cluster" => self.join(request.name("address")).await.map(|()| Vec::new()).map_err(failure),
+            "reset" => request
+                .check()
+                .and_then(|()| self.reset(request.is_set("force"), ending)),
+            "join_cluster" => self
+                .join(request.name("address"))
+                .await
+                .map(|()| Vec::new())
+                .map_err(failure),
             _ => Err(Failure::not_running()),
         }
     }
 
     /// Leaves the cluster and deletes the node's data. With `force`, the cluster is not told.
     fn reset(&mut self, force: bool, ending: &mut Ending) -> Rows {
-        if !force && !others(&self.config, self.open_replicas).map_err(failure)?.is_empty() {
-            return self.order("the node is about to leave its cluster", Stage::Leaves, ending);
+        if !force
+            && !others(&self.config, self.open_replicas)
+                .map_err(failure)?
+                .is_empty()
+        {
+            return self.order(
+                "the node is about to leave its cluster",
+                Stage::Leaves,
+                ending,
+            );
         }
         reset::empty(&self.config.node.data_dir).map_err(failure)?;
-        tracing::warn!(force, "an operator has reset the node: its data was deleted");
+        tracing::warn!(
+            force,
+            "an operator has reset the node: its data was deleted"
+        );
         Ok(Vec::new())
     }
 
     /// Resolves a node's name to its address, for the command-line tool.
     fn find_node(&self, wanted: &str) -> Rows {
-        let (own, others) = (&self.config.node.name, others(&self.config, self.open_replicas).unwrap_or_default());
-        let unknown = || Failure::new(Cause::Unavailable, format!("{wanted} is not a node that {own} knows"));
-        Ok(vec![json!(naming::find_member(wanted, own, &others).ok_or_else(unknown)?).to_string()])
+        let (own, others) = (
+            &self.config.node.name,
+            others(&self.config, self.open_replicas).unwrap_or_default(),
+        );
+        let unknown = || {
+            Failure::new(
+                Cause::Unavailable,
+                format!("{wanted} is not a node that {own} knows"),
+            )
+        };
+        Ok(vec![
+            json!(naming::find_member(wanted, own, &others).ok_or_else(unknown)?).to_string(),
+        ])
     }
 
-    /// Restarts the process in `stage` and tells the tool to retry. If the previous attempt failed, the retry gets the
-    /// reason instead.
+    /// Restarts the process in `stage` and tells the tool to retry. If the previous attempt failed,
+    /// the retry gets the reason instead.
     fn order(&mut self, text: &str, stage: Stage, ending: &mut Ending) -> Rows {
         if let Some(reason) = self.failed.take() {
             return Err(Failure::refused(reason));
@@ -118,8 +153,8 @@ impl StoppedNode {
         Err(Failure::new(Cause::Temporary, text))
     }
 
-    /// Joins the cluster of the node at `address`. As in RabbitMQ, this deletes this node's data, but only after the
-    /// cluster has accepted this node.
+    /// Joins the cluster of the node at `address`. As in RabbitMQ, this deletes this node's data,
+    /// but only after the cluster has accepted this node.
     async fn join(&self, address: &str) -> anyhow::Result<()> {
         let data_dir = &self.config.node.data_dir;
         let own = &self.config.cluster;
@@ -136,11 +171,19 @@ impl StoppedNode {
         }
         if !others.is_empty() {
             let names: Vec<&str> = others.iter().map(|other| other.name.as_str()).collect();
-            anyhow::bail!("the node is part of a cluster with {}: reset it first", names.join(", "));
+            anyhow::bail!(
+                "the node is part of a cluster with {}: reset it first",
+                names.join(", ")
+            );
         }
-        // The id of the new data directory. It tells the cluster that this node starts with empty data.
+        // The id of the new data directory. It tells the cluster that this node starts with empty
+        // data.
         let data_dir_id = next_incarnation(&data_dir.join(INCARNATION))?;
-        let request = Request::join(&self.config, data_dir_id, crate::cluster_port::versions().supported())?;
+        let request = Request::join(
+            &self.config,
+            data_dir_id,
+            crate::cluster_port::versions().supported(),
+        )?;
         let answer = joining::ask(&self.config, address, self.tls.clone(), &request).await;
         let answer = answer.map_err(|error| anyhow::anyhow!("{}", error.text))?;
         reset::empty(data_dir)?;
@@ -155,7 +198,9 @@ fn failure(error: anyhow::Error) -> Failure {
 /// The other members of this node's cluster, according to its data directory.
 fn others(config: &Config, open_replicas: OpenReplicas) -> anyhow::Result<Vec<MemberRow>> {
     let data_dir = &config.node.data_dir;
-    let mut members = joining::read(data_dir)?.map(|joined| joined.answer.members).unwrap_or_default();
+    let mut members = joining::read(data_dir)?
+        .map(|joined| joined.answer.members)
+        .unwrap_or_default();
     if let Some(replicas) = open_replicas(config)? {
         let mut machine = MetadataMachine::new();
         if replicas.replay(GROUP, &mut machine)? && !machine.catalog().cluster_id().is_empty() {

@@ -1,7 +1,9 @@
-//! Checks the source text for what the compiler does not check: cycles among a crate's modules, the invariants of
-//! `changing.md`, whether the cores are pure, whether every file is compiled, and whether the paths in the README exist.
+//! Checks the source text for what the compiler does not check: cycles among a crate's modules, the
+//! invariants of `changing.md`, whether the cores are pure, whether every file is compiled, and
+//! whether the paths in the README exist.
 //!
-//! Paths here are relative to `broker`. A module is a file or folder directly below a crate's `src`. Tests may use everything.
+//! Paths here are relative to `broker`. A module is a file or folder directly below a crate's
+//! `src`. Tests may use everything.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -17,21 +19,41 @@ const NODE: &str = "node/directory node/session node/replicas node/net";
 const CLUSTER: &str = "../cluster ../cluster/store";
 
 /// Identifiers that a pure core must not contain: runtimes, the network, the store and clocks.
-const IMPURE: [&str; 6] = ["actix", "tokio", "tonic", "rocksdb", "Instant", "SystemTime"];
+const IMPURE: [&str; 6] = [
+    "actix",
+    "tokio",
+    "tonic",
+    "rocksdb",
+    "Instant",
+    "SystemTime",
+];
 
-/// The pure modules outside [`CORES`], which must not contain [`IMPURE`]: the crate, the modules, and those of their
-/// submodules that are exempt because they are shells or edges.
+/// The pure modules outside [`CORES`], which must not contain [`IMPURE`]: the crate, the modules,
+/// and those of their submodules that are exempt because they are shells or edges.
 const PURE: [(&str, &str, &str); 9] = [
     ("protocols/amqp091", "channel connection", ""),
-    ("protocols/amqp10", "channel codec connection management", ""),
-    ("protocols/mqtt", "codec connection inbox/machine store", "store/driver"),
-    ("protocols/stomp", "codec connection destination message queue", ""),
+    (
+        "protocols/amqp10",
+        "channel codec connection management",
+        "",
+    ),
+    (
+        "protocols/mqtt",
+        "codec connection inbox/machine store",
+        "store/driver",
+    ),
+    (
+        "protocols/stomp",
+        "codec connection destination message queue",
+        "",
+    ),
     ("protocols/stream", "arguments codec connection", ""),
     ("services/bridge", "leases port pump", ""),
     (
         "node/replicas",
         "replicas",
-        "replicas/actor replicas/exchange replicas/metadata replicas/orphans replicas/owner replicas/sweep/actor",
+        "replicas/actor replicas/exchange replicas/metadata replicas/orphans replicas/owner \
+         replicas/sweep/actor",
     ),
     ("node/session", "session", "session/catch_up session/host"),
     ("../cluster", "group liveness", "group/shell"),
@@ -43,23 +65,47 @@ fn broker() -> &'static Path {
 
 /// All Rust files below a folder.
 fn files_below(folder: &Path) -> Vec<PathBuf> {
-    let paths = folder.read_dir().expect("the sources are there").flatten().map(|entry| entry.path());
-    let below =
-        |path: PathBuf| if path.is_dir() && !path.ends_with("target") { files_below(&path) } else { vec![path] };
-    paths.flat_map(below).filter(|path| path.extension() == Some("rs".as_ref())).collect()
+    let paths = folder
+        .read_dir()
+        .expect("the sources are there")
+        .flatten()
+        .map(|entry| entry.path());
+    let below = |path: PathBuf| {
+        if path.is_dir() && !path.ends_with("target") {
+            files_below(&path)
+        } else {
+            vec![path]
+        }
+    };
+    paths
+        .flat_map(below)
+        .filter(|path| path.extension() == Some("rs".as_ref()))
+        .collect()
 }
 
 fn read(path: &Path) -> String {
     std::fs::read_to_string(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
-/// The source text of each file of these crates, without comments and tests, and its path below `src` without the extension.
+/// The source text of each file of these crates, without comments and tests, and its path below
+/// `src` without the extension.
 fn sources(crates: &str) -> Vec<(String, String)> {
     let mut sources = Vec::new();
-    for root in crates.split(' ').map(|name| broker().join(name).join("src")) {
+    for root in crates
+        .split(' ')
+        .map(|name| broker().join(name).join("src"))
+    {
         for path in files_below(&root) {
-            let file = path.strip_prefix(&root).expect("it is below").with_extension("").display().to_string();
-            if !file.split('/').any(|name| name.ends_with("tests") || name == "tidy") {
+            let file = path
+                .strip_prefix(&root)
+                .expect("it is below")
+                .with_extension("")
+                .display()
+                .to_string();
+            if !file
+                .split('/')
+                .any(|name| name.ends_with("tests") || name == "tidy")
+            {
                 sources.push((file, code(&read(&path))));
             }
         }
@@ -82,17 +128,33 @@ fn words(text: &str) -> impl Iterator<Item = &str> {
 }
 
 fn code(text: &str) -> String {
-    let production = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
-    let after = production.lines().zip([""].into_iter().chain(production.lines()));
-    let lines = after.filter(|(_, before)| before.trim() != "#[cfg(test)]").map(|(line, _)| line);
+    let production = text
+        .split("#[cfg(test)]\nmod tests {")
+        .next()
+        .unwrap_or_default();
+    let after = production
+        .lines()
+        .zip([""].into_iter().chain(production.lines()));
+    let lines = after
+        .filter(|(_, before)| before.trim() != "#[cfg(test)]")
+        .map(|(line, _)| line);
     let lines = lines.map(|line| line.split("//").next().unwrap_or_default());
     lines.flat_map(|line| [line, "\n"]).collect()
 }
 
 /// The first names of the paths in a source text that begin with `start`.
 fn used<'a>(text: &'a str, start: &str) -> Vec<&'a str> {
-    let paths = text.split(start).skip(1).flat_map(|rest| rest.strip_prefix('{').map_or_else(|| vec![rest], top_level));
-    paths.filter_map(|path| words(path.trim_start()).next().filter(|name| !name.is_empty())).collect()
+    let paths = text
+        .split(start)
+        .skip(1)
+        .flat_map(|rest| rest.strip_prefix('{').map_or_else(|| vec![rest], top_level));
+    paths
+        .filter_map(|path| {
+            words(path.trim_start())
+                .next()
+                .filter(|name| !name.is_empty())
+        })
+        .collect()
 }
 
 /// Splits a braced list into its top-level items. `group` starts after the opening brace.
@@ -116,13 +178,21 @@ fn top_level(group: &str) -> Vec<&str> {
     items
 }
 
-/// Which module of a crate uses which others. What is defined or exported again in `lib.rs` belongs to the module `lib`.
+/// Which module of a crate uses which others. What is defined or exported again in `lib.rs` belongs
+/// to the module `lib`.
 fn uses(name: &str) -> BTreeMap<String, BTreeSet<String>> {
-    // A format's `message` is a layer above the stored message, and the rest of the format is one below it.
-    let apart = |text: &str| text.replace("amqp10/message", "amqp10_message").replace("mqtt/message", "mqtt_message");
-    let sources = sources(name)
-        .into_iter()
-        .map(|(file, text)| (apart(&file), apart(&text.replace("::", "/")).replace('/', "::")));
+    // A format's `message` is a layer above the stored message, and the rest of the format is one
+    // below it.
+    let apart = |text: &str| {
+        text.replace("amqp10/message", "amqp10_message")
+            .replace("mqtt/message", "mqtt_message")
+    };
+    let sources = sources(name).into_iter().map(|(file, text)| {
+        (
+            apart(&file),
+            apart(&text.replace("::", "/")).replace('/', "::"),
+        )
+    });
     let sources = Vec::from_iter(sources);
     let module_of = |file: &str| file.split('/').next().unwrap_or_default().to_owned();
     let modules: BTreeSet<String> = sources.iter().map(|(file, _)| module_of(file)).collect();
@@ -130,12 +200,21 @@ fn uses(name: &str) -> BTreeMap<String, BTreeSet<String>> {
     for (file, text) in &sources {
         let mut names = used(text, "crate::");
         if file == "lib" {
-            names.extend(modules.iter().filter(|module| text.contains(&format!("{module}::"))).map(String::as_str));
+            names.extend(
+                modules
+                    .iter()
+                    .filter(|module| text.contains(&format!("{module}::")))
+                    .map(String::as_str),
+            );
         } else if !file.contains('/') && !file.ends_with("_message") {
             names.extend(used(text, "super::"));
         }
-        let others = names.into_iter().map(|name| if modules.contains(name) { name } else { "lib" }.to_owned());
-        uses.entry(module_of(file)).or_default().extend(others.filter(|other| *other != module_of(file)));
+        let others = names
+            .into_iter()
+            .map(|name| if modules.contains(name) { name } else { "lib" }.to_owned());
+        uses.entry(module_of(file))
+            .or_default()
+            .extend(others.filter(|other| *other != module_of(file)));
     }
     uses
 }
@@ -165,10 +244,23 @@ fn cycle<'a>(
 
 #[test]
 fn modules_do_not_use_each_other_in_cycles() {
-    for name in [CORES, NODE, ". ../cluster services/bridge operations/config"].join(" ").split(' ') {
+    for name in [
+        CORES,
+        NODE,
+        ". ../cluster services/bridge operations/config",
+    ]
+    .join(" ")
+    .split(' ')
+    {
         let (uses, mut done) = (uses(name), BTreeSet::new());
-        if let Some(found) = uses.keys().find_map(|module| cycle(&uses, module, &mut Vec::new(), &mut done)) {
-            panic!("the modules of {name} form a cycle: {found}. Move what both need into a module below them.");
+        if let Some(found) = uses
+            .keys()
+            .find_map(|module| cycle(&uses, module, &mut Vec::new(), &mut done))
+        {
+            panic!(
+                "the modules of {name} form a cycle: {found}. Move what both need into a module \
+                 below them."
+            );
         }
     }
 }
@@ -179,16 +271,35 @@ fn cores_name_no_runtime_store_or_clock() {
     for (name, modules, exempt) in PURE {
         let files = sources(name);
         for module in modules.split(' ').chain(exempt.split_whitespace()) {
-            assert!(files.iter().any(|(file, _)| file == module), "{name} has no module {module}");
+            assert!(
+                files.iter().any(|(file, _)| file == module),
+                "{name} has no module {module}"
+            );
         }
-        let is_in = |file: &str, modules: &str| modules.split_whitespace().any(|module| is_within(file, module));
-        cores.extend(files.into_iter().filter(|(file, _)| is_in(file, modules) && !is_in(file, exempt)));
+        let is_in = |file: &str, modules: &str| {
+            modules
+                .split_whitespace()
+                .any(|module| is_within(file, module))
+        };
+        cores.extend(
+            files
+                .into_iter()
+                .filter(|(file, _)| is_in(file, modules) && !is_in(file, exempt)),
+        );
     }
     let mut wrong = Vec::new();
     for (file, text) in cores {
-        wrong.extend(impure_names(&text).iter().map(|name| format!("{file}.rs names {name}")));
+        wrong.extend(
+            impure_names(&text)
+                .iter()
+                .map(|name| format!("{file}.rs names {name}")),
+        );
     }
-    assert!(wrong.is_empty(), "{}: move that to the core's shell", wrong.join(", "));
+    assert!(
+        wrong.is_empty(),
+        "{}: move that to the core's shell",
+        wrong.join(", ")
+    );
 }
 
 #[test]
@@ -196,7 +307,12 @@ fn beneath_the_protocols_only_the_stored_message_names_mqtt() {
     let mut naming = sources(&[CORES, NODE, CLUSTER, "../proto"].join(" "));
     naming.retain(|(file, text)| !is_within(file, "mqtt") && text.to_lowercase().contains("mqtt"));
     assert_eq!(
-        Vec::from_iter(naming.into_iter().map(|(file, _)| file).collect::<BTreeSet<_>>()),
+        Vec::from_iter(
+            naming
+                .into_iter()
+                .map(|(file, _)| file)
+                .collect::<BTreeSet<_>>()
+        ),
         ["lib", "message/format", "record"]
     );
 }
@@ -205,11 +321,28 @@ fn beneath_the_protocols_only_the_stored_message_names_mqtt() {
 #[test]
 fn each_source_file_is_a_module_of_at_most_900_lines() {
     let top = broker().join("..");
-    for path in ["broker", "cluster", "proto", "tests"].iter().flat_map(|name| files_below(&top.join(name))) {
-        assert!(read(&path).lines().count() <= 900, "{} is too long", path.display());
-        let (name, folder) = (path.file_stem().expect("a file").display(), path.parent().expect("a file"));
-        let parents = [folder.with_extension("rs"), folder.join("lib.rs"), folder.join("main.rs")];
-        if let Some(parent) = parents.iter().find(|parent| parent.exists() && folder.iter().any(|name| name == "src")) {
+    for path in ["broker", "cluster", "proto", "tests"]
+        .iter()
+        .flat_map(|name| files_below(&top.join(name)))
+    {
+        assert!(
+            read(&path).lines().count() <= 900,
+            "{} is too long",
+            path.display()
+        );
+        let (name, folder) = (
+            path.file_stem().expect("a file").display(),
+            path.parent().expect("a file"),
+        );
+        let parents = [
+            folder.with_extension("rs"),
+            folder.join("lib.rs"),
+            folder.join("main.rs"),
+        ];
+        if let Some(parent) = parents
+            .iter()
+            .find(|parent| parent.exists() && folder.iter().any(|name| name == "src"))
+        {
             assert!(
                 *parent == path || read(parent).contains(&format!("mod {name};")),
                 "{} is no module",
@@ -222,10 +355,15 @@ fn each_source_file_is_a_module_of_at_most_900_lines() {
 #[test]
 fn the_paths_in_the_readme_exist() {
     let readme = read(&broker().join("README.md")) + &read(&broker().join("changing.md"));
-    let quoted = readme.lines().flat_map(|line| line.split('`').skip(1).step_by(2));
-    let paths: Vec<&str> = quoted.filter(|text| text.ends_with(".rs") || text.ends_with('/')).collect();
+    let quoted = readme
+        .lines()
+        .flat_map(|line| line.split('`').skip(1).step_by(2));
+    let paths: Vec<&str> = quoted
+        .filter(|text| text.ends_with(".rs") || text.ends_with('/'))
+        .collect();
     assert!(!paths.is_empty(), "the README names no path");
-    let exists = |path: &str| broker().join(path).exists() || broker().join("..").join(path).exists();
+    let exists =
+        |path: &str| broker().join(path).exists() || broker().join("..").join(path).exists();
     let missing: Vec<&str> = paths.into_iter().filter(|path| !exists(path)).collect();
     assert!(missing.is_empty(), "the pages name {missing:?}");
 }
@@ -234,7 +372,10 @@ fn the_paths_in_the_readme_exist() {
 fn anchors(page: &str) -> Vec<String> {
     let headings = page.lines().filter_map(|line| line.strip_prefix('#'));
     let anchor = |heading: &str| {
-        let words = heading.trim_start_matches(['#', ' ']).to_lowercase().replace(' ', "-");
+        let words = heading
+            .trim_start_matches(['#', ' '])
+            .to_lowercase()
+            .replace(' ', "-");
         words.replace(|c: char| !c.is_alphanumeric() && c != '-' && c != '_', "")
     };
     headings.map(anchor).collect()
@@ -243,17 +384,40 @@ fn anchors(page: &str) -> Vec<String> {
 #[test]
 fn links_in_the_documents_lead_somewhere() {
     let (mut links, mut broken) = (0, Vec::new());
-    for folder in [".", ".github", "broker", "cluster", "deploy", "deploy/examples", "deploy/guide", "tests"] {
+    for folder in [
+        ".",
+        ".github",
+        "broker",
+        "cluster",
+        "deploy",
+        "deploy/examples",
+        "deploy/guide",
+        "tests",
+    ] {
         let folder = broker().join("..").join(folder);
-        let files = std::fs::read_dir(&folder).expect("the folder is there").flatten();
-        for page in files.map(|file| file.path()).filter(|path| path.extension() == Some("md".as_ref())) {
+        let files = std::fs::read_dir(&folder)
+            .expect("the folder is there")
+            .flatten();
+        for page in files
+            .map(|file| file.path())
+            .filter(|path| path.extension() == Some("md".as_ref()))
+        {
             let text = std::fs::read_to_string(&page).expect("a page is text");
-            let targets = text.split("](").skip(1).filter_map(|rest| rest.split(')').next());
+            let targets = text
+                .split("](")
+                .skip(1)
+                .filter_map(|rest| rest.split(')').next());
             for target in targets.filter(|target| !target.contains("://")) {
                 let (file, anchor) = target.split_once('#').unwrap_or((target, ""));
-                let file = if file.is_empty() { page.clone() } else { folder.join(file) };
+                let file = if file.is_empty() {
+                    page.clone()
+                } else {
+                    folder.join(file)
+                };
                 let anchors = anchors(&std::fs::read_to_string(&file).unwrap_or_default());
-                if !file.exists() || !(anchor.is_empty() || anchors.iter().any(|known| known == anchor)) {
+                if !file.exists()
+                    || !(anchor.is_empty() || anchors.iter().any(|known| known == anchor))
+                {
                     broken.push(format!("{}: {target}", page.display()));
                 }
                 links += 1;

@@ -1,14 +1,16 @@
 //! Admission control for connections that have not authenticated yet, on any port.
 //!
-//! Anybody who can reach a port can open connections, so their number is limited. Refusing new ones at the limit would
-//! let a stranger lock everybody out. Instead a new connection evicts the oldest one from the address with the most
-//! connections.
+//! Anybody who can reach a port can open connections, so their number is limited. Refusing new ones
+//! at the limit would let a stranger lock everybody out. Instead a new connection evicts the oldest
+//! one from the address with the most connections.
 //!
-//! A connection is not evicted in its first second, so that a burst of honest clients waits in the listener's backlog
-//! and none of them fails. That grace period is suspended during a flood, which would otherwise keep the backlog full.
+//! A connection is not evicted in its first second, so that a burst of honest clients waits in the
+//! listener's backlog and none of them fails. That grace period is suspended during a flood, which
+//! would otherwise keep the backlog full.
 //!
-//! In a wave of honest clients, logins can take longer than that. So each login that succeeds protects the connections
-//! that have waited about as long as it has, except those of an address that holds many slots and has no login to show.
+//! In a wave of honest clients, logins can take longer than that. So each login that succeeds
+//! protects the connections that have waited about as long as it has, except those of an address
+//! that holds many slots and has no login to show.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -23,7 +25,8 @@ use tokio::time::{Instant, timeout};
 const GRACE: Duration = Duration::from_secs(1);
 /// A flood is over when no connection was evicted for this long.
 const FLOOD_ENDS_AFTER: Duration = Duration::from_secs(3);
-/// An address with more than this part of the slots, and without a login, is taken for the source of a flood.
+/// An address with more than this part of the slots, and without a login, is taken for the source
+/// of a flood.
 const MODEST_SHARE: usize = 64;
 /// How often a waiting connection tries to evict another one.
 const RETRY: Duration = Duration::from_millis(20);
@@ -32,7 +35,8 @@ const RETRY: Duration = Duration::from_millis(20);
 #[derive(Clone, Debug)]
 pub struct Admission {
     max: usize,
-    /// An evicted connection keeps its permit until its ticket is dropped, so the limit holds for open sockets.
+    /// An evicted connection keeps its permit until its ticket is dropped, so the limit holds for
+    /// open sockets.
     permits: Arc<Semaphore>,
     state: Arc<Mutex<State>>,
 }
@@ -42,7 +46,8 @@ struct State {
     next_number: u64,
     /// The unauthenticated connections, by source address. None has no connection.
     sources: BTreeMap<IpAddr, Source>,
-    /// The latest time of a login plus twice its duration. A connection is safe while it is younger than the time left.
+    /// The latest time of a login plus twice its duration. A connection is safe while it is younger
+    /// than the time left.
     patience_ends: Option<Instant>,
     /// The number of evictions in a row, and the time of the last one.
     evictions: Option<(usize, Instant)>,
@@ -61,7 +66,8 @@ struct Admitted {
     evict_tx: oneshot::Sender<()>,
 }
 
-/// Counts a connection as unauthenticated. Its owner drops it after the authentication, or with the socket.
+/// Counts a connection as unauthenticated. Its owner drops it after the authentication, or with the
+/// socket.
 #[derive(Debug)]
 pub struct Ticket {
     admission: Admission,
@@ -70,13 +76,18 @@ pub struct Ticket {
     _permit: OwnedSemaphorePermit,
 }
 
-/// Completes with `Ok` if the connection must be closed, and with `Err` once its [`Ticket`] is dropped.
+/// Completes with `Ok` if the connection must be closed, and with `Err` once its [`Ticket`] is
+/// dropped.
 pub type Eviction = oneshot::Receiver<()>;
 
 impl Admission {
     /// Admits at most `max` connections at a time.
     pub fn new(max: usize) -> Self {
-        Self { max, permits: Arc::new(Semaphore::new(max)), state: Arc::default() }
+        Self {
+            max,
+            permits: Arc::new(Semaphore::new(max)),
+            state: Arc::default(),
+        }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -99,13 +110,21 @@ impl Admission {
         let number = state.next_number;
         state.next_number += 1;
         let of_source = state.sources.entry(source).or_default();
-        of_source.connections.insert(number, Admitted { since, evict_tx });
-        let ticket = Ticket { admission: self.clone(), source, number, _permit: permit };
+        of_source
+            .connections
+            .insert(number, Admitted { since, evict_tx });
+        let ticket = Ticket {
+            admission: self.clone(),
+            source,
+            number,
+            _permit: permit,
+        };
         (ticket, eviction)
     }
 }
 
-/// The address under which a peer is counted: for IPv6 its /64 network, because one host can use all of it.
+/// The address under which a peer is counted: for IPv6 its /64 network, because one host can use
+/// all of it.
 pub fn source_of(peer: IpAddr) -> IpAddr {
     match peer.to_canonical() {
         IpAddr::V6(address) => IpAddr::V6((address.to_bits() >> 64 << 64).into()),
@@ -116,18 +135,36 @@ pub fn source_of(peer: IpAddr) -> IpAddr {
 impl State {
     /// Evicts one connection, if possible. `max` evictions in a row count as a flood.
     fn evict(&mut self, max: usize, now: Instant) {
-        let oldest = self.sources.iter().filter_map(|(source, Source { connections, has_logged_in })| {
-            let (number, admitted) = connections.first_key_value()?;
-            Some((connections.len(), Reverse(*number), *source, admitted.since, *has_logged_in))
-        });
+        let oldest = self.sources.iter().filter_map(
+            |(
+                source,
+                Source {
+                    connections,
+                    has_logged_in,
+                },
+            )| {
+                let (number, admitted) = connections.first_key_value()?;
+                Some((
+                    connections.len(),
+                    Reverse(*number),
+                    *source,
+                    admitted.since,
+                    *has_logged_in,
+                ))
+            },
+        );
         let Some((count, Reverse(number), source, since, has_logged_in)) = oldest.max() else {
             return;
         };
-        let is_in_time = self.patience_ends.is_some_and(|end| now.duration_since(since) < end.duration_since(now));
+        let is_in_time = self
+            .patience_ends
+            .is_some_and(|end| now.duration_since(since) < end.duration_since(now));
         if is_in_time && (has_logged_in || count <= max / MODEST_SHARE) {
             return;
         }
-        let recent = self.evictions.filter(|(_, last)| now < *last + FLOOD_ENDS_AFTER);
+        let recent = self
+            .evictions
+            .filter(|(_, last)| now < *last + FLOOD_ENDS_AFTER);
         let evictions = recent.map_or(0, |(evictions, _)| evictions);
         if evictions < max && now < since + GRACE {
             return;
@@ -147,7 +184,9 @@ impl State {
             && let Some(admitted) = source.connections.get(&number)
         {
             source.has_logged_in = true;
-            self.patience_ends = self.patience_ends.max(Some(now + 2 * now.duration_since(admitted.since)));
+            self.patience_ends = self
+                .patience_ends
+                .max(Some(now + 2 * now.duration_since(admitted.since)));
         }
     }
 
@@ -162,7 +201,8 @@ impl State {
 }
 
 impl Ticket {
-    /// From now on the connection is not evicted, although it keeps its slot. Further calls do nothing.
+    /// From now on the connection is not evicted, although it keeps its slot. Further calls do
+    /// nothing.
     pub fn on_logged_in(&self) {
         let mut state = self.admission.state();
         state.note_login(self.source, self.number, Instant::now());
@@ -197,7 +237,11 @@ mod tests {
             }));
         }
         assert!(honest.try_recv().is_err());
-        assert!(flood[..997].iter().all(tokio::task::JoinHandle::is_finished));
+        assert!(
+            flood[..997]
+                .iter()
+                .all(tokio::task::JoinHandle::is_finished)
+        );
     }
 
     #[tokio::test]
@@ -209,11 +253,19 @@ mod tests {
         }
         let later = Instant::now() + GRACE;
         // Two evictions in a row count as a flood here.
-        for (now, oldest, is_evicted) in
-            [(before, 0, false), (later, 0, true), (before, 1, false), (later, 1, true), (before, 2, true)]
-        {
+        for (now, oldest, is_evicted) in [
+            (before, 0, false),
+            (later, 0, true),
+            (before, 1, false),
+            (later, 1, true),
+            (before, 2, true),
+        ] {
             admission.state().evict(2, now);
-            assert_eq!(connections[oldest].1.try_recv().is_ok(), is_evicted, "{oldest}");
+            assert_eq!(
+                connections[oldest].1.try_recv().is_ok(),
+                is_evicted,
+                "{oldest}"
+            );
         }
         drop(connections);
         assert!(admission.state().sources.is_empty());
@@ -241,7 +293,9 @@ mod tests {
                 connections.push(admission.admit(host(nth.min(last_host))).await);
             }
             let start = Instant::now();
-            admission.state().note_login(host(0), 0, start + 100 * GRACE);
+            admission
+                .state()
+                .note_login(host(0), 0, start + 100 * GRACE);
             connections.remove(0);
             admission.state().evict(MAX.into(), start + 110 * GRACE);
             assert_eq!(connections[0].1.try_recv().is_err(), is_protected);

@@ -1,10 +1,13 @@
-//! Inline execution: a thread does short work for another one at the end of its own turn, in place of waking that one.
+//! Inline execution: a thread does short work for another one at the end of its own turn, in place
+//! of waking that one.
 //!
-//! Under light load, a wake-up costs several times as much as the work that it is for. So an idle replica handles a short
-//! message on the sender's thread, and a peer link's frame is written by the thread that has filled it.
+//! Under light load, a wake-up costs several times as much as the work that it is for. So an idle
+//! replica handles a short message on the sender's thread, and a peer link's frame is written by
+//! the thread that has filled it.
 //!
-//! A job runs after what deferred it has returned, so no lock of that is held, and one frame has all that the turn has sent.
-//! A thread takes only a few jobs in a turn. Under load the rest go to their own threads, which then work in parallel.
+//! A job runs after what deferred it has returned, so no lock of that is held, and one frame has
+//! all that the turn has sent. A thread takes only a few jobs in a turn. Under load the rest go to
+//! their own threads, which then work in parallel.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -17,7 +20,8 @@ const JOBS_MAX: usize = 12;
 
 /// Work that has a thread of its own, and may run on any other.
 pub trait Job: Send + Sync {
-    /// Does the work, or leaves it to the job's own thread. Must not wait for a lock that is held for long.
+    /// Does the work, or leaves it to the job's own thread. Must not wait for a lock that is held
+    /// for long.
     fn run(self: Arc<Self>, thread: Thread);
 
     /// Whether the jobs that it defers follow it at once, because other threads rely on them.
@@ -48,13 +52,18 @@ thread_local! {
     static TURN: RefCell<Turn> = RefCell::default();
 }
 
-/// Has this thread run `job` at the end of its turn. If it returns false, the caller must wake the job's own thread.
+/// Has this thread run `job` at the end of its turn. If it returns false, the caller must wake the
+/// job's own thread.
 pub fn defer<J: Job + 'static>(job: &Arc<J>) -> bool {
     let add = |turn: &mut Turn| {
         if turn.room == 0 {
             return false;
         }
-        if !turn.jobs.iter().any(|known| std::ptr::addr_eq(Arc::as_ptr(known), Arc::as_ptr(job))) {
+        if !turn
+            .jobs
+            .iter()
+            .any(|known| std::ptr::addr_eq(Arc::as_ptr(known), Arc::as_ptr(job)))
+        {
             turn.room -= 1;
             turn.jobs.push_back(job.clone());
             turn.task.take().into_iter().for_each(Waker::wake);
@@ -62,15 +71,18 @@ pub fn defer<J: Job + 'static>(job: &Arc<J>) -> bool {
         true
     };
     // It fails while the thread ends.
-    TURN.try_with(|turn| add(&mut turn.borrow_mut())).unwrap_or(false)
+    TURN.try_with(|turn| add(&mut turn.borrow_mut()))
+        .unwrap_or(false)
 }
 
-/// Makes the thread of a single-threaded runtime take jobs. Its turn ends when the tasks have run that were runnable before
-/// the first job. Never completes.
+/// Makes the thread of a single-threaded runtime take jobs. Its turn ends when the tasks have run
+/// that were runnable before the first job. Never completes.
 pub async fn serve(thread: Thread) {
     poll_fn(|context| {
         run_jobs(thread);
-        TURN.with_borrow_mut(|turn| (turn.room, turn.task) = (JOBS_MAX, Some(context.waker().clone())));
+        TURN.with_borrow_mut(|turn| {
+            (turn.room, turn.task) = (JOBS_MAX, Some(context.waker().clone()))
+        });
         Poll::Pending
     })
     .await
@@ -92,7 +104,9 @@ pub fn refusing(work: impl FnOnce()) {
 }
 
 fn run_jobs(thread: Thread) {
-    while let Some((job, waiting)) = TURN.with_borrow_mut(|turn| Some((turn.jobs.pop_front()?, turn.jobs.len()))) {
+    while let Some((job, waiting)) =
+        TURN.with_borrow_mut(|turn| Some((turn.jobs.pop_front()?, turn.jobs.len())))
+    {
         let is_continued = job.is_continued();
         job.run(thread);
         if is_continued {
@@ -153,17 +167,32 @@ mod tests {
     #[test]
     fn a_continued_job_is_followed_by_its_own_jobs() {
         let order = Arc::<Mutex<Vec<u8>>>::default();
-        let steps =
-            [(1, true), (3, false), (4, true)].map(|(number, is_continued)| Step(order.clone(), number, is_continued));
-        turn(Thread::Io, || assert!(steps.into_iter().all(|step| defer(&Arc::new(step)))));
-        assert_eq!(*order.lock().expect("no test has panicked"), [1, 2, 3, 4, 5]);
+        let steps = [(1, true), (3, false), (4, true)]
+            .map(|(number, is_continued)| Step(order.clone(), number, is_continued));
+        turn(Thread::Io, || {
+            assert!(steps.into_iter().all(|step| defer(&Arc::new(step))))
+        });
+        assert_eq!(
+            *order.lock().expect("no test has panicked"),
+            [1, 2, 3, 4, 5]
+        );
     }
 
     #[test]
     fn a_turn_takes_few_jobs_even_if_they_make_new_ones() {
-        let job = Arc::new(Counter { repeats: true, ..Counter::default() });
+        let job = Arc::new(Counter {
+            repeats: true,
+            ..Counter::default()
+        });
         turn(Thread::Io, || assert!(defer(&job)));
         assert_eq!(job.runs.load(Relaxed), JOBS_MAX);
-        turn(Thread::Io, || assert_eq!((0..100).filter(|_| defer(&Arc::new(Counter::default()))).count(), JOBS_MAX));
+        turn(Thread::Io, || {
+            assert_eq!(
+                (0..100)
+                    .filter(|_| defer(&Arc::new(Counter::default())))
+                    .count(),
+                JOBS_MAX
+            )
+        });
     }
 }

@@ -1,11 +1,11 @@
-//! The failure detector: tracks which peers are up, unreachable or dead. Pure: timestamped events go in, state changes
-//! come out.
+//! The failure detector: tracks which peers are up, unreachable or dead. Pure: timestamped events
+//! go in, state changes come out.
 //!
 //! An *incarnation* is one lifetime of a node's process. Invariants:
-//! - An incarnation is declared `Dead` when a newer one has authenticated, when its own process reports that it has
-//!   ended, or when it has no stream and its address refuses a connection.
-//! - No state is final, because a firewall or a proxy refuses connections too. A peer is up as soon as it is heard
-//!   again, and whoever has acted on an earlier state must then serve it again.
+//! - An incarnation is declared `Dead` when a newer one has authenticated, when its own process
+//!   reports that it has ended, or when it has no stream and its address refuses a connection.
+//! - No state is final, because a firewall or a proxy refuses connections too. A peer is up as soon
+//!   as it is heard again, and whoever has acted on an earlier state must then serve it again.
 //! - A pause of this process (a suspended machine, a long stall) does not make peers unreachable.
 
 use std::collections::BTreeMap;
@@ -20,8 +20,8 @@ pub enum PeerState {
         /// The incarnation that is up.
         incarnation: u64,
     },
-    /// No bytes for [`Options::unreachable_after_ms`], or no stream for [`Options::disconnected_after_ms`]. The peer
-    /// may still be running.
+    /// No bytes for [`Options::unreachable_after_ms`], or no stream for
+    /// [`Options::disconnected_after_ms`]. The peer may still be running.
     Unreachable {
         /// The incarnation that is unreachable.
         incarnation: u64,
@@ -37,7 +37,9 @@ impl PeerState {
     /// The incarnation that this state refers to.
     pub fn incarnation(self) -> u64 {
         match self {
-            Self::Up { incarnation } | Self::Unreachable { incarnation } | Self::Dead { incarnation } => incarnation,
+            Self::Up { incarnation }
+            | Self::Unreachable { incarnation }
+            | Self::Dead { incarnation } => incarnation,
         }
     }
 
@@ -141,15 +143,20 @@ struct Peer {
 impl Liveness {
     /// Starts with no known peers.
     pub fn new(options: Options) -> Self {
-        Self { options, peers: BTreeMap::new(), ticked_ms: None }
+        Self {
+            options,
+            peers: BTreeMap::new(),
+            ticked_ms: None,
+        }
     }
 
     /// Refuses an incarnation older than the latest one seen.
     pub fn admit(&self, node: NodeId, incarnation: u64) -> Result<(), Stale> {
         match self.state(node) {
-            Some(state) if incarnation < state.incarnation() => {
-                Err(Stale { claimed: incarnation, seen: state.incarnation() })
-            }
+            Some(state) if incarnation < state.incarnation() => Err(Stale {
+                claimed: incarnation,
+                seen: state.incarnation(),
+            }),
             _ => Ok(()),
         }
     }
@@ -169,7 +176,8 @@ impl Liveness {
         self.peers.iter().map(|(node, peer)| (*node, peer.state))
     }
 
-    /// Handles one event. `now_ms` must be monotonic. Events of an outdated incarnation are ignored.
+    /// Handles one event. `now_ms` must be monotonic. Events of an outdated incarnation are
+    /// ignored.
     pub fn step(&mut self, now_ms: u64, event: Event, out: &mut Vec<Effect>) {
         match event {
             Event::Opened { node, incarnation } => self.opened(now_ms, node, incarnation, out),
@@ -183,7 +191,13 @@ impl Liveness {
                 if let Some(peer) = self.peers.get_mut(&node)
                     && peer.streams == 0
                 {
-                    peer.change(node, PeerState::Dead { incarnation: peer.state.incarnation() }, out);
+                    peer.change(
+                        node,
+                        PeerState::Dead {
+                            incarnation: peer.state.incarnation(),
+                        },
+                        out,
+                    );
                 }
             }
             Event::Ended { node, incarnation } => {
@@ -194,7 +208,11 @@ impl Liveness {
                     peer.change(node, PeerState::Dead { incarnation }, out);
                 }
             }
-            Event::Heard { node, incarnation, at_ms } => {
+            Event::Heard {
+                node,
+                incarnation,
+                at_ms,
+            } => {
                 if let Some(peer) = self.current(node, incarnation)
                     && at_ms > peer.heard_ms
                 {
@@ -207,8 +225,8 @@ impl Liveness {
 
     fn opened(&mut self, now_ms: u64, node: NodeId, incarnation: u64, out: &mut Vec<Effect>) {
         if self.state(node) == Some(PeerState::Dead { incarnation }) {
-            // The refusals came from the network, so the other dead peers are probably about to reconnect as well. One
-            // that has really ended is dead again after its next refusal.
+            // The refusals came from the network, so the other dead peers are probably about to
+            // reconnect as well. One that has really ended is dead again after its next refusal.
             for (other, peer) in self.peers.iter_mut().filter(|(other, _)| **other != node) {
                 if let PeerState::Dead { incarnation } = peer.state {
                     peer.change(*other, PeerState::Unreachable { incarnation }, out);
@@ -216,7 +234,12 @@ impl Liveness {
             }
         }
         let up = PeerState::Up { incarnation };
-        let opened = Peer { state: up, heard_ms: now_ms, streams: 1, broken_ms: now_ms };
+        let opened = Peer {
+            state: up,
+            heard_ms: now_ms,
+            streams: 1,
+            broken_ms: now_ms,
+        };
         let Some(peer) = self.peers.get_mut(&node) else {
             self.peers.insert(node, opened);
             out.push(Effect::Changed(node, up));
@@ -227,7 +250,13 @@ impl Liveness {
             return;
         }
         if incarnation > before {
-            peer.change(node, PeerState::Dead { incarnation: before }, out);
+            peer.change(
+                node,
+                PeerState::Dead {
+                    incarnation: before,
+                },
+                out,
+            );
             *peer = opened;
             out.push(Effect::Replaced(node));
             out.push(Effect::Changed(node, up));
@@ -241,14 +270,19 @@ impl Liveness {
     fn tick(&mut self, now_ms: u64, out: &mut Vec<Effect>) {
         let passed_ms = now_ms.saturating_sub(self.ticked_ms.unwrap_or(now_ms));
         self.ticked_ms = Some(now_ms);
-        let paused_ms = if passed_ms > self.options.own_pause_ms { passed_ms } else { 0 };
+        let paused_ms = if passed_ms > self.options.own_pause_ms {
+            passed_ms
+        } else {
+            0
+        };
         for (node, peer) in &mut self.peers {
             peer.heard_ms = peer.heard_ms.saturating_add(paused_ms).min(now_ms);
             peer.broken_ms = peer.broken_ms.saturating_add(paused_ms).min(now_ms);
             let incarnation = peer.state.incarnation();
-            let is_unheard = now_ms.saturating_sub(peer.heard_ms) > self.options.unreachable_after_ms;
-            let is_disconnected =
-                peer.streams == 0 && now_ms.saturating_sub(peer.broken_ms) > self.options.disconnected_after_ms;
+            let is_unheard =
+                now_ms.saturating_sub(peer.heard_ms) > self.options.unreachable_after_ms;
+            let is_disconnected = peer.streams == 0
+                && now_ms.saturating_sub(peer.broken_ms) > self.options.disconnected_after_ms;
             match peer.state {
                 PeerState::Up { .. } if is_unheard || is_disconnected => {
                     peer.change(*node, PeerState::Unreachable { incarnation }, out);
@@ -262,13 +296,19 @@ impl Liveness {
     }
 
     fn current(&mut self, node: NodeId, incarnation: u64) -> Option<&mut Peer> {
-        self.peers.get_mut(&node).filter(|peer| peer.state.incarnation() == incarnation)
+        self.peers
+            .get_mut(&node)
+            .filter(|peer| peer.state.incarnation() == incarnation)
     }
 }
 
 impl Peer {
     fn change(&mut self, node: NodeId, state: PeerState, out: &mut Vec<Effect>) {
-        assert_eq!(state.incarnation(), self.state.incarnation(), "a verdict is about the latest incarnation");
+        assert_eq!(
+            state.incarnation(),
+            self.state.incarnation(),
+            "a verdict is about the latest incarnation"
+        );
         if self.state != state {
             self.state = state;
             out.push(Effect::Changed(node, state));

@@ -1,9 +1,12 @@
-//! The storage for a node's groups: log entries, replica states and machine snapshots, in one [`LogStore`].
+//! The storage for a node's groups: log entries, replica states and machine snapshots, in one
+//! [`LogStore`].
 //!
-//! This module knows no Raft rules: the caller decides what to replace or remove. Entry payloads are opaque to it.
+//! This module knows no Raft rules: the caller decides what to replace or remove. Entry payloads
+//! are opaque to it.
 //!
 //! Invariants:
-//! - A read returns an entry, a state or a chunk exactly as it was written, or fails with an error that names it.
+//! - A read returns an entry, a state or a chunk exactly as it was written, or fails with an error
+//!   that names it.
 //! - A synced write survives a crash, and with it every write before it.
 //! - After a crash the store reflects a prefix of its writes, and never a partial write.
 
@@ -40,14 +43,31 @@ pub struct LogEntry {
 }
 
 impl From<LogEntry> for wire::LogEntry {
-    fn from(LogEntry { index, term, kind, data }: LogEntry) -> Self {
-        Self { index, term, kind: kind.into(), data, references: Vec::new() }
+    fn from(
+        LogEntry {
+            index,
+            term,
+            kind,
+            data,
+        }: LogEntry,
+    ) -> Self {
+        Self {
+            index,
+            term,
+            kind: kind.into(),
+            data,
+            references: Vec::new(),
+        }
     }
 }
 
 /// Names a range of the data of the entry at `index` to a peer.
 pub(crate) fn body_position(index: u64, range: Range<usize>) -> BodyPosition {
-    BodyPosition { index, offset: range.start as u32, len: range.len() as u32 }
+    BodyPosition {
+        index,
+        offset: range.start as u32,
+        len: range.len() as u32,
+    }
 }
 
 /// One change to the store. A list of them is carried out in order.
@@ -55,21 +75,24 @@ pub(crate) fn body_position(index: u64, range: Range<usize>) -> BodyPosition {
 pub enum Write {
     /// Stores entries, which ascend without gaps.
     ///
-    /// First removes all stored entries from the first new index up to `stored_last`. This truncates a conflicting
-    /// tail, even one that is longer than its replacement. Does nothing if `entries` is empty.
+    /// First removes all stored entries from the first new index up to `stored_last`. This
+    /// truncates a conflicting tail, even one that is longer than its replacement. Does nothing if
+    /// `entries` is empty.
     Append {
         /// The group that the entries belong to.
         group: GroupId,
-        /// Which copy of the group's log to append to. Each snapshot received from a leader starts a new copy.
+        /// Which copy of the group's log to append to. Each snapshot received from a leader starts
+        /// a new copy.
         generation: u32,
         /// The entries to store.
         entries: Vec<LogEntry>,
-        /// An upper bound for the indexes now stored in this generation; 0 if it is empty. Too high a value only costs
-        /// time. With too low a value, an overwritten entry can reappear when its replacement is removed.
+        /// An upper bound for the indexes now stored in this generation; 0 if it is empty. Too high
+        /// a value only costs time. With too low a value, an overwritten entry can reappear when
+        /// its replacement is removed.
         stored_last: u64,
     },
-    /// Stores an entry of an incoming snapshot or of a rebuild, which holds its [`bodies`] whether they are stored or not. It reads as
-    /// corrupt while one is missing.
+    /// Stores an entry of an incoming snapshot or of a rebuild, which holds its [`bodies`] whether
+    /// they are stored or not. It reads as corrupt while one is missing.
     AppendStripped {
         /// The group that the entry belongs to.
         group: GroupId,
@@ -95,7 +118,8 @@ pub enum Write {
         key: BodyKey,
         /// The bytes that the key names.
         data: Bytes,
-        /// The ranges of `data` that may be wrong. With any, the body is stored for a repair, and reads as corrupt.
+        /// The ranges of `data` that may be wrong. With any, the body is stored for a repair, and
+        /// reads as corrupt.
         holes: Vec<Range<usize>>,
     },
     /// Replaces the replica's state. The first one makes the group known to [`LogStore::groups`].
@@ -170,20 +194,33 @@ impl Write {
         }
     }
 
-    /// The approximate number of bytes that this write puts on disk, if none of its [`bodies`] is stored yet.
+    /// The approximate number of bytes that this write puts on disk, if none of its [`bodies`] is
+    /// stored yet.
     pub fn len(&self) -> usize {
         const RECORD: usize = 40;
         match self {
-            Self::Append { entries, .. } => entries.iter().map(|entry| RECORD + entry.data.len()).sum(),
+            Self::Append { entries, .. } => {
+                entries.iter().map(|entry| RECORD + entry.data.len()).sum()
+            }
             Self::State { state, .. } => RECORD + 8 * (state.voters.len() + state.learners.len()),
             Self::Remove { ranges, .. } => {
-                let entries = |range: &Range<u64>| range.end.saturating_sub(range.start).min(REMOVED_SINGLY_MAX);
-                ranges.iter().map(|range| RECORD * entries(range) as usize).sum()
+                let entries = |range: &Range<u64>| {
+                    range
+                        .end
+                        .saturating_sub(range.start)
+                        .min(REMOVED_SINGLY_MAX)
+                };
+                ranges
+                    .iter()
+                    .map(|range| RECORD * entries(range) as usize)
+                    .sum()
             }
             Self::Remains { remains, .. } => RECORD + remains.entry.data.len(),
             Self::AppendStripped { stripped, .. } => RECORD + stripped.len(),
             Self::SnapshotChunk { data, .. } | Self::Body { data, .. } => RECORD + data.len(),
-            Self::RemoveSnapshot { .. } | Self::DropGeneration { .. } | Self::DropGroup { .. } => RECORD,
+            Self::RemoveSnapshot { .. } | Self::DropGeneration { .. } | Self::DropGroup { .. } => {
+                RECORD
+            }
         }
     }
 
@@ -195,14 +232,14 @@ impl Write {
 
 /// Stores the data of a node's groups.
 ///
-/// Each list of writes is atomic. Writes take effect in call order, and are visible to reads as soon as the call
-/// returns. With `sync`, the write and all earlier ones are durable by then. Without it, a crash may undo the write
-/// together with all later ones. The outcome of a failed write is unknown: the caller must stop using the store and
-/// reopen it.
+/// Each list of writes is atomic. Writes take effect in call order, and are visible to reads as
+/// soon as the call returns. With `sync`, the write and all earlier ones are durable by then.
+/// Without it, a crash may undo the write together with all later ones. The outcome of a failed
+/// write is unknown: the caller must stop using the store and reopen it.
 ///
-/// Reads may run on any thread at any time. A single read sees a concurrent write completely or not at all; there is no
-/// isolation across calls. A group or generation that was never written reads as empty. Index ranges include their
-/// start and exclude their end.
+/// Reads may run on any thread at any time. A single read sees a concurrent write completely or not
+/// at all; there is no isolation across calls. A group or generation that was never written reads
+/// as empty. Index ranges include their start and exclude their end.
 pub trait LogStore: Send + Sync + 'static {
     /// Every group with a state, ascending.
     fn groups(&self) -> Result<Vec<GroupId>, Error>;
@@ -218,8 +255,8 @@ pub trait LogStore: Send + Sync + 'static {
 
     /// The stored entries in `range`, ascending. Missing entries are skipped.
     ///
-    /// Stops before the entry that would bring the sum of the data over `bytes_max`, or earlier if its record on the
-    /// disk would. Returns at least one entry if the range holds any.
+    /// Stops before the entry that would bring the sum of the data over `bytes_max`, or earlier if
+    /// its record on the disk would. Returns at least one entry if the range holds any.
     fn entries(
         &self,
         group: GroupId,
@@ -229,16 +266,28 @@ pub trait LogStore: Send + Sync + 'static {
     ) -> Result<Vec<LogEntry>, Error>;
 
     /// Reads the entry at `index`; `None` if it is not stored.
-    fn entry(&self, group: GroupId, generation: u32, index: u64) -> Result<Option<LogEntry>, Error>;
+    fn entry(&self, group: GroupId, generation: u32, index: u64)
+    -> Result<Option<LogEntry>, Error>;
 
-    /// Like [`LogStore::entry`], but pending if that might wait for a disk. The default suits a store without one.
-    fn entry_from_memory(&self, group: GroupId, generation: u32, index: u64) -> Poll<Result<Option<LogEntry>, Error>> {
+    /// Like [`LogStore::entry`], but pending if that might wait for a disk. The default suits a
+    /// store without one.
+    fn entry_from_memory(
+        &self,
+        group: GroupId,
+        generation: u32,
+        index: u64,
+    ) -> Poll<Result<Option<LogEntry>, Error>> {
         Poll::Ready(self.entry(group, generation, index))
     }
 
-    /// Like [`LogStore::entry`], without reading the shared bodies. The defaults of this and the next four methods suit
-    /// a store that shares none.
-    fn stripped_entry(&self, group: GroupId, generation: u32, index: u64) -> Result<Option<Stripped>, Error> {
+    /// Like [`LogStore::entry`], without reading the shared bodies. The defaults of this and the
+    /// next four methods suit a store that shares none.
+    fn stripped_entry(
+        &self,
+        group: GroupId,
+        generation: u32,
+        index: u64,
+    ) -> Result<Option<Stripped>, Error> {
         Ok(self.entry(group, generation, index)?.map(Stripped::from))
     }
 
@@ -250,12 +299,21 @@ pub trait LogStore: Send + Sync + 'static {
         range: Range<u64>,
         bytes_max: usize,
     ) -> Result<Vec<Stripped>, Error> {
-        Ok(self.entries(group, generation, range, bytes_max)?.into_iter().map(Stripped::from).collect())
+        Ok(self
+            .entries(group, generation, range, bytes_max)?
+            .into_iter()
+            .map(Stripped::from)
+            .collect())
     }
 
-    /// What is intact of a corrupt entry, with its [outline](remains::outline); `None` if nothing is known to be. Fails only
-    /// with an error of the device.
-    fn remains(&self, _group: GroupId, _generation: u32, _index: u64) -> Result<Option<Remains>, Error> {
+    /// What is intact of a corrupt entry, with its [outline](remains::outline); `None` if nothing
+    /// is known to be. Fails only with an error of the device.
+    fn remains(
+        &self,
+        _group: GroupId,
+        _generation: u32,
+        _index: u64,
+    ) -> Result<Option<Remains>, Error> {
         Ok(None)
     }
 
@@ -278,15 +336,18 @@ pub trait LogStore: Send + Sync + 'static {
         number: u32,
     ) -> Result<Option<Bytes>, Error>;
 
-    /// Carries out `writes` in order: all or nothing. An empty list with `sync` makes earlier writes durable.
+    /// Carries out `writes` in order: all or nothing. An empty list with `sync` makes earlier
+    /// writes durable.
     fn write(&self, writes: &[Write], sync: bool) -> Result<(), Error>;
 
-    /// The size in bytes that one call of [`LogStore::write`] should not exceed, unless a single request is larger.
+    /// The size in bytes that one call of [`LogStore::write`] should not exceed, unless a single
+    /// request is larger.
     fn batch_bytes_max(&self) -> usize {
         usize::MAX
     }
 
-    /// Whether background work lags so far behind that further large writes would stall all writes. Ends by itself.
+    /// Whether background work lags so far behind that further large writes would stall all writes.
+    /// Ends by itself.
     fn is_congested(&self) -> bool {
         false
     }
@@ -295,7 +356,8 @@ pub trait LogStore: Send + Sync + 'static {
     fn disk_usage(&self) -> Result<u64, Error>;
 }
 
-/// The node that owns a store. Recorded when the store is created, and checked whenever it is opened.
+/// The node that owns a store. Recorded when the store is created, and checked whenever it is
+/// opened.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
     /// The cluster's name.
@@ -339,7 +401,8 @@ pub enum Error {
     },
     /// The store belongs to another cluster or node.
     #[error(
-        "the data directory {path} belongs to node {:?} of cluster {:?}, not to node {:?} of cluster {:?}",
+        "the data directory {path} belongs to node {:?} of cluster {:?}, not to node {:?} of \
+         cluster {:?}",
         found.node, found.cluster, expected.node, expected.cluster
     )]
     WrongIdentity {
@@ -410,10 +473,17 @@ pub enum Error {
 impl Error {
     /// Whether stored data is corrupt or missing, so that opening the store again would not help.
     pub fn is_damage(&self) -> bool {
-        matches!(self, Self::Missing { .. } | Self::Damaged { .. } | Self::Corrupt { .. } | Self::CorruptRecord { .. })
+        matches!(
+            self,
+            Self::Missing { .. }
+                | Self::Damaged { .. }
+                | Self::Corrupt { .. }
+                | Self::CorruptRecord { .. }
+        )
     }
 
-    /// The group whose running replica can repair this by itself; `None` if the store as a whole has failed.
+    /// The group whose running replica can repair this by itself; `None` if the store as a whole
+    /// has failed.
     pub fn repairable_by(&self) -> Option<GroupId> {
         match self {
             Self::Missing { group, .. }

@@ -1,5 +1,5 @@
-//! Prometheus metrics of the waits in groups, the log and the peer links. They count for the whole process, and nothing
-//! decides by them. `README.md` says which mechanism each belongs to.
+//! Prometheus metrics of the waits in groups, the log and the peer links. They count for the whole
+//! process, and nothing decides by them. `README.md` says which mechanism each belongs to.
 
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,8 +9,10 @@ use prometheus::core::Collector;
 use prometheus::{Counter, Gauge, Histogram, HistogramOpts, IntCounter, IntGauge};
 
 /// The bounds of histograms of times, in seconds.
-const SECONDS: [f64; 15] =
-    [0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
+const SECONDS: [f64; 15] = [
+    0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0,
+    10.0,
+];
 /// The newest time makes up one part in this many of [`Times::recent`].
 const RECENT: u64 = 16;
 
@@ -43,16 +45,23 @@ pub struct Metrics {
 
 impl Metrics {
     fn new() -> Self {
-        let batch_bytes = HistogramOpts::new("warren_log_batch_bytes", "Size of a synced write to the log");
+        let batch_bytes = HistogramOpts::new(
+            "warren_log_batch_bytes",
+            "Size of a synced write to the log",
+        );
         Self {
-            sync: Times::new("warren_log_sync_seconds", "Time of a synced write to the log"),
+            sync: Times::new(
+                "warren_log_sync_seconds",
+                "Time of a synced write to the log",
+            ),
             read: Times::new(
                 "warren_log_read_seconds",
                 "Time of a read of log entries from the disk, with its wait for a thread",
             ),
             commit: Times::new(
                 "warren_commit_seconds",
-                "Time from a leader's proposal until a majority has it, sampled one at a time in each group",
+                "Time from a leader's proposal until a majority has it, sampled one at a time in \
+                 each group",
             ),
             corrections: register(IntCounter::new(
                 "warren_store_corrections_total",
@@ -60,7 +69,8 @@ impl Metrics {
             )),
             garbage_bytes: register(IntGauge::new(
                 "warren_store_garbage_bytes",
-                "Space in the store's files of messages that is no longer needed, and not freed yet",
+                "Space in the store's files of messages that is no longer needed, and not freed \
+                 yet",
             )),
             copied_bytes: register(IntCounter::new(
                 "warren_store_copied_bytes_total",
@@ -75,11 +85,13 @@ impl Metrics {
             )),
             write_age_seconds: register(Gauge::new(
                 "warren_log_write_age_seconds",
-                "Time for which the running write to the log has lasted, beyond what its size explains",
+                "Time for which the running write to the log has lasted, beyond what its size \
+                 explains",
             )),
             stall_seconds: register(Counter::new(
                 "warren_log_stall_seconds_total",
-                "Time for which busy groups could not write, because the store's flushes or its upkeep lagged",
+                "Time for which busy groups could not write, because the store's flushes or its \
+                 upkeep lagged",
             )),
             elections: register(IntCounter::new(
                 "warren_elections_won_total",
@@ -87,15 +99,18 @@ impl Metrics {
             )),
             repairs: register(IntCounter::new(
                 "warren_replica_repairs_total",
-                "Times that a running replica on this node could not read its log, and began to repair it",
+                "Times that a running replica on this node could not read its log, and began to \
+                 repair it",
             )),
             spare_bytes: register(IntGauge::new(
                 "warren_log_spare_bytes",
-                "Estimated size of the log entries that this node only keeps so that other replicas can catch up",
+                "Estimated size of the log entries that this node only keeps so that other \
+                 replicas can catch up",
             )),
             discarded_logs: register(IntCounter::new(
                 "warren_replica_discarded_logs_total",
-                "Times that a replica on this node has discarded its old log to make room for a snapshot",
+                "Times that a replica on this node has discarded its old log to make room for a \
+                 snapshot",
             )),
             peer_link_full: register(IntCounter::new(
                 "warren_peer_link_full_total",
@@ -125,7 +140,9 @@ impl Times {
     /// Creates and registers the histogram.
     pub fn new(name: &str, help: &str) -> Self {
         Self {
-            histogram: register(Histogram::with_opts(HistogramOpts::new(name, help).buckets(SECONDS.into()))),
+            histogram: register(Histogram::with_opts(
+                HistogramOpts::new(name, help).buckets(SECONDS.into()),
+            )),
             recent_us: AtomicU64::new(0),
         }
     }
@@ -134,8 +151,15 @@ impl Times {
     pub fn observe(&self, time: Duration) {
         self.histogram.observe(time.as_secs_f64());
         // If two threads do this at once, the average misses one of their times.
-        let (us, before) = (time.as_micros() as u64, self.recent_us.load(Ordering::Relaxed));
-        let average = if before == 0 { us } else { (before * (RECENT - 1) + us) / RECENT };
+        let (us, before) = (
+            time.as_micros() as u64,
+            self.recent_us.load(Ordering::Relaxed),
+        );
+        let average = if before == 0 {
+            us
+        } else {
+            (before * (RECENT - 1) + us) / RECENT
+        };
         self.recent_us.store(average, Ordering::Relaxed);
     }
 

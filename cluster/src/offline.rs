@@ -1,5 +1,5 @@
-//! Offline access to the replicas in a stopped node's data directory. An operator's tools use it to read them, and for
-//! forced recovery after quorum loss.
+//! Offline access to the replicas in a stopped node's data directory. An operator's tools use it to
+//! read them, and for forced recovery after quorum loss.
 
 use crate::group::{Error, forced_recovery};
 use crate::log::{self, LogStore, ReplicaState};
@@ -19,12 +19,14 @@ impl OfflineStore {
         Self { store, versions }
     }
 
-    /// The stored state of the group's replica. `None` if the store has no replica of the group, or only a tombstone.
+    /// The stored state of the group's replica. `None` if the store has no replica of the group, or
+    /// only a tombstone.
     pub fn state(&self, group: GroupId) -> Result<Option<ReplicaState>, log::Error> {
         Ok(self.store.state(group)?.filter(|state| !state.removed))
     }
 
-    /// Applies the replica's whole log to `machine`, including uncommitted entries. Returns whether the replica exists.
+    /// Applies the replica's whole log to `machine`, including uncommitted entries. Returns whether
+    /// the replica exists.
     pub fn replay<M: Machine>(&self, group: GroupId, machine: &mut M) -> Result<bool, Error> {
         let Some(state) = self.state(group)? else {
             return Ok(false);
@@ -33,9 +35,14 @@ impl OfflineStore {
         Ok(true)
     }
 
-    /// Performs a forced recovery offline: when the node next starts, the group consists of `voters`. See
-    /// [`forced_recovery`](crate::group::forced_recovery).
-    pub fn recover(&self, group: GroupId, voters: &[NodeId], placement_epoch: u64) -> Result<(), log::Error> {
+    /// Performs a forced recovery offline: when the node next starts, the group consists of
+    /// `voters`. See [`forced_recovery`](crate::group::forced_recovery).
+    pub fn recover(
+        &self,
+        group: GroupId,
+        voters: &[NodeId],
+        placement_epoch: u64,
+    ) -> Result<(), log::Error> {
         let state = self.store.state(group)?.unwrap_or_default();
         let writes = forced_recovery::recovery_writes(&state, group, voters, placement_epoch);
         self.store.write(&writes, true)

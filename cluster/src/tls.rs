@@ -1,8 +1,8 @@
 //! TLS credentials from files: loaded and validated at startup, and reloaded when the files change.
 //!
-//! New connections get the current context from [`Credentials`]; open connections keep theirs.
-//! If the changed files are invalid or do not match, the previous credentials stay in use. Private keys are only held
-//! in memory and never appear in errors.
+//! New connections get the current context from [`Credentials`]; open connections keep theirs. If
+//! the changed files are invalid or do not match, the previous credentials stay in use. Private
+//! keys are only held in memory and never appear in errors.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -21,7 +21,8 @@ pub use warren_proto::tls::Settings;
 mod context;
 mod verify;
 
-/// Maximum number of refusals that [`Credentials::accept`] logs between two calls of [`Credentials::reload`].
+/// Maximum number of refusals that [`Credentials::accept`] logs between two calls of
+/// [`Credentials::reload`].
 const REFUSALS_MAX: usize = 100;
 
 /// Why credentials cannot be used.
@@ -52,7 +53,10 @@ pub enum Error {
 }
 
 fn unfit(path: &Path, reason: impl fmt::Display) -> Error {
-    Error::Unfit { path: path.to_owned(), reason: reason.to_string() }
+    Error::Unfit {
+        path: path.to_owned(),
+        reason: reason.to_string(),
+    }
 }
 
 /// A reloadable TLS context; see the module's documentation. Clones share it.
@@ -76,19 +80,30 @@ impl Credentials {
     pub fn read(settings: Settings) -> Result<Self, Error> {
         if settings.verify_peer && settings.ca_file.is_none() {
             let path = settings.cert_file.unwrap_or_default();
-            return Err(unfit(&path, "is given without the authorities that callers need"));
+            return Err(unfit(
+                &path,
+                "is given without the authorities that callers need",
+            ));
         }
         Self::new(context::fingerprint(&settings)?, settings)
     }
 
-    /// Loads the files for outgoing connections only, which may trust the system's authorities. Does blocking IO.
+    /// Loads the files for outgoing connections only, which may trust the system's authorities.
+    /// Does blocking IO.
     pub fn read_for_client(settings: Settings) -> Result<Self, Error> {
         Self::new([0; 32], settings)
     }
 
     fn new(seen: [u8; 32], settings: Settings) -> Result<Self, Error> {
         let current = ArcSwap::from_pointee(context::build(&settings)?);
-        Ok(Self { inner: Arc::new(Inner { settings, current, seen: Mutex::new(seen), refusals: Mutex::default() }) })
+        Ok(Self {
+            inner: Arc::new(Inner {
+                settings,
+                current,
+                seen: Mutex::new(seen),
+                refusals: Mutex::default(),
+            }),
+        })
     }
 
     /// The TLS session for a new connection.
@@ -98,13 +113,25 @@ impl Credentials {
         Ok(session)
     }
 
-    /// Performs the server's handshake, and logs a refused certificate. Errors are those of [`failure`].
-    pub async fn accept<S: AsyncRead + AsyncWrite + Unpin>(self, socket: S) -> io::Result<Stream<S>> {
+    /// Performs the server's handshake, and logs a refused certificate. Errors are those of
+    /// [`failure`].
+    pub async fn accept<S: AsyncRead + AsyncWrite + Unpin>(
+        self,
+        socket: S,
+    ) -> io::Result<Stream<S>> {
         let mut stream = Stream::new(self.session()?, socket)?;
         let outcome = Pin::new(&mut stream).accept().await;
         clear_errors();
-        if let Some(error) = outcome.as_ref().err().and_then(|error| refusal(stream.ssl(), error)) {
-            let mut logged = self.inner.refusals.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(error) = outcome
+            .as_ref()
+            .err()
+            .and_then(|error| refusal(stream.ssl(), error))
+        {
+            let mut logged = self
+                .inner
+                .refusals
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner);
             if logged.len() < REFUSALS_MAX && logged.insert(error.clone()) {
                 tracing::warn!(%error, "a client's TLS failed");
             }
@@ -113,20 +140,33 @@ impl Credentials {
         Ok(stream)
     }
 
-    /// Performs the client's handshake with `host`, a name or an IP address. Errors are those of [`failure`].
-    pub async fn connect<S: AsyncRead + AsyncWrite + Unpin>(&self, host: &str, socket: S) -> io::Result<Stream<S>> {
+    /// Performs the client's handshake with `host`, a name or an IP address. Errors are those of
+    /// [`failure`].
+    pub async fn connect<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        host: &str,
+        socket: S,
+    ) -> io::Result<Stream<S>> {
         let named = self.inner.settings.server_name.as_deref();
         let indicates = named != Some("disable");
-        let name = named.filter(|_| indicates).unwrap_or(host).trim_end_matches('.');
+        let name = named
+            .filter(|_| indicates)
+            .unwrap_or(host)
+            .trim_end_matches('.');
         // OpenSSL would not verify an empty name, and takes a leading dot for a wildcard.
         if name.is_empty() || name.starts_with('.') || name.contains('\0') {
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, "a host that no certificate can name"));
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidInput,
+                "a host that no certificate can name",
+            ));
         }
         let mut session = self.session()?;
         if let Ok(address) = name.parse() {
             session.param_mut().set_ip(address)?;
         } else {
-            session.param_mut().set_hostflags(X509CheckFlags::NO_PARTIAL_WILDCARDS);
+            session
+                .param_mut()
+                .set_hostflags(X509CheckFlags::NO_PARTIAL_WILDCARDS);
             session.param_mut().set_host(name)?;
             if indicates {
                 session.set_hostname(name)?;
@@ -141,21 +181,43 @@ impl Credentials {
 
     /// The certificate in use, in DER; empty if there is none.
     pub fn certificate(&self) -> Vec<u8> {
-        self.inner.current.load().certificate().and_then(|own| own.to_der().ok()).unwrap_or_default()
+        self.inner
+            .current
+            .load()
+            .certificate()
+            .and_then(|own| own.to_der().ok())
+            .unwrap_or_default()
     }
 
     /// The certificate's file; empty if there is none.
     pub fn cert_file(&self) -> &Path {
-        self.inner.settings.cert_file.as_deref().unwrap_or_else(|| Path::new(""))
+        self.inner
+            .settings
+            .cert_file
+            .as_deref()
+            .unwrap_or_else(|| Path::new(""))
     }
 
-    /// Reloads the credentials if the files have changed, and returns whether it did. After an error the old
-    /// credentials stay in use, and the same invalid contents are not reported again. Does blocking IO.
+    /// Reloads the credentials if the files have changed, and returns whether it did. After an
+    /// error the old credentials stay in use, and the same invalid contents are not reported again.
+    /// Does blocking IO.
     pub fn reload(&self) -> Result<bool, Error> {
-        let Inner { settings, current, seen, refusals } = &*self.inner;
-        refusals.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        let Inner {
+            settings,
+            current,
+            seen,
+            refusals,
+        } = &*self.inner;
+        refusals
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clear();
         let found = context::fingerprint(settings)?;
-        if std::mem::replace(&mut *seen.lock().unwrap_or_else(PoisonError::into_inner), found) == found {
+        if std::mem::replace(
+            &mut *seen.lock().unwrap_or_else(PoisonError::into_inner),
+            found,
+        ) == found
+        {
             return Ok(false);
         }
         current.store(Arc::new(context::build(settings)?));
@@ -163,30 +225,45 @@ impl Credentials {
     }
 }
 
-/// Explains an error of a TLS session. The kind is `InvalidData` if TLS has failed, and not the socket.
+/// Explains an error of a TLS session. The kind is `InvalidData` if TLS has failed, and not the
+/// socket.
 pub fn failure(session: &SslRef, error: ssl::Error) -> io::Error {
     match refusal(session, &error).or_else(|| error.ssl_error().map(reasons)) {
         Some(text) => io::Error::new(io::ErrorKind::InvalidData, text),
-        None => error.into_io_error().unwrap_or_else(|_| io::ErrorKind::UnexpectedEof.into()),
+        None => error
+            .into_io_error()
+            .unwrap_or_else(|_| io::ErrorKind::UnexpectedEof.into()),
     }
 }
 
-/// Empties this thread's queue of OpenSSL errors. Parsing and verifying may leave some there even if they succeed, and
-/// OpenSSL would attribute them to the next connection that has to wait for its socket.
+/// Empties this thread's queue of OpenSSL errors. Parsing and verifying may leave some there even
+/// if they succeed, and OpenSSL would attribute them to the next connection that has to wait for
+/// its socket.
 pub fn clear_errors() {
     drop(ErrorStack::get());
 }
 
 fn refusal(session: &SslRef, error: &ssl::Error) -> Option<String> {
-    session.ex_data(*verify::REFUSAL)?.get().cloned().or_else(|| {
-        // A client's certificate may be valid, but have a key that the handshake cannot use.
-        let leaf = session.peer_certificate().filter(|_| session.is_server() && session.peer_finished(&mut []) == 0)?;
-        Some(verify::refusal(&leaf, &reasons(error.ssl_error()?)))
-    })
+    session
+        .ex_data(*verify::REFUSAL)?
+        .get()
+        .cloned()
+        .or_else(|| {
+            // A client's certificate may be valid, but have a key that the handshake cannot use.
+            let leaf = session
+                .peer_certificate()
+                .filter(|_| session.is_server() && session.peer_finished(&mut []) == 0)?;
+            Some(verify::refusal(&leaf, &reasons(error.ssl_error()?)))
+        })
 }
 
 fn reasons(stack: &ErrorStack) -> String {
-    stack.errors().iter().filter_map(openssl::error::Error::reason).collect::<Vec<_>>().join(": ")
+    stack
+        .errors()
+        .iter()
+        .filter_map(openssl::error::Error::reason)
+        .collect::<Vec<_>>()
+        .join(": ")
 }
 
 #[cfg(test)]

@@ -1,11 +1,13 @@
 //! Peer links: envelopes of opaque bytes, snapshots, and the operator's calls.
 //!
-//! This layer only knows node ids and mailbox numbers; an envelope's payload is opaque to it. Invariants:
+//! This layer only knows node ids and mailbox numbers; an envelope's payload is opaque to it.
+//! Invariants:
 //! - Nothing from a peer is delivered until the peer has authenticated with the cluster secret.
-//! - The envelopes of one [`Flow`] arrive in the order they were sent. If one is lost, each end that is still running
-//!   gets an [`Inbox::peer_link_reset`].
+//! - The envelopes of one [`Flow`] arrive in the order they were sent. If one is lost, each end
+//!   that is still running gets an [`Inbox::peer_link_reset`].
 //! - Nothing more is delivered from an incarnation that is `Dead`.
-//! - Everything is bounded: send queues, input from unauthenticated connections, snapshots in flight.
+//! - Everything is bounded: send queues, input from unauthenticated connections, snapshots in
+//!   flight.
 
 mod admin;
 mod dictionary;
@@ -27,7 +29,9 @@ use std::ops::Range;
 use bytes::Bytes;
 pub use warren_proto::transport::BodyPosition;
 
-pub use self::admin::{AdminAnswer, AdminError, AdminHandler, AdminItem, AdminRowError, AdminRows, admin_call};
+pub use self::admin::{
+    AdminAnswer, AdminError, AdminHandler, AdminItem, AdminRowError, AdminRows, admin_call,
+};
 pub use self::grpc::{Bound, GrpcTransport, Handle};
 pub use self::membership::{Introduction, Membership, MembershipView, Relation};
 pub use self::send_queue::Flow;
@@ -37,8 +41,8 @@ use crate::version::Versions;
 use crate::{GroupId, NodeId};
 pub use warren_proto::transport::{LogEntry, SnapshotEnd};
 
-/// The size limit for an envelope's payload and for a snapshot part, in bytes. It fits the largest message that a
-/// client may publish (512 MiB) plus overhead.
+/// The size limit for an envelope's payload and for a snapshot part, in bytes. It fits the largest
+/// message that a client may publish (512 MiB) plus overhead.
 pub const PAYLOAD_LEN_MAX: usize = 600 << 20;
 
 /// This node's identity, as used in the handshake.
@@ -58,8 +62,8 @@ pub struct Identity {
     pub address: String,
     /// This node's view of the cluster, which it sends in every handshake.
     pub membership: Membership,
-    /// The format version that this node supports, and the one that the cluster has agreed on. A peer that does not
-    /// support the agreed version is refused.
+    /// The format version that this node supports, and the one that the cluster has agreed on. A
+    /// peer that does not support the agreed version is refused.
     pub versions: Versions,
     /// The shared secret with which the cluster's nodes authenticate.
     pub secret: Secret,
@@ -71,8 +75,8 @@ pub struct Identity {
 
 /// The cluster secret. Never shown, never sent.
 ///
-/// An attacker who has recorded a handshake can brute-force the secret offline, so it must be long and random (32
-/// random bytes), not a password.
+/// An attacker who has recorded a handshake can brute-force the secret offline, so it must be long
+/// and random (32 random bytes), not a password.
 #[derive(Clone)]
 pub struct Secret(Bytes);
 
@@ -130,49 +134,59 @@ pub struct Envelope {
     pub port: Port,
     /// The id of the destination mailbox within `port`.
     pub to: u64,
-    /// The bytes for the mailbox, at most [`PAYLOAD_LEN_MAX`]. A received payload has a buffer of its own.
+    /// The bytes for the mailbox, at most [`PAYLOAD_LEN_MAX`]. A received payload has a buffer of
+    /// its own.
     pub payload: Bytes,
 }
 
-/// Finds the ranges of an envelope's payload that other envelopes probably have too, in ascending order. A peer link sends
-/// those once. A wrong answer only costs time: payloads always arrive as they were sent.
+/// Finds the ranges of an envelope's payload that other envelopes probably have too, in ascending
+/// order. A peer link sends those once. A wrong answer only costs time: payloads always arrive as
+/// they were sent.
 pub type SharedParts = fn(&Envelope) -> Vec<Range<usize>>;
 
 /// Receives incoming envelopes and events about peers.
 ///
-/// All methods except [`Inbox::snapshot_begin`] and [`Inbox::peer_link_writable`] are called on the transport's thread, one
-/// at a time. Only the former may block, because that thread tracks the liveness of all peers.
+/// All methods except [`Inbox::snapshot_begin`] and [`Inbox::peer_link_writable`] are called on the
+/// transport's thread, one at a time. Only the former may block, because that thread tracks the
+/// liveness of all peers.
 pub trait Inbox: Send + Sync + 'static {
-    /// Delivers an envelope from an authenticated peer. The inbox drops envelopes that it cannot accept.
+    /// Delivers an envelope from an authenticated peer. The inbox drops envelopes that it cannot
+    /// accept.
     fn deliver(&self, from: NodeId, envelope: Envelope);
 
-    /// The peer's state changed. The first call follows the peer's first handshake. A restart is reported as `Dead` for
-    /// the old incarnation, then `peer_link_reset`, then `Up`.
+    /// The peer's state changed. The first call follows the peer's first handshake. A restart is
+    /// reported as `Dead` for the old incarnation, then `peer_link_reset`, then `Up`.
     fn peer_changed(&self, node: NodeId, state: PeerState);
 
-    /// Envelopes to or from `node` may have been lost. Envelopes that [`Transport::send`] accepts after this call
-    /// arrive in order, or else this method is called again on both nodes. Each node gets a call when its end of the
-    /// stream closes. The receiver gets one more when the next stream opens, because the sender may have noticed the
-    /// break later.
+    /// Envelopes to or from `node` may have been lost. Envelopes that [`Transport::send`] accepts
+    /// after this call arrive in order, or else this method is called again on both nodes. Each
+    /// node gets a call when its end of the stream closes. The receiver gets one more when the next
+    /// stream opens, because the sender may have noticed the break later.
     fn peer_link_reset(&self, node: NodeId);
 
-    /// The peer link to the given node has opened, or has room again after a send was refused as full.
+    /// The peer link to the given node has opened, or has room again after a send was refused as
+    /// full.
     fn peer_link_writable(&self, _node: NodeId) {}
 
     /// An authenticated peer reports that the cluster has permanently removed this node.
     fn forgotten(&self, _reason: String) {}
 
-    /// Another node, not necessarily a known peer, has authenticated on a peer link and sent its view of the cluster.
-    /// Called for every incoming and outgoing peer link stream.
+    /// Another node, not necessarily a known peer, has authenticated on a peer link and sent its
+    /// view of the cluster. Called for every incoming and outgoing peer link stream.
     fn introduced(&self, _peer: Introduction) {}
 
     /// A peer offers a snapshot. Called, like the sink's methods, on a thread that may block.
-    fn snapshot_begin(&self, from: NodeId, offer: SnapshotOffer) -> Result<Box<dyn SnapshotSink>, Refused>;
+    fn snapshot_begin(
+        &self,
+        from: NodeId,
+        offer: SnapshotOffer,
+    ) -> Result<Box<dyn SnapshotSink>, Refused>;
 }
 
 /// Sends to other nodes. Never blocks.
 pub trait Transport: Send + Sync {
-    /// Queues the envelope for the given node. While the peer link is down, the send queue's limits are much lower.
+    /// Queues the envelope for the given node. While the peer link is down, the send queue's limits
+    /// are much lower.
     fn send(&self, to: NodeId, envelope: Envelope) -> Result<(), SendError>;
 
     /// All peers that have authenticated since this node started, ordered by id.
@@ -181,8 +195,8 @@ pub trait Transport: Send + Sync {
     /// Replaces the set of peers. Peer links to unchanged peers stay open; all others are closed.
     fn set_peers(&self, _peers: Vec<Peer>) {}
 
-    /// Replaces the set of permanently removed nodes. If such a node connects with a data directory id up to the given
-    /// one, it is told that it was removed.
+    /// Replaces the set of permanently removed nodes. If such a node connects with a data directory
+    /// id up to the given one, it is told that it was removed.
     fn set_forgotten(&self, _forgotten: BTreeMap<NodeId, u64>) {}
 
     /// Starts to send a snapshot; its outcome goes to [`OutgoingSnapshot::done`].
@@ -192,8 +206,8 @@ pub trait Transport: Send + Sync {
 /// Why an envelope was refused. Returns the envelope to the caller.
 #[derive(Debug, thiserror::Error)]
 pub enum SendError {
-    /// The send queue is full, possibly because the peer link is down. [`Inbox::peer_link_writable`] signals when to
-    /// retry.
+    /// The send queue is full, possibly because the peer link is down.
+    /// [`Inbox::peer_link_writable`] signals when to retry.
     #[error("the peer link's send queue is full")]
     Full(Envelope),
     /// The payload is longer than [`PAYLOAD_LEN_MAX`], so a retry cannot succeed.
@@ -234,8 +248,8 @@ pub struct SnapshotOffer {
     pub message: Bytes,
 }
 
-/// A snapshot to send. Its parts are produced one at a time, as fast as the peer reads them, on a thread that may
-/// block.
+/// A snapshot to send. Its parts are produced one at a time, as fast as the peer reads them, on a
+/// thread that may block.
 pub struct OutgoingSnapshot {
     /// The group that the snapshot belongs to.
     pub group: GroupId,
@@ -243,10 +257,11 @@ pub struct OutgoingSnapshot {
     pub message: Bytes,
     /// The parts in order; an error aborts the transfer.
     pub chunks: Box<dyn Iterator<Item = Result<SnapshotPart, BoxError>> + Send>,
-    /// Reads the shared bodies that the receiver asks for, on that thread. See [`SnapshotSink::bodies`].
+    /// Reads the shared bodies that the receiver asks for, on that thread. See
+    /// [`SnapshotSink::bodies`].
     pub bodies: ReadBodies,
-    /// Receives the transfer's outcome. Called once, on any thread, and must not block. `Ok` means that the peer's sink
-    /// has finished.
+    /// Receives the transfer's outcome. Called once, on any thread, and must not block. `Ok` means
+    /// that the peer's sink has finished.
     pub done: Box<dyn FnOnce(Result<(), SnapshotError>) + Send>,
 }
 
@@ -255,7 +270,8 @@ pub type ReadBodies = Box<dyn Fn(&[BodyPosition]) -> Result<Vec<Bytes>, BoxError
 
 /// Receives an incoming snapshot. All methods may block.
 ///
-/// If a sink is dropped before `finish`, the transfer was aborted, and the sink discards its staged data.
+/// If a sink is dropped before `finish`, the transfer was aborted, and the sink discards its staged
+/// data.
 pub trait SnapshotSink: Send {
     /// The next chunk of the machine's state.
     fn state(&mut self, chunk: Bytes) -> Result<(), BoxError>;
@@ -263,14 +279,16 @@ pub trait SnapshotSink: Send {
     /// Receives the next log entries that accompany the snapshot.
     fn entries(&mut self, entries: Vec<LogEntry>) -> Result<(), BoxError>;
 
-    /// After the last entries: the next shared bodies that the node lacks. Empty once it has all of them.
+    /// After the last entries: the next shared bodies that the node lacks. Empty once it has all of
+    /// them.
     fn wanted(&mut self) -> Vec<BodyPosition>;
 
-    /// Receives the bodies that were wanted last. One is empty if the sender has removed its entry meanwhile.
+    /// Receives the bodies that were wanted last. One is empty if the sender has removed its entry
+    /// meanwhile.
     fn bodies(&mut self, bodies: Vec<Bytes>) -> Result<(), BoxError>;
 
-    /// All parts have arrived, and they match the totals in `end`. If this returns `Ok`, the transfer is acknowledged
-    /// to the sender.
+    /// All parts have arrived, and they match the totals in `end`. If this returns `Ok`, the
+    /// transfer is acknowledged to the sender.
     fn finish(self: Box<Self>, end: SnapshotEnd) -> Result<(), BoxError>;
 }
 
@@ -288,7 +306,8 @@ pub enum SnapshotError {
     /// No such node is configured.
     #[error("no such peer")]
     NoPeer,
-    /// The peer could not be reached, or the stream broke. Retry later; the peer may have installed it.
+    /// The peer could not be reached, or the stream broke. Retry later; the peer may have installed
+    /// it.
     #[error("the stream to node {0} broke: {1}")]
     Broken(String, String),
     /// The transfer made no progress for a long time.
@@ -310,7 +329,8 @@ pub enum SnapshotError {
 pub struct Options {
     /// A peer counts as unreachable when nothing was received from it for this long.
     pub unreachable_after_ms: u64,
-    /// The heartbeat interval of an idle peer link. Must be well below `unreachable_after_ms` of every peer.
+    /// The heartbeat interval of an idle peer link. Must be well below `unreachable_after_ms` of
+    /// every peer.
     pub ping_ms: u64,
     /// The size limit for a peer link's send queue, in bytes.
     pub queue_bytes_max: usize,
@@ -332,8 +352,8 @@ pub struct Options {
     pub snapshot_stall_ms: u64,
     /// The maximum number of concurrent admin calls.
     pub admin_calls_max: usize,
-    /// The node is stopped, and this process only answers operators. Peers that connect are told that the node's last
-    /// incarnation has ended.
+    /// The node is stopped, and this process only answers operators. Peers that connect are told
+    /// that the node's last incarnation has ended.
     pub is_stopped: bool,
     /// The credentials for mutual TLS with peers. `None` disables TLS.
     pub tls: Option<Credentials>,
@@ -361,11 +381,12 @@ impl Default for Options {
 }
 
 impl Options {
-    /// The longest time, in milliseconds, until this node tries to reconnect to a peer that is reachable again. It can
-    /// take longer if the connection was lost during a handshake.
+    /// The longest time, in milliseconds, until this node tries to reconnect to a peer that is
+    /// reachable again. It can take longer if the connection was lost during a handshake.
     pub fn reconnects_within_ms(&self) -> u64 {
         // `unreachable_after_ms` is also the connect timeout.
-        self.unreachable_after_ms.saturating_add(self.backoff_max_ms)
+        self.unreachable_after_ms
+            .saturating_add(self.backoff_max_ms)
     }
 }
 

@@ -1,4 +1,5 @@
-//! Which [format version](warren_proto::version) this node supports, and which one its cluster uses.
+//! Which [format version](warren_proto::version) this node supports, and which one its cluster
+//! uses.
 
 use std::fmt;
 use std::sync::Arc;
@@ -6,7 +7,8 @@ use std::sync::atomic::{AtomicU16, Ordering};
 
 pub use warren_proto::version::{FIRST, LATEST, NEXT};
 
-/// The version that this node supports, and the one that its cluster has agreed on. Clones share the state.
+/// The version that this node supports, and the one that its cluster has agreed on. Clones share
+/// the state.
 #[derive(Clone)]
 pub struct Versions(Arc<Inner>);
 
@@ -18,7 +20,10 @@ struct Inner {
 impl Versions {
     /// For a node that supports versions up to `supported`. The agreed version starts at [`FIRST`].
     pub fn new(supported: u16) -> Self {
-        Self(Arc::new(Inner { supported: supported.max(FIRST), agreed: AtomicU16::new(FIRST) }))
+        Self(Arc::new(Inner {
+            supported: supported.max(FIRST),
+            agreed: AtomicU16::new(FIRST),
+        }))
     }
 
     /// The newest format version that this node can apply.
@@ -28,7 +33,8 @@ impl Versions {
 
     /// The version that leaders stamp on new entries.
     pub fn agreed(&self) -> u16 {
-        // A stale read is harmless: entries of the old version remain valid after the version was raised.
+        // A stale read is harmless: entries of the old version remain valid after the version was
+        // raised.
         self.0.agreed.load(Ordering::Relaxed)
     }
 

@@ -1,7 +1,8 @@
 //! Appends numbers and bytes to a [`BytesMut`], on the message path.
 //!
-//! The methods have the same names and meaning as those of `bytes::BufMut`. They exist because `BufMut`'s are not
-//! inlined into other crates: a function call for each number took 5 % of a node's CPU time with small messages.
+//! The methods have the same names and meaning as those of `bytes::BufMut`. They exist because
+//! `BufMut`'s are not inlined into other crates: a function call for each number took 5 % of a
+//! node's CPU time with small messages.
 
 use bytes::BytesMut;
 
@@ -12,7 +13,8 @@ macro_rules! numbers {
             /// Appends a copy of `bytes`.
             fn put_slice(&mut self, bytes: &[u8]);
             $(
-                /// Appends a number: big-endian, or little-endian if the method's name ends with `le`.
+                /// Appends a number: big-endian, or little-endian if the method's name ends with
+                /// `le`.
                 #[inline]
                 fn $name(&mut self, number: $kind) {
                     self.put_slice(&number.$to_bytes());

@@ -1,6 +1,7 @@
 //! The codec of the gRPC services: protobuf, into a buffer that is reserved once for each message.
 //!
-//! tonic's own encoder lets the buffer grow field by field, which copies the payloads that it holds already.
+//! tonic's own encoder lets the buffer grow field by field, which copies the payloads that it holds
+//! already.
 
 use std::marker::PhantomData;
 
@@ -50,12 +51,25 @@ mod tests {
 
     #[test]
     fn a_field_after_a_long_payload_does_not_double_the_buffer() {
-        let message = Envelope { payload: vec![0; 100_000].into(), rest: 1, ..Envelope::default() };
+        let message = Envelope {
+            payload: vec![0; 100_000].into(),
+            rest: 1,
+            ..Envelope::default()
+        };
         let source = tokio_stream::iter([Ok(message)]);
-        let body = codec::EncodeBody::new_client(Codec::<Envelope, ()>::default(), source, None, None);
-        let polled = Box::pin(body).as_mut().poll_frame(&mut Context::from_waker(Waker::noop()));
-        let Poll::Ready(Some(Ok(frame))) = polled else { panic!("the message is ready") };
-        let buffer = frame.into_data().expect("data").try_into_mut().expect("the encoder is gone");
+        let body =
+            codec::EncodeBody::new_client(Codec::<Envelope, ()>::default(), source, None, None);
+        let polled = Box::pin(body)
+            .as_mut()
+            .poll_frame(&mut Context::from_waker(Waker::noop()));
+        let Poll::Ready(Some(Ok(frame))) = polled else {
+            panic!("the message is ready")
+        };
+        let buffer = frame
+            .into_data()
+            .expect("data")
+            .try_into_mut()
+            .expect("the encoder is gone");
         assert_eq!(buffer.capacity(), buffer.len());
     }
 }

@@ -1,8 +1,9 @@
-//! The binary formats that nodes exchange or store, and the interface between a log and its state machine.
-//! The settings of TLS are here too, because the configuration and the cluster share no other crate.
+//! The binary formats that nodes exchange or store, and the interface between a log and its state
+//! machine. The settings of TLS are here too, because the configuration and the cluster share no
+//! other crate.
 //!
-//! This crate only encodes and decodes: it does no IO and has no async code. Stored formats may gain fields, but
-//! existing fields never change.
+//! This crate only encodes and decodes: it does no IO and has no async code. Stored formats may
+//! gain fields, but existing fields never change.
 
 pub mod buffer;
 #[cfg(feature = "grpc")]
@@ -20,8 +21,8 @@ pub type GroupId = u64;
 /// The group that replicates the cluster's metadata to every node.
 pub const METADATA_GROUP: GroupId = 1;
 
-/// Generated from `schema/transport.proto`: peer links, snapshot transfers, operators' calls, the state of
-/// replicas.
+/// Generated from `schema/transport.proto`: peer links, snapshot transfers, operators' calls, the
+/// state of replicas.
 #[cfg(feature = "grpc")]
 pub mod transport {
     #![allow(
@@ -34,21 +35,37 @@ pub mod transport {
     include!(concat!(env!("OUT_DIR"), "/warren.transport.rs"));
 }
 
-/// Generated from `schema/queue.proto`: the less frequent commands and replies of a queue's state machine.
+/// Generated from `schema/queue.proto`: the less frequent commands and replies of a queue's state
+/// machine.
 pub mod queue {
-    #![allow(clippy::all, clippy::allow_attributes_without_reason, unreachable_pub, reason = "generated code")]
+    #![allow(
+        clippy::all,
+        clippy::allow_attributes_without_reason,
+        unreachable_pub,
+        reason = "generated code"
+    )]
     include!(concat!(env!("OUT_DIR"), "/warren.queue.rs"));
 }
 
 /// Generated from `schema/group.proto`: what dormant replicas compare.
 pub mod group {
-    #![allow(clippy::all, clippy::allow_attributes_without_reason, unreachable_pub, reason = "generated code")]
+    #![allow(
+        clippy::all,
+        clippy::allow_attributes_without_reason,
+        unreachable_pub,
+        reason = "generated code"
+    )]
     include!(concat!(env!("OUT_DIR"), "/warren.group.rs"));
 }
 
 /// Generated from `schema/node.proto`: other messages between nodes.
 pub mod node {
-    #![allow(clippy::all, clippy::allow_attributes_without_reason, unreachable_pub, reason = "generated code")]
+    #![allow(
+        clippy::all,
+        clippy::allow_attributes_without_reason,
+        unreachable_pub,
+        reason = "generated code"
+    )]
     include!(concat!(env!("OUT_DIR"), "/warren.node.rs"));
 
     impl OpenGrant {
@@ -59,13 +76,21 @@ pub mod node {
 
 /// Generated from `schema/backup.proto`: the records of a backup.
 pub mod backup {
-    #![allow(clippy::all, clippy::allow_attributes_without_reason, unreachable_pub, reason = "generated code")]
+    #![allow(
+        clippy::all,
+        clippy::allow_attributes_without_reason,
+        unreachable_pub,
+        reason = "generated code"
+    )]
     include!(concat!(env!("OUT_DIR"), "/warren.backup.rs"));
 
     impl Part {
         /// The number of its messages, with all those in bundles.
         pub fn count(&self) -> u64 {
-            self.messages.iter().map(|message| u64::from(message.state.as_ref().map_or(1, |state| state.count()))).sum()
+            self.messages
+                .iter()
+                .map(|message| u64::from(message.state.as_ref().map_or(1, |state| state.count())))
+                .sum()
         }
     }
 

@@ -13,7 +13,8 @@ pub struct Meta {
     pub index: u64,
     /// The term in which the entry was proposed.
     pub term: u64,
-    /// The group's time on the proposing leader, in milliseconds since 1970; never less than that of an earlier entry.
+    /// The group's time on the proposing leader, in milliseconds since 1970; never less than that
+    /// of an earlier entry.
     pub time_ms: u64,
     /// The format version, which selects the behaviour of every replica from this entry on.
     pub version: u16,
@@ -26,13 +27,18 @@ pub struct Stamp {
     pub version: u16,
     /// The timestamp of the last entry.
     pub time_ms: u64,
-    /// How far that timestamp is behind the time that the nodes agree on. `None` if they did not agree on any.
+    /// How far that timestamp is behind the time that the nodes agree on. `None` if they did not
+    /// agree on any.
     pub lag_ms: Option<u64>,
 }
 
 impl Default for Stamp {
     fn default() -> Self {
-        Self { version: version::FIRST, time_ms: 0, lag_ms: Some(0) }
+        Self {
+            version: version::FIRST,
+            time_ms: 0,
+            lag_ms: Some(0),
+        }
     }
 }
 
@@ -47,34 +53,44 @@ pub enum RestoreError {
     Version(u16),
 }
 
-/// A deterministic state machine: the same entries give the same state on every node and every build.
+/// A deterministic state machine: the same entries give the same state on every node and every
+/// build.
 ///
 /// No clock, no randomness, no IO, no knowledge of leadership.
 pub trait Machine: 'static {
-    /// A side effect, as plain data. The leader performs it (or every node, if the machine specifies that), possibly
-    /// twice or never.
+    /// A side effect, as plain data. The leader performs it (or every node, if the machine
+    /// specifies that), possibly twice or never.
     type Effect;
 
-    /// Applies one entry. Must accept any bytes: every replica ignores undecodable input in the same way.
+    /// Applies one entry. Must accept any bytes: every replica ignores undecodable input in the
+    /// same way.
     fn apply(&mut self, meta: &Meta, payload: &[u8], out: &mut Vec<Self::Effect>);
 
-    /// Takes the place of [`Machine::apply`] for the entry at `index`, of which no copy is left. The entries that follow
-    /// were proposed for a machine that had applied it.
+    /// Takes the place of [`Machine::apply`] for the entry at `index`, of which no copy is left.
+    /// The entries that follow were proposed for a machine that had applied it.
     fn apply_lost(&mut self, _index: u64) {}
 
-    /// Takes the place of [`Machine::apply`] for an entry whose bodies are lost as far as they lie in `holes`. All its other
-    /// bytes are intact.
-    fn apply_partial(&mut self, meta: &Meta, _payload: &[u8], _holes: &[Range<usize>], _out: &mut Vec<Self::Effect>) {
+    /// Takes the place of [`Machine::apply`] for an entry whose bodies are lost as far as they lie
+    /// in `holes`. All its other bytes are intact.
+    fn apply_partial(
+        &mut self,
+        meta: &Meta,
+        _payload: &[u8],
+        _holes: &[Range<usize>],
+        _out: &mut Vec<Self::Effect>,
+    ) {
         self.apply_lost(meta.index);
     }
 
-    /// Serializes the whole state into chunks of at most 1 MiB. Message bodies are left out: they stay in live entries.
+    /// Serializes the whole state into chunks of at most 1 MiB. Message bodies are left out: they
+    /// stay in live entries.
     fn snapshot(&self) -> Vec<Bytes>;
 
     /// Replaces the state with the one in `chunks`, which [`Machine::snapshot`] returned.
     fn restore(&mut self, chunks: &[Bytes]) -> Result<(), RestoreError>;
 
-    /// The version and time of the last applied entry, or the default if the machine does not track them.
+    /// The version and time of the last applied entry, or the default if the machine does not track
+    /// them.
     fn stamp(&self) -> Stamp {
         Stamp::default()
     }
@@ -82,7 +98,8 @@ pub trait Machine: 'static {
     /// Whether the entry at `index` must stay readable after it was compacted.
     fn is_live(&self, index: u64) -> bool;
 
-    /// The entries that must stay readable: ascending ranges of their indexes, which do not overlap.
+    /// The entries that must stay readable: ascending ranges of their indexes, which do not
+    /// overlap.
     fn live(&self) -> Vec<Range<u64>>;
 
     /// The approximate size of the live entries, in bytes.
@@ -94,5 +111,6 @@ pub trait Machine: 'static {
     fn take_freed(&mut self, out: &mut Vec<u64>);
 }
 
-/// Names bytes that the entries of several groups have in common. No client can give different bytes the same name.
+/// Names bytes that the entries of several groups have in common. No client can give different
+/// bytes the same name.
 pub type BodyName = [u8; 42];

@@ -1,5 +1,6 @@
-//! The compact binary encodings of the message path: the commands that a session sends to a queue, which are also what
-//! the queue's log holds, and the events that a queue sends back to a session. All integers are little-endian.
+//! The compact binary encodings of the message path: the commands that a session sends to a queue,
+//! which are also what the queue's log holds, and the events that a queue sends back to a session.
+//! All integers are little-endian.
 //!
 //! ```text
 //! log entry of a queue = batch*
@@ -23,12 +24,13 @@
 //! chunk                = first:u64 messages:u32 entries:u16 time_ms:u64 last:u64 entry*
 //! ```
 //!
-//! A session encodes a batch once. The bytes then travel unchanged to the queue's leader and into its log.
+//! A session encodes a batch once. The bytes then travel unchanged to the queue's leader and into
+//! its log.
 //!
-//! `first_seq` is the sequence number of a batch's first command. A session numbers its commands to one queue from 1
-//! without gaps, so that the queue's state machine can skip commands that it has applied already, and refuse a batch
-//! that would leave a gap. Commands of [`SessionId::SYSTEM`] have no sequence numbers: applying one of them twice does
-//! no harm.
+//! `first_seq` is the sequence number of a batch's first command. A session numbers its commands to
+//! one queue from 1 without gaps, so that the queue's state machine can skip commands that it has
+//! applied already, and refuse a batch that would leave a gap. Commands of [`SessionId::SYSTEM`]
+//! have no sequence numbers: applying one of them twice does no harm.
 
 use bytes::{Buf, Bytes, BytesMut};
 use prost::Message as _;
@@ -36,34 +38,69 @@ use prost::Message as _;
 use crate::buffer::Append;
 use crate::queue;
 
-/// A client's connection to one node. Never reused: `incarnation` tells apart the connections of earlier processes of
-/// that node.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
+/// A client's connection to one node. Never reused: `incarnation` tells apart the connections of
+/// earlier processes of that node.
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    Default,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    serde::Serialize,
+    serde::Deserialize,
+)]
 pub struct SessionId {
     /// The node that the client is connected to.
     pub node: u64,
-    /// Identifies the process that accepted the connection: a number that grows with every start of the node.
+    /// Identifies the process that accepted the connection: a number that grows with every start of
+    /// the node.
     pub incarnation: u64,
     /// The connection's number within its node's process, counted from 1.
     pub id: u64,
 }
 
 impl SessionId {
-    /// The sender of commands that no client asked for, for example the end of a session or a change of settings.
-    pub const SYSTEM: Self = Self { node: 0, incarnation: 0, id: 0 };
+    /// The sender of commands that no client asked for, for example the end of a session or a
+    /// change of settings.
+    pub const SYSTEM: Self = Self {
+        node: 0,
+        incarnation: 0,
+        id: 0,
+    };
 }
 
 impl queue::Resync {
     /// Takes out the request to the replica on the session's own node, if there is one.
     pub fn take_local(&mut self) -> Option<Self> {
-        let Self { node, incarnation, id, number, .. } = *self;
+        let Self {
+            node,
+            incarnation,
+            id,
+            number,
+            ..
+        } = *self;
         let local = std::mem::take(&mut self.local);
-        (!local.is_empty()).then(|| Self { node, incarnation, id, number, local, ..Self::default() })
+        (!local.is_empty()).then(|| Self {
+            node,
+            incarnation,
+            id,
+            number,
+            local,
+            ..Self::default()
+        })
     }
 
     /// The session that asks for the resync.
     pub fn session(&self) -> SessionId {
-        SessionId { node: self.node, incarnation: self.incarnation, id: self.id }
+        SessionId {
+            node: self.node,
+            incarnation: self.incarnation,
+            id: self.id,
+        }
     }
 }
 
@@ -142,11 +179,14 @@ const KIND_CLOCK_LAG: u8 = 35;
 pub enum Outcome {
     /// basic.ack: the queue removes the message.
     Ack = 1,
-    /// basic.reject without requeue: the queue drops or dead-letters the message, and the delivery counts as failed.
+    /// basic.reject without requeue: the queue drops or dead-letters the message, and the delivery
+    /// counts as failed.
     Discard = 2,
-    /// basic.reject with requeue, or a channel that closed: the message is requeued, and the delivery counts as failed.
+    /// basic.reject with requeue, or a channel that closed: the message is requeued, and the
+    /// delivery counts as failed.
     Reject = 3,
-    /// basic.nack with requeue, or basic.recover: the message is requeued, and the delivery does not count as failed.
+    /// basic.nack with requeue, or basic.recover: the message is requeued, and the delivery does
+    /// not count as failed.
     Release = 4,
     /// basic.nack without requeue: like `Discard`, but the delivery does not count as failed.
     Decline = 5,
@@ -185,12 +225,17 @@ pub struct NumberRange {
 }
 
 impl NumberRange {
-    /// Adds `number`, which is greater than all numbers in `ranges`. Extends the last range if `number` follows it
-    /// directly.
+    /// Adds `number`, which is greater than all numbers in `ranges`. Extends the last range if
+    /// `number` follows it directly.
     pub fn push(ranges: &mut Vec<Self>, number: u64) {
         match ranges.last_mut() {
-            Some(range) if range.first + u64::from(range.len) == number && range.len < u32::MAX => range.len += 1,
-            _ => ranges.push(Self { first: number, len: 1 }),
+            Some(range) if range.first + u64::from(range.len) == number && range.len < u32::MAX => {
+                range.len += 1
+            }
+            _ => ranges.push(Self {
+                first: number,
+                len: 1,
+            }),
         }
     }
 
@@ -200,30 +245,37 @@ impl NumberRange {
     }
 }
 
-/// Identifies a message that comes from another queue: a dead letter, or one that a shovel or federation link forwards.
-/// The queue that receives it uses this to drop duplicates.
+/// Identifies a message that comes from another queue: a dead letter, or one that a shovel or
+/// federation link forwards. The queue that receives it uses this to drop duplicates.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Origin {
-    /// Identifies the source queue, which dead-lettered the message: its group id, or after a forced recovery a number
-    /// that is derived from the group id.
+    /// Identifies the source queue, which dead-lettered the message: its group id, or after a
+    /// forced recovery a number that is derived from the group id.
     pub group: u64,
     /// The dead letter's number: the source queue counts its dead letters from 1.
     pub id: u64,
-    /// The source queue will not send dead letters with a lower number again, so receivers need not remember them.
+    /// The source queue will not send dead letters with a lower number again, so receivers need not
+    /// remember them.
     pub floor: u64,
 }
 
 impl Origin {
-    /// This bit of `group` keeps the numbers of a queue's messages apart from those of its dead letters.
+    /// This bit of `group` keeps the numbers of a queue's messages apart from those of its dead
+    /// letters.
     pub const FORWARDED: u64 = 1 << 63;
-    /// This bit of `group` marks a protocol's store, whose dead letters are messages that are confirmed already.
+    /// This bit of `group` marks a protocol's store, whose dead letters are messages that are
+    /// confirmed already.
     pub const STORE: u64 = 1 << 62;
     /// This bit of `group` marks a dead letter that is sent again if it is refused.
     pub const RETRIED: u64 = 1 << 61;
 
     /// The origin of the message with the number `seq` in the queue that `group` identifies.
     pub fn forwarded(group: u64, seq: u64) -> Self {
-        Self { group: group | Self::FORWARDED, id: seq, floor: 0 }
+        Self {
+            group: group | Self::FORWARDED,
+            id: seq,
+            floor: 0,
+        }
     }
 
     /// Whether the source queue has dead-lettered the message.
@@ -237,15 +289,18 @@ impl Origin {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Format {
-    /// AMQP 0-9-1, and the HTTP API. The properties are the flags and values of the content header frame, without
-    /// class, weight and body size.
+    /// AMQP 0-9-1, and the HTTP API. The properties are the flags and values of the content header
+    /// frame, without class, weight and body size.
     #[default]
     Amqp091 = 0,
-    /// AMQP 1.0. The properties are the sections before the body, and the body is all other sections.
+    /// AMQP 1.0. The properties are the sections before the body, and the body is all other
+    /// sections.
     Amqp10 = 1,
-    /// MQTT. The properties are what the publisher has said besides its topic, and the body is its payload.
+    /// MQTT. The properties are what the publisher has said besides its topic, and the body is its
+    /// payload.
     Mqtt = 2,
-    /// Several messages for a stream, as the stream protocol has them. Only a stream stores this, and no consumer gets it.
+    /// Several messages for a stream, as the stream protocol has them. Only a stream stores this,
+    /// and no consumer gets it.
     Bundle = 3,
 }
 
@@ -267,12 +322,14 @@ pub struct Payload<'a, Body> {
     pub ttl_ms: Option<u64>,
     /// The queue that the message comes from, and its number there.
     pub origin: Option<Origin>,
-    /// The message is moved here from another queue, which keeps it unless this queue confirms it. So a refusal does
-    /// not dead-letter it, and `origin` only says that it was dead-lettered once.
+    /// The message is moved here from another queue, which keeps it unless this queue confirms it.
+    /// So a refusal does not dead-letter it, and `origin` only says that it was dead-lettered once.
     pub is_moved: bool,
-    /// The message may have been published before, so even its first delivery counts as a redelivery.
+    /// The message may have been published before, so even its first delivery counts as a
+    /// redelivery.
     pub is_repeat: bool,
-    /// The routing keys of the BCC header, as short strings one after the other. Consumers never see them.
+    /// The routing keys of the BCC header, as short strings one after the other. Consumers never
+    /// see them.
     pub bcc: &'a [u8],
     /// What the broker has added to the message: an encoded [`queue::Annotations`], or nothing.
     pub annotations: &'a [u8],
@@ -295,7 +352,13 @@ impl Publish<'_> {
         let origin = if self.origin.is_some() { 24 } else { 0 };
         let optional = |bytes: &[u8]| if bytes.is_empty() { 0 } else { 4 + bytes.len() };
         let head = 2 + priority + ttl + origin + optional(self.bcc) + optional(self.annotations);
-        head + 1 + self.exchange.len() + 1 + self.routing_key.len() + 4 + self.properties.len() + body
+        head + 1
+            + self.exchange.len()
+            + 1
+            + self.routing_key.len()
+            + 4
+            + self.properties.len()
+            + body
     }
 
     /// Appends the publish payload to `out`.
@@ -358,13 +421,21 @@ impl<'a> Stored<'a> {
         };
         let flags = take_u8(rest, "publish flags")?;
         let has = |flag: u8| flags & flag != 0;
-        let optional = |flag, rest: &mut &'a [u8], what| if has(flag) { take_long(rest, what) } else { Ok(&[][..]) };
+        let optional = |flag, rest: &mut &'a [u8], what| {
+            if has(flag) {
+                take_long(rest, what)
+            } else {
+                Ok(&[][..])
+            }
+        };
         Ok(Self {
             format,
             persistent: has(FLAG_PERSISTENT),
             is_moved: has(FLAG_MOVED),
             is_repeat: has(FLAG_REPEAT),
-            priority: has(FLAG_PRIORITY).then(|| take_u8(rest, "priority")).transpose()?,
+            priority: has(FLAG_PRIORITY)
+                .then(|| take_u8(rest, "priority"))
+                .transpose()?,
             ttl_ms: has(FLAG_TTL).then(|| take_u64(rest, "ttl")).transpose()?,
             origin: match has(FLAG_ORIGIN) {
                 true => Some(Origin {
@@ -386,7 +457,8 @@ impl<'a> Stored<'a> {
     /// The origin, if the queue that has dead-lettered the message sends it.
     #[inline]
     pub fn dead_letter(&self) -> Option<Origin> {
-        self.origin.filter(|origin| origin.is_dead_letter() && !self.is_moved)
+        self.origin
+            .filter(|origin| origin.is_dead_letter() && !self.is_moved)
     }
 
     /// Reads only [`Payload::is_repeat`] from a publish payload.
@@ -415,14 +487,15 @@ impl<'a> Stored<'a> {
     }
 }
 
-/// Iterates over the short strings in `bytes`. Stops at the end or at the first string that is cut off.
+/// Iterates over the short strings in `bytes`. Stops at the end or at the first string that is cut
+/// off.
 pub fn short_strings(bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
     let mut rest = bytes;
     std::iter::from_fn(move || take_short(&mut rest, "short string").ok())
 }
 
-/// Appends a string in the form that [`short_strings`] reads. A string of more than 255 bytes, which AMQP does not
-/// allow, is truncated.
+/// Appends a string in the form that [`short_strings`] reads. A string of more than 255 bytes,
+/// which AMQP does not allow, is truncated.
 pub fn put_short_string(out: &mut Vec<u8>, string: &[u8]) {
     let len = u8::try_from(string.len()).unwrap_or(u8::MAX);
     out.push(len);
@@ -434,8 +507,8 @@ pub fn put_short_string(out: &mut Vec<u8>, string: &[u8]) {
 pub enum Command<'a> {
     /// Publishes a message to the queue.
     Publish {
-        /// Where the publish payload starts, in bytes from the start of the log entry's payload. The queue finds the
-        /// body there later.
+        /// Where the publish payload starts, in bytes from the start of the log entry's payload.
+        /// The queue finds the body there later.
         offset: u32,
         /// The publish payload itself; [`Stored::decode`] reads it.
         payload: &'a [u8],
@@ -473,7 +546,8 @@ pub enum Command<'a> {
     Settle {
         /// Whether the messages are acknowledged, discarded or requeued.
         outcome: Outcome,
-        /// The messages' sequence numbers in the queue (not delivery tags), ascending within each range.
+        /// The messages' sequence numbers in the queue (not delivery tags), ascending within each
+        /// range.
         ranges: Vec<NumberRange>,
     },
     /// A consumer's session settles messages, and changes them.
@@ -492,7 +566,8 @@ pub enum Command<'a> {
     Read(queue::Read),
     /// Deletes the queue if the given conditions hold. As a system command, it has no conditions.
     Delete(queue::Delete),
-    /// A consumer's session has written deliveries to the client's socket, so the queue may send more.
+    /// A consumer's session has written deliveries to the client's socket, so the queue may send
+    /// more.
     Written(queue::Written),
     /// Replaces a consumer's credit.
     Grant(queue::Grant),
@@ -500,20 +575,22 @@ pub enum Command<'a> {
     EarlyReceipts(queue::EarlyReceipts),
     /// The session accepts no more early deliveries from the leaders before a handover.
     Fenced(queue::Fenced),
-    /// The session has received all replies up to a sequence number, so the queue can forget which of the session's
-    /// publishes up to that number it refused.
+    /// The session has received all replies up to a sequence number, so the queue can forget which
+    /// of the session's publishes up to that number it refused.
     RepliesReceived(queue::RepliesReceived),
     /// A session has ended (system command).
     SessionDown(SessionId),
-    /// All processes of a node up to an incarnation have ended, and their sessions with them (system command).
+    /// All processes of a node up to an incarnation have ended, and their sessions with them
+    /// (system command).
     NodeDown {
         /// The node whose processes have ended.
         node: u64,
         /// The last incarnation that has ended.
         incarnation: u64,
     },
-    /// A node has been unreachable for longer than the queue's timeout, though its process may still run: the queue
-    /// requeues the unsettled messages of that process's sessions (system command).
+    /// A node has been unreachable for longer than the queue's timeout, though its process may
+    /// still run: the queue requeues the unsettled messages of that process's sessions (system
+    /// command).
     NodeUnreachable {
         /// The node that is unreachable.
         node: u64,
@@ -522,15 +599,16 @@ pub enum Command<'a> {
     },
     /// Records how far the timestamps of this entry and the following ones lag (system command).
     ClockLag(queue::ClockLag),
-    /// Advances the queue's time to the entry's timestamp, so that due timers fire, such as message expiry (system
-    /// command).
+    /// Advances the queue's time to the entry's timestamp, so that due timers fire, such as message
+    /// expiry (system command).
     Tick,
     /// These dead letters leave the queue for this reason (system command).
     RemoveDeadLetters(Exit, Vec<NumberRange>),
-    /// No replica has these log entries, ascending: the queue removes their messages (system command).
+    /// No replica has these log entries, ascending: the queue removes their messages (system
+    /// command).
     EntriesLost(Vec<NumberRange>),
-    /// No replica has these bytes of the payload of the log entry at this index: the queue removes the messages in them
-    /// (system command).
+    /// No replica has these bytes of the payload of the log entry at this index: the queue removes
+    /// the messages in them (system command).
     PartsLost(u64, Vec<NumberRange>),
     /// Tells a stream, which does not track single messages, how many it has lost (system command).
     MessagesLost(queue::MessagesLost),
@@ -564,13 +642,21 @@ pub struct Batch<'a> {
 impl<'a> Batch<'a> {
     /// Iterates over the commands in order. Stops after the first error.
     pub fn commands(&self) -> Commands<'a> {
-        Commands { rest: self.encoded, offset: self.offset, failed: false }
+        Commands {
+            rest: self.encoded,
+            offset: self.offset,
+            failed: false,
+        }
     }
 }
 
 /// Iterates over the batches in a log entry's payload, in order. Stops after the first error.
 pub fn batches(payload: &[u8]) -> Batches<'_> {
-    Batches { whole: payload.len(), rest: payload, failed: false }
+    Batches {
+        whole: payload.len(),
+        rest: payload,
+        failed: false,
+    }
 }
 
 /// Splits concatenated batches. Ends at the first malformed one.
@@ -582,27 +668,38 @@ pub fn split_batches(mut payload: Bytes) -> impl Iterator<Item = Bytes> {
     })
 }
 
-/// Finds all publish payloads in a log entry's payload. Returns the offset and length of each, in bytes, in order.
-/// Ignores what cannot be decoded.
+/// Finds all publish payloads in a log entry's payload. Returns the offset and length of each, in
+/// bytes, in order. Ignores what cannot be decoded.
 pub fn publishes(payload: &[u8]) -> impl Iterator<Item = (u32, u32)> {
     counted_publishes(payload).map(|(offset, len, _)| (offset, len))
 }
 
 /// The same with the number of messages in each.
 pub fn counted_publishes(payload: &[u8]) -> impl Iterator<Item = (u32, u32, u32)> {
-    let commands = batches(payload).flatten().flat_map(|batch| batch.commands().flatten());
+    let commands = batches(payload)
+        .flatten()
+        .flat_map(|batch| batch.commands().flatten());
     commands.filter_map(|command| {
         let (offset, payload, messages) = match command {
             Command::Publish { offset, payload } => (offset, payload, 1),
-            Command::Restore { offset, payload, state } => (offset, payload, state.count()),
-            Command::Append { offset, payload, append } => (offset, payload, append.messages),
+            Command::Restore {
+                offset,
+                payload,
+                state,
+            } => (offset, payload, state.count()),
+            Command::Append {
+                offset,
+                payload,
+                append,
+            } => (offset, payload, append.messages),
             _ => return None,
         };
         Some((offset, u32::try_from(payload.len()).ok()?, messages))
     })
 }
 
-/// When a stream got the messages of a log entry: at the entry's time, unless they were restored from a backup.
+/// When a stream got the messages of a log entry: at the entry's time, unless they were restored
+/// from a backup.
 #[derive(Debug)]
 pub struct MessageTimes {
     entry_ms: u64,
@@ -613,7 +710,9 @@ pub struct MessageTimes {
 impl MessageTimes {
     /// Reads the times in the payload of a log entry whose time is `entry_ms`.
     pub fn of(payload: &[u8], entry_ms: u64) -> Self {
-        let commands = batches(payload).flatten().flat_map(|batch| batch.commands().flatten());
+        let commands = batches(payload)
+            .flatten()
+            .flat_map(|batch| batch.commands().flatten());
         let restored = commands.filter_map(|command| {
             let Command::Restore { offset, state, .. } = command else {
                 return None;
@@ -624,9 +723,12 @@ impl MessageTimes {
         Self { entry_ms, restored }
     }
 
-    /// The time of the message whose publish payload starts at `offset`, in milliseconds since 1970.
+    /// The time of the message whose publish payload starts at `offset`, in milliseconds
+    /// since 1970.
     pub fn at(&self, offset: u32) -> u64 {
-        let found = self.restored.binary_search_by_key(&offset, |(offset, _)| *offset);
+        let found = self
+            .restored
+            .binary_search_by_key(&offset, |(offset, _)| *offset);
         found.map_or(self.entry_ms, |at| self.restored[at].1)
     }
 }
@@ -643,7 +745,10 @@ impl<'a> Batches<'a> {
     /// For batches that begin at `offset` of their entry's payload.
     #[must_use]
     pub fn at(self, offset: usize) -> Self {
-        Self { whole: self.whole + offset, ..self }
+        Self {
+            whole: self.whole + offset,
+            ..self
+        }
     }
 
     fn decode(&mut self) -> Result<Batch<'a>> {
@@ -659,7 +764,14 @@ impl<'a> Batches<'a> {
         let speculation = Speculation::decode(take_u64(rest, "speculation")?);
         let offset = self.whole - rest.len();
         let encoded = take(rest, len, "batch")?;
-        Ok(Batch { session, first_seq, count, speculation, offset, encoded })
+        Ok(Batch {
+            session,
+            first_seq,
+            count,
+            speculation,
+            offset,
+            encoded,
+        })
     }
 }
 
@@ -696,69 +808,124 @@ impl<'a> Commands<'a> {
         }
         let invalid = |what| move |_| Error::Invalid(what);
         let end = self.offset;
-        let start_of = |last: &[u8]| u32::try_from(end - last.len()).map_err(|_| Error::Invalid("entry over 4 GiB"));
+        let start_of = |last: &[u8]| {
+            u32::try_from(end - last.len()).map_err(|_| Error::Invalid("entry over 4 GiB"))
+        };
         Ok(match kind {
-            KIND_PUBLISH | KIND_BROADCAST => Command::Publish { offset: start_of(payload)?, payload },
+            KIND_PUBLISH | KIND_BROADCAST => Command::Publish {
+                offset: start_of(payload)?,
+                payload,
+            },
             KIND_RESTORE => {
-                let state = queue::Restore::decode(take_long(&mut payload, "restore")?).map_err(invalid("restore"))?;
-                Command::Restore { offset: start_of(payload)?, payload, state }
+                let state = queue::Restore::decode(take_long(&mut payload, "restore")?)
+                    .map_err(invalid("restore"))?;
+                Command::Restore {
+                    offset: start_of(payload)?,
+                    payload,
+                    state,
+                }
             }
             KIND_APPEND => {
-                let append = queue::Append::decode(take_long(&mut payload, "append")?).map_err(invalid("append"))?;
-                Command::Append { offset: start_of(payload)?, payload, append }
+                let append = queue::Append::decode(take_long(&mut payload, "append")?)
+                    .map_err(invalid("append"))?;
+                Command::Append {
+                    offset: start_of(payload)?,
+                    payload,
+                    append,
+                }
             }
             KIND_CALL => {
                 let request = take_long(&mut payload, "request")?;
-                Command::Call { offset: start_of(payload)?, payload, request }
+                Command::Call {
+                    offset: start_of(payload)?,
+                    payload,
+                    request,
+                }
             }
             KIND_SETTLE => {
                 let outcome = Outcome::decode(take_u8(&mut payload, "outcome")?)?;
-                Command::Settle { outcome, ranges: take_ranges(payload)? }
+                Command::Settle {
+                    outcome,
+                    ranges: take_ranges(payload)?,
+                }
             }
-            KIND_MODIFY => Command::Modify(queue::Modify::decode(payload).map_err(invalid("modify"))?),
-            KIND_ATTACH => Command::Attach(queue::Attach::decode(payload).map_err(invalid("attach"))?),
-            KIND_CANCEL => Command::Cancel(queue::Cancel::decode(payload).map_err(invalid("cancel"))?),
+            KIND_MODIFY => {
+                Command::Modify(queue::Modify::decode(payload).map_err(invalid("modify"))?)
+            }
+            KIND_ATTACH => {
+                Command::Attach(queue::Attach::decode(payload).map_err(invalid("attach"))?)
+            }
+            KIND_CANCEL => {
+                Command::Cancel(queue::Cancel::decode(payload).map_err(invalid("cancel"))?)
+            }
             KIND_GET => Command::Get(queue::Get::decode(payload).map_err(invalid("get"))?),
             KIND_ROOM => Command::Room(take_u32(&mut payload, "size")?),
             KIND_PURGE => Command::Purge,
             KIND_STAT => Command::Stat,
             KIND_READ => Command::Read(queue::Read::decode(payload).map_err(invalid("read"))?),
-            KIND_DELETE => Command::Delete(queue::Delete::decode(payload).map_err(invalid("delete"))?),
-            KIND_WRITTEN => Command::Written(queue::Written::decode(payload).map_err(invalid("written"))?),
-            KIND_REPLIES_RECEIVED => {
-                Command::RepliesReceived(queue::RepliesReceived::decode(payload).map_err(invalid("received"))?)
+            KIND_DELETE => {
+                Command::Delete(queue::Delete::decode(payload).map_err(invalid("delete"))?)
             }
+            KIND_WRITTEN => {
+                Command::Written(queue::Written::decode(payload).map_err(invalid("written"))?)
+            }
+            KIND_REPLIES_RECEIVED => Command::RepliesReceived(
+                queue::RepliesReceived::decode(payload).map_err(invalid("received"))?,
+            ),
             KIND_GRANT => Command::Grant(queue::Grant::decode(payload).map_err(invalid("grant"))?),
-            KIND_EARLY_RECEIPTS => {
-                Command::EarlyReceipts(queue::EarlyReceipts::decode(payload).map_err(invalid("receipts"))?)
+            KIND_EARLY_RECEIPTS => Command::EarlyReceipts(
+                queue::EarlyReceipts::decode(payload).map_err(invalid("receipts"))?,
+            ),
+            KIND_FENCED => {
+                Command::Fenced(queue::Fenced::decode(payload).map_err(invalid("fenced"))?)
             }
-            KIND_FENCED => Command::Fenced(queue::Fenced::decode(payload).map_err(invalid("fenced"))?),
-            KIND_MESSAGES_LOST => Command::MessagesLost(queue::MessagesLost::decode(payload).map_err(invalid("loss"))?),
-            KIND_CHANGE_BACKUP => {
-                Command::ChangeBackup(queue::ChangeBackup::decode(payload).map_err(invalid("snapshot"))?)
-            }
+            KIND_MESSAGES_LOST => Command::MessagesLost(
+                queue::MessagesLost::decode(payload).map_err(invalid("loss"))?,
+            ),
+            KIND_CHANGE_BACKUP => Command::ChangeBackup(
+                queue::ChangeBackup::decode(payload).map_err(invalid("snapshot"))?,
+            ),
             KIND_LEASE => Command::Lease(queue::Lease::decode(payload).map_err(invalid("lease"))?),
             KIND_END_HANDOVER => Command::EndHandover,
             KIND_TICK => Command::Tick,
             KIND_REMOVE_DEAD_LETTERS => {
-                let exit = Exit::ALL.get(usize::from(take_u8(&mut payload, "exit")?)).ok_or(Error::Invalid("exit"))?;
+                let exit = Exit::ALL
+                    .get(usize::from(take_u8(&mut payload, "exit")?))
+                    .ok_or(Error::Invalid("exit"))?;
                 Command::RemoveDeadLetters(*exit, take_ranges(payload)?)
             }
             KIND_ENTRIES_LOST => Command::EntriesLost(take_ranges(payload)?),
-            KIND_PARTS_LOST => Command::PartsLost(take_u64(&mut payload, "index")?, take_ranges(payload)?),
-            KIND_CONFIGURE => Command::Configure(queue::Configure::decode(payload).map_err(invalid("configure"))?),
+            KIND_PARTS_LOST => {
+                Command::PartsLost(take_u64(&mut payload, "index")?, take_ranges(payload)?)
+            }
+            KIND_CONFIGURE => {
+                Command::Configure(queue::Configure::decode(payload).map_err(invalid("configure"))?)
+            }
             KIND_SESSION_DOWN => {
                 let down = queue::SessionDown::decode(payload).map_err(invalid("session down"))?;
-                Command::SessionDown(SessionId { node: down.node, incarnation: down.incarnation, id: down.id })
+                Command::SessionDown(SessionId {
+                    node: down.node,
+                    incarnation: down.incarnation,
+                    id: down.id,
+                })
             }
             KIND_NODE_DOWN => {
                 let down = queue::NodeDown::decode(payload).map_err(invalid("node down"))?;
-                Command::NodeDown { node: down.node, incarnation: down.incarnation }
+                Command::NodeDown {
+                    node: down.node,
+                    incarnation: down.incarnation,
+                }
             }
-            KIND_CLOCK_LAG => Command::ClockLag(queue::ClockLag::decode(payload).map_err(invalid("clock lag"))?),
+            KIND_CLOCK_LAG => {
+                Command::ClockLag(queue::ClockLag::decode(payload).map_err(invalid("clock lag"))?)
+            }
             KIND_NODE_UNREACHABLE => {
-                let unreachable = queue::NodeUnreachable::decode(payload).map_err(invalid("node unreachable"))?;
-                Command::NodeUnreachable { node: unreachable.node, incarnation: unreachable.incarnation }
+                let unreachable =
+                    queue::NodeUnreachable::decode(payload).map_err(invalid("node unreachable"))?;
+                Command::NodeUnreachable {
+                    node: unreachable.node,
+                    incarnation: unreachable.incarnation,
+                }
             }
             _ => return Err(Error::Invalid("command kind")),
         })
@@ -815,8 +982,15 @@ fn take_ranges(mut rest: &[u8]) -> Result<Vec<NumberRange>> {
 }
 
 fn take_range(rest: &mut &[u8]) -> Result<NumberRange> {
-    let range = NumberRange { first: take_u64(rest, "range")?, len: take_u32(rest, "range")? };
-    if range.len == 0 { Err(Error::Invalid("empty range")) } else { Ok(range) }
+    let range = NumberRange {
+        first: take_u64(rest, "range")?,
+        len: take_u32(rest, "range")?,
+    };
+    if range.len == 0 {
+        Err(Error::Invalid("empty range"))
+    } else {
+        Ok(range)
+    }
 }
 
 mod broadcast;
@@ -834,7 +1008,9 @@ pub use self::broadcast::{Part, PayloadId, messages, parts};
 pub use self::chunk::ChunkHead;
 pub use self::events::{Delivery, Events};
 pub use self::exit::Exit;
-pub use self::peek::{may_be_throttled, only_acknowledges, only_settles, peek, peek_read, reads_ready_messages};
+pub use self::peek::{
+    may_be_throttled, only_acknowledges, only_settles, peek, peek_read, reads_ready_messages,
+};
 pub use self::span::{for_intact_commands, is_in_hole};
 pub use self::speculation::Speculation;
 pub use self::writer::{BatchWriter, system};

@@ -3,10 +3,12 @@
 use std::fmt;
 use std::path::PathBuf;
 
-/// What one end of a TLS connection presents, and what it demands of the other end. Files are in PEM.
+/// What one end of a TLS connection presents, and what it demands of the other end. Files are in
+/// PEM.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// The certificate, followed by any intermediates. Missing intermediates are taken from `ca_file`.
+    /// The certificate, followed by any intermediates. Missing intermediates are taken from
+    /// `ca_file`.
     pub cert_file: Option<PathBuf>,
     /// The certificate's private key; `None`: it is in `cert_file`.
     pub key_file: Option<PathBuf>,
@@ -14,8 +16,8 @@ pub struct Settings {
     pub key_password: Password,
     /// The trusted CA certificates. Without them, a client trusts those of the system.
     pub ca_file: Option<PathBuf>,
-    /// Whether `ca_file` may hold the other end's own certificate, or only intermediates. Otherwise a root in it must
-    /// have issued the chain, as RabbitMQ demands of clients.
+    /// Whether `ca_file` may hold the other end's own certificate, or only intermediates. Otherwise
+    /// a root in it must have issued the chain, as RabbitMQ demands of clients.
     pub allows_pinning: bool,
     /// Whether the other end's certificate is requested and verified.
     pub verify_peer: bool,
@@ -29,13 +31,15 @@ pub struct Settings {
     pub crl_paths: Vec<PathBuf>,
     /// Some of [`VERSIONS`]; empty: 1.2 and 1.3.
     pub versions: Vec<String>,
-    /// Cipher suites by OpenSSL's or IANA's names; empty: the defaults. A version without a suite is not offered.
+    /// Cipher suites by OpenSSL's or IANA's names; empty: the defaults. A version without a suite
+    /// is not offered.
     pub ciphers: Vec<String>,
     /// Whether a listener prefers its own order of the suites to the client's.
     pub honor_cipher_order: bool,
     /// A listener's parameters for DHE suites; `None`: the 2048-bit group of RFC 3526.
     pub dh_file: Option<PathBuf>,
-    /// The name that a client indicates and verifies; `None`: the host. With `disable` it only verifies the host.
+    /// The name that a client indicates and verifies; `None`: the host. With `disable` it only
+    /// verifies the host.
     pub server_name: Option<String>,
 }
 
@@ -90,10 +94,16 @@ impl Default for Settings {
 impl Settings {
     /// The defaults for connections between brokers, which demand a valid certificate.
     pub fn verifying() -> Self {
-        Self { verify_peer: true, fail_if_no_peer_cert: true, allows_pinning: true, ..Self::default() }
+        Self {
+            verify_peer: true,
+            fail_if_no_peer_cert: true,
+            allows_pinning: true,
+            ..Self::default()
+        }
     }
 
-    /// These settings for a client, overridden by the query of its URI. Fails if a known key has an invalid value.
+    /// These settings for a client, overridden by the query of its URI. Fails if a known key has an
+    /// invalid value.
     pub fn with_query(mut self, query: &[(String, String)]) -> Result<Self, String> {
         // The first value of a key counts.
         for (key, value) in query.iter().rev() {
@@ -103,7 +113,11 @@ impl Settings {
                 ("keyfile", path) => self.key_file = Some(path.into()),
                 ("password", text) => self.key_password = Password(text.into()),
                 ("server_name_indication", name) => self.server_name = Some(name.into()),
-                ("depth", text) => self.depth = text.parse().map_err(|_| "depth is not a number in its range")?,
+                ("depth", text) => {
+                    self.depth = text
+                        .parse()
+                        .map_err(|_| "depth is not a number in its range")?
+                }
                 ("verify", "verify_peer") => self.verify_peer = true,
                 ("verify", "verify_none") => self.verify_peer = false,
                 ("verify", _) => return Err("verify is not verify_peer or verify_none".to_owned()),

@@ -1,9 +1,10 @@
 //! Format versions, which let two releases run in one cluster.
 //!
-//! One number covers all that nodes store and send, and what the entries of a log mean. A build supports a range of
-//! versions, and a cluster uses one: until an operator raises that through the metadata log, a newer build writes and sends
-//! only what the older one understands. Leaders stamp each entry with it, so a replica never guesses: it stops at the first
-//! entry whose version it does not support. `broker/changing.md` has the rules for a new version.
+//! One number covers all that nodes store and send, and what the entries of a log mean. A build
+//! supports a range of versions, and a cluster uses one: until an operator raises that through the
+//! metadata log, a newer build writes and sends only what the older one understands. Leaders stamp
+//! each entry with it, so a replica never guesses: it stops at the first entry whose version it
+//! does not support. `broker/changing.md` has the rules for a new version.
 
 /// The oldest version that this build supports.
 pub const FIRST: u16 = 1;
@@ -11,7 +12,8 @@ pub const FIRST: u16 = 1;
 pub const MESSAGE_GROUPS: u16 = 2;
 /// Adds the event exchange, and the connections that are tracked for it.
 pub const EVENTS: u16 = 2;
-/// Adds bundles, names and consumer groups in streams, advertised addresses, and several changes of the metadata in one.
+/// Adds bundles, names and consumer groups in streams, advertised addresses, and several changes of
+/// the metadata in one.
 pub const STREAM_PROTOCOL: u16 = 2;
 /// A queue with unique keys takes a replayed message although it has another one with the same key.
 pub const REPLAYED_DUPLICATES: u16 = 2;
@@ -25,6 +27,6 @@ pub const STREAM_LANDMARKS: u16 = 2;
 pub const ADOPTION: u16 = 2;
 /// The newest version that this build supports. A new cluster begins with it.
 pub const LATEST: u16 = MESSAGE_GROUPS;
-/// For tests of rolling upgrades: a node that supports this version stands in for the next build. It applies such
-/// entries like those of [`LATEST`].
+/// For tests of rolling upgrades: a node that supports this version stands in for the next build.
+/// It applies such entries like those of [`LATEST`].
 pub const NEXT: u16 = LATEST + 1;

@@ -1,7 +1,8 @@
 //! Clocks that jump under running nodes, and nodes that start with wrong ones.
 //!
-//! A preloaded shim (`clock.c`) shifts the wall clock, because libfaketime deadlocks with the node's allocator. The
-//! monotonic clock is unaffected, just as when an administrator sets the time.
+//! A preloaded shim (`clock.c`) shifts the wall clock, because libfaketime deadlocks with the
+//! node's allocator. The monotonic clock is unaffected, just as when an administrator sets the
+//! time.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
@@ -16,8 +17,8 @@ use warren_tests::load::{Load, declare};
 
 const QUEUES: [(&str, &str); 2] = [("clocks.quorum", "quorum"), ("clocks.classic", "classic")];
 const PROGRESS: u64 = 100;
-/// A clock offset in seconds. It is below the consumer timeout, because a leader whose clock is ahead counts the jump
-/// as elapsed time.
+/// A clock offset in seconds. It is below the consumer timeout, because a leader whose clock is
+/// ahead counts the jump as elapsed time.
 const MINUTES: i64 = 10 * 60;
 const HOUR: i64 = 3_600;
 const DAYS: i64 = 2 * 24 * HOUR;
@@ -40,7 +41,10 @@ impl Clocks {
             .args(["-shared", "-fPIC", "-O2", "-Wall", "-Werror", "-o"])
             .args([&clocks.shim, &source])
             .status();
-        assert!(status.as_ref().is_ok_and(|status| status.success()), "{status:?}");
+        assert!(
+            status.as_ref().is_ok_and(|status| status.success()),
+            "{status:?}"
+        );
         for node in 0..NODES {
             clocks.set(node, 0);
         }
@@ -49,20 +53,31 @@ impl Clocks {
 
     /// Sets a node's clock offset, in seconds.
     fn set(&self, node: usize, offset_s: i64) {
-        let file = File::options().create(true).truncate(false).write(true).open(&self.files[node]);
+        let file = File::options()
+            .create(true)
+            .truncate(false)
+            .write(true)
+            .open(&self.files[node]);
         let file = file.expect("the node's directory can be written");
-        file.write_all_at(&offset_s.to_ne_bytes(), 0).expect("the node's directory can be written");
+        file.write_all_at(&offset_s.to_ne_bytes(), 0)
+            .expect("the node's directory can be written");
     }
 
     fn spawn(&self, cluster: &mut Cluster, node: usize) {
-        let (file, library) = (self.files[node].display().to_string(), self.shim.display().to_string());
+        let (file, library) = (
+            self.files[node].display().to_string(),
+            self.shim.display().to_string(),
+        );
         cluster.spawn_with(node, &[("LD_PRELOAD", &library), ("CLOCK_SHIFT", &file)]);
     }
 }
 
 /// The date of a log line, which shows the node's wall-clock time.
 fn day(line: Option<&str>) -> String {
-    line.unwrap_or_default().chars().take("2000-01-01".len()).collect()
+    line.unwrap_or_default()
+        .chars()
+        .take("2000-01-01".len())
+        .collect()
 }
 
 fn cluster() -> (Cluster, Clocks) {
@@ -82,7 +97,8 @@ fn clocks_jump_forward_and_back_under_load() {
     let queues = QUEUES.map(|(queue, _)| queue);
     let load = Load::start(&cluster, &queues, 2);
     load.await_confirms(PROGRESS, PATIENCE);
-    // Shift the clocks forward and back by an hour, days and a year, one node at a time until all are shifted.
+    // Shift the clocks forward and back by an hour, days and a year, one node at a time until all
+    // are shifted.
     for offset in [HOUR, -HOUR, DAYS, -DAYS, YEAR, -YEAR, 0] {
         for node in 0..NODES {
             clocks.set(node, offset);
@@ -91,7 +107,12 @@ fn clocks_jump_forward_and_back_under_load() {
         }
     }
     for node in 0..NODES {
-        assert!(cluster.runs(node), "{} ended; its log:\n{}", name(node), cluster.tail(node));
+        assert!(
+            cluster.runs(node),
+            "{} ended; its log:\n{}",
+            name(node),
+            cluster.tail(node)
+        );
     }
     cluster.await_healthy();
     load.conclude("jumping clocks", &cluster, &queues);
@@ -113,7 +134,11 @@ fn a_node_restarts_with_its_clock_set_back_or_forward() {
         cluster.await_healthy();
         let after = cluster.log(node).split_off(before.len());
         let is_other = day(before.lines().last()) != day(after.lines().next());
-        assert!(is_other || offset_s.abs() < DAYS, "{} does not see the clock that it was given", name(node));
+        assert!(
+            is_other || offset_s.abs() < DAYS,
+            "{} does not see the clock that it was given",
+            name(node)
+        );
     }
     load.await_confirms(PROGRESS, PATIENCE);
     // Each node leads the queues in turn, and their deadlines must still fire.
@@ -135,11 +160,19 @@ fn a_node_that_starts_with_a_wrong_clock_hands_its_queues_over_and_expires_nothi
     let (mut cluster, clocks) = cluster();
     let queue = "clocks.hour";
     declare(&cluster, &[(queue, "quorum")]);
-    let mut connection = Connection::open(&cluster.address(0), PATIENCE).expect("a whole cluster serves");
-    connection.confirm(PATIENCE).expect("a channel takes confirm.select");
+    let mut connection =
+        Connection::open(&cluster.address(0), PATIENCE).expect("a whole cluster serves");
+    connection
+        .confirm(PATIENCE)
+        .expect("a channel takes confirm.select");
     let publish = |connection: &mut Connection| {
-        let hour = Properties { expiration: Some("3600000".into()), ..Properties::persistent() };
-        connection.publish_to("", queue, &hour, b"keep").expect("a whole cluster serves");
+        let hour = Properties {
+            expiration: Some("3600000".into()),
+            ..Properties::persistent()
+        };
+        connection
+            .publish_to("", queue, &hour, b"keep")
+            .expect("a whole cluster serves");
         let event = connection.next(PATIENCE).expect("a whole cluster serves");
         assert!(matches!(event, Some(Event::Confirmed(_))), "{event:?}");
     };
@@ -152,10 +185,18 @@ fn a_node_that_starts_with_a_wrong_clock_hands_its_queues_over_and_expires_nothi
     assert!(log.contains("this node's clock differs"), "{log}");
     assert!(log.contains("this node leads no queue"), "{log}");
     let refused = cluster.ctl(0, &["transfer_leadership", queue, &name(2)]);
-    assert!(refused.as_ref().is_err_and(|error| error.contains("clock is far")), "{refused:?}");
+    assert!(
+        refused
+            .as_ref()
+            .is_err_and(|error| error.contains("clock is far")),
+        "{refused:?}"
+    );
     // A queue's first leader is the node through which it is declared.
-    let mut skewed = Connection::open(&cluster.address(2), PATIENCE).expect("a whole cluster serves");
-    skewed.declare("clocks.new", "quorum", PATIENCE).expect("a whole cluster serves");
+    let mut skewed =
+        Connection::open(&cluster.address(2), PATIENCE).expect("a whole cluster serves");
+    skewed
+        .declare("clocks.new", "quorum", PATIENCE)
+        .expect("a whole cluster serves");
     skewed.close(PATIENCE).expect("a whole cluster serves");
     await_some("another node leads", PATIENCE, || {
         let row = cluster.queue(0, "clocks.new")?;
@@ -164,7 +205,9 @@ fn a_node_that_starts_with_a_wrong_clock_hands_its_queues_over_and_expires_nothi
     });
     // The node with the wrong clock does lead a queue that has no other replica.
     for node in [0, 1] {
-        cluster.ctl(0, &["delete_member", queue, &name(node)]).unwrap_or_else(|error| panic!("{error}"));
+        cluster
+            .ctl(0, &["delete_member", queue, &name(node)])
+            .unwrap_or_else(|error| panic!("{error}"));
     }
     // This message's entry carries the new leader's timestamp.
     publish(&mut connection);
@@ -192,8 +235,11 @@ fn nothing_expires_early_while_clocks_disagree_or_when_they_agree_again() {
         cluster.await_ready(0);
         cluster.await_ready(1);
 
-        let mut connection = Connection::open(&cluster.address(0), PATIENCE).expect("a majority serves");
-        connection.declare(&new, "quorum", PATIENCE).expect("a majority serves");
+        let mut connection =
+            Connection::open(&cluster.address(0), PATIENCE).expect("a majority serves");
+        connection
+            .declare(&new, "quorum", PATIENCE)
+            .expect("a majority serves");
         connection.close(PATIENCE).expect("a majority serves");
         for leader in [1, 0] {
             for queue in [&old, &new] {
@@ -204,16 +250,27 @@ fn nothing_expires_early_while_clocks_disagree_or_when_they_agree_again() {
         expires_without_a_third_node(&cluster, &format!("clocks.brief.{round}"));
         let backup = cluster.path(1).join("backup").display().to_string();
         let refused = cluster.ctl(1, &["backup", &backup]);
-        assert!(refused.as_ref().is_err_and(|error| error.contains("clocks do not agree")), "{refused:?}");
+        assert!(
+            refused
+                .as_ref()
+                .is_err_and(|error| error.contains("clocks do not agree")),
+            "{refused:?}"
+        );
 
         clocks.spawn(&mut cluster, 2);
         cluster.await_healthy();
         for (queue, messages) in [(&old, 4), (&new, 3)] {
             cluster.lead(2, queue, 2);
             publish_for(&cluster, 2, queue, HOUR);
-            let mut connection = Connection::open(&cluster.address(2), PATIENCE).expect("a whole cluster serves");
-            let counted = connection.declare(queue, "quorum", PATIENCE).expect("a whole cluster serves");
-            assert_eq!(counted.messages, messages, "{queue}, with a clock that is {wrong_s} s off");
+            let mut connection =
+                Connection::open(&cluster.address(2), PATIENCE).expect("a whole cluster serves");
+            let counted = connection
+                .declare(queue, "quorum", PATIENCE)
+                .expect("a whole cluster serves");
+            assert_eq!(
+                counted.messages, messages,
+                "{queue}, with a clock that is {wrong_s} s off"
+            );
             connection.close(PATIENCE).expect("a whole cluster serves");
         }
     }
@@ -226,13 +283,17 @@ fn nothing_expires_early_when_all_clocks_were_behind_and_are_set_right() {
     let queue = "clocks.corrected";
     declare(&cluster, &[(queue, "quorum")]);
     let assert_kept = |cluster: &Cluster, messages, when: &str| {
-        let mut connection = Connection::open(&cluster.address(0), PATIENCE).expect("a whole cluster serves");
-        let counted = connection.declare(queue, "quorum", PATIENCE).expect("a whole cluster serves");
+        let mut connection =
+            Connection::open(&cluster.address(0), PATIENCE).expect("a whole cluster serves");
+        let counted = connection
+            .declare(queue, "quorum", PATIENCE)
+            .expect("a whole cluster serves");
         assert_eq!(counted.messages, messages, "{when}");
         connection.close(PATIENCE).expect("a whole cluster serves");
     };
 
-    // Each clock is set while its node is down, so only the other nodes can tell it that no time has passed.
+    // Each clock is set while its node is down, so only the other nodes can tell it that no time
+    // has passed.
     publish_for(&cluster, 0, queue, HOUR);
     for node in 0..NODES {
         cluster.kill(node);
@@ -255,11 +316,18 @@ fn nothing_expires_early_when_all_clocks_were_behind_and_are_set_right() {
     publish_for(&cluster, 0, queue, HOUR);
     assert_kept(&cluster, 3, "after a stop of all nodes");
 
-    // The queue's time is four hours behind now, and that of the queue which a restore declares is not.
+    // The queue's time is four hours behind now, and that of the queue which a restore declares is
+    // not.
     let backup = cluster.path(0).join("backup").display().to_string();
-    cluster.ctl(0, &["backup", &backup]).expect("the clocks agree");
-    cluster.ctl(0, &["delete_queue", queue]).expect("a whole cluster serves");
-    cluster.ctl(0, &["restore", &backup]).expect("the clocks agree");
+    cluster
+        .ctl(0, &["backup", &backup])
+        .expect("the clocks agree");
+    cluster
+        .ctl(0, &["delete_queue", queue])
+        .expect("a whole cluster serves");
+    cluster
+        .ctl(0, &["restore", &backup])
+        .expect("the clocks agree");
     publish_for(&cluster, 0, queue, HOUR);
     assert_kept(&cluster, 4, "after a restore");
     expires(&cluster, 0);
@@ -275,16 +343,21 @@ fn a_node_whose_clock_is_behind_runs_its_share_of_the_shovels() {
     clocks.spawn(&mut cluster, 0);
     cluster.await_healthy();
 
-    let shovel =
-        r#"{"src-uri":"amqp://","src-exchange":"amq.fanout","dest-uri":"amqp://","dest-exchange":"amq.topic"}"#;
+    let shovel = r#"{"src-uri":"amqp://","src-exchange":"amq.fanout","dest-uri":"amqp://","dest-exchange":"amq.topic"}"#;
     for number in 0..SHOVELS {
         let name = format!("shovel-{number}");
-        cluster.ctl(1, &["set_parameter", "shovel", &name, shovel]).expect("a whole cluster serves");
+        cluster
+            .ctl(1, &["set_parameter", "shovel", &name, shovel])
+            .expect("a whole cluster serves");
     }
     await_some("all shovels run", PATIENCE, || {
         let rows = cluster.rows(1, &["shovel_status"])?;
         let running = rows.iter().filter(|row| row["state"] == "running").count();
-        if running == SHOVELS { Ok(()) } else { Err(format!("{rows:?}")) }
+        if running == SHOVELS {
+            Ok(())
+        } else {
+            Err(format!("{rows:?}"))
+        }
     });
     cluster.finish();
 }
@@ -297,7 +370,8 @@ fn a_wrong_clock_locks_no_node_out() {
         clocks.spawn(cluster, 2);
         cluster.await_healthy();
     };
-    let lose_disk = |cluster: &Cluster| std::fs::remove_dir_all(cluster.data(2)).expect("it is there");
+    let lose_disk =
+        |cluster: &Cluster| std::fs::remove_dir_all(cluster.data(2)).expect("it is there");
     cluster.kill(2);
     restart(&mut cluster, 2 * HOUR);
 
@@ -315,7 +389,9 @@ fn a_wrong_clock_locks_no_node_out() {
 
     // The cluster refuses the data directories of a forgotten node up to that incarnation.
     cluster.kill(2);
-    await_some("it can be forgotten", PATIENCE, || cluster.ctl_within(0, 40, &["forget_cluster_node", &name(2)]));
+    await_some("it can be forgotten", PATIENCE, || {
+        cluster.ctl_within(0, 40, &["forget_cluster_node", &name(2)])
+    });
     lose_disk(&cluster);
     cluster.configure(2, "cluster", "join = true");
     clocks.set(2, -2 * HOUR);
@@ -326,18 +402,28 @@ fn a_wrong_clock_locks_no_node_out() {
 
 /// The offset that sets a clock to the first seconds of 1970.
 fn to_1970_s() -> i64 {
-    let now = SystemTime::UNIX_EPOCH.elapsed().expect("the test's own clock is right");
+    let now = SystemTime::UNIX_EPOCH
+        .elapsed()
+        .expect("the test's own clock is right");
     -now.as_secs().cast_signed()
 }
 
 /// Publishes a message with a time to live through `node`, and waits for its confirm.
 #[track_caller]
 fn publish_for(cluster: &Cluster, node: usize, queue: &str, ttl_s: i64) {
-    let mut connection = Connection::open(&cluster.address(node), PATIENCE).expect("a majority serves");
-    connection.confirm(PATIENCE).expect("a channel takes confirm.select");
+    let mut connection =
+        Connection::open(&cluster.address(node), PATIENCE).expect("a majority serves");
+    connection
+        .confirm(PATIENCE)
+        .expect("a channel takes confirm.select");
     let expiration = (1_000 * ttl_s).to_string();
-    let properties = Properties { expiration: Some(expiration.as_str().into()), ..Properties::persistent() };
-    connection.publish_to("", queue, &properties, b"keep").expect("a majority serves");
+    let properties = Properties {
+        expiration: Some(expiration.as_str().into()),
+        ..Properties::persistent()
+    };
+    connection
+        .publish_to("", queue, &properties, b"keep")
+        .expect("a majority serves");
     let event = connection.next(PATIENCE).expect("a majority serves");
     assert!(matches!(event, Some(Event::Confirmed(_))), "{event:?}");
     connection.close(PATIENCE).expect("a majority serves");
@@ -346,32 +432,59 @@ fn publish_for(cluster: &Cluster, node: usize, queue: &str, ttl_s: i64) {
 /// Checks that the time of a new queue advances on the first node.
 #[track_caller]
 fn expires_without_a_third_node(cluster: &Cluster, queue: &str) {
-    let mut connection = Connection::open(&cluster.address(0), PATIENCE).expect("a majority serves");
-    connection.declare(queue, "quorum", PATIENCE).expect("a majority serves");
+    let mut connection =
+        Connection::open(&cluster.address(0), PATIENCE).expect("a majority serves");
+    connection
+        .declare(queue, "quorum", PATIENCE)
+        .expect("a majority serves");
     publish_for(cluster, 0, queue, 1);
     await_some("the message has expired", PATIENCE, || {
-        let counted = connection.declare(queue, "quorum", PATIENCE).expect("a majority serves");
-        if counted.messages == 0 { Ok(()) } else { Err(format!("{counted:?}")) }
+        let counted = connection
+            .declare(queue, "quorum", PATIENCE)
+            .expect("a majority serves");
+        if counted.messages == 0 {
+            Ok(())
+        } else {
+            Err(format!("{counted:?}"))
+        }
     });
     connection.close(PATIENCE).expect("a majority serves");
 }
 
-/// Checks that a message expires under this leader, although the previous leader timestamped it with a different clock.
+/// Checks that a message expires under this leader, although the previous leader timestamped it
+/// with a different clock.
 #[track_caller]
 fn expires(cluster: &Cluster, node: usize) {
-    let (queue, letters) = (format!("clocks.short.{node}"), format!("clocks.letters.{node}"));
+    let (queue, letters) = (
+        format!("clocks.short.{node}"),
+        format!("clocks.letters.{node}"),
+    );
     declare(cluster, &[(&letters, "quorum")]);
-    let mut connection = Connection::open(&cluster.address(node), PATIENCE).expect("a whole cluster serves");
-    let policy = format!(r#"{{"message-ttl":2000,"dead-letter-exchange":"","dead-letter-routing-key":"{letters}"}}"#);
-    cluster.ctl(node, &["set_policy", &queue, &format!("^{queue}$"), &policy]).expect("a whole cluster serves");
-    connection.declare(&queue, "quorum", PATIENCE).expect("a whole cluster serves");
+    let mut connection =
+        Connection::open(&cluster.address(node), PATIENCE).expect("a whole cluster serves");
+    let policy = format!(
+        r#"{{"message-ttl":2000,"dead-letter-exchange":"","dead-letter-routing-key":"{letters}"}}"#
+    );
+    cluster
+        .ctl(
+            node,
+            &["set_policy", &queue, &format!("^{queue}$"), &policy],
+        )
+        .expect("a whole cluster serves");
+    connection
+        .declare(&queue, "quorum", PATIENCE)
+        .expect("a whole cluster serves");
     for leader in [(node + 1) % NODES, node] {
         cluster
             .ctl(0, &["transfer_leadership", &queue, &name(leader)])
             .unwrap_or_else(|error| panic!("{queue} to {}: {error}", name(leader)));
         if leader != node {
-            connection.confirm(PATIENCE).expect("a channel takes confirm.select");
-            connection.publish(&queue, b"soon over").expect("a whole cluster serves");
+            connection
+                .confirm(PATIENCE)
+                .expect("a channel takes confirm.select");
+            connection
+                .publish(&queue, b"soon over")
+                .expect("a whole cluster serves");
             let event = connection.next(PATIENCE).expect("a whole cluster serves");
             assert!(matches!(event, Some(Event::Confirmed(_))), "{event:?}");
         }

@@ -1,4 +1,5 @@
-//! Disk and clock faults on running nodes. No confirmed message may be lost, and the cluster must keep working.
+//! Disk and clock faults on running nodes. No confirmed message may be lost, and the cluster must
+//! keep working.
 //!
 //! Needs root, strace and a C compiler.
 

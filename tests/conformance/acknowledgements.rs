@@ -6,15 +6,29 @@ use warren_tests::amqp::{Client, Delivery};
 use crate::case::{Case, ack, consume, counts, drain, fill, prefetch, until_ready};
 
 fn nack(delivery_tag: u64, multiple: bool, requeue: bool) -> BasicNack {
-    BasicNack { delivery_tag, multiple, requeue }
+    BasicNack {
+        delivery_tag,
+        multiple,
+        requeue,
+    }
 }
 
 fn texts(deliveries: &[Delivery]) -> Vec<(String, bool)> {
-    deliveries.iter().map(|delivery| (delivery.text(), delivery.redelivered)).collect()
+    deliveries
+        .iter()
+        .map(|delivery| (delivery.text(), delivery.redelivered))
+        .collect()
 }
 
 fn take(client: &mut Client, channel: u16, queue: &str, count: usize) -> Vec<Delivery> {
-    (0..count).map(|_| client.get(channel, queue, false).expect("a ready message").0).collect()
+    (0..count)
+        .map(|_| {
+            client
+                .get(channel, queue, false)
+                .expect("a ready message")
+                .0
+        })
+        .collect()
 }
 
 #[test]
@@ -30,23 +44,39 @@ fn an_unknown_delivery_tag_is_a_channel_error() {
     let fresh = client.channel();
     client.send(fresh, &ack(1));
     // The delivery tag belongs to another channel.
-    client.closed(fresh).channel_error::<BasicAck>(406, "PRECONDITION_FAILED - unknown delivery tag 1");
+    client
+        .closed(fresh)
+        .channel_error::<BasicAck>(406, "PRECONDITION_FAILED - unknown delivery tag 1");
 
     let fresh = client.channel();
-    client.send(fresh, &BasicReject { delivery_tag: 99, requeue: true });
-    client.closed(fresh).channel_error::<BasicReject>(406, "PRECONDITION_FAILED - unknown delivery tag 99");
+    client.send(
+        fresh,
+        &BasicReject {
+            delivery_tag: 99,
+            requeue: true,
+        },
+    );
+    client
+        .closed(fresh)
+        .channel_error::<BasicReject>(406, "PRECONDITION_FAILED - unknown delivery tag 99");
 
     let fresh = client.channel();
     client.send(fresh, &nack(7, true, true));
-    client.closed(fresh).channel_error::<BasicNack>(406, "PRECONDITION_FAILED - unknown delivery tag 7");
+    client
+        .closed(fresh)
+        .channel_error::<BasicNack>(406, "PRECONDITION_FAILED - unknown delivery tag 7");
 
     let fresh = client.channel();
     client.send(fresh, &ack(0));
-    client.closed(fresh).channel_error::<BasicAck>(406, "PRECONDITION_FAILED - unknown delivery tag 0");
+    client
+        .closed(fresh)
+        .channel_error::<BasicAck>(406, "PRECONDITION_FAILED - unknown delivery tag 0");
 
     client.send(held, &ack(1));
     client.send(held, &ack(1));
-    client.closed(held).channel_error::<BasicAck>(406, "PRECONDITION_FAILED - unknown delivery tag 1");
+    client
+        .closed(held)
+        .channel_error::<BasicAck>(406, "PRECONDITION_FAILED - unknown delivery tag 1");
     client.close();
 }
 
@@ -56,13 +86,31 @@ fn tag_zero_with_multiple_settles_all_deliveries_if_there_are_any() {
     let mut client = Client::connect(0);
     let channel = client.channel();
     let queue = case.declared(&mut client, channel, "all");
-    client.send(channel, &BasicAck { delivery_tag: 0, multiple: true });
+    client.send(
+        channel,
+        &BasicAck {
+            delivery_tag: 0,
+            multiple: true,
+        },
+    );
     client.send(channel, &nack(0, true, true));
     client.call(channel, &prefetch(0));
     fill(&mut client, &queue, &["one", "two", "three"]);
     take(&mut client, channel, &queue, 3);
-    client.send(channel, &BasicAck { delivery_tag: 0, multiple: true });
-    client.call(channel, &ChannelClose { code: 200, ..Default::default() });
+    client.send(
+        channel,
+        &BasicAck {
+            delivery_tag: 0,
+            multiple: true,
+        },
+    );
+    client.call(
+        channel,
+        &ChannelClose {
+            code: 200,
+            ..Default::default()
+        },
+    );
     let channel = client.channel();
     assert_eq!(counts(&mut client, channel, &queue), (0, 0));
     client.close();
@@ -77,11 +125,26 @@ fn ack_multiple_settles_everything_up_to_its_tag() {
     fill(&mut client, &queue, &["1", "2", "3", "4", "5"]);
     take(&mut client, channel, &queue, 5);
     client.send(channel, &ack(2));
-    client.send(channel, &BasicAck { delivery_tag: 3, multiple: true });
-    client.call(channel, &ChannelClose { code: 200, ..Default::default() });
+    client.send(
+        channel,
+        &BasicAck {
+            delivery_tag: 3,
+            multiple: true,
+        },
+    );
+    client.call(
+        channel,
+        &ChannelClose {
+            code: 200,
+            ..Default::default()
+        },
+    );
     let channel = client.channel();
     until_ready(&mut client, channel, &queue, 2);
-    assert_eq!(texts(&take(&mut client, channel, &queue, 2)), [("4".into(), true), ("5".into(), true)]);
+    assert_eq!(
+        texts(&take(&mut client, channel, &queue, 2)),
+        [("4".into(), true), ("5".into(), true)]
+    );
     client.close();
 }
 
@@ -93,16 +156,37 @@ fn nack_and_reject_requeue_or_discard() {
     let queue = case.declared(&mut client, channel, "refused");
     fill(&mut client, &queue, &["1", "2", "3", "4", "5", "6"]);
     take(&mut client, channel, &queue, 6);
-    client.send(channel, &BasicReject { delivery_tag: 1, requeue: false });
-    client.send(channel, &BasicReject { delivery_tag: 2, requeue: true });
+    client.send(
+        channel,
+        &BasicReject {
+            delivery_tag: 1,
+            requeue: false,
+        },
+    );
+    client.send(
+        channel,
+        &BasicReject {
+            delivery_tag: 2,
+            requeue: true,
+        },
+    );
     client.send(channel, &nack(3, false, false));
     client.send(channel, &nack(5, true, true));
     client.send(channel, &ack(6));
     until_ready(&mut client, channel, &queue, 3);
     let again = take(&mut client, channel, &queue, 3);
-    assert_eq!(texts(&again), [("2".into(), true), ("4".into(), true), ("5".into(), true)]);
+    assert_eq!(
+        texts(&again),
+        [("2".into(), true), ("4".into(), true), ("5".into(), true)]
+    );
     client.send(channel, &nack(0, true, false));
-    client.call(channel, &ChannelClose { code: 200, ..Default::default() });
+    client.call(
+        channel,
+        &ChannelClose {
+            code: 200,
+            ..Default::default()
+        },
+    );
     let channel = client.channel();
     assert_eq!(counts(&mut client, channel, &queue), (0, 0));
     client.close();
@@ -116,9 +200,27 @@ fn a_requeued_message_goes_back_to_its_place() {
     let queue = case.declared(&mut client, channel, "places");
     fill(&mut client, &queue, &["1", "2", "3", "4"]);
     take(&mut client, channel, &queue, 3);
-    client.send(channel, &BasicReject { delivery_tag: 2, requeue: true });
-    client.send(channel, &BasicReject { delivery_tag: 1, requeue: true });
-    client.send(channel, &BasicReject { delivery_tag: 3, requeue: true });
+    client.send(
+        channel,
+        &BasicReject {
+            delivery_tag: 2,
+            requeue: true,
+        },
+    );
+    client.send(
+        channel,
+        &BasicReject {
+            delivery_tag: 1,
+            requeue: true,
+        },
+    );
+    client.send(
+        channel,
+        &BasicReject {
+            delivery_tag: 3,
+            requeue: true,
+        },
+    );
     until_ready(&mut client, channel, &queue, 4);
     assert_eq!(drain(&mut client, channel, &queue), ["1", "2", "3", "4"]);
     client.close();
@@ -141,7 +243,13 @@ fn a_message_that_was_delivered_once_keeps_the_redelivered_flag() {
     let mut client = Client::connect(1);
     let channel = client.channel();
     until_ready(&mut client, channel, &queue, 1);
-    assert!(client.get(channel, &queue, true).expect("the message").0.redelivered);
+    assert!(
+        client
+            .get(channel, &queue, true)
+            .expect("the message")
+            .0
+            .redelivered
+    );
     client.close();
 }
 
@@ -165,7 +273,9 @@ fn recover_requeues_all_unacked_messages_of_the_channel() {
     // The tags of the earlier deliveries are no longer valid.
     client.send(channel, &ack(5));
     client.send(channel, &ack(1));
-    client.closed(channel).channel_error::<BasicAck>(406, "PRECONDITION_FAILED - unknown delivery tag 1");
+    client
+        .closed(channel)
+        .channel_error::<BasicAck>(406, "PRECONDITION_FAILED - unknown delivery tag 1");
     client.close();
 }
 
@@ -183,7 +293,13 @@ fn closing_a_channel_requeues_its_unacked_messages() {
     client.get(holding, &queue, false).expect("one is ready");
     client.call(waiting, &consume(&queue, ""));
     client.send(holding, &ack(1));
-    client.call(holding, &ChannelClose { code: 200, ..Default::default() });
+    client.call(
+        holding,
+        &ChannelClose {
+            code: 200,
+            ..Default::default()
+        },
+    );
     let given_back = [client.delivery(waiting), client.delivery(waiting)];
     assert_eq!(texts(&given_back), [("2".into(), true), ("3".into(), true)]);
     client.close();
@@ -199,9 +315,21 @@ fn acknowledgements_are_accepted_after_cancel() {
     client.call(channel, &consume(&queue, "tag"));
     client.delivery(channel);
     client.delivery(channel);
-    client.call(channel, &BasicCancel { consumer_tag: "tag".into(), nowait: false });
+    client.call(
+        channel,
+        &BasicCancel {
+            consumer_tag: "tag".into(),
+            nowait: false,
+        },
+    );
     client.send(channel, &ack(1));
-    client.send(channel, &BasicReject { delivery_tag: 2, requeue: true });
+    client.send(
+        channel,
+        &BasicReject {
+            delivery_tag: 2,
+            requeue: true,
+        },
+    );
     until_ready(&mut client, channel, &queue, 1);
     assert_eq!(drain(&mut client, channel, &queue), ["2"]);
     client.close();

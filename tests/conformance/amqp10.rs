@@ -1,4 +1,5 @@
-//! AMQP 1.0, frame by frame. What needs alarms, dead nodes or special options is in the durability suite.
+//! AMQP 1.0, frame by frame. What needs alarms, dead nodes or special options is in the durability
+//! suite.
 
 mod connections;
 mod consuming;
@@ -32,7 +33,10 @@ fn begin() -> (Stage, Client) {
 }
 
 fn connect(endpoint: usize) -> Client {
-    Client::connect(&Login { endpoint, ..Login::default() })
+    Client::connect(&Login {
+        endpoint,
+        ..Login::default()
+    })
 }
 
 impl Stage {
@@ -50,20 +54,29 @@ impl Stage {
     /// Declares a queue, and another one for its dead letters.
     fn mortal(&mut self, kind: &str, mut arguments: Table) -> (String, String) {
         let dead = self.queue_with("dead", kind, Table::default());
-        let route = [("x-dead-letter-exchange", ""), ("x-dead-letter-routing-key", name(&dead))];
+        let route = [
+            ("x-dead-letter-exchange", ""),
+            ("x-dead-letter-routing-key", name(&dead)),
+        ];
         arguments.0.extend(Table::from(route).0);
         (self.queue_with("mortal", kind, arguments), dead)
     }
 
     /// Declares an exchange of type `kind`, and returns its address.
     fn exchange(&mut self, kind: &str) -> String {
-        format!("/exchanges/{}", self.case.declared_exchange(&mut self.old, 1, kind, kind))
+        format!(
+            "/exchanges/{}",
+            self.case.declared_exchange(&mut self.old, 1, kind, kind)
+        )
     }
 
     /// Waits for a message, and takes it with AMQP 0-9-1.
     #[track_caller]
     fn get(&mut self, queue: &str) -> amqp::Content {
-        self.old.until("a message", |old| old.get(1, name(queue), true)).0.content
+        self.old
+            .until("a message", |old| old.get(1, name(queue), true))
+            .0
+            .content
     }
 }
 
@@ -75,7 +88,11 @@ fn name(address: &str) -> &str {
 /// Attaches a link that the broker must refuse, and returns the detach.
 #[track_caller]
 fn refused(client: &mut Client, attach: Value) -> Value {
-    let theirs = if attach["role"].is_true() { "source" } else { "target" };
+    let theirs = if attach["role"].is_true() {
+        "source"
+    } else {
+        "target"
+    };
     let (link, answer) = client.attach(attach);
     answer[theirs].has(Null);
     let has_none = answer["source"] == answer["target"];
@@ -94,5 +111,8 @@ fn remove(account: &Account) {
 }
 
 fn now_ms() -> i64 {
-    std::time::UNIX_EPOCH.elapsed().expect("the clock is past 1970").as_millis() as i64
+    std::time::UNIX_EPOCH
+        .elapsed()
+        .expect("the clock is past 1970")
+        .as_millis() as i64
 }

@@ -1,4 +1,5 @@
-//! Tests every queue argument with values of every type and with boundary values, for every queue type.
+//! Tests every queue argument with values of every type and with boundary values, for every queue
+//! type.
 
 use warren_tests::amqp::Client;
 use warren_tests::amqp::wire::{Table, Value};
@@ -13,12 +14,17 @@ const SEGMENT_MAX: i64 = 3_000_000_000;
 /// What an argument's value must be.
 #[derive(Clone, Copy)]
 enum Rule {
-    /// Minimum, maximum, and the error term for a value out of range, in which `N` stands for the value.
+    /// Minimum, maximum, and the error term for a value out of range, in which `N` stands for the
+    /// value.
     Integer(i64, i64, &'static str),
     /// The accepted words, and the error term for any other word.
     Word(&'static [&'static str], &'static str),
     /// A free-form longstr: valid examples, invalid examples, and the error term.
-    Text(&'static [&'static str], &'static [&'static str], &'static str),
+    Text(
+        &'static [&'static str],
+        &'static [&'static str],
+        &'static str,
+    ),
     Bool,
     Anything,
 }
@@ -28,24 +34,67 @@ use Rule::{Anything, Bool, Integer, Text, Word};
 const NO_BOUND: i64 = i64::MAX;
 const NATURAL: Rule = Integer(0, NO_BOUND, "");
 const POSITIVE: Rule = Integer(1, NO_BOUND, "");
-const LOCATORS: &[&str] = &["client-local", "balanced", "random", "least-leaders", "min-masters"];
+const LOCATORS: &[&str] = &[
+    "client-local",
+    "balanced",
+    "random",
+    "least-leaders",
+    "min-masters",
+];
 const AGES: &[&str] = &["1Y", "2M", "3D", "4h", "5m", "6s", "99999999999999999999Y"];
-const NO_AGES: &[&str] = &["1d", "D", "0s", "00s", "-1s", "1.5h", "1 h", " 1h", "1hh", "h1", "1"];
+const NO_AGES: &[&str] = &[
+    "1d", "D", "0s", "00s", "-1s", "1.5h", "1 h", " 1h", "1hh", "h1", "1",
+];
 
 /// Each argument, the queue types that support it (c: classic, q: quorum, s: stream), and its rule.
 const RULES: &[(&str, &str, Rule)] = &[
-    ("x-message-ttl", "cq", Integer(0, TIME_MAX, "{value_too_large,N}")),
-    ("x-expires", "cq", Integer(1, TIME_MAX, "{value_too_large,N}")),
+    (
+        "x-message-ttl",
+        "cq",
+        Integer(0, TIME_MAX, "{value_too_large,N}"),
+    ),
+    (
+        "x-expires",
+        "cq",
+        Integer(1, TIME_MAX, "{value_too_large,N}"),
+    ),
     ("x-max-length", "cq", NATURAL),
     ("x-max-length-bytes", "cqs", NATURAL),
-    ("x-max-priority", "c", Integer(0, 255, "{max_value_exceeded,N}")),
-    ("x-queue-version", "c", Integer(2, 2, "\"unsupported queue version 'N'\"")),
+    (
+        "x-max-priority",
+        "c",
+        Integer(0, 255, "{max_value_exceeded,N}"),
+    ),
+    (
+        "x-queue-version",
+        "c",
+        Integer(2, 2, "\"unsupported queue version 'N'\""),
+    ),
     ("x-queue-mode", "c", Anything),
-    ("x-overflow", "cq", Word(&["drop-head", "reject-publish", "reject-publish-dlx"], "invalid_overflow")),
+    (
+        "x-overflow",
+        "cq",
+        Word(
+            &["drop-head", "reject-publish", "reject-publish-dlx"],
+            "invalid_overflow",
+        ),
+    ),
     ("x-single-active-consumer", "cq", Bool),
-    ("x-dead-letter-routing-key", "cq", Word(&[], "routing_key_but_no_dlx_defined")),
-    ("x-dead-letter-strategy", "q", Word(&["at-most-once", "at-least-once"], "invalid_dlx_strategy")),
-    ("x-queue-leader-locator", "cqs", Word(LOCATORS, "invalid_queue_locator_arg")),
+    (
+        "x-dead-letter-routing-key",
+        "cq",
+        Word(&[], "routing_key_but_no_dlx_defined"),
+    ),
+    (
+        "x-dead-letter-strategy",
+        "q",
+        Word(&["at-most-once", "at-least-once"], "invalid_dlx_strategy"),
+    ),
+    (
+        "x-queue-leader-locator",
+        "cqs",
+        Word(LOCATORS, "invalid_queue_locator_arg"),
+    ),
     ("x-delivery-limit", "q", Anything),
     ("x-quorum-initial-group-size", "q", POSITIVE),
     ("x-consumer-timeout", "q", NATURAL),
@@ -56,8 +105,16 @@ const RULES: &[(&str, &str, Rule)] = &[
     ("x-max-in-memory-length", "q", NATURAL),
     ("x-max-in-memory-bytes", "q", NATURAL),
     ("x-max-age", "s", Text(AGES, NO_AGES, "invalid_max_age")),
-    ("x-stream-max-segment-size-bytes", "s", Integer(0, SEGMENT_MAX, "Exceeded max value for KEY")),
-    ("x-stream-filter-size-bytes", "s", Integer(16, 255, "Invalid value for KEY")),
+    (
+        "x-stream-max-segment-size-bytes",
+        "s",
+        Integer(0, SEGMENT_MAX, "Exceeded max value for KEY"),
+    ),
+    (
+        "x-stream-filter-size-bytes",
+        "s",
+        Integer(16, 255, "Invalid value for KEY"),
+    ),
     ("x-initial-cluster-size", "s", POSITIVE),
 ];
 
@@ -91,7 +148,8 @@ fn integers(n: i8) -> Vec<(Value, &'static str)> {
 
 /// Values with their expected error terms; an empty term means that the value is accepted.
 fn expected(key: &str, rule: Rule) -> Vec<(Value, String)> {
-    let unacceptable = |(value, name): (Value, &str)| (value, format!("{{unacceptable_type,{name}}}"));
+    let unacceptable =
+        |(value, name): (Value, &str)| (value, format!("{{unacceptable_type,{name}}}"));
     let taken = |value| (value, String::new());
     let texts = || [("7".into(), "longstr"), ("".into(), "longstr")];
     match rule {
@@ -115,7 +173,10 @@ fn expected(key: &str, rule: Rule) -> Vec<(Value, String)> {
         }
         Text(good, bad, term) => {
             let good = good.iter().map(|text| taken(Value::from(*text)));
-            let bad = bad.iter().chain(&[""]).map(|text| (Value::from(*text), term.to_owned()));
+            let bad = bad
+                .iter()
+                .chain(&[""])
+                .map(|text| (Value::from(*text), term.to_owned()));
             let of_type = others().into_iter().chain(integers(7)).map(unacceptable);
             good.chain(bad).chain(of_type).collect()
         }
@@ -130,8 +191,14 @@ fn expected(key: &str, rule: Rule) -> Vec<(Value, String)> {
             // The queue must not expire before its declaration is answered.
             let first = if key == "x-expires" { 60_000 } else { least };
             let around = [-1, 0, first, most].map(|n| (n, true));
-            let outside = [(least - 1, least > 0), (most.saturating_add(1), most < NO_BOUND)];
-            let numbers = around.into_iter().chain(outside).filter(|(_, is_meant)| *is_meant);
+            let outside = [
+                (least - 1, least > 0),
+                (most.saturating_add(1), most < NO_BOUND),
+            ];
+            let numbers = around
+                .into_iter()
+                .chain(outside)
+                .filter(|(_, is_meant)| *is_meant);
             let no_integer = |(value, name)| (value, format!("\"expected integer, got {name}\""));
             numbers
                 .map(|(n, _)| (Value::I64(n), judge(n)))
@@ -152,7 +219,10 @@ fn every_argument_is_checked_for_type_and_range() {
                 for (value, term) in expected(key, *rule) {
                     check(&case, &mut client, kind, key, value, &term);
                 }
-            } else if !(kind == "quorum" && *key == "x-max-priority" && !differs("quorum-max-priority")) {
+            } else if !(kind == "quorum"
+                && *key == "x-max-priority"
+                && !differs("quorum-max-priority"))
+            {
                 for value in [Value::I32(-1), "7".into()] {
                     check(&case, &mut client, kind, key, value, &foreign);
                 }
@@ -164,7 +234,11 @@ fn every_argument_is_checked_for_type_and_range() {
             check(&case, &mut client, kind, key, value, &term);
         }
         for exchange in ["", "nowhere"] {
-            let term = if kind == "stream" { foreign.as_str() } else { "" };
+            let term = if kind == "stream" {
+                foreign.as_str()
+            } else {
+                ""
+            };
             check(&case, &mut client, kind, key, exchange.into(), term);
         }
         // An unknown argument is accepted with any value.

@@ -1,7 +1,9 @@
-//! Bridges (shovels and federation links): what they share, and the exchange type `x-federation-upstream`.
+//! Bridges (shovels and federation links): what they share, and the exchange type
+//! `x-federation-upstream`.
 //!
-//! Virtual hosts stand in for other brokers. A bridge reaches one through a local URI, which has no host, or through a
-//! remote URI that names the cluster's own addresses. The durability suite links separate clusters.
+//! Virtual hosts stand in for other brokers. A bridge reaches one through a local URI, which has no
+//! host, or through a remote URI that names the cluster's own addresses. The durability suite links
+//! separate clusters.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -25,13 +27,28 @@ const UPSTREAM_TYPE: &str = "x-federation-upstream";
 /// Sends a request to the HTTP API, and returns the response's status and body.
 fn request(credentials: &str, method: &str, path: &str, body: &Json) -> (u16, Json) {
     let mut stream = TcpStream::connect(&addresses("HTTP")[0]).expect("the API is served");
-    stream.set_read_timeout(Some(PATIENCE)).expect("a time is given");
-    let body = if body.is_null() { String::new() } else { body.to_string() };
-    let headers = format!("authorization: Basic {credentials}\r\ncontent-length: {}", body.len());
-    let all = format!("{method} /api{path} HTTP/1.1\r\nhost: test\r\nconnection: close\r\n{headers}\r\n\r\n{body}");
-    stream.write_all(all.as_bytes()).expect("the API takes a request");
+    stream
+        .set_read_timeout(Some(PATIENCE))
+        .expect("a time is given");
+    let body = if body.is_null() {
+        String::new()
+    } else {
+        body.to_string()
+    };
+    let headers = format!(
+        "authorization: Basic {credentials}\r\ncontent-length: {}",
+        body.len()
+    );
+    let all = format!(
+        "{method} /api{path} HTTP/1.1\r\nhost: test\r\nconnection: close\r\n{headers}\r\n\r\n{body}"
+    );
+    stream
+        .write_all(all.as_bytes())
+        .expect("the API takes a request");
     let mut response = String::new();
-    stream.read_to_string(&mut response).expect("an answer in time");
+    stream
+        .read_to_string(&mut response)
+        .expect("an answer in time");
     let (head, body) = response.split_once("\r\n\r\n").expect("a whole response");
     let status = head[9..12].parse().expect("a status");
     (status, serde_json::from_str(body).unwrap_or_default())
@@ -77,7 +94,10 @@ fn texts(deliveries: &[Delivery]) -> Vec<String> {
 }
 
 fn with_headers(headers: Table) -> Properties {
-    Properties { headers: Some(headers), ..Properties::persistent() }
+    Properties {
+        headers: Some(headers),
+        ..Properties::persistent()
+    }
 }
 
 fn headers(delivery: &Delivery) -> Table {
@@ -88,7 +108,9 @@ fn headers(delivery: &Delivery) -> Table {
 #[track_caller]
 fn entries(delivery: &Delivery, header: &str) -> Vec<Table> {
     let all = headers(delivery);
-    let Some(Value::Array(entries)) = all.get(header) else { panic!("no array {header} in {all:?}") };
+    let Some(Value::Array(entries)) = all.get(header) else {
+        panic!("no array {header} in {all:?}")
+    };
     let table = |entry: &Value| match entry {
         Value::Table(table) => table.clone(),
         other => panic!("{other:?} in {header}"),
@@ -99,7 +121,11 @@ fn entries(delivery: &Delivery, header: &str) -> Vec<Table> {
 #[track_caller]
 fn assert_texts(table: &Table, expected: &[(&str, &str)]) {
     for (key, text) in expected {
-        assert_eq!(table.get(key), Some(&Value::from(*text)), "{key} in {table:?}");
+        assert_eq!(
+            table.get(key),
+            Some(&Value::from(*text)),
+            "{key} in {table:?}"
+        );
     }
 }
 
@@ -116,11 +142,18 @@ impl Vhost {
         let name = Case::new().prefix().to_owned();
         api("PUT", &format!("/vhosts/{name}"), &json!({}));
         permit(&name, "guest", [".*"; 3]);
-        let login = Login { vhost: name.clone(), ..Login::default() };
+        let login = Login {
+            vhost: name.clone(),
+            ..Login::default()
+        };
         let mut client = login.connect();
         let channel = client.channel();
         client.confirm(channel);
-        Self { name, client, channel }
+        Self {
+            name,
+            client,
+            channel,
+        }
     }
 
     fn local(&self) -> String {
@@ -154,7 +187,11 @@ impl Vhost {
 
     #[track_caller]
     fn set(&self, component: &str, name: &str, value: &Json) {
-        api("PUT", &self.parameter(component, name), &json!({"value": value}));
+        api(
+            "PUT",
+            &self.parameter(component, name),
+            &json!({"value": value}),
+        );
     }
 
     /// The lines with which the API refuses a parameter.
@@ -162,7 +199,11 @@ impl Vhost {
     fn refusal(&self, credentials: &str, component: &str, value: &Json) -> String {
         let path = self.parameter(component, "p");
         let (status, answer) = request(credentials, "PUT", &path, &json!({"value": value}));
-        assert_eq!((status, &answer["error"]), (400, &json!("bad_request")), "{value}");
+        assert_eq!(
+            (status, &answer["error"]),
+            (400, &json!("bad_request")),
+            "{value}"
+        );
         let reason = answer["reason"].as_str().expect("a reason");
         let lines = reason.strip_prefix("Validation failed\n\n");
         lines.unwrap_or_else(|| panic!("{reason}")).to_owned()
@@ -183,7 +224,8 @@ impl Vhost {
     /// Publishes a message and waits for its confirm.
     #[track_caller]
     fn publish(&mut self, exchange: &str, key: &str, properties: &Properties, body: &str) {
-        self.client.publish(self.channel, exchange, key, properties, body.as_bytes());
+        self.client
+            .publish(self.channel, exchange, key, properties, body.as_bytes());
         self.client.confirmed(self.channel);
     }
 
@@ -204,8 +246,10 @@ impl Vhost {
     /// Waits until a queue exists and has exactly `count` ready messages.
     #[track_caller]
     fn await_ready(&mut self, queue: &str, count: usize) {
-        await_some(&format!("{count} messages in {queue}"), PATIENCE, || {
-            match self.client.try_call(self.channel, &passive(queue)) {
+        await_some(
+            &format!("{count} messages in {queue}"),
+            PATIENCE,
+            || match self.client.try_call(self.channel, &passive(queue)) {
                 Ok(answer) if answer.messages as usize == count => Ok(()),
                 Ok(answer) => Err(format!("{answer:?}; {}", self.statuses())),
                 Err(closed) => {
@@ -213,8 +257,8 @@ impl Vhost {
                     self.client.confirm(self.channel);
                     Err(format!("{closed:?}; {}", self.statuses()))
                 }
-            }
-        });
+            },
+        );
     }
 
     fn statuses(&self) -> String {
@@ -226,24 +270,34 @@ impl Vhost {
     #[track_caller]
     fn take(&mut self, queue: &str, count: usize) -> Vec<Delivery> {
         self.await_ready(queue, count);
-        let mut next = || self.client.get(self.channel, queue, true).expect("it was counted").0;
+        let mut next = || {
+            self.client
+                .get(self.channel, queue, true)
+                .expect("it was counted")
+                .0
+        };
         (0..count).map(|_| next()).collect()
     }
 
-    /// Waits until a listing of this virtual host has a row with the given fields, and returns that row.
+    /// Waits until a listing of this virtual host has a row with the given fields, and returns that
+    /// row.
     #[track_caller]
     fn await_row(&self, listing: &str, fields: &Json) -> Json {
-        await_rows(&format!("/{listing}/{}", self.name), &fields.to_string(), |rows| {
-            rows.iter().find(|row| has(row, fields)).cloned()
-        })
+        await_rows(
+            &format!("/{listing}/{}", self.name),
+            &fields.to_string(),
+            |rows| rows.iter().find(|row| has(row, fields)).cloned(),
+        )
     }
 
     /// Waits until a listing of this virtual host has no row with the given fields.
     #[track_caller]
     fn await_no_row(&self, listing: &str, fields: &Json) {
-        await_rows(&format!("/{listing}/{}", self.name), &format!("no {fields}"), |rows| {
-            (!rows.iter().any(|row| has(row, fields))).then_some(())
-        });
+        await_rows(
+            &format!("/{listing}/{}", self.name),
+            &format!("no {fields}"),
+            |rows| (!rows.iter().any(|row| has(row, fields))).then_some(()),
+        );
     }
 }
 
@@ -252,7 +306,11 @@ impl Drop for Vhost {
         let path = format!("/vhosts/{}", self.name);
         // In another thread, because a second panic would abort the process.
         let deleted = std::thread::spawn(move || api("DELETE", &path, &Json::Null)).join();
-        assert!(deleted.is_ok() || std::thread::panicking(), "{} stays", self.name);
+        assert!(
+            deleted.is_ok() || std::thread::panicking(),
+            "{} stays",
+            self.name
+        );
     }
 }
 
@@ -270,13 +328,20 @@ fn permit(vhost: &str, user: &str, [configure, write, read]: [&str; 3]) {
 #[test]
 fn an_upstream_exchange_is_a_fanout_that_stops_far_travelled_and_returning_messages() {
     let mut vhost = Vhost::new();
-    let declare = |arguments| ExchangeDeclare { arguments, ..exchange("up", UPSTREAM_TYPE) };
-    for (arguments, fault) in
-        [(Table::default(), "missing"), (Table::from([("x-max-hops", "2")]), "must be of type long")]
-    {
+    let declare = |arguments| ExchangeDeclare {
+        arguments,
+        ..exchange("up", UPSTREAM_TYPE)
+    };
+    for (arguments, fault) in [
+        (Table::default(), "missing"),
+        (Table::from([("x-max-hops", "2")]), "must be of type long"),
+    ] {
         let channel = vhost.client.channel();
         let closed = vhost.client.refused(channel, &declare(arguments));
-        closed.channel_error::<ExchangeDeclare>(406, &format!("PRECONDITION_FAILED - Argument x-max-hops {fault}"));
+        closed.channel_error::<ExchangeDeclare>(
+            406,
+            &format!("PRECONDITION_FAILED - Argument x-max-hops {fault}"),
+        );
     }
     vhost.call(&declare(Table::from([
         ("x-max-hops", Value::I8(3)),
@@ -284,21 +349,35 @@ fn an_upstream_exchange_is_a_fanout_that_stops_far_travelled_and_returning_messa
         ("x-downstream-vhost", "v".into()),
     ])));
     vhost.bound("q", "up", "any");
-    let hop = |cluster: &str, vhost: &str| Value::from(Table::from([("cluster-name", cluster), ("vhost", vhost)]));
+    let hop = |cluster: &str, vhost: &str| {
+        Value::from(Table::from([("cluster-name", cluster), ("vhost", vhost)]))
+    };
     vhost.publish("up", "key", &Properties::persistent(), "new");
     for (body, received_from) in [
-        ("two hops", Value::Array(vec![hop("down", "other"), hop("other", "v")])),
+        (
+            "two hops",
+            Value::Array(vec![hop("down", "other"), hop("other", "v")]),
+        ),
         ("three hops", Value::Array(vec![hop("a", "v"); 3])),
-        ("returning", Value::Array(vec![hop("a", "v"), hop("down", "v")])),
+        (
+            "returning",
+            Value::Array(vec![hop("a", "v"), hop("down", "v")]),
+        ),
         ("no tables", Value::Array(vec![Value::Void])),
         ("no array", hop("down", "v")),
     ] {
         let properties = with_headers(Table::from([("x-received-from", received_from)]));
         vhost.publish("up", "key", &properties, body);
     }
-    assert_eq!(texts(&vhost.take("q", 4)), ["new", "two hops", "no tables", "no array"]);
+    assert_eq!(
+        texts(&vhost.take("q", 4)),
+        ["new", "two hops", "no tables", "no array"]
+    );
     let exported = api("GET", &format!("/definitions/{}", vhost.name), &Json::Null);
-    assert_eq!((&exported["exchanges"], &exported["bindings"]), (&json!([]), &json!([])));
+    assert_eq!(
+        (&exported["exchanges"], &exported["bindings"]),
+        (&json!([]), &json!([]))
+    );
 }
 
 /// A shovel's keys, which replace those of a valid one, and a line of the refusal.
@@ -326,26 +405,59 @@ fn invalid_parameters_and_policies_are_refused_in_rabbitmqs_words_and_without_pa
     let vhost = Vhost::new();
     let refused = |component: &str, value: Json, line: &str| {
         let lines = vhost.refusal(GUEST, component, &value);
-        assert!(lines.contains(line) && !lines.contains("hunter2"), "{value}: {lines}");
+        assert!(
+            lines.contains(line) && !lines.contains("hunter2"),
+            "{value}: {lines}"
+        );
     };
     let uris = json!({"src-uri": vhost.local(), "dest-uri": vhost.local()});
     let valid = merged(uris.clone(), json!({"src-queue": "a", "dest-queue": "b"}));
-    for (keys, line) in SHOVEL_FAULTS.lines().filter_map(|row| row.split_once(" => ")) {
+    for (keys, line) in SHOVEL_FAULTS
+        .lines()
+        .filter_map(|row| row.split_once(" => "))
+    {
         let keys = serde_json::from_str(keys).expect("JSON");
         refused("shovel", merged(valid.clone(), keys), line);
     }
     refused("shovel", uris, "Must specify 'src-exchange' or 'src-queue'");
-    refused("shovel", json!({"src-queue": "a"}), r#"Key "src-uri" not found in p"#);
-    refused("federation-upstream", json!([]), r#"Key "uri" not found in p"#);
+    refused(
+        "shovel",
+        json!({"src-queue": "a"}),
+        r#"Key "src-uri" not found in p"#,
+    );
+    refused(
+        "federation-upstream",
+        json!([]),
+        r#"Key "uri" not found in p"#,
+    );
     let upstream = json!({"uri": "amqp://host", "max-hops": "1"});
-    refused("federation-upstream", upstream, "max-hops should be a number");
-    refused("federation-upstream-set", json!([{}]), r#"Key "upstream" not found in p"#);
-    assert_eq!(api("GET", &format!("/shovels/{}", vhost.name), &Json::Null), json!([]));
+    refused(
+        "federation-upstream",
+        upstream,
+        "max-hops should be a number",
+    );
+    refused(
+        "federation-upstream-set",
+        json!([{}]),
+        r#"Key "upstream" not found in p"#,
+    );
+    assert_eq!(
+        api("GET", &format!("/shovels/{}", vhost.name), &Json::Null),
+        json!([])
+    );
 
     let policy = json!({"pattern": "", "definition": {"federation-upstream": "u", "federation-upstream-set": "all"}});
-    let (status, answer) = request(GUEST, "PUT", &format!("/policies/{}/p", vhost.name), &policy);
+    let (status, answer) = request(
+        GUEST,
+        "PUT",
+        &format!("/policies/{}/p", vhost.name),
+        &policy,
+    );
     let line = "cannot specify federation-upstream, federation-upstream-set or federation-upstream-pattern together";
-    assert!(status == 400 && answer.to_string().contains(line), "{answer}");
+    assert!(
+        status == 400 && answer.to_string().contains(line),
+        "{answer}"
+    );
 }
 
 #[test]
@@ -360,27 +472,46 @@ fn whoever_sets_a_local_end_needs_the_permissions_that_it_uses() {
     own.filled("theirs", 1);
     foreign.filled("mine", 1);
     let valid = json!({"src-uri": own.local(), "src-queue": "mine", "dest-uri": own.local(), "dest-queue": "mine too"});
-    let no_access = format!(r#"user "{SETTER}" may not connect to vhost "{}""#, foreign.name);
+    let no_access = format!(
+        r#"user "{SETTER}" may not connect to vhost "{}""#,
+        foreign.name
+    );
     let to_exchange = json!({
         "src-uri": own.local(), "src-queue": "mine", "dest-uri": own.local(), "dest-exchange": "amq.topic",
     });
     let but = |keys| merged(valid.clone(), keys);
     for (value, part) in [
         (but(json!({"src-uri": foreign.local()})), no_access.as_str()),
-        (but(json!({"dest-uri": [own.local(), foreign.local()]})), &no_access),
+        (
+            but(json!({"dest-uri": [own.local(), foreign.local()]})),
+            &no_access,
+        ),
         (but(json!({"src-queue": "theirs"})), "theirs"),
         (to_exchange, "amq.topic"),
-        (but(json!({"dest-uri": "amqps://host?cacertfile=/etc/passwd"})), "administrator"),
+        (
+            but(json!({"dest-uri": "amqps://host?cacertfile=/etc/passwd"})),
+            "administrator",
+        ),
     ] {
         let lines = own.refusal(CREDENTIALS, "shovel", &value);
         assert!(lines.contains(part), "{value}: {lines}");
     }
-    let lines = own.refusal(CREDENTIALS, "federation-upstream", &json!({"uri": foreign.local()}));
+    let lines = own.refusal(
+        CREDENTIALS,
+        "federation-upstream",
+        &json!({"uri": foreign.local()}),
+    );
     assert!(lines.contains(&no_access), "{lines}");
 
     // A user's name in a URI is no way around its password, or around the rule for loopback users.
     let put = |name: &str, value: Json| {
-        request(CREDENTIALS, "PUT", &own.parameter("shovel", name), &json!({"value": value})).0
+        request(
+            CREDENTIALS,
+            "PUT",
+            &own.parameter("shovel", name),
+            &json!({"value": value}),
+        )
+        .0
     };
     let address = addresses("AMQP").pop().expect("a node");
     let port = address.rsplit(':').next().expect("a port");
@@ -395,11 +526,15 @@ fn whoever_sets_a_local_end_needs_the_permissions_that_it_uses() {
         (addresses("HTTP").remove(0), "no AMQP 0-9-1 broker answers"),
     ];
     for (name, (authority, _)) in denied.iter().enumerate() {
-        let source = json!({"src-uri": format!("amqp://{authority}/{}", own.name), "src-queue": "theirs"});
+        let source =
+            json!({"src-uri": format!("amqp://{authority}/{}", own.name), "src-queue": "theirs"});
         assert_eq!(put(&name.to_string(), but(source)), 201);
     }
     for (name, (_, reason)) in denied.iter().enumerate() {
-        let row = own.await_row("shovels", &json!({"name": name.to_string(), "state": "terminated"}));
+        let row = own.await_row(
+            "shovels",
+            &json!({"name": name.to_string(), "state": "terminated"}),
+        );
         assert!(row["reason"].to_string().contains(reason), "{row}");
     }
     let valid = but(json!({"dest-uri": own.remote_as(&format!("{SETTER}:secret@"))}));
@@ -408,13 +543,22 @@ fn whoever_sets_a_local_end_needs_the_permissions_that_it_uses() {
     own.await_ready("theirs", 1);
 
     // A set's overrides do not get the permissions of whoever set the upstream.
-    own.set("federation-upstream", "admins", &json!({"uri": foreign.local()}));
+    own.set(
+        "federation-upstream",
+        "admins",
+        &json!({"uri": foreign.local()}),
+    );
     let set = json!({"value": [{"upstream": "admins", "queue": "mine"}]});
     let path = own.parameter("federation-upstream-set", "set");
     assert_eq!(request(CREDENTIALS, "PUT", &path, &set).0, 201);
     let policy = json!({"pattern": "^mine too$", "definition": {"federation-upstream-set": "set"}});
     api("PUT", &format!("/policies/{}/federate", own.name), &policy);
     let link = own.await_row("federation-links", &json!({"status": "error"}));
-    assert!(link["error"].to_string().contains("another user's local upstream"), "{link}");
+    assert!(
+        link["error"]
+            .to_string()
+            .contains("another user's local upstream"),
+        "{link}"
+    );
     api("DELETE", &format!("/users/{SETTER}"), &Json::Null);
 }

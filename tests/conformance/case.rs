@@ -1,4 +1,5 @@
-//! Helpers for all cases: unique names with cleanup, operator commands, and expected differences from RabbitMQ.
+//! Helpers for all cases: unique names with cleanup, operator commands, and expected differences
+//! from RabbitMQ.
 
 use std::cell::RefCell;
 use std::process::Command;
@@ -13,14 +14,19 @@ use warren_tests::warnings::assert_no_false_alarm;
 
 use crate::differences;
 
-/// Whether the broker under test is RabbitMQ. `row` names the entry in `differences-for-clients.md` that describes the deviation.
+/// Whether the broker under test is RabbitMQ. `row` names the entry in `differences-for-clients.md`
+/// that describes the deviation.
 #[track_caller]
 pub(crate) fn differs(row: &str) -> bool {
-    assert!(differences::rows().contains(&row), "no row {row} in differences-for-clients.md");
+    assert!(
+        differences::rows().contains(&row),
+        "no row {row} in differences-for-clients.md"
+    );
     std::env::var("WARREN_TEST_PEER").is_ok_and(|peer| peer == "rabbitmq")
 }
 
-/// Returns `ours` for Warren and `stock_answer` for RabbitMQ. `row` names the entry in `differences-for-clients.md`.
+/// Returns `ours` for Warren and `stock_answer` for RabbitMQ. `row` names the entry in
+/// `differences-for-clients.md`.
 #[track_caller]
 pub(crate) fn ours_or_stock<T>(row: &str, ours: T, stock_answer: T) -> T {
     if differs(row) { stock_answer } else { ours }
@@ -48,7 +54,11 @@ pub(crate) fn ctl_refused(arguments: &str) -> String {
 #[track_caller]
 pub(crate) fn attempt_ctl(arguments: &str) -> (i32, String) {
     let ctl = brokers::ctl();
-    let output = Command::new("sh").arg("-c").arg(format!("{ctl} {arguments}")).output().expect("sh runs");
+    let output = Command::new("sh")
+        .arg("-c")
+        .arg(format!("{ctl} {arguments}"))
+        .output()
+        .expect("sh runs");
     let status = output.status.code().expect("it ends by itself");
     let text = [output.stdout, output.stderr].concat();
     (status, String::from_utf8_lossy(&text).into_owned())
@@ -64,10 +74,16 @@ pub(crate) struct Case {
 impl Case {
     pub(crate) fn new() -> Self {
         static COUNT: AtomicU32 = AtomicU32::new(0);
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("the clock is past 1970");
+        let now = SystemTime::now()
+            .duration_since(UNIX_EPOCH)
+            .expect("the clock is past 1970");
         let count = COUNT.fetch_add(1, Ordering::Relaxed);
         let prefix = format!("conf.{:x}.{count}", now.as_millis());
-        Self { prefix, queues: RefCell::default(), exchanges: RefCell::default() }
+        Self {
+            prefix,
+            queues: RefCell::default(),
+            exchanges: RefCell::default(),
+        }
     }
 
     /// A name for a queue.
@@ -114,7 +130,13 @@ impl Case {
 
     /// Declares a durable exchange and returns its name.
     #[track_caller]
-    pub(crate) fn declared_exchange(&self, client: &mut Client, channel: u16, label: &str, kind: &str) -> String {
+    pub(crate) fn declared_exchange(
+        &self,
+        client: &mut Client,
+        channel: u16,
+        label: &str,
+        kind: &str,
+    ) -> String {
         let name = self.exchange(label);
         client.call(channel, &exchange(&name, kind));
         name
@@ -124,26 +146,48 @@ impl Case {
 impl Drop for Case {
     fn drop(&mut self) {
         let (queues, exchanges) = (self.queues.take(), self.exchanges.take());
-        // Clean up in another thread: the case may be unwinding already, and a second panic would abort the process.
+        // Clean up in another thread: the case may be unwinding already, and a second panic would
+        // abort the process.
         let cleaner = std::thread::spawn(move || {
             let Ok(mut client) = Login::default().attempt() else {
                 return;
             };
             let mut channel = client.channel();
             for queue in queues {
-                if client.try_call(channel, &QueueDelete { queue, ..Default::default() }).is_err() {
+                if client
+                    .try_call(
+                        channel,
+                        &QueueDelete {
+                            queue,
+                            ..Default::default()
+                        },
+                    )
+                    .is_err()
+                {
                     channel = client.channel();
                 }
             }
             for exchange in exchanges {
-                if client.try_call(channel, &ExchangeDelete { exchange, ..Default::default() }).is_err() {
+                if client
+                    .try_call(
+                        channel,
+                        &ExchangeDelete {
+                            exchange,
+                            ..Default::default()
+                        },
+                    )
+                    .is_err()
+                {
                     channel = client.channel();
                 }
             }
         });
         let cleaned = cleaner.join();
         if !std::thread::panicking() {
-            assert!(cleaned.is_ok(), "the case's queues and exchanges could not be deleted");
+            assert!(
+                cleaned.is_ok(),
+                "the case's queues and exchanges could not be deleted"
+            );
             // The nodes are shared, so the cause may be another case.
             assert_no_false_alarm(&brokers::new_log_lines());
         }
@@ -153,7 +197,9 @@ impl Drop for Case {
 /// Asserts that a connection was closed because its virtual host was deleted.
 #[track_caller]
 pub(crate) fn vhost_deleted(end: End, vhost: &str) {
-    let End::Closed(closed) = end else { panic!("dropped without a close") };
+    let End::Closed(closed) = end else {
+        panic!("dropped without a close")
+    };
     assert_eq!(closed.code, 320);
     let text = |what: &str| format!("CONNECTION_FORCED - vhost '{vhost}' is {what}");
     let is_down = differs("vhost-deleted") && closed.text == text("down");
@@ -188,6 +234,11 @@ impl Account {
     }
 
     pub(crate) fn login(&self, endpoint: usize) -> Login {
-        Login { endpoint, response: plain(&self.name, "secret"), vhost: self.name.clone(), ..Login::default() }
+        Login {
+            endpoint,
+            response: plain(&self.name, "secret"),
+            vhost: self.name.clone(),
+            ..Login::default()
+        }
     }
 }

@@ -1,4 +1,5 @@
-//! basic.qos with `global`: a limit shared by a channel's consumers. No message waits for a busy consumer.
+//! basic.qos with `global`: a limit shared by a channel's consumers. No message waits for a busy
+//! consumer.
 
 use warren_tests::amqp::Client;
 use warren_tests::amqp::method::*;
@@ -8,12 +9,19 @@ use crate::case::{Case, ack, consume, counts, differs, fill, prefetch, until_rea
 
 /// A limit for the whole channel.
 fn together(prefetch_count: u16) -> BasicQos {
-    BasicQos { global: true, ..prefetch(prefetch_count) }
+    BasicQos {
+        global: true,
+        ..prefetch(prefetch_count)
+    }
 }
 
 /// The queue types to test. RabbitMQ supports channel-wide prefetch limits for classic queues only.
 fn kinds() -> &'static [&'static str] {
-    if differs("global-prefetch") { &["classic"] } else { &["classic", "quorum"] }
+    if differs("global-prefetch") {
+        &["classic"]
+    } else {
+        &["classic", "quorum"]
+    }
 }
 
 fn numbers(count: usize) -> Vec<String> {
@@ -22,7 +30,11 @@ fn numbers(count: usize) -> Vec<String> {
 
 fn fill_numbered(client: &mut Client, queue: &str, count: usize) {
     let numbers = numbers(count);
-    fill(client, queue, &numbers.iter().map(String::as_str).collect::<Vec<_>>());
+    fill(
+        client,
+        queue,
+        &numbers.iter().map(String::as_str).collect::<Vec<_>>(),
+    );
 }
 
 #[test]
@@ -47,7 +59,10 @@ fn a_new_global_prefetch_applies_to_an_existing_consumer_at_once() {
         }
         // Over the limit, deliveries stop until enough messages are settled.
         fill(&mut other, &queue, &["8"]);
-        let settle_six = BasicAck { delivery_tag: tags[5], multiple: true };
+        let settle_six = BasicAck {
+            delivery_tag: tags[5],
+            multiple: true,
+        };
         worker.send(channel, &settle_six);
         // Query on the same connection, so that the query is ordered after the ack.
         let asking = worker.channel();
@@ -92,7 +107,8 @@ fn no_message_waits_for_a_worker_that_is_busy_with_another_queue() {
     let setup = idle.channel();
     for kind in kinds() {
         let (held, free) = (busy.channel(), idle.channel());
-        let [first, second] = ["first", "second"].map(|label| case.queue(&format!("{kind}.{label}")));
+        let [first, second] =
+            ["first", "second"].map(|label| case.queue(&format!("{kind}.{label}")));
         busy.call(held, &together(1));
         idle.call(free, &together(1));
         for queue in [&first, &second] {
@@ -110,7 +126,13 @@ fn no_message_waits_for_a_worker_that_is_busy_with_another_queue() {
             idle.send(free, &ack(delivery.tag));
         }
         assert_eq!(counts(&mut idle, setup, &second), (0, 2));
-        idle.call(free, &BasicCancel { consumer_tag: (*kind).into(), ..Default::default() });
+        idle.call(
+            free,
+            &BasicCancel {
+                consumer_tag: (*kind).into(),
+                ..Default::default()
+            },
+        );
         // After its ack, the busy worker can receive from both queues again.
         busy.send(held, &ack(long.tag));
         fill(&mut idle, &second, &["next"]);
@@ -137,7 +159,8 @@ fn queues_take_turns_with_a_global_prefetch_of_one() {
         seen.push(delivery.consumer_tag);
         worker.send(channel, &ack(delivery.tag));
     }
-    // Require only a minimum share per queue: RabbitMQ asks its queues in turn, and any may be ready first.
+    // Require only a minimum share per queue: RabbitMQ asks its queues in turn, and any may be
+    // ready first.
     for queue in &queues {
         let among_first = seen[..15].iter().filter(|tag| *tag == queue).count();
         assert!(among_first >= 2, "{queue} waits for others: {seen:?}");

@@ -1,4 +1,5 @@
-//! connection.close: the client gets close-ok as the broker's last frame, and then closes the socket.
+//! connection.close: the client gets close-ok as the broker's last frame, and then closes the
+//! socket.
 
 use std::time::Duration;
 
@@ -8,16 +9,24 @@ use warren_tests::amqp::{Client, Frame, Input};
 use crate::case::{Case, bind, durable, exclusive, passive, until_ready};
 
 fn close() -> ConnectionClose {
-    ConnectionClose { code: 200, text: "done".into(), ..Default::default() }
+    ConnectionClose {
+        code: 200,
+        text: "done".into(),
+        ..Default::default()
+    }
 }
 
 /// Whether a frame is connection.close-ok.
 fn is_close_ok(frame: &Frame) -> bool {
     let (class, method) = ConnectionCloseOk::ID;
-    frame.channel == 0 && frame.payload.starts_with(&[class.to_be_bytes(), method.to_be_bytes()].concat())
+    frame.channel == 0
+        && frame
+            .payload
+            .starts_with(&[class.to_be_bytes(), method.to_be_bytes()].concat())
 }
 
-/// Asserts that the broker keeps the TCP connection open while other clients connect and disconnect.
+/// Asserts that the broker keeps the TCP connection open while other clients connect and
+/// disconnect.
 #[track_caller]
 fn is_left_open(client: &mut Client) {
     for _ in 0..3 {
@@ -46,8 +55,14 @@ fn the_broker_leaves_the_socket_open_after_close_ok() {
 fn close_ok_arrives_even_if_frames_follow_the_close() {
     let mut client = Client::connect(0);
     let channel = client.channel();
-    let mut message =
-        Frame::method(channel, &BasicPublish { routing_key: "nowhere".into(), ..Default::default() }).bytes();
+    let mut message = Frame::method(
+        channel,
+        &BasicPublish {
+            routing_key: "nowhere".into(),
+            ..Default::default()
+        },
+    )
+    .bytes();
     message.extend(Frame::header(channel, 60, 100, &[0, 0]).bytes());
     message.extend(Frame::new(3, channel, [b'x'; 100]).bytes());
     let burst = message.repeat(50);
@@ -87,7 +102,11 @@ fn connections_that_close_at_once_all_get_close_ok_and_leave_nothing_behind() {
     for (client, own) in &mut clients {
         client.expect::<ConnectionCloseOk>(0);
         let channel = other.channel();
-        assert_eq!(other.refused(channel, &passive(own)).code, 404, "{own} outlives its connection");
+        assert_eq!(
+            other.refused(channel, &passive(own)).code,
+            404,
+            "{own} outlives its connection"
+        );
     }
     let channel = other.channel();
     other.call(channel, &durable(&case.queue("still")));
@@ -99,14 +118,26 @@ fn the_close_does_not_overtake_publishes_that_follow_a_no_wait_method() {
     let (case, mut client) = (Case::new(), Client::connect(0));
     let channel = client.channel();
     let queue = case.declared(&mut client, channel, "queue");
-    let publish = BasicPublish { exchange: "amq.direct".into(), routing_key: queue.clone(), ..Default::default() };
+    let publish = BasicPublish {
+        exchange: "amq.direct".into(),
+        routing_key: queue.clone(),
+        ..Default::default()
+    };
     let frames = [
-        Frame::method(channel, &QueueBind { nowait: true, ..bind(&queue, "amq.direct", &queue) }),
+        Frame::method(
+            channel,
+            &QueueBind {
+                nowait: true,
+                ..bind(&queue, "amq.direct", &queue)
+            },
+        ),
         Frame::method(channel, &publish),
         Frame::header(channel, 60, 0, &[0, 0]),
         Frame::method(0, &close()),
     ];
-    client.socket.send(&frames.map(|frame| frame.bytes()).concat());
+    client
+        .socket
+        .send(&frames.map(|frame| frame.bytes()).concat());
     client.expect::<ConnectionCloseOk>(0);
     let mut other = Client::connect(0);
     let channel = other.channel();

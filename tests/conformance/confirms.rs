@@ -17,8 +17,18 @@ fn publishes_are_numbered_from_one_and_select_may_be_repeated() {
     // This publish gets no sequence number, because it precedes confirm.select.
     client.publish(channel, "", &queue, &Properties::persistent(), b"before");
     client.call(channel, &ConfirmSelect::default());
-    for (number, routing_key) in [(1, queue.as_str()), (2, "no such queue"), (3, queue.as_str())] {
-        client.publish(channel, "", routing_key, &Properties::persistent(), b"counted");
+    for (number, routing_key) in [
+        (1, queue.as_str()),
+        (2, "no such queue"),
+        (3, queue.as_str()),
+    ] {
+        client.publish(
+            channel,
+            "",
+            routing_key,
+            &Properties::persistent(),
+            b"counted",
+        );
         assert_eq!(client.expect::<BasicAck>(channel).delivery_tag, number);
         client.call(channel, &ConfirmSelect::default());
     }
@@ -38,23 +48,44 @@ fn many_publishes_are_all_confirmed_and_enqueued() {
             channel,
             &match kind {
                 "quorum" => quorum(&queue),
-                "transient" => QueueDeclare { durable: false, ..durable(&queue) },
+                "transient" => QueueDeclare {
+                    durable: false,
+                    ..durable(&queue)
+                },
                 _ => durable(&queue),
             },
         );
         publisher.confirm(channel);
         for number in 0..COUNT {
-            publisher.publish(channel, "", &queue, &Properties::persistent(), number.to_string().as_bytes());
+            publisher.publish(
+                channel,
+                "",
+                &queue,
+                &Properties::persistent(),
+                number.to_string().as_bytes(),
+            );
         }
         publisher.confirmed(channel);
         assert_eq!(counts(&mut publisher, channel, &queue).0 as usize, COUNT);
-        consumer.call(receiving, &BasicQos { prefetch_count: 500, ..Default::default() });
+        consumer.call(
+            receiving,
+            &BasicQos {
+                prefetch_count: 500,
+                ..Default::default()
+            },
+        );
         consumer.call(receiving, &consume(&queue, ""));
         for number in 0..COUNT {
             let delivery = consumer.delivery(receiving);
             assert_eq!(delivery.text(), number.to_string(), "{kind}");
             if number % 100 == 99 {
-                consumer.send(receiving, &BasicAck { delivery_tag: delivery.tag, multiple: true });
+                consumer.send(
+                    receiving,
+                    &BasicAck {
+                        delivery_tag: delivery.tag,
+                        multiple: true,
+                    },
+                );
             }
         }
         publisher.close();
@@ -78,7 +109,13 @@ fn several_publishers_at_once_lose_nothing() {
                 client.confirm(channel);
                 for number in 0..EACH {
                     let body = format!("{publisher}:{number}");
-                    client.publish(channel, "", &queue, &Properties::persistent(), body.as_bytes());
+                    client.publish(
+                        channel,
+                        "",
+                        &queue,
+                        &Properties::persistent(),
+                        body.as_bytes(),
+                    );
                 }
                 client.confirmed(channel);
                 client.close();
@@ -95,7 +132,13 @@ fn several_publishers_at_once_lose_nothing() {
         // Each publisher's messages arrive in order and exactly once.
         assert_eq!(number, next[publisher].to_string(), "publisher {publisher}");
         next[publisher] += 1;
-        client.send(channel, &BasicAck { delivery_tag: delivery.tag, multiple: false });
+        client.send(
+            channel,
+            &BasicAck {
+                delivery_tag: delivery.tag,
+                multiple: false,
+            },
+        );
     }
     for thread in threads {
         thread.join().expect("every publish was confirmed");
@@ -114,7 +157,13 @@ fn a_message_to_several_queues_is_confirmed_once_all_have_it() {
         queues.push(case.bound(&mut client, channel, label, &fanout, ""));
     }
     let transient = case.queue("transient");
-    client.call(channel, &QueueDeclare { durable: false, ..durable(&transient) });
+    client.call(
+        channel,
+        &QueueDeclare {
+            durable: false,
+            ..durable(&transient)
+        },
+    );
     client.call(channel, &bind(&transient, &fanout, ""));
     queues.push(transient);
     client.confirm(channel);
@@ -138,10 +187,17 @@ fn publishes_to_a_queue_being_deleted_are_answered() {
     for round in 0..5 {
         let queue = case.declared(&mut client, channel, &format!("deleted{round}"));
         for _ in 0..200 {
-            client.publish(channel, "", &queue, &Properties::persistent(), b"either way");
+            client.publish(
+                channel,
+                "",
+                &queue,
+                &Properties::persistent(),
+                b"either way",
+            );
         }
         deleter.call(deleting, &delete(&queue));
-        // Accept an ack or a nack: RabbitMQ acks a publish that never reached the deleted queue; Warren nacks it.
+        // Accept an ack or a nack: RabbitMQ acks a publish that never reached the deleted queue;
+        // Warren nacks it.
         client.answered(channel);
     }
     client.close();
@@ -156,9 +212,18 @@ fn a_missing_exchange_closes_the_channel_and_earlier_confirms_may_be_lost() {
     let queue = case.declared(&mut client, channel, "queue");
     client.call(channel, &ConfirmSelect::default());
     client.publish(channel, "", &queue, &Properties::persistent(), b"fine");
-    client.publish(channel, "no such exchange", "", &Properties::persistent(), b"not fine");
+    client.publish(
+        channel,
+        "no such exchange",
+        "",
+        &Properties::persistent(),
+        b"not fine",
+    );
     let closed = client.closed(channel);
-    closed.channel_error::<BasicPublish>(404, "NOT_FOUND - no exchange 'no such exchange' in vhost '/'");
+    closed.channel_error::<BasicPublish>(
+        404,
+        "NOT_FOUND - no exchange 'no such exchange' in vhost '/'",
+    );
     let answered: BTreeSet<u64> = client
         .pending(channel)
         .iter()

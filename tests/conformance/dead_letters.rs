@@ -5,18 +5,25 @@ use warren_tests::amqp::wire::{Properties, Table, Value};
 use warren_tests::amqp::{Client, Delivery};
 
 use crate::case::{
-    Case, ack, bind, consume, counts, ctl, ctl_refused, delete, differs, drain, durable, exclusive, fill, prefetch,
-    until_ready, with,
+    Case, ack, bind, consume, counts, ctl, ctl_refused, delete, differs, drain, durable, exclusive,
+    fill, prefetch, until_ready, with,
 };
 
 fn headers(pairs: Vec<(&str, Value)>) -> Table {
-    Table(pairs.into_iter().map(|(name, value)| (name.to_owned(), value)).collect())
+    Table(
+        pairs
+            .into_iter()
+            .map(|(name, value)| (name.to_owned(), value))
+            .collect(),
+    )
 }
 
 fn dead_letters_to(exchange: &str, routing_key: Option<&str>) -> Table {
     let mut arguments = Table::from([("x-dead-letter-exchange", exchange)]);
     if let Some(key) = routing_key {
-        arguments.0.extend(Table::from([("x-dead-letter-routing-key", key)]).0);
+        arguments
+            .0
+            .extend(Table::from([("x-dead-letter-routing-key", key)]).0);
     }
     arguments
 }
@@ -25,10 +32,15 @@ fn keys(names: &[&str]) -> Value {
     Value::Array(names.iter().map(|name| Value::from(*name)).collect())
 }
 
-/// The history of a message, newest death first: each as reason, queue, count, exchange and routing keys.
+/// The history of a message, newest death first: each as reason, queue, count, exchange and routing
+/// keys.
 #[track_caller]
 fn deaths(properties: &Properties) -> Vec<(String, String, i64, String, Value)> {
-    let Some(Value::Array(deaths)) = properties.headers.as_ref().and_then(|headers| headers.get("x-death")) else {
+    let Some(Value::Array(deaths)) = properties
+        .headers
+        .as_ref()
+        .and_then(|headers| headers.get("x-death"))
+    else {
         panic!("no history: {properties:?}")
     };
     let text = |death: &Table, name: &str| match death.get(name) {
@@ -38,8 +50,12 @@ fn deaths(properties: &Properties) -> Vec<(String, String, i64, String, Value)> 
     deaths
         .iter()
         .map(|death| {
-            let Value::Table(death) = death else { panic!("{death:?}") };
-            let Some(Value::I64(count)) = death.get("count") else { panic!("count is {:?}", death.get("count")) };
+            let Value::Table(death) = death else {
+                panic!("{death:?}")
+            };
+            let Some(Value::I64(count)) = death.get("count") else {
+                panic!("count is {:?}", death.get("count"))
+            };
             assert!(matches!(death.get("time"), Some(Value::Timestamp(_))));
             (
                 text(death, "reason"),
@@ -73,31 +89,77 @@ fn a_rejected_message_is_dead_lettered_with_x_death_headers() {
         client.publish(channel, &exchange, "key", &properties, b"rejected");
         client.call(channel, &consume(&queue, "c"));
         let delivery = client.delivery(channel);
-        let reject = BasicReject { delivery_tag: delivery.tag, requeue: false };
+        let reject = BasicReject {
+            delivery_tag: delivery.tag,
+            requeue: false,
+        };
         client.send(channel, &reject);
         until_ready(&mut client, channel, &dead, 1);
         let (dead, _) = client.get(channel, &dead, true).expect("the dead letter");
         let redelivered = differs("dead-letter-redelivered");
-        assert_eq!((dead.text().as_str(), dead.redelivered), ("rejected", redelivered));
-        assert_eq!((dead.exchange.as_str(), dead.routing_key.as_str()), (dlx.as_str(), "key"));
+        assert_eq!(
+            (dead.text().as_str(), dead.redelivered),
+            ("rejected", redelivered)
+        );
+        assert_eq!(
+            (dead.exchange.as_str(), dead.routing_key.as_str()),
+            (dlx.as_str(), "key")
+        );
         let properties = dead.content.properties();
-        assert_eq!((properties.message_id.as_deref(), properties.expiration.as_deref()), (Some("id"), None));
-        let expected = ("rejected".into(), queue.clone(), 1, exchange.clone(), keys(&["key"]));
+        assert_eq!(
+            (
+                properties.message_id.as_deref(),
+                properties.expiration.as_deref()
+            ),
+            (Some("id"), None)
+        );
+        let expected = (
+            "rejected".into(),
+            queue.clone(),
+            1,
+            exchange.clone(),
+            keys(&["key"]),
+        );
         assert_eq!(deaths(&properties), [expected]);
         let headers = properties.headers.expect("headers");
         assert_eq!(headers.get("own"), Some(&Value::I32(7)));
-        for (name, value) in [("reason", "rejected"), ("queue", &queue), ("exchange", &exchange)] {
+        for (name, value) in [
+            ("reason", "rejected"),
+            ("queue", &queue),
+            ("exchange", &exchange),
+        ] {
             for which in ["first", "last"] {
-                assert_eq!(headers.get(&format!("x-{which}-death-{name}")), Some(&value.into()));
+                assert_eq!(
+                    headers.get(&format!("x-{which}-death-{name}")),
+                    Some(&value.into())
+                );
             }
         }
-        let Some(Value::Array(death)) = headers.get("x-death") else { panic!("checked above") };
-        let Value::Table(death) = &death[0] else { panic!("checked above") };
+        let Some(Value::Array(death)) = headers.get("x-death") else {
+            panic!("checked above")
+        };
+        let Value::Table(death) = &death[0] else {
+            panic!("checked above")
+        };
         let names: Vec<&str> = death.0.iter().map(|(name, _)| name.as_str()).collect();
-        let order = ["original-expiration", "count", "reason", "queue", "time", "exchange", "routing-keys"];
+        let order = [
+            "original-expiration",
+            "count",
+            "reason",
+            "queue",
+            "time",
+            "exchange",
+            "routing-keys",
+        ];
         assert_eq!(names, order);
         assert_eq!(death.get("original-expiration"), Some(&"600000".into()));
-        client.call(channel, &BasicCancel { consumer_tag: "c".into(), ..Default::default() });
+        client.call(
+            channel,
+            &BasicCancel {
+                consumer_tag: "c".into(),
+                ..Default::default()
+            },
+        );
     }
     client.close();
 }
@@ -138,18 +200,29 @@ fn x_death_has_the_reason_for_each_cause_of_dead_lettering() {
     for attempt in 0..2 {
         let delivery = client.delivery(channel);
         let counted = delivery.content.properties().headers;
-        let count = |name: &str| counted.as_ref().and_then(|headers| headers.get(name).cloned());
+        let count = |name: &str| {
+            counted
+                .as_ref()
+                .and_then(|headers| headers.get(name).cloned())
+        };
         let expected = (attempt > 0).then_some(Value::I64(attempt));
         assert_eq!(count("x-delivery-count"), expected, "attempt {attempt}");
         assert_eq!(count("x-acquired-count"), expected, "attempt {attempt}");
-        let reject = BasicReject { delivery_tag: delivery.tag, requeue: true };
+        let reject = BasicReject {
+            delivery_tag: delivery.tag,
+            requeue: true,
+        };
         client.send(channel, &reject);
     }
-    assert_eq!(next(&mut client), ("poison".into(), "delivery_limit".into()));
+    assert_eq!(
+        next(&mut client),
+        ("poison".into(), "delivery_limit".into())
+    );
     client.close();
 }
 
-/// Closing a channel or connection counts as a failed delivery of its unacked messages, also those from basic.get.
+/// Closing a channel or connection counts as a failed delivery of its unacked messages, also those
+/// from basic.get.
 #[test]
 fn closing_a_channel_counts_as_a_failed_delivery() {
     let case = Case::new();
@@ -190,7 +263,10 @@ fn closing_a_channel_counts_as_a_failed_delivery() {
 
     until_ready(&mut client, channel, &dead, 1);
     let (delivery, _) = client.get(channel, &dead, true).expect("a dead letter");
-    assert_eq!(deaths(&delivery.content.properties())[0].0, "delivery_limit");
+    assert_eq!(
+        deaths(&delivery.content.properties())[0].0,
+        "delivery_limit"
+    );
     client.close();
 }
 
@@ -201,13 +277,20 @@ fn purge_and_delete_do_not_dead_letter() {
     let channel = client.channel();
     let dead = case.declared(&mut client, channel, "dead");
     let queue = case.queue("queue");
-    client.call(channel, &with(&queue, "classic", dead_letters_to("", Some(&dead))));
+    client.call(
+        channel,
+        &with(&queue, "classic", dead_letters_to("", Some(&dead))),
+    );
     fill(&mut client, &queue, &["purged"]);
-    let purge = QueuePurge { queue: queue.clone(), ..Default::default() };
+    let purge = QueuePurge {
+        queue: queue.clone(),
+        ..Default::default()
+    };
     client.call(channel, &purge);
     fill(&mut client, &queue, &["deleted"]);
     client.call(channel, &crate::case::delete(&queue));
-    // Dead-letter a marker message. If only the marker arrives, the purge and the deletion dead-lettered nothing.
+    // Dead-letter a marker message. If only the marker arrives, the purge and the deletion
+    // dead-lettered nothing.
     let last = case.queue("last");
     let mut arguments = dead_letters_to("", Some(&dead));
     arguments.0.extend(Table::from([("x-max-length", 0)]).0);
@@ -245,7 +328,10 @@ fn dead_letters_are_routed_by_cc_and_bcc_and_bcc_stays_hidden() {
     let by_copy = case.bound(&mut client, channel, "copy", &dlx, "cc");
     let by_hidden = case.bound(&mut client, channel, "hidden", &dlx, "bcc");
     let properties = Properties {
-        headers: Some(headers(vec![("CC", keys(&["cc"])), ("BCC", keys(&["bcc"]))])),
+        headers: Some(headers(vec![
+            ("CC", keys(&["cc"])),
+            ("BCC", keys(&["bcc"])),
+        ])),
         ..Properties::persistent()
     };
     client.publish(channel, "", &queue, &properties, b"copied");
@@ -256,7 +342,10 @@ fn dead_letters_are_routed_by_cc_and_bcc_and_bcc_stays_hidden() {
         let properties = dead.content.properties();
         assert_eq!(deaths(&properties)[0].4, keys(&[&queue, "cc"]));
         let headers = properties.headers.expect("headers");
-        assert_eq!((headers.get("CC"), headers.get("BCC")), (Some(&keys(&["cc"])), None));
+        assert_eq!(
+            (headers.get("CC"), headers.get("BCC")),
+            (Some(&keys(&["cc"])), None)
+        );
     }
     client.close();
 }
@@ -267,7 +356,10 @@ fn a_repeated_death_is_counted_and_comes_first_in_x_death() {
     let mut client = Client::connect(0);
     let channel = client.channel();
     let (work, wait) = (case.queue("work"), case.queue("wait"));
-    client.call(channel, &with(&work, "classic", dead_letters_to("", Some(&wait))));
+    client.call(
+        channel,
+        &with(&work, "classic", dead_letters_to("", Some(&wait))),
+    );
     let mut arguments = dead_letters_to("", Some(&work));
     arguments.0.extend(Table::from([("x-message-ttl", 20)]).0);
     client.call(channel, &with(&wait, "classic", arguments));
@@ -278,7 +370,10 @@ fn a_repeated_death_is_counted_and_comes_first_in_x_death() {
         ("reason", "rejected".into()),
         ("count", Value::I64(9)),
     ]))]);
-    let properties = Properties { headers: Some(headers(vec![("x-death", made_up)])), ..Properties::persistent() };
+    let properties = Properties {
+        headers: Some(headers(vec![("x-death", made_up)])),
+        ..Properties::persistent()
+    };
     client.publish(channel, "", &work, &properties, b"retried");
     for round in 0..4 {
         let delivery = client.delivery(channel);
@@ -286,15 +381,37 @@ fn a_repeated_death_is_counted_and_comes_first_in_x_death() {
             let properties = delivery.content.properties();
             let history = deaths(&properties);
             let expected = [
-                ("expired".to_owned(), wait.clone(), round, String::new(), keys(&[&wait])),
-                ("rejected".to_owned(), work.clone(), round, String::new(), keys(&[&work])),
+                (
+                    "expired".to_owned(),
+                    wait.clone(),
+                    round,
+                    String::new(),
+                    keys(&[&wait]),
+                ),
+                (
+                    "rejected".to_owned(),
+                    work.clone(),
+                    round,
+                    String::new(),
+                    keys(&[&work]),
+                ),
             ];
             assert_eq!(history, expected);
             let headers = properties.headers.expect("headers");
-            assert_eq!(headers.get("x-first-death-queue"), Some(&work.as_str().into()));
-            assert_eq!(headers.get("x-last-death-queue"), Some(&wait.as_str().into()));
+            assert_eq!(
+                headers.get("x-first-death-queue"),
+                Some(&work.as_str().into())
+            );
+            assert_eq!(
+                headers.get("x-last-death-queue"),
+                Some(&wait.as_str().into())
+            );
         }
-        let nack = BasicNack { delivery_tag: delivery.tag, multiple: false, requeue: false };
+        let nack = BasicNack {
+            delivery_tag: delivery.tag,
+            multiple: false,
+            requeue: false,
+        };
         client.send(channel, &nack);
     }
     client.close();
@@ -319,7 +436,10 @@ fn a_dead_letter_cycle_without_a_rejection_ends() {
     fill(&mut client, &one, &["circling"]);
     fill(&mut client, &clock, &["later"]);
     until_ready(&mut client, channel, &dead, 1);
-    assert_eq!(counts(&mut client, channel, &one).0 + counts(&mut client, channel, &two).0, 0);
+    assert_eq!(
+        counts(&mut client, channel, &one).0 + counts(&mut client, channel, &two).0,
+        0
+    );
     client.close();
 }
 
@@ -331,15 +451,26 @@ fn at_least_once_dead_lettering_waits_for_a_target_queue() {
     let dlx = case.declared_exchange(&mut client, channel, "dlx", "fanout");
     let queue = case.queue("queue");
     let mut arguments = dead_letters_to(&dlx, None);
-    arguments.0.extend(Table::from([("x-dead-letter-strategy", "at-least-once"), ("x-overflow", "reject-publish")]).0);
+    arguments.0.extend(
+        Table::from([
+            ("x-dead-letter-strategy", "at-least-once"),
+            ("x-overflow", "reject-publish"),
+        ])
+        .0,
+    );
     client.call(channel, &with(&queue, "quorum", arguments));
     fill(&mut client, &queue, &["waits"]);
-    let (taken, _) = client.get(channel, &queue, false).expect("it has just come");
-    let reject = BasicReject { delivery_tag: taken.tag, requeue: false };
+    let (taken, _) = client
+        .get(channel, &queue, false)
+        .expect("it has just come");
+    let reject = BasicReject {
+        delivery_tag: taken.tag,
+        requeue: false,
+    };
     client.send(channel, &reject);
     assert_eq!(counts(&mut client, channel, &queue).0, 0);
-    // No queue was bound when the message was dead-lettered, so the source queue retries. Bind two targets now: one
-    // that is full, and one that has room.
+    // No queue was bound when the message was dead-lettered, so the source queue retries. Bind two
+    // targets now: one that is full, and one that has room.
     if !differs("at-least-once-retry") {
         let full = case.queue("full");
         let mut arguments = Table::from([("x-overflow", "reject-publish")]);
@@ -349,9 +480,23 @@ fn at_least_once_dead_lettering_waits_for_a_target_queue() {
         let both = case.declared_exchange(&mut client, channel, "both", "fanout");
         client.call(channel, &bind(&full, &both, ""));
         let roomy = case.bound(&mut client, channel, "roomy", &both, "");
-        client.call(channel, &ExchangeBind { destination: both, source: dlx, ..Default::default() });
+        client.call(
+            channel,
+            &ExchangeBind {
+                destination: both,
+                source: dlx,
+                ..Default::default()
+            },
+        );
         until_ready(&mut client, channel, &roomy, 1);
-        assert_eq!(client.get(channel, &full, true).expect("it is full").0.text(), "in the way");
+        assert_eq!(
+            client
+                .get(channel, &full, true)
+                .expect("it is full")
+                .0
+                .text(),
+            "in the way"
+        );
         until_ready(&mut client, channel, &full, 1);
         assert_eq!(drain(&mut client, channel, &full), ["waits"]);
         // The queue that had room received the message only once.
@@ -366,20 +511,37 @@ fn many_dead_letters_keep_their_order() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let (channel, consuming) = (client.channel(), client.channel());
-    for (strategy, overflow) in [("at-most-once", "drop-head"), ("at-least-once", "reject-publish")] {
+    for (strategy, overflow) in [
+        ("at-most-once", "drop-head"),
+        ("at-least-once", "reject-publish"),
+    ] {
         let dead = case.declared(&mut client, channel, &format!("dead-{strategy}"));
         let queue = case.queue(strategy);
         let mut arguments = dead_letters_to("", Some(&dead));
-        arguments.0.extend(Table::from([("x-dead-letter-strategy", strategy), ("x-overflow", overflow)]).0);
+        arguments.0.extend(
+            Table::from([
+                ("x-dead-letter-strategy", strategy),
+                ("x-overflow", overflow),
+            ])
+            .0,
+        );
         client.call(channel, &with(&queue, "quorum", arguments));
         let bodies: Vec<String> = (0..COUNT).map(|number| number.to_string()).collect();
-        fill(&mut client, &queue, &bodies.iter().map(String::as_str).collect::<Vec<_>>());
+        fill(
+            &mut client,
+            &queue,
+            &bodies.iter().map(String::as_str).collect::<Vec<_>>(),
+        );
         client.call(consuming, &prefetch(100));
         client.call(consuming, &consume(&queue, ""));
         for number in 1..=COUNT {
             let delivery = client.delivery(consuming);
             if number % 50 == 0 {
-                let nack = BasicNack { delivery_tag: delivery.tag, multiple: true, requeue: false };
+                let nack = BasicNack {
+                    delivery_tag: delivery.tag,
+                    multiple: true,
+                    requeue: false,
+                };
                 client.send(consuming, &nack);
             }
         }
@@ -396,11 +558,19 @@ fn transient_queues_have_dead_letters_too() {
     let channel = client.channel();
     let dead = case.declared(&mut client, channel, "dead");
     let queue = case.queue("exclusive");
-    let declare = QueueDeclare { arguments: dead_letters_to("", Some(&dead)), ..exclusive(&queue) };
+    let declare = QueueDeclare {
+        arguments: dead_letters_to("", Some(&dead)),
+        ..exclusive(&queue)
+    };
     client.call(channel, &declare);
     client.publish(channel, "", &queue, &Properties::default(), b"passed on");
-    let (taken, _) = client.get(channel, &queue, false).expect("it has just come");
-    let reject = BasicReject { delivery_tag: taken.tag, requeue: false };
+    let (taken, _) = client
+        .get(channel, &queue, false)
+        .expect("it has just come");
+    let reject = BasicReject {
+        delivery_tag: taken.tag,
+        requeue: false,
+    };
     client.send(channel, &reject);
     client.call(channel, &consume(&dead, ""));
     let delivery = client.delivery(channel);
@@ -415,11 +585,23 @@ fn a_burst_overflows_into_the_dead_letter_queue_without_a_loss() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
-    for declare in [durable(&case.queue("durable")), exclusive(&case.queue("transient"))] {
-        let (queue, dead) = (declare.queue.clone(), case.declared(&mut client, channel, "dead"));
+    for declare in [
+        durable(&case.queue("durable")),
+        exclusive(&case.queue("transient")),
+    ] {
+        let (queue, dead) = (
+            declare.queue.clone(),
+            case.declared(&mut client, channel, "dead"),
+        );
         let mut arguments = dead_letters_to("", Some(&dead));
         arguments.0.push(("x-max-length".into(), Value::I32(10)));
-        client.call(channel, &QueueDeclare { arguments, ..declare });
+        client.call(
+            channel,
+            &QueueDeclare {
+                arguments,
+                ..declare
+            },
+        );
         fill(&mut client, &queue, &vec!["x"; COUNT as usize]);
         assert_eq!(client.call(channel, &delete(&queue)).messages, 10);
         until_ready(&mut client, channel, &dead, COUNT - 10);
@@ -435,15 +617,31 @@ fn dead_letters_outlive_a_queue_that_ends_with_its_worker() {
     let mut client = Client::connect(0);
     let channel = client.channel();
     let dead = case.declared(&mut client, channel, "dead");
-    let auto_delete = QueueDeclare { auto_delete: true, ..durable(&case.queue("auto-delete")) };
+    let auto_delete = QueueDeclare {
+        auto_delete: true,
+        ..durable(&case.queue("auto-delete"))
+    };
     for declare in [auto_delete, exclusive(&case.queue("exclusive"))] {
         let (mut worker, queue) = (Client::connect(1), declare.queue.clone());
         let own = worker.channel();
-        worker.call(own, &QueueDeclare { arguments: dead_letters_to("", Some(&dead)), ..declare });
+        worker.call(
+            own,
+            &QueueDeclare {
+                arguments: dead_letters_to("", Some(&dead)),
+                ..declare
+            },
+        );
         fill(&mut worker, &queue, &vec!["x"; EACH as usize]);
         worker.call(own, &consume(&queue, ""));
         (0..EACH).for_each(|_| drop(worker.delivery(own)));
-        worker.send(own, &BasicNack { delivery_tag: EACH.into(), multiple: true, requeue: false });
+        worker.send(
+            own,
+            &BasicNack {
+                delivery_tag: EACH.into(),
+                multiple: true,
+                requeue: false,
+            },
+        );
         worker.close();
     }
     until_ready(&mut client, channel, &dead, 2 * EACH);
@@ -460,12 +658,18 @@ fn a_corrected_policy_or_binding_frees_dead_letters_that_wait() {
     let channel = client.channel();
     let (queue, full) = (case.queue("source"), case.queue("full"));
     let dlx = case.declared_exchange(&mut client, channel, "dlx", "fanout");
-    let limit = vec![("x-max-length", Value::I32(1)), ("x-overflow", "reject-publish".into())];
+    let limit = vec![
+        ("x-max-length", Value::I32(1)),
+        ("x-overflow", "reject-publish".into()),
+    ];
     client.call(channel, &with(&full, "classic", headers(limit)));
     client.call(channel, &bind(&full, &dlx, ""));
     let set_policy = |exchange: &str| {
-        let rest = r#""message-ttl":0,"overflow":"reject-publish","dead-letter-strategy":"at-least-once""#;
-        ctl(&format!(r#"set_policy {queue} '^{queue}$' '{{"dead-letter-exchange":"{exchange}",{rest}}}'"#));
+        let rest =
+            r#""message-ttl":0,"overflow":"reject-publish","dead-letter-strategy":"at-least-once""#;
+        ctl(&format!(
+            r#"set_policy {queue} '^{queue}$' '{{"dead-letter-exchange":"{exchange}",{rest}}}'"#
+        ));
     };
     set_policy("misspelled");
     client.call(channel, &with(&queue, "quorum", Table::default()));
@@ -486,8 +690,13 @@ fn bad_arguments_are_refused() {
     let queue = case.queue("bad");
     let mut refused = |kind: &str, arguments: Table, text: &str| {
         let channel = client.channel();
-        let text = format!("PRECONDITION_FAILED - {}", text.replace("{q}", &crate::case::in_queue(&queue)));
-        client.refused(channel, &with(&queue, kind, arguments)).channel_error::<QueueDeclare>(406, &text);
+        let text = format!(
+            "PRECONDITION_FAILED - {}",
+            text.replace("{q}", &crate::case::in_queue(&queue))
+        );
+        client
+            .refused(channel, &with(&queue, kind, arguments))
+            .channel_error::<QueueDeclare>(406, &text);
     };
     refused(
         "classic",
@@ -527,7 +736,10 @@ fn the_routing_key_of_dead_letters_has_255_bytes_at_most() {
     fill(&mut client, &queue, &["dies"]);
     until_ready(&mut client, channel, &dead, 1);
     let (delivery, _) = client.get(channel, &dead, true).expect("it is ready");
-    assert_eq!((delivery.text().as_str(), &delivery.routing_key), ("dies", &longest));
+    assert_eq!(
+        (delivery.text().as_str(), &delivery.routing_key),
+        ("dies", &longest)
+    );
     if differs("long-routing-keys") {
         return client.close();
     }
@@ -535,13 +747,19 @@ fn the_routing_key_of_dead_letters_has_255_bytes_at_most() {
         let (channel, queue) = (client.channel(), case.queue(kind));
         let declare = with(&queue, kind, dead_letters_to(&exchange, Some(&too_long)));
         let text = format!(
-            "PRECONDITION_FAILED - invalid arg 'x-dead-letter-routing-key' for queue '{queue}' in vhost '/': \
-             \"expected at most 255 bytes, got 256\""
+            "PRECONDITION_FAILED - invalid arg 'x-dead-letter-routing-key' for queue '{queue}' in \
+             vhost '/': \"expected at most 255 bytes, got 256\""
         );
-        client.refused(channel, &declare).channel_error::<QueueDeclare>(406, &text);
+        client
+            .refused(channel, &declare)
+            .channel_error::<QueueDeclare>(406, &text);
     }
-    let policy = format!("{{\"dead-letter-exchange\":\"x\",\"dead-letter-routing-key\":\"{too_long}\"}}");
+    let policy =
+        format!("{{\"dead-letter-exchange\":\"x\",\"dead-letter-routing-key\":\"{too_long}\"}}");
     let refused = ctl_refused(&format!("set_policy {} '^none$' '{policy}'", case.prefix()));
-    assert!(refused.contains("is not a valid dead letter routing key"), "{refused}");
+    assert!(
+        refused.contains("is not a valid dead letter routing key"),
+        "{refused}"
+    );
     client.close();
 }

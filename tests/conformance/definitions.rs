@@ -4,7 +4,9 @@ use warren_tests::amqp::method::*;
 use warren_tests::amqp::wire::{Properties, Table};
 use warren_tests::amqp::{Client, Login};
 
-use crate::case::{Case, bind, counts, ctl, ctl_refused, differs, drain, exchange, fill, until_ready, with};
+use crate::case::{
+    Case, bind, counts, ctl, ctl_refused, differs, drain, exchange, fill, until_ready, with,
+};
 
 /// Whether the command line tool may see a different file system than the test.
 fn is_elsewhere() -> bool {
@@ -25,7 +27,11 @@ impl Space {
     }
 
     fn connect(&self, endpoint: usize) -> Client {
-        let login = Login { endpoint, vhost: self.name.clone(), ..Login::default() };
+        let login = Login {
+            endpoint,
+            vhost: self.name.clone(),
+            ..Login::default()
+        };
         login.connect()
     }
 }
@@ -68,30 +74,60 @@ fn definitions_of_one_vhost_can_be_imported_into_another() {
     let (from, to) = (Space::new(&case, "from"), Space::new(&case, "to"));
     let mut client = from.connect(0);
     let channel = client.channel();
-    client.call(channel, &with("orders", "quorum", Table::from([("x-max-length", 7)])));
+    client.call(
+        channel,
+        &with("orders", "quorum", Table::from([("x-max-length", 7)])),
+    );
     client.call(channel, &with("audit", "classic", Table::default()));
     client.call(channel, &exchange("events", "topic"));
     client.call(channel, &bind("orders", "events", "order.#"));
     client.call(channel, &bind("audit", "events", "#"));
-    ctl(&format!(r#"set_policy -p {} short '^audit$' '{{"max-length":1}}' --apply-to queues"#, from.name));
-    ctl(&format!(r#"set_operator_policy -p {} firm '.*' '{{"max-length":5}}'"#, from.name));
+    ctl(&format!(
+        r#"set_policy -p {} short '^audit$' '{{"max-length":1}}' --apply-to queues"#,
+        from.name
+    ));
+    ctl(&format!(
+        r#"set_operator_policy -p {} firm '.*' '{{"max-length":5}}'"#,
+        from.name
+    ));
 
     let file = File::new(&case, "");
-    ctl(&format!("export_definitions --only-vhost -p {} {}", from.name, file.path()));
-    ctl(&format!("import_definitions -p {} {}", to.name, file.path()));
+    ctl(&format!(
+        "export_definitions --only-vhost -p {} {}",
+        from.name,
+        file.path()
+    ));
+    ctl(&format!(
+        "import_definitions -p {} {}",
+        to.name,
+        file.path()
+    ));
     let mut far = to.connect(1);
     let other = far.channel();
     far.confirm(other);
     for _ in 0..6 {
-        far.publish(other, "events", "order.new", &Properties::persistent(), b"one");
+        far.publish(
+            other,
+            "events",
+            "order.new",
+            &Properties::persistent(),
+            b"one",
+        );
     }
     far.confirmed(other);
     until_ready(&mut far, other, "orders", 5);
     until_ready(&mut far, other, "audit", 1);
     // A second import leaves existing objects unchanged.
-    ctl(&format!("import_definitions -p {} {}", to.name, file.path()));
+    ctl(&format!(
+        "import_definitions -p {} {}",
+        to.name,
+        file.path()
+    ));
     assert_eq!(counts(&mut far, other, "orders").0, 5);
-    let listed = ctl(&format!("-q list_bindings -p {} source_name destination_name routing_key", to.name));
+    let listed = ctl(&format!(
+        "-q list_bindings -p {} source_name destination_name routing_key",
+        to.name
+    ));
     assert!(listed.contains("events\torders\torder.#"), "{listed}");
     client.close();
     far.close();
@@ -107,8 +143,14 @@ fn a_whole_cluster_is_exported() {
     let user = format!("{}.user", case.prefix());
     ctl(&format!("add_user {user} secret"));
     ctl(&format!("set_user_tags {user} monitoring"));
-    ctl(&format!("set_permissions -p {} {user} 'c' 'w' 'r'", space.name));
-    ctl(&format!("set_topic_permissions -p {} {user} amq.topic 'w' 'r'", space.name));
+    ctl(&format!(
+        "set_permissions -p {} {user} 'c' 'w' 'r'",
+        space.name
+    ));
+    ctl(&format!(
+        "set_topic_permissions -p {} {user} amq.topic 'w' 'r'",
+        space.name
+    ));
     let file = File::new(&case, "");
     ctl(&format!("export_definitions {}", file.path()));
     let text = std::fs::read_to_string(file.path()).expect("the tool has written it");
@@ -122,9 +164,15 @@ fn a_whole_cluster_is_exported() {
         assert!(text.contains(&part), "{part}");
     }
     // Other cases change their users and vhosts meanwhile, so only this case's are imported.
-    let mut definitions: serde_json::Value = serde_json::from_str(&text).expect("definitions are JSON");
-    let sections = definitions.as_object_mut().expect("definitions are an object");
-    for entries in sections.values_mut().filter_map(|section| section.as_array_mut()) {
+    let mut definitions: serde_json::Value =
+        serde_json::from_str(&text).expect("definitions are JSON");
+    let sections = definitions
+        .as_object_mut()
+        .expect("definitions are an object");
+    for entries in sections
+        .values_mut()
+        .filter_map(|section| section.as_array_mut())
+    {
         entries.retain(|entry| entry.to_string().contains(case.prefix()));
     }
     let file = File::new(&case, &definitions.to_string());
@@ -132,7 +180,10 @@ fn a_whole_cluster_is_exported() {
     ctl(&format!("delete_user {user}"));
     ctl(&format!("import_definitions {}", file.path()));
     ctl(&format!("authenticate_user {user} secret"));
-    assert!(ctl(&format!("-q list_user_permissions {user}")).contains(&format!("{}\tc\tw\tr", space.name)));
+    assert!(
+        ctl(&format!("-q list_user_permissions {user}"))
+            .contains(&format!("{}\tc\tw\tr", space.name))
+    );
     ctl(&format!("delete_user {user}"));
 }
 
@@ -172,25 +223,50 @@ fn an_import_with_an_invalid_entry_names_it_and_changes_nothing() {
     let case = Case::new();
     let space = Space::new(&case, "bad");
     let vhost = &space.name;
-    let good = format!(r#"{{"name": "good", "vhost": "{vhost}", "durable": true, "arguments": {{}}}}"#);
+    let good =
+        format!(r#"{{"name": "good", "vhost": "{vhost}", "durable": true, "arguments": {{}}}}"#);
     for (section, entry, reason) in [
-        ("queues", r#"{"name": "q", "vhost": "VHOST", "arguments": {"x-max-length": -1}}"#, "queues[1] 'q'"),
+        (
+            "queues",
+            r#"{"name": "q", "vhost": "VHOST", "arguments": {"x-max-length": -1}}"#,
+            "queues[1] 'q'",
+        ),
         (
             "queues",
             r#"{"name": "q", "vhost": "VHOST", "arguments": {"x-queue-type": "fake"}}"#,
             "unsupported queue type",
         ),
-        ("queues", r#"{"name": "q", "vhost": "nowhere at all", "arguments": {}}"#, "'nowhere at all' does not exist"),
-        ("queues", r#"{"vhost": "VHOST"}"#, "queues[1]: name is missing"),
+        (
+            "queues",
+            r#"{"name": "q", "vhost": "nowhere at all", "arguments": {}}"#,
+            "'nowhere at all' does not exist",
+        ),
+        (
+            "queues",
+            r#"{"vhost": "VHOST"}"#,
+            "queues[1]: name is missing",
+        ),
         ("queues", r#"{"name": "q"}"#, "names no virtual host"),
-        ("exchanges", r#"{"name": "x", "vhost": "VHOST", "type": "fake"}"#, "exchanges[0] 'x'"),
+        (
+            "exchanges",
+            r#"{"name": "x", "vhost": "VHOST", "type": "fake"}"#,
+            "exchanges[0] 'x'",
+        ),
         (
             "bindings",
             r#"{"source": "amq.topic", "vhost": "VHOST", "destination": "good", "destination_type": "x"}"#,
             "bindings[0]",
         ),
-        ("policies", r#"{"name": "p", "vhost": "VHOST", "pattern": "", "definition": {"foo": 1}}"#, "policies[0] 'p'"),
-        ("users", r#"{"name": "u", "password_hash": "short"}"#, "users[0] 'u'"),
+        (
+            "policies",
+            r#"{"name": "p", "vhost": "VHOST", "pattern": "", "definition": {"foo": 1}}"#,
+            "policies[0] 'p'",
+        ),
+        (
+            "users",
+            r#"{"name": "u", "password_hash": "short"}"#,
+            "users[0] 'u'",
+        ),
         (
             "permissions",
             r#"{"user": "nobody at all", "vhost": "VHOST", "configure": "", "write": "", "read": ""}"#,
@@ -204,7 +280,8 @@ fn an_import_with_an_invalid_entry_names_it_and_changes_nothing() {
         (
             "queues",
             r#"{"name": "q", "vhost": "VHOST", "arguments": {"x-queue-type": "quorum", "x-max-age": "1h"}}"#,
-            "invalid arg 'x-max-age' for queue 'q' in vhost 'VHOST' of queue type rabbit_quorum_queue",
+            "invalid arg 'x-max-age' for queue 'q' in vhost 'VHOST' of queue type \
+             rabbit_quorum_queue",
         ),
         (
             "queues",
@@ -274,7 +351,10 @@ fn an_import_with_an_invalid_entry_names_it_and_changes_nothing() {
         let said = ctl_refused(&format!("import_definitions {}", file.path()));
         let reason = reason.replace("VHOST", vhost);
         assert!(said.contains(&reason), "{entry}: {said}");
-        assert!(!ctl(&format!("-q list_queues -p {vhost} name")).contains("good"), "{entry}");
+        assert!(
+            !ctl(&format!("-q list_queues -p {vhost} name")).contains("good"),
+            "{entry}"
+        );
     }
     for text in ["", "[]", "{", r#"{"queues": 1}"#] {
         let file = File::new(&case, text);
@@ -286,7 +366,13 @@ fn an_import_with_an_invalid_entry_names_it_and_changes_nothing() {
     let channel = client.channel();
     let answer = client.call(channel, &crate::case::passive("good"));
     assert_eq!(answer.messages, 0);
-    let purged = client.call(channel, &QueuePurge { queue: "good".into(), ..Default::default() });
+    let purged = client.call(
+        channel,
+        &QueuePurge {
+            queue: "good".into(),
+            ..Default::default()
+        },
+    );
     assert_eq!(purged.messages, 0);
     fill(&mut client, "good", &["1", "2"]);
     ctl(&format!("purge_queue -p {vhost} good"));

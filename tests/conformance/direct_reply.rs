@@ -9,11 +9,17 @@ use crate::case::{Case, bind, consume, differs, durable, passive, prefetch, unbi
 const QUEUE: &str = "amq.rabbitmq.reply-to";
 
 fn replies(tag: &str) -> BasicConsume {
-    BasicConsume { no_ack: true, ..consume(QUEUE, tag) }
+    BasicConsume {
+        no_ack: true,
+        ..consume(QUEUE, tag)
+    }
 }
 
 fn cancel(tag: &str) -> BasicCancel {
-    BasicCancel { consumer_tag: tag.into(), ..Default::default() }
+    BasicCancel {
+        consumer_tag: tag.into(),
+        ..Default::default()
+    }
 }
 
 fn request(number: u32) -> Properties {
@@ -27,18 +33,36 @@ fn request(number: u32) -> Properties {
 }
 
 fn mandatory(routing_key: &str) -> BasicPublish {
-    BasicPublish { routing_key: routing_key.into(), mandatory: true, ..Default::default() }
+    BasicPublish {
+        routing_key: routing_key.into(),
+        mandatory: true,
+        ..Default::default()
+    }
 }
 
 /// Publishes a request to the queue and returns it as the replier receives it.
 #[track_caller]
-fn requested(requester: &mut Client, channel: u16, replier: &mut Client, replying: u16, queue: &str) -> Delivery {
+fn requested(
+    requester: &mut Client,
+    channel: u16,
+    replier: &mut Client,
+    replying: u16,
+    queue: &str,
+) -> Delivery {
     requester.publish(channel, "", queue, &request(7), b"request");
-    replier.until("the request", |replier| replier.get(replying, queue, true).map(|(request, _)| request))
+    replier.until("the request", |replier| {
+        replier
+            .get(replying, queue, true)
+            .map(|(request, _)| request)
+    })
 }
 
 fn reply_to(request: &Delivery) -> String {
-    request.content.properties().reply_to.expect("the request asks for a reply")
+    request
+        .content
+        .properties()
+        .reply_to
+        .expect("the request asks for a reply")
 }
 
 /// A requester, and a replier that has received its request through a queue.
@@ -62,8 +86,22 @@ impl Asked {
         let (channel, replying) = (requester.channel(), replier.channel());
         let queue = case.declared(&mut requester, channel, "requests");
         requester.call(channel, &replies("t"));
-        let name = reply_to(&requested(&mut requester, channel, &mut replier, replying, &queue));
-        Self { _case: case, requester, channel, replier, replying, queue, name }
+        let name = reply_to(&requested(
+            &mut requester,
+            channel,
+            &mut replier,
+            replying,
+            &queue,
+        ));
+        Self {
+            _case: case,
+            requester,
+            channel,
+            replier,
+            replying,
+            queue,
+            name,
+        }
     }
 }
 
@@ -76,11 +114,18 @@ fn a_reply_comes_back_from_every_node_to_every_node() {
             let mut requester = Client::connect(asking);
             let mut replier = Client::connect(answering);
             let (channel, replying) = (requester.channel(), replier.channel());
-            let queue = case.declared(&mut requester, channel, &format!("requests-{asking}-{answering}"));
+            let queue = case.declared(
+                &mut requester,
+                channel,
+                &format!("requests-{asking}-{answering}"),
+            );
             requester.call(channel, &replies("t"));
             let request = requested(&mut requester, channel, &mut replier, replying, &queue);
             let name = reply_to(&request);
-            assert!(name.starts_with("amq.rabbitmq.reply-to.") && name.len() <= 255, "{name}");
+            assert!(
+                name.starts_with("amq.rabbitmq.reply-to.") && name.len() <= 255,
+                "{name}"
+            );
             // Nothing else of the request is changed.
             let properties = request.content.properties();
             assert_eq!(properties.correlation_id.as_deref(), Some("7"));
@@ -88,13 +133,22 @@ fn a_reply_comes_back_from_every_node_to_every_node() {
             assert_eq!(properties.content_type.as_deref(), Some("before it"));
             replier.confirm(replying);
             for number in 1..=20 {
-                let properties = Properties { correlation_id: Some(number.to_string()), ..Properties::default() };
+                let properties = Properties {
+                    correlation_id: Some(number.to_string()),
+                    ..Properties::default()
+                };
                 let body = vec![b'r'; number * 20_000];
                 replier.publish_with(replying, &mandatory(&name), &properties, &body);
                 let reply = requester.delivery(channel);
                 assert_eq!(reply.tag, number as u64);
-                assert_eq!((reply.exchange.as_str(), reply.routing_key.as_str()), ("", name.as_str()));
-                assert_eq!((reply.consumer_tag.as_str(), reply.redelivered), ("t", false));
+                assert_eq!(
+                    (reply.exchange.as_str(), reply.routing_key.as_str()),
+                    ("", name.as_str())
+                );
+                assert_eq!(
+                    (reply.consumer_tag.as_str(), reply.redelivered),
+                    ("t", false)
+                );
                 assert_eq!(reply.content.properties(), properties);
                 assert_eq!(reply.content.body, body);
             }
@@ -108,9 +162,23 @@ fn a_reply_comes_back_from_every_node_to_every_node() {
 
 #[test]
 fn many_replies_come_in_order() {
-    let Asked { mut requester, channel, mut replier, replying, name, _case, .. } = Asked::new();
+    let Asked {
+        mut requester,
+        channel,
+        mut replier,
+        replying,
+        name,
+        _case,
+        ..
+    } = Asked::new();
     for number in 0..2_000 {
-        replier.publish(replying, "", &name, &Properties::default(), format!("{number}").as_bytes());
+        replier.publish(
+            replying,
+            "",
+            &name,
+            &Properties::default(),
+            format!("{number}").as_bytes(),
+        );
     }
     for number in 0..2_000 {
         assert_eq!(requester.delivery(channel).text(), number.to_string());
@@ -125,7 +193,10 @@ fn a_channel_may_have_one_reply_consumer_and_it_must_be_no_ack() {
     let channel = client.channel();
     client
         .refused(channel, &consume(QUEUE, "t"))
-        .channel_error::<BasicConsume>(406, "PRECONDITION_FAILED - reply consumer cannot acknowledge");
+        .channel_error::<BasicConsume>(
+            406,
+            "PRECONDITION_FAILED - reply consumer cannot acknowledge",
+        );
     let channel = client.channel();
     client.call(channel, &replies("t"));
     client
@@ -160,7 +231,10 @@ fn the_reply_consumers_tag_must_be_unique_in_its_channel() {
         client.call(channel, &replies("t"));
         client
             .refused(channel, &consume(&queue, "t"))
-            .connection_error::<BasicConsume>(530, "NOT_ALLOWED - attempt to reuse consumer tag 't'");
+            .connection_error::<BasicConsume>(
+                530,
+                "NOT_ALLOWED - attempt to reuse consumer tag 't'",
+            );
     }
 }
 
@@ -172,13 +246,17 @@ fn a_request_needs_a_consumer_of_replies() {
     let queue = case.declared(&mut client, channel, "requests");
     let text = "PRECONDITION_FAILED - fast reply consumer does not exist";
     client.publish(channel, "", &queue, &request(1), b"");
-    client.closed(channel).channel_error::<BasicPublish>(406, text);
+    client
+        .closed(channel)
+        .channel_error::<BasicPublish>(406, text);
     let channel = client.channel();
     client.call(channel, &replies("t"));
     client.publish(channel, "", &queue, &request(1), b"");
     client.call(channel, &cancel("t"));
     client.publish(channel, "", &queue, &request(1), b"");
-    client.closed(channel).channel_error::<BasicPublish>(406, text);
+    client
+        .closed(channel)
+        .channel_error::<BasicPublish>(406, text);
     client.close();
 }
 
@@ -190,18 +268,29 @@ fn reply_queue_names_can_be_declared_while_their_consumer_exists() {
         let (channel, replying) = (requester.channel(), replier.channel());
         let queue = case.declared(&mut requester, channel, &format!("requests-{answering}"));
         requester.call(channel, &replies("t"));
-        let name = reply_to(&requested(&mut requester, channel, &mut replier, replying, &queue));
+        let name = reply_to(&requested(
+            &mut requester,
+            channel,
+            &mut replier,
+            replying,
+            &queue,
+        ));
         for declared in [QUEUE, &name] {
             for method in [passive(declared), durable(declared)] {
                 let answer = replier.call(replying, &method);
-                assert_eq!((answer.queue.as_str(), answer.messages, answer.consumers), (declared, 0, 1));
+                assert_eq!(
+                    (answer.queue.as_str(), answer.messages, answer.consumers),
+                    (declared, 0, 1)
+                );
             }
         }
         requester.call(channel, &cancel("t"));
         let text = format!("NOT_FOUND - no queue '{name}' in vhost '/'");
         for method in [passive(&name), durable(&name)] {
             let replying = replier.channel();
-            replier.refused(replying, &method).channel_error::<QueueDeclare>(404, &text);
+            replier
+                .refused(replying, &method)
+                .channel_error::<QueueDeclare>(404, &text);
         }
         requester.close();
         replier.close();
@@ -215,17 +304,35 @@ fn a_reply_queue_name_ends_with_its_channel_or_connection() {
         for closes_connection in [false, true] {
             let (mut requester, mut replier) = (Client::connect(0), Client::connect(answering));
             let (channel, replying) = (requester.channel(), replier.channel());
-            let queue = case.declared(&mut requester, channel, &format!("requests-{answering}-{closes_connection}"));
+            let queue = case.declared(
+                &mut requester,
+                channel,
+                &format!("requests-{answering}-{closes_connection}"),
+            );
             requester.call(channel, &replies("t"));
-            let name = reply_to(&requested(&mut requester, channel, &mut replier, replying, &queue));
+            let name = reply_to(&requested(
+                &mut requester,
+                channel,
+                &mut replier,
+                replying,
+                &queue,
+            ));
             if closes_connection {
                 requester.close();
             } else {
-                requester.call(channel, &ChannelClose { code: 200, ..Default::default() });
+                requester.call(
+                    channel,
+                    &ChannelClose {
+                        code: 200,
+                        ..Default::default()
+                    },
+                );
             }
             let text = format!("NOT_FOUND - no queue '{name}' in vhost '/'");
             let asking = replier.channel();
-            replier.refused(asking, &passive(&name)).channel_error::<QueueDeclare>(404, &text);
+            replier
+                .refused(asking, &passive(&name))
+                .channel_error::<QueueDeclare>(404, &text);
             // A late reply is dropped, but still confirmed.
             replier.call(replying, &ConfirmSelect::default());
             replier.publish(replying, "", &name, &Properties::default(), b"late");
@@ -240,7 +347,12 @@ fn a_mandatory_reply_without_a_requester_is_returned() {
     let mut client = Client::connect(0);
     let channel = client.channel();
     let made_up = format!("{QUEUE}.nobody");
-    client.publish_with(channel, &mandatory(&made_up), &Properties::default(), b"lost");
+    client.publish_with(
+        channel,
+        &mandatory(&made_up),
+        &Properties::default(),
+        b"lost",
+    );
     assert_eq!(client.expect::<BasicReturn>(channel).code, 312);
     if differs("reply-to-nobody") {
         return client.close();
@@ -261,16 +373,29 @@ fn a_mandatory_reply_without_a_requester_is_returned() {
 
 #[test]
 fn a_reply_can_be_addressed_by_cc() {
-    let Asked { mut requester, channel, mut replier, replying, queue, name, _case } = Asked::new();
+    let Asked {
+        mut requester,
+        channel,
+        mut replier,
+        replying,
+        queue,
+        name,
+        _case,
+    } = Asked::new();
     let copied = Properties {
-        headers: Some(Table::from([("CC", Value::Array(vec![Value::from(name.as_str())]))])),
+        headers: Some(Table::from([(
+            "CC",
+            Value::Array(vec![Value::from(name.as_str())]),
+        )])),
         ..Properties::default()
     };
     replier.confirm(replying);
     replier.publish(replying, "", &queue, &copied, b"both");
     replier.confirmed(replying);
     assert_eq!(requester.delivery(channel).text(), "both");
-    let kept = replier.get(replying, &queue, true).expect("the queue has it too");
+    let kept = replier
+        .get(replying, &queue, true)
+        .expect("the queue has it too");
     assert_eq!(kept.0.text(), "both");
     requester.close();
     replier.close();
@@ -278,7 +403,15 @@ fn a_reply_can_be_addressed_by_cc() {
 
 #[test]
 fn a_transaction_holds_replies_until_its_commit() {
-    let Asked { mut requester, channel, mut replier, replying, name, _case, .. } = Asked::new();
+    let Asked {
+        mut requester,
+        channel,
+        mut replier,
+        replying,
+        name,
+        _case,
+        ..
+    } = Asked::new();
     let looking = replier.channel();
     replier.call(replying, &TxSelect::default());
     replier.publish(replying, "", &name, &Properties::default(), b"dropped");
@@ -307,8 +440,12 @@ fn reply_queue_names_cannot_be_bound() {
     let name = reply_to(&request.0);
     let text = "ACCESS_REFUSED - cannot bind or unbind to a volatile (direct reply-to) queue";
     let binding = client.channel();
-    client.refused(binding, &bind(&name, "amq.direct", "k")).channel_error::<QueueBind>(403, text);
+    client
+        .refused(binding, &bind(&name, "amq.direct", "k"))
+        .channel_error::<QueueBind>(403, text);
     let binding = client.channel();
-    client.refused(binding, &unbind(&name, "amq.direct", "k")).channel_error::<QueueUnbind>(403, text);
+    client
+        .refused(binding, &unbind(&name, "amq.direct", "k"))
+        .channel_error::<QueueUnbind>(403, text);
     client.close();
 }

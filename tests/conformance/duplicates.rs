@@ -1,4 +1,5 @@
-//! Queues and exchanges with `x-message-deduplication`, which detect duplicates by the header `x-deduplication-header`.
+//! Queues and exchanges with `x-message-deduplication`, which detect duplicates by the header
+//! `x-deduplication-header`.
 
 use warren_tests::amqp::Client;
 use warren_tests::amqp::method::*;
@@ -7,11 +8,14 @@ use warren_tests::amqp::wire::{Properties, Table, Value};
 use crate::case::{Case, ack, bind, counts, differs, drain, exchange, with};
 
 fn keyed(key: impl Into<Value>) -> Properties {
-    Properties { headers: Some(Table::from([("x-deduplication-header", key.into())])), ..Properties::persistent() }
+    Properties {
+        headers: Some(Table::from([("x-deduplication-header", key.into())])),
+        ..Properties::persistent()
+    }
 }
 
-/// Declares a de-duplicating queue of type `kind`, with a channel in confirm mode. `None` if the broker under test has
-/// no de-duplication.
+/// Declares a de-duplicating queue of type `kind`, with a channel in confirm mode. `None` if the
+/// broker under test has no de-duplication.
 #[track_caller]
 fn begin(case: &Case, kind: &str) -> Option<(Client, u16, String)> {
     if differs("deduplication") {
@@ -41,7 +45,13 @@ fn a_duplicate_of_a_queued_message_is_not_enqueued() {
         }
         // Messages without the header are never duplicates.
         for body in ["7", "8"] {
-            client.publish(channel, "", &queue, &Properties::persistent(), body.as_bytes());
+            client.publish(
+                channel,
+                "",
+                &queue,
+                &Properties::persistent(),
+                body.as_bytes(),
+            );
         }
         client.confirmed(channel);
         assert_eq!(counts(&mut client, channel, &queue).0, 5, "{kind}");
@@ -53,7 +63,11 @@ fn a_duplicate_of_a_queued_message_is_not_enqueued() {
         other.publish(second, "", &queue, &keyed("b"), b"9");
         other.confirmed(second);
         other.close();
-        assert_eq!(drain(&mut client, channel, &queue), ["1", "3", "5", "7", "8"], "{kind}");
+        assert_eq!(
+            drain(&mut client, channel, &queue),
+            ["1", "3", "5", "7", "8"],
+            "{kind}"
+        );
         client.close();
     }
 }
@@ -72,12 +86,19 @@ fn a_deduplication_key_can_be_used_again_once_its_message_is_gone() {
         publish(&mut client, "1");
         let (held, _) = client.get(channel, &queue, false).expect("a message");
         publish(&mut client, "2");
-        assert_eq!(counts(&mut client, channel, &queue).0, 0, "{kind}: it is still held");
+        assert_eq!(
+            counts(&mut client, channel, &queue).0,
+            0,
+            "{kind}: it is still held"
+        );
         client.send(channel, &ack(held.tag));
         publish(&mut client, "3");
         assert_eq!(drain(&mut client, channel, &queue), ["3"], "{kind}");
         publish(&mut client, "4");
-        let purge = QueuePurge { queue: queue.clone(), ..Default::default() };
+        let purge = QueuePurge {
+            queue: queue.clone(),
+            ..Default::default()
+        };
         assert_eq!(client.call(channel, &purge).messages, 1);
         publish(&mut client, "5");
         assert_eq!(drain(&mut client, channel, &queue), ["5"], "{kind}");
@@ -86,25 +107,46 @@ fn a_deduplication_key_can_be_used_again_once_its_message_is_gone() {
 }
 
 fn for_an_hour() -> Table {
-    Table::from([("x-message-deduplication", Value::from(true)), ("x-cache-ttl", 3_600_000.into())])
+    Table::from([
+        ("x-message-deduplication", Value::from(true)),
+        ("x-cache-ttl", 3_600_000.into()),
+    ])
 }
 
 #[test]
 fn with_a_time_a_repeat_is_dropped_after_the_first_has_left_but_its_dead_letter_is_not() {
     let case = Case::new();
-    let Some((mut client, channel, _)) = begin(&case, "classic") else { return };
+    let Some((mut client, channel, _)) = begin(&case, "classic") else {
+        return;
+    };
     let (queue, mut arguments) = (case.queue("timed"), for_an_hour());
-    arguments.0.push(("x-dead-letter-exchange".into(), "".into()));
+    arguments
+        .0
+        .push(("x-dead-letter-exchange".into(), "".into()));
     client.call(channel, &with(&queue, "quorum", arguments));
     client.publish(channel, "", &queue, &keyed("a"), b"first");
     client.confirmed(channel);
     let (first, _) = client.get(channel, &queue, false).expect("a message");
-    client.send(channel, &BasicReject { delivery_tag: first.tag, requeue: false });
-    assert_eq!(client.until("it comes back", |client| client.get(channel, &queue, true)).0.text(), "first");
+    client.send(
+        channel,
+        &BasicReject {
+            delivery_tag: first.tag,
+            requeue: false,
+        },
+    );
+    assert_eq!(
+        client
+            .until("it comes back", |client| client.get(channel, &queue, true))
+            .0
+            .text(),
+        "first"
+    );
 
     // Nor is one that a client brings back, or one with an empty key.
     let mut dead = keyed("a");
-    dead.headers.iter_mut().for_each(|headers| headers.0.push(("x-death".into(), Value::Array(Vec::new()))));
+    dead.headers
+        .iter_mut()
+        .for_each(|headers| headers.0.push(("x-death".into(), Value::Array(Vec::new()))));
     for properties in [dead, keyed(""), keyed("")] {
         client.publish(channel, "", &queue, &properties, b"kept");
     }
@@ -112,7 +154,10 @@ fn with_a_time_a_repeat_is_dropped_after_the_first_has_left_but_its_dead_letter_
     assert_eq!(drain(&mut client, channel, &queue), ["kept"; 3]);
 
     let mut brief = keyed("b");
-    brief.headers.iter_mut().for_each(|headers| headers.0.push(("x-cache-ttl".into(), 1.into())));
+    brief
+        .headers
+        .iter_mut()
+        .for_each(|headers| headers.0.push(("x-cache-ttl".into(), 1.into())));
     let mut copies = Vec::new();
     client.until("a message's own time ends", |client| {
         client.publish(channel, "", &queue, &keyed("a"), b"repeat");
@@ -128,16 +173,36 @@ fn with_a_time_a_repeat_is_dropped_after_the_first_has_left_but_its_dead_letter_
 #[test]
 fn an_exchange_drops_a_repeat_only_for_the_queues_that_have_the_first_copy() {
     let case = Case::new();
-    let Some((mut client, channel, _)) = begin(&case, "classic") else { return };
-    for (kind, arguments) in
-        [("x-message-deduplication", Table::from([("x-cache-size", "9")])), ("topic", for_an_hour())]
-    {
-        let [front, once] = ["front", "once"].map(|label| case.exchange(&format!("{label}-{kind}")));
-        let [early, late, beside] =
-            ["early", "late", "beside"].map(|label| case.declared(&mut client, channel, &format!("{label}-{kind}")));
+    let Some((mut client, channel, _)) = begin(&case, "classic") else {
+        return;
+    };
+    for (kind, arguments) in [
+        (
+            "x-message-deduplication",
+            Table::from([("x-cache-size", "9")]),
+        ),
+        ("topic", for_an_hour()),
+    ] {
+        let [front, once] =
+            ["front", "once"].map(|label| case.exchange(&format!("{label}-{kind}")));
+        let [early, late, beside] = ["early", "late", "beside"]
+            .map(|label| case.declared(&mut client, channel, &format!("{label}-{kind}")));
         client.call(channel, &exchange(&front, "fanout"));
-        client.call(channel, &ExchangeDeclare { arguments, ..exchange(&once, kind) });
-        client.call(channel, &ExchangeBind { destination: once.clone(), source: front.clone(), ..Default::default() });
+        client.call(
+            channel,
+            &ExchangeDeclare {
+                arguments,
+                ..exchange(&once, kind)
+            },
+        );
+        client.call(
+            channel,
+            &ExchangeBind {
+                destination: once.clone(),
+                source: front.clone(),
+                ..Default::default()
+            },
+        );
         client.call(channel, &bind(&beside, &front, ""));
         for (queue, body) in [(&early, "1"), (&late, "2")] {
             client.call(channel, &bind(queue, &once, "#"));
@@ -146,7 +211,11 @@ fn an_exchange_drops_a_repeat_only_for_the_queues_that_have_the_first_copy() {
         client.publish(channel, &once, "", &keyed("a"), b"3");
         client.confirmed(channel);
         let (delivery, _) = client.get(channel, &early, true).expect("the first copy");
-        assert_eq!(delivery.content.properties(), keyed("a"), "the exchange leaves no trace");
+        assert_eq!(
+            delivery.content.properties(),
+            keyed("a"),
+            "the exchange leaves no trace"
+        );
         let left = [early, late, beside].map(|queue| drain(&mut client, channel, &queue).concat());
         assert_eq!(left, ["", "2", "12"], "{kind}");
     }
@@ -156,15 +225,33 @@ fn an_exchange_drops_a_repeat_only_for_the_queues_that_have_the_first_copy() {
 #[test]
 fn an_invalid_time_or_size_is_refused() {
     let case = Case::new();
-    let Some((mut client, ..)) = begin(&case, "classic") else { return };
+    let Some((mut client, ..)) = begin(&case, "classic") else {
+        return;
+    };
     let channel = client.channel();
-    let closed = client.refused(channel, &with(&case.queue("timed"), "classic", Table::from([("x-cache-ttl", 1_000)])));
-    assert!(closed.code == 406 && closed.text.ends_with("it needs x-message-deduplication"), "{closed:?}");
+    let closed = client.refused(
+        channel,
+        &with(
+            &case.queue("timed"),
+            "classic",
+            Table::from([("x-cache-ttl", 1_000)]),
+        ),
+    );
+    assert!(
+        closed.code == 406 && closed.text.ends_with("it needs x-message-deduplication"),
+        "{closed:?}"
+    );
     let (channel, arguments) = (client.channel(), Table::from([("x-cache-size", "many")]));
     let closed = client.refused(
         channel,
-        &ExchangeDeclare { arguments, ..exchange(&case.exchange("once"), "x-message-deduplication") },
+        &ExchangeDeclare {
+            arguments,
+            ..exchange(&case.exchange("once"), "x-message-deduplication")
+        },
     );
-    assert!(closed.code == 406 && closed.text.contains("'x-cache-size'"), "{closed:?}");
+    assert!(
+        closed.code == 406 && closed.text.contains("'x-cache-size'"),
+        "{closed:?}"
+    );
     client.close();
 }

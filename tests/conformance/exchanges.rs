@@ -4,14 +4,23 @@ use warren_tests::amqp::Client;
 use warren_tests::amqp::method::*;
 use warren_tests::amqp::wire::{Properties, Table};
 
-use crate::case::{Case, bind, counts, delete, drain, durable, exchange, in_exchange, unbind, until_ready};
+use crate::case::{
+    Case, bind, counts, delete, drain, durable, exchange, in_exchange, unbind, until_ready,
+};
 
 fn passive(name: &str) -> ExchangeDeclare {
-    ExchangeDeclare { exchange: name.into(), passive: true, ..Default::default() }
+    ExchangeDeclare {
+        exchange: name.into(),
+        passive: true,
+        ..Default::default()
+    }
 }
 
 fn delete_exchange(name: &str) -> ExchangeDelete {
-    ExchangeDelete { exchange: name.into(), ..Default::default() }
+    ExchangeDelete {
+        exchange: name.into(),
+        ..Default::default()
+    }
 }
 
 fn e2e(destination: &str, source: &str, routing_key: &str) -> ExchangeBind {
@@ -27,7 +36,9 @@ fn e2e(destination: &str, source: &str, routing_key: &str) -> ExchangeBind {
 fn refused_with<C: Call>(method: &C, code: u16, text: &str) {
     let mut client = Client::connect(0);
     let channel = client.channel();
-    client.refused(channel, method).channel_error::<C>(code, text);
+    client
+        .refused(channel, method)
+        .channel_error::<C>(code, text);
     client.close();
 }
 
@@ -45,7 +56,10 @@ fn every_vhost_has_the_standard_exchanges() {
         client.call(channel, &passive(name));
         client.call(channel, &exchange(name, kind));
     }
-    let trace = ExchangeDeclare { internal: true, ..exchange("amq.rabbitmq.trace", "topic") };
+    let trace = ExchangeDeclare {
+        internal: true,
+        ..exchange("amq.rabbitmq.trace", "topic")
+    };
     client.call(channel, &trace);
     client.close();
 }
@@ -60,32 +74,63 @@ fn an_equivalent_redeclaration_succeeds_and_any_other_is_406() {
     client.call(channel, &fanout);
     client.call(channel, &fanout);
     client.call(channel, &passive(&name));
-    client.call(channel, &ExchangeDeclare { kind: "direct".into(), ..passive(&name) });
+    client.call(
+        channel,
+        &ExchangeDeclare {
+            kind: "direct".into(),
+            ..passive(&name)
+        },
+    );
     let alternate = Table::from([("alternate-exchange", "amq.fanout")]);
     for (other, text) in [
-        (exchange(&name, "direct"), "'type' for {x}: received 'direct' but current is 'fanout'"),
         (
-            ExchangeDeclare { durable: false, ..fanout.clone() },
+            exchange(&name, "direct"),
+            "'type' for {x}: received 'direct' but current is 'fanout'",
+        ),
+        (
+            ExchangeDeclare {
+                durable: false,
+                ..fanout.clone()
+            },
             "'durable' for {x}: received 'false' but current is 'true'",
         ),
         (
-            ExchangeDeclare { auto_delete: true, ..fanout.clone() },
+            ExchangeDeclare {
+                auto_delete: true,
+                ..fanout.clone()
+            },
             "'auto_delete' for {x}: received 'true' but current is 'false'",
         ),
         (
-            ExchangeDeclare { internal: true, ..fanout.clone() },
+            ExchangeDeclare {
+                internal: true,
+                ..fanout.clone()
+            },
             "'internal' for {x}: received 'true' but current is 'false'",
         ),
         (
-            ExchangeDeclare { arguments: alternate, ..fanout.clone() },
-            "'alternate-exchange' for {x}: received the value 'amq.fanout' of type 'longstr' but current is none",
+            ExchangeDeclare {
+                arguments: alternate,
+                ..fanout.clone()
+            },
+            "'alternate-exchange' for {x}: received the value 'amq.fanout' of type 'longstr' but \
+             current is none",
         ),
     ] {
-        let text = format!("PRECONDITION_FAILED - inequivalent arg {}", text.replace("{x}", &in_exchange(&name)));
+        let text = format!(
+            "PRECONDITION_FAILED - inequivalent arg {}",
+            text.replace("{x}", &in_exchange(&name))
+        );
         refused_with(&other, 406, &text);
     }
     // Arguments that mean nothing to the exchange are not compared.
-    client.call(channel, &ExchangeDeclare { arguments: Table::from([("x-note", "any")]), ..fanout });
+    client.call(
+        channel,
+        &ExchangeDeclare {
+            arguments: Table::from([("x-note", "any")]),
+            ..fanout
+        },
+    );
     client.close();
 }
 
@@ -93,7 +138,11 @@ fn an_equivalent_redeclaration_succeeds_and_any_other_is_406() {
 fn an_unknown_type_is_refused() {
     let case = Case::new();
     let name = case.exchange("unknown-type");
-    refused_with(&exchange(&name, "foobar"), 406, "PRECONDITION_FAILED - unknown exchange type 'foobar'");
+    refused_with(
+        &exchange(&name, "foobar"),
+        406,
+        "PRECONDITION_FAILED - unknown exchange type 'foobar'",
+    );
 }
 
 #[test]
@@ -103,7 +152,10 @@ fn names_starting_with_amq_are_reserved() {
         403,
         "ACCESS_REFUSED - exchange name 'amq.conformance' contains reserved prefix 'amq.*'",
     );
-    let text = format!("ACCESS_REFUSED - deletion of system {} not allowed", in_exchange("amq.fanout"));
+    let text = format!(
+        "ACCESS_REFUSED - deletion of system {} not allowed",
+        in_exchange("amq.fanout")
+    );
     refused_with(&delete_exchange("amq.fanout"), 403, &text);
 }
 
@@ -140,10 +192,18 @@ fn a_missing_exchange_is_404_except_for_delete() {
     refused_with(&bind("no such queue", "amq.direct", "key"), 404, no_queue);
 
     client.call(channel, &delete_exchange(&missing));
-    client.call(channel, &ExchangeDelete { if_unused: true, ..delete_exchange(&missing) });
+    client.call(
+        channel,
+        &ExchangeDelete {
+            if_unused: true,
+            ..delete_exchange(&missing)
+        },
+    );
     // A publish has no reply, so the error arrives asynchronously.
     client.publish(channel, &missing, "key", &Properties::default(), b"nowhere");
-    client.closed(channel).channel_error::<BasicPublish>(404, &text);
+    client
+        .closed(channel)
+        .channel_error::<BasicPublish>(404, &text);
     client.close();
 }
 
@@ -157,8 +217,21 @@ fn unbinding_a_missing_binding_succeeds() {
     client.call(channel, &unbind(&queue, &source, "never bound"));
     client.call(channel, &unbind("no such queue", &source, "key"));
     client.call(channel, &unbind(&queue, "no such exchange", "key"));
-    let ExchangeBind { destination, source, routing_key, .. } = e2e("amq.direct", &source, "never bound");
-    client.call(channel, &ExchangeUnbind { destination, source, routing_key, ..Default::default() });
+    let ExchangeBind {
+        destination,
+        source,
+        routing_key,
+        ..
+    } = e2e("amq.direct", &source, "never bound");
+    client.call(
+        channel,
+        &ExchangeUnbind {
+            destination,
+            source,
+            routing_key,
+            ..Default::default()
+        },
+    );
     client.close();
 }
 
@@ -191,13 +264,24 @@ fn delete_if_unused_spares_an_exchange_with_bindings() {
     let channel = client.channel();
     let name = case.declared_exchange(&mut client, channel, "used", "direct");
     let queue = case.bound(&mut client, channel, "queue", &name, "key");
-    let if_unused = ExchangeDelete { if_unused: true, ..delete_exchange(&name) };
-    refused_with(&if_unused, 406, &format!("PRECONDITION_FAILED - {} in use", in_exchange(&name)));
+    let if_unused = ExchangeDelete {
+        if_unused: true,
+        ..delete_exchange(&name)
+    };
+    refused_with(
+        &if_unused,
+        406,
+        &format!("PRECONDITION_FAILED - {} in use", in_exchange(&name)),
+    );
     client.call(channel, &unbind(&queue, &name, "key"));
     // An exchange that is only the destination of a binding counts as unused.
     client.call(channel, &e2e(&name, "amq.direct", &name));
     client.call(channel, &if_unused);
-    refused_with(&passive(&name), 404, &format!("NOT_FOUND - no exchange '{name}' in vhost '/'"));
+    refused_with(
+        &passive(&name),
+        404,
+        &format!("NOT_FOUND - no exchange '{name}' in vhost '/'"),
+    );
     client.close();
 }
 
@@ -208,11 +292,21 @@ fn an_auto_delete_exchange_is_deleted_with_its_last_binding_and_not_before() {
     let channel = client.channel();
     let queue = case.declared(&mut client, channel, "queue");
     let gone = |name: &str| {
-        refused_with(&passive(name), 404, &format!("NOT_FOUND - no exchange '{name}' in vhost '/'"));
+        refused_with(
+            &passive(name),
+            404,
+            &format!("NOT_FOUND - no exchange '{name}' in vhost '/'"),
+        );
     };
     let names = ["unbind", "queue", "exchange", "never"].map(|label| case.exchange(label));
     for name in &names {
-        client.call(channel, &ExchangeDeclare { auto_delete: true, ..exchange(name, "direct") });
+        client.call(
+            channel,
+            &ExchangeDeclare {
+                auto_delete: true,
+                ..exchange(name, "direct")
+            },
+        );
     }
     let [by_unbind, by_queue, by_exchange, never] = &names;
 
@@ -242,15 +336,29 @@ fn an_internal_exchange_takes_messages_from_exchanges_only() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
-    let (inner, outer) = (case.exchange("inner"), case.declared_exchange(&mut client, channel, "outer", "fanout"));
-    client.call(channel, &ExchangeDeclare { internal: true, ..exchange(&inner, "fanout") });
+    let (inner, outer) = (
+        case.exchange("inner"),
+        case.declared_exchange(&mut client, channel, "outer", "fanout"),
+    );
+    client.call(
+        channel,
+        &ExchangeDeclare {
+            internal: true,
+            ..exchange(&inner, "fanout")
+        },
+    );
     let queue = case.bound(&mut client, channel, "queue", &inner, "");
     client.call(channel, &e2e(&inner, &outer, ""));
     client.publish(channel, &outer, "", &Properties::default(), b"through");
     until_ready(&mut client, channel, &queue, 1);
     client.publish(channel, &inner, "", &Properties::default(), b"not this way");
-    let text = format!("ACCESS_REFUSED - cannot publish to internal {}", in_exchange(&inner));
-    client.closed(channel).channel_error::<BasicPublish>(403, &text);
+    let text = format!(
+        "ACCESS_REFUSED - cannot publish to internal {}",
+        in_exchange(&inner)
+    );
+    client
+        .closed(channel)
+        .channel_error::<BasicPublish>(403, &text);
     let channel = client.channel();
     assert_eq!(drain(&mut client, channel, &queue), ["through"]);
     client.close();
@@ -259,16 +367,24 @@ fn an_internal_exchange_takes_messages_from_exchanges_only() {
 #[test]
 fn a_declaration_is_visible_on_all_nodes_at_once() {
     let case = Case::new();
-    let (mut one, mut two, mut three) = (Client::connect(0), Client::connect(1), Client::connect(2));
+    let (mut one, mut two, mut three) =
+        (Client::connect(0), Client::connect(1), Client::connect(2));
     let (first, second, third) = (one.channel(), two.channel(), three.channel());
     two.confirm(second);
     for round in 0..20 {
-        let (name, queue) = (case.exchange(&format!("x{round}")), case.queue(&format!("q{round}")));
+        let (name, queue) = (
+            case.exchange(&format!("x{round}")),
+            case.queue(&format!("q{round}")),
+        );
         one.call(first, &exchange(&name, "direct"));
         one.call(first, &durable(&queue));
         one.call(first, &bind(&queue, &name, "key"));
-        let publish =
-            BasicPublish { exchange: name.clone(), routing_key: "key".into(), mandatory: true, ..Default::default() };
+        let publish = BasicPublish {
+            exchange: name.clone(),
+            routing_key: "key".into(),
+            mandatory: true,
+            ..Default::default()
+        };
         two.publish_with(second, &publish, &Properties::persistent(), b"at once");
         two.confirmed(second);
         assert!(

@@ -4,10 +4,15 @@ use warren_tests::amqp::Client;
 use warren_tests::amqp::method::*;
 use warren_tests::amqp::wire::{Properties, Table};
 
-use crate::case::{Case, ack, consume, counts, differs, drain, durable, in_queue, passive, until_ready, with};
+use crate::case::{
+    Case, ack, consume, counts, differs, drain, durable, in_queue, passive, until_ready, with,
+};
 
 fn expiring(text: &str) -> Properties {
-    Properties { expiration: Some(text.into()), ..Properties::persistent() }
+    Properties {
+        expiration: Some(text.into()),
+        ..Properties::persistent()
+    }
 }
 
 /// Publishes a message and waits for its confirm.
@@ -57,14 +62,26 @@ fn the_shorter_of_queue_ttl_and_message_ttl_applies() {
     let mut client = Client::connect(0);
     let channel = client.channel();
     let short = case.queue("short");
-    client.call(channel, &with(&short, "classic", Table::from([("x-message-ttl", 60)])));
+    client.call(
+        channel,
+        &with(&short, "classic", Table::from([("x-message-ttl", 60)])),
+    );
     put(&mut client, channel, &short, &expiring("600000"), "");
     put(&mut client, channel, &short, &Properties::persistent(), "");
     until_ready(&mut client, channel, &short, 0);
     let long = case.queue("long");
-    client.call(channel, &with(&long, "classic", Table::from([("x-message-ttl", 600_000)])));
+    client.call(
+        channel,
+        &with(&long, "classic", Table::from([("x-message-ttl", 600_000)])),
+    );
     put(&mut client, channel, &long, &expiring("60"), "short");
-    put(&mut client, channel, &long, &Properties::persistent(), "long");
+    put(
+        &mut client,
+        channel,
+        &long,
+        &Properties::persistent(),
+        "long",
+    );
     until_ready(&mut client, channel, &long, 1);
     assert_eq!(drain(&mut client, channel, &long), ["long"]);
     client.close();
@@ -83,7 +100,10 @@ fn a_message_with_ttl_zero_only_reaches_a_waiting_consumer() {
     let delivery = client.delivery(consuming);
     assert_eq!(delivery.text(), "somebody");
     // The `expiration` property is delivered unchanged.
-    assert_eq!(delivery.content.properties().expiration.as_deref(), Some("0"));
+    assert_eq!(
+        delivery.content.properties().expiration.as_deref(),
+        Some("0")
+    );
     client.send(consuming, &ack(delivery.tag));
     client.close();
 }
@@ -96,10 +116,15 @@ fn an_unacked_message_does_not_expire_until_it_is_requeued() {
     let queue = case.declared(&mut client, channel, "held");
     let witness = case.declared(&mut client, channel, "witness");
     put(&mut client, channel, &queue, &expiring("60"), "held");
-    let (held, _) = client.get(channel, &queue, false).expect("it has just come");
+    let (held, _) = client
+        .get(channel, &queue, false)
+        .expect("it has just come");
     put(&mut client, channel, &witness, &expiring("60"), "");
     until_ready(&mut client, channel, &witness, 0);
-    let reject = BasicReject { delivery_tag: held.tag, requeue: true };
+    let reject = BasicReject {
+        delivery_tag: held.tag,
+        requeue: true,
+    };
     client.send(channel, &reject);
     assert!(client.get(channel, &queue, true).is_none());
     client.close();
@@ -124,7 +149,9 @@ fn a_bad_expiration_is_refused() {
         let queue = case.declared(&mut client, channel, &format!("bad{}", text.len()));
         client.publish(channel, "", &queue, &expiring(text), b"");
         let text = format!("PRECONDITION_FAILED - invalid expiration '{text}': {term}");
-        client.closed(channel).channel_error::<BasicPublish>(406, &text);
+        client
+            .closed(channel)
+            .channel_error::<BasicPublish>(406, &text);
     }
     client.close();
 }
@@ -133,7 +160,11 @@ fn a_bad_expiration_is_refused() {
 fn a_queue_expires_after_its_last_use() {
     let case = Case::new();
     let mut client = Client::connect(0);
-    let kinds: &[&str] = if differs("queue-expiry-tick") { &["classic"] } else { &["classic", "quorum"] };
+    let kinds: &[&str] = if differs("queue-expiry-tick") {
+        &["classic"]
+    } else {
+        &["classic", "quorum"]
+    };
     for kind in kinds {
         let channel = client.channel();
         let queue = case.queue(kind);
@@ -142,15 +173,30 @@ fn a_queue_expires_after_its_last_use() {
         // The queue does not expire while it has a consumer.
         client.call(channel, &consume(&queue, "user"));
         let witness = case.queue(&format!("{kind}-witness"));
-        client.call(channel, &with(&witness, "classic", Table::from([("x-message-ttl", 500)])));
-        put(&mut client, channel, &witness, &Properties::persistent(), "");
+        client.call(
+            channel,
+            &with(&witness, "classic", Table::from([("x-message-ttl", 500)])),
+        );
+        put(
+            &mut client,
+            channel,
+            &witness,
+            &Properties::persistent(),
+            "",
+        );
         until_ready(&mut client, channel, &witness, 0);
         assert_eq!(counts(&mut client, channel, &queue).1, 1, "{kind}");
-        let cancel = BasicCancel { consumer_tag: "user".into(), ..Default::default() };
+        let cancel = BasicCancel {
+            consumer_tag: "user".into(),
+            ..Default::default()
+        };
         client.call(channel, &cancel);
         // Querying the queue would reset its expiry, so another queue serves as the timer.
         let clock = case.queue(&format!("{kind}-clock"));
-        client.call(channel, &with(&clock, "classic", Table::from([("x-message-ttl", 900)])));
+        client.call(
+            channel,
+            &with(&clock, "classic", Table::from([("x-message-ttl", 900)])),
+        );
         put(&mut client, channel, &clock, &Properties::persistent(), "");
         until_ready(&mut client, channel, &clock, 0);
         client
@@ -167,10 +213,18 @@ fn a_queue_that_was_never_used_expires_too() {
     let channel = client.channel();
     let name = case.queue("transient");
     let arguments = Table::from([("x-expires", 100)]);
-    let declare = QueueDeclare { arguments, exclusive: true, durable: false, ..durable(&name) };
+    let declare = QueueDeclare {
+        arguments,
+        exclusive: true,
+        durable: false,
+        ..durable(&name)
+    };
     client.call(channel, &declare);
     let clock = case.queue("clock");
-    client.call(channel, &with(&clock, "classic", Table::from([("x-message-ttl", 600)])));
+    client.call(
+        channel,
+        &with(&clock, "classic", Table::from([("x-message-ttl", 600)])),
+    );
     put(&mut client, channel, &clock, &Properties::persistent(), "");
     until_ready(&mut client, channel, &clock, 0);
     client

@@ -1,4 +1,5 @@
-//! Exchanges that choose one target: by a hash of the routing key, a header or a property, or at random.
+//! Exchanges that choose one target: by a hash of the routing key, a header or a property, or at
+//! random.
 
 use std::collections::BTreeMap;
 
@@ -14,14 +15,25 @@ fn is_plugin(kind: &str) -> bool {
 }
 
 fn headers(fields: Table) -> Properties {
-    Properties { headers: Some(fields), ..Properties::persistent() }
+    Properties {
+        headers: Some(fields),
+        ..Properties::persistent()
+    }
 }
 
 /// Declares one queue per binding key, and binds it to the exchange.
 #[track_caller]
-fn queues(case: &Case, client: &mut Client, channel: u16, exchange: &str, keys: &[&str]) -> Vec<String> {
+fn queues(
+    case: &Case,
+    client: &mut Client,
+    channel: u16,
+    exchange: &str,
+    keys: &[&str],
+) -> Vec<String> {
     let bound = keys.iter().enumerate();
-    bound.map(|(number, key)| case.bound(client, channel, &format!("q{number}"), exchange, key)).collect()
+    bound
+        .map(|(number, key)| case.bound(client, channel, &format!("q{number}"), exchange, key))
+        .collect()
 }
 
 /// Drains the queues and maps each body to the index of its queue.
@@ -30,7 +42,11 @@ fn taken(client: &mut Client, channel: u16, queues: &[String]) -> BTreeMap<Strin
     let mut all = BTreeMap::new();
     for (number, queue) in queues.iter().enumerate() {
         for body in drain(client, channel, queue) {
-            assert_eq!(all.insert(body.clone(), number), None, "{body} went to two queues");
+            assert_eq!(
+                all.insert(body.clone(), number),
+                None,
+                "{body} went to two queues"
+            );
         }
     }
     all
@@ -69,7 +85,10 @@ fn a_consistent_hash_follows_the_routing_key_and_the_weights() {
     }
     assert_eq!(found[0], found[1]);
     let first = found[0].values().filter(|queue| **queue == 0).count();
-    assert!((50..150).contains(&first), "{first} of 400 where 100 are due");
+    assert!(
+        (50..150).contains(&first),
+        "{first} of 400 where 100 are due"
+    );
     other.close();
     client.close();
 }
@@ -85,16 +104,35 @@ fn a_consistent_hash_of_a_header_or_a_property_ignores_the_key() {
     client.confirm(channel);
     for (argument, value) in [("hash-header", "account"), ("hash-property", "message_id")] {
         let name = case.exchange(argument);
-        let declare =
-            ExchangeDeclare { arguments: Table::from([(argument, value)]), ..exchange(&name, "x-consistent-hash") };
+        let declare = ExchangeDeclare {
+            arguments: Table::from([(argument, value)]),
+            ..exchange(&name, "x-consistent-hash")
+        };
         client.call(channel, &declare);
         let queues: Vec<String> = (0..4)
-            .map(|number| case.bound(&mut client, channel, &format!("{argument}.{number}"), &name, "1"))
+            .map(|number| {
+                case.bound(
+                    &mut client,
+                    channel,
+                    &format!("{argument}.{number}"),
+                    &name,
+                    "1",
+                )
+            })
             .collect();
         for id in 0..40 {
-            let properties = Properties { message_id: Some(id.to_string()), ..headers(Table::from([("account", id)])) };
+            let properties = Properties {
+                message_id: Some(id.to_string()),
+                ..headers(Table::from([("account", id)]))
+            };
             for key in ["a", "b", "c"] {
-                client.publish(channel, &name, key, &properties, format!("{id} {key}").as_bytes());
+                client.publish(
+                    channel,
+                    &name,
+                    key,
+                    &properties,
+                    format!("{id} {key}").as_bytes(),
+                );
             }
         }
         client.confirmed(channel);
@@ -124,12 +162,20 @@ fn an_invalid_consistent_hash_configuration_is_406() {
             Table::from([("hash-header", "h"), ("hash-property", "message_id")]),
             "hash-header and hash-property are mutually exclusive",
         ),
-        (Table::from([("hash-property", "app_id")]), "Unsupported property: app_id"),
+        (
+            Table::from([("hash-property", "app_id")]),
+            "Unsupported property: app_id",
+        ),
     ] {
         let channel = client.channel();
-        let declare = ExchangeDeclare { arguments, ..exchange(&case.exchange("refused"), "x-consistent-hash") };
+        let declare = ExchangeDeclare {
+            arguments,
+            ..exchange(&case.exchange("refused"), "x-consistent-hash")
+        };
         let text = format!("PRECONDITION_FAILED - {text}");
-        client.refused(channel, &declare).channel_error::<ExchangeDeclare>(406, &text);
+        client
+            .refused(channel, &declare)
+            .channel_error::<ExchangeDeclare>(406, &text);
     }
     let channel = client.channel();
     let name = case.declared_exchange(&mut client, channel, "hash", "x-consistent-hash");
@@ -142,7 +188,9 @@ fn an_invalid_consistent_hash_configuration_is_406() {
     ] {
         let channel = client.channel();
         let text = format!("PRECONDITION_FAILED - {text}");
-        client.refused(channel, &bind(&queue, &name, key)).channel_error::<QueueBind>(406, &text);
+        client
+            .refused(channel, &bind(&queue, &name, key))
+            .channel_error::<QueueBind>(406, &text);
     }
     client.close();
 }
@@ -158,7 +206,13 @@ fn a_modulus_hash_follows_the_routing_key() {
     for round in 0..2 {
         for key in 0..60 {
             let body = format!("{key} {round}");
-            client.publish(channel, &name, &key.to_string(), &Properties::persistent(), body.as_bytes());
+            client.publish(
+                channel,
+                &name,
+                &key.to_string(),
+                &Properties::persistent(),
+                body.as_bytes(),
+            );
         }
     }
     client.confirmed(channel);
@@ -186,7 +240,13 @@ fn a_random_exchange_takes_one_target_each_time() {
     let queues = queues(&case, &mut client, channel, &name, &["", "any"]);
     client.confirm(channel);
     for number in 0..200 {
-        client.publish(channel, &name, "one key", &Properties::persistent(), number.to_string().as_bytes());
+        client.publish(
+            channel,
+            &name,
+            "one key",
+            &Properties::persistent(),
+            number.to_string().as_bytes(),
+        );
     }
     client.confirmed(channel);
     let found = taken(&mut client, channel, &queues);
@@ -208,7 +268,8 @@ fn single_target_exchanges_work_with_exchange_bindings_and_without_targets() {
         if is_plugin(kind) {
             continue;
         }
-        let front = case.declared_exchange(&mut client, channel, &format!("{kind}.front"), "fanout");
+        let front =
+            case.declared_exchange(&mut client, channel, &format!("{kind}.front"), "fanout");
         let name = case.declared_exchange(&mut client, channel, kind, kind);
         let last = case.declared_exchange(&mut client, channel, &format!("{kind}.last"), "direct");
         for (destination, source, key) in [(&name, &front, ""), (&last, &name, "7")] {
@@ -228,7 +289,13 @@ fn single_target_exchanges_work_with_exchange_bindings_and_without_targets() {
         assert_eq!(counts(&mut client, channel, &queue).0, 1, "{kind}");
 
         let lonely = case.declared_exchange(&mut client, channel, &format!("{kind}.lonely"), kind);
-        let queue = case.bound(&mut client, channel, &format!("{kind}.unbound"), &lonely, "5");
+        let queue = case.bound(
+            &mut client,
+            channel,
+            &format!("{kind}.unbound"),
+            &lonely,
+            "5",
+        );
         client.call(channel, &unbind(&queue, &lonely, "5"));
         client.publish(channel, &lonely, "k", &Properties::persistent(), b"");
         client.confirmed(channel);
@@ -248,12 +315,29 @@ fn cc_keys_do_not_select_more_targets() {
             continue;
         }
         let name = case.declared_exchange(&mut client, channel, kind, kind);
-        let queues: Vec<String> =
-            (0..3).map(|number| case.bound(&mut client, channel, &format!("{kind}.{number}"), &name, "1")).collect();
+        let queues: Vec<String> = (0..3)
+            .map(|number| {
+                case.bound(
+                    &mut client,
+                    channel,
+                    &format!("{kind}.{number}"),
+                    &name,
+                    "1",
+                )
+            })
+            .collect();
         let copies = Value::Array(vec!["b".into(), "c".into(), "d".into()]);
-        client.publish(channel, &name, "a", &headers(Table::from([("CC", copies)])), b"");
+        client.publish(
+            channel,
+            &name,
+            "a",
+            &headers(Table::from([("CC", copies)])),
+            b"",
+        );
         client.confirmed(channel);
-        let ready = queues.iter().map(|queue| counts(&mut client, channel, queue).0);
+        let ready = queues
+            .iter()
+            .map(|queue| counts(&mut client, channel, queue).0);
         assert_eq!(ready.sum::<u32>(), 1, "{kind}");
     }
     client.close();

@@ -13,8 +13,8 @@ fn of_len(name: &str, len: impl Into<Value>) -> ExchangeDeclare {
     }
 }
 
-/// Declares an exchange that keeps `len` messages, with a channel in confirm mode. Returns `None` for RabbitMQ, which
-/// needs a plugin for this exchange type.
+/// Declares an exchange that keeps `len` messages, with a channel in confirm mode. Returns `None`
+/// for RabbitMQ, which needs a plugin for this exchange type.
 #[track_caller]
 fn begin(case: &Case, len: i32) -> Option<(Client, u16, String)> {
     if differs("exchange-plugins") {
@@ -30,7 +30,13 @@ fn begin(case: &Case, len: i32) -> Option<(Client, u16, String)> {
 
 fn publish(client: &mut Client, channel: u16, exchange: &str, bodies: &[&str]) {
     for body in bodies {
-        client.publish(channel, exchange, "k", &Properties::persistent(), body.as_bytes());
+        client.publish(
+            channel,
+            exchange,
+            "k",
+            &Properties::persistent(),
+            body.as_bytes(),
+        );
     }
     client.confirmed(channel);
 }
@@ -52,7 +58,10 @@ fn a_new_binding_brings_the_last_messages_in_their_order() {
     other.call(far, &bind(&late, &name, ""));
     assert_eq!(counts(&mut other, far, &late).0, 3);
     let first = other.get(far, &late, true).expect("a message").0;
-    assert_eq!((&*first.exchange, &*first.routing_key, &*first.text()), (&*name, "k", "2"));
+    assert_eq!(
+        (&*first.exchange, &*first.routing_key, &*first.text()),
+        (&*name, "k", "2")
+    );
     assert_eq!(drain(&mut other, far, &late), ["3", "4"]);
     // Repeating a binding does not replay the history, but an additional binding does.
     other.call(far, &bind(&late, &name, ""));
@@ -73,7 +82,12 @@ fn the_default_history_length_is_twenty() {
     };
     let name = case.declared_exchange(&mut client, channel, "usual", "x-recent-history");
     let bodies: Vec<String> = (1..=25).map(|number| number.to_string()).collect();
-    publish(&mut client, channel, &name, &bodies.iter().map(String::as_str).collect::<Vec<_>>());
+    publish(
+        &mut client,
+        channel,
+        &name,
+        &bodies.iter().map(String::as_str).collect::<Vec<_>>(),
+    );
     let queue = case.bound(&mut client, channel, "q", &name, "");
     until_ready(&mut client, channel, &queue, 20);
     assert_eq!(drain(&mut client, channel, &queue), bodies[5..]);
@@ -86,16 +100,26 @@ fn no_store_skips_the_history_and_an_unroutable_message_is_returned() {
     let Some((mut client, channel, name)) = begin(&case, 5) else {
         return;
     };
-    let mandatory = BasicPublish { exchange: name.clone(), mandatory: true, ..Default::default() };
+    let mandatory = BasicPublish {
+        exchange: name.clone(),
+        mandatory: true,
+        ..Default::default()
+    };
     client.publish_with(channel, &mandatory, &Properties::persistent(), b"kept");
     let not_stored = Properties {
-        headers: Some(Table::from([("x-recent-history-no-store", Value::Bool(true))])),
+        headers: Some(Table::from([(
+            "x-recent-history-no-store",
+            Value::Bool(true),
+        )])),
         ..Properties::persistent()
     };
     client.publish(channel, &name, "k", &not_stored, b"not kept");
     client.confirmed(channel);
     let returned = client.pending(channel);
-    let codes: Vec<_> = returned.iter().map(|back| back.get::<BasicReturn>().map(|back| back.code)).collect();
+    let codes: Vec<_> = returned
+        .iter()
+        .map(|back| back.get::<BasicReturn>().map(|back| back.code))
+        .collect();
     assert_eq!(codes, [Some(312)], "a history is no queue");
     let queue = case.bound(&mut client, channel, "q", &name, "");
     assert_eq!(drain(&mut client, channel, &queue), ["kept"]);
@@ -114,7 +138,11 @@ fn a_bound_exchange_gets_the_history_too() {
         case.bound(&mut client, channel, "wanted", &behind, "k"),
         case.bound(&mut client, channel, "other", &behind, "other"),
     );
-    let to_exchange = ExchangeBind { destination: behind, source: name.clone(), ..Default::default() };
+    let to_exchange = ExchangeBind {
+        destination: behind,
+        source: name.clone(),
+        ..Default::default()
+    };
     client.call(channel, &to_exchange);
     assert_eq!(drain(&mut client, channel, &wanted), ["1", "2"]);
     assert_eq!(counts(&mut client, channel, &other).0, 0);
@@ -134,9 +162,12 @@ fn the_history_length_is_checked() {
     for (len, printed) in [(Value::from(0), "0"), (Value::from("5"), "<<\"5\">>")] {
         let channel = client.channel();
         let text = format!(
-            "PRECONDITION_FAILED - Invalid argument {printed}, 'x-recent-history-length' must be a positive integer"
+            "PRECONDITION_FAILED - Invalid argument {printed}, 'x-recent-history-length' must be a \
+             positive integer"
         );
-        client.refused(channel, &of_len(&name, len)).channel_error::<ExchangeDeclare>(406, &text);
+        client
+            .refused(channel, &of_len(&name, len))
+            .channel_error::<ExchangeDeclare>(406, &text);
     }
     client.close();
 }

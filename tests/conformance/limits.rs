@@ -16,7 +16,11 @@ fn a_full_queue_drops_its_oldest_messages() {
         let arguments = Table::from([("x-max-length", 3)]);
         client.call(channel, &with(&queue, kind, arguments));
         fill(&mut client, &queue, &["1", "2", "3", "4", "5"]);
-        assert_eq!(drain(&mut client, channel, &queue), ["3", "4", "5"], "{kind}");
+        assert_eq!(
+            drain(&mut client, channel, &queue),
+            ["3", "4", "5"],
+            "{kind}"
+        );
     }
     client.close();
 }
@@ -27,7 +31,10 @@ fn a_queue_with_max_length_zero_keeps_nothing() {
     let mut client = Client::connect(0);
     let channel = client.channel();
     let queue = case.queue("none");
-    client.call(channel, &with(&queue, "classic", Table::from([("x-max-length", 0)])));
+    client.call(
+        channel,
+        &with(&queue, "classic", Table::from([("x-max-length", 0)])),
+    );
     fill(&mut client, &queue, &["lost"]);
     assert_eq!(counts(&mut client, channel, &queue), (0, 0));
     // A waiting consumer gets the message.
@@ -58,7 +65,10 @@ fn unacked_messages_do_not_count_towards_the_length_limit() {
     let mut client = Client::connect(0);
     let (channel, consuming) = (client.channel(), client.channel());
     let queue = case.queue("held");
-    client.call(channel, &with(&queue, "classic", Table::from([("x-max-length", 1)])));
+    client.call(
+        channel,
+        &with(&queue, "classic", Table::from([("x-max-length", 1)])),
+    );
     client.call(consuming, &prefetch(2));
     client.call(consuming, &consume(&queue, ""));
     fill(&mut client, &queue, &["1", "2", "3", "4"]);
@@ -75,7 +85,10 @@ fn a_full_queue_with_reject_publish_nacks() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
-    let (full, roomy) = (case.queue("full"), case.declared(&mut client, channel, "roomy"));
+    let (full, roomy) = (
+        case.queue("full"),
+        case.declared(&mut client, channel, "roomy"),
+    );
     let mut arguments = Table::from([("x-overflow", "reject-publish")]);
     arguments.0.extend(Table::from([("x-max-length", 2)]).0);
     client.call(channel, &with(&full, "classic", arguments));
@@ -89,7 +102,13 @@ fn a_full_queue_with_reject_publish_nacks() {
         assert_eq!(client.expect::<BasicAck>(channel).delivery_tag, number);
     }
     // If any target queue rejects the message, the publisher gets exactly one nack.
-    client.publish(channel, &fanout, "", &Properties::persistent(), b"does not fit");
+    client.publish(
+        channel,
+        &fanout,
+        "",
+        &Properties::persistent(),
+        b"does not fit",
+    );
     assert_eq!(client.expect::<BasicNack>(channel).delivery_tag, 3);
     client.publish(channel, "", &roomy, &Properties::persistent(), b"fits");
     assert_eq!(client.expect::<BasicAck>(channel).delivery_tag, 4);
@@ -123,7 +142,10 @@ fn reject_publish_dlx_dead_letters_the_rejected_message() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
-    let (queue, dead) = (case.queue("dlx"), case.declared(&mut client, channel, "dead"));
+    let (queue, dead) = (
+        case.queue("dlx"),
+        case.declared(&mut client, channel, "dead"),
+    );
     let mut arguments = Table::from([
         ("x-overflow", "reject-publish-dlx"),
         ("x-dead-letter-exchange", ""),

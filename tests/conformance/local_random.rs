@@ -23,7 +23,9 @@ fn one_queue_of_the_publishers_node_gets_a_message() {
     }
     client.confirmed(channel);
     let [a, b] = client.until("each message is in one queue", |client| {
-        let found = queues.each_ref().map(|queue| counts(client, channel, queue).0);
+        let found = queues
+            .each_ref()
+            .map(|queue| counts(client, channel, queue).0);
         (found.iter().sum::<u32>() == 64).then_some(found)
     });
     assert!(a > 0 && b > 0, "{a} and {b}");
@@ -42,14 +44,22 @@ fn queues_of_other_nodes_get_nothing() {
     let mut far = Client::connect(1);
     let other = far.channel();
     far.confirm(other);
-    let mandatory = BasicPublish { exchange: name, mandatory: true, ..Default::default() };
+    let mandatory = BasicPublish {
+        exchange: name,
+        mandatory: true,
+        ..Default::default()
+    };
     far.publish_with(other, &mandatory, &Properties::default(), b"");
     far.confirmed(other);
     let returned = far.pending(other);
     let arrived = counts(&mut client, channel, &queue).0;
     // If all test addresses belong to one node, the queue is local to this publisher too.
     let is_one_node = arrived == 1;
-    assert_eq!(returned.len(), usize::from(!is_one_node), "it comes back or arrives");
+    assert_eq!(
+        returned.len(),
+        usize::from(!is_one_node),
+        "it comes back or arrives"
+    );
     far.close();
     client.close();
 }
@@ -64,12 +74,20 @@ fn only_classic_queues_can_be_bound_and_only_with_an_empty_key() {
     let replicated = case.queue("quorum");
     client.call(channel, &quorum(&replicated));
     for (refused, text) in [
-        (bind(&classic, &name, "k"), "Non empty binding 'k' key not permitted"),
-        (bind(&replicated, &name, ""), "Queue type rabbit_quorum_queue not valid for this exchange type"),
+        (
+            bind(&classic, &name, "k"),
+            "Non empty binding 'k' key not permitted",
+        ),
+        (
+            bind(&replicated, &name, ""),
+            "Queue type rabbit_quorum_queue not valid for this exchange type",
+        ),
     ] {
         let channel = client.channel();
         let text = format!("PRECONDITION_FAILED - {text}");
-        client.refused(channel, &refused).channel_error::<QueueBind>(406, &text);
+        client
+            .refused(channel, &refused)
+            .channel_error::<QueueBind>(406, &text);
     }
     let with_arguments = ExchangeDeclare {
         arguments: Table::from([("ignored", 1)]),

@@ -1,11 +1,13 @@
-//! AMQP 0-9-1, AMQP 1.0 and MQTT conformance tests over raw sockets, including the exact reply texts.
+//! AMQP 0-9-1, AMQP 1.0 and MQTT conformance tests over raw sockets, including the exact reply
+//! texts.
 //!
-//! All cases share the same brokers, which the suite starts unless it is given some: see [`warren_tests::brokers`].
-//! Cases use the first node and, where it matters, publish through one node and consume through another.
-//! With `WARREN_TEST_PEER=rabbitmq` the same cases run against a real RabbitMQ 4.3; where we differ on purpose,
-//! `differences-for-clients.md` says so, and the case expects what it says.
-//! That RabbitMQ must permit `transient_nonexcl_queues` and `global_qos`.
-//! The cases of MQTT follow the standard where RabbitMQ does not: leave them out with `--skip mqtt::`.
+//! All cases share the same brokers, which the suite starts unless it is given some: see
+//! [`warren_tests::brokers`]. Cases use the first node and, where it matters, publish through one
+//! node and consume through another. With `WARREN_TEST_PEER=rabbitmq` the same cases run against a
+//! real RabbitMQ 4.3; where we differ on purpose, `differences-for-clients.md` says so, and the
+//! case expects what it says. That RabbitMQ must permit `transient_nonexcl_queues` and
+//! `global_qos`. The cases of MQTT follow the standard where RabbitMQ does not: leave them out with
+//! `--skip mqtt::`.
 
 mod accounts;
 mod acknowledgements;

@@ -13,7 +13,10 @@ const CONCURRENCY: &str = "x-message-group-concurrency";
 type Keyed = fn(&str) -> Properties;
 
 fn header(name: &str, key: impl Into<Value>) -> Properties {
-    Properties { headers: Some(Table::from([(name, key.into())])), ..Properties::persistent() }
+    Properties {
+        headers: Some(Table::from([(name, key.into())])),
+        ..Properties::persistent()
+    }
 }
 
 /// A client with a channel in confirm mode. `None` if the broker under test has no message groups.
@@ -24,7 +27,8 @@ fn begin() -> Option<(Client, u16)> {
     Some((client, channel))
 }
 
-/// Gets messages without settling them, for as long as the queue has one to give. Returns their tags and bodies.
+/// Gets messages without settling them, for as long as the queue has one to give. Returns their
+/// tags and bodies.
 fn take_all(client: &mut Client, channel: u16, queue: &str) -> (Vec<u64>, Vec<String>) {
     std::iter::from_fn(|| client.get(channel, queue, false))
         .map(|(delivery, _)| (delivery.tag, delivery.text()))
@@ -33,20 +37,37 @@ fn take_all(client: &mut Client, channel: u16, queue: &str) -> (Vec<u64>, Vec<St
 
 #[test]
 fn a_message_waits_for_its_predecessor_whatever_the_key_is() {
-    let (case, Some((mut client, channel))) = (Case::new(), begin()) else { return };
+    let (case, Some((mut client, channel))) = (Case::new(), begin()) else {
+        return;
+    };
     let keyed: [(&str, Keyed); 3] = [
         ("header:account", |key| header("account", key)),
         ("group-id", |key| header("x-group-id", key)),
-        ("correlation-id", |key| Properties { correlation_id: Some(key.into()), ..Properties::persistent() }),
+        ("correlation-id", |key| Properties {
+            correlation_id: Some(key.into()),
+            ..Properties::persistent()
+        }),
     ];
     for ((by, properties), kind) in keyed.into_iter().zip(["classic", "quorum", "exclusive"]) {
         let (queue, arguments) = (case.queue(kind), Table::from([(BY, by)]));
         match kind {
-            "exclusive" => client.call(channel, &QueueDeclare { arguments, ..exclusive(&queue) }),
+            "exclusive" => client.call(
+                channel,
+                &QueueDeclare {
+                    arguments,
+                    ..exclusive(&queue)
+                },
+            ),
             _ => client.call(channel, &with(&queue, kind, arguments)),
         };
         for body in ["a1", "a2", "a3", "b1"] {
-            client.publish(channel, "", &queue, &properties(&body[..1]), body.as_bytes());
+            client.publish(
+                channel,
+                "",
+                &queue,
+                &properties(&body[..1]),
+                body.as_bytes(),
+            );
         }
         client.confirmed(channel);
         let (tags, bodies) = take_all(&mut client, channel, &queue);
@@ -54,7 +75,8 @@ fn a_message_waits_for_its_predecessor_whatever_the_key_is() {
 
         let listed = ctl(&format!("-q list_message_groups {queue} --formatter json"));
         let listed: serde_json::Value = serde_json::from_str(&listed).expect("JSON");
-        let largest = ["key", "ready", "unsettled", "consumer"].map(|column| listed[0][column].to_string());
+        let largest =
+            ["key", "ready", "unsettled", "consumer"].map(|column| listed[0][column].to_string());
         assert_eq!(largest, [r#""a""#, "2", "1", r#""basic.get""#], "{listed}");
 
         client.send(channel, &ack(tags[0]));
@@ -65,7 +87,9 @@ fn a_message_waits_for_its_predecessor_whatever_the_key_is() {
 
 #[test]
 fn a_policy_gives_tenants_turns_and_an_operator_removes_a_flood() {
-    let (case, Some((mut client, channel))) = (Case::new(), begin()) else { return };
+    let (case, Some((mut client, channel))) = (Case::new(), begin()) else {
+        return;
+    };
     let queue = case.declared(&mut client, channel, "uploads");
     client.publish(channel, "", &queue, &header("tenant", "flood"), b"earlier");
     client.confirmed(channel);
@@ -73,11 +97,27 @@ fn a_policy_gives_tenants_turns_and_an_operator_removes_a_flood() {
         r#"set_policy {queue} ^{queue}$ '{{"message-group-by":"header:tenant","message-group-concurrency":0}}'"#
     ));
     let flood = (0..25_000).map(|_| (Value::from("flood"), "flood"));
-    for (tenant, body) in flood.chain([(7.into(), "first"), ("7".into(), "second"), (8.into(), "other")]) {
-        client.publish(channel, "", &queue, &header("tenant", tenant), body.as_bytes());
+    for (tenant, body) in flood.chain([
+        (7.into(), "first"),
+        ("7".into(), "second"),
+        (8.into(), "other"),
+    ]) {
+        client.publish(
+            channel,
+            "",
+            &queue,
+            &header("tenant", tenant),
+            body.as_bytes(),
+        );
     }
     client.confirmed(channel);
-    let next = [(); 5].map(|()| client.get(channel, &queue, true).expect("a message").0.text());
+    let next = [(); 5].map(|()| {
+        client
+            .get(channel, &queue, true)
+            .expect("a message")
+            .0
+            .text()
+    });
     assert_eq!(next, ["earlier", "flood", "first", "other", "flood"]);
     ctl(&format!("purge_queue {queue} --message-group flood"));
     assert_eq!(drain(&mut client, channel, &queue), ["second"]);
@@ -87,22 +127,31 @@ fn a_policy_gives_tenants_turns_and_an_operator_removes_a_flood() {
 
 #[test]
 fn explain_queue_names_the_consumer_that_holds_a_message_group_up() {
-    let (case, Some((mut client, channel))) = (Case::new(), begin()) else { return };
+    let (case, Some((mut client, channel))) = (Case::new(), begin()) else {
+        return;
+    };
     let queue = case.queue("held");
-    client.call(channel, &with(&queue, "quorum", Table::from([(BY, "routing-key")])));
+    client.call(
+        channel,
+        &with(&queue, "quorum", Table::from([(BY, "routing-key")])),
+    );
     client.call(channel, &crate::case::consume(&queue, "slow"));
     (0..3).for_each(|_| client.publish(channel, "", &queue, &Properties::persistent(), b""));
     client.confirmed(channel);
     let findings = ctl(&format!("explain_queue {queue}"));
-    let expected =
-        format!("2 messages wait behind the unsettled ones of message groups; 2 of '{queue}' for consumer 'slow'");
+    let expected = format!(
+        "2 messages wait behind the unsettled ones of message groups; 2 of '{queue}' for consumer \
+         'slow'"
+    );
     assert!(findings.contains(&expected), "{findings}");
     client.close();
 }
 
 #[test]
 fn invalid_arguments_are_refused_with_the_valid_values() {
-    let (case, Some((mut client, _))) = (Case::new(), begin()) else { return };
+    let (case, Some((mut client, _))) = (Case::new(), begin()) else {
+        return;
+    };
     let values = "routing-key, header:NAME, correlation-id, user-id or group-id";
     let by = |value: Value| (BY, value);
     for (kind, arguments, expected) in [
@@ -110,13 +159,29 @@ fn invalid_arguments_are_refused_with_the_valid_values() {
         ("classic", vec![by("header:".into())], values),
         ("quorum", vec![by(1.into())], values),
         ("quorum", vec![(CONCURRENCY, 1.into())], values),
-        ("quorum", vec![by("user-id".into()), (CONCURRENCY, (-1).into())], "a positive integer, or 0"),
-        ("stream", vec![by("user-id".into())], "only classic and quorum queues"),
+        (
+            "quorum",
+            vec![by("user-id".into()), (CONCURRENCY, (-1).into())],
+            "a positive integer, or 0",
+        ),
+        (
+            "stream",
+            vec![by("user-id".into())],
+            "only classic and quorum queues",
+        ),
     ] {
         let channel = client.channel();
-        let arguments = Table(arguments.into_iter().map(|(name, value)| (name.into(), value)).collect());
+        let arguments = Table(
+            arguments
+                .into_iter()
+                .map(|(name, value)| (name.into(), value))
+                .collect(),
+        );
         let closed = client.refused(channel, &with(&case.queue("invalid"), kind, arguments));
-        assert!(closed.code == 406 && closed.text.contains(expected), "{closed:?}");
+        assert!(
+            closed.code == 406 && closed.text.contains(expected),
+            "{closed:?}"
+        );
     }
     client.close();
 }

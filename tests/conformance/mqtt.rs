@@ -1,6 +1,7 @@
 //! MQTT 3.1, 3.1.1 and 5, packet by packet. Each case has a virtual host of its own.
 //!
-//! To show that a message does not arrive, its publisher sends another one after it, which must be the next to arrive.
+//! To show that a message does not arrive, its publisher sends another one after it, which must be
+//! the next to arrive.
 
 mod connections;
 mod crossing;
@@ -34,12 +35,19 @@ struct Stage {
 impl Stage {
     fn new() -> Self {
         let case = Case::new();
-        Self { account: Account::new(&case), _case: case }
+        Self {
+            account: Account::new(&case),
+            _case: case,
+        }
     }
 
     /// Adds the stage's login.
     fn login(&self, connect: Connect) -> Connect {
-        Connect { user: Some(format!("{0}:{0}", self.account.name)), password: Some("secret".into()), ..connect }
+        Connect {
+            user: Some(format!("{0}:{0}", self.account.name)),
+            password: Some("secret".into()),
+            ..connect
+        }
     }
 
     #[track_caller]
@@ -73,7 +81,8 @@ impl Stage {
         client
     }
 
-    /// Runs an operator's command, in which `NAME` stands for the name of the virtual host and of the user.
+    /// Runs an operator's command, in which `NAME` stands for the name of the virtual host and of
+    /// the user.
     #[track_caller]
     fn ctl(&self, command: &str) -> String {
         ctl(&command.replace("NAME", &self.account.name))
@@ -82,18 +91,34 @@ impl Stage {
     /// Waits until `list_mqtt_sessions` has this row for a client id, or none.
     #[track_caller]
     fn await_session(&self, client_id: &str, columns: &str, expected: Option<&str>) {
-        await_some(&format!("the session's {columns} are {expected:?}"), PATIENCE, || {
-            let rows = self.ctl(&format!("-s -p NAME list_mqtt_sessions client_id {columns}")).replace('\t', " ");
-            let row = rows.lines().find_map(|row| row.strip_prefix(client_id)?.strip_prefix(' '));
-            if row == expected { Ok(()) } else { Err(rows.clone()) }
-        });
+        await_some(
+            &format!("the session's {columns} are {expected:?}"),
+            PATIENCE,
+            || {
+                let rows = self
+                    .ctl(&format!(
+                        "-s -p NAME list_mqtt_sessions client_id {columns}"
+                    ))
+                    .replace('\t', " ");
+                let row = rows
+                    .lines()
+                    .find_map(|row| row.strip_prefix(client_id)?.strip_prefix(' '));
+                if row == expected {
+                    Ok(())
+                } else {
+                    Err(rows.clone())
+                }
+            },
+        );
     }
 
     /// Waits until a queue is deleted.
     #[track_caller]
     fn await_no_queue(&self, queue: &str) {
         let mut client = self.amqp();
-        client.until("the queue's end", |client| client.try_call(1, &passive(queue)).err());
+        client.until("the queue's end", |client| {
+            client.try_call(1, &passive(queue)).err()
+        });
     }
 }
 
@@ -134,14 +159,25 @@ fn having(mut message: Publish, change: impl FnOnce(&mut Properties)) -> Publish
 }
 
 fn retained(message: Publish) -> Publish {
-    Publish { retain: true, ..message }
+    Publish {
+        retain: true,
+        ..message
+    }
 }
 
 /// Encodes properties with one value, and then User Properties.
 fn forwarded(single: &[(u8, &str)], user: &[(&str, &str)]) -> Bytes {
     let mut out = Vec::new();
-    single.iter().for_each(|(id, value)| put(&mut out, *id, &[value.as_bytes()]));
-    user.iter().for_each(|(name, value)| put(&mut out, USER_PROPERTY, &[name.as_bytes(), value.as_bytes()]));
+    single
+        .iter()
+        .for_each(|(id, value)| put(&mut out, *id, &[value.as_bytes()]));
+    user.iter().for_each(|(name, value)| {
+        put(
+            &mut out,
+            USER_PROPERTY,
+            &[name.as_bytes(), value.as_bytes()],
+        )
+    });
     out.into()
 }
 
@@ -149,6 +185,10 @@ fn forwarded(single: &[(u8, &str)], user: &[(&str, &str)]) -> Bytes {
 #[track_caller]
 fn expect(client: &mut Client, payloads: &[&str]) {
     for (at, payload) in payloads.iter().enumerate() {
-        assert_eq!(text(&client.take()), *payload, "message {at} of {payloads:?}");
+        assert_eq!(
+            text(&client.take()),
+            *payload,
+            "message {at} of {payloads:?}"
+        );
     }
 }

@@ -25,14 +25,18 @@ impl Tenant {
 
     #[track_caller]
     fn refused(&self, endpoint: usize, text: &str) {
-        let End::Closed(closed) = self.login(endpoint).refused() else { panic!("dropped without a close") };
+        let End::Closed(closed) = self.login(endpoint).refused() else {
+            panic!("dropped without a close")
+        };
         closed.connection_error::<ConnectionOpen>(530, &format!("NOT_ALLOWED - {text}"));
     }
 
     /// Waits until the last connection that was closed no longer counts.
     fn connect_again(&self, endpoint: usize) -> Client {
         let mut other = Client::connect(endpoint);
-        let client = other.until("a closed connection counts no longer", |_| self.login(endpoint).attempt().ok());
+        let client = other.until("a closed connection counts no longer", |_| {
+            self.login(endpoint).attempt().ok()
+        });
         other.close();
         client
     }
@@ -53,9 +57,13 @@ fn max_connections_limits_a_vhost() {
     let tenant = Tenant::new(&case);
     let name = &tenant.name;
     let first = tenant.login(0).connect();
-    ctl(&format!(r#"set_vhost_limits -p {name} '{{"max-connections":2}}'"#));
+    ctl(&format!(
+        r#"set_vhost_limits -p {name} '{{"max-connections":2}}'"#
+    ));
     let second = tenant.login(1).connect();
-    let text = format!("access to vhost '{name}' refused for user '{name}': connection limit (2) is reached");
+    let text = format!(
+        "access to vhost '{name}' refused for user '{name}': connection limit (2) is reached"
+    );
     for endpoint in 0..3 {
         tenant.refused(endpoint, &text);
     }
@@ -64,9 +72,13 @@ fn max_connections_limits_a_vhost() {
     assert!(ctl(&format!("-q list_vhost_limits -p {name}")).contains(r#"{"max-connections":2}"#));
     ctl(&format!("clear_vhost_limits -p {name}"));
     let fourth = tenant.login(2).connect();
-    ctl(&format!(r#"set_vhost_limits -p {name} '{{"max-connections":0}}'"#));
+    ctl(&format!(
+        r#"set_vhost_limits -p {name} '{{"max-connections":0}}'"#
+    ));
     tenant.refused(0, &text.replace("(2)", "(0)"));
-    ctl(&format!(r#"set_vhost_limits -p {name} '{{"max-connections":-1}}'"#));
+    ctl(&format!(
+        r#"set_vhost_limits -p {name} '{{"max-connections":-1}}'"#
+    ));
     let fifth = tenant.login(0).connect();
     for client in [second, third, fourth, fifth] {
         client.close();
@@ -78,18 +90,27 @@ fn max_queues_limits_a_vhost() {
     let case = Case::new();
     let tenant = Tenant::new(&case);
     let name = &tenant.name;
-    ctl(&format!(r#"set_vhost_limits -p {name} '{{"max-queues":2}}'"#));
+    ctl(&format!(
+        r#"set_vhost_limits -p {name} '{{"max-queues":2}}'"#
+    ));
     let (mut one, mut two) = (tenant.login(0).connect(), tenant.login(1).connect());
     let (channel, other) = (one.channel(), two.channel());
     one.call(channel, &durable("first"));
     two.call(other, &durable("second"));
     let text = |queue: &str| {
-        format!("PRECONDITION_FAILED - cannot declare queue '{queue}': queue limit in vhost '{name}' (2) is reached")
+        format!(
+            "PRECONDITION_FAILED - cannot declare queue '{queue}': queue limit in vhost '{name}' \
+             (2) is reached"
+        )
     };
-    one.refused(channel, &durable("third")).channel_error::<QueueDeclare>(406, &text("third"));
+    one.refused(channel, &durable("third"))
+        .channel_error::<QueueDeclare>(406, &text("third"));
     // Existing queues can be redeclared, and deleting one frees its quota.
     two.call(other, &durable("first"));
-    let delete = QueueDelete { queue: "first".into(), ..Default::default() };
+    let delete = QueueDelete {
+        queue: "first".into(),
+        ..Default::default()
+    };
     two.call(other, &delete);
     let channel = one.channel();
     one.call(channel, &durable("third"));
@@ -102,9 +123,12 @@ fn max_connections_limits_a_user() {
     let case = Case::new();
     let tenant = Tenant::new(&case);
     let name = &tenant.name;
-    ctl(&format!(r#"set_user_limits {name} '{{"max-connections":1}}'"#));
+    ctl(&format!(
+        r#"set_user_limits {name} '{{"max-connections":1}}'"#
+    ));
     let first = tenant.login(2).connect();
-    let text = format!("connection refused for user '{name}': user connection limit (1) is reached");
+    let text =
+        format!("connection refused for user '{name}': user connection limit (1) is reached");
     for endpoint in 0..3 {
         tenant.refused(endpoint, &text);
     }
@@ -126,10 +150,17 @@ fn max_channels_limits_a_user() {
     let (channel, _) = (one.channel(), two.channel());
     let refused = two.refused(2, &ChannelOpen::default());
     let text = format!(
-        "NOT_ALLOWED - number of channels opened for user '{name}' has reached the maximum allowed user limit of 2"
+        "NOT_ALLOWED - number of channels opened for user '{name}' has reached the maximum allowed \
+         user limit of 2"
     );
     assert_eq!((refused.code, refused.text), (530, text));
-    one.call(channel, &ChannelClose { code: 200, ..Default::default() });
+    one.call(
+        channel,
+        &ChannelClose {
+            code: 200,
+            ..Default::default()
+        },
+    );
     // The other client's channel stopped counting when its connection closed.
     let mut two = tenant.connect_again(2);
     two.channel();

@@ -19,8 +19,21 @@ impl Back {
     fn send(self, client: &mut Client, channel: u16, delivery: &Delivery) {
         let (delivery_tag, requeue) = (delivery.tag, true);
         match self {
-            Self::Nack => client.send(channel, &BasicNack { delivery_tag, requeue, ..Default::default() }),
-            Self::Reject => client.send(channel, &BasicReject { delivery_tag, requeue }),
+            Self::Nack => client.send(
+                channel,
+                &BasicNack {
+                    delivery_tag,
+                    requeue,
+                    ..Default::default()
+                },
+            ),
+            Self::Reject => client.send(
+                channel,
+                &BasicReject {
+                    delivery_tag,
+                    requeue,
+                },
+            ),
         }
     }
 }
@@ -37,7 +50,11 @@ fn retrying(kind: &str, min_ms: i32, max_ms: i32) -> Table {
 #[track_caller]
 fn next(client: &mut Client, channel: u16, queue: &str) -> (Delivery, Duration) {
     let began = Instant::now();
-    let delivery = client.until("a message", |client| client.get(channel, queue, false).map(|(delivery, _)| delivery));
+    let delivery = client.until("a message", |client| {
+        client
+            .get(channel, queue, false)
+            .map(|(delivery, _)| delivery)
+    });
     (delivery, since(began))
 }
 
@@ -46,7 +63,8 @@ fn the_retry_delay_grows_with_each_requeue_up_to_the_maximum() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
-    // After a failure the delay grows with the failure count; other requeues get the delay of a first failure.
+    // After a failure the delay grows with the failure count; other requeues get the delay of a
+    // first failure.
     for (kind, back, rests) in [
         ("all", Back::Reject, [300, 600, 700]),
         ("all", Back::Nack, [300, 300, 300]),
@@ -65,9 +83,15 @@ fn the_retry_delay_grows_with_each_requeue_up_to_the_maximum() {
             back.send(&mut client, channel, &delivery);
             (delivery, _) = next(&mut client, channel, &queue);
             let rested = since(began);
-            assert!(rested >= Duration::from_millis(rest_ms), "{kind} {back:?} {number}: {rested:?}");
+            assert!(
+                rested >= Duration::from_millis(rest_ms),
+                "{kind} {back:?} {number}: {rested:?}"
+            );
             if rest_ms == 0 {
-                assert!(rested < Duration::from_millis(250), "{kind} {back:?} {number}: {rested:?}");
+                assert!(
+                    rested < Duration::from_millis(250),
+                    "{kind} {back:?} {number}: {rested:?}"
+                );
             }
             assert!(delivery.redelivered);
         }
@@ -83,7 +107,9 @@ fn a_retried_message_keeps_its_position_and_counts_towards_the_delivery_limit() 
     let channel = client.channel();
     let queue = case.queue("limited");
     let mut arguments = retrying("all", 150, 150);
-    arguments.0.push(("x-delivery-limit".to_owned(), Value::I32(1)));
+    arguments
+        .0
+        .push(("x-delivery-limit".to_owned(), Value::I32(1)));
     client.call(channel, &with(&queue, "quorum", arguments));
     fill(&mut client, &queue, &["1", "2", "3"]);
     let (first, _) = next(&mut client, channel, &queue);
@@ -95,7 +121,11 @@ fn a_retried_message_keeps_its_position_and_counts_towards_the_delivery_limit() 
     let (first, _) = next(&mut client, channel, &queue);
     assert_eq!(first.text(), "1");
     Back::Reject.send(&mut client, channel, &first);
-    assert_eq!(drain(&mut client, channel, &queue), ["2", "3"], "it failed too often");
+    assert_eq!(
+        drain(&mut client, channel, &queue),
+        ["2", "3"],
+        "it failed too often"
+    );
     client.pump(Duration::from_millis(300));
     assert_eq!(counts(&mut client, channel, &queue).0, 0);
     client.close();
@@ -107,12 +137,18 @@ fn a_message_awaiting_its_retry_is_not_ready_and_can_be_purged() {
     let mut client = Client::connect(0);
     let channel = client.channel();
     let queue = case.queue("purged");
-    client.call(channel, &with(&queue, "quorum", retrying("all", 600_000, 600_000)));
+    client.call(
+        channel,
+        &with(&queue, "quorum", retrying("all", 600_000, 600_000)),
+    );
     fill(&mut client, &queue, &["1", "2"]);
     let (first, _) = next(&mut client, channel, &queue);
     Back::Reject.send(&mut client, channel, &first);
     until_ready(&mut client, channel, &queue, 1);
-    let purge = QueuePurge { queue: queue.clone(), ..Default::default() };
+    let purge = QueuePurge {
+        queue: queue.clone(),
+        ..Default::default()
+    };
     assert_eq!(client.call(channel, &purge).messages, 2);
     client.close();
 }
@@ -123,7 +159,10 @@ fn unacked_messages_of_a_lost_connection_are_delayed_too() {
     let mut client = Client::connect(0);
     let channel = client.channel();
     let queue = case.queue("lost");
-    client.call(channel, &with(&queue, "quorum", retrying("failed", 400, 400)));
+    client.call(
+        channel,
+        &with(&queue, "quorum", retrying("failed", 400, 400)),
+    );
     fill(&mut client, &queue, &["m"]);
     let mut other = Client::connect(0);
     let second = other.channel();
@@ -152,11 +191,17 @@ fn a_message_expires_during_its_retry_delay() {
     let mut arguments = retrying("all", 600_000, 600_000);
     arguments.0.extend([
         ("x-dead-letter-exchange".to_owned(), Value::from("")),
-        ("x-dead-letter-routing-key".to_owned(), Value::from(target.as_str())),
+        (
+            "x-dead-letter-routing-key".to_owned(),
+            Value::from(target.as_str()),
+        ),
     ]);
     client.call(channel, &with(&queue, "quorum", arguments));
     client.confirm(channel);
-    let properties = Properties { expiration: Some("500".into()), ..Properties::persistent() };
+    let properties = Properties {
+        expiration: Some("500".into()),
+        ..Properties::persistent()
+    };
     client.publish(channel, "", &queue, &properties, b"m");
     client.confirmed(channel);
     let (held, _) = next(&mut client, channel, &queue);

@@ -7,7 +7,10 @@ use warren_tests::amqp::wire::{Properties, Table, Value};
 use crate::case::{Case, bind, counts, differs, drain};
 
 fn selecting(queue: &str, exchange: &str, selector: &str) -> QueueBind {
-    QueueBind { arguments: Table::from([("rjms_erlang_selector", selector)]), ..bind(queue, exchange, "topic") }
+    QueueBind {
+        arguments: Table::from([("rjms_erlang_selector", selector)]),
+        ..bind(queue, exchange, "topic")
+    }
 }
 
 #[test]
@@ -27,12 +30,26 @@ fn a_queue_gets_the_messages_that_its_selector_selects() {
     let weight = r#"{'and',{'not_null',{'ident',<<"weight">>}},{'>',{'ident',<<"weight">>},10}}."#;
     client.call(channel, &selecting(&heavy, &name, weight));
     client.confirm(channel);
-    for (body, colour, weight) in [("1", "blue", 5), ("2", "green", 50), ("3", "black", 11), ("4", "red", 1)] {
+    for (body, colour, weight) in [
+        ("1", "blue", 5),
+        ("2", "green", 50),
+        ("3", "black", 11),
+        ("4", "red", 1),
+    ] {
         let properties = Properties {
-            headers: Some(Table::from([("colour", Value::from(colour)), ("weight", weight.into())])),
+            headers: Some(Table::from([
+                ("colour", Value::from(colour)),
+                ("weight", weight.into()),
+            ])),
             ..Properties::persistent()
         };
-        client.publish(channel, &name, "another topic", &properties, body.as_bytes());
+        client.publish(
+            channel,
+            &name,
+            "another topic",
+            &properties,
+            body.as_bytes(),
+        );
     }
     client.publish(channel, &name, "topic", &Properties::persistent(), b"5");
     client.confirmed(channel);

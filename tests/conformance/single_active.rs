@@ -26,7 +26,10 @@ fn the_next_consumer_is_served_when_the_active_one_ends() {
             assert_eq!(delivery.text(), number, "{kind}");
             first.send(active, &ack(delivery.tag));
         }
-        let cancel = BasicCancel { consumer_tag: "active".into(), ..Default::default() };
+        let cancel = BasicCancel {
+            consumer_tag: "active".into(),
+            ..Default::default()
+        };
         first.call(active, &cancel);
         fill(&mut first, &queue, &["4"]);
         let delivery = second.delivery(waiting);
@@ -51,7 +54,10 @@ fn the_next_consumer_gets_the_unacked_messages_of_a_closed_connection() {
     assert!(!first.delivery(active).redelivered);
     first.close();
     let delivery = second.delivery(waiting);
-    assert_eq!((delivery.text().as_str(), delivery.redelivered), ("held", true));
+    assert_eq!(
+        (delivery.text().as_str(), delivery.redelivered),
+        ("held", true)
+    );
     second.send(waiting, &ack(delivery.tag));
     second.close();
 }
@@ -68,7 +74,10 @@ fn a_higher_priority_takes_over_from_an_idle_consumer() {
     fill(&mut client, &queue, &["1", "2"]);
     let delivery = client.delivery(low);
     assert_eq!(delivery.text(), "1");
-    let consume = BasicConsume { arguments: Table::from([("x-priority", 10)]), ..consume(&queue, "high") };
+    let consume = BasicConsume {
+        arguments: Table::from([("x-priority", 10)]),
+        ..consume(&queue, "high")
+    };
     client.call(high, &consume);
     // The higher-priority consumer takes over only after the active one has settled its deliveries.
     client.send(low, &ack(delivery.tag));
@@ -87,11 +96,14 @@ fn basic_get_is_refused_on_a_quorum_queue_with_single_active_consumer() {
     assert!(client.get(channel, &classic, true).is_some());
     let queue = case.queue("quorum");
     client.call(channel, &with(&queue, "quorum", single()));
-    let get = BasicGet { queue: queue.clone(), ..Default::default() };
+    let get = BasicGet {
+        queue: queue.clone(),
+        ..Default::default()
+    };
     client.send(channel, &get);
     let text = format!(
-        "RESOURCE_LOCKED - cannot obtain access to locked {}. basic.get operations are not supported by <<\"quorum\">> queues \
-         with single active consumer",
+        "RESOURCE_LOCKED - cannot obtain access to locked {}. basic.get operations are not \
+         supported by <<\"quorum\">> queues with single active consumer",
         in_queue(&queue)
     );
     client.closed(channel).channel_error::<BasicGet>(405, &text);
@@ -105,10 +117,13 @@ fn the_argument_must_be_a_boolean() {
     let channel = client.channel();
     let queue = case.queue("bad");
     let text = format!(
-        "PRECONDITION_FAILED - invalid arg 'x-single-active-consumer' for {}: {{unacceptable_type,longstr}}",
+        "PRECONDITION_FAILED - invalid arg 'x-single-active-consumer' for {}: \
+         {{unacceptable_type,longstr}}",
         in_queue(&queue)
     );
     let arguments = Table::from([("x-single-active-consumer", "yes")]);
-    client.refused(channel, &with(&queue, "classic", arguments)).channel_error::<QueueDeclare>(406, &text);
+    client
+        .refused(channel, &with(&queue, "classic", arguments))
+        .channel_error::<QueueDeclare>(406, &text);
     client.close();
 }

@@ -34,8 +34,10 @@ fn a_stream_over_its_size_limit_drops_whole_segments() {
     let mut client = Client::connect(0);
     let channel = client.channel();
     let queue = case.queue("bytes");
-    let arguments =
-        Table::from([("x-max-length-bytes", Value::from(100_000)), ("x-stream-max-segment-size-bytes", 20_000.into())]);
+    let arguments = Table::from([
+        ("x-max-length-bytes", Value::from(100_000)),
+        ("x-stream-max-segment-size-bytes", 20_000.into()),
+    ]);
     client.call(channel, &stream(&queue, arguments));
     publish_bytes(&mut client, &queue, 400_000);
     let first = client.until("the first messages are gone", |client| {
@@ -46,7 +48,9 @@ fn a_stream_over_its_size_limit_drops_whole_segments() {
     if !differs("stream-retention") {
         // The stream retains at least as much as its limit.
         assert!(first <= 300, "{first}");
-        client.until("little more than may be held is", |client| (first_offset(client, &queue) >= 150).then_some(()));
+        client.until("little more than may be held is", |client| {
+            (first_offset(client, &queue) >= 150).then_some(())
+        });
     }
     // A reader with an earlier offset starts at the oldest retained message.
     let channel = read(&mut client, &queue, 1, from(0));
@@ -60,7 +64,10 @@ fn retention_never_drops_the_current_segment() {
     let mut client = Client::connect(0);
     let channel = client.channel();
     let queue = case.queue("young");
-    let arguments = Table::from([("x-max-length-bytes", Value::from(1_000)), ("x-max-age", "1s".into())]);
+    let arguments = Table::from([
+        ("x-max-length-bytes", Value::from(1_000)),
+        ("x-max-age", "1s".into()),
+    ]);
     client.call(channel, &stream(&queue, arguments));
     publish_bytes(&mut client, &queue, 30_000);
     client.pump(Duration::from_millis(1_500));
@@ -80,7 +87,10 @@ fn a_policys_max_age_drops_old_segments() {
     publish_bytes(&mut client, &queue, 50_000);
     assert_eq!(first_offset(&mut client, &queue), 0);
     let name = format!("{}.age", case.prefix());
-    ctl(&format!("set_policy --apply-to streams {name} '^{}' '{{\"max-age\":\"1s\"}}'", case.prefix()));
+    ctl(&format!(
+        "set_policy --apply-to streams {name} '^{}' '{{\"max-age\":\"1s\"}}'",
+        case.prefix()
+    ));
     client.until("the first messages are gone", |client| {
         if differs("stream-retention") {
             publish_bytes(client, &queue, 10_000);
@@ -107,8 +117,10 @@ fn a_policy_bounds_a_stream_whatever_its_arguments_say() {
     let channel = client.channel();
     let (wide, narrow) = (case.queue("wide"), case.queue("narrow"));
     for (queue, size) in [(&wide, 5_000), (&narrow, 100_000_000)] {
-        let arguments =
-            Table::from([("x-max-length-bytes", Value::from(size)), ("x-stream-max-segment-size-bytes", 5_000.into())]);
+        let arguments = Table::from([
+            ("x-max-length-bytes", Value::from(size)),
+            ("x-stream-max-segment-size-bytes", 5_000.into()),
+        ]);
         client.call(channel, &stream(queue, arguments));
     }
     for queue in [&wide, &narrow] {
@@ -135,9 +147,15 @@ fn policies_for_other_queue_types_do_not_apply_to_streams() {
     let queue = filled(&case, &mut client, "passed", 1);
     let policy = |definition: &str| {
         let name = format!("{}.p", case.prefix());
-        ctl(&format!("set_policy {name} '^{}' '{definition}'", case.prefix()));
+        ctl(&format!(
+            "set_policy {name} '^{}' '{definition}'",
+            case.prefix()
+        ));
         let rows = ctl("-q list_queues name policy");
-        let row = rows.lines().find(|line| line.starts_with(&queue)).unwrap_or_default();
+        let row = rows
+            .lines()
+            .find(|line| line.starts_with(&queue))
+            .unwrap_or_default();
         let applies = row.ends_with(&name);
         ctl(&format!("clear_policy {name}"));
         applies

@@ -7,8 +7,8 @@ use warren_tests::amqp::wire::{Properties, Table, Value};
 use warren_tests::amqp::{Client, Delivery};
 
 use crate::case::{
-    Case, ack, consume, counts, ctl, delete, differs, durable, fill, in_queue, ours_or_stock, prefetch, until_ready,
-    with,
+    Case, ack, consume, counts, ctl, delete, differs, durable, fill, in_queue, ours_or_stock,
+    prefetch, until_ready, with,
 };
 
 /// How long to watch for unexpected extra deliveries.
@@ -22,8 +22,8 @@ fn numbers(range: std::ops::Range<usize>) -> Vec<String> {
     range.map(|number| number.to_string()).collect()
 }
 
-/// Declares a stream with the messages 0, 1, 2, ... They are published one by one, because RabbitMQ stores a batch as
-/// one chunk and delivers a chunk from its start.
+/// Declares a stream with the messages 0, 1, 2, ... They are published one by one, because RabbitMQ
+/// stores a batch as one chunk and delivers a chunk from its start.
 #[track_caller]
 pub(crate) fn filled(case: &Case, client: &mut Client, label: &str, messages: usize) -> String {
     let channel = client.channel();
@@ -36,7 +36,10 @@ pub(crate) fn filled(case: &Case, client: &mut Client, label: &str, messages: us
 }
 
 fn reader(queue: &str, tag: &str, arguments: Table) -> BasicConsume {
-    BasicConsume { arguments, ..consume(queue, tag) }
+    BasicConsume {
+        arguments,
+        ..consume(queue, tag)
+    }
 }
 
 pub(crate) fn from(offset: impl Into<Value>) -> Table {
@@ -86,14 +89,37 @@ fn a_stream_cannot_be_transient_exclusive_auto_delete_or_server_named() {
     let mut client = Client::connect(0);
     let queue = case.queue("shaped");
     let shapes = [
-        ("non-durable", QueueDeclare { durable: false, ..stream(&queue, Table::default()) }),
-        ("exclusive-owner", QueueDeclare { exclusive: true, ..stream(&queue, Table::default()) }),
-        ("auto-delete", QueueDeclare { auto_delete: true, ..stream(&queue, Table::default()) }),
+        (
+            "non-durable",
+            QueueDeclare {
+                durable: false,
+                ..stream(&queue, Table::default())
+            },
+        ),
+        (
+            "exclusive-owner",
+            QueueDeclare {
+                exclusive: true,
+                ..stream(&queue, Table::default())
+            },
+        ),
+        (
+            "auto-delete",
+            QueueDeclare {
+                auto_delete: true,
+                ..stream(&queue, Table::default())
+            },
+        ),
     ];
     for (property, declare) in shapes {
         let channel = client.channel();
-        let text = format!("PRECONDITION_FAILED - invalid property '{property}' for {}", in_queue(&queue));
-        client.refused(channel, &declare).channel_error::<QueueDeclare>(406, &text);
+        let text = format!(
+            "PRECONDITION_FAILED - invalid property '{property}' for {}",
+            in_queue(&queue)
+        );
+        client
+            .refused(channel, &declare)
+            .channel_error::<QueueDeclare>(406, &text);
     }
     let channel = client.channel();
     client.refused(channel, &stream("", Table::default())).channel_error::<QueueDeclare>(
@@ -108,18 +134,50 @@ fn stream_arguments_are_checked() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let queue = case.queue("told");
-    let of =
-        |key: &str, term: &str| format!("PRECONDITION_FAILED - invalid arg '{key}' for {}: {term}", in_queue(&queue));
+    let of = |key: &str, term: &str| {
+        format!(
+            "PRECONDITION_FAILED - invalid arg '{key}' for {}: {term}",
+            in_queue(&queue)
+        )
+    };
     let foreign = |key: &str, kind: &str| {
         let queue = in_queue(&queue);
-        format!("PRECONDITION_FAILED - invalid arg '{key}' for {queue} of queue type rabbit_{kind}_queue")
+        format!(
+            "PRECONDITION_FAILED - invalid arg '{key}' for {queue} of queue type \
+             rabbit_{kind}_queue"
+        )
     };
     let refused: Vec<(&str, &str, Value, String)> = vec![
-        ("stream", "x-max-age", "1H".into(), of("x-max-age", "invalid_max_age")),
-        ("stream", "x-max-age", "0s".into(), of("x-max-age", "invalid_max_age")),
-        ("stream", "x-max-age", 5.into(), of("x-max-age", "{unacceptable_type,signedint}")),
-        ("stream", "x-max-length-bytes", (-1).into(), of("x-max-length-bytes", "{value_negative,-1}")),
-        ("stream", "x-initial-cluster-size", 0.into(), of("x-initial-cluster-size", "{value_zero,0}")),
+        (
+            "stream",
+            "x-max-age",
+            "1H".into(),
+            of("x-max-age", "invalid_max_age"),
+        ),
+        (
+            "stream",
+            "x-max-age",
+            "0s".into(),
+            of("x-max-age", "invalid_max_age"),
+        ),
+        (
+            "stream",
+            "x-max-age",
+            5.into(),
+            of("x-max-age", "{unacceptable_type,signedint}"),
+        ),
+        (
+            "stream",
+            "x-max-length-bytes",
+            (-1).into(),
+            of("x-max-length-bytes", "{value_negative,-1}"),
+        ),
+        (
+            "stream",
+            "x-initial-cluster-size",
+            0.into(),
+            of("x-initial-cluster-size", "{value_zero,0}"),
+        ),
         (
             "stream",
             "x-stream-max-segment-size-bytes",
@@ -132,19 +190,61 @@ fn stream_arguments_are_checked() {
             15.into(),
             "PRECONDITION_FAILED - Invalid value for x-stream-filter-size-bytes".into(),
         ),
-        ("stream", "x-queue-leader-locator", "z".into(), of("x-queue-leader-locator", "invalid_queue_locator_arg")),
-        ("stream", "x-max-length", 1.into(), foreign("x-max-length", "stream")),
-        ("stream", "x-message-ttl", 1.into(), foreign("x-message-ttl", "stream")),
-        ("stream", "x-expires", 1.into(), foreign("x-expires", "stream")),
-        ("stream", "x-single-active-consumer", true.into(), foreign("x-single-active-consumer", "stream")),
-        ("classic", "x-max-age", "1h".into(), foreign("x-max-age", "classic")),
-        ("quorum", "x-max-age", "1h".into(), foreign("x-max-age", "quorum")),
-        ("quorum", "x-initial-cluster-size", 1.into(), foreign("x-initial-cluster-size", "quorum")),
+        (
+            "stream",
+            "x-queue-leader-locator",
+            "z".into(),
+            of("x-queue-leader-locator", "invalid_queue_locator_arg"),
+        ),
+        (
+            "stream",
+            "x-max-length",
+            1.into(),
+            foreign("x-max-length", "stream"),
+        ),
+        (
+            "stream",
+            "x-message-ttl",
+            1.into(),
+            foreign("x-message-ttl", "stream"),
+        ),
+        (
+            "stream",
+            "x-expires",
+            1.into(),
+            foreign("x-expires", "stream"),
+        ),
+        (
+            "stream",
+            "x-single-active-consumer",
+            true.into(),
+            foreign("x-single-active-consumer", "stream"),
+        ),
+        (
+            "classic",
+            "x-max-age",
+            "1h".into(),
+            foreign("x-max-age", "classic"),
+        ),
+        (
+            "quorum",
+            "x-max-age",
+            "1h".into(),
+            foreign("x-max-age", "quorum"),
+        ),
+        (
+            "quorum",
+            "x-initial-cluster-size",
+            1.into(),
+            foreign("x-initial-cluster-size", "quorum"),
+        ),
     ];
     for (kind, key, value, text) in refused {
         let channel = client.channel();
         let declare = with(&queue, kind, Table::from([(key, value)]));
-        client.refused(channel, &declare).channel_error::<QueueDeclare>(406, &text);
+        client
+            .refused(channel, &declare)
+            .channel_error::<QueueDeclare>(406, &text);
     }
     let channel = client.channel();
     let arguments = |age: &str| {
@@ -159,10 +259,13 @@ fn stream_arguments_are_checked() {
     client.call(channel, &stream(&queue, arguments("1h")));
     client.call(channel, &stream(&queue, arguments("60m")));
     let text = format!(
-        "PRECONDITION_FAILED - inequivalent arg 'x-max-age' for {}: received '7200000' but current is '3600000'",
+        "PRECONDITION_FAILED - inequivalent arg 'x-max-age' for {}: received '7200000' but current \
+         is '3600000'",
         in_queue(&queue)
     );
-    client.refused(channel, &stream(&queue, arguments("2h"))).channel_error::<QueueDeclare>(406, &text);
+    client
+        .refused(channel, &stream(&queue, arguments("2h")))
+        .channel_error::<QueueDeclare>(406, &text);
     client.close();
 }
 
@@ -179,26 +282,49 @@ fn operations_that_streams_do_not_support_are_refused() {
 
     let mut client = Client::connect(0);
     let channel = client.channel();
-    let get = BasicGet { queue: queue.clone(), ..Default::default() };
+    let get = BasicGet {
+        queue: queue.clone(),
+        ..Default::default()
+    };
     client.send(channel, &get);
-    client.closed(channel).connection_error::<BasicGet>(540, &text("basic.get"));
+    client
+        .closed(channel)
+        .connection_error::<BasicGet>(540, &text("basic.get"));
 
     let mut client = Client::connect(0);
     let channel = client.channel();
-    let purge = QueuePurge { queue: queue.clone(), ..Default::default() };
-    client.refused(channel, &purge).connection_error::<QueuePurge>(540, &text("queue.purge"));
+    let purge = QueuePurge {
+        queue: queue.clone(),
+        ..Default::default()
+    };
+    client
+        .refused(channel, &purge)
+        .connection_error::<QueuePurge>(540, &text("queue.purge"));
 
     let mut client = Client::connect(0);
     let channel = client.channel();
     client.call(channel, &prefetch(1));
-    let careless = BasicConsume { no_ack: true, ..consume(&queue, "") };
-    let text = format!("NOT_IMPLEMENTED - automatic acknowledgement not supported by stream {}", in_queue(&queue));
-    client.refused(channel, &careless).connection_error::<BasicConsume>(540, &text);
+    let careless = BasicConsume {
+        no_ack: true,
+        ..consume(&queue, "")
+    };
+    let text = format!(
+        "NOT_IMPLEMENTED - automatic acknowledgement not supported by stream {}",
+        in_queue(&queue)
+    );
+    client
+        .refused(channel, &careless)
+        .connection_error::<BasicConsume>(540, &text);
 
     let mut client = Client::connect(0);
     let channel = client.channel();
-    let text = format!("PRECONDITION_FAILED - consumer prefetch count is not set for stream {}", in_queue(&queue));
-    client.refused(channel, &consume(&queue, "")).channel_error::<BasicConsume>(406, &text);
+    let text = format!(
+        "PRECONDITION_FAILED - consumer prefetch count is not set for stream {}",
+        in_queue(&queue)
+    );
+    client
+        .refused(channel, &consume(&queue, ""))
+        .channel_error::<BasicConsume>(406, &text);
     client.close();
 }
 
@@ -209,7 +335,10 @@ fn reader_arguments_are_checked() {
     let queue = filled(&case, &mut client, "asked", 0);
     let foreign = |queue: &str, key: &str, kind: &str| {
         let queue = in_queue(queue);
-        format!("PRECONDITION_FAILED - invalid arg '{key}' for {queue} of queue type rabbit_{kind}_queue")
+        format!(
+            "PRECONDITION_FAILED - invalid arg '{key}' for {queue} of queue type \
+             rabbit_{kind}_queue"
+        )
     };
     let position = |value: &str| {
         let queue = in_queue(&queue);
@@ -219,8 +348,16 @@ fn reader_arguments_are_checked() {
         )
     };
     let refused = [
-        ("x-priority", Value::from(5), foreign(&queue, "x-priority", "stream")),
-        ("x-consumer-timeout", 5_000.into(), foreign(&queue, "x-consumer-timeout", "stream")),
+        (
+            "x-priority",
+            Value::from(5),
+            foreign(&queue, "x-priority", "stream"),
+        ),
+        (
+            "x-consumer-timeout",
+            5_000.into(),
+            foreign(&queue, "x-consumer-timeout", "stream"),
+        ),
         ("x-stream-offset", "foo".into(), position("<<\"foo\">>")),
         ("x-stream-offset", "5".into(), position("<<\"5\">>")),
         ("x-stream-offset", "1H".into(), position("<<\"1H\">>")),
@@ -256,7 +393,10 @@ fn a_reader_starts_at_the_requested_offset() {
     let case = Case::new();
     let (mut near, mut far) = (Client::connect(0), Client::connect(1));
     let queue = filled(&case, &mut near, "positions", 10);
-    let now_s = SystemTime::now().duration_since(UNIX_EPOCH).expect("the clock is past 1970").as_secs();
+    let now_s = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .expect("the clock is past 1970")
+        .as_secs();
     let starts = [
         (Value::from("first"), 0),
         ("last".into(), 9),
@@ -281,7 +421,10 @@ fn a_reader_starts_at_the_requested_offset() {
     for (channel, expected) in channels {
         for number in expected..11 {
             let delivery = far.delivery(channel);
-            assert_eq!((delivery.text(), offset(&delivery)), (number.to_string(), number));
+            assert_eq!(
+                (delivery.text(), offset(&delivery)),
+                (number.to_string(), number)
+            );
             assert!(!delivery.redelivered);
             far.send(channel, &ack(delivery.tag));
         }
@@ -333,7 +476,10 @@ fn settling_only_gives_credit() {
     let mut pair = |client: &mut Client| {
         let two = [client.delivery(channel), client.delivery(channel)];
         for delivery in &two {
-            assert_eq!((delivery.text(), delivery.redelivered), (next.to_string(), false));
+            assert_eq!(
+                (delivery.text(), delivery.redelivered),
+                (next.to_string(), false)
+            );
             next += 1;
         }
         nothing_more(client, channel);
@@ -341,14 +487,33 @@ fn settling_only_gives_credit() {
     };
     let [first, second] = pair(&mut client);
     for (tag, requeue) in [(first, true), (second, false)] {
-        client.send(channel, &BasicNack { delivery_tag: tag, requeue, ..Default::default() });
+        client.send(
+            channel,
+            &BasicNack {
+                delivery_tag: tag,
+                requeue,
+                ..Default::default()
+            },
+        );
     }
     let [first, second] = pair(&mut client);
     for (delivery_tag, requeue) in [(first, false), (second, true)] {
-        client.send(channel, &BasicReject { delivery_tag, requeue });
+        client.send(
+            channel,
+            &BasicReject {
+                delivery_tag,
+                requeue,
+            },
+        );
     }
     let [_, last] = pair(&mut client);
-    client.send(channel, &BasicAck { delivery_tag: last, multiple: true });
+    client.send(
+        channel,
+        &BasicAck {
+            delivery_tag: last,
+            multiple: true,
+        },
+    );
     pair(&mut client);
     client.call(channel, &BasicRecover { requeue: true });
     pair(&mut client);
@@ -373,9 +538,18 @@ fn a_cancelled_reader_gets_nothing_more_and_its_tag_can_be_reused() {
     client.call(channel, &reader(&queue, "reader", from("first")));
     let delivery = client.delivery(channel);
     client.delivery(channel);
-    let cancel = BasicCancel { consumer_tag: "reader".into(), ..Default::default() };
+    let cancel = BasicCancel {
+        consumer_tag: "reader".into(),
+        ..Default::default()
+    };
     client.call(channel, &cancel);
-    client.send(channel, &BasicAck { delivery_tag: delivery.tag, multiple: false });
+    client.send(
+        channel,
+        &BasicAck {
+            delivery_tag: delivery.tag,
+            multiple: false,
+        },
+    );
     nothing_more(&mut client, channel);
     // Reuse the consumer tag with another offset.
     client.call(channel, &reader(&queue, "reader", from(4)));
@@ -392,7 +566,10 @@ fn readers_of_one_channel_are_independent_and_none_is_exclusive() {
     client.call(channel, &prefetch(10));
     let readers = [("a", 0), ("b", 2)];
     for (tag, first) in readers {
-        let alone = BasicConsume { exclusive: true, ..reader(&queue, tag, from(first)) };
+        let alone = BasicConsume {
+            exclusive: true,
+            ..reader(&queue, tag, from(first))
+        };
         client.call(channel, &alone);
     }
     let mut got = Vec::new();
@@ -402,8 +579,18 @@ fn readers_of_one_channel_are_independent_and_none_is_exclusive() {
         got.push((delivery.consumer_tag.clone(), delivery.text()));
     }
     got.sort();
-    let expected = [("a", "0"), ("a", "1"), ("a", "2"), ("a", "3"), ("b", "2"), ("b", "3")];
-    assert_eq!(got, expected.map(|(tag, body)| (tag.to_owned(), body.to_owned())));
+    let expected = [
+        ("a", "0"),
+        ("a", "1"),
+        ("a", "2"),
+        ("a", "3"),
+        ("b", "2"),
+        ("b", "3"),
+    ];
+    assert_eq!(
+        got,
+        expected.map(|(tag, body)| (tag.to_owned(), body.to_owned()))
+    );
     client.close();
 }
 
@@ -415,7 +602,10 @@ fn a_stream_adds_only_the_offset_to_a_message() {
     let channel = client.channel();
     client.confirm(channel);
     let properties = Properties {
-        headers: Some(Table::from([("x-stream-offset", Value::from("mine")), ("k", 1.into())])),
+        headers: Some(Table::from([
+            ("x-stream-offset", Value::from("mine")),
+            ("k", 1.into()),
+        ])),
         content_type: Some("text/plain".into()),
         expiration: Some("1".into()),
         priority: Some(5),
@@ -428,13 +618,29 @@ fn a_stream_adds_only_the_offset_to_a_message() {
     client.pump(QUIET);
     let channel = read(&mut client, &queue, 1, from("first"));
     let delivery = client.delivery(channel);
-    assert_eq!((delivery.text(), delivery.routing_key.as_str()), ("body".to_owned(), queue.as_str()));
+    assert_eq!(
+        (delivery.text(), delivery.routing_key.as_str()),
+        ("body".to_owned(), queue.as_str())
+    );
     assert_eq!(offset(&delivery), 0);
     let mut received = delivery.content.properties();
     let headers = received.headers.take().unwrap_or_default();
-    assert_eq!(headers.0.iter().filter(|(key, _)| key == "x-stream-offset").count(), 1);
+    assert_eq!(
+        headers
+            .0
+            .iter()
+            .filter(|(key, _)| key == "x-stream-offset")
+            .count(),
+        1
+    );
     assert_eq!(headers.get("k"), Some(&Value::I32(1)));
-    assert_eq!(received, Properties { headers: None, ..properties });
+    assert_eq!(
+        received,
+        Properties {
+            headers: None,
+            ..properties
+        }
+    );
     client.close();
 }
 
@@ -445,16 +651,31 @@ fn a_reader_gets_the_messages_that_match_its_filter() {
     let queue = filled(&case, &mut near, "filtered", 0);
     let channel = near.channel();
     near.confirm(channel);
-    for (number, value) in ["a", "b", "", "c", "a", ""].into_iter().cycle().take(60).enumerate() {
+    for (number, value) in ["a", "b", "", "c", "a", ""]
+        .into_iter()
+        .cycle()
+        .take(60)
+        .enumerate()
+    {
         let headers = match value {
             "" if number % 2 == 0 => Table::default(),
             value => Table::from([("x-stream-filter-value", value)]),
         };
-        let properties = Properties { headers: Some(headers), ..Properties::persistent() };
-        near.publish(channel, "", &queue, &properties, number.to_string().as_bytes());
+        let properties = Properties {
+            headers: Some(headers),
+            ..Properties::persistent()
+        };
+        near.publish(
+            channel,
+            "",
+            &queue,
+            &properties,
+            number.to_string().as_bytes(),
+        );
         near.confirmed(channel);
     }
-    let list = |values: &[&str]| Value::Array(values.iter().map(|value| Value::from(*value)).collect());
+    let list =
+        |values: &[&str]| Value::Array(values.iter().map(|value| Value::from(*value)).collect());
     let cases = [
         (Value::from("a"), false, vec![0, 4]),
         ("b".into(), false, vec![1]),
@@ -467,13 +688,21 @@ fn a_reader_gets_the_messages_that_match_its_filter() {
     ];
     for (filter, unfiltered, matching) in cases {
         let mut arguments = from("first");
-        arguments.0.push(("x-stream-filter".to_owned(), filter.clone()));
-        arguments.0.push(("x-stream-match-unfiltered".to_owned(), unfiltered.into()));
+        arguments
+            .0
+            .push(("x-stream-filter".to_owned(), filter.clone()));
+        arguments
+            .0
+            .push(("x-stream-match-unfiltered".to_owned(), unfiltered.into()));
         let channel = read(&mut far, &queue, 3, arguments);
         let expected = (0..60).filter(|number| matching.contains(&(number % 6)));
         for number in expected {
             let delivery = far.delivery(channel);
-            assert_eq!((delivery.text(), offset(&delivery)), (number.to_string(), number), "{filter:?}");
+            assert_eq!(
+                (delivery.text(), offset(&delivery)),
+                (number.to_string(), number),
+                "{filter:?}"
+            );
             far.send(channel, &ack(delivery.tag));
         }
         nothing_more(&mut far, channel);
@@ -492,9 +721,15 @@ fn deleting_a_stream_deletes_its_messages() {
     if !differs("delete-conditions") {
         for (if_unused, if_empty, reason) in [(true, false, "in use"), (false, true, "not empty")] {
             let other = client.channel();
-            let careful = QueueDelete { if_unused, if_empty, ..delete(&queue) };
+            let careful = QueueDelete {
+                if_unused,
+                if_empty,
+                ..delete(&queue)
+            };
             let text = format!("PRECONDITION_FAILED - {} {reason}", in_queue(&queue));
-            client.refused(other, &careful).channel_error::<QueueDelete>(406, &text);
+            client
+                .refused(other, &careful)
+                .channel_error::<QueueDelete>(406, &text);
         }
     }
     let other = client.channel();
@@ -531,15 +766,20 @@ fn an_offset_of_the_wrong_type_is_refused() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let queue = filled(&case, &mut client, "typed", 0);
-    for (value, term) in
-        [(Value::Bool(true), "{bool,true}"), (Value::Void, "{void,undefined}"), (Value::F64(1.5), "{double,1.5}")]
-    {
+    for (value, term) in [
+        (Value::Bool(true), "{bool,true}"),
+        (Value::Void, "{void,undefined}"),
+        (Value::F64(1.5), "{double,1.5}"),
+    ] {
         let channel = client.channel();
         let text = format!(
-            "PRECONDITION_FAILED - invalid arg 'x-stream-offset' for {}: {{invalid_stream_offset_arg,{term}}}",
+            "PRECONDITION_FAILED - invalid arg 'x-stream-offset' for {}: \
+             {{invalid_stream_offset_arg,{term}}}",
             in_queue(&queue)
         );
-        client.refused(channel, &reader(&queue, "", from(value))).channel_error::<BasicConsume>(406, &text);
+        client
+            .refused(channel, &reader(&queue, "", from(value)))
+            .channel_error::<BasicConsume>(406, &text);
     }
     client.close();
 }
@@ -572,7 +812,13 @@ fn a_long_stream_can_be_read_from_any_offset() {
     let channel = near.channel();
     near.confirm(channel);
     for body in numbers(0..MESSAGES) {
-        near.publish(channel, "", &queue, &Properties::persistent(), body.as_bytes());
+        near.publish(
+            channel,
+            "",
+            &queue,
+            &Properties::persistent(),
+            body.as_bytes(),
+        );
     }
     near.confirmed(channel);
     for first in [0, 1, 4_999, 12_345, MESSAGES - 1] {
@@ -580,11 +826,20 @@ fn a_long_stream_can_be_read_from_any_offset() {
         let mut last = None;
         for number in first..MESSAGES.min(first + 3_000) {
             let delivery = far.delivery(channel);
-            assert_eq!((delivery.text(), offset(&delivery)), (number.to_string(), number as i64));
+            assert_eq!(
+                (delivery.text(), offset(&delivery)),
+                (number.to_string(), number as i64)
+            );
             last = Some(delivery.tag);
             if number % 100 == 99 {
                 let delivery_tag = delivery.tag;
-                far.send(channel, &BasicAck { delivery_tag, multiple: true });
+                far.send(
+                    channel,
+                    &BasicAck {
+                        delivery_tag,
+                        multiple: true,
+                    },
+                );
             }
         }
         assert!(last.is_some());

@@ -15,7 +15,10 @@ fn a_consumer_timeout_requeues_the_message_and_cancels_the_consumer() {
     let mut client = Client::connect(0);
     let (slow, other) = (client.channel(), client.channel());
     let queue = case.queue("queue");
-    client.call(slow, &with(&queue, "quorum", Table::from([("x-consumer-timeout", 150)])));
+    client.call(
+        slow,
+        &with(&queue, "quorum", Table::from([("x-consumer-timeout", 150)])),
+    );
     client.call(slow, &prefetch(1));
     client.call(slow, &consume(&queue, "slow"));
     fill(&mut client, &queue, &["kept", "next"]);
@@ -42,19 +45,26 @@ fn a_timeout_closes_the_channel_of_a_client_without_cancel_notifications() {
         return;
     }
     let case = Case::new();
-    let login = Login { properties: Table::default(), ..Login::default() };
+    let login = Login {
+        properties: Table::default(),
+        ..Login::default()
+    };
     let mut client = login.connect();
     let channel = client.channel();
     let queue = case.queue("queue");
     client.call(channel, &with(&queue, "quorum", Table::default()));
     client.publish(channel, "", &queue, &Properties::persistent(), b"kept");
-    let consume = BasicConsume { arguments: Table::from([("x-consumer-timeout", 100)]), ..consume(&queue, "") };
+    let consume = BasicConsume {
+        arguments: Table::from([("x-consumer-timeout", 100)]),
+        ..consume(&queue, "")
+    };
     client.call(channel, &consume);
     client.delivery(channel);
     let closed = client.closed(channel);
     let text = format!(
-        "PRECONDITION_FAILED - delivery acknowledgement on channel {channel} timed out. Timeout value used: 100 ms. \
-         This timeout value can be configured, see consumers doc guide to learn more"
+        "PRECONDITION_FAILED - delivery acknowledgement on channel {channel} timed out. Timeout \
+         value used: 100 ms. This timeout value can be configured, see consumers doc guide to \
+         learn more"
     );
     assert_eq!((closed.code, closed.text), (406, text));
     client.close();
@@ -64,15 +74,25 @@ fn a_timeout_closes_the_channel_of_a_client_without_cancel_notifications() {
 fn the_argument_is_for_quorum_queues_and_not_negative() {
     let case = Case::new();
     let mut client = Client::connect(0);
-    for (kind, text) in [("classic", "of queue type rabbit_classic_queue"), ("quorum", "{value_negative,-1}")] {
+    for (kind, text) in [
+        ("classic", "of queue type rabbit_classic_queue"),
+        ("quorum", "{value_negative,-1}"),
+    ] {
         let channel = client.channel();
         let queue = case.queue(kind);
         client.call(channel, &with(&queue, kind, Table::default()));
-        let consume = BasicConsume { arguments: Table::from([("x-consumer-timeout", -1)]), ..consume(&queue, "") };
+        let consume = BasicConsume {
+            arguments: Table::from([("x-consumer-timeout", -1)]),
+            ..consume(&queue, "")
+        };
         let separator = if kind == "classic" { " " } else { ": " };
-        let text =
-            format!("PRECONDITION_FAILED - invalid arg 'x-consumer-timeout' for {}{separator}{text}", in_queue(&queue));
-        client.refused(channel, &consume).channel_error::<BasicConsume>(406, &text);
+        let text = format!(
+            "PRECONDITION_FAILED - invalid arg 'x-consumer-timeout' for {}{separator}{text}",
+            in_queue(&queue)
+        );
+        client
+            .refused(channel, &consume)
+            .channel_error::<BasicConsume>(406, &text);
     }
     client.close();
 }

@@ -1,5 +1,5 @@
-//! Checks that a new queue is led by the node that the test run expects: the node on which it was declared, or the next
-//! one if clients and leaders are kept apart.
+//! Checks that a new queue is led by the node that the test run expects: the node on which it was
+//! declared, or the next one if clients and leaders are kept apart.
 
 use warren_tests::amqp::{Client, endpoints};
 use warren_tests::brokers::is_apart;
@@ -17,7 +17,9 @@ fn queue_leaders_are_on_the_nodes_that_the_suite_asks_for() {
             let (channel, queue) = (client.channel(), case.queue(&format!("from-{node}")));
             client.call(channel, &quorum(&queue));
             let rows = ctl("-q list_queues name leader");
-            let row = rows.lines().find_map(|line| line.strip_prefix(&format!("{queue}\t")));
+            let row = rows
+                .lines()
+                .find_map(|line| line.strip_prefix(&format!("{queue}\t")));
             let leader = row.unwrap_or_else(|| panic!("no {queue} in {rows}"));
             // RabbitMQ's node names end in `@host`.
             leader.split('@').next().unwrap_or_default().to_owned()
@@ -25,8 +27,9 @@ fn queue_leaders_are_on_the_nodes_that_the_suite_asks_for() {
         .collect();
     // A queue's leader is the node it was declared on, or the next node if they are kept apart.
     let first = usize::from(is_apart());
-    let expected: Vec<String> =
-        (0..leaders.len()).map(|node| format!("{}", (node + first) % leaders.len() + 1)).collect();
+    let expected: Vec<String> = (0..leaders.len())
+        .map(|node| format!("{}", (node + first) % leaders.len() + 1))
+        .collect();
     for (leader, number) in leaders.iter().zip(expected) {
         assert!(leader.ends_with(&number), "{leaders:?}");
     }

@@ -11,7 +11,10 @@ fn a_node_that_has_joined_comes_back_at_another_address() {
     cluster.join(NODES);
     cluster.await_healthy();
     cluster.kill(NODES);
-    let (old, new) = (cluster.cluster_address(NODES), cluster.cluster_address(NODES + 1));
+    let (old, new) = (
+        cluster.cluster_address(NODES),
+        cluster.cluster_address(NODES + 1),
+    );
     let text = std::fs::read_to_string(cluster.file(NODES)).expect("the file was written");
     std::fs::write(cluster.file(NODES), text.replace(&old, &new)).expect("the file can be written");
     cluster.start_node(NODES);
@@ -29,10 +32,20 @@ fn limits_and_listings_see_the_address_that_a_proxy_announces() {
         let mut socket = Socket::dial_to(&cluster.address(0));
         socket.send(b"PROXY TCP4 192.0.2.1 192.0.2.9 40000 5672\r\n");
         let response = plain(user, password);
-        Login { response, ..Login::default() }.attempt_over(socket)
+        Login {
+            response,
+            ..Login::default()
+        }
+        .attempt_over(socket)
     };
-    assert!(from_afar("guest", "guest").is_err(), "guest is for this machine only");
+    assert!(
+        from_afar("guest", "guest").is_err(),
+        "guest is for this machine only"
+    );
     let _client = from_afar("app", "secret").expect("it may log in");
-    assert!(ctl(&cluster, 1, &["list_connections", "name"]).contains("192.0.2.1:40000 -> 192.0.2.9:5672"));
+    assert!(
+        ctl(&cluster, 1, &["list_connections", "name"])
+            .contains("192.0.2.1:40000 -> 192.0.2.9:5672")
+    );
     cluster.finish();
 }

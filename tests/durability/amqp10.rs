@@ -11,7 +11,11 @@ use warren_tests::{map, of};
 
 use crate::members::ctl;
 
-const QUEUES: [(&str, &str); 3] = [("quorum", "quorum"), ("classic", "classic"), ("stream", "stream")];
+const QUEUES: [(&str, &str); 3] = [
+    ("quorum", "quorum"),
+    ("classic", "classic"),
+    ("stream", "stream"),
+];
 /// The most credit of a link, and the window of a session.
 const CREDIT: u32 = 4_096;
 const QUORUM: &str = "/queues/quorum";
@@ -28,12 +32,21 @@ fn receiver(client: &mut Client, queue: &str) -> u32 {
 fn accepted_messages_and_modified_annotations_survive_kills() {
     let mut cluster = cluster_with(&QUEUES);
     let mut client = Client::connect(&cluster.login(0));
-    let bare = |number: u64| Value::Raw(encode(&[of!(properties: message_id = number), amqp_value(number)]));
+    let bare = |number: u64| {
+        Value::Raw(encode(&[
+            of!(properties: message_id = number),
+            amqp_value(number),
+        ]))
+    };
     let links = QUEUES.map(|(queue, _)| client.sender(format!("/queues/{queue}")));
-    let post =
-        |client: &mut Client, number| links.map(|link| client.post(link, &[of!(header: durable = true), bare(number)]));
+    let post = |client: &mut Client, number| {
+        links.map(|link| client.post(link, &[of!(header: durable = true), bare(number)]))
+    };
     let mut ids = Vec::from(post(&mut client, 0));
-    let (link, note) = (client.receiver(QUORUM), map! { symbol("x-opt-note") => "seen" });
+    let (link, note) = (
+        client.receiver(QUORUM),
+        map! { symbol("x-opt-note") => "seen" },
+    );
     let first = client.take(link);
     client.settle(&first, of!(modified: message_annotations = &note));
     for number in 1..100 {
@@ -76,28 +89,52 @@ fn a_link_keeps_its_credit_and_deliveries_when_the_leader_dies_and_a_drain_is_an
         (address, link, idle, held)
     });
     // A transient queue is lost with its node.
-    let (mut old, mut unlucky) = (cluster.login(1).connect(), Client::connect(&cluster.login(0)));
+    let (mut old, mut unlucky) = (
+        cluster.login(1).connect(),
+        Client::connect(&cluster.login(0)),
+    );
     let (channel, queue) = (old.channel(), "transient".into());
-    old.call(channel, &QueueDeclare { queue, ..Default::default() });
-    let (lost, anonymous) = (unlucky.receiver("/queues/transient"), unlucky.sender(Value::Null));
+    old.call(
+        channel,
+        &QueueDeclare {
+            queue,
+            ..Default::default()
+        },
+    );
+    let (lost, anonymous) = (
+        unlucky.receiver("/queues/transient"),
+        unlucky.sender(Value::Null),
+    );
     // The leader dies with the drains unanswered.
     cluster.freeze(1);
-    let id = unlucky.post(anonymous, &[of!(properties: to = "/queues/transient"), data("")]);
+    let id = unlucky.post(
+        anonymous,
+        &[of!(properties: to = "/queues/transient"), data("")],
+    );
     for (_, _, idle, _) in &links {
         client.flow(of!(flow: handle = *idle, link_credit = 9u32, drain = true));
     }
     cluster.kill(1);
     for (address, link, idle, held) in links {
-        client.expect(of!(flow: handle = idle, delivery_count = 9u32, link_credit = 0u32, drain = true));
+        client.expect(
+            of!(flow: handle = idle, delivery_count = 9u32, link_credit = 0u32, drain = true),
+        );
         client.fill(&address, &["3", "4", "5"]);
-        assert_eq!(texts(&[client.receive(link), client.receive(link)]), ["3", "4"]);
+        assert_eq!(
+            texts(&[client.receive(link), client.receive(link)]),
+            ["3", "4"]
+        );
         assert!(client.grant(link, 0).is_empty(), "{address}");
         assert_eq!(texts(&client.drain(link, 9)), ["5"], "{address}");
         client.settle(&held[0], of!(accepted));
         client.detach(link);
         if address != "/queues/stream" {
             let link = client.receiver(&address);
-            assert_eq!(texts(&client.drain(link, 9)), ["2", "3", "4", "5"], "{address}");
+            assert_eq!(
+                texts(&client.drain(link, 9)),
+                ["2", "3", "4", "5"],
+                "{address}"
+            );
         }
     }
     assert_eq!(client.buffered("transfer"), 0);
@@ -116,7 +153,9 @@ fn without_a_quorum_credit_runs_out() {
     for _ in 0..=2 * CREDIT {
         client.post(link, &[data("")]);
     }
-    client.detached(link).has_error("link:transfer-limit-exceeded", "");
+    client
+        .detached(link)
+        .has_error("link:transfer-limit-exceeded", "");
     cluster.kill(0);
     cluster.finish();
 }
@@ -127,7 +166,14 @@ fn a_link_to_an_unavailable_queue_stops_no_other_link() {
     let mut old = cluster.login(2).connect();
     let channel = old.channel();
     for queue in ["quorum", "other"] {
-        old.call(channel, &with(queue, "quorum", Table::from([("x-quorum-initial-group-size", wire::Value::I32(1))])));
+        old.call(
+            channel,
+            &with(
+                queue,
+                "quorum",
+                Table::from([("x-quorum-initial-group-size", wire::Value::I32(1))]),
+            ),
+        );
     }
     let mut client = Client::connect(&cluster.login(0));
     let healthy = client.sender("/queues/healthy");
@@ -135,15 +181,20 @@ fn a_link_to_an_unavailable_queue_stops_no_other_link() {
     let message = data([0; 20_000]).bytes();
     let stalled = [(QUORUM, false), ("/queues/other", true)].map(|(address, settled)| {
         let ((link, _), mut sent) = (client.attach(to(address)), 0);
-        // The outcome on the healthy link follows all credit that the earlier transfers have caused.
+        // The outcome on the healthy link follows all credit that the earlier transfers have
+        // caused.
         client.publish(healthy, &[data("")]);
         while client.buffered("flow") > 0 {
             let flow = client.expect(of!(flow: handle = link));
-            let [count, credit] = ["delivery_count", "link_credit"].map(|field| flow[field].uint().expect("a number"));
+            let [count, credit] = ["delivery_count", "link_credit"]
+                .map(|field| flow[field].uint().expect("a number"));
             while sent < count.wrapping_sub(FIRST) + credit {
                 client.deliver(of!(transfer: handle = link, settled = settled), &message);
                 sent += 1;
-                assert!(sent * 20_000 < 9 << 20, "credit for more than half of the connection's limit");
+                assert!(
+                    sent * 20_000 < 9 << 20,
+                    "credit for more than half of the connection's limit"
+                );
             }
             client.publish(healthy, &[data("")]);
         }
@@ -168,7 +219,8 @@ fn without_a_quorum_messages_are_rejected() {
     let id = client.post(link, &[data("")]);
     let outcome = client.outcome(id);
     outcome.has_error("precondition-failed", "queue 'quorum' is unavailable");
-    outcome["error"]["info"].has(map! { symbol("queue") => "quorum", symbol("reason") => symbol("unavailable") });
+    outcome["error"]["info"]
+        .has(map! { symbol("queue") => "quorum", symbol("reason") => symbol("unavailable") });
     cluster.kill(0);
     cluster.finish();
 }
@@ -190,7 +242,8 @@ fn an_alarm_closes_the_window_while_consuming_goes_on() {
     assert!(client.drain(link, 9).is_empty());
 
     client.begin()["incoming_window"].has(0u32);
-    // This session never had a window. Otherwise a client could connect again and again, and fill the disk.
+    // This session never had a window. Otherwise a client could connect again and again, and fill
+    // the disk.
     let late = client.sender(QUORUM);
     client.post(late, &[data("late")]);
     client.ended().has_error("session:window-violation", "");
@@ -211,7 +264,8 @@ fn a_client_is_told_why_its_node_closes_it() {
     cluster.spawn_with(1, &[("WARREN_AMQP_HEARTBEAT_S", "1")]);
     cluster.spawn_with(2, &[("WARREN_AMQP_CONNECTIONS_MAX", "1")]);
     cluster.await_healthy();
-    let [mut drained, mut silent, only] = [0, 1, 2].map(|node| Client::connect(&cluster.login(node)));
+    let [mut drained, mut silent, only] =
+        [0, 1, 2].map(|node| Client::connect(&cluster.login(node)));
     let mut surplus = Client::start(Socket::dial_to(&cluster.address(2)));
     assert_eq!(surplus.log_in(&cluster.login(2)), Some(0));
     surplus.send(of!(open: container_id = "surplus"));
@@ -226,9 +280,16 @@ fn a_client_is_told_why_its_node_closes_it() {
     assert!(cluster.await_exit(0).success());
 
     silent.open["idle_time_out"].has(500u32);
-    silent.rest()[0].has_error("resource-limit-exceeded", "no frame received from client within idle timeout");
+    silent.rest()[0].has_error(
+        "resource-limit-exceeded",
+        "no frame received from client within idle timeout",
+    );
     assert_eq!(surplus.rest(), []);
-    assert!(cluster.log(2).contains("node connection limit (1) is reached"));
+    assert!(
+        cluster
+            .log(2)
+            .contains("node connection limit (1) is reached")
+    );
     drop(only);
     cluster.finish();
 }

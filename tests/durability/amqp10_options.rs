@@ -16,7 +16,11 @@ fn start(options: &[(&str, &str)]) -> (Cluster, Client) {
 fn await_queues(cluster: &Cluster, expected: &[&str]) {
     await_some("only the expected queues exist", PATIENCE, || {
         let listed = cluster.ctl(0, &["-s", "list_queues", "name", "durable"])?;
-        listed.lines().eq(expected.iter().copied()).then_some(()).ok_or(listed)
+        listed
+            .lines()
+            .eq(expected.iter().copied())
+            .then_some(())
+            .ok_or(listed)
     });
 }
 
@@ -26,18 +30,27 @@ fn about(subject: &str) -> [Value; 2] {
 
 #[test]
 fn a_client_gets_only_the_sessions_links_and_addresses_that_are_permitted() {
-    let (cluster, mut client) = start(&[("WARREN_AMQP_SESSIONS_MAX", "200"), ("WARREN_AMQP_LINKS_MAX", "2")]);
+    let (cluster, mut client) = start(&[
+        ("WARREN_AMQP_SESSIONS_MAX", "200"),
+        ("WARREN_AMQP_LINKS_MAX", "2"),
+    ]);
     for attach in [to("orders"), from("/topic/a")] {
         let (link, _) = client.attach(attach);
-        client.detached(link).has_error("invalid-field", "amqp_address_v1_not_permitted");
+        client
+            .detached(link)
+            .has_error("invalid-field", "amqp_address_v1_not_permitted");
     }
     client.send_attach(to(Value::Null).with(of!(attach: handle = 2u32)));
-    client.ended().has_error("connection:framing-error", "maximum link handle value (1)");
+    client
+        .ended()
+        .has_error("connection:framing-error", "maximum link handle value (1)");
     client.open["channel_max"].has(199u16);
     client.begin_on(199, of!(begin))["handle_max"].has(1u32);
     let begin = of!(begin: next_outgoing_id = 0u32, incoming_window = 1u32, outgoing_window = 1u32);
     client.socket.send(&frame(0, 200, &begin.bytes()));
-    client.expect(of!(close)).has_error("connection:framing-error", "maximum channel number (199)");
+    client
+        .expect(of!(close))
+        .has_error("connection:framing-error", "maximum channel number (199)");
     drop(client);
     cluster.finish();
 }
@@ -51,7 +64,11 @@ fn addresses_of_version_1_declare_bind_and_route() {
         ("/queue/kept", "kept", "ignored"),
         ("/amq/queue/kept", "/queue", "kept"),
         ("/queues/kept", "/amq/queue/kept", ""),
-        ("/exchange/amq.direct/key", "/exchange/amq.direct/key", "ignored"),
+        (
+            "/exchange/amq.direct/key",
+            "/exchange/amq.direct/key",
+            "ignored",
+        ),
         ("/exchange/amq.direct/key", "/exchange/amq.direct", "key"),
         ("/exchange/amq.direct", "/exchange/amq.direct/", ""),
         ("/topic/a.#", "/topic/a.b", ""),
@@ -64,7 +81,9 @@ fn addresses_of_version_1_declare_bind_and_route() {
         client.detach(receiver);
     }
     let sender = client.sender("/exchange/amq.direct");
-    client.try_publish(sender, &about(&"k".repeat(256))).has(of!(rejected));
+    client
+        .try_publish(sender, &about(&"k".repeat(256)))
+        .has(of!(rejected));
     for (attach, condition) in [
         (to("/amq/queue/missing"), "not-found"),
         (from("/amq/queue/missing"), "not-found"),
@@ -91,18 +110,63 @@ fn addresses_of_version_1_need_permissions() {
     client.sender("old");
     let ctl = |arguments: &[&str]| cluster.ctl(0, arguments).expect("it is legal");
     ctl(&["add_user", "fern", "moss"]);
-    ctl(&["set_topic_permissions", "fern", "amq.topic", "^own$", "^own$"]);
-    let login = Login { response: plain("fern", "moss"), ..cluster.login(0) };
+    ctl(&[
+        "set_topic_permissions",
+        "fern",
+        "amq.topic",
+        "^own$",
+        "^own$",
+    ]);
+    let login = Login {
+        response: plain("fern", "moss"),
+        ..cluster.login(0)
+    };
     for ([configure, write, read], attach, text) in [
-        (["^$", ".*", ".*"], to("new"), "configure access to queue 'new'"),
-        (["^$", ".*", ".*"], from("old"), "configure access to queue 'old'"),
-        (["^$", ".*", ".*"], from("/topic/own"), "configure access to queue 'amq.gen"),
-        ([".*", "^$", ".*"], to("/amq/queue/old"), "write access to exchange 'amq.default'"),
-        ([".*", "^$", ".*"], to("/queue"), "write access to exchange 'amq.default'"),
-        ([".*", "^$", ".*"], from("/topic/own"), "write access to queue 'amq.gen"),
-        ([".*", ".*", "^$"], from("old"), "read access to queue 'old'"),
-        ([".*", ".*", "gen"], from("/topic/own"), "read access to exchange 'amq.topic'"),
-        ([".*", ".*", "topic"], from("/topic/own"), "read access to queue 'amq.gen"),
+        (
+            ["^$", ".*", ".*"],
+            to("new"),
+            "configure access to queue 'new'",
+        ),
+        (
+            ["^$", ".*", ".*"],
+            from("old"),
+            "configure access to queue 'old'",
+        ),
+        (
+            ["^$", ".*", ".*"],
+            from("/topic/own"),
+            "configure access to queue 'amq.gen",
+        ),
+        (
+            [".*", "^$", ".*"],
+            to("/amq/queue/old"),
+            "write access to exchange 'amq.default'",
+        ),
+        (
+            [".*", "^$", ".*"],
+            to("/queue"),
+            "write access to exchange 'amq.default'",
+        ),
+        (
+            [".*", "^$", ".*"],
+            from("/topic/own"),
+            "write access to queue 'amq.gen",
+        ),
+        (
+            [".*", ".*", "^$"],
+            from("old"),
+            "read access to queue 'old'",
+        ),
+        (
+            [".*", ".*", "gen"],
+            from("/topic/own"),
+            "read access to exchange 'amq.topic'",
+        ),
+        (
+            [".*", ".*", "topic"],
+            from("/topic/own"),
+            "read access to queue 'amq.gen",
+        ),
         ([".*", ".*", ".*"], from("/topic/other"), "topic 'other'"),
         ([".*", ".*", ".*"], to("/topic/other"), "topic 'other'"),
     ] {
@@ -115,7 +179,9 @@ fn addresses_of_version_1_need_permissions() {
     let sender = client.sender("/exchange/amq.topic");
     client.try_publish(sender, &about("own")).has(of!(released));
     client.post(sender, &about("other"));
-    client.ended().has_error("unauthorized-access", "topic 'other'");
+    client
+        .ended()
+        .has_error("unauthorized-access", "topic 'other'");
     drop(client);
     cluster.finish();
 }

@@ -1,4 +1,5 @@
-//! `warrenctl backup` and `restore`: what was confirmed comes back in another cluster, or the command says why not.
+//! `warrenctl backup` and `restore`: what was confirmed comes back in another cluster, or the
+//! command says why not.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -44,8 +45,14 @@ fn connect(cluster: &Cluster, node: usize) -> Client {
 
 fn tool(cluster: &Cluster, node: usize, arguments: &[&str]) -> Command {
     let mut command = own(warren());
-    command.args(["ctl", "--config"]).arg(cluster.file(node)).args(arguments);
-    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command
+        .args(["ctl", "--config"])
+        .arg(cluster.file(node))
+        .args(arguments);
+    command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
     command
 }
 
@@ -60,22 +67,34 @@ fn text(path: &Path) -> &str {
 }
 
 fn dead_letters_to(queue: &str, mut arguments: Table) -> Table {
-    let target = Table::from([("x-dead-letter-exchange", ""), ("x-dead-letter-routing-key", queue)]);
+    let target = Table::from([
+        ("x-dead-letter-exchange", ""),
+        ("x-dead-letter-routing-key", queue),
+    ]);
     arguments.0.extend(target.0);
     arguments
 }
 
 fn at_least_once_to(queue: &str) -> Table {
-    let arguments = Table::from([("x-dead-letter-strategy", "at-least-once"), ("x-overflow", "reject-publish")]);
+    let arguments = Table::from([
+        ("x-dead-letter-strategy", "at-least-once"),
+        ("x-overflow", "reject-publish"),
+    ]);
     dead_letters_to(queue, arguments)
 }
 
 fn expiring(ttl_ms: u64) -> Properties {
-    Properties { expiration: Some(ttl_ms.to_string()), ..Properties::persistent() }
+    Properties {
+        expiration: Some(ttl_ms.to_string()),
+        ..Properties::persistent()
+    }
 }
 
 fn delayed(delay_ms: u64) -> Properties {
-    Properties { headers: Some(Table::from([("x-delay", Value::I64(delay_ms as i64))])), ..Properties::persistent() }
+    Properties {
+        headers: Some(Table::from([("x-delay", Value::I64(delay_ms as i64))])),
+        ..Properties::persistent()
+    }
 }
 
 fn declare_delayed_exchange(client: &mut Client, name: &str, queue: &str) {
@@ -91,8 +110,13 @@ fn declare_delayed_exchange(client: &mut Client, name: &str, queue: &str) {
 fn read(client: &mut Client, queue: &str, start: Option<Value>) -> u16 {
     let channel = client.channel();
     client.call(channel, &prefetch(u16::MAX));
-    let arguments = start.map_or_else(Table::default, |start| Table::from([("x-stream-offset", start)]));
-    let consume = BasicConsume { arguments, ..consume(queue, "") };
+    let arguments = start.map_or_else(Table::default, |start| {
+        Table::from([("x-stream-offset", start)])
+    });
+    let consume = BasicConsume {
+        arguments,
+        ..consume(queue, "")
+    };
     client.call(channel, &consume);
     channel
 }
@@ -112,7 +136,12 @@ fn a_backup_under_load_restores_all_that_was_confirmed_into_a_cluster_of_another
         (0, "dead.once", "classic", Table::default()),
         (1, "dead.safe", "quorum", Table::default()),
         (2, "due", "quorum", Table::default()),
-        (1, "once", "classic", dead_letters_to("dead.once", Table::default())),
+        (
+            1,
+            "once",
+            "classic",
+            dead_letters_to("dead.once", Table::default()),
+        ),
         (2, "safe", "quorum", at_least_once_to("dead.safe")),
         (1, "held", "quorum", Table::default()),
         (2, "log", "stream", Table::default()),
@@ -143,16 +172,21 @@ fn a_backup_under_load_restores_all_that_was_confirmed_into_a_cluster_of_another
                 }
             }
         });
-        let before = await_some("the load runs", PATIENCE, || match confirmed.load(Ordering::Relaxed) {
-            count @ 1_000.. => Ok(count),
-            count => Err(format!("{count} confirmed")),
+        let before = await_some("the load runs", PATIENCE, || {
+            match confirmed.load(Ordering::Relaxed) {
+                count @ 1_000.. => Ok(count),
+                count => Err(format!("{count} confirmed")),
+            }
         });
         let made = cluster.ctl(0, &["backup", text(&file)]);
         is_over.store(true, Ordering::Relaxed);
         (before, made)
     });
     made.expect("a whole cluster is backed up");
-    let mode = fs::metadata(&file).expect("it was written").permissions().mode();
+    let mode = fs::metadata(&file)
+        .expect("it was written")
+        .permissions()
+        .mode();
     assert_eq!(mode & 0o777, 0o600);
     drop((publisher, holder));
     cluster.finish();
@@ -197,11 +231,17 @@ fn read_stream(client: &mut Client, start: Value) -> Vec<(Option<Value>, String)
 #[test]
 fn messages_come_back_as_they_were_and_bad_input_changes_nothing() {
     let cluster = cluster_of_one();
-    let (file, bad) = (cluster.path(ALONE).join("backup"), cluster.path(ALONE).join("bad"));
+    let (file, bad) = (
+        cluster.path(ALONE).join("backup"),
+        cluster.path(ALONE).join("bad"),
+    );
     let (file, bad) = (text(&file), text(&bad));
     let refused = |arguments: &[&str], why| assert_refused(&cluster, ALONE, arguments, why);
     let mut client = connect(&cluster, ALONE);
-    let retention = Table::from([("x-max-length-bytes", 2_000), ("x-stream-max-segment-size-bytes", 1_000)]);
+    let retention = Table::from([
+        ("x-max-length-bytes", 2_000),
+        ("x-stream-max-segment-size-bytes", 1_000),
+    ]);
     for (queue, kind, arguments) in [
         ("orders", "quorum", Table::default()),
         ("sections", "classic", Table::default()),
@@ -217,13 +257,23 @@ fn messages_come_back_as_they_were_and_bad_input_changes_nothing() {
     client.publish(1, "recent", "", &Properties::persistent(), b"news");
     client.publish(1, "", "stuck", &expiring(0), b"unsent");
     client.call(1, &bind("orders", "amq.topic", "order.#"));
-    let urgent = Properties { priority: Some(9), user_id: Some("guest".into()), ..Properties::persistent() };
+    let urgent = Properties {
+        priority: Some(9),
+        user_id: Some("guest".into()),
+        ..Properties::persistent()
+    };
     client.publish(1, "", "orders", &Properties::persistent(), b"usual");
     client.publish(1, "amq.topic", "order.new", &urgent, b"urgent");
     client.confirmed(1);
     let (first, _) = client.get(1, "orders", false).expect("there are messages");
     let (delivery_tag, requeue) = (first.tag, true);
-    client.send(1, &BasicReject { delivery_tag, requeue });
+    client.send(
+        1,
+        &BasicReject {
+            delivery_tag,
+            requeue,
+        },
+    );
     let bare = amqp10::encode(&[of!(properties: message_id = 7u64), amqp10::amqp_value(7u64)]);
     let mut other = amqp10::Client::connect(&cluster.login(ALONE));
     let link = other.sender("/queues/sections");
@@ -232,33 +282,67 @@ fn messages_come_back_as_they_were_and_bad_input_changes_nothing() {
         fill(&mut client, "log", &[&format!("{number:01000}")]);
     }
     // A node's clock counts whole milliseconds, and can be a few off this one.
-    let (now, margin) = (|| UNIX_EPOCH.elapsed().expect("it is after 1970"), Duration::from_millis(5));
+    let (now, margin) = (
+        || UNIX_EPOCH.elapsed().expect("it is after 1970"),
+        Duration::from_millis(5),
+    );
     let second = (now() + margin).as_secs() + 1;
     await_some("time passes", PATIENCE, || {
-        (now() - margin >= Duration::from_secs(second)).then_some(()).ok_or_else(String::new)
+        (now() - margin >= Duration::from_secs(second))
+            .then_some(())
+            .ok_or_else(String::new)
     });
     fill(&mut client, "log", &["last"]);
     let stream = read_stream(&mut client, "first".into());
-    assert_ne!(stream[0].0, Some(Value::I64(0)), "retention has dropped messages");
+    assert_ne!(
+        stream[0].0,
+        Some(Value::I64(0)),
+        "retention has dropped messages"
+    );
     client.publish(1, "", "brief", &expiring(3_000), b"brief");
     client.confirmed(1);
     ctl(&cluster, ALONE, &["backup", file, "-p", "/"]);
-    let verified = tool(&cluster, ALONE, &["backup", "--verify", file]).output().expect("it runs");
-    let expected = format!("{file} is whole: {} messages in 7 queues\n", 7 + stream.len());
+    let verified = tool(&cluster, ALONE, &["backup", "--verify", file])
+        .output()
+        .expect("it runs");
+    let expected = format!(
+        "{file} is whole: {} messages in 7 queues\n",
+        7 + stream.len()
+    );
     assert_eq!(String::from_utf8_lossy(&verified.stdout), expected);
 
     refused(&["backup", bad, "-p", "nowhere"], "nowhere");
-    refused(&["backup", "/nowhere/backup"], "/nowhere/backup cannot be written");
+    refused(
+        &["backup", "/nowhere/backup"],
+        "/nowhere/backup cannot be written",
+    );
     refused(&["restore", bad], "bad cannot be read");
     refused(&["restore", file], "stream 'log' in vhost '/' is not empty");
     refused(&["restore", file, "-p", "nowhere"], "no vhost 'nowhere'");
-    refused(&["restore", file, "--queue", "later"], "no durable queue 'later'");
-    refused(&["restore", file, "--queue", "orders", "--as", "log"], "another type");
-    refused(&["restore", file, "--queue", "orders", "--as", "amq.x"], "'amq.x' in vhost '/' cannot be declared");
-    ctl(&cluster, ALONE, &["restore", file, "--queue", "orders", "--as", "copy"]);
+    refused(
+        &["restore", file, "--queue", "later"],
+        "no durable queue 'later'",
+    );
+    refused(
+        &["restore", file, "--queue", "orders", "--as", "log"],
+        "another type",
+    );
+    refused(
+        &["restore", file, "--queue", "orders", "--as", "amq.x"],
+        "'amq.x' in vhost '/' cannot be declared",
+    );
+    ctl(
+        &cluster,
+        ALONE,
+        &["restore", file, "--queue", "orders", "--as", "copy"],
+    );
     assert_eq!(drain(&mut client, 1, "copy"), ["urgent", "usual"]);
     until_ready(&mut client, 1, "brief", 0);
-    ctl(&cluster, ALONE, &["restore", file, "--queue", "brief", "--keep-expired"]);
+    ctl(
+        &cluster,
+        ALONE,
+        &["restore", file, "--queue", "brief", "--keep-expired"],
+    );
     assert_eq!(drain(&mut client, 1, "brief"), ["brief"]);
 
     drop((client, other));
@@ -285,21 +369,37 @@ fn messages_come_back_as_they_were_and_bad_input_changes_nothing() {
     }
     assert_eq!(cluster.rows(ALONE, &["list_vhosts"]), Ok(Vec::new()));
 
-    let mut restore = tool(&cluster, ALONE, &["restore", "-"]).spawn().expect("it runs");
-    restore.stdin.take().expect("it is a pipe").write_all(&whole).expect("it reads");
+    let mut restore = tool(&cluster, ALONE, &["restore", "-"])
+        .spawn()
+        .expect("it runs");
+    restore
+        .stdin
+        .take()
+        .expect("it is a pipe")
+        .write_all(&whole)
+        .expect("it reads");
     let output = restore.wait_with_output().expect("it ends");
     assert!(output.status.success(), "{output:?}");
     let mut client = connect(&cluster, ALONE);
     let (got, left) = client.get(1, "orders", false).expect("there are messages");
-    assert_eq!((&*got.exchange, &*got.routing_key, left), ("amq.topic", "order.new", 1));
+    assert_eq!(
+        (&*got.exchange, &*got.routing_key, left),
+        ("amq.topic", "order.new", 1)
+    );
     assert_eq!(got.content.properties().user_id, urgent.user_id);
     assert_eq!(header(&got, "x-delivery-count"), Some(Value::I64(1)));
     client.send(1, &ack(got.tag));
     assert_eq!(counts(&mut client, 1, "brief"), (0, 0));
     assert_eq!(read_stream(&mut client, "first".into()), stream);
-    assert_eq!(read_stream(&mut client, Value::Timestamp(second)), stream[stream.len() - 1..]);
+    assert_eq!(
+        read_stream(&mut client, Value::Timestamp(second)),
+        stream[stream.len() - 1..]
+    );
     let exchanges = cluster.rows(ALONE, &["list_exchanges", "name", "messages_delayed"]);
-    let later = exchanges.expect("it lists").into_iter().find(|row| row["name"] == "later");
+    let later = exchanges
+        .expect("it lists")
+        .into_iter()
+        .find(|row| row["name"] == "later");
     assert_eq!(later.expect("it is restored")["messages_delayed"], 1);
     client.call(1, &with("absent", "quorum", Table::default()));
     until_ready(&mut client, 1, "absent", 1);
@@ -327,9 +427,11 @@ fn a_restored_shovel_moves_nothing_until_it_is_restarted() {
     }
     set_shovel("restored", "from", "to");
     let mut await_consumers = |count| {
-        await_some("the shovel starts or stops", PATIENCE, || match counts(&mut client, 1, "from") {
-            (_, consumers) if consumers == count => Ok(()),
-            other => Err(format!("{other:?}")),
+        await_some("the shovel starts or stops", PATIENCE, || {
+            match counts(&mut client, 1, "from") {
+                (_, consumers) if consumers == count => Ok(()),
+                other => Err(format!("{other:?}")),
+            }
         });
     };
     await_consumers(1);
@@ -353,16 +455,27 @@ fn a_restored_shovel_moves_nothing_until_it_is_restarted() {
 #[test]
 fn a_restore_keeps_the_types_of_queues_and_arguments_and_says_what_it_leaves_as_it_is() {
     let cluster = cluster_of_one();
-    let (file, link) = (cluster.path(ALONE).join("backup"), cluster.path(ALONE).join("link"));
+    let (file, link) = (
+        cluster.path(ALONE).join("backup"),
+        cluster.path(ALONE).join("link"),
+    );
     let run = |arguments: &[&str]| ctl(&cluster, ALONE, arguments);
     let mut client = connect(&cluster, ALONE);
     client.call(1, &durable("plain"));
     client.call(1, &exchange("changed", "topic"));
     let headers = Table::from([("day", Value::Timestamp(7))]);
-    let binding = QueueBind { arguments: headers.clone(), ..bind("plain", "amq.headers", "") };
+    let binding = QueueBind {
+        arguments: headers.clone(),
+        ..bind("plain", "amq.headers", "")
+    };
     client.call(1, &binding);
     fill(&mut client, "plain", &["old"]);
-    run(&["update_vhost_metadata", "/", "--default-queue-type", "stream"]);
+    run(&[
+        "update_vhost_metadata",
+        "/",
+        "--default-queue-type",
+        "stream",
+    ]);
     run(&["set_cluster_name", "original"]);
     fs::write(&file, "").expect("the directory can be written");
     std::os::unix::fs::symlink(&file, &link).expect("the directory can be written");
@@ -372,13 +485,21 @@ fn a_restore_keeps_the_types_of_queues_and_arguments_and_says_what_it_leaves_as_
     run(&["delete_queue", "plain"]);
     run(&["delete_exchange", "changed", "--user", "guest"]);
     client.call(1, &exchange("changed", "direct"));
-    let restored = tool(&cluster, ALONE, &["restore", text(&file)]).output().expect("it runs");
+    let restored = tool(&cluster, ALONE, &["restore", text(&file)])
+        .output()
+        .expect("it runs");
     let said = String::from_utf8_lossy(&restored.stdout);
-    for note in ["exchange 'changed' in vhost '/' exists with another type", "was called 'original'"] {
+    for note in [
+        "exchange 'changed' in vhost '/' exists with another type",
+        "was called 'original'",
+    ] {
         assert!(said.contains(note), "{restored:?}");
     }
     assert!(run(&["list_global_parameters"]).contains("copy"));
-    let properties = Properties { headers: Some(headers), ..Properties::persistent() };
+    let properties = Properties {
+        headers: Some(headers),
+        ..Properties::persistent()
+    };
     client.publish(1, "amq.headers", "", &properties, b"new");
     client.confirmed(1);
     assert_eq!(drain(&mut client, 1, "plain"), ["old", "new"]);
@@ -394,7 +515,11 @@ impl Stalled {
         let mut child = tool(cluster, 0, &["backup", "-"]).spawn().expect("it runs");
         // The last of these bytes belongs to the header.
         let mut start = [0; 13];
-        let read = child.stdout.as_mut().expect("it is a pipe").read_exact(&mut start);
+        let read = child
+            .stdout
+            .as_mut()
+            .expect("it is a pipe")
+            .read_exact(&mut start);
         assert!(read.is_ok(), "{:?}", child.wait_with_output());
         Self(child, start)
     }
@@ -413,7 +538,8 @@ fn a_slow_backup_keeps_what_is_settled_meanwhile_and_outlives_leaders_and_its_no
     let file = cluster.path(0).join("backup");
     let mut client = connect(&cluster, 1);
     client.call(1, &with("large", "quorum", Table::default()));
-    // That is more than all buffers between a leader and the tool hold. The last is larger than a call to a node may be.
+    // That is more than all buffers between a leader and the tool hold. The last is larger than a
+    // call to a node may be.
     let (body, last) = ("x".repeat(1 << 20), "y".repeat(5 << 20));
     let bodies: Vec<&str> = [&*body; 12].into_iter().chain([&*last]).collect();
     fill(&mut client, "large", &bodies);
@@ -429,25 +555,53 @@ fn a_slow_backup_keeps_what_is_settled_meanwhile_and_outlives_leaders_and_its_no
     cluster.kill(0);
     let output = backup.finish();
     cluster.start_node(0);
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     fs::write(&file, output.stdout).expect("the directory can be written");
 
     ctl(&cluster, 0, &["set_disk_free_limit", "1000000GB"]);
-    await_some("a disk alarm fails a backup", PATIENCE, || match cluster.ctl(0, &["backup", "/dev/null"]) {
-        Err(error) if error.contains("has a disk alarm") => Ok(()),
-        other => Err(format!("{other:?}")),
+    await_some("a disk alarm fails a backup", PATIENCE, || {
+        match cluster.ctl(0, &["backup", "/dev/null"]) {
+            Err(error) if error.contains("has a disk alarm") => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
     });
-    let failed = await_some("the alarm stops a restore after the definitions", PATIENCE, || {
-        let error = cluster.ctl_within(0, 1, &["restore", text(&file)]).expect_err("there is an alarm");
-        if error.contains("'large' in vhost '/': 0 of 13 messages restored") { Ok(error) } else { Err(error) }
-    });
+    let failed = await_some(
+        "the alarm stops a restore after the definitions",
+        PATIENCE,
+        || {
+            let error = cluster
+                .ctl_within(0, 1, &["restore", text(&file)])
+                .expect_err("there is an alarm");
+            if error.contains("'large' in vhost '/': 0 of 13 messages restored") {
+                Ok(error)
+            } else {
+                Err(error)
+            }
+        },
+    );
     ctl(&cluster, 0, &["set_disk_free_limit", "1MB"]);
-    let number = failed.split_whitespace().skip_while(|word| *word != "--resume").nth(1).expect("it says how to go on");
-    assert_refused(&cluster, 0, &["restore", text(&file), "--resume", "1"], "is not the number of a restore");
+    let number = failed
+        .split_whitespace()
+        .skip_while(|word| *word != "--resume")
+        .nth(1)
+        .expect("it says how to go on");
+    assert_refused(
+        &cluster,
+        0,
+        &["restore", text(&file), "--resume", "1"],
+        "is not the number of a restore",
+    );
     // The queue takes each message once, through whichever node it comes.
     for node in [0, 2] {
         let mut restore = tool(&cluster, node, &["restore", "-", "--resume", number]);
-        let output = restore.stdin(File::open(&file).expect("it was written")).output().expect("it runs");
+        let output = restore
+            .stdin(File::open(&file).expect("it was written"))
+            .output()
+            .expect("it runs");
         assert!(output.status.success(), "{output:?}");
     }
     assert!(drain(&mut client, 1, "large") == bodies);

@@ -1,7 +1,8 @@
-//! Shovels and federation between separate clusters: while nodes of both are killed, in a ring, and over TLS.
+//! Shovels and federation between separate clusters: while nodes of both are killed, in a ring, and
+//! over TLS.
 //!
-//! Under load, the destination queues are read only after the last kill. So every repeat in them is a bridge's, and
-//! not a redelivery to the test's own consumer.
+//! Under load, the destination queues are read only after the last kill. So every repeat in them is
+//! a bridge's, and not a redelivery to the test's own consumer.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -9,7 +10,9 @@ use std::time::Instant;
 use serde_json::{Value as Json, json};
 use warren_perf::check::history::{History, Receipt};
 use warren_tests::amqp::method::{BasicConsume, ExchangeDelete, QueueDeclare};
-use warren_tests::amqp::shorthand::{bind, consume, counts, drain, durable, exchange, fill, quorum, until_ready, with};
+use warren_tests::amqp::shorthand::{
+    bind, consume, counts, drain, durable, exchange, fill, quorum, until_ready, with,
+};
 use warren_tests::amqp::wire::{Properties, Table, Value};
 use warren_tests::amqp::{Client, fallible};
 use warren_tests::certificates::{Authority, LEAF, P256};
@@ -48,7 +51,14 @@ fn federate(down: &Cluster, up: &Cluster, exchange: &str, max_hops: u32) {
     let upstream = json!({"uri": uris(up), "max-hops": max_hops, "reconnect-delay": 1, "prefetch-count": PREFETCH});
     set(down, "federation-upstream", "up", &upstream);
     let (pattern, definition) = (format!("^{exchange}$"), r#"{"federation-upstream":"up"}"#);
-    let policy = ["set_policy", "--apply-to", "exchanges", "up", &pattern, definition];
+    let policy = [
+        "set_policy",
+        "--apply-to",
+        "exchanges",
+        "up",
+        &pattern,
+        definition,
+    ];
     down.ctl(0, &policy).expect("the policy is valid");
 }
 
@@ -57,7 +67,11 @@ fn await_binding(cluster: &Cluster, key: &str) {
     await_some(&format!("{key} is bound"), PATIENCE, || {
         let rows = cluster.rows(0, &["list_bindings", "routing_key"])?;
         let is_bound = rows.iter().any(|row| row["routing_key"] == key);
-        if is_bound { Ok(()) } else { Err(format!("{rows:?}")) }
+        if is_bound {
+            Ok(())
+        } else {
+            Err(format!("{rows:?}"))
+        }
     });
 }
 
@@ -67,7 +81,9 @@ fn await_growth(cluster: &Cluster, node: usize, queues: &[&str]) {
     let length = |queue: &&str| {
         await_some(&format!("{queue} is counted"), PATIENCE, || {
             let row = cluster.queue(node, queue)?;
-            let length = row["messages"].as_u64().filter(|_| row["state"] == "running");
+            let length = row["messages"]
+                .as_u64()
+                .filter(|_| row["state"] == "running");
             length.ok_or_else(|| row.to_string())
         })
     };
@@ -77,25 +93,30 @@ fn await_growth(cluster: &Cluster, node: usize, queues: &[&str]) {
             if length(queue) > before + PREFETCH {
                 return Ok(());
             }
-            let statuses = ["shovel_status", "federation_status"].map(|command| cluster.rows(node, &[command]));
+            let statuses = ["shovel_status", "federation_status"]
+                .map(|command| cluster.rows(node, &[command]));
             Err(format!("{statuses:?}"))
         });
     }
 }
 
-/// Takes all messages of a queue, which the load published with the key `source`. A receipt is redelivered if the
-/// message has either mark of a repeat.
+/// Takes all messages of a queue, which the load published with the key `source`. A receipt is
+/// redelivered if the message has either mark of a repeat.
 fn take_all(cluster: &Cluster, queue: &str, source: &str) -> Vec<Receipt> {
     let (mut client, channel) = connect(cluster, 0);
     let (ready, _) = counts(&mut client, channel, queue);
-    let consume = BasicConsume { no_ack: true, ..consume(queue, "") };
+    let consume = BasicConsume {
+        no_ack: true,
+        ..consume(queue, "")
+    };
     client.call(channel, &consume);
     let take = |_| {
         let delivery = client.delivery(channel);
         let headers = delivery.content.properties().headers.unwrap_or_default();
         let delivery = fallible::Delivery {
             tag: delivery.tag,
-            redelivered: delivery.redelivered || headers.get("x-shovel-redelivered") == Some(&true.into()),
+            redelivered: delivery.redelivered
+                || headers.get("x-shovel-redelivered") == Some(&true.into()),
             body: delivery.content.body,
         };
         receipt(source, &delivery)
@@ -118,9 +139,10 @@ fn nothing_confirmed_is_lost_and_repeats_are_marked_while_nodes_of_both_clusters
         }
         client.call(channel, &bind(queue, EXCHANGE, queue));
     }
-    for (cluster, queue, source, destination) in
-        [(&from, "pushed", json!("amqp://"), uris(&to)), (&to, "pulled", uris(&from), json!("amqp://"))]
-    {
+    for (cluster, queue, source, destination) in [
+        (&from, "pushed", json!("amqp://"), uris(&to)),
+        (&to, "pulled", uris(&from), json!("amqp://")),
+    ] {
         let shovel = json!({
             "src-uri": source, "src-queue": queue, "dest-uri": destination, "dest-queue": queue,
             "src-prefetch-count": PREFETCH, "reconnect-delay": 1,
@@ -132,7 +154,8 @@ fn nothing_confirmed_is_lost_and_repeats_are_marked_while_nodes_of_both_clusters
 
     let load = Load::publish_only(&from, EXCHANGE, &QUEUES);
     await_growth(&to, 0, &QUEUES);
-    // Every node is killed once, so each bridge loses its own node and its peer. It must go on while they are down.
+    // Every node is killed once, so each bridge loses its own node and its peer. It must go on
+    // while they are down.
     for node in 0..NODES {
         from.kill(node);
         await_growth(&to, node, &QUEUES);
@@ -143,13 +166,22 @@ fn nothing_confirmed_is_lost_and_repeats_are_marked_while_nodes_of_both_clusters
     }
     let sources = ["pushed", "pulled", "federation: amq.direct -> to"];
     let (mut history, _) = load.finish(&from, &sources, PATIENCE);
-    // The copy of an ended connection can arrive after the marked copy of the next one. So each receipt counts as
-    // another consumer's: the checker then allows one unmarked copy, in any order.
-    let receipts = QUEUES.into_iter().flat_map(|queue| take_all(&to, queue, queue));
+    // The copy of an ended connection can arrive after the marked copy of the next one. So each
+    // receipt counts as another consumer's: the checker then allows one unmarked copy, in any
+    // order.
+    let receipts = QUEUES
+        .into_iter()
+        .flat_map(|queue| take_all(&to, queue, queue));
     history.receipts = receipts.map(|receipt| vec![receipt]).collect();
     assert_kept("three bridges, six kills", &history);
-    for (cluster, command) in [(&from, "shovel_status"), (&to, "shovel_status"), (&to, "federation_status")] {
-        let rows = cluster.rows(0, &[command]).expect("a whole cluster answers");
+    for (cluster, command) in [
+        (&from, "shovel_status"),
+        (&to, "shovel_status"),
+        (&to, "federation_status"),
+    ] {
+        let rows = cluster
+            .rows(0, &[command])
+            .expect("a whole cluster answers");
         assert_eq!(rows.len(), 1, "{rows:?}");
     }
     to.finish();
@@ -177,14 +209,25 @@ fn a_shovel_between_local_durable_queues_goes_on_at_once_and_repeats_nothing() {
         cluster.kill(leader);
         let killed = Instant::now();
         await_growth(&cluster, (leader + 1) % NODES, &["target"]);
-        println!("{} led {queue}; the shovel went on within {:.1?}", name(leader), killed.elapsed());
+        println!(
+            "{} led {queue}; the shovel went on within {:.1?}",
+            name(leader),
+            killed.elapsed()
+        );
         cluster.start_node(leader);
     }
     let (history, _) = load.finish(&cluster, &["source"], PATIENCE);
     let receipts = take_all(&cluster, "target", "source");
     let distinct: BTreeSet<_> = receipts.iter().map(|receipt| receipt.key).collect();
-    assert_eq!(receipts.len(), distinct.len(), "the shovel repeated messages");
-    let history = History { receipts: vec![receipts], ..history };
+    assert_eq!(
+        receipts.len(),
+        distinct.len(),
+        "the shovel repeated messages"
+    );
+    let history = History {
+        receipts: vec![receipts],
+        ..history
+    };
     assert_kept("a local shovel, four kills", &history);
     cluster.finish();
 }
@@ -228,16 +271,41 @@ fn shovels_from_an_exchange_or_a_stream_or_with_a_count_go_on_through_a_rolling_
     let mut cluster = Cluster::start();
     let (mut client, channel) = connect(&cluster, 0);
     let shovels = [
-        ("to.local", 30, json!({"src-uri": "amqp://", "src-exchange": "amq.fanout"})),
-        ("to.remote", 30, json!({"src-uri": uris(&cluster), "src-exchange": "amq.fanout", "ack-mode": "no-ack"})),
-        ("to.counted", 20, json!({"src-uri": "amqp://", "src-queue": "quorum", "src-delete-after": 20})),
-        ("to.read", 30, json!({"src-uri": "amqp://", "src-queue": "stream"})),
+        (
+            "to.local",
+            30,
+            json!({"src-uri": "amqp://", "src-exchange": "amq.fanout"}),
+        ),
+        (
+            "to.remote",
+            30,
+            json!({"src-uri": uris(&cluster), "src-exchange": "amq.fanout", "ack-mode": "no-ack"}),
+        ),
+        (
+            "to.counted",
+            20,
+            json!({"src-uri": "amqp://", "src-queue": "quorum", "src-delete-after": 20}),
+        ),
+        (
+            "to.read",
+            30,
+            json!({"src-uri": "amqp://", "src-queue": "stream"}),
+        ),
     ];
     for kind in ["quorum", "stream"] {
         client.call(channel, &with(kind, kind, Default::default()));
         client.call(channel, &bind(kind, "amq.fanout", ""));
     }
-    ctl(&cluster, 0, &["set_policy", "full", "^to", r#"{"max-length": 10, "overflow": "reject-publish"}"#]);
+    ctl(
+        &cluster,
+        0,
+        &[
+            "set_policy",
+            "full",
+            "^to",
+            r#"{"max-length": 10, "overflow": "reject-publish"}"#,
+        ],
+    );
     for (queue, _, mut shovel) in shovels.clone() {
         client.call(channel, &durable(queue));
         (shovel["dest-uri"], shovel["dest-queue"]) = ("amqp://".into(), queue.into());
@@ -246,17 +314,38 @@ fn shovels_from_an_exchange_or_a_stream_or_with_a_count_go_on_through_a_rolling_
     let await_rows = |cluster: &Cluster, command: &str, text: &str, count: usize| {
         await_some(text, PATIENCE, || {
             let rows = cluster.rows(0, &[command])?;
-            let found = rows.iter().filter(|row| row.to_string().contains(text)).count();
-            (found == count).then_some(()).ok_or_else(|| format!("{rows:?}"))
+            let found = rows
+                .iter()
+                .filter(|row| row.to_string().contains(text))
+                .count();
+            (found == count)
+                .then_some(())
+                .ok_or_else(|| format!("{rows:?}"))
         });
     };
-    await_rows(&cluster, "shovel_status", r#""state":"running""#, shovels.len());
+    await_rows(
+        &cluster,
+        "shovel_status",
+        r#""state":"running""#,
+        shovels.len(),
+    );
     let bodies: Vec<String> = (0..30).map(|number| number.to_string()).collect();
     for body in &bodies {
-        client.publish(channel, "amq.fanout", "", &Properties::persistent(), body.as_bytes());
+        client.publish(
+            channel,
+            "amq.fanout",
+            "",
+            &Properties::persistent(),
+            body.as_bytes(),
+        );
     }
     for node in 0..NODES {
-        await_rows(&cluster, "shovel_status", "the destination refuses", shovels.len());
+        await_rows(
+            &cluster,
+            "shovel_status",
+            "the destination refuses",
+            shovels.len(),
+        );
         cluster.stop(node);
         cluster.start_node(node);
     }
@@ -265,7 +354,11 @@ fn shovels_from_an_exchange_or_a_stream_or_with_a_count_go_on_through_a_rolling_
     for (queue, count, _) in shovels {
         until_ready(&mut client, channel, queue, count);
         let moved = BTreeSet::from_iter(drain(&mut client, channel, queue));
-        assert_eq!(moved, bodies[..count as usize].iter().cloned().collect(), "{queue}");
+        assert_eq!(
+            moved,
+            bodies[..count as usize].iter().cloned().collect(),
+            "{queue}"
+        );
     }
     await_rows(&cluster, "shovel_status", "to.counted", 0);
     await_rows(&cluster, "list_queues", "shovel: ", 2);
@@ -277,7 +370,8 @@ fn shovels_from_an_exchange_or_a_stream_or_with_a_count_go_on_through_a_rolling_
 }
 
 #[test]
-fn a_shovel_misses_nothing_of_a_source_that_is_declared_again_or_that_it_was_not_told_the_nature_of() {
+fn a_shovel_misses_nothing_of_a_source_that_is_declared_again_or_that_it_was_not_told_the_nature_of()
+ {
     let mut cluster = Cluster::prepare(&[]);
     let mut far = cluster.prepare_another(&[]);
     for one in [&mut cluster, &mut far] {
@@ -286,37 +380,82 @@ fn a_shovel_misses_nothing_of_a_source_that_is_declared_again_or_that_it_was_not
     }
     let ((mut client, channel), (mut publisher, _)) = (connect(&cluster, 0), connect(&far, 0));
     let bounded = Table::from([("x-max-length-bytes", 1 << 30)]);
-    for queue in [with("stream", "stream", bounded), QueueDeclare { auto_delete: true, ..durable("private") }] {
+    for queue in [
+        with("stream", "stream", bounded),
+        QueueDeclare {
+            auto_delete: true,
+            ..durable("private")
+        },
+    ] {
         publisher.call(channel, &queue);
         publisher.call(channel, &bind(&queue.queue, "amq.fanout", ""));
     }
     let declare_exchange = |client: &mut Client| {
-        client.call(channel, &ExchangeDelete { exchange: "again".into(), ..ExchangeDelete::default() });
+        client.call(
+            channel,
+            &ExchangeDelete {
+                exchange: "again".into(),
+                ..ExchangeDelete::default()
+            },
+        );
         client.call(channel, &exchange("again", "fanout"));
     };
-    [&mut client, &mut publisher].into_iter().for_each(declare_exchange);
-    ctl(&cluster, 0, &["set_policy", "full", "^to", r#"{"max-length": 10, "overflow": "reject-publish"}"#]);
+    [&mut client, &mut publisher]
+        .into_iter()
+        .for_each(declare_exchange);
+    ctl(
+        &cluster,
+        0,
+        &[
+            "set_policy",
+            "full",
+            "^to",
+            r#"{"max-length": 10, "overflow": "reject-publish"}"#,
+        ],
+    );
     let shovels = [
-        ("to.stream", json!({"src-uri": uris(&far), "src-queue": "stream"})),
-        ("to.private", json!({"src-uri": uris(&far), "src-queue": "private"})),
-        ("to.remote", json!({"src-uri": uris(&far), "src-exchange": "again", "src-exchange-key": "remote"})),
-        ("to.local", json!({"src-uri": "amqp://", "src-exchange": "again", "src-exchange-key": "local"})),
+        (
+            "to.stream",
+            json!({"src-uri": uris(&far), "src-queue": "stream"}),
+        ),
+        (
+            "to.private",
+            json!({"src-uri": uris(&far), "src-queue": "private"}),
+        ),
+        (
+            "to.remote",
+            json!({"src-uri": uris(&far), "src-exchange": "again", "src-exchange-key": "remote"}),
+        ),
+        (
+            "to.local",
+            json!({"src-uri": "amqp://", "src-exchange": "again", "src-exchange-key": "local"}),
+        ),
     ];
     for (queue, mut shovel) in shovels.clone() {
         client.call(channel, &durable(queue));
-        (shovel["dest-uri"], shovel["dest-queue"], shovel["src-prefetch-count"]) =
-            ("amqp://".into(), queue.into(), 5.into());
+        (
+            shovel["dest-uri"],
+            shovel["dest-queue"],
+            shovel["src-prefetch-count"],
+        ) = ("amqp://".into(), queue.into(), 5.into());
         set(&cluster, "shovel", queue, &shovel);
     }
     let await_all = |cluster: &Cluster, text: &str| {
         await_some(text, PATIENCE, || {
             let rows = cluster.rows(0, &["shovel_status"])?;
-            let found = rows.iter().filter(|row| row.to_string().contains(text)).count();
-            (found == shovels.len()).then_some(()).ok_or_else(|| format!("{rows:?}"))
+            let found = rows
+                .iter()
+                .filter(|row| row.to_string().contains(text))
+                .count();
+            (found == shovels.len())
+                .then_some(())
+                .ok_or_else(|| format!("{rows:?}"))
         });
     };
     await_all(&cluster, r#""state":"running""#);
-    [&mut client, &mut publisher].into_iter().for_each(declare_exchange);
+    [&mut client, &mut publisher]
+        .into_iter()
+        .for_each(declare_exchange);
     await_binding(&cluster, "local");
     await_binding(&far, "remote");
     let bodies: BTreeSet<String> = (0..30).map(|number| number.to_string()).collect();
@@ -365,11 +504,18 @@ fn three_clusters_in_a_ring_get_each_message_once() {
     for cluster in &ring {
         NAMES.iter().for_each(|key| await_binding(cluster, key));
     }
-    // Links keep the order, so a message that went around would arrive before those of the next round.
+    // Links keep the order, so a message that went around would arrive before those of the next
+    // round.
     for round in 0..4 {
         let bodies = NAMES.map(|name| format!("{round} from {name}"));
         for ((client, channel), body) in clients.iter_mut().zip(&bodies) {
-            client.publish(*channel, "ring", "all", &Properties::persistent(), body.as_bytes());
+            client.publish(
+                *channel,
+                "ring",
+                "all",
+                &Properties::persistent(),
+                body.as_bytes(),
+            );
         }
         for (client, channel) in &mut clients {
             until_ready(client, *channel, "q", 3);
@@ -379,14 +525,31 @@ fn three_clusters_in_a_ring_get_each_message_once() {
         }
     }
     let [(a, channel), (b, _), _] = &mut clients;
-    a.publish(*channel, "ring", "b", &Properties::persistent(), b"by way of c");
+    a.publish(
+        *channel,
+        "ring",
+        "b",
+        &Properties::persistent(),
+        b"by way of c",
+    );
     let (far, _) = b.until("two hops", |b| b.get(*channel, "q", true));
     let headers = far.content.properties().headers.unwrap_or_default();
-    assert!(matches!(headers.get("x-received-from"), Some(Value::Array(hops)) if hops.len() == 2), "{headers:?}");
-    // Bindings do not go around either: each key is bound once for the own queue and for each other cluster's.
+    assert!(
+        matches!(headers.get("x-received-from"), Some(Value::Array(hops)) if hops.len() == 2),
+        "{headers:?}"
+    );
+    // Bindings do not go around either: each key is bound once for the own queue and for each other
+    // cluster's.
     for cluster in &ring {
-        let rows = cluster.rows(0, &["list_bindings", "source_name"]).expect("it answers");
-        assert_eq!(rows.iter().filter(|row| row["source_name"] == "ring").count(), 6);
+        let rows = cluster
+            .rows(0, &["list_bindings", "source_name"])
+            .expect("it answers");
+        assert_eq!(
+            rows.iter()
+                .filter(|row| row["source_name"] == "ring")
+                .count(),
+            6
+        );
     }
     ring.into_iter().rev().for_each(Cluster::finish);
 }
@@ -404,8 +567,12 @@ fn a_shovel_over_tls_checks_its_peer_and_logs_in_with_a_certificate() {
     });
     to.prepare_single();
     let tls = format!(
-        "listen = [{:?}]\ncert_file = \"{server}.pem\"\nkey_file = \"{server}.key\"\nca_file = {:?}\n\
-         verify_peer = true\ncert_login_from = \"common_name\"",
+        "listen = [{:?}]\n\
+         cert_file = \"{server}.pem\"\n\
+         key_file = \"{server}.key\"\n\
+         ca_file = {:?}\n\
+         verify_peer = true\n\
+         cert_login_from = \"common_name\"",
         to.tls_address(0),
         authority.file("ca.pem")
     );
@@ -413,34 +580,62 @@ fn a_shovel_over_tls_checks_its_peer_and_logs_in_with_a_certificate() {
     to.start_node(0);
 
     let trusted = format!("cacertfile={server}.pem");
-    let external = format!("{trusted}&certfile={guest}.pem&keyfile={guest}.key&auth_mechanism=external");
+    let external =
+        format!("{trusted}&certfile={guest}.pem&keyfile={guest}.key&auth_mechanism=external");
     let (mut source, _) = connect(&from, 0);
     let (mut target, channel) = connect(&to, 0);
     for (queue, user, query, is_accepted) in [
         ("verified", "guest:guest", trusted.clone(), true),
         ("external", "nobody:nothing", external, true),
-        ("unverified", "guest:guest", "verify=verify_none".into(), true),
+        (
+            "unverified",
+            "guest:guest",
+            "verify=verify_none".into(),
+            true,
+        ),
         ("system's roots", "guest:guest", String::new(), false),
-        ("other authority", "guest:guest", format!("cacertfile={guest}.pem"), false),
-        ("other name", "guest:guest", format!("{trusted}&server_name_indication=other"), false),
+        (
+            "other authority",
+            "guest:guest",
+            format!("cacertfile={guest}.pem"),
+            false,
+        ),
+        (
+            "other name",
+            "guest:guest",
+            format!("{trusted}&server_name_indication=other"),
+            false,
+        ),
     ] {
         source.call(channel, &durable(queue));
         target.call(channel, &durable(queue));
         let large = "x".repeat(1 << 20);
         fill(&mut source, queue, &["small", &large]);
         let uri = format!("amqps://{user}@{}?{query}", to.tls_address(0));
-        let shovel = json!({"src-uri": "amqp://", "src-queue": queue, "dest-uri": uri, "dest-queue": queue});
+        let shovel =
+            json!({"src-uri": "amqp://", "src-queue": queue, "dest-uri": uri, "dest-queue": queue});
         set(&from, "shovel", queue, &shovel);
         if is_accepted {
             until_ready(&mut target, channel, queue, 2);
-            assert!(drain(&mut target, channel, queue) == ["small", &large], "{queue}");
+            assert!(
+                drain(&mut target, channel, queue) == ["small", &large],
+                "{queue}"
+            );
             continue;
         }
         await_some(&format!("{queue} is refused"), PATIENCE, || {
             let rows = from.rows(0, &["shovel_status"])?;
-            let is_told = |row: &Json| row["termination_reason"].to_string().contains("certificate");
+            let is_told = |row: &Json| {
+                row["termination_reason"]
+                    .to_string()
+                    .contains("certificate")
+            };
             let is_refused = rows.iter().any(|row| row["name"] == queue && is_told(row));
-            if is_refused { Ok(()) } else { Err(format!("{rows:?}")) }
+            if is_refused {
+                Ok(())
+            } else {
+                Err(format!("{rows:?}"))
+            }
         });
         assert_eq!(counts(&mut source, channel, queue), (2, 0));
     }
@@ -462,7 +657,11 @@ fn a_shovel_starts_behind_a_message_that_it_cannot_read_and_reads_a_new_stream_f
     let stream = with("stream", "stream", Table::default());
     client.call(channel, &durable("copy"));
     publisher.call(far_channel, &stream);
-    fill(&mut publisher, "stream", &[&"too large".repeat(1_000), "a", "b", "c", "d"]);
+    fill(
+        &mut publisher,
+        "stream",
+        &[&"too large".repeat(1_000), "a", "b", "c", "d"],
+    );
     let shovel = json!({
         "src-uri": uris(&far), "src-queue": "stream", "src-consumer-args": {"x-stream-offset": 1},
         "src-prefetch-count": 1, "dest-uri": "amqp://", "dest-queue": "copy", "reconnect-delay": 1,
@@ -474,7 +673,10 @@ fn a_shovel_starts_behind_a_message_that_it_cannot_read_and_reads_a_new_stream_f
     publisher.call(far_channel, &stream);
     fill(&mut publisher, "stream", &["e", "f"]);
     until_ready(&mut client, channel, "copy", 6);
-    assert_eq!(drain(&mut client, channel, "copy"), ["a", "b", "c", "d", "e", "f"]);
+    assert_eq!(
+        drain(&mut client, channel, "copy"),
+        ["a", "b", "c", "d", "e", "f"]
+    );
     cluster.finish();
     far.finish();
 }

@@ -1,5 +1,5 @@
-//! A node's store is damaged or outdated. It repairs itself, and no confirmed message is lost, whichever node starts
-//! first.
+//! A node's store is damaged or outdated. It repairs itself, and no confirmed message is lost,
+//! whichever node starts first.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -17,12 +17,17 @@ const COUNT: u64 = 200;
 const ALONE: Duration = Duration::from_secs(5);
 
 fn publish(cluster: &Cluster, node: usize, numbers: std::ops::Range<u64>) {
-    let mut connection = Connection::open(&cluster.address(node), PATIENCE).expect("a majority serves");
-    connection.declare(QUEUE, "quorum", PATIENCE).expect("a majority declares");
+    let mut connection =
+        Connection::open(&cluster.address(node), PATIENCE).expect("a majority serves");
+    connection
+        .declare(QUEUE, "quorum", PATIENCE)
+        .expect("a majority declares");
     connection.confirm(PATIENCE).expect("a majority serves");
     for number in numbers {
         // Publish one at a time, so that each message is a separate write on every disk.
-        connection.publish(QUEUE, &body(QUEUE, (0, number))).expect("a majority serves");
+        connection
+            .publish(QUEUE, &body(QUEUE, (0, number)))
+            .expect("a majority serves");
         match connection.next(PATIENCE).expect("a majority serves") {
             Some(Event::Confirmed(_)) => {}
             other => panic!("instead of a confirm: {other:?}"),
@@ -35,8 +40,18 @@ fn publish(cluster: &Cluster, node: usize, numbers: std::ops::Range<u64>) {
 #[track_caller]
 fn all_there(what: &str, cluster: &Cluster, node: usize, count: u64) {
     let receipts = take_until_empty(cluster, node, QUEUE, 100);
-    let sendings = (0..count).map(|message| Sending { message, channel: 0, confirmed: true }).collect();
-    let history = History { sendings: [(0, sendings)].into(), receipts: vec![receipts], ..History::default() };
+    let sendings = (0..count)
+        .map(|message| Sending {
+            message,
+            channel: 0,
+            confirmed: true,
+        })
+        .collect();
+    let history = History {
+        sendings: [(0, sendings)].into(),
+        receipts: vec![receipts],
+        ..History::default()
+    };
     assert_kept(what, &history);
 }
 
@@ -46,7 +61,9 @@ fn newest(cluster: &Cluster, node: usize, ending: &str) -> Option<PathBuf> {
     files
         .filter_map(|file| {
             let path = file.ok()?.path();
-            let known = path.extension().is_some_and(|extension| extension == ending);
+            let known = path
+                .extension()
+                .is_some_and(|extension| extension == ending);
             (known && fs::metadata(&path).ok()?.len() > 0).then_some(path)
         })
         .max()
@@ -60,7 +77,10 @@ fn lose_journal(cluster: &Cluster, node: usize) {
 /// Corrupts a few bytes at an offset given in thousandths of the file's used length.
 fn damage(path: &Path, thousandths: usize) {
     let mut bytes = fs::read(path).expect("the store can be read");
-    let used = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+    let used = bytes
+        .iter()
+        .rposition(|byte| *byte != 0)
+        .map_or(0, |last| last + 1);
     let at = used * thousandths / 1000;
     for byte in &mut bytes[at..(at + 64).min(used)] {
         *byte ^= 0xA5;
@@ -95,8 +115,11 @@ fn one_of_three(what: &str, injure: impl Fn(&mut Cluster)) {
 #[track_caller]
 fn await_repaired(cluster: &mut Cluster, node: usize) {
     await_some("the set-aside store is deleted", PATIENCE, || {
-        let mut places = fs::read_dir(cluster.data(node).join("set-aside")).map_err(|error| error.to_string())?;
-        places.next().map_or(Ok(()), |place| Err(format!("{place:?}")))
+        let mut places = fs::read_dir(cluster.data(node).join("set-aside"))
+            .map_err(|error| error.to_string())?;
+        places
+            .next()
+            .map_or(Ok(()), |place| Err(format!("{place:?}")))
     });
     cluster.await_healthy();
 }
@@ -139,7 +162,9 @@ fn a_cluster_keeps_every_message_when_each_node_has_lost_another_page_of_its_log
         let mut bytes = fs::read(&log).expect("the store can be read");
         // The pages are chosen by their messages, because the nodes' logs differ in the rest.
         let message = body(QUEUE, (0, 30 + 60 * node as u64));
-        let at = bytes.windows(message.len()).position(|stored| stored == message);
+        let at = bytes
+            .windows(message.len())
+            .position(|stored| stored == message);
         let at = at.unwrap_or(bytes.len() * (node + 1) / 4);
         bytes[at / PAGE * PAGE..][..PAGE].fill(0);
         fs::write(&log, bytes).expect("the store can be written");
@@ -157,29 +182,45 @@ fn a_cluster_keeps_every_message_when_each_node_has_lost_another_page_of_its_log
     cluster.finish();
 }
 
-/// Waits until the first node logs that it keeps a queue without a declaration, and returns that queue's id.
+/// Waits until the first node logs that it keeps a queue without a declaration, and returns that
+/// queue's id.
 pub(crate) fn undeclared_id(cluster: &Cluster) -> String {
     await_some("the log names the queue", PATIENCE, || {
         let log = cluster.log(0);
-        let line = log.lines().find(|line| line.contains("whose declaration or move is lost")).ok_or("no such line")?;
-        Ok(line.rsplit_once("id=").expect("the line ends with the id").1.to_owned())
+        let line = log
+            .lines()
+            .find(|line| line.contains("whose declaration or move is lost"))
+            .ok_or("no such line")?;
+        Ok(line
+            .rsplit_once("id=")
+            .expect("the line ends with the id")
+            .1
+            .to_owned())
     })
 }
 
-/// All nodes lose the last entries of the metadata, with the queue's declaration, but none of the queue's messages.
+/// All nodes lose the last entries of the metadata, with the queue's declaration, but none of the
+/// queue's messages.
 fn adopt_after_lost_end(mut cluster: Cluster) {
     const USERS: usize = 12;
     let members = cluster.members().to_vec();
     let log_of = |cluster: &Cluster, node| newest(cluster, node, "log").expect("a store has a log");
     let ends = |cluster: &Cluster| -> Vec<usize> {
-        let len = |node: &usize| fs::metadata(log_of(cluster, *node)).expect("it exists").len() as usize;
+        let len = |node: &usize| {
+            fs::metadata(log_of(cluster, *node))
+                .expect("it exists")
+                .len() as usize
+        };
         members.iter().map(len).collect()
     };
 
-    // The lost entries outnumber those that a start adds, so the later declarations would reach the queue's id.
+    // The lost entries outnumber those that a start adds, so the later declarations would reach the
+    // queue's id.
     let gap_starts = ends(&cluster);
     for user in 0..USERS {
-        cluster.ctl(0, &["add_user", &user.to_string(), "secret"]).expect("a whole cluster serves");
+        cluster
+            .ctl(0, &["add_user", &user.to_string(), "secret"])
+            .expect("a whole cluster serves");
     }
     publish(&cluster, 0, 0..0);
     cluster.await_healthy();
@@ -198,21 +239,40 @@ fn adopt_after_lost_end(mut cluster: Cluster) {
     cluster.start_all();
     let id = undeclared_id(&cluster);
 
-    let mut connection = Connection::open(&cluster.address(0), PATIENCE).expect("a whole cluster serves");
+    let mut connection =
+        Connection::open(&cluster.address(0), PATIENCE).expect("a whole cluster serves");
     for number in 0..USERS {
-        let counted = connection.declare(&format!("new.{number}"), "quorum", PATIENCE).expect("a whole cluster serves");
-        assert_eq!(counted.messages, 0, "a new queue has got the stored messages");
+        let counted = connection
+            .declare(&format!("new.{number}"), "quorum", PATIENCE)
+            .expect("a whole cluster serves");
+        assert_eq!(
+            counted.messages, 0,
+            "a new queue has got the stored messages"
+        );
     }
     connection.close(PATIENCE).expect("a whole cluster serves");
 
     cluster.stop_all();
     cluster.start_all();
-    let adopted = cluster.ctl(0, &["adopt_queue", QUEUE, &id, r#"--arguments={"x-queue-type": "quorum"}"#]);
+    let adopted = cluster.ctl(
+        0,
+        &[
+            "adopt_queue",
+            QUEUE,
+            &id,
+            r#"--arguments={"x-queue-type": "quorum"}"#,
+        ],
+    );
     adopted.expect("the replicas have outlasted the restart");
-    // The queue has lost its own first entry too, so it closes the connections that use it before it has dealt with that.
+    // The queue has lost its own first entry too, so it closes the connections that use it before
+    // it has dealt with that.
     await_some("the queue has its messages", PATIENCE, || {
         let row = cluster.queue(0, QUEUE)?;
-        if row["state"] == "running" && row["messages"] == COUNT { Ok(()) } else { Err(row.to_string()) }
+        if row["state"] == "running" && row["messages"] == COUNT {
+            Ok(())
+        } else {
+            Err(row.to_string())
+        }
     });
     cluster.await_healthy();
     all_there("an adopted queue", &cluster, 0, COUNT);
@@ -308,7 +368,11 @@ fn a_node_whose_store_is_damaged_again_and_again_stops() {
     }
     damage(&mut cluster);
     let failed = cluster.refused(2, &[]);
-    assert!(failed.status.code() == Some(74) && failed.log.contains("replaced 3 times"), "{}", failed.log);
+    assert!(
+        failed.status.code() == Some(74) && failed.log.contains("replaced 3 times"),
+        "{}",
+        failed.log
+    );
     cluster.finish();
 }
 
@@ -320,8 +384,8 @@ fn a_node_recovers_from_a_lost_disk() {
     });
 }
 
-/// Log loss on one node must not lose data in the cluster: node 3 has missed messages that nodes 1 and 2 confirmed,
-/// node 2 is damaged, and starts with node 3 before node 1 does.
+/// Log loss on one node must not lose data in the cluster: node 3 has missed messages that nodes 1
+/// and 2 confirmed, node 2 is damaged, and starts with node 3 before node 1 does.
 fn forgetful(what: &str, injure: impl Fn(&Cluster)) {
     let mut cluster = Cluster::start();
     publish(&cluster, 0, 0..50);
@@ -331,12 +395,17 @@ fn forgetful(what: &str, injure: impl Fn(&Cluster)) {
     injure(&cluster);
     cluster.spawn(2);
     cluster.spawn(1);
-    // If the damaged node and the lagging node wrongly form a quorum, they will have done so by this deadline.
+    // If the damaged node and the lagging node wrongly form a quorum, they will have done so by
+    // this deadline.
     let deadline = Instant::now() + ALONE;
     while cluster.runs(1) && Instant::now() < deadline && cluster.is_ready(1).is_err() {
         pause();
     }
-    println!("{what}: without {}: {}", name(0), if cluster.runs(1) { "runs" } else { "refused" });
+    println!(
+        "{what}: without {}: {}",
+        name(0),
+        if cluster.runs(1) { "runs" } else { "refused" }
+    );
     cluster.start_node(0);
     cluster.await_ready(2);
     all_there(what, &cluster, 0, COUNT);

@@ -1,5 +1,5 @@
-//! Dead-lettering while the source and target queues' leaders are killed. Every dead letter must arrive,
-//! and failover must not duplicate any.
+//! Dead-lettering while the source and target queues' leaders are killed. Every dead letter must
+//! arrive, and failover must not duplicate any.
 
 use std::time::Instant;
 
@@ -19,7 +19,9 @@ const EACH: u64 = 400;
 fn publish(connection: &mut Connection, messages: u64) {
     for _ in 0..messages {
         let body = (connection.published() + 1).to_string();
-        connection.publish(SOURCE, body.as_bytes()).expect("its node is not killed");
+        connection
+            .publish(SOURCE, body.as_bytes())
+            .expect("its node is not killed");
     }
 }
 
@@ -42,13 +44,19 @@ fn each_dead_letter_arrives_once_across_leader_changes() {
             ],
         ),
     ] {
-        let mut connection = Connection::open(&cluster.address(node), PATIENCE).expect("a whole cluster serves");
-        let arguments = arguments.into_iter().map(|(key, value)| (key.to_owned(), value));
+        let mut connection =
+            Connection::open(&cluster.address(node), PATIENCE).expect("a whole cluster serves");
+        let arguments = arguments
+            .into_iter()
+            .map(|(key, value)| (key.to_owned(), value));
         let declare = with(queue, "quorum", Table(arguments.collect()));
-        connection.call(&declare, PATIENCE).expect("a whole cluster declares");
+        connection
+            .call(&declare, PATIENCE)
+            .expect("a whole cluster declares");
         connection.close(PATIENCE).expect("a whole cluster closes");
     }
-    let mut connection = Connection::open(&cluster.address(0), PATIENCE).expect("a whole cluster serves");
+    let mut connection =
+        Connection::open(&cluster.address(0), PATIENCE).expect("a whole cluster serves");
     connection.confirm(PATIENCE).expect("confirms");
     for round in 0..ROUNDS {
         let before = connection.published();
@@ -59,7 +67,11 @@ fn each_dead_letter_arrives_once_across_leader_changes() {
         cluster.kill(node);
         publish(&mut connection, EACH / 2);
         await_confirms(&mut connection, before);
-        println!("round {round}: {} killed, {} confirmed", name(node), connection.published());
+        println!(
+            "round {round}: {} killed, {} confirmed",
+            name(node),
+            connection.published()
+        );
         cluster.start_node(node);
         cluster.await_healthy();
     }
@@ -71,10 +83,17 @@ fn each_dead_letter_arrives_once_across_leader_changes() {
     for queue in [SOURCE, TARGET] {
         await_some(&format!("{queue} is empty"), PATIENCE, || {
             let row = cluster.queue(0, queue)?;
-            if row["messages"] == 0 { Ok(()) } else { Err(row.to_string()) }
+            if row["messages"] == 0 {
+                Ok(())
+            } else {
+                Err(row.to_string())
+            }
         });
     }
-    println!("{total} dead letters in {:.1} s", began.elapsed().as_secs_f32());
+    println!(
+        "{total} dead letters in {:.1} s",
+        began.elapsed().as_secs_f32()
+    );
     connection.close(PATIENCE).expect("a whole cluster closes");
     cluster.finish();
 }
@@ -85,23 +104,40 @@ fn dead_letters_outlive_their_policy_their_queue_and_a_restart_while_their_targe
     let mut cluster = Cluster::start();
     let mut client = cluster.login(2).connect();
     let channel = client.channel();
-    client.call(channel, &with(TARGET, "quorum", Table::from([("x-quorum-initial-group-size", Value::I32(1))])));
+    client.call(
+        channel,
+        &with(
+            TARGET,
+            "quorum",
+            Table::from([("x-quorum-initial-group-size", Value::I32(1))]),
+        ),
+    );
     client.call(channel, &quorum(SOURCE));
     fill(&mut client, SOURCE, &vec!["x"; COUNT as usize]);
     cluster.kill(2);
 
     let mut client = cluster.login(0).connect();
     let channel = client.channel();
-    let policy = format!(r#"{{"max-length":0,"dead-letter-exchange":"","dead-letter-routing-key":"{TARGET}"}}"#);
-    cluster.ctl(0, &["set_policy", "move", SOURCE, &policy]).expect("a majority runs");
+    let policy = format!(
+        r#"{{"max-length":0,"dead-letter-exchange":"","dead-letter-routing-key":"{TARGET}"}}"#
+    );
+    cluster
+        .ctl(0, &["set_policy", "move", SOURCE, &policy])
+        .expect("a majority runs");
     until_ready(&mut client, channel, SOURCE, 0);
-    cluster.ctl(0, &["clear_policy", "move"]).expect("a majority runs");
+    cluster
+        .ctl(0, &["clear_policy", "move"])
+        .expect("a majority runs");
     client.call(channel, &delete(SOURCE));
     client.call(channel, &with(SOURCE, "classic", Table::default()));
     fill(&mut client, SOURCE, &["of the next queue with that name"]);
-    let ended = cluster.rows(0, &["list_ended_queues"]).expect("a majority runs");
+    let ended = cluster
+        .rows(0, &["list_ended_queues"])
+        .expect("a majority runs");
     let id = ended[0]["id"].as_str().expect("it has an id");
-    cluster.ctl(0, &["quorum_status", &format!("amq.ended.{id}")]).expect("it is known by that name");
+    cluster
+        .ctl(0, &["quorum_status", &format!("amq.ended.{id}")])
+        .expect("it is known by that name");
     cluster.kill_all(&[0, 1]);
     cluster.start_all();
 
@@ -120,10 +156,21 @@ fn a_node_that_stops_in_order_hands_on_the_dead_letters_of_its_transient_queues(
     let [mut stays, mut goes] = [0, 1].map(|node| cluster.login(node).connect());
     let (channel, other) = (stays.channel(), goes.channel());
     stays.call(channel, &quorum(TARGET));
-    let arguments = Table::from([("x-dead-letter-exchange", ""), ("x-dead-letter-routing-key", TARGET)]);
-    goes.call(other, &QueueDeclare { arguments, ..exclusive(SOURCE) });
+    let arguments = Table::from([
+        ("x-dead-letter-exchange", ""),
+        ("x-dead-letter-routing-key", TARGET),
+    ]);
+    goes.call(
+        other,
+        &QueueDeclare {
+            arguments,
+            ..exclusive(SOURCE)
+        },
+    );
     fill(&mut goes, SOURCE, &vec!["x"; COUNT as usize]);
-    cluster.ctl(0, &["set_policy", "move", SOURCE, r#"{"max-length":0}"#]).expect("a majority runs");
+    cluster
+        .ctl(0, &["set_policy", "move", SOURCE, r#"{"max-length":0}"#])
+        .expect("a majority runs");
     drop(goes);
     assert!(cluster.stop(1).success());
     until_ready(&mut stays, channel, TARGET, COUNT);
@@ -137,18 +184,43 @@ fn a_node_that_stops_without_a_majority_hands_them_on_to_its_own_queues() {
     let mut cluster = Cluster::start_with(&[("WARREN_AMQP_PUBLISH_TIMEOUT_MS", "1000")]);
     let mut client = cluster.login(1).connect();
     let (channel, probe) = (client.channel(), client.channel());
-    client.call(channel, &with(TARGET, "quorum", Table::from([("x-quorum-initial-group-size", Value::I32(1))])));
-    let arguments = Table::from([("x-dead-letter-exchange", ""), ("x-dead-letter-routing-key", TARGET)]);
-    client.call(channel, &QueueDeclare { queue: SOURCE.into(), arguments, ..Default::default() });
+    client.call(
+        channel,
+        &with(
+            TARGET,
+            "quorum",
+            Table::from([("x-quorum-initial-group-size", Value::I32(1))]),
+        ),
+    );
+    let arguments = Table::from([
+        ("x-dead-letter-exchange", ""),
+        ("x-dead-letter-routing-key", TARGET),
+    ]);
+    client.call(
+        channel,
+        &QueueDeclare {
+            queue: SOURCE.into(),
+            arguments,
+            ..Default::default()
+        },
+    );
     fill(&mut client, SOURCE, &["x"]);
-    let (delivery, _) = client.get(channel, SOURCE, false).expect("it was confirmed");
+    let (delivery, _) = client
+        .get(channel, SOURCE, false)
+        .expect("it was confirmed");
     cluster.kill_in_turn(2, 0);
     client.confirm(probe);
     client.until("the node has lost its lease", |client| {
         client.publish(probe, "amq.direct", "", &Default::default(), b"");
         (!client.answered(probe).is_empty()).then_some(())
     });
-    client.send(channel, &BasicReject { delivery_tag: delivery.tag, requeue: false });
+    client.send(
+        channel,
+        &BasicReject {
+            delivery_tag: delivery.tag,
+            requeue: false,
+        },
+    );
     client.close();
     assert!(cluster.stop(1).success());
     cluster.start_all();

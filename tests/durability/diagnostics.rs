@@ -15,10 +15,17 @@ fn a_node_that_waits_to_join_answers_ping_and_logs_what_to_do() {
         assert!(is_last || cluster.stop(1).success());
     }
     for command in ["status", "check_running"] {
-        let error = cluster.ctl(1, &[command]).expect_err("the node does not serve");
+        let error = cluster
+            .ctl(1, &[command])
+            .expect_err("the node does not serve");
         assert!(error.contains("waiting to join"), "{error}");
     }
-    await_some("the advice", PATIENCE, || cluster.log(1).find("remove cluster.join").ok_or_else(String::new));
+    await_some("the advice", PATIENCE, || {
+        cluster
+            .log(1)
+            .find("remove cluster.join")
+            .ok_or_else(String::new)
+    });
     cluster.start_node(0);
     cluster.await_ready(1);
     cluster.has_members(&[0, 1]);
@@ -30,11 +37,20 @@ fn a_report_has_no_passwords() {
     let mut cluster = Cluster::prepare(&[]);
     cluster.start_single();
     let ctl = |arguments: &[&str]| cluster.ctl(0, arguments).expect("it is legal");
-    let upstream = r#"{"uri":["amqp://fern:hunter2@one.invalid","amqp://two.invalid?password=hunter2"]}"#;
+    let upstream =
+        r#"{"uri":["amqp://fern:hunter2@one.invalid","amqp://two.invalid?password=hunter2"]}"#;
     ctl(&["set_parameter", "federation-upstream", "far", upstream]);
-    ctl(&["set_global_parameter", "hook", r#""https:\/\/fern:hunter2@three.invalid""#]);
+    ctl(&[
+        "set_global_parameter",
+        "hook",
+        r#""https:\/\/fern:hunter2@three.invalid""#,
+    ]);
     let report = ctl(&["report"]);
-    assert_eq!((report.matches(".invalid").count(), report.find("hunter2")), (3, None), "{report}");
+    assert_eq!(
+        (report.matches(".invalid").count(), report.find("hunter2")),
+        (3, None),
+        "{report}"
+    );
     cluster.finish();
 }
 
@@ -42,13 +58,23 @@ fn a_report_has_no_passwords() {
 fn stream_status_has_offsets_and_readers() {
     let mut cluster = Cluster::prepare(&[]);
     cluster.start_single();
-    let declare = ["declare_queue", "audit", "--user", "guest", "--arguments", r#"{"x-queue-type":"stream"}"#];
+    let declare = [
+        "declare_queue",
+        "audit",
+        "--user",
+        "guest",
+        "--arguments",
+        r#"{"x-queue-type":"stream"}"#,
+    ];
     cluster.ctl(0, &declare).expect("it is legal");
     let shows = |expected: [i64; 4]| {
         await_some("the stream's numbers", PATIENCE, || {
             let row = cluster.rows(0, &["stream_status", "audit"])?.remove(0);
-            let shown = ["first_offset", "offset", "committed_offset", "readers"].map(|name| row[name].as_i64());
-            (shown == expected.map(Some)).then_some(()).ok_or_else(|| row.to_string())
+            let shown = ["first_offset", "offset", "committed_offset", "readers"]
+                .map(|name| row[name].as_i64());
+            (shown == expected.map(Some))
+                .then_some(())
+                .ok_or_else(|| row.to_string())
         });
     };
     shows([0, -1, -1, 0]);

@@ -24,13 +24,22 @@ fn start() -> Cluster {
 /// The sum of the series whose names begin with `name`, on these nodes.
 fn metric(cluster: &Cluster, nodes: &[usize], name: &str) -> u64 {
     let of_node = |node: &usize| {
-        let (mut socket, mut text) =
-            (TcpStream::connect(metrics_address(cluster, *node)).expect("it listens"), String::new());
-        socket.write_all(b"GET /metrics HTTP/1.0\r\nhost: a\r\n\r\n").expect("the node reads");
+        let (mut socket, mut text) = (
+            TcpStream::connect(metrics_address(cluster, *node)).expect("it listens"),
+            String::new(),
+        );
+        socket
+            .write_all(b"GET /metrics HTTP/1.0\r\nhost: a\r\n\r\n")
+            .expect("the node reads");
         socket.read_to_string(&mut text).expect("the node answers");
-        let values =
-            text.lines().filter(|line| line.starts_with(name)).map(|line| line.rsplit(' ').next()?.parse::<u64>().ok());
-        values.reduce(|sum, value| Some(sum? + value?)).flatten().unwrap_or_else(|| panic!("no {name} in {text}"))
+        let values = text
+            .lines()
+            .filter(|line| line.starts_with(name))
+            .map(|line| line.rsplit(' ').next()?.parse::<u64>().ok());
+        values
+            .reduce(|sum, value| Some(sum? + value?))
+            .flatten()
+            .unwrap_or_else(|| panic!("no {name} in {text}"))
     };
     nodes.iter().map(of_node).sum()
 }
@@ -38,9 +47,17 @@ fn metric(cluster: &Cluster, nodes: &[usize], name: &str) -> u64 {
 #[track_caller]
 fn await_dormant(cluster: &Cluster, nodes: &[usize], queues: usize) {
     await_some("all queues are dormant", PATIENCE, || {
-        let counts = ["warren_replicas", "warren_awake_replicas", "warren_sweep_backlog"]
-            .map(|name| metric(cluster, nodes, name));
-        if counts == [(queues * nodes.len()) as u64, 0, 0] { Ok(()) } else { Err(format!("{counts:?}")) }
+        let counts = [
+            "warren_replicas",
+            "warren_awake_replicas",
+            "warren_sweep_backlog",
+        ]
+        .map(|name| metric(cluster, nodes, name));
+        if counts == [(queues * nodes.len()) as u64, 0, 0] {
+            Ok(())
+        } else {
+            Err(format!("{counts:?}"))
+        }
     });
 }
 
@@ -53,8 +70,19 @@ fn await_listed(cluster: &Cluster, node: usize) {
         &json!({"/queue_totals/messages": QUEUES, "/queue_totals/queues_not_counted": 0}),
     );
     await_some("all queues are listed", PATIENCE, || {
-        let rows = cluster.rows(node, &["list_queues", "name", "state", "messages", "head_message_timestamp"])?;
-        let wrong = rows.iter().find(|row| row["state"] != "running" || row["messages"] != 1);
+        let rows = cluster.rows(
+            node,
+            &[
+                "list_queues",
+                "name",
+                "state",
+                "messages",
+                "head_message_timestamp",
+            ],
+        )?;
+        let wrong = rows
+            .iter()
+            .find(|row| row["state"] != "running" || row["messages"] != 1);
         wrong.map_or(Ok(()), |row| Err(row.to_string()))
     });
 }
@@ -70,13 +98,25 @@ fn wipe(cluster: &mut Cluster, node: usize) {
 fn failures_and_listings_wake_no_queue_and_an_empty_disk_gets_them_all() {
     let mut cluster = start();
     let mut client = cluster.login(0).connect();
-    let (channel, names) = (client.channel(), Vec::from_iter((0..QUEUES).map(|at| format!("idle-{at}"))));
+    let (channel, names) = (
+        client.channel(),
+        Vec::from_iter((0..QUEUES).map(|at| format!("idle-{at}"))),
+    );
     for name in &names {
         client.call(channel, &durable(name));
-        client.call(channel, &warren_tests::amqp::shorthand::bind(name, "amq.fanout", ""));
+        client.call(
+            channel,
+            &warren_tests::amqp::shorthand::bind(name, "amq.fanout", ""),
+        );
     }
     client.confirm(channel);
-    client.publish(channel, "amq.fanout", "", &warren_tests::amqp::wire::Properties::persistent(), b"all");
+    client.publish(
+        channel,
+        "amq.fanout",
+        "",
+        &warren_tests::amqp::wire::Properties::persistent(),
+        b"all",
+    );
     client.confirmed(channel);
     client.close();
     await_dormant(&cluster, &[0, 1, 2], QUEUES);
@@ -86,31 +126,53 @@ fn failures_and_listings_wake_no_queue_and_an_empty_disk_gets_them_all() {
 
     cluster.kill(0);
     await_listed(&cluster, 1);
-    assert!(cluster.ctl(1, &["check_if_node_is_quorum_critical"]).is_err(), "two nodes are left");
+    assert!(
+        cluster
+            .ctl(1, &["check_if_node_is_quorum_critical"])
+            .is_err(),
+        "two nodes are left"
+    );
     spawn(&mut cluster, 0);
     cluster.await_ready(0);
     await_dormant(&cluster, &[0, 1, 2], QUEUES);
     await_listed(&cluster, 0);
-    assert_eq!(cluster.ctl(1, &["check_if_node_is_quorum_critical"]).map(drop), Ok(()));
+    assert_eq!(
+        cluster
+            .ctl(1, &["check_if_node_is_quorum_critical"])
+            .map(drop),
+        Ok(())
+    );
     assert_eq!(woken(&cluster), before);
 
     // An empty replica of a queue that has moved does not know the members.
     for command in ["delete_member", "add_member"] {
-        cluster.ctl(0, &[command, &names[0], &name(2)]).expect("all nodes run");
+        cluster
+            .ctl(0, &[command, &names[0], &name(2)])
+            .expect("all nodes run");
     }
     // In the end, no disk is left that has got the messages from the client.
     for node in 0..NODES {
         await_dormant(&cluster, &[0, 1, 2], QUEUES);
         wipe(&mut cluster, node);
-        cluster.ctl(node, &["await_redundancy"]).expect("the sweep ends");
+        cluster
+            .ctl(node, &["await_redundancy"])
+            .expect("the sweep ends");
         assert_eq!(
-            cluster.ctl(node, &["check_if_new_quorum_queue_replicas_have_finished_initial_sync"]).map(drop),
+            cluster
+                .ctl(
+                    node,
+                    &["check_if_new_quorum_queue_replicas_have_finished_initial_sync"]
+                )
+                .map(drop),
             Ok(())
         );
     }
     let mut client = cluster.login(1).connect();
     let channel = client.channel();
-    names.iter().step_by(10).for_each(|name| assert_eq!(drain(&mut client, channel, name), ["all"]));
+    names
+        .iter()
+        .step_by(10)
+        .for_each(|name| assert_eq!(drain(&mut client, channel, name), ["all"]));
     cluster.finish();
 }
 
@@ -120,13 +182,22 @@ fn a_queue_wakes_for_a_dead_consumer_a_waiting_one_a_policy_and_an_operator() {
     let [mut dying, mut living] = [0, 1].map(|node| cluster.login(node).connect());
     let channel = dying.channel();
     assert_eq!(living.channel(), channel);
-    let to_dead =
-        Table::from([("x-dead-letter-exchange", Value::from("")), ("x-dead-letter-routing-key", Value::from("dead"))]);
-    for queue in [durable("held"), durable("awaited"), durable("seen"), durable("dead"), with("old", "quorum", to_dead)]
-    {
+    let to_dead = Table::from([
+        ("x-dead-letter-exchange", Value::from("")),
+        ("x-dead-letter-routing-key", Value::from("dead")),
+    ]);
+    for queue in [
+        durable("held"),
+        durable("awaited"),
+        durable("seen"),
+        durable("dead"),
+        with("old", "quorum", to_dead),
+    ] {
         dying.call(channel, &queue);
     }
-    ["held", "seen", "old"].into_iter().for_each(|queue| fill(&mut dying, queue, &[queue]));
+    ["held", "seen", "old"]
+        .into_iter()
+        .for_each(|queue| fill(&mut dying, queue, &[queue]));
     dying.call(channel, &consume("held", "first"));
     assert_eq!(dying.delivery(channel).text(), "held");
     living.call(channel, &consume("held", "second"));
@@ -138,12 +209,26 @@ fn a_queue_wakes_for_a_dead_consumer_a_waiting_one_a_policy_and_an_operator() {
     assert_eq!(next(&mut living), "held");
     fill(&mut cluster.login(2).connect(), "awaited", &["late"]);
     assert_eq!(next(&mut living), "late");
-    await_fields(&cluster, 2, "warren/queues/%2F/seen/messages", &json!({"/scanned": 1}));
+    await_fields(
+        &cluster,
+        2,
+        "warren/queues/%2F/seen/messages",
+        &json!({"/scanned": 1}),
+    );
 
     // The queue falls dormant again before its message expires.
-    cluster.ctl(1, &["set_policy", "ttl", "^old$", r#"{"message-ttl": 8000}"#]).expect("two nodes are a majority");
+    cluster
+        .ctl(
+            1,
+            &["set_policy", "ttl", "^old$", r#"{"message-ttl": 8000}"#],
+        )
+        .expect("two nodes are a majority");
     fill(&mut living, "old", &["new"]);
-    living.until("a dead letter", |client| client.get(channel, "dead", true).filter(|(got, _)| got.text() == "new"));
+    living.until("a dead letter", |client| {
+        client
+            .get(channel, "dead", true)
+            .filter(|(got, _)| got.text() == "new")
+    });
     until_ready(&mut living, channel, "dead", 0);
     cluster.finish();
 }

@@ -57,12 +57,18 @@ fn row(output: &str, name: &str) -> u64 {
 #[track_caller]
 pub(crate) fn assert_good(cluster: &Scripted, output: &str) {
     assert!(row(output, "confirmed") > 0, "{output}");
-    assert!(row(output, "delivered") >= row(output, "confirmed"), "{output}");
+    assert!(
+        row(output, "delivered") >= row(output, "confirmed"),
+        "{output}"
+    );
     for name in ["lost", "delivered twice without the flag", "out of order"] {
         assert_eq!(row(output, name), 0, "{output}");
     }
     let status = cluster.run(&["status"]);
-    assert!(!status.contains(": down") && !status.contains("frozen"), "{status}");
+    assert!(
+        !status.contains(": down") && !status.contains("frozen"),
+        "{status}"
+    );
     let queues = cluster.run(&["ctl", "-q", "list_queues", "name"]);
     assert!(!queues.contains("drill"), "{queues}");
 }
@@ -72,7 +78,10 @@ fn a_drill_loses_nothing_and_cleans_up_also_when_it_is_interrupted() {
     let cluster = Scripted::start(3);
     for protocol in ["amqp", "amqp10", "groups"] {
         let output = cluster.run(&["drill", "1", protocol]);
-        assert!(output.contains("node 1 killed") && output.contains("reconnected"), "{output}");
+        assert!(
+            output.contains("node 1 killed") && output.contains("reconnected"),
+            "{output}"
+        );
         assert_good(&cluster, &output);
     }
 
@@ -83,7 +92,10 @@ fn a_drill_loses_nothing_and_cleans_up_also_when_it_is_interrupted() {
         status.contains("State:\tT").then_some(()).ok_or(status)
     });
     let (status, output) = drill.end("INT");
-    assert!(status == Some(0) && output.contains("node 2 frozen"), "{output}");
+    assert!(
+        status == Some(0) && output.contains("node 2 frozen"),
+        "{output}"
+    );
     assert_good(&cluster, &output);
 }
 
@@ -92,7 +104,9 @@ fn a_lone_node_grows_to_six_in_three_zones_and_loses_nothing_with_a_zone_or_a_re
     let cluster = Scripted::prepare(1);
     let run = |arguments: &[&str]| {
         let mut command = cluster.command(&script());
-        command.env("WARREN_ZONES", "3").env("WARREN_DRILL_RATE", "300");
+        command
+            .env("WARREN_ZONES", "3")
+            .env("WARREN_DRILL_RATE", "300");
         command
             .env("WARREN_CLUSTER_RECONCILE_DELAY_MS", "0")
             .args(arguments)
@@ -102,9 +116,16 @@ fn a_lone_node_grows_to_six_in_three_zones_and_loses_nothing_with_a_zone_or_a_re
     };
     assert!(run(&["up"]).status.success());
     let drill = run(&["drill", "growth"]);
-    let [output, errors] = [&drill.stdout, &drill.stderr].map(|bytes| String::from_utf8_lossy(bytes));
-    assert!(drill.status.success() && output.contains("zone3 killed"), "{output}{errors}");
-    assert!(row(&output, "confirmed") > 0 && row(&output, "lost") == 0, "{output}");
+    let [output, errors] =
+        [&drill.stdout, &drill.stderr].map(|bytes| String::from_utf8_lossy(bytes));
+    assert!(
+        drill.status.success() && output.contains("zone3 killed"),
+        "{output}{errors}"
+    );
+    assert!(
+        row(&output, "confirmed") > 0 && row(&output, "lost") == 0,
+        "{output}"
+    );
 }
 
 #[test]
@@ -112,14 +133,20 @@ fn the_check_fails_when_a_message_is_lost() {
     let cluster = Cluster::start();
     let mut check = Running::start(
         own(warren())
-            .args("perf --check --rate 200 --seconds 600 --stall 10 --fault nothing true true --uri".split(' '))
+            .args(
+                "perf --check --rate 200 --seconds 600 --stall 10 --fault nothing true true --uri"
+                    .split(' '),
+            )
             .arg(format!("amqp://{}", cluster.address(0))),
     );
     assert!(!check.next_line().is_empty(), "its clients work");
 
-    // A consumer that the check does not know takes one message for good. The next one goes back to the queue.
+    // A consumer that the check does not know takes one message for good. The next one goes back to
+    // the queue.
     let mut thief = Connection::open(&cluster.address(1), PATIENCE).expect("the cluster serves");
-    thief.consume("perf-1", 1, PATIENCE).expect("the check has declared it");
+    thief
+        .consume("perf-1", 1, PATIENCE)
+        .expect("the check has declared it");
     let Ok(Some(Event::Delivered(delivery))) = thief.next(PATIENCE) else {
         panic!("a second consumer gets a share of the messages")
     };

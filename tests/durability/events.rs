@@ -1,12 +1,16 @@
-//! The event exchange: what each action publishes, and the ends of connections when nodes die or drop events.
+//! The event exchange: what each action publishes, and the ends of connections when nodes die or
+//! drop events.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use warren_tests::amqp::method::{
-    BasicCancel, BasicConsume, ChannelClose, ChannelOpen, ExchangeDeclare, ExchangeDelete, QueuePurge,
+    BasicCancel, BasicConsume, ChannelClose, ChannelOpen, ExchangeDeclare, ExchangeDelete,
+    QueuePurge,
 };
-use warren_tests::amqp::shorthand::{bind, consume, delete, durable, exchange, exclusive, unbind, with};
+use warren_tests::amqp::shorthand::{
+    bind, consume, delete, durable, exchange, exclusive, unbind, with,
+};
 use warren_tests::amqp::wire::{Table, Value};
 use warren_tests::amqp::{Client, Login, PATIENCE, plain};
 use warren_tests::cluster::{Cluster, NODES, await_some, name};
@@ -32,7 +36,11 @@ fn text(value: &Value) -> String {
         Value::Bool(truth) => truth.to_string(),
         Value::I64(number) => number.to_string(),
         Value::Array(items) => items.iter().map(text).collect::<Vec<_>>().join(";"),
-        Value::Table(table) => table.0.iter().map(|(name, value)| format!("{name}:{};", text(value))).collect(),
+        Value::Table(table) => table
+            .0
+            .iter()
+            .map(|(name, value)| format!("{name}:{};", text(value)))
+            .collect(),
         other => format!("{other:?}"),
     }
 }
@@ -42,17 +50,25 @@ impl Subscriber {
         let mut client = login.connect();
         let channel = client.channel();
         client.call(channel, &durable("events"));
-        keys.iter().for_each(|key| _ = client.call(channel, &bind("events", EXCHANGE, key)));
-        Self { client, channel, unexpected: Vec::new() }
+        keys.iter()
+            .for_each(|key| _ = client.call(channel, &bind("events", EXCHANGE, key)));
+        Self {
+            client,
+            channel,
+            unexpected: Vec::new(),
+        }
     }
 
-    /// Waits for an event for each line, in any order. A line has the key, and then headers as `name=value`; `by` is short for
-    /// `user_who_performed_action`.
+    /// Waits for an event for each line, in any order. A line has the key, and then headers as
+    /// `name=value`; `by` is short for `user_who_performed_action`.
     #[track_caller]
     fn await_all(&mut self, lines: &str) {
-        for line in
-            lines.lines().map(|line| format!("key={}", line.trim().replace(" by=", " user_who_performed_action=")))
-        {
+        for line in lines.lines().map(|line| {
+            format!(
+                "key={}",
+                line.trim().replace(" by=", " user_who_performed_action=")
+            )
+        }) {
             let is_meant = |event: &Event| {
                 let mut fields = line.split(' ').filter_map(|field| field.split_once('='));
                 fields.all(|(name, value)| event.get(name).map_or("", String::as_str) == value)
@@ -60,10 +76,20 @@ impl Subscriber {
             await_some(&line, PATIENCE, || {
                 while let Some((got, _)) = self.client.get(self.channel, "events", true) {
                     let headers = got.content.properties().headers.unwrap_or_default().0;
-                    let fields = headers.iter().map(|(name, value)| (name.clone(), text(value)));
-                    self.unexpected.push(fields.chain([("key".to_owned(), got.routing_key)]).collect());
+                    let fields = headers
+                        .iter()
+                        .map(|(name, value)| (name.clone(), text(value)));
+                    self.unexpected.push(
+                        fields
+                            .chain([("key".to_owned(), got.routing_key)])
+                            .collect(),
+                    );
                 }
-                let at = self.unexpected.iter().position(is_meant).ok_or_else(|| format!("{:#?}", self.unexpected))?;
+                let at = self
+                    .unexpected
+                    .iter()
+                    .position(is_meant)
+                    .ok_or_else(|| format!("{:#?}", self.unexpected))?;
                 Ok(self.unexpected.remove(at))
             });
         }
@@ -74,7 +100,11 @@ impl Subscriber {
     fn expect(&mut self, lines: &str) {
         self.await_all(lines);
         // What nodes notice by themselves depends on the time.
-        self.unexpected.retain(|event| !["node.", "warren.", "shovel."].iter().any(|it| event["key"].starts_with(it)));
+        self.unexpected.retain(|event| {
+            !["node.", "warren.", "shovel."]
+                .iter()
+                .any(|it| event["key"].starts_with(it))
+        });
         assert!(self.unexpected.is_empty(), "{:#?}", self.unexpected);
     }
 }
@@ -101,11 +131,17 @@ fn start() -> Cluster {
 }
 
 fn ctl(cluster: &Cluster, node: usize, command: &str) {
-    cluster.ctl(node, &Vec::from_iter(command.split(' '))).unwrap_or_else(|error| panic!("{command}: {error}"));
+    cluster
+        .ctl(node, &Vec::from_iter(command.split(' ')))
+        .unwrap_or_else(|error| panic!("{command}: {error}"));
 }
 
 fn connect(cluster: &Cluster, node: usize, name: &str) -> Client {
-    Login { properties: Table::from([("connection_name", name)]), ..cluster.login(node) }.connect()
+    Login {
+        properties: Table::from([("connection_name", name)]),
+        ..cluster.login(node)
+    }
+    .connect()
 }
 
 #[test]
@@ -113,33 +149,64 @@ fn each_action_is_published_once_with_its_user() {
     let cluster = start();
     let mut events = Subscriber::new(&cluster.login(0), &["#"]);
     events.expect(
-        "binding.created source_name=amq.rabbitmq.event destination_name=events routing_key=# vhost=/ by=guest",
+        "binding.created source_name=amq.rabbitmq.event destination_name=events routing_key=# \
+         vhost=/ by=guest",
     );
     for (command, expected) in [
         ("add_user u p", "user.created name=u by=rmq-cli"),
         ("set_user_tags u a b", "user.tags.set name=u tags=a;b"),
         ("clear_password u", "user.password.cleared name=u"),
-        ("change_password u q", "user.password.changed name=u password="),
-        (r#"set_user_limits u {"max-channels":9}"#, "user.limits.set username=u max-channels=9"),
-        ("set_permissions u .* .+ ^", "permission.created user=u vhost=/ configure=.* write=.+ read=^"),
-        ("set_topic_permissions u amq.topic a b", "topic.permission.created user=u exchange=amq.topic write=a read=b"),
-        (r#"set_vhost_limits {"max-queues":9}"#, "vhost.limits.set vhost=/ max-queues=9"),
+        (
+            "change_password u q",
+            "user.password.changed name=u password=",
+        ),
+        (
+            r#"set_user_limits u {"max-channels":9}"#,
+            "user.limits.set username=u max-channels=9",
+        ),
+        (
+            "set_permissions u .* .+ ^",
+            "permission.created user=u vhost=/ configure=.* write=.+ read=^",
+        ),
+        (
+            "set_topic_permissions u amq.topic a b",
+            "topic.permission.created user=u exchange=amq.topic write=a read=b",
+        ),
+        (
+            r#"set_vhost_limits {"max-queues":9}"#,
+            "vhost.limits.set vhost=/ max-queues=9",
+        ),
         ("clear_vhost_limits", "vhost.limits.cleared vhost=/"),
-        ("set_global_parameter g 1", "parameter.set component=global name=g value=1 vhost="),
+        (
+            "set_global_parameter g 1",
+            "parameter.set component=global name=g value=1 vhost=",
+        ),
         (
             r#"set_parameter federation-upstream up {"uri":"amqp://u:secret@host"}"#,
             "parameter.set component=federation-upstream name=up value=uri:amqp://host;",
         ),
-        ("clear_parameter federation-upstream up", "parameter.cleared component=federation-upstream name=up"),
+        (
+            "clear_parameter federation-upstream up",
+            "parameter.cleared component=federation-upstream name=up",
+        ),
     ] {
         ctl(&cluster, 1, command);
         events.expect(expected);
     }
 
-    Login { response: plain("u", "wrong"), ..cluster.login(2) }.refused();
+    Login {
+        response: plain("u", "wrong"),
+        ..cluster.login(2)
+    }
+    .refused();
     events.expect("user.authentication.failure name=u auth_mechanism=PLAIN peer_host={127,0,0,1} protocol={0,9,1}");
     let properties = Table::from([("connection_name", "mine")]);
-    let mut client = Login { response: plain("u", "q"), properties, ..cluster.login(2) }.connect();
+    let mut client = Login {
+        response: plain("u", "q"),
+        properties,
+        ..cluster.login(2)
+    }
+    .connect();
     let channel = client.channel();
     client.call(channel, &with("q", "quorum", Table::default()));
     client.call(channel, &exclusive("own"));
@@ -160,9 +227,14 @@ fn each_action_is_published_once_with_its_user() {
         binding.created destination_name=own
         consumer.created queue=own consumer_tag=tag ack_required=true by=u"#,
     );
-    ctl(&cluster, 1, r#"set_policy p ^q$ {"dead-letter-exchange":"e"}"#);
+    ctl(
+        &cluster,
+        1,
+        r#"set_policy p ^q$ {"dead-letter-exchange":"e"}"#,
+    );
     events.expect(
-        "policy.set name=p pattern=^q$ apply-to=all\nqueue.policy.updated name=q definition=dead-letter-exchange:e;",
+        "policy.set name=p pattern=^q$ apply-to=all\n\
+         queue.policy.updated name=q definition=dead-letter-exchange:e;",
     );
     ctl(&cluster, 1, "clear_policy p");
     events.expect("policy.cleared name=p by=rmq-cli\nqueue.policy.cleared name=q");
@@ -177,17 +249,39 @@ fn each_action_is_published_once_with_its_user() {
     );
     // An exchange that goes with its last binding, and one that takes its binding along.
     let (client, channel) = (&mut events.client, events.channel);
-    client.call(channel, &ExchangeDeclare { auto_delete: true, ..exchange("brief", "topic") });
-    ["brief", "e"].iter().for_each(|source| _ = client.call(channel, &bind("events", source, "")));
+    client.call(
+        channel,
+        &ExchangeDeclare {
+            auto_delete: true,
+            ..exchange("brief", "topic")
+        },
+    );
+    ["brief", "e"]
+        .iter()
+        .for_each(|source| _ = client.call(channel, &bind("events", source, "")));
     client.call(channel, &unbind("events", "brief", ""));
-    client.call(channel, &ExchangeDelete { exchange: "e".into(), ..Default::default() });
-    events.expect(&format!("exchange.created{}", "\nbinding.created\nbinding.deleted\nexchange.deleted".repeat(2)));
+    client.call(
+        channel,
+        &ExchangeDelete {
+            exchange: "e".into(),
+            ..Default::default()
+        },
+    );
+    events.expect(&format!(
+        "exchange.created{}",
+        "\nbinding.created\nbinding.deleted\nexchange.deleted".repeat(2)
+    ));
     ctl(&cluster, 2, "delete_user u");
-    events.expect("permission.deleted user=u\ntopic.permission.deleted user=u\nuser.deleted name=u");
+    events
+        .expect("permission.deleted user=u\ntopic.permission.deleted user=u\nuser.deleted name=u");
 
     drop(stomp::Client::connect(&cluster.stomp_address(1), "/"));
     events.expect(
-        "user.authentication.success\nconnection.created protocol={'STOMP',{1,2}}\nchannel.created\nchannel.closed\nconnection.closed",
+        "user.authentication.success\n\
+         connection.created protocol={'STOMP',{1,2}}\n\
+         channel.created\n\
+         channel.closed\n\
+         connection.closed",
     );
     ctl(&cluster, 0, "add_vhost v");
     ctl(
@@ -196,9 +290,18 @@ fn each_action_is_published_once_with_its_user() {
         r#"set_parameter -p v shovel s {"src-uri":"amqp:///v","src-queue":"a","dest-uri":"amqp:///v","dest-queue":"b"}"#,
     );
     events.await_all("vhost.created name=v\nshovel.worker.status vhost=v name=s status=running");
-    ctl(&cluster, 0, r#"set_parameter -p v federation-upstream up {"uri":"amqp:///v","queue":"b"}"#);
-    ctl(&cluster, 0, r#"set_policy -p v f ^a$ {"federation-upstream":"up"}"#);
-    events.await_all("federation.link.status vhost=v upstream=up type=queue queue=a status=running");
+    ctl(
+        &cluster,
+        0,
+        r#"set_parameter -p v federation-upstream up {"uri":"amqp:///v","queue":"b"}"#,
+    );
+    ctl(
+        &cluster,
+        0,
+        r#"set_policy -p v f ^a$ {"federation-upstream":"up"}"#,
+    );
+    events
+        .await_all("federation.link.status vhost=v upstream=up type=queue queue=a status=running");
     ctl(&cluster, 0, "delete_vhost v");
     events.await_all(
         "vhost.deleted name=v\nqueue.deleted vhost=v name=a by=rmq-cli\nshovel.worker.removed name=s status=
@@ -212,7 +315,8 @@ fn the_connections_of_dead_nodes_are_reported_as_closed() {
     let mut cluster = start();
     let _early = connect(&cluster, 2, "early");
     let mut events = Subscriber::new(&cluster.login(0), &["connection.*", "node.*"]);
-    let _clients = [(0, "first"), (1, "stopped"), (2, "killed")].map(|(node, name)| connect(&cluster, node, name));
+    let _clients = [(0, "first"), (1, "stopped"), (2, "killed")]
+        .map(|(node, name)| connect(&cluster, node, name));
     events.expect(&"connection.created\n".repeat(3));
     await_tracked(&cluster, 5);
     cluster.kill(2);
@@ -246,10 +350,24 @@ fn a_new_leader_is_reported_once_its_queue_is_no_longer_new() {
     let (event, _) = await_some("a new leader is reported", 2 * PATIENCE, || {
         leader = (leader + 1) % NODES;
         cluster.ctl(0, &["transfer_leadership", "events", &name(leader)])?;
-        events.client.get(events.channel, "events", true).ok_or_else(String::new)
+        events
+            .client
+            .get(events.channel, "events", true)
+            .ok_or_else(String::new)
     });
-    assert!(declared.elapsed() > Duration::from_secs(9), "after {:?}", declared.elapsed());
-    let headers = format!("{:?}", event.content.properties().headers.map(|headers| text(&Value::Table(headers))));
+    assert!(
+        declared.elapsed() > Duration::from_secs(9),
+        "after {:?}",
+        declared.elapsed()
+    );
+    let headers = format!(
+        "{:?}",
+        event
+            .content
+            .properties()
+            .headers
+            .map(|headers| text(&Value::Table(headers)))
+    );
     assert!(headers.contains("now leads queue 'events'"), "{headers}");
     cluster.finish();
 }
@@ -265,7 +383,12 @@ fn changes_of_the_members_are_published_and_a_request_over_http_names_its_user()
     cluster.start_node(NODES);
     let node = name(NODES);
     events.expect(&format!("node.added node={node}"));
-    let answer = ask(&cluster.tls_address(NODES), "PUT /api/vhosts/v", &format!("host: localhost\r\n{GUEST}"), "");
+    let answer = ask(
+        &cluster.tls_address(NODES),
+        "PUT /api/vhosts/v",
+        &format!("host: localhost\r\n{GUEST}"),
+        "",
+    );
     assert!(answer.starts_with("HTTP/1.1 201"), "{answer}");
     events.expect("vhost.created name=v by=guest");
     for (command, key) in [("drain", "draining"), ("revive", "revived")] {
@@ -273,14 +396,21 @@ fn changes_of_the_members_are_published_and_a_request_over_http_names_its_user()
         events.expect(&format!("maintenance.{key} node={node}"));
     }
     assert!(cluster.stop(NODES).success());
-    await_some("it can be forgotten", PATIENCE, || cluster.ctl_within(0, 40, &["forget_cluster_node", &node]));
+    await_some("it can be forgotten", PATIENCE, || {
+        cluster.ctl_within(0, 40, &["forget_cluster_node", &node])
+    });
     events.expect(&format!("node.deleted node={node} by=rmq-cli"));
     cluster.finish();
 }
 
 fn await_tracked(cluster: &Cluster, count: usize) {
     let line = format!("\nwarren_tracked_connections {count}\n");
-    await_some(&line, PATIENCE, || metrics(cluster).contains(&line).then_some(()).ok_or_else(String::new));
+    await_some(&line, PATIENCE, || {
+        metrics(cluster)
+            .contains(&line)
+            .then_some(())
+            .ok_or_else(String::new)
+    });
 }
 
 fn metrics(cluster: &Cluster) -> String {
@@ -290,7 +420,10 @@ fn metrics(cluster: &Cluster) -> String {
 #[test]
 fn during_an_alarm_events_wait_and_no_end_of_a_connection_is_lost() {
     let cluster = start();
-    let mut events = Subscriber::new(&cluster.login(1), &["connection.*", "alarm.*", "consumer.created"]);
+    let mut events = Subscriber::new(
+        &cluster.login(1),
+        &["connection.*", "alarm.*", "consumer.created"],
+    );
     let mut client = connect(&cluster, 0, "flood");
     events.expect("connection.created");
     let channel = client.channel();
@@ -301,8 +434,20 @@ fn during_an_alarm_events_wait_and_no_end_of_a_connection_is_lost() {
     for (count, len) in [(2_000, 7_000), (30, 0)] {
         let arguments = Table::from([("padding", "x".repeat(len).as_str())]);
         for _ in 0..count {
-            client.call(channel, &BasicConsume { arguments: arguments.clone(), ..consume("own", "tag") });
-            client.call(channel, &BasicCancel { consumer_tag: "tag".into(), ..Default::default() });
+            client.call(
+                channel,
+                &BasicConsume {
+                    arguments: arguments.clone(),
+                    ..consume("own", "tag")
+                },
+            );
+            client.call(
+                channel,
+                &BasicCancel {
+                    consumer_tag: "tag".into(),
+                    ..Default::default()
+                },
+            );
         }
     }
     client.close();
@@ -311,7 +456,9 @@ fn during_an_alarm_events_wait_and_no_end_of_a_connection_is_lost() {
     assert!(events.client.get(events.channel, "events", true).is_none());
     ctl(&cluster, 0, "set_disk_free_limit 1MB");
     events.await_all(
-        "alarm.cleared source=disk\nconsumer.created\nconnection.closed user_provided_name=flood timeout= node_down=",
+        "alarm.cleared source=disk\n\
+         consumer.created\n\
+         connection.closed user_provided_name=flood timeout= node_down=",
     );
     // The subscriber's connection, and the one whose start was dropped.
     await_tracked(&cluster, 2);
@@ -329,7 +476,14 @@ fn a_queue_that_is_down_holds_up_no_other_and_gets_events_again_when_it_is_back(
     let mut events = Subscriber::new(&cluster.login(0), &["user.created"]);
     let mut client = cluster.login(2).connect();
     let channel = client.channel();
-    client.call(channel, &with("lone", "quorum", Table::from([("x-quorum-initial-group-size", 1)])));
+    client.call(
+        channel,
+        &with(
+            "lone",
+            "quorum",
+            Table::from([("x-quorum-initial-group-size", 1)]),
+        ),
+    );
     client.call(channel, &bind("lone", EXCHANGE, "channel.*"));
     assert_eq!(cluster.leader(0, "lone"), 2);
     cluster.kill(2);
@@ -345,10 +499,19 @@ fn a_queue_that_is_down_holds_up_no_other_and_gets_events_again_when_it_is_back(
     let channel = events.channel;
     await_some("the queue gets events", PATIENCE, || {
         let mut client = cluster.login(0).connect();
-        events.client.call(channel, &QueuePurge { queue: "lone".into(), ..Default::default() });
+        events.client.call(
+            channel,
+            &QueuePurge {
+                queue: "lone".into(),
+                ..Default::default()
+            },
+        );
         client.channel();
         client.close();
-        events.client.get(channel, "lone", true).ok_or_else(String::new)
+        events
+            .client
+            .get(channel, "lone", true)
+            .ok_or_else(String::new)
     });
     cluster.finish();
 }
@@ -367,12 +530,28 @@ fn the_exchange_is_where_the_options_say_and_definitions_can_bind_to_it() {
     });
     std::fs::write(&definitions, document.to_string()).expect("the directory can be written");
     cluster.configure(0, "definitions", &format!("path = {definitions:?}"));
-    cluster.configure(0, "events", "enabled = true\nvhost = \"audit\"\nprotocol = \"amqp_1_0\"");
+    cluster.configure(
+        0,
+        "events",
+        "enabled = true\nvhost = \"audit\"\nprotocol = \"amqp_1_0\"",
+    );
     cluster.start_node(0);
     ctl(&cluster, 0, "add_user u p");
-    let mut events = Subscriber::new(&Login { vhost: "audit".into(), ..cluster.login(0) }, &[]);
+    let mut events = Subscriber::new(
+        &Login {
+            vhost: "audit".into(),
+            ..cluster.login(0)
+        },
+        &[],
+    );
     events.expect("user.created x-opt-name=u x-opt-user-who-performed-action=rmq-cli name=");
-    events.client.publish(events.channel, EXCHANGE, "user.created", &Default::default(), b"forged");
+    events.client.publish(
+        events.channel,
+        EXCHANGE,
+        "user.created",
+        &Default::default(),
+        b"forged",
+    );
     assert_eq!(events.client.closed(events.channel).code, 403);
     cluster.finish();
 }

@@ -1,5 +1,5 @@
-//! For each queue feature, the leader is killed while an action such as an expiry is pending. The action must still
-//! happen, exactly once and not early.
+//! For each queue feature, the leader is killed while an action such as an expiry is pending. The
+//! action must still happen, exactly once and not early.
 
 use std::time::{Duration, Instant};
 
@@ -21,7 +21,8 @@ struct World {
     client: Client,
 }
 
-/// Asserts that the pending action did not happen early. Allows 1 ms, because brokers truncate time to milliseconds.
+/// Asserts that the pending action did not happen early. Allows 1 ms, because brokers truncate time
+/// to milliseconds.
 fn not_before(began: Instant, what: &str) {
     let pending = Duration::from_millis(PENDING_MS.unsigned_abs().into());
     let passed = began.elapsed() + Duration::from_millis(1);
@@ -44,7 +45,9 @@ impl World {
     fn queue(&mut self, queue: &str, arguments: &[(&str, Value)]) -> String {
         let mut there = self.cluster.login(VICTIM).connect();
         let channel = there.channel();
-        let arguments = arguments.iter().map(|(key, value)| ((*key).to_owned(), value.clone()));
+        let arguments = arguments
+            .iter()
+            .map(|(key, value)| ((*key).to_owned(), value.clone()));
         there.call(channel, &with(queue, "quorum", Table(arguments.collect())));
         there.close();
         self.cluster.lead(HOME, queue, VICTIM);
@@ -63,7 +66,8 @@ impl World {
     fn fill(&mut self, queue: &str, messages: &[(&str, Properties)]) {
         let channel = self.confirming();
         for (body, properties) in messages {
-            self.client.publish(channel, "", queue, properties, body.as_bytes());
+            self.client
+                .publish(channel, "", queue, properties, body.as_bytes());
         }
         self.client.confirmed(channel);
     }
@@ -76,7 +80,11 @@ impl World {
     /// Polls the queue until it returns a message.
     #[track_caller]
     fn next(&mut self, channel: u16, queue: &str) -> warren_tests::amqp::Delivery {
-        self.client.until("a message", |client| client.get(channel, queue, false).map(|(delivery, _)| delivery))
+        self.client.until("a message", |client| {
+            client
+                .get(channel, queue, false)
+                .map(|(delivery, _)| delivery)
+        })
     }
 
     /// Drains the ready messages.
@@ -101,11 +109,17 @@ fn plain() -> Properties {
 }
 
 fn reject(tag: u64) -> BasicReject {
-    BasicReject { delivery_tag: tag, requeue: true }
+    BasicReject {
+        delivery_tag: tag,
+        requeue: true,
+    }
 }
 
 fn letters_to(target: &str) -> [(&'static str, Value); 2] {
-    [("x-dead-letter-exchange", Value::from("")), ("x-dead-letter-routing-key", Value::from(target))]
+    [
+        ("x-dead-letter-exchange", Value::from("")),
+        ("x-dead-letter-routing-key", Value::from(target)),
+    ]
 }
 
 #[test]
@@ -138,14 +152,21 @@ fn pending_ttls_timeouts_and_delays_survive_the_leaders_death() {
     // A barrier: the reply comes after the reject has been applied.
     world.client.call(giving, &BasicRecover { requeue: true });
     world.kill();
-    println!("{} killed {:?} after the first began", name(VICTIM), began.elapsed());
+    println!(
+        "{} killed {:?} after the first began",
+        name(VICTIM),
+        began.elapsed()
+    );
 
     let again = world.next(giving, &resting);
     not_before(given_at, "the message that rested");
     assert!(again.redelivered);
     world.client.send(giving, &ack(again.tag));
 
-    assert_eq!(world.client.expect::<BasicCancel>(holding).consumer_tag, "late");
+    assert_eq!(
+        world.client.expect::<BasicCancel>(holding).consumer_tag,
+        "late"
+    );
     not_before(began, "the late consumer");
     let other = world.client.channel();
     let back = world.next(other, &held);
@@ -159,10 +180,13 @@ fn pending_ttls_timeouts_and_delays_survive_the_leaders_death() {
     for queue in [&expiring, &target, &held, &resting] {
         assert_eq!(world.drain(queue), [""; 0], "{queue}");
     }
-    // The queue expires under any leader. Poll with `ctl`, because checking over AMQP would count as a use.
-    await_some("the unused queue is gone", PATIENCE, || match world.cluster.queue(HOME, &unused) {
-        Ok(row) => Err(row.to_string()),
-        Err(_) => Ok(()),
+    // The queue expires under any leader. Poll with `ctl`, because checking over AMQP would count
+    // as a use.
+    await_some("the unused queue is gone", PATIENCE, || {
+        match world.cluster.queue(HOME, &unused) {
+            Ok(row) => Err(row.to_string()),
+            Err(_) => Ok(()),
+        }
     });
     not_before(began, "the end of the unused queue");
     world.finish();
@@ -173,13 +197,25 @@ fn delivery_counts_priorities_and_deduplication_keys_survive_the_leaders_death()
     let mut world = World::new();
     let target = world.queue("failed", &[]);
     let [exchange, key] = letters_to(&target);
-    let limited = world.queue("limited", &[exchange, key, ("x-delivery-limit", Value::I32(2))]);
+    let limited = world.queue(
+        "limited",
+        &[exchange, key, ("x-delivery-limit", Value::I32(2))],
+    );
     let levels = world.queue("levels", &[]);
     let single = world.queue("unique", &[("x-message-deduplication", Value::from(true))]);
 
-    let of = |priority| Properties { priority: Some(priority), ..plain() };
-    let keyed = || Properties { headers: Some(Table::from([("x-deduplication-header", "a")])), ..plain() };
-    world.fill(&levels, &[("1", of(1)), ("9", of(9)), ("5", of(5)), ("10", of(9))]);
+    let of = |priority| Properties {
+        priority: Some(priority),
+        ..plain()
+    };
+    let keyed = || Properties {
+        headers: Some(Table::from([("x-deduplication-header", "a")])),
+        ..plain()
+    };
+    world.fill(
+        &levels,
+        &[("1", of(1)), ("9", of(9)), ("5", of(5)), ("10", of(9))],
+    );
     world.fill(&single, &[("first", keyed())]);
     world.fill(&limited, &[("fails", plain())]);
     let channel = world.client.channel();
@@ -217,13 +253,19 @@ fn an_open_transaction_is_committed_whole_or_not_at_all() {
     let mut world = World::new();
     let queues = [world.queue("one", &[]), world.queue("two", &[])];
     world.fill(&queues[0], &[("settled", plain()), ("kept", plain())]);
-    let (committed, dropped, abandoned) = (world.client.channel(), world.client.channel(), world.client.channel());
+    let (committed, dropped, abandoned) = (
+        world.client.channel(),
+        world.client.channel(),
+        world.client.channel(),
+    );
     for channel in [committed, dropped, abandoned] {
         world.client.call(channel, &TxSelect::default());
         for queue in &queues {
             for number in 0..50 {
                 let body = format!("{channel}.{number}");
-                world.client.publish(channel, "", queue, &plain(), body.as_bytes());
+                world
+                    .client
+                    .publish(channel, "", queue, &plain(), body.as_bytes());
             }
         }
     }
@@ -235,12 +277,18 @@ fn an_open_transaction_is_committed_whole_or_not_at_all() {
     world.client.call(dropped, &TxRollback::default());
     world.client.call(committed, &TxCommit::default());
     for channel in [dropped, abandoned] {
-        let close = ChannelClose { code: 200, ..Default::default() };
+        let close = ChannelClose {
+            code: 200,
+            ..Default::default()
+        };
         world.client.call(channel, &close);
     }
-    let expected: Vec<String> = (0..50).map(|number| format!("{committed}.{number}")).collect();
+    let expected: Vec<String> = (0..50)
+        .map(|number| format!("{committed}.{number}"))
+        .collect();
     let channel = world.client.channel();
-    // The message whose ack was rolled back is requeued when its channel closes, and keeps its original position.
+    // The message whose ack was rolled back is requeued when its channel closes, and keeps its
+    // original position.
     let back = world.next(channel, &queues[0]);
     assert_eq!((back.text().as_str(), back.redelivered), ("kept", true));
     world.client.send(channel, &ack(back.tag));
@@ -267,18 +315,33 @@ fn single_active_consumer_and_direct_replies_survive_the_leaders_death() {
 
     // A request is waiting in the queue; both the requester and the replier survive.
     let asking = world.client.channel();
-    let replies = BasicConsume { no_ack: true, ..consume("amq.rabbitmq.reply-to", "replies") };
+    let replies = BasicConsume {
+        no_ack: true,
+        ..consume("amq.rabbitmq.reply-to", "replies")
+    };
     world.client.call(asking, &replies);
-    let request = Properties { reply_to: Some("amq.rabbitmq.reply-to".into()), ..plain() };
+    let request = Properties {
+        reply_to: Some("amq.rabbitmq.reply-to".into()),
+        ..plain()
+    };
     world.client.confirm(asking);
-    world.client.publish(asking, "", &requests, &request, b"request");
+    world
+        .client
+        .publish(asking, "", &requests, &request, b"request");
     world.client.confirmed(asking);
     world.kill();
 
     let mut replier = world.cluster.login((VICTIM + 1) % NODES).connect();
     let answering = replier.channel();
-    let asked = replier.until("the request", |client| client.get(answering, &requests, true));
-    let reply_to = asked.0.content.properties().reply_to.expect("its requester's name");
+    let asked = replier.until("the request", |client| {
+        client.get(answering, &requests, true)
+    });
+    let reply_to = asked
+        .0
+        .content
+        .properties()
+        .reply_to
+        .expect("its requester's name");
     replier.publish(answering, "", &reply_to, &Properties::default(), b"reply");
     assert_eq!(world.client.delivery(asking).text(), "reply");
 
@@ -291,7 +354,10 @@ fn single_active_consumer_and_direct_replies_survive_the_leaders_death() {
     let taken = world.client.delivery(second);
     assert_eq!((taken.text().as_str(), taken.redelivered), ("three", false));
     world.client.send(second, &ack(taken.tag));
-    let cancel = BasicCancel { consumer_tag: "second".into(), nowait: false };
+    let cancel = BasicCancel {
+        consumer_tag: "second".into(),
+        nowait: false,
+    };
     world.client.call(second, &cancel);
     world.fill(&single, &[("four", plain())]);
     let taken = world.client.delivery(third);

@@ -23,10 +23,18 @@ const TENANT: &str = "authorization: Basic YTpi";
 
 pub(crate) fn ask(address: &str, request: &str, header: &str, body: &str) -> String {
     let connect = || TcpStream::connect(address).map_err(|error| error.to_string());
-    let (mut stream, mut answer) = (await_some("HTTP is served", PATIENCE, connect), String::new());
+    let (mut stream, mut answer) = (
+        await_some("HTTP is served", PATIENCE, connect),
+        String::new(),
+    );
     let len = body.len();
-    let text = format!("{request} HTTP/1.1\r\nconnection: close\r\ncontent-length: {len}\r\n{header}\r\n\r\n{body}");
-    stream.write_all(text.as_bytes()).and_then(|()| stream.read_to_string(&mut answer)).expect("an answer");
+    let text = format!(
+        "{request} HTTP/1.1\r\nconnection: close\r\ncontent-length: {len}\r\n{header}\r\n\r\n{body}"
+    );
+    stream
+        .write_all(text.as_bytes())
+        .and_then(|()| stream.read_to_string(&mut answer))
+        .expect("an answer");
     answer
 }
 
@@ -34,40 +42,150 @@ pub(crate) fn ask(address: &str, request: &str, header: &str, body: &str) -> Str
 fn restrictions_hold_or_stop_the_node() {
     let mut cluster = Cluster::prepare(&[]);
     cluster.prepare_single();
-    let (dir, api, metrics) = (cluster.path(0), cluster.tls_address(0), cluster.tls_address(1));
+    let (dir, api, metrics) = (
+        cluster.path(0),
+        cluster.tls_address(0),
+        cluster.tls_address(1),
+    );
     fs::write(dir.join("rabbitmq.conf"), CONF).expect("the directory can be written");
-    cluster.configure(0, "rabbitmq", &format!("config_dir = {dir:?}\nhome = {dir:?}"));
+    cluster.configure(
+        0,
+        "rabbitmq",
+        &format!("config_dir = {dir:?}\nhome = {dir:?}"),
+    );
     let refused = cluster.refused(0, &[]).log;
-    assert!(refused.contains(":11: management.oauth_response_type is not supported"), "{refused}");
+    assert!(
+        refused.contains(":11: management.oauth_response_type is not supported"),
+        "{refused}"
+    );
 
-    cluster.configure(0, "rabbitmq", r#"ignored_keys = ["management.oauth_response_type"]"#);
-    cluster.spawn_with(0, &[("WARREN_MANAGEMENT_LISTEN", &api), ("WARREN_PROMETHEUS_LISTEN", &metrics)]);
+    cluster.configure(
+        0,
+        "rabbitmq",
+        r#"ignored_keys = ["management.oauth_response_type"]"#,
+    );
+    cluster.spawn_with(
+        0,
+        &[
+            ("WARREN_MANAGEMENT_LISTEN", &api),
+            ("WARREN_PROMETHEUS_LISTEN", &metrics),
+        ],
+    );
     cluster.await_ready(0);
-    for line in ["add_user a b", "set_user_tags a policymaker", "set_permissions a .* .* .*"] {
-        cluster.ctl(0, &Vec::from_iter(line.split(' '))).expect("the node runs");
+    for line in [
+        "add_user a b",
+        "set_user_tags a policymaker",
+        "set_permissions a .* .* .*",
+    ] {
+        cluster
+            .ctl(0, &Vec::from_iter(line.split(' ')))
+            .expect("the node runs");
     }
     for (address, request, header, body, expected) in [
-        (&api, "OPTIONS /api/overview", "origin: https://board", "", "allow-origin: https://board"),
-        (&api, "PUT /api/vhosts/v", &*format!("{GUEST}\r\norigin: https://board"), "", "1.1 201"),
-        (&api, "PUT /api/vhosts/v", &format!("{GUEST}\r\norigin: https://other"), "", "1.1 403"),
-        (&api, "GET /", GUEST, "", "strict-transport-security: max-age=9"),
-        (&api, "GET /", GUEST, "", "content-security-policy: default-src 'self'\r"),
-        (&api, "POST /api/definitions", GUEST, r#"{"users": []}"#, "1.1 413"),
-        (&api, "POST /api/warren/session", GUEST, "{}", r#""expires_in":120,"#),
+        (
+            &api,
+            "OPTIONS /api/overview",
+            "origin: https://board",
+            "",
+            "allow-origin: https://board",
+        ),
+        (
+            &api,
+            "PUT /api/vhosts/v",
+            &*format!("{GUEST}\r\norigin: https://board"),
+            "",
+            "1.1 201",
+        ),
+        (
+            &api,
+            "PUT /api/vhosts/v",
+            &format!("{GUEST}\r\norigin: https://other"),
+            "",
+            "1.1 403",
+        ),
+        (
+            &api,
+            "GET /",
+            GUEST,
+            "",
+            "strict-transport-security: max-age=9",
+        ),
+        (
+            &api,
+            "GET /",
+            GUEST,
+            "",
+            "content-security-policy: default-src 'self'\r",
+        ),
+        (
+            &api,
+            "POST /api/definitions",
+            GUEST,
+            r#"{"users": []}"#,
+            "1.1 413",
+        ),
+        (
+            &api,
+            "POST /api/warren/session",
+            GUEST,
+            "{}",
+            r#""expires_in":120,"#,
+        ),
         (&api, "GET /api/", "host: a", "", "1.1 401"),
-        (&api, "PUT /api/operator-policies/v/p", GUEST, "{}", "configuration forbids"),
-        (&api, "DELETE /api/queues/quorum/replicas/on/n/shrink", GUEST, "", "configuration forbids"),
-        (&api, "PUT /api/parameters/vhost-limits/%2F/limits", TENANT, "", "Not administrator"),
-        (&api, "DELETE /api/parameters/vhost-limits/%2F/limits", TENANT, "", "Not administrator"),
-        (&api, "PUT /api/global-parameters/imported_definition_hash_value", TENANT, "", "Not administrator"),
-        (&api, "DELETE /api/global-parameters/imported_definition_hash_value", TENANT, "", "Not administrator"),
+        (
+            &api,
+            "PUT /api/operator-policies/v/p",
+            GUEST,
+            "{}",
+            "configuration forbids",
+        ),
+        (
+            &api,
+            "DELETE /api/queues/quorum/replicas/on/n/shrink",
+            GUEST,
+            "",
+            "configuration forbids",
+        ),
+        (
+            &api,
+            "PUT /api/parameters/vhost-limits/%2F/limits",
+            TENANT,
+            "",
+            "Not administrator",
+        ),
+        (
+            &api,
+            "DELETE /api/parameters/vhost-limits/%2F/limits",
+            TENANT,
+            "",
+            "Not administrator",
+        ),
+        (
+            &api,
+            "PUT /api/global-parameters/imported_definition_hash_value",
+            TENANT,
+            "",
+            "Not administrator",
+        ),
+        (
+            &api,
+            "DELETE /api/global-parameters/imported_definition_hash_value",
+            TENANT,
+            "",
+            "Not administrator",
+        ),
         (&metrics, "GET /figures", "host: a", "", "1.1 401"),
         (&metrics, "GET /figures/per-object", TENANT, "", "1.1 401"),
         (&metrics, "GET /figures", GUEST, "", "1.1 200"),
     ] {
         let answer = ask(address, request, header, body);
-        assert!(answer.contains(expected), "{request} with {header}: {answer}");
+        assert!(
+            answer.contains(expected),
+            "{request} with {header}: {answer}"
+        );
     }
-    assert!(!ask(&api, "OPTIONS /api/overview", "origin: https://other", "").contains("access-control"));
+    assert!(
+        !ask(&api, "OPTIONS /api/overview", "origin: https://other", "").contains("access-control")
+    );
     cluster.finish();
 }

@@ -20,7 +20,8 @@ fn each_node_is_killed_in_turn_for_ten_rounds() {
         let node = NODES - 1 - round % NODES;
         let at = Instant::now();
         cluster.kill(node);
-        // `PROGRESS` exceeds the confirm window, so this includes messages published after the kill.
+        // `PROGRESS` exceeds the confirm window, so this includes messages published after the
+        // kill.
         load.await_confirms(PROGRESS, PATIENCE);
         let without = at.elapsed();
         cluster.start_node(node);
@@ -28,7 +29,8 @@ fn each_node_is_killed_in_turn_for_ten_rounds() {
         load.await_deliveries(PROGRESS, PATIENCE);
         cluster.await_healthy();
         println!(
-            "round {round}: {} killed, all publishers went on after {:.2} s, whole again after {:.2} s",
+            "round {round}: {} killed, all publishers went on after {:.2} s, whole again after \
+             {:.2} s",
             name(node),
             without.as_secs_f32(),
             at.elapsed().as_secs_f32()
@@ -48,7 +50,10 @@ fn all_nodes_are_killed_together() {
         cluster.kill_all(&[0, 1, 2]);
         let at = Instant::now();
         cluster.start_all();
-        println!("all killed, whole again after {:.2} s", at.elapsed().as_secs_f32());
+        println!(
+            "all killed, whole again after {:.2} s",
+            at.elapsed().as_secs_f32()
+        );
     }
     load.await_confirms(PROGRESS, PATIENCE);
     load.conclude("all at once", &cluster, &queues);
@@ -84,8 +89,17 @@ fn a_node_stops_gracefully_under_load() {
         load.await_confirms(PROGRESS, PATIENCE);
         let at = Instant::now();
         let status = cluster.stop(node);
-        assert!(status.success(), "{} ended with {status}: {}", name(node), cluster.tail(node));
-        assert!(at.elapsed() < Duration::from_secs(20), "it took {:?} to stop", at.elapsed());
+        assert!(
+            status.success(),
+            "{} ended with {status}: {}",
+            name(node),
+            cluster.tail(node)
+        );
+        assert!(
+            at.elapsed() < Duration::from_secs(20),
+            "it took {:?} to stop",
+            at.elapsed()
+        );
         load.await_confirms(PROGRESS, PATIENCE);
         cluster.start_node(node);
         cluster.await_healthy();
@@ -107,7 +121,11 @@ fn a_frozen_leader_is_replaced_and_its_node_rejoins() {
         let at = Instant::now();
         cluster.freeze(leader);
         load.await_confirms(PROGRESS, PATIENCE);
-        println!("{} frozen, publishers went on after {:.2} s", name(leader), at.elapsed().as_secs_f32());
+        println!(
+            "{} frozen, publishers went on after {:.2} s",
+            name(leader),
+            at.elapsed().as_secs_f32()
+        );
         cluster.thaw(leader);
         load.await_confirms(PROGRESS, PATIENCE);
         cluster.await_healthy();

@@ -1,4 +1,5 @@
-//! Confirmed messages must survive while nodes are killed, frozen, left without a quorum or misconfigured under load.
+//! Confirmed messages must survive while nodes are killed, frozen, left without a quorum or
+//! misconfigured under load.
 //!
 //! Each test runs its own cluster (`warren_tests::cluster`). Use `--nocapture` to see its progress.
 

@@ -16,8 +16,11 @@ const MOVES_S: u64 = 40;
 fn voters(cluster: &Cluster, asked: usize, queue: &str) -> Result<Vec<String>, String> {
     let rows = cluster.rows(asked, &["quorum_status", queue])?;
     let voter = |row: &&Value| row["Membership"] == "voter";
-    let mut names: Vec<String> =
-        rows.iter().filter(voter).filter_map(|row| row["Node Name"].as_str().map(str::to_owned)).collect();
+    let mut names: Vec<String> = rows
+        .iter()
+        .filter(voter)
+        .filter_map(|row| row["Node Name"].as_str().map(str::to_owned))
+        .collect();
     names.sort();
     Ok(names)
 }
@@ -25,15 +28,21 @@ fn voters(cluster: &Cluster, asked: usize, queue: &str) -> Result<Vec<String>, S
 #[track_caller]
 pub(crate) fn await_voters(cluster: &Cluster, asked: usize, queue: &str, nodes: &[usize]) {
     let expected: Vec<String> = nodes.iter().map(|node| name(*node)).collect();
-    await_some(&format!("{queue} has replicas on {expected:?}"), PATIENCE, || match voters(cluster, asked, queue)? {
-        found if found == expected => Ok(()),
-        found => Err(format!("{found:?}")),
-    });
+    await_some(
+        &format!("{queue} has replicas on {expected:?}"),
+        PATIENCE,
+        || match voters(cluster, asked, queue)? {
+            found if found == expected => Ok(()),
+            found => Err(format!("{found:?}")),
+        },
+    );
 }
 
 #[track_caller]
 pub(crate) fn ctl(cluster: &Cluster, node: usize, arguments: &[&str]) -> String {
-    cluster.ctl_within(node, MOVES_S, arguments).unwrap_or_else(|error| panic!("{arguments:?}: {error}"))
+    cluster
+        .ctl_within(node, MOVES_S, arguments)
+        .unwrap_or_else(|error| panic!("{arguments:?}: {error}"))
 }
 
 #[test]
@@ -58,7 +67,11 @@ fn queues_leave_each_node_and_return_under_load() {
         }
         load.await_confirms(PROGRESS, PATIENCE);
         load.await_deliveries(PROGRESS, PATIENCE);
-        println!("{} left and returned in {:.2} s", name(node), at.elapsed().as_secs_f32());
+        println!(
+            "{} left and returned in {:.2} s",
+            name(node),
+            at.elapsed().as_secs_f32()
+        );
     }
     cluster.await_healthy();
     load.conclude("shrink and grow", &cluster, &queues);
@@ -109,9 +122,11 @@ fn leaders_can_be_transferred_and_return_after_a_restart() {
     load.await_confirms(PROGRESS, PATIENCE);
     assert_ne!(cluster.leader(1, queue), 0);
     cluster.start_node(0);
-    await_some("the leader is back", PATIENCE, || match cluster.leader(1, queue) {
-        0 => Ok(()),
-        other => Err(format!("{} leads", name(other))),
+    await_some("the leader is back", PATIENCE, || {
+        match cluster.leader(1, queue) {
+            0 => Ok(()),
+            other => Err(format!("{} leads", name(other))),
+        }
     });
     load.await_confirms(PROGRESS, PATIENCE);
     cluster.await_healthy();
@@ -123,20 +138,30 @@ fn leaders_can_be_transferred_and_return_after_a_restart() {
 fn leaders_are_spread_evenly() {
     let cluster = Cluster::start();
     let names: Vec<String> = (0..6).map(|number| format!("spread.{number}")).collect();
-    let mut connection = Connection::open(&cluster.address(0), PATIENCE).expect("a whole cluster serves");
+    let mut connection =
+        Connection::open(&cluster.address(0), PATIENCE).expect("a whole cluster serves");
     for queue in &names {
-        connection.declare(queue, "quorum", PATIENCE).expect("a whole cluster declares");
+        connection
+            .declare(queue, "quorum", PATIENCE)
+            .expect("a whole cluster declares");
         cluster.lead(0, queue, 0);
     }
-    let rows = cluster.rows(1, &["rebalance", "quorum"]).expect("a whole cluster rebalances");
+    let rows = cluster
+        .rows(1, &["rebalance", "quorum"])
+        .expect("a whole cluster rebalances");
     assert_eq!(rows.len(), NODES);
     for row in &rows {
         assert_eq!(row["Number of quorum queues"], 2, "{row}");
     }
     await_some("each node leads two", PATIENCE, || {
         let leaders: Vec<usize> = names.iter().map(|queue| cluster.leader(0, queue)).collect();
-        let even = (0..NODES).all(|node| leaders.iter().filter(|leader| **leader == node).count() == 2);
-        if even { Ok(()) } else { Err(format!("{leaders:?}")) }
+        let even =
+            (0..NODES).all(|node| leaders.iter().filter(|leader| **leader == node).count() == 2);
+        if even {
+            Ok(())
+        } else {
+            Err(format!("{leaders:?}"))
+        }
     });
     cluster.finish();
 }
@@ -158,23 +183,41 @@ fn a_node_that_drains_serves_nobody_until_it_is_revived() {
         let rows = cluster.rows(asked, &["cluster_status"])?;
         Ok(rows[0]["maintenance_status"].clone())
     };
-    assert_eq!(status(1).expect("it answers")[name(0)], "marked for maintenance");
-    assert_eq!(status(1).expect("it answers")[name(1)], "not under maintenance");
+    assert_eq!(
+        status(1).expect("it answers")[name(0)],
+        "marked for maintenance"
+    );
+    assert_eq!(
+        status(1).expect("it answers")[name(1)],
+        "not under maintenance"
+    );
     await_some("its clients are gone", PATIENCE, || {
         let rows = cluster.rows(1, &["list_connections", "node"])?;
         let there = rows.iter().filter(|row| row["node"] == name(0)).count();
-        if there == 0 { Ok(()) } else { Err(format!("{there} left")) }
+        if there == 0 {
+            Ok(())
+        } else {
+            Err(format!("{there} left"))
+        }
     });
-    assert!(std::net::TcpStream::connect(cluster.address(0)).is_err(), "it still listens");
+    assert!(
+        std::net::TcpStream::connect(cluster.address(0)).is_err(),
+        "it still listens"
+    );
     load.await_confirms(PROGRESS, PATIENCE);
     ctl(&cluster, 0, &["revive"]);
-    assert_eq!(status(1).expect("it answers")[name(0)], "not under maintenance");
+    assert_eq!(
+        status(1).expect("it answers")[name(0)],
+        "not under maintenance"
+    );
     await_some("it serves again", PATIENCE, || {
         Connection::open(&cluster.address(0), PATIENCE).map_err(|end| format!("{end:?}"))
     });
-    await_some("and leads again", PATIENCE, || match cluster.leader(1, queues[0]) {
-        0 => Ok(()),
-        other => Err(format!("{} leads", name(other))),
+    await_some("and leads again", PATIENCE, || {
+        match cluster.leader(1, queues[0]) {
+            0 => Ok(()),
+            other => Err(format!("{} leads", name(other))),
+        }
     });
     load.await_confirms(PROGRESS, PATIENCE);
     cluster.await_healthy();
@@ -190,18 +233,23 @@ fn a_node_is_quorum_critical_while_another_is_down() {
     ctl(&cluster, 0, &["await_online_quorum_plus_one"]);
     ctl(&cluster, 0, &["check_if_node_is_quorum_critical"]);
     cluster.kill(2);
-    let why =
-        await_some("it is found critical", PATIENCE, || match cluster.ctl(0, &["check_if_node_is_quorum_critical"]) {
+    let why = await_some("it is found critical", PATIENCE, || {
+        match cluster.ctl(0, &["check_if_node_is_quorum_critical"]) {
             Err(why) if why.contains(queue) => Ok(why),
             other => Err(format!("{other:?}")),
-        });
+        }
+    });
     assert!(why.contains("warren1 is critical"), "{why}");
     cluster.spawn(2);
     ctl(&cluster, 0, &["await_online_quorum_plus_one"]);
     cluster.await_healthy();
     // With two replicas, both are quorum-critical.
     ctl(&cluster, 0, &["delete_member", queue, &name(2)]);
-    assert!(cluster.ctl(0, &["check_if_node_is_quorum_critical"]).is_err());
+    assert!(
+        cluster
+            .ctl(0, &["check_if_node_is_quorum_critical"])
+            .is_err()
+    );
     ctl(&cluster, 2, &["check_if_node_is_quorum_critical"]);
     cluster.finish();
 }
@@ -214,24 +262,50 @@ fn impossible_replica_changes_are_refused_with_the_reason() {
         let error = cluster.ctl(0, arguments).expect_err("it cannot be");
         assert!(error.contains(reason), "{arguments:?}: {error}");
     };
-    refused(&["add_member", "nothing", "warren1"], "queue 'nothing' was not found in virtual host '/'");
-    refused(&["add_member", queue, "warren9"], "node warren9 is not a member of the cluster");
-    refused(&["shrink", "warren9"], "node warren9 is not a member of the cluster");
+    refused(
+        &["add_member", "nothing", "warren1"],
+        "queue 'nothing' was not found in virtual host '/'",
+    );
+    refused(
+        &["add_member", queue, "warren9"],
+        "node warren9 is not a member of the cluster",
+    );
+    refused(
+        &["shrink", "warren9"],
+        "node warren9 is not a member of the cluster",
+    );
     ctl(&cluster, 0, &["add_member", queue, "warren1"]);
     ctl(&cluster, 0, &["delete_member", queue, "warren1"]);
     // Removing the member again is a no-op.
     ctl(&cluster, 0, &["delete_member", queue, "warren1"]);
-    refused(&["transfer_leadership", queue, "warren1"], "the node has no replica of it");
+    refused(
+        &["transfer_leadership", queue, "warren1"],
+        "the node has no replica of it",
+    );
     ctl(&cluster, 0, &["delete_member", queue, "warren2"]);
     let last = "the last node cannot be removed";
     refused(&["delete_member", queue, "warren3"], last);
-    for options in [&["shrink", "warren3"][..], &["shrink", "warren3", "--errors-only"]] {
+    for options in [
+        &["shrink", "warren3"][..],
+        &["shrink", "warren3", "--errors-only"],
+    ] {
         let shown = ctl(&cluster, 0, options);
-        assert!(shown.contains(&format!("{queue}\t1\terror: {last}")), "{shown}");
+        assert!(
+            shown.contains(&format!("{queue}\t1\terror: {last}")),
+            "{shown}"
+        );
     }
-    let shown = ctl(&cluster, 0, &["grow", "warren1", "all", "--queue-pattern", "^no such"]);
+    let shown = ctl(
+        &cluster,
+        0,
+        &["grow", "warren1", "all", "--queue-pattern", "^no such"],
+    );
     assert!(!shown.contains(queue), "{shown}");
-    let shown = ctl(&cluster, 0, &["grow", "warren1", "all", "--queue-pattern", queue]);
+    let shown = ctl(
+        &cluster,
+        0,
+        &["grow", "warren1", "all", "--queue-pattern", queue],
+    );
     assert!(shown.contains(&format!("{queue}\t2\tok")), "{shown}");
     cluster.finish();
 }

@@ -1,4 +1,5 @@
-//! A node without a quorum confirms nothing, refuses in bounded time, and keeps its earlier messages.
+//! A node without a quorum confirms nothing, refuses in bounded time, and keeps its earlier
+//! messages.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -37,20 +38,35 @@ struct Answers {
 
 impl Book {
     fn publish(&mut self, connection: &mut Connection, count: u64) -> Result<Answers, End> {
-        let mut answers = Answers { first: self.sendings.len(), ..Answers::default() };
+        let mut answers = Answers {
+            first: self.sendings.len(),
+            ..Answers::default()
+        };
         for _ in 0..count {
             let number = self.sendings.len() as u64;
-            let sending = Sending { message: number, channel: 0, confirmed: false };
+            let sending = Sending {
+                message: number,
+                channel: 0,
+                confirmed: false,
+            };
             self.sendings.push(sending);
-            answers.open.insert(connection.publish(QUEUE, &body(QUEUE, (self.publisher, number)))?);
+            answers
+                .open
+                .insert(connection.publish(QUEUE, &body(QUEUE, (self.publisher, number)))?);
         }
         Ok(answers)
     }
 
     /// Collects acks and nacks until every publish has one or `within` elapses.
-    fn listen(&mut self, connection: &mut Connection, answers: &mut Answers, within: Duration) -> Result<(), End> {
+    fn listen(
+        &mut self,
+        connection: &mut Connection,
+        answers: &mut Answers,
+        within: Duration,
+    ) -> Result<(), End> {
         let deadline = Instant::now() + within;
-        let base = answers.open.first().copied().unwrap_or(1) - (answers.confirmed + answers.nacked) as u64;
+        let base = answers.open.first().copied().unwrap_or(1)
+            - (answers.confirmed + answers.nacked) as u64;
         while !answers.open.is_empty() {
             let left = deadline.saturating_duration_since(Instant::now());
             let Some(event) = connection.next(left)? else {
@@ -61,13 +77,21 @@ impl Book {
                 Event::Nacked(tags) => (tags, false),
                 other => return Err(End::Lost(format!("to a publisher: {other:?}"))),
             };
-            let answered: Vec<u64> =
-                answers.open.iter().copied().filter(|open| *open == tag || multiple && *open < tag).collect();
+            let answered: Vec<u64> = answers
+                .open
+                .iter()
+                .copied()
+                .filter(|open| *open == tag || multiple && *open < tag)
+                .collect();
             for one in answered {
                 answers.open.remove(&one);
                 let sending = answers.first + (one - base) as usize;
                 self.sendings[sending].confirmed = confirmed;
-                *(if confirmed { &mut answers.confirmed } else { &mut answers.nacked }) += 1;
+                *(if confirmed {
+                    &mut answers.confirmed
+                } else {
+                    &mut answers.nacked
+                }) += 1;
             }
         }
         Ok(())
@@ -78,29 +102,52 @@ impl Book {
 fn case(what: &str, alone: impl Fn(usize) -> usize) {
     let timeout = PUBLISH_TIMEOUT.as_millis().to_string();
     let mut cluster = Cluster::start_with(&[("WARREN_AMQP_PUBLISH_TIMEOUT_MS", &timeout)]);
-    publisher(&cluster, 0).declare(QUEUE, "quorum", PATIENCE).expect("a whole cluster declares");
+    publisher(&cluster, 0)
+        .declare(QUEUE, "quorum", PATIENCE)
+        .expect("a whole cluster declares");
     let leader = cluster.leader(0, QUEUE);
     let alone = alone(leader);
     let mut dead: Vec<usize> = (0..NODES).filter(|node| *node != alone).collect();
     dead.sort_by_key(|node| *node == leader);
-    let mut book = Book { publisher: 0, sendings: Vec::new() };
-    let mut other = Book { publisher: 1, sendings: Vec::new() };
+    let mut book = Book {
+        publisher: 0,
+        sendings: Vec::new(),
+    };
+    let mut other = Book {
+        publisher: 1,
+        sendings: Vec::new(),
+    };
 
     let mut connection = publisher(&cluster, alone);
-    let mut before = book.publish(&mut connection, COUNT).expect("a whole cluster takes publishes");
-    book.listen(&mut connection, &mut before, PATIENCE).expect("a whole cluster confirms");
-    assert_eq!((before.confirmed, before.open.len()), (COUNT as usize, 0), "{what}: of a whole cluster");
+    let mut before = book
+        .publish(&mut connection, COUNT)
+        .expect("a whole cluster takes publishes");
+    book.listen(&mut connection, &mut before, PATIENCE)
+        .expect("a whole cluster confirms");
+    assert_eq!(
+        (before.confirmed, before.open.len()),
+        (COUNT as usize, 0),
+        "{what}: of a whole cluster"
+    );
 
     cluster.kill_in_turn(dead[0], dead[1]);
     // Neither the existing channel nor a new one may get an ack.
     let mut fresh = publisher(&cluster, alone);
     let at = Instant::now();
-    let mut old = book.publish(&mut connection, COUNT).expect("a lone node takes publishes");
-    let mut new = other.publish(&mut fresh, COUNT).expect("a lone node takes publishes");
-    book.listen(&mut connection, &mut old, PUBLISH_TIMEOUT + SLACK).expect("the connection stays");
-    other.listen(&mut fresh, &mut new, SLACK).expect("the connection stays");
+    let mut old = book
+        .publish(&mut connection, COUNT)
+        .expect("a lone node takes publishes");
+    let mut new = other
+        .publish(&mut fresh, COUNT)
+        .expect("a lone node takes publishes");
+    book.listen(&mut connection, &mut old, PUBLISH_TIMEOUT + SLACK)
+        .expect("the connection stays");
+    other
+        .listen(&mut fresh, &mut new, SLACK)
+        .expect("the connection stays");
     println!(
-        "{what}: {} alone: {} + {} of {COUNT} + {COUNT} nacked and {} + {} confirmed within {:.1} s",
+        "{what}: {} alone: {} + {} of {COUNT} + {COUNT} nacked and {} + {} confirmed within {:.1} \
+         s",
         name(alone),
         old.nacked,
         new.nacked,
@@ -108,25 +155,43 @@ fn case(what: &str, alone: impl Fn(usize) -> usize) {
         new.confirmed,
         at.elapsed().as_secs_f32()
     );
-    assert_eq!((old.confirmed, new.confirmed), (0, 0), "{what}: confirmed by a minority");
-    assert_eq!((old.nacked, new.nacked), (COUNT as usize, COUNT as usize), "{what}: not nacked in time");
+    assert_eq!(
+        (old.confirmed, new.confirmed),
+        (0, 0),
+        "{what}: confirmed by a minority"
+    );
+    assert_eq!(
+        (old.nacked, new.nacked),
+        (COUNT as usize, COUNT as usize),
+        "{what}: not nacked in time"
+    );
 
     // Operations that need a quorum fail in bounded time or wait for it; the node keeps running.
     let declared = publisher(&cluster, alone).declare("minority.new", "quorum", ANSWER);
     println!("{what}: a declare meanwhile: {declared:?}");
     assert!(declared.is_err(), "{what}: a minority declared a queue");
 
-    // These publishes stay unconfirmed until the killed nodes restart, which is before the publish timeout.
-    let mut waiting = book.publish(&mut connection, COUNT).expect("a lone node takes publishes");
+    // These publishes stay unconfirmed until the killed nodes restart, which is before the publish
+    // timeout.
+    let mut waiting = book
+        .publish(&mut connection, COUNT)
+        .expect("a lone node takes publishes");
     for node in &dead {
         cluster.spawn(*node);
     }
     cluster.await_healthy();
-    book.listen(&mut connection, &mut waiting, PATIENCE).expect("the connection stays");
+    book.listen(&mut connection, &mut waiting, PATIENCE)
+        .expect("the connection stays");
     assert_eq!(waiting.open.len(), 0, "{what}: without an answer");
-    let mut after = book.publish(&mut connection, COUNT).expect("a whole cluster takes publishes");
-    book.listen(&mut connection, &mut after, PATIENCE).expect("a whole cluster confirms");
-    assert_eq!(after.confirmed, COUNT as usize, "{what}: of a whole cluster again");
+    let mut after = book
+        .publish(&mut connection, COUNT)
+        .expect("a whole cluster takes publishes");
+    book.listen(&mut connection, &mut after, PATIENCE)
+        .expect("a whole cluster confirms");
+    assert_eq!(
+        after.confirmed, COUNT as usize,
+        "{what}: of a whole cluster again"
+    );
 
     let receipts = take_until_empty(&cluster, dead[0], QUEUE, 0);
     let history = History {
@@ -135,8 +200,14 @@ fn case(what: &str, alone: impl Fn(usize) -> usize) {
         ..History::default()
     };
     let account = assert_kept(what, &history);
-    println!("{what}: back again: of {COUNT} waiting {} confirmed and {} nacked", waiting.confirmed, waiting.nacked);
-    assert_eq!(account.redelivered, 0, "{what}: nothing was delivered before");
+    println!(
+        "{what}: back again: of {COUNT} waiting {} confirmed and {} nacked",
+        waiting.confirmed, waiting.nacked
+    );
+    assert_eq!(
+        account.redelivered, 0,
+        "{what}: nothing was delivered before"
+    );
     drop((connection, fresh));
     cluster.finish();
 }
@@ -155,13 +226,20 @@ fn a_follower_alone_confirms_nothing_and_loses_nothing() {
 #[test]
 fn the_idle_leader_of_an_expiring_queue_steps_down_without_a_quorum() {
     let mut cluster = Cluster::start();
-    cluster.ctl(0, &["set_policy", "expiry", QUEUE, r#"{"expires":3600000}"#]).expect("a whole cluster serves");
+    cluster
+        .ctl(
+            0,
+            &["set_policy", "expiry", QUEUE, r#"{"expires":3600000}"#],
+        )
+        .expect("a whole cluster serves");
     warren_tests::load::declare(&cluster, &[(QUEUE, "quorum")]);
     cluster.lead(0, QUEUE, 0);
     cluster.kill_all(&[1, 2]);
     await_some("the leader has stepped down", PATIENCE, || {
         let row = cluster.queue(0, QUEUE)?;
-        (row["leader"] != name(0)).then_some(()).ok_or_else(|| row.to_string())
+        (row["leader"] != name(0))
+            .then_some(())
+            .ok_or_else(|| row.to_string())
     });
     for node in [1, 2] {
         cluster.spawn(node);
@@ -171,21 +249,31 @@ fn the_idle_leader_of_an_expiring_queue_steps_down_without_a_quorum() {
     cluster.finish();
 }
 
-/// A leader that is frozen with its followers keeps its term, but the countdown of `x-expires` starts again all the same.
+/// A leader that is frozen with its followers keeps its term, but the countdown of `x-expires`
+/// starts again all the same.
 #[test]
 fn a_queue_does_not_expire_while_the_whole_cluster_is_frozen() {
     const EXPIRES: Duration = Duration::from_secs(10);
     let mut cluster = Cluster::start();
     let policy = format!(r#"{{"expires":{}}}"#, EXPIRES.as_millis());
-    cluster.ctl(0, &["set_policy", "expiry", QUEUE, &policy]).expect("a whole cluster serves");
+    cluster
+        .ctl(0, &["set_policy", "expiry", QUEUE, &policy])
+        .expect("a whole cluster serves");
     let mut connection = publisher(&cluster, 0);
-    connection.declare(QUEUE, "quorum", PATIENCE).expect("it serves");
+    connection
+        .declare(QUEUE, "quorum", PATIENCE)
+        .expect("it serves");
     warren_tests::load::publish(&mut connection, QUEUE, [b"kept".to_vec()]);
     (0..NODES).for_each(|node| cluster.freeze(node));
-    #[expect(clippy::disallowed_methods, reason = "the length of the freeze is the fault")]
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "the length of the freeze is the fault"
+    )]
     std::thread::sleep(EXPIRES);
     (0..NODES).for_each(|node| cluster.thaw(node));
-    let declared = connection.declare(QUEUE, "quorum", PATIENCE).expect("it serves");
+    let declared = connection
+        .declare(QUEUE, "quorum", PATIENCE)
+        .expect("it serves");
     assert_eq!(declared.messages, 1);
     connection.close(PATIENCE).expect("it serves");
     cluster.finish();
@@ -197,7 +285,14 @@ fn a_node_alone_confirms_no_route_and_delivers_nothing_that_it_nacks() {
     let mut client = cluster.login(0).connect();
     let (channel, unconfirmed) = (client.channel(), client.channel());
     client.call(channel, &exclusive("local"));
-    client.call(channel, &with("single", "quorum", Table::from([("x-quorum-initial-group-size", Value::I32(1))])));
+    client.call(
+        channel,
+        &with(
+            "single",
+            "quorum",
+            Table::from([("x-quorum-initial-group-size", Value::I32(1))]),
+        ),
+    );
     client.call(channel, &bind("local", "amq.direct", "local"));
     client.confirm(channel);
     let is_acked = |client: &mut Client, exchange, key| {
@@ -205,7 +300,9 @@ fn a_node_alone_confirms_no_route_and_delivers_nothing_that_it_nacks() {
         client.answered(channel).is_empty()
     };
     cluster.kill_in_turn(1, 2);
-    client.until("a nack", |client| (!is_acked(client, "amq.direct", "nobody")).then_some(()));
+    client.until("a nack", |client| {
+        (!is_acked(client, "amq.direct", "nobody")).then_some(())
+    });
     assert!(!is_acked(&mut client, "amq.direct", "local"));
     assert!(!is_acked(&mut client, "", "nobody"));
     client.publish(unconfirmed, "amq.direct", "local", &Default::default(), b"");
@@ -213,7 +310,9 @@ fn a_node_alone_confirms_no_route_and_delivers_nothing_that_it_nacks() {
     assert!(is_acked(&mut client, "", "single"));
     assert_eq!(counts(&mut client, channel, "local").0, 1);
     (1..=2).for_each(|node| cluster.start_node(node));
-    client.until("an ack", |client| is_acked(client, "amq.direct", "nobody").then_some(()));
+    client.until("an ack", |client| {
+        is_acked(client, "amq.direct", "nobody").then_some(())
+    });
     cluster.finish();
 }
 
@@ -224,7 +323,13 @@ fn a_node_that_was_frozen_routes_by_the_bindings_that_it_has_missed() {
     let (out, channel) = (publisher.channel(), subscriber.channel());
     publisher.confirm(out);
     cluster.freeze(2);
-    subscriber.call(channel, &QueueDeclare { queue: "late".into(), ..Default::default() });
+    subscriber.call(
+        channel,
+        &QueueDeclare {
+            queue: "late".into(),
+            ..Default::default()
+        },
+    );
     subscriber.call(channel, &bind("late", "amq.fanout", ""));
     publisher.publish(out, "amq.fanout", "", &Default::default(), b"");
     cluster.thaw(2);
@@ -233,9 +338,21 @@ fn a_node_that_was_frozen_routes_by_the_bindings_that_it_has_missed() {
 
     // It does not take a binding that was removed meanwhile for one that exists.
     cluster.freeze(2);
-    subscriber
-        .call(channel, &QueueUnbind { queue: "late".into(), exchange: "amq.fanout".into(), ..Default::default() });
-    publisher.send(out, &QueueBind { nowait: true, ..bind("late", "amq.fanout", "") });
+    subscriber.call(
+        channel,
+        &QueueUnbind {
+            queue: "late".into(),
+            exchange: "amq.fanout".into(),
+            ..Default::default()
+        },
+    );
+    publisher.send(
+        out,
+        &QueueBind {
+            nowait: true,
+            ..bind("late", "amq.fanout", "")
+        },
+    );
     publisher.publish(out, "amq.fanout", "", &Default::default(), b"");
     cluster.thaw(2);
     assert!(publisher.answered(out).is_empty(), "it is acked");
@@ -246,10 +363,17 @@ fn a_node_that_was_frozen_routes_by_the_bindings_that_it_has_missed() {
 #[test]
 fn a_binding_that_exists_is_answered_no_earlier_than_the_request_that_has_made_it() {
     let mut cluster = Cluster::start();
-    let [mut publisher, mut first, mut second] = [2, 0, 0].map(|node| cluster.login(node).connect());
+    let [mut publisher, mut first, mut second] =
+        [2, 0, 0].map(|node| cluster.login(node).connect());
     let (out, channel, other) = (publisher.channel(), first.channel(), second.channel());
     publisher.confirm(out);
-    first.call(channel, &QueueDeclare { queue: "shared".into(), ..Default::default() });
+    first.call(
+        channel,
+        &QueueDeclare {
+            queue: "shared".into(),
+            ..Default::default()
+        },
+    );
     cluster.freeze(2);
     first.send(channel, &bind("shared", "amq.fanout", ""));
     let probe = second.channel();

@@ -1,4 +1,5 @@
-//! MQTT's sessions, retained messages and wills outlive nodes, restarts and backups, and its clients use every login.
+//! MQTT's sessions, retained messages and wills outlive nodes, restarts and backups, and its
+//! clients use every login.
 
 use warren_tests::amqp::Socket;
 use warren_tests::cluster::{Cluster, PATIENCE, await_some};
@@ -16,26 +17,44 @@ use crate::members::ctl;
 /// Connects as a device does, which tries again while the cluster is unavailable.
 #[track_caller]
 pub(crate) fn connect(cluster: &Cluster, node: usize, connect: &Connect) -> Client {
-    await_some(&format!("{} is let in", connect.client_id), PATIENCE, || {
-        match Client::attempt(&cluster.mqtt_address(node), connect) {
+    await_some(
+        &format!("{} is let in", connect.client_id),
+        PATIENCE,
+        || match Client::attempt(&cluster.mqtt_address(node), connect) {
             Err(Some(Code::UNAVAILABLE)) => Err("the cluster is unavailable".to_owned()),
             other => Ok(other.expect("the login is valid")),
-        }
-    })
+        },
+    )
 }
 
 /// Adds a will with QoS 2 whose payload is the client id.
 fn with_will(connect: Connect, delay_s: u32) -> Connect {
-    let properties = Properties { will_delay_s: Some(delay_s), ..Properties::default() };
-    Connect { will: Some(Publish { properties, ..message("wills", 2, &connect.client_id) }), ..connect }
+    let properties = Properties {
+        will_delay_s: Some(delay_s),
+        ..Properties::default()
+    };
+    Connect {
+        will: Some(Publish {
+            properties,
+            ..message("wills", 2, &connect.client_id)
+        }),
+        ..connect
+    }
 }
 
 fn expiring(client_id: &str, expiry_s: u32) -> Connect {
-    let properties = Properties { session_expiry_s: Some(expiry_s), ..Properties::default() };
-    Connect { properties, ..persistent(client_id) }
+    let properties = Properties {
+        session_expiry_s: Some(expiry_s),
+        ..Properties::default()
+    };
+    Connect {
+        properties,
+        ..persistent(client_id)
+    }
 }
 
-/// Asserts that no will is left for these subscribers. The marker leaves the store after all wills that were due.
+/// Asserts that no will is left for these subscribers. The marker leaves the store after all wills
+/// that were due.
 #[track_caller]
 fn assert_no_will(cluster: &Cluster, node: usize, subscribers: &mut [&mut Client]) {
     let mut publisher = connect(cluster, node, &persistent("marker"));
@@ -49,27 +68,43 @@ fn assert_no_will(cluster: &Cluster, node: usize, subscribers: &mut [&mut Client
 /// The names of the queues of shared subscriptions.
 fn queues(cluster: &Cluster, node: usize) -> Result<Vec<String>, String> {
     let rows = cluster.rows(node, &["list_queues", "name"])?;
-    let names = rows.iter().filter_map(|row| row["name"].as_str()).filter(|name| name.starts_with("mqtt-"));
+    let names = rows
+        .iter()
+        .filter_map(|row| row["name"].as_str())
+        .filter(|name| name.starts_with("mqtt-"));
     Ok(names.map(str::to_owned).collect())
 }
 
 #[track_caller]
 fn await_queues(cluster: &Cluster, node: usize, count: usize) {
-    await_some(&format!("{count} queues are left"), PATIENCE, || match queues(cluster, node)? {
-        names if names.len() == count => Ok(()),
-        names => Err(format!("{names:?}")),
-    });
+    await_some(
+        &format!("{count} queues are left"),
+        PATIENCE,
+        || match queues(cluster, node)? {
+            names if names.len() == count => Ok(()),
+            names => Err(format!("{names:?}")),
+        },
+    );
 }
 
 #[test]
 fn qos_2_arrives_exactly_once_while_nodes_are_killed_and_frozen() {
     let cluster = Scripted::start(3);
     // A busy machine must not build up a backlog, which the test would have to wait for.
-    let mut drill =
-        Running::start(cluster.command(&script()).env("WARREN_DRILL_RATE", "90").args(["drill", "3600", "mqtt"]));
+    let mut drill = Running::start(
+        cluster
+            .command(&script())
+            .env("WARREN_DRILL_RATE", "90")
+            .args(["drill", "3600", "mqtt"]),
+    );
     let faults = ["node 1 killed", "node 2 frozen"].map(|fault| (fault, drill.next_line()));
     let (status, output) = drill.end("INT");
-    assert!(faults.iter().all(|(fault, line)| line.contains(fault) && line.contains("reconnected")), "{faults:?}");
+    assert!(
+        faults
+            .iter()
+            .all(|(fault, line)| line.contains(fault) && line.contains("reconnected")),
+        "{faults:?}"
+    );
     assert_eq!(status, Some(0), "{output}");
     assert_good(&cluster, &output);
 }
@@ -83,8 +118,13 @@ fn a_will_is_sent_once_when_its_node_is_killed_and_an_expired_session_loses_its_
     victim.subscribe("$share/workers/jobs", 1);
     let _clean_victim = connect(&cluster, 0, &with_will(clean("clean victim"), 0));
     let _survivor = connect(&cluster, 1, &with_will(clean("survivor"), 0));
-    let mut watchers = [connect(&cluster, 1, &persistent("watcher")), connect(&cluster, 2, &clean("clean watcher"))];
-    watchers.iter_mut().for_each(|watcher| watcher.subscribe("wills", 2));
+    let mut watchers = [
+        connect(&cluster, 1, &persistent("watcher")),
+        connect(&cluster, 2, &clean("clean watcher")),
+    ];
+    watchers
+        .iter_mut()
+        .for_each(|watcher| watcher.subscribe("wills", 2));
     await_queues(&cluster, 1, 1);
 
     cluster.kill(0);
@@ -127,7 +167,8 @@ fn publishers_pass_a_frozen_node_whose_clean_subscribers_learn_of_the_gap() {
     cluster.finish();
 }
 
-/// A refusal could wait behind an earlier acknowledgement, while later messages pass the one that the device repeats.
+/// A refusal could wait behind an earlier acknowledgement, while later messages pass the one that
+/// the device repeats.
 #[test]
 fn a_node_without_its_lease_disconnects_a_publisher() {
     let mut cluster = Cluster::start_with(&[("WARREN_AMQP_PUBLISH_TIMEOUT_MS", "1000")]);
@@ -145,26 +186,45 @@ fn a_node_without_its_lease_disconnects_a_publisher() {
     cluster.finish();
 }
 
-/// Leaves messages for the absent session `keeper`, and a will of the client `round` that waits for an hour.
+/// Leaves messages for the absent session `keeper`, and a will of the client `round` that waits for
+/// an hour.
 fn leave_state(cluster: &Cluster, node: usize, round: &str) {
     let mut client = connect(cluster, node, &with_will(persistent(round), 3_600));
-    client.publish(Publish { retain: true, ..message(&format!("state/{round}"), 1, round) });
+    client.publish(Publish {
+        retain: true,
+        ..message(&format!("state/{round}"), 1, round)
+    });
     client.publish(message("orders/1", 2, round));
     client.publish(message("jobs", 1, round));
-    client.send(Packet::Disconnect(Code::DISCONNECT_WITH_WILL, Properties::default()));
+    client.send(Packet::Disconnect(
+        Code::DISCONNECT_WITH_WILL,
+        Properties::default(),
+    ));
     assert_eq!(client.ended(), None);
 }
 
-/// Finds what [`leave_state`] has left in the last of these rounds, and the retained messages of all.
-/// Returns the packet ids that the broker has released before it used them.
+/// Finds what [`leave_state`] has left in the last of these rounds, and the retained messages of
+/// all. Returns the packet ids that the broker has released before it used them.
 #[track_caller]
-fn assert_state(cluster: &Cluster, node: usize, rounds: &[&str], mut waiting: Vec<String>) -> Vec<u16> {
+fn assert_state(
+    cluster: &Cluster,
+    node: usize,
+    rounds: &[&str],
+    mut waiting: Vec<String>,
+) -> Vec<u16> {
     let round = rounds[rounds.len() - 1];
     let mut reader = connect(cluster, node, &clean("reader"));
     reader.subscribe("state/+", 1);
-    let mut retained: Vec<_> = rounds.iter().map(|_| reader.take()).map(|one| (text(&one), one.retain)).collect();
+    let mut retained: Vec<_> = rounds
+        .iter()
+        .map(|_| reader.take())
+        .map(|one| (text(&one), one.retain))
+        .collect();
     retained.sort();
-    assert_eq!(retained, Vec::from_iter(rounds.iter().map(|round| ((*round).to_owned(), true))));
+    assert_eq!(
+        retained,
+        Vec::from_iter(rounds.iter().map(|round| ((*round).to_owned(), true)))
+    );
 
     let mut keeper = connect(cluster, node, &persistent("keeper"));
     assert!(keeper.is_present);
@@ -173,7 +233,10 @@ fn assert_state(cluster: &Cluster, node: usize, rounds: &[&str], mut waiting: Ve
     while !waiting.is_empty() {
         let message = keeper.take();
         let got = format!("{} {}", message.topic, text(&message));
-        let at = waiting.iter().position(|one| *one == got).unwrap_or_else(|| panic!("{got} is none of {waiting:?}"));
+        let at = waiting
+            .iter()
+            .position(|one| *one == got)
+            .unwrap_or_else(|| panic!("{got} is none of {waiting:?}"));
         waiting.remove(at);
     }
     assert_no_will(cluster, node, &mut [&mut keeper]);
@@ -192,19 +255,36 @@ fn assert_state(cluster: &Cluster, node: usize, rounds: &[&str], mut waiting: Ve
 fn a_session_with_a_pending_retained_message_is_listed_and_a_node_without_its_machine_keeps_it() {
     let mut cluster = cluster_of_one();
     let mut device = connect(&cluster, ALONE, &persistent("device"));
-    device.publish(Publish { retain: true, ..message("state", 1, "kept") });
+    device.publish(Publish {
+        retain: true,
+        ..message("state", 1, "kept")
+    });
     device.subscribe("state", 1);
     assert_eq!(text(&device.receive()), "kept");
     device.disconnect();
-    assert_eq!(cluster.rows(ALONE, &["list_mqtt_sessions"]).map(|rows| rows.len()), Ok(1));
+    assert_eq!(
+        cluster
+            .rows(ALONE, &["list_mqtt_sessions"])
+            .map(|rows| rows.len()),
+        Ok(1)
+    );
 
     cluster.begin_faults();
     cluster.stop(ALONE);
     let failed = cluster.refused(ALONE, &[("WARREN_TEST_NO_MACHINES", "1")]);
     assert_eq!(failed.status.code(), Some(78));
-    assert!(failed.log.contains("vhost '/': this node has no machine for 'amq.mqtt.store'"), "{}", failed.log);
+    assert!(
+        failed
+            .log
+            .contains("vhost '/': this node has no machine for 'amq.mqtt.store'"),
+        "{}",
+        failed.log
+    );
     cluster.start_node(ALONE);
-    assert_eq!(text(&connect(&cluster, ALONE, &persistent("device")).take()), "kept");
+    assert_eq!(
+        text(&connect(&cluster, ALONE, &persistent("device")).take()),
+        "kept"
+    );
     cluster.finish();
 }
 
@@ -224,7 +304,8 @@ fn sessions_retained_messages_and_wills_survive_a_restart_and_a_backup() {
     assert_eq!(assert_state(&cluster, 2, &["first"], Vec::new()), [0; 0]);
 
     leave_state(&cluster, 0, "second");
-    // This session is connected during the backup, so only the restored one can expire. Its will shows that it has.
+    // This session is connected during the backup, so only the restored one can expire. Its will
+    // shows that it has.
     let mut brief = connect(&cluster, 1, &with_will(expiring("brief", 1), 3_600));
     brief.subscribe("news", 1);
     ctl(&cluster, 0, &["backup", &file]);
@@ -234,7 +315,15 @@ fn sessions_retained_messages_and_wills_survive_a_restart_and_a_backup() {
     // A device has come back before the restore, so the store has its will.
     let _early = connect(&cluster, ALONE, &with_will(clean("early"), 0));
     ctl(&cluster, ALONE, &["restore", &file]);
-    assert_eq!(assert_state(&cluster, ALONE, &["first", "second"], vec!["wills brief".to_owned()])[..3], [1, 2, 3]);
+    assert_eq!(
+        assert_state(
+            &cluster,
+            ALONE,
+            &["first", "second"],
+            vec!["wills brief".to_owned()]
+        )[..3],
+        [1, 2, 3]
+    );
     assert!(!connect(&cluster, ALONE, &persistent("brief")).is_present);
     cluster.finish();
 }
@@ -243,16 +332,29 @@ fn sessions_retained_messages_and_wills_survive_a_restart_and_a_backup() {
 fn a_fleet_changes_the_metadata_less_often_than_it_has_devices() {
     let cluster = cluster_of_one();
     let entries = || {
-        let rows = cluster.rows(ALONE, &["metadata_store_status"]).expect("the node runs");
+        let rows = cluster
+            .rows(ALONE, &["metadata_store_status"])
+            .expect("the node runs");
         rows[0]["Commit Index"].as_u64().expect("a number")
     };
-    // A node has at most 256 exact bindings. The second fleet finds a wide one. Filters change in batches.
+    // A node has at most 256 exact bindings. The second fleet finds a wide one. Filters change in
+    // batches.
     let fleets = [1..400, 0..125].map(|expected| {
         let (before, uri) = (entries(), format!("mqtt://{}", cluster.mqtt_address(ALONE)));
-        let mut fleet =
-            Running::start(own(warren()).args(["perf", "--fleet", "500", "--seconds", "600", "--uri", &uri]));
+        let mut fleet = Running::start(own(warren()).args([
+            "perf",
+            "--fleet",
+            "500",
+            "--seconds",
+            "600",
+            "--uri",
+            &uri,
+        ]));
         let lines = [(); 2].map(|()| fleet.next_line());
-        assert!(lines[1].contains("a broadcast reached all 500 devices"), "{lines:?}");
+        assert!(
+            lines[1].contains("a broadcast reached all 500 devices"),
+            "{lines:?}"
+        );
         let changes = entries() - before;
         assert!(expected.contains(&changes), "{changes} changes");
         fleet
@@ -270,7 +372,11 @@ fn a_certificate_and_a_token_log_in_and_the_token_expires() {
     let authority = crate::tls::configure_certificate_logins(&cluster, "mqtt", "guest");
     let key = Key::new("k", "ES256");
     let keys = format!("inline_keys = '{{\"k\": {}}}'", key.jwk());
-    cluster.configure(0, "oauth2", &format!("resource_server_id = 'rabbitmq'\n{keys}"));
+    cluster.configure(
+        0,
+        "oauth2",
+        &format!("resource_server_id = 'rabbitmq'\n{keys}"),
+    );
     cluster.start_node(0);
 
     let with_certificate = |label| {
@@ -279,15 +385,20 @@ fn a_certificate_and_a_token_log_in_and_the_token_expires() {
     };
     let mut device = with_certificate(Some("known")).expect("the certificate names a user");
     device.subscribe("news", 1);
-    let rows = cluster.rows(0, &["list_connections", "user", "ssl"]).expect("the node runs");
+    let rows = cluster
+        .rows(0, &["list_connections", "user", "ssl"])
+        .expect("the node runs");
     assert_eq!(rows, [serde_json::json!({"user": "guest", "ssl": true})]);
 
     // A slow machine may need a token that lasts longer.
     let mut holder = (2..).find_map(|lifetime_s| {
         let mut claims = claims("ann", EVERYTHING);
         claims["exp"] = (now_s() + lifetime_s).into();
-        let connect =
-            Connect { user: Some("ann".to_owned()), password: Some(key.sign(&claims).into()), ..clean("holder") };
+        let connect = Connect {
+            user: Some("ann".to_owned()),
+            password: Some(key.sign(&claims).into()),
+            ..clean("holder")
+        };
         assert!(lifetime_s < 10, "a token is refused: {}", cluster.tail(0));
         Client::attempt(&cluster.mqtt_address(0), &connect).ok()
     });
@@ -295,11 +406,18 @@ fn a_certificate_and_a_token_log_in_and_the_token_expires() {
     std::thread::scope(|scope| {
         for label in [Some("unknown"), None] {
             scope.spawn(move || {
-                assert_eq!(with_certificate(label).err(), Some(Some(Code::BAD_CREDENTIALS)), "{label:?}")
+                assert_eq!(
+                    with_certificate(label).err(),
+                    Some(Some(Code::BAD_CREDENTIALS)),
+                    "{label:?}"
+                )
             });
         }
     });
-    assert_eq!(holder.as_mut().and_then(Client::ended), Some(Code::CONNECT_TIME_EXCEEDED));
+    assert_eq!(
+        holder.as_mut().and_then(Client::ended),
+        Some(Code::CONNECT_TIME_EXCEEDED)
+    );
     device.publish(message("news", 1, "still there"));
     assert_eq!(text(&device.take()), "still there");
     cluster.finish();

@@ -26,18 +26,23 @@ pub(crate) fn await_members(cluster: &Cluster) {
     let mut expected: Vec<String> = cluster.members().iter().map(|node| name(*node)).collect();
     expected.sort();
     for node in cluster.members() {
-        await_some(&format!("{} knows {expected:?}", name(*node)), PATIENCE, || {
-            let rows = cluster.rows(*node, &["cluster_status"])?;
-            let names = |key: &str| -> Vec<String> {
-                let all = rows[0][key].as_array().into_iter().flatten();
-                all.filter_map(|name| name.as_str().map(str::to_owned)).collect()
-            };
-            if names("disk_nodes") == expected && names("running_nodes") == expected {
-                Ok(())
-            } else {
-                Err(rows[0].to_string())
-            }
-        });
+        await_some(
+            &format!("{} knows {expected:?}", name(*node)),
+            PATIENCE,
+            || {
+                let rows = cluster.rows(*node, &["cluster_status"])?;
+                let names = |key: &str| -> Vec<String> {
+                    let all = rows[0][key].as_array().into_iter().flatten();
+                    all.filter_map(|name| name.as_str().map(str::to_owned))
+                        .collect()
+                };
+                if names("disk_nodes") == expected && names("running_nodes") == expected {
+                    Ok(())
+                } else {
+                    Err(rows[0].to_string())
+                }
+            },
+        );
     }
 }
 
@@ -61,11 +66,16 @@ fn a_fourth_node_joins_under_load_and_carries_queues() {
     }
     load.await_confirms(PROGRESS, PATIENCE);
     load.await_deliveries(PROGRESS, PATIENCE);
-    // A queue declared through the new node gets a replica there, and node 0 sees the new node lead it.
-    let mut connection = Connection::open(&cluster.address(NEW), PATIENCE).expect("the new node serves");
-    connection.declare("nodes.new", "quorum", PATIENCE).expect("a whole cluster declares");
+    // A queue declared through the new node gets a replica there, and node 0 sees the new node lead
+    // it.
+    let mut connection =
+        Connection::open(&cluster.address(NEW), PATIENCE).expect("the new node serves");
+    connection
+        .declare("nodes.new", "quorum", PATIENCE)
+        .expect("a whole cluster declares");
     cluster.lead(0, "nodes.new", NEW);
-    // Peers know the new node only from the metadata. Restart it and one peer with unchanged configuration.
+    // Peers know the new node only from the metadata. Restart it and one peer with unchanged
+    // configuration.
     cluster.kill_all(&[1, NEW]);
     cluster.start_node(1);
     cluster.start_node(NEW);
@@ -91,7 +101,12 @@ fn a_dead_node_is_replaced_by_a_new_one_under_load() {
         &["forget_cluster_node", "warren3"],
         "Warren on node warren3 must be stopped before it can be removed",
     );
-    refused(&cluster, 0, &["forget_cluster_node", "warren9"], "not in the cluster");
+    refused(
+        &cluster,
+        0,
+        &["forget_cluster_node", "warren9"],
+        "not in the cluster",
+    );
     cluster.kill(2);
     load.await_confirms(PROGRESS, PATIENCE);
     // Join the new node first, so that the dead node's replicas move to it.
@@ -114,11 +129,23 @@ fn a_dead_node_is_replaced_by_a_new_one_under_load() {
     // The forgotten node is refused, logs the reason and exits.
     let failed = cluster.refused(2, &[]);
     assert_eq!(failed.status.code(), Some(78));
-    assert!(failed.log.contains("it was removed from the cluster"), "{}", failed.log);
+    assert!(
+        failed.log.contains("it was removed from the cluster"),
+        "{}",
+        failed.log
+    );
     // The node exits on the first refusal from any peer.
     await_some("one of the others says whom it refused", PATIENCE, || {
-        let says = |node: usize| cluster.log(node).contains("is not part of the cluster any more");
-        [0, 1, NEW].into_iter().any(says).then_some(()).ok_or_else(|| cluster.tail(0))
+        let says = |node: usize| {
+            cluster
+                .log(node)
+                .contains("is not part of the cluster any more")
+        };
+        [0, 1, NEW]
+            .into_iter()
+            .any(says)
+            .then_some(())
+            .ok_or_else(|| cluster.tail(0))
     });
     load.await_confirms(PROGRESS, PATIENCE);
     // With an empty data directory, the forgotten node joins again under its old name.
@@ -144,36 +171,67 @@ fn nodes_that_cannot_join_or_be_forgotten_are_refused_with_the_reason() {
     // The joining node's data directory is not empty.
     let data = cluster.data(NEW);
     fs::create_dir_all(data.join("log")).expect("the directory can be written");
-    refused(&cluster, NEW, &["join_cluster", &seed], "is not that of a new node, it holds log");
+    refused(
+        &cluster,
+        NEW,
+        &["join_cluster", &seed],
+        "is not that of a new node, it holds log",
+    );
     fs::remove_dir_all(&data).expect("it is there");
     // With the wrong cluster secret, the node logs the reason and exits.
     cluster.configure(NEW, "cluster", "join = true");
-    let failed = cluster.refused(NEW, &[("WARREN_CLUSTER_SECRET", "the secret of another cluster")]);
+    let failed = cluster.refused(
+        NEW,
+        &[("WARREN_CLUSTER_SECRET", "the secret of another cluster")],
+    );
     assert_eq!(failed.status.code(), Some(78), "{}", failed.log);
-    assert!(failed.log.contains("another cluster secret"), "{}", failed.log);
+    assert!(
+        failed.log.contains("another cluster secret"),
+        "{}",
+        failed.log
+    );
     let failed = cluster.refused(NEW, &[("WARREN_CLUSTER_NAME", "hares")]);
     assert!(failed.log.contains("belongs to"), "{}", failed.log);
     // The joining node's seed list names a node that does not exist.
     let (own, other) = (cluster.cluster_address(NEW), cluster.cluster_address(0));
     let seeds = format!("warren1={other},stranger=127.0.0.1:1,warren4={own}");
     let failed = cluster.refused(NEW, &[("WARREN_CLUSTER_SEEDS", &seeds)]);
-    assert!(failed.log.contains("cluster.seeds names 'stranger'"), "{}", failed.log);
+    assert!(
+        failed.log.contains("cluster.seeds names 'stranger'"),
+        "{}",
+        failed.log
+    );
     // The joining node's advertised address belongs to another node.
     let seeds = format!("warren1={other},warren4={}", cluster.cluster_address(1));
     let failed = cluster.refused(NEW, &[("WARREN_CLUSTER_SEEDS", &seeds)]);
-    assert!(failed.log.contains("is that of node 'warren2' already"), "{}", failed.log);
+    assert!(
+        failed.log.contains("is that of node 'warren2' already"),
+        "{}",
+        failed.log
+    );
     // Running `join_cluster` locally on the stopped node needs no configuration change.
     fs::remove_dir_all(&data).expect("it is there");
     cluster.prepare_new(NEW);
     ctl(&cluster, NEW, &["join_cluster", &seed]);
-    refused(&cluster, NEW, &["join_cluster", &seed], "has joined a cluster already");
+    refused(
+        &cluster,
+        NEW,
+        &["join_cluster", &seed],
+        "has joined a cluster already",
+    );
     cluster.start_node(NEW);
     cluster.has_members(&[0, 1, 2, NEW]);
     await_members(&cluster);
     // A stopped node cannot be forgotten while it holds a queue's only replica.
-    let mut connection = Connection::open(&cluster.address(NEW), PATIENCE).expect("the new node serves");
-    connection.declare("nodes.only", "quorum", PATIENCE).expect("a whole cluster declares");
-    for other in cluster.rows(0, &["quorum_status", "nodes.only"]).expect("it answers") {
+    let mut connection =
+        Connection::open(&cluster.address(NEW), PATIENCE).expect("the new node serves");
+    connection
+        .declare("nodes.only", "quorum", PATIENCE)
+        .expect("a whole cluster declares");
+    for other in cluster
+        .rows(0, &["quorum_status", "nodes.only"])
+        .expect("it answers")
+    {
         let other = other["Node Name"].as_str().unwrap_or_default().to_owned();
         if other != name(NEW) {
             ctl(&cluster, 0, &["delete_member", "nodes.only", &other]);
@@ -183,14 +241,18 @@ fn nodes_that_cannot_join_or_be_forgotten_are_refused_with_the_reason() {
     connection.close(PATIENCE).expect("the new node serves");
     assert!(cluster.stop(NEW).success());
     let reason = "1 queue(s) have their only replica on node warren4";
-    await_some("it is down", PATIENCE, || match cluster.ctl(0, &["forget_cluster_node", "warren4"]) {
-        Err(error) if error.contains(reason) && error.contains("'nodes.only'") => Ok(()),
-        other => Err(format!("{other:?}")),
+    await_some("it is down", PATIENCE, || {
+        match cluster.ctl(0, &["forget_cluster_node", "warren4"]) {
+            Err(error) if error.contains(reason) && error.contains("'nodes.only'") => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
     });
     cluster.start_node(NEW);
     ctl(&cluster, 0, &["delete_queue", "nodes.only"]);
     assert!(cluster.stop(NEW).success());
-    await_some("it can be forgotten", PATIENCE, || cluster.ctl_within(0, 40, &["forget_cluster_node", "warren4"]));
+    await_some("it can be forgotten", PATIENCE, || {
+        cluster.ctl_within(0, 40, &["forget_cluster_node", "warren4"])
+    });
     cluster.has_members(&[0, 1, 2]);
     await_members(&cluster);
     cluster.finish();

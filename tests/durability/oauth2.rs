@@ -1,4 +1,5 @@
-//! Tokens let in whom the keys' owner has named and nobody else, whatever clients and the provider do.
+//! Tokens let in whom the keys' owner has named and nobody else, whatever clients and the provider
+//! do.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -17,7 +18,9 @@ fn prepare(keys: &[&Key]) -> (Cluster, Provider) {
     let mut cluster = Cluster::prepare(&[("WARREN_AUTH_BACKENDS", "oauth2,internal")]);
     cluster.prepare_single();
     let provider = Provider::start(cluster.path(0).join("provider"), keys);
-    let Provider { issuer, ca_file, .. } = &provider;
+    let Provider {
+        issuer, ca_file, ..
+    } = &provider;
     cluster.configure(
         0,
         "oauth2",
@@ -27,7 +30,10 @@ fn prepare(keys: &[&Key]) -> (Cluster, Provider) {
 }
 
 fn login(cluster: &Cluster, token: &str) -> Login {
-    Login { response: plain("", token), ..cluster.login(0) }
+    Login {
+        response: plain("", token),
+        ..cluster.login(0)
+    }
 }
 
 fn enters(cluster: &Cluster, token: &str) -> bool {
@@ -44,41 +50,82 @@ fn token(key: &Key) -> String {
 }
 
 fn await_log(cluster: &Cluster, text: &str) {
-    await_some(text, PATIENCE, || cluster.log(0).contains(text).then_some(()).ok_or_else(|| cluster.tail(0)));
+    await_some(text, PATIENCE, || {
+        cluster
+            .log(0)
+            .contains(text)
+            .then_some(())
+            .ok_or_else(|| cluster.tail(0))
+    });
 }
 
 #[test]
 fn every_kind_of_key_verifies_its_own_signatures_only() {
-    let [rsa, p256, p384, ed, secret] = ["RS256", "ES256", "ES384", "EdDSA", "HS256"].map(|name| Key::new(name, name));
+    let [rsa, p256, p384, ed, secret] =
+        ["RS256", "ES256", "ES384", "EdDSA", "HS256"].map(|name| Key::new(name, name));
     let (mut cluster, _provider) = prepare(&[&rsa, &p256, &p384, &ed]);
     let authority = Authority::new(cluster.path(0).join("own"));
-    let private = PKey::private_key_from_pem(&fs::read(authority.file("ca.key")).expect("a file")).expect("a key");
-    let mut keys = vec![Key { id: "certified".into(), algorithm: "ES256", private }];
+    let private = PKey::private_key_from_pem(&fs::read(authority.file("ca.key")).expect("a file"))
+        .expect("a key");
+    let mut keys = vec![Key {
+        id: "certified".into(),
+        algorithm: "ES256",
+        private,
+    }];
     let mut inline = json!({"HS256": secret.jwk()});
     for key in [&rsa, &p256, &p384, &ed] {
         let id = format!("{} in PEM", key.id);
         inline[&id] = key.pem().replace('\n', "\n    ").into();
         keys.extend([key.clone(), Key { id, ..key.clone() }]);
     }
-    keys.extend(["RS384", "RS512", "PS256", "PS384", "PS512"].map(|algorithm| Key { algorithm, ..rsa.clone() }));
-    keys.extend(["HS256", "HS384", "HS512"].map(|algorithm| Key { algorithm, ..secret.clone() }));
+    keys.extend(
+        ["RS384", "RS512", "PS256", "PS384", "PS512"].map(|algorithm| Key {
+            algorithm,
+            ..rsa.clone()
+        }),
+    );
+    keys.extend(["HS256", "HS384", "HS512"].map(|algorithm| Key {
+        algorithm,
+        ..secret.clone()
+    }));
     let files = |name| format!("certified={}", authority.file(name).display());
     let refused = cluster.refused(0, &[("WARREN_OAUTH2_SIGNING_KEYS", &files("ca.cnf"))]);
-    assert!(refused.log.contains("oauth2.signing_keys: certified"), "{}", refused.log);
+    assert!(
+        refused.log.contains("oauth2.signing_keys: certified"),
+        "{}",
+        refused.log
+    );
     assert_eq!(refused.status.code(), Some(78));
-    let fixed = format!("signing_keys = [{:?}]\ninline_keys = '{inline}'\ndefault_key = 'EdDSA'", files("ca.pem"));
+    let fixed = format!(
+        "signing_keys = [{:?}]\ninline_keys = '{inline}'\ndefault_key = 'EdDSA'",
+        files("ca.pem")
+    );
     cluster.configure(0, "oauth2", &fixed);
     cluster.start_node(0);
 
     for key in &keys {
         let (good, other) = (token(key), key.sign(&claims("bob", EVERYTHING)));
-        assert!(enters(&cluster, &good), "{} with {}: {}", key.id, key.algorithm, cluster.tail(0));
-        let ((message, _), (_, signature)) = good.rsplit_once('.').zip(other.rsplit_once('.')).expect("three parts");
+        assert!(
+            enters(&cluster, &good),
+            "{} with {}: {}",
+            key.id,
+            key.algorithm,
+            cluster.tail(0)
+        );
+        let ((message, _), (_, signature)) = good
+            .rsplit_once('.')
+            .zip(other.rsplit_once('.'))
+            .expect("three parts");
         for wrong in [signature, "", "AAAA", &"A".repeat(signature.len())] {
-            assert!(!enters(&cluster, &format!("{message}.{wrong}")), "{} with {wrong:?}", key.algorithm);
+            assert!(
+                !enters(&cluster, &format!("{message}.{wrong}")),
+                "{} with {wrong:?}",
+                key.algorithm
+            );
         }
     }
-    let unnamed = |key: &Key| key.sign_with(&json!({"alg": key.algorithm}), &claims("ann", EVERYTHING));
+    let unnamed =
+        |key: &Key| key.sign_with(&json!({"alg": key.algorithm}), &claims("ann", EVERYTHING));
     assert!(enters(&cluster, &unnamed(&ed)) && !enters(&cluster, &unnamed(&rsa)));
     let shown = cluster.log(0) + &cluster.ctl(0, &["environment"]).expect("the node runs");
     assert!(!shown.contains(secret.jwk()["k"].as_str().expect("a secret")));
@@ -88,7 +135,10 @@ fn every_kind_of_key_verifies_its_own_signatures_only() {
 #[test]
 fn forged_and_foreign_tokens_are_refused() {
     let [key, own, cipher] = ["k", "k", "cipher"].map(|id| Key::new(id, "ES256"));
-    let (published, unlisted) = (Key::new("published", "HS256"), Key::new("unlisted", "EdDSA"));
+    let (published, unlisted) = (
+        Key::new("published", "HS256"),
+        Key::new("unlisted", "EdDSA"),
+    );
     let (mut cluster, provider) = prepare(&[]);
     let mut for_encryption = cipher.jwk();
     for_encryption["use"] = "enc".into();
@@ -97,42 +147,77 @@ fn forged_and_foreign_tokens_are_refused() {
         &json!({"keys": [for_encryption, 7, {"kty": "new"}, published.jwk(), unlisted.jwk(), key.jwk()]}),
     );
     provider.answer("/own", &json!({"keys": [own.jwk()]}));
-    cluster.configure(0, "oauth2", "verify_issuer = true\nalgorithms = ['ES256', 'HS256']");
+    cluster.configure(
+        0,
+        "oauth2",
+        "verify_issuer = true\nalgorithms = ['ES256', 'HS256']",
+    );
     cluster.start_node(0);
 
     let mut good = claims("guest", EVERYTHING);
-    (good["iss"], good["star"], good["slash"]) = (provider.issuer.clone().into(), "*".into(), "amq.topic/*".into());
+    (good["iss"], good["star"], good["slash"]) = (
+        provider.issuer.clone().into(),
+        "*".into(),
+        "amq.topic/*".into(),
+    );
     let with = |name: &str, value: Value| {
         let mut changed = good.clone();
         changed[name] = value;
         key.sign(&changed)
     };
-    let unsigned =
-        |name| format!("{}.{}.", base64(json!({"alg": name, "kid": "k"}).to_string()), base64(good.to_string()));
-    let confused =
-        |public: &[u8]| Key { algorithm: "HS256", private: PKey::hmac(public).expect("a key"), ..key.clone() };
+    let unsigned = |name| {
+        format!(
+            "{}.{}.",
+            base64(json!({"alg": name, "kid": "k"}).to_string()),
+            base64(good.to_string())
+        )
+    };
+    let confused = |public: &[u8]| Key {
+        algorithm: "HS256",
+        private: PKey::hmac(public).expect("a key"),
+        ..key.clone()
+    };
     let der = key.private.public_key_to_der().expect("a public key");
     let own_header = json!({"alg": "ES256", "kid": "k", "jwk": own.jwk(), "jku": provider.issuer.clone() + "/own"});
-    assert!(enters(&cluster, &with("groups", "g".repeat(20_000).into())), "{}", cluster.tail(0));
+    assert!(
+        enters(&cluster, &with("groups", "g".repeat(20_000).into())),
+        "{}",
+        cluster.tail(0)
+    );
     for (attack, token) in [
         ("none", unsigned("none")),
         ("none in capitals", unsigned("NONE")),
         ("no signature", unsigned("ES256")),
-        ("the PEM text as a secret", confused(key.pem().as_bytes()).sign(&good)),
-        ("the curve's point as a secret", confused(&der[der.len() - 65..]).sign(&good)),
+        (
+            "the PEM text as a secret",
+            confused(key.pem().as_bytes()).sign(&good),
+        ),
+        (
+            "the curve's point as a secret",
+            confused(&der[der.len() - 65..]).sign(&good),
+        ),
         ("a key in the header", own.sign_with(&own_header, &good)),
         ("a published secret", published.sign(&good)),
         ("a key for encryption", cipher.sign(&good)),
         ("an algorithm that is not allowed", unlisted.sign(&good)),
-        ("an extension", key.sign_with(&json!({"alg": "ES256", "kid": "k", "crit": ["b64"]}), &good)),
+        (
+            "an extension",
+            key.sign_with(&json!({"alg": "ES256", "kid": "k", "crit": ["b64"]}), &good),
+        ),
         ("a foreign audience", with("aud", json!(["rabbitmq2", "*"]))),
-        ("a foreign issuer", with("iss", (provider.issuer.clone() + ".example").into())),
+        (
+            "a foreign issuer",
+            with("iss", (provider.issuer.clone() + ".example").into()),
+        ),
         ("too early", with("nbf", (now_s() + 900).into())),
         ("too late", with("exp", now_s().into())),
         ("no end", with("exp", Value::Null)),
         ("a line for the log", with("sub", "a\nERROR".into())),
         ("no claims", key.sign(&json!([]))),
-        ("nesting", format!("{}.e30.", base64(r#"{"a":"#.repeat(5_000)))),
+        (
+            "nesting",
+            format!("{}.e30.", base64(r#"{"a":"#.repeat(5_000))),
+        ),
         ("a fourth part", key.sign(&good) + ".e30"),
         ("an empty password", String::new()),
     ] {
@@ -142,15 +227,20 @@ fn forged_and_foreign_tokens_are_refused() {
 
     // The local user guest may do everything.
     let end = login(&cluster, &with("scope", "rabbitmq.read:{star}/*".into())).refused();
-    assert!(matches!(&end, End::Closed(closed) if closed.code == 530), "{end:?}");
-    let scopes =
-        "rabbitmq.configure:*/{star} rabbitmq.write:*/* rabbitmq.read:*/{slash} rabbitmq.read:*/amq.topic/{sub}.*";
+    assert!(
+        matches!(&end, End::Closed(closed) if closed.code == 530),
+        "{end:?}"
+    );
+    let scopes = "rabbitmq.configure:*/{star} rabbitmq.write:*/* rabbitmq.read:*/{slash} rabbitmq.read:*/amq.topic/{sub}.*";
     let mut client = login(&cluster, &with("scope", scopes.into())).connect();
     let [first, second] = [client.channel(), client.channel()];
     client.call(first, &exclusive("*"));
     client.call(first, &bind("*", "amq.topic", "guest.1"));
     assert_eq!(client.refused(first, &exclusive("q")).code, 403);
-    assert_eq!(client.refused(second, &bind("*", "amq.topic", "#")).code, 403);
+    assert_eq!(
+        client.refused(second, &bind("*", "amq.topic", "#")).code,
+        403
+    );
     client.close();
     assert!(!cluster.log(0).contains("eyJ"), "a token is in the log");
     cluster.finish();
@@ -160,9 +250,19 @@ fn forged_and_foreign_tokens_are_refused() {
 fn a_rotation_is_followed_through_a_flood_of_unknown_keys() {
     let [old, new] = ["old", "new"].map(|id| Key::new(id, "ES256"));
     let (mut cluster, provider) = prepare(&[&old]);
-    cluster.configure(0, "oauth2", "timeout_ms = 60000\ndiscovery_endpoint_params = ['appid=a&b']");
+    cluster.configure(
+        0,
+        "oauth2",
+        "timeout_ms = 60000\ndiscovery_endpoint_params = ['appid=a&b']",
+    );
     let metrics = cluster.tls_address(0);
-    cluster.spawn_with(0, &[("WARREN_PROMETHEUS_LISTEN", &metrics), ("WARREN_AMQP_HANDSHAKE_TIMEOUT_MS", "60000")]);
+    cluster.spawn_with(
+        0,
+        &[
+            ("WARREN_PROMETHEUS_LISTEN", &metrics),
+            ("WARREN_AMQP_HANDSHAKE_TIMEOUT_MS", "60000"),
+        ],
+    );
     cluster.await_ready(0);
     assert!(enters(&cluster, &token(&old)));
     assert!(provider.requests(DISCOVERY)[0].contains("?appid=a%26b "));
@@ -171,16 +271,31 @@ fn a_rotation_is_followed_through_a_flood_of_unknown_keys() {
     provider.publish(&[&new, &Key::new("old", "ES256")]);
     thread::scope(|scope| {
         for nth in 0..50 {
-            let (cluster, token) = (&cluster, token(&Key { id: nth.to_string(), ..new.clone() }));
+            let (cluster, token) = (
+                &cluster,
+                token(&Key {
+                    id: nth.to_string(),
+                    ..new.clone()
+                }),
+            );
             scope.spawn(move || assert!(!enters(cluster, &token)));
         }
         assert!(enters(&cluster, &token(&new)), "{}", cluster.tail(0));
     });
     assert!(!enters(&cluster, &token(&old)));
     assert_eq!(provider.requests("/keys").len(), 2);
-    let (mut stream, mut page) = (TcpStream::connect(metrics).expect("metrics are served"), String::new());
-    stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").and_then(|()| stream.read_to_string(&mut page)).expect("a page");
-    assert!(page.contains("warren_oauth2_key_fetches_total{result=\"ok\"} 2\n"), "{page}");
+    let (mut stream, mut page) = (
+        TcpStream::connect(metrics).expect("metrics are served"),
+        String::new(),
+    );
+    stream
+        .write_all(b"GET /metrics HTTP/1.0\r\n\r\n")
+        .and_then(|()| stream.read_to_string(&mut page))
+        .expect("a page");
+    assert!(
+        page.contains("warren_oauth2_key_fetches_total{result=\"ok\"} 2\n"),
+        "{page}"
+    );
     cluster.finish();
 }
 
@@ -196,7 +311,11 @@ fn known_keys_do_not_wait_for_a_provider_that_hangs() {
     let mut waiting = stranger.start();
     waiting.send(0, &stranger.start_ok());
     await_some("the provider is asked again", PATIENCE, || {
-        provider.requests("/keys").get(1).cloned().ok_or_else(String::new)
+        provider
+            .requests("/keys")
+            .get(1)
+            .cloned()
+            .ok_or_else(String::new)
     });
     assert!(enters(&cluster, &token(&known)));
     cluster.login(0).connect().close();
@@ -208,19 +327,56 @@ fn a_provider_that_misbehaves_lets_nobody_in() {
     let key = Key::new("k", "ES256");
     let (mut cluster, provider) = prepare(&[&key]);
     let (set, issuer) = (json!({"keys": [key.jwk()]}), &provider.issuer);
-    provider.answer_raw("/short", &format!("HTTP/1.1 200 OK\r\ncontent-length: 999999999999\r\n\r\n{set}"));
-    provider.answer_raw("/endless", &format!("HTTP/1.1 200 OK\r\n\r\n{set}{}", " ".repeat(2 << 20)));
-    provider.answer_raw("/moved", "HTTP/1.1 302 Found\r\nlocation: /keys\r\ncontent-length: 0\r\n\r\n");
-    provider.answer("/plain", &json!({"jwks_uri": issuer.replace("https", "http") + "/keys"}));
+    provider.answer_raw(
+        "/short",
+        &format!("HTTP/1.1 200 OK\r\ncontent-length: 999999999999\r\n\r\n{set}"),
+    );
+    provider.answer_raw(
+        "/endless",
+        &format!("HTTP/1.1 200 OK\r\n\r\n{set}{}", " ".repeat(2 << 20)),
+    );
+    provider.answer_raw(
+        "/moved",
+        "HTTP/1.1 302 Found\r\nlocation: /keys\r\ncontent-length: 0\r\n\r\n",
+    );
+    provider.answer(
+        "/plain",
+        &json!({"jwks_uri": issuer.replace("https", "http") + "/keys"}),
+    );
     for (option, value, timeout_ms, reason) in [
-        ("JWKS_URI", format!("{issuer}/short"), "300", "/short: no answer within 300 ms"),
-        ("JWKS_URI", format!("{issuer}/endless"), "8000", "length limit exceeded"),
-        ("JWKS_URI", format!("{issuer}/moved"), "8000", "the status 302"),
-        ("DISCOVERY_ENDPOINT_PATH", "plain".into(), "8000", "no jwks_uri with HTTPS"),
+        (
+            "JWKS_URI",
+            format!("{issuer}/short"),
+            "300",
+            "/short: no answer within 300 ms",
+        ),
+        (
+            "JWKS_URI",
+            format!("{issuer}/endless"),
+            "8000",
+            "length limit exceeded",
+        ),
+        (
+            "JWKS_URI",
+            format!("{issuer}/moved"),
+            "8000",
+            "the status 302",
+        ),
+        (
+            "DISCOVERY_ENDPOINT_PATH",
+            "plain".into(),
+            "8000",
+            "no jwks_uri with HTTPS",
+        ),
         ("TLS_CA_FILE", String::new(), "8000", "certificate"),
     ] {
-        cluster
-            .spawn_with(0, &[(&format!("WARREN_OAUTH2_{option}"), &value), ("WARREN_OAUTH2_TIMEOUT_MS", timeout_ms)]);
+        cluster.spawn_with(
+            0,
+            &[
+                (&format!("WARREN_OAUTH2_{option}"), &value),
+                ("WARREN_OAUTH2_TIMEOUT_MS", timeout_ms),
+            ],
+        );
         cluster.await_ready(0);
         assert!(!enters(&cluster, &token(&key)), "{reason}");
         await_log(&cluster, reason);

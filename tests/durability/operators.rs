@@ -1,5 +1,5 @@
-//! Operator commands: stopping and starting nodes, forming and dissolving clusters manually, and setting resource
-//! limits.
+//! Operator commands: stopping and starting nodes, forming and dissolving clusters manually, and
+//! setting resource limits.
 
 use std::net::TcpStream;
 use std::time::Duration;
@@ -26,7 +26,12 @@ fn apart(nodes: usize) -> Cluster {
 fn join(cluster: &mut Cluster, node: usize, existing: usize) {
     let pid = cluster.pid(node);
     let address = cluster.cluster_address(existing);
-    for line in [&["stop_app"][..], &["reset"], &["join_cluster", &address], &["start_app"]] {
+    for line in [
+        &["stop_app"][..],
+        &["reset"],
+        &["join_cluster", &address],
+        &["start_app"],
+    ] {
         ctl(cluster, node, line);
     }
     assert_eq!(cluster.pid(node), pid, "the process went on");
@@ -40,7 +45,11 @@ fn vhosts(cluster: &Cluster, node: usize) -> String {
 fn a_cluster_is_built_by_hand_and_taken_apart_again() {
     let mut cluster = apart(3);
     for node in 0..3 {
-        ctl(&cluster, node, &["add_vhost", &format!("of {}", name(node))]);
+        ctl(
+            &cluster,
+            node,
+            &["add_vhost", &format!("of {}", name(node))],
+        );
     }
     join(&mut cluster, 1, 0);
     join(&mut cluster, 2, 1);
@@ -50,14 +59,25 @@ fn a_cluster_is_built_by_hand_and_taken_apart_again() {
     for node in 0..3 {
         assert_eq!(vhosts(&cluster, node), "/\nof warren1\n");
     }
-    let mut connection = Connection::open(&cluster.address(2), PATIENCE).expect("it serves clients");
-    connection.declare("kept", "quorum", PATIENCE).expect("a whole cluster declares");
-    connection.confirm(PATIENCE).expect("a channel takes confirm.select");
-    connection.publish("kept", b"message").expect("the connection goes on");
-    assert!(matches!(connection.next(PATIENCE), Ok(Some(Event::Confirmed(_)))));
+    let mut connection =
+        Connection::open(&cluster.address(2), PATIENCE).expect("it serves clients");
+    connection
+        .declare("kept", "quorum", PATIENCE)
+        .expect("a whole cluster declares");
+    connection
+        .confirm(PATIENCE)
+        .expect("a channel takes confirm.select");
+    connection
+        .publish("kept", b"message")
+        .expect("the connection goes on");
+    assert!(matches!(
+        connection.next(PATIENCE),
+        Ok(Some(Event::Confirmed(_)))
+    ));
     connection.close(PATIENCE).expect("a whole cluster serves");
 
-    // Two nodes leave in turn. The second removal can only be committed with the leaving node's own vote.
+    // Two nodes leave in turn. The second removal can only be committed with the leaving node's own
+    // vote.
     for (node, left) in [(2, &[0, 1][..]), (0, &[1])] {
         ctl(&cluster, node, &["stop_app"]);
         ctl(&cluster, node, &["reset"]);
@@ -83,25 +103,46 @@ fn a_cluster_is_built_by_hand_and_taken_apart_again() {
 fn a_stopped_node_answers_ctl_and_serves_no_clients() {
     let mut cluster = Cluster::start();
     let pid = cluster.pid(2);
-    refused(&cluster, 2, &["reset"], "requires the 'rabbit' app to be stopped");
+    refused(
+        &cluster,
+        2,
+        &["reset"],
+        "requires the 'rabbit' app to be stopped",
+    );
     ctl(&cluster, 2, &["stop_app"]);
     ctl(&cluster, 2, &["stop_app"]);
     ctl(&cluster, 2, &["ping"]);
     let own = cluster.cluster_address(2);
-    refused(&cluster, 2, &["join_cluster", &own], "cannot cluster node with itself");
+    refused(
+        &cluster,
+        2,
+        &["join_cluster", &own],
+        "cannot cluster node with itself",
+    );
     refused(&cluster, 2, &["check_running"], "");
-    refused(&cluster, 2, &["list_queues"], "requires the 'rabbit' app to be running");
+    refused(
+        &cluster,
+        2,
+        &["list_queues"],
+        "requires the 'rabbit' app to be running",
+    );
     assert!(TcpStream::connect(cluster.address(2)).is_err());
     // The peers notice the stop immediately, and can continue without the node.
-    await_some("the others see that it has stopped", Duration::from_secs(10), || {
-        let rows = cluster.rows(0, &["cluster_status"])?;
-        match rows[0]["running_nodes"].as_array().map(Vec::len) {
-            Some(2) => Ok(()),
-            _ => Err(rows[0].to_string()),
-        }
-    });
+    await_some(
+        "the others see that it has stopped",
+        Duration::from_secs(10),
+        || {
+            let rows = cluster.rows(0, &["cluster_status"])?;
+            match rows[0]["running_nodes"].as_array().map(Vec::len) {
+                Some(2) => Ok(()),
+                _ => Err(rows[0].to_string()),
+            }
+        },
+    );
     let mut connection = Connection::open(&cluster.address(0), PATIENCE).expect("the others serve");
-    connection.declare("meanwhile", "quorum", PATIENCE).expect("the others declare");
+    connection
+        .declare("meanwhile", "quorum", PATIENCE)
+        .expect("the others declare");
     connection.close(PATIENCE).expect("the others serve");
     ctl(&cluster, 2, &["start_app"]);
     assert_eq!(cluster.pid(2), pid, "the process went on");
@@ -129,9 +170,17 @@ fn a_stopped_node_answers_ctl_and_serves_no_clients() {
     for (node, word, says) in [(1, "shutdown", "successfully shut down"), (2, "stop", "")] {
         let shown = ctl(&cluster, node, &[word]);
         assert!(shown.contains(says), "{shown}");
-        assert!(cluster.exited(node).is_some_and(|status| status.success()), "{word}");
+        assert!(
+            cluster.exited(node).is_some_and(|status| status.success()),
+            "{word}"
+        );
     }
-    refused(&cluster, 1, &["stop"], "unable to perform an operation on node");
+    refused(
+        &cluster,
+        1,
+        &["stop"],
+        "unable to perform an operation on node",
+    );
     assert!(ctl(&cluster, 1, &["stop", "--idempotent"]).contains("is no longer running"));
     cluster.start_node(1);
     cluster.start_node(2);
@@ -142,20 +191,31 @@ fn a_stopped_node_answers_ctl_and_serves_no_clients() {
 #[test]
 fn settings_changed_with_ctl_apply_at_once() {
     let mut cluster = apart(1);
-    let mut connection = Connection::open(&cluster.address(0), PATIENCE).expect("it serves clients");
-    connection.confirm(PATIENCE).expect("a channel takes confirm.select");
-    connection.declare("alarms", "quorum", PATIENCE).expect("a whole cluster declares");
+    let mut connection =
+        Connection::open(&cluster.address(0), PATIENCE).expect("it serves clients");
+    connection
+        .confirm(PATIENCE)
+        .expect("a channel takes confirm.select");
+    connection
+        .declare("alarms", "quorum", PATIENCE)
+        .expect("a whole cluster declares");
     for (tight, wide, reason) in [
         (
             &["set_vm_memory_high_watermark", "absolute", "1MB"][..],
             &["set_vm_memory_high_watermark", "0.9"][..],
             "low on memory",
         ),
-        (&["set_disk_free_limit", "1000TB"], &["set_disk_free_limit", "1MB"], "low on disk"),
+        (
+            &["set_disk_free_limit", "1000TB"],
+            &["set_disk_free_limit", "1MB"],
+            "low on disk",
+        ),
     ] {
         ctl(&cluster, 0, tight);
         loop {
-            connection.publish("alarms", b"message").expect("the connection goes on");
+            connection
+                .publish("alarms", b"message")
+                .expect("the connection goes on");
             match connection.next(PATIENCE) {
                 Ok(Some(Event::Confirmed(_))) => {}
                 Ok(Some(Event::Blocked(text))) => {
@@ -166,18 +226,28 @@ fn settings_changed_with_ctl_apply_at_once() {
             }
         }
         ctl(&cluster, 0, wide);
-        await_some("publishers go on", PATIENCE, || match connection.next(PATIENCE) {
-            Ok(Some(Event::Unblocked)) => Ok(()),
-            other => Err(format!("{other:?}")),
+        await_some("publishers go on", PATIENCE, || {
+            match connection.next(PATIENCE) {
+                Ok(Some(Event::Unblocked)) => Ok(()),
+                other => Err(format!("{other:?}")),
+            }
         });
-        assert!(matches!(connection.next(PATIENCE), Ok(Some(Event::Confirmed(_)))));
+        assert!(matches!(
+            connection.next(PATIENCE),
+            Ok(Some(Event::Confirmed(_)))
+        ));
     }
 
     ctl(&cluster, 0, &["suspend_listeners"]);
     assert!(TcpStream::connect(cluster.address(0)).is_err());
     // Existing connections stay open.
-    connection.publish("alarms", b"message").expect("the connection goes on");
-    assert!(matches!(connection.next(PATIENCE), Ok(Some(Event::Confirmed(_)))));
+    connection
+        .publish("alarms", b"message")
+        .expect("the connection goes on");
+    assert!(matches!(
+        connection.next(PATIENCE),
+        Ok(Some(Event::Confirmed(_)))
+    ));
     ctl(&cluster, 0, &["resume_listeners"]);
     let another = Connection::open(&cluster.address(0), PATIENCE).expect("it serves clients again");
     another.close(PATIENCE).expect("it serves clients");
@@ -186,9 +256,14 @@ fn settings_changed_with_ctl_apply_at_once() {
     let debugs = |cluster: &Cluster| cluster.log(0).matches(" DEBUG ").count();
     assert_eq!(debugs(&cluster), 0);
     ctl(&cluster, 0, &["set_log_level", "debug"]);
-    let mut connection = Connection::open(&cluster.address(0), PATIENCE).expect("it serves clients");
-    connection.declare("told", "quorum", PATIENCE).expect("a whole cluster declares");
-    connection.publish("told", b"message").expect("the connection goes on");
+    let mut connection =
+        Connection::open(&cluster.address(0), PATIENCE).expect("it serves clients");
+    connection
+        .declare("told", "quorum", PATIENCE)
+        .expect("a whole cluster declares");
+    connection
+        .publish("told", b"message")
+        .expect("the connection goes on");
     await_some("the node logs more", PATIENCE, || match debugs(&cluster) {
         0 => Err("nothing yet".to_owned()),
         _ => Ok(()),
@@ -196,10 +271,15 @@ fn settings_changed_with_ctl_apply_at_once() {
     connection.close(PATIENCE).expect("it serves clients");
 
     ctl(&cluster, 0, &["set_cluster_name", "prod-mq"]);
-    ctl(&cluster, 0, &["set_global_parameter", "cluster_tags", r#"{"env":"prod"}"#]);
+    ctl(
+        &cluster,
+        0,
+        &["set_global_parameter", "cluster_tags", r#"{"env":"prod"}"#],
+    );
     let status = ctl(&cluster, 0, &["cluster_status"]);
     assert!(
-        status.contains("\nCluster name: prod-mq\n") && status.contains("\nCluster Tags\n\nenv: prod\n"),
+        status.contains("\nCluster name: prod-mq\n")
+            && status.contains("\nCluster Tags\n\nenv: prod\n"),
         "{status}"
     );
     let _ = cluster.runs(0);

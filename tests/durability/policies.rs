@@ -1,34 +1,50 @@
-//! A policy set while a queue's leader dies still applies under the next leader, and after a full cluster restart.
+//! A policy set while a queue's leader dies still applies under the next leader, and after a full
+//! cluster restart.
 
 use warren_tests::amqp::fallible::{Connection, End};
 use warren_tests::cluster::{Cluster, PATIENCE, await_some};
 use warren_tests::load::publish;
 
-const QUEUES: [(&str, &str); 2] = [("policies.classic", "classic"), ("policies.quorum", "quorum")];
+const QUEUES: [(&str, &str); 2] = [
+    ("policies.classic", "classic"),
+    ("policies.quorum", "quorum"),
+];
 const ROUNDS: u64 = 4;
 
 #[track_caller]
 fn fill(connection: &mut Connection, queue: &str, messages: u64) {
-    publish(connection, queue, (0..messages).map(|_| b"message".to_vec()));
+    publish(
+        connection,
+        queue,
+        (0..messages).map(|_| b"message".to_vec()),
+    );
 }
 
 /// Ready messages as the operator sees them.
 fn ready(cluster: &Cluster, queue: &str) -> Result<u64, String> {
     let row = cluster.queue(0, queue)?;
-    row.get("messages_ready").and_then(serde_json::Value::as_u64).ok_or_else(|| format!("{row}"))
+    row.get("messages_ready")
+        .and_then(serde_json::Value::as_u64)
+        .ok_or_else(|| format!("{row}"))
 }
 
 #[track_caller]
 fn await_ready(cluster: &Cluster, queue: &str, messages: u64) {
-    await_some(&format!("{messages} ready messages in {queue}"), 2 * PATIENCE, || match ready(cluster, queue)? {
-        found if found == messages => Ok(()),
-        found => Err(format!("there are {found}")),
-    });
+    await_some(
+        &format!("{messages} ready messages in {queue}"),
+        2 * PATIENCE,
+        || match ready(cluster, queue)? {
+            found if found == messages => Ok(()),
+            found => Err(format!("there are {found}")),
+        },
+    );
 }
 
 fn set(cluster: &Cluster, limit: u64) {
     let definition = format!(r#"{{"max-length":{limit}}}"#);
-    cluster.ctl(0, &["set_policy", "limit", "^policies", &definition]).expect("two nodes of three are a majority");
+    cluster
+        .ctl(0, &["set_policy", "limit", "^policies", &definition])
+        .expect("two nodes of three are a majority");
 }
 
 #[test]
@@ -79,7 +95,9 @@ fn a_policy_set_while_the_leader_is_killed_takes_effect() -> Result<(), End> {
     }
     // A policy cleared while the queue has no leader is cleared for the next leader too.
     cluster.kill(1);
-    cluster.ctl(0, &["clear_policy", "limit"]).expect("two nodes of three are a majority");
+    cluster
+        .ctl(0, &["clear_policy", "limit"])
+        .expect("two nodes of three are a majority");
     cluster.start_node(1);
     cluster.await_healthy();
     for (queue, _) in QUEUES {

@@ -1,4 +1,5 @@
-//! Forced recovery after permanent quorum loss: the survivors continue with the data that they hold.
+//! Forced recovery after permanent quorum loss: the survivors continue with the data that they
+//! hold.
 
 use std::fs;
 use std::path::Path;
@@ -22,7 +23,11 @@ fn number(body: &[u8]) -> u64 {
 #[track_caller]
 fn publish_numbers(cluster: &Cluster, node: usize, queue: &str, numbers: std::ops::Range<u64>) {
     let mut connection = publisher(cluster, node);
-    publish(&mut connection, queue, numbers.map(|number| number.to_string().into_bytes()));
+    publish(
+        &mut connection,
+        queue,
+        numbers.map(|number| number.to_string().into_bytes()),
+    );
     connection.close(PATIENCE).expect("it serves");
 }
 
@@ -30,7 +35,9 @@ fn publish_numbers(cluster: &Cluster, node: usize, queue: &str, numbers: std::op
 #[track_caller]
 fn take_all(cluster: &Cluster, node: usize, queue: &str, total: u64) {
     let mut connection = Connection::open(&cluster.address(node), PATIENCE).expect("it serves");
-    take_each_once(&mut connection, queue, total, |delivery| number(&delivery.body));
+    take_each_once(&mut connection, queue, total, |delivery| {
+        number(&delivery.body)
+    });
     connection.close(PATIENCE).expect("it serves");
 }
 
@@ -41,7 +48,9 @@ fn place(cluster: &Cluster, queue: &str, all: &[usize], replicas: &[usize]) {
         ctl(cluster, replicas[0], &["add_member", queue, &name(*node)]);
     }
     await_voters(cluster, replicas[0], queue, &{
-        let rows = cluster.rows(replicas[0], &["quorum_status", queue]).expect("it answers");
+        let rows = cluster
+            .rows(replicas[0], &["quorum_status", queue])
+            .expect("it answers");
         let there = |node: &&usize| rows.iter().any(|row| row["Node Name"] == name(**node));
         all.iter().filter(there).copied().collect::<Vec<usize>>()
     });
@@ -54,23 +63,50 @@ fn place(cluster: &Cluster, queue: &str, all: &[usize], replicas: &[usize]) {
 
 #[test]
 fn forced_recovery_keeps_the_messages_of_the_only_survivor_of_three() {
-    let mut cluster = cluster_with(&[("left", "quorum"), ("left.classic", "classic"), ("gone", "quorum")]);
+    let mut cluster = cluster_with(&[
+        ("left", "quorum"),
+        ("left.classic", "classic"),
+        ("gone", "quorum"),
+    ]);
     place(&cluster, "gone", &[0, 1, 2], &[1]);
     for queue in ["left", "left.classic", "gone"] {
         publish_numbers(&cluster, 0, queue, 0..MESSAGES);
     }
     cluster.await_healthy();
     let alone = ["recover_lost_majority", "--survivors", "warren1"];
-    let accepted = ["recover_lost_majority", "--survivors", "warren1", "--accept-loss"];
+    let accepted = [
+        "recover_lost_majority",
+        "--survivors",
+        "warren1",
+        "--accept-loss",
+    ];
     refused(&cluster, 0, &accepted, "in use by another process");
     cluster.kill_all(&[0, 1, 2]);
-    refused(&cluster, 0, &["recover_lost_majority", "--survivors", "warren1,warren2"], "2 of 3 nodes are a majority");
-    refused(&cluster, 0, &["recover_lost_majority", "--survivors", "warren2"], "'warren1' itself must be among");
-    refused(&cluster, 0, &["recover_lost_majority", "--survivors", "warren1,hare"], "'hare' is not one of");
-    let report = cluster.ctl(0, &alone).expect_err("nothing is done without a word");
+    refused(
+        &cluster,
+        0,
+        &["recover_lost_majority", "--survivors", "warren1,warren2"],
+        "2 of 3 nodes are a majority",
+    );
+    refused(
+        &cluster,
+        0,
+        &["recover_lost_majority", "--survivors", "warren2"],
+        "'warren1' itself must be among",
+    );
+    refused(
+        &cluster,
+        0,
+        &["recover_lost_majority", "--survivors", "warren1,hare"],
+        "'hare' is not one of",
+    );
+    let report = cluster
+        .ctl(0, &alone)
+        .expect_err("nothing is done without a word");
     for part in [
         "refused if they return: warren2, warren3",
-        "nothing is left; they can be deleted (delete_queue) and declared again: 1\n  queue 'gone' in vhost '/'",
+        "nothing is left; they can be deleted (delete_queue) and declared again: 1\n  queue 'gone' \
+         in vhost '/'",
         "queue 'left' in vhost '/'",
         "call it again with --accept-loss",
     ] {
@@ -82,8 +118,14 @@ fn forced_recovery_keeps_the_messages_of_the_only_survivor_of_three() {
     cluster.has_members(&[0]);
     cluster.start_node(0);
     await_members(&cluster);
-    for part in ["forced recovery of the group", "requested a forced recovery"] {
-        assert!(cluster.log(0).contains(part), "it does not say {part:?} loudly");
+    for part in [
+        "forced recovery of the group",
+        "requested a forced recovery",
+    ] {
+        assert!(
+            cluster.log(0).contains(part),
+            "it does not say {part:?} loudly"
+        );
     }
     for queue in ["left", "left.classic"] {
         publish_numbers(&cluster, 0, queue, MESSAGES..2 * MESSAGES);
@@ -99,10 +141,18 @@ fn forced_recovery_keeps_the_messages_of_the_only_survivor_of_three() {
         cluster.spawn(node);
     }
     for node in [1, 2] {
-        assert_eq!(cluster.await_exit(node).code(), Some(78), "{}", cluster.tail(node));
+        assert_eq!(
+            cluster.await_exit(node).code(),
+            Some(78),
+            "{}",
+            cluster.tail(node)
+        );
         // The node learns of the refusal on an outgoing or an incoming link, whichever comes first.
         let log = cluster.log(node);
-        let reasons = ["it was removed from the cluster", "went through a forced recovery in which"];
+        let reasons = [
+            "it was removed from the cluster",
+            "went through a forced recovery in which",
+        ];
         assert!(reasons.iter().any(|reason| log.contains(reason)), "{log}");
     }
     // The survivor restarts with its data, and others join with empty disks.
@@ -116,9 +166,11 @@ fn forced_recovery_keeps_the_messages_of_the_only_survivor_of_three() {
     place(&cluster, "left", &[0, 1, 2], &[0, 1, 2]);
     publish_numbers(&cluster, 1, "left", 0..MESSAGES);
     cluster.kill(0);
-    await_some("the others lead", PATIENCE, || match cluster.leader(1, "left") {
-        0 => Err("warren1 leads".to_owned()),
-        _ => Ok(()),
+    await_some("the others lead", PATIENCE, || {
+        match cluster.leader(1, "left") {
+            0 => Err("warren1 leads".to_owned()),
+            _ => Ok(()),
+        }
     });
     take_all(&cluster, 2, "left", MESSAGES);
     cluster.start_node(0);
@@ -141,23 +193,56 @@ fn forced_recovery_works_with_two_survivors_of_five() {
         publish_numbers(&cluster, 4, queue, 0..MESSAGES);
     }
     cluster.await_healthy();
-    // One queue loses its quorum while the metadata group does not. The queue is recovered from its surviving replica.
+    // One queue loses its quorum while the metadata group does not. The queue is recovered from its
+    // surviving replica.
     cluster.kill_all(&[0, 1]);
     cluster.has_members(&[2, 3, 4]);
     await_some("it is without a leader", PATIENCE, || {
         let row = cluster.queue(3, "one")?;
-        if row["state"] == "running" { Err(row.to_string()) } else { Ok(()) }
+        if row["state"] == "running" {
+            Err(row.to_string())
+        } else {
+            Ok(())
+        }
     });
-    refused(&cluster, 2, &["forget_cluster_node", "warren1"], "'one' in vhost '/'");
-    refused(&cluster, 2, &["force_shrink_member_to_current_member", "one"], "the node has no replica of it");
-    refused(&cluster, 3, &["force_shrink_member_to_current_member", "most"], "a majority of its replicas can vote");
-    ctl(&cluster, 3, &["force_shrink_member_to_current_member", "one"]);
+    refused(
+        &cluster,
+        2,
+        &["forget_cluster_node", "warren1"],
+        "'one' in vhost '/'",
+    );
+    refused(
+        &cluster,
+        2,
+        &["force_shrink_member_to_current_member", "one"],
+        "the node has no replica of it",
+    );
+    refused(
+        &cluster,
+        3,
+        &["force_shrink_member_to_current_member", "most"],
+        "a majority of its replicas can vote",
+    );
+    ctl(
+        &cluster,
+        3,
+        &["force_shrink_member_to_current_member", "one"],
+    );
     await_voters(&cluster, 3, "one", &[3]);
     publish_numbers(&cluster, 4, "one", MESSAGES..2 * MESSAGES);
     // Then the metadata group loses its quorum too.
     cluster.kill_all(&[2, 3, 4]);
     for node in [3, 4] {
-        ctl(&cluster, node, &["recover_lost_majority", "--survivors", "warren4,warren5", "--accept-loss"]);
+        ctl(
+            &cluster,
+            node,
+            &[
+                "recover_lost_majority",
+                "--survivors",
+                "warren4,warren5",
+                "--accept-loss",
+            ],
+        );
     }
     cluster.has_members(&[3, 4]);
     for node in [3, 4] {
@@ -167,14 +252,21 @@ fn forced_recovery_works_with_two_survivors_of_five() {
         cluster.await_ready(node);
     }
     await_members(&cluster);
-    for (queue, replicas, total) in
-        [("one", &[3][..], 2 * MESSAGES), ("two", &[3, 4], MESSAGES), ("most", &[3, 4], MESSAGES)]
-    {
+    for (queue, replicas, total) in [
+        ("one", &[3][..], 2 * MESSAGES),
+        ("two", &[3, 4], MESSAGES),
+        ("most", &[3, 4], MESSAGES),
+    ] {
         await_voters(&cluster, 4, queue, replicas);
         take_all(&cluster, 4, queue, total);
     }
     cluster.spawn(2);
-    assert_eq!(cluster.await_exit(2).code(), Some(78), "{}", cluster.tail(2));
+    assert_eq!(
+        cluster.await_exit(2).code(),
+        Some(78),
+        "{}",
+        cluster.tail(2)
+    );
     cluster.await_healthy();
     cluster.finish();
 }
@@ -193,7 +285,11 @@ fn lose_disks(cluster: &mut Cluster, nodes: &[usize]) {
 fn await_advice(cluster: &Cluster, command: &[&str], parts: &[&str]) {
     await_some("the way out is named", PATIENCE, || {
         let text = cluster.ctl(0, command)?;
-        parts.iter().all(|part| text.contains(part)).then_some(()).ok_or(text)
+        parts
+            .iter()
+            .all(|part| text.contains(part))
+            .then_some(())
+            .ok_or(text)
     });
 }
 
@@ -207,13 +303,23 @@ fn a_queue_whose_running_replicas_have_no_majority_of_votes_goes_on_as_explained
     await_some("all five vote on the metadata", PATIENCE, || {
         let rows = cluster.rows(0, &["metadata_store_status"])?;
         let voters = rows.iter().filter(|row| row["Membership"] == "voter");
-        (voters.count() == 5).then_some(()).ok_or_else(|| format!("{rows:?}"))
+        (voters.count() == 5)
+            .then_some(())
+            .ok_or_else(|| format!("{rows:?}"))
     });
     cluster.await_healthy();
     lose_disks(&mut cluster, &[1, 2]);
-    let parts = ["warren2 has no vote", "warren3 has no vote", "force_shrink_member_to_current_member on warren1"];
+    let parts = [
+        "warren2 has no vote",
+        "warren3 has no vote",
+        "force_shrink_member_to_current_member on warren1",
+    ];
     await_advice(&cluster, &["explain_queue", "orders"], &parts);
-    ctl(&cluster, 0, &["force_shrink_member_to_current_member", "orders"]);
+    ctl(
+        &cluster,
+        0,
+        &["force_shrink_member_to_current_member", "orders"],
+    );
     await_voters(&cluster, 0, "orders", &[0]);
     take_all(&cluster, 0, "orders", MESSAGES);
     cluster.finish();
@@ -225,17 +331,40 @@ fn a_cluster_without_a_majority_of_votes_says_so_and_the_guides_recipes_recover_
     publish_numbers(&cluster, 0, "orders", 0..MESSAGES);
     cluster.await_healthy();
     lose_disks(&mut cluster, &[1, 2]);
-    let parts = ["warren2 has no vote", "warren3 has no vote", "recover_lost_majority --survivors warren1"];
+    let parts = [
+        "warren2 has no vote",
+        "warren3 has no vote",
+        "recover_lost_majority --survivors warren1",
+    ];
     await_advice(&cluster, &["cluster_status"], &parts);
     cluster.kill_all(&[1, 2]);
-    let blocks = include_str!("../../deploy/guide/recovery.md").split("```sh\n").skip(1);
-    let recipes: String = blocks.filter_map(|block| block.split("```").next()).collect();
-    let script = format!("warrenctl() {{ \"$PROGRAM\" ctl --config \"$CONFIG\" \"$@\"; }}\n{recipes}");
+    let blocks = include_str!("../../deploy/guide/recovery.md")
+        .split("```sh\n")
+        .skip(1);
+    let recipes: String = blocks
+        .filter_map(|block| block.split("```").next())
+        .collect();
+    let script =
+        format!("warrenctl() {{ \"$PROGRAM\" ctl --config \"$CONFIG\" \"$@\"; }}\n{recipes}");
     let mut shell = own(Path::new("sh"));
-    shell.env("PROGRAM", warren()).env("CONFIG", cluster.file(0));
-    let output = shell.args(["-exc", &script.replace("rabbit@a", &name(0))]).output().expect("sh runs");
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    shell
+        .env("PROGRAM", warren())
+        .env("CONFIG", cluster.file(0));
+    let output = shell
+        .args(["-exc", &script.replace("rabbit@a", &name(0))])
+        .output()
+        .expect("sh runs");
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     take_all(&cluster, 0, "orders", MESSAGES);
-    assert!(!cluster.ctl(0, &["cluster_status"]).expect("it answers").contains("Quorum Loss"));
+    assert!(
+        !cluster
+            .ctl(0, &["cluster_status"])
+            .expect("it answers")
+            .contains("Quorum Loss")
+    );
     cluster.finish();
 }

@@ -1,4 +1,5 @@
-//! A full queue rejects publishes while its leader is killed. It must contain every acked message and no nacked one.
+//! A full queue rejects publishes while its leader is killed. It must contain every acked message
+//! and no nacked one.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -11,13 +12,16 @@ use warren_tests::cluster::{Cluster, PATIENCE, name};
 const QUEUE: &str = "refusals";
 const LEN_MAX: i32 = 300;
 const ROUNDS: usize = 4;
-/// Publishes per leader kill. The queue has room for half of them, and is drained before the next batch.
+/// Publishes per leader kill. The queue has room for half of them, and is drained before the next
+/// batch.
 const EACH: u64 = 600;
 
 fn publish(connection: &mut Connection, messages: u64) {
     for _ in 0..messages {
         let body = (connection.published() + 1).to_string();
-        connection.publish(QUEUE, body.as_bytes()).expect("its node is not killed");
+        connection
+            .publish(QUEUE, body.as_bytes())
+            .expect("its node is not killed");
     }
 }
 
@@ -52,7 +56,8 @@ fn answered(connection: &mut Connection, from: u64) -> BTreeSet<u64> {
 #[test]
 fn a_nacked_publish_stays_refused_across_leader_changes() {
     let mut cluster = Cluster::start();
-    let mut elsewhere = Connection::open(&cluster.address(1), PATIENCE).expect("a whole cluster serves");
+    let mut elsewhere =
+        Connection::open(&cluster.address(1), PATIENCE).expect("a whole cluster serves");
     let declare = QueueDeclare {
         queue: QUEUE.into(),
         durable: true,
@@ -63,10 +68,13 @@ fn a_nacked_publish_stays_refused_across_leader_changes() {
         ]),
         ..Default::default()
     };
-    elsewhere.call(&declare, PATIENCE).expect("a whole cluster declares");
+    elsewhere
+        .call(&declare, PATIENCE)
+        .expect("a whole cluster declares");
     elsewhere.close(PATIENCE).expect("a whole cluster closes");
     // The client uses only the first node, which is not killed.
-    let mut connection = Connection::open(&cluster.address(0), PATIENCE).expect("a whole cluster serves");
+    let mut connection =
+        Connection::open(&cluster.address(0), PATIENCE).expect("a whole cluster serves");
     connection.confirm(PATIENCE).expect("confirms");
     for round in 0..ROUNDS {
         let from = connection.published() + 1;
@@ -76,19 +84,42 @@ fn a_nacked_publish_stays_refused_across_leader_changes() {
         cluster.kill(node);
         publish(&mut connection, EACH / 2);
         let taken = answered(&mut connection, from);
-        println!("round {round}: {} killed, {} taken of {EACH}", name(node), taken.len());
-        assert_eq!(taken.len(), LEN_MAX as usize, "the queue was empty and has so much room");
-        let mut consumer = Connection::open(&cluster.address(0), PATIENCE).expect("its node is not killed");
-        consumer.consume(QUEUE, 0, PATIENCE).expect("the queue has a leader");
+        println!(
+            "round {round}: {} killed, {} taken of {EACH}",
+            name(node),
+            taken.len()
+        );
+        assert_eq!(
+            taken.len(),
+            LEN_MAX as usize,
+            "the queue was empty and has so much room"
+        );
+        let mut consumer =
+            Connection::open(&cluster.address(0), PATIENCE).expect("its node is not killed");
+        consumer
+            .consume(QUEUE, 0, PATIENCE)
+            .expect("the queue has a leader");
         let mut there = BTreeSet::new();
         while there.len() < taken.len() {
             let event = consumer.next(PATIENCE).expect("its node is not killed");
             let Some(Event::Delivered(delivery)) = event else {
-                panic!("{} of {} messages, then {event:?}", there.len(), taken.len())
+                panic!(
+                    "{} of {} messages, then {event:?}",
+                    there.len(),
+                    taken.len()
+                )
             };
-            let number = std::str::from_utf8(&delivery.body).ok().and_then(|text| text.parse().ok());
-            assert!(there.insert(number.expect("a number was published")), "twice there");
-            let tags = Tags { tag: delivery.tag, multiple: false };
+            let number = std::str::from_utf8(&delivery.body)
+                .ok()
+                .and_then(|text| text.parse().ok());
+            assert!(
+                there.insert(number.expect("a number was published")),
+                "twice there"
+            );
+            let tags = Tags {
+                tag: delivery.tag,
+                multiple: false,
+            };
             consumer.ack(tags).expect("its node is not killed");
         }
         assert_eq!(there, taken);

@@ -1,4 +1,5 @@
-//! Every build opens the data directories and the backup that are kept of each release in `tests/releases`.
+//! Every build opens the data directories and the backup that are kept of each release in
+//! `tests/releases`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,14 +15,18 @@ use crate::upgrades::{add_two_and_hold, declare_ordered};
 
 pub(crate) mod sample;
 
-/// In a release's directory: the data of three nodes that were killed, a backup, and their definitions.
+/// In a release's directory: the data of three nodes that were killed, a backup, and their
+/// definitions.
 const ARCHIVE: &str = "sample.tar.gz";
-/// The virtual host whose state is in snapshots, and the one whose state is in the entries after them.
+/// The virtual host whose state is in snapshots, and the one whose state is in the entries after
+/// them.
 const VHOSTS: [&str; 2] = ["compacted", "logged"];
 
 fn archives() -> Vec<PathBuf> {
     let releases = fs::read_dir(Path::new(TOP).join("tests/releases")).expect("the tree has it");
-    let paths = releases.map(|release| release.expect("it can be listed").path()).filter(|path| path.is_dir());
+    let paths = releases
+        .map(|release| release.expect("it can be listed").path())
+        .filter(|path| path.is_dir());
     let archives: Vec<PathBuf> = paths.map(|release| release.join(ARCHIVE)).collect();
     assert!(!archives.is_empty());
     archives
@@ -30,16 +35,28 @@ fn archives() -> Vec<PathBuf> {
 /// Runs tar on the archive in the cluster's directory, and returns that directory.
 #[track_caller]
 fn tar(cluster: &Cluster, mode: &str, archive: &Path, arguments: &[&str]) -> PathBuf {
-    let directory = cluster.path(0).parent().expect("nodes are in the cluster's directory").to_owned();
-    let status = Command::new("tar").arg(mode).arg(archive).args(arguments).current_dir(&directory).status();
+    let directory = cluster
+        .path(0)
+        .parent()
+        .expect("nodes are in the cluster's directory")
+        .to_owned();
+    let status = Command::new("tar")
+        .arg(mode)
+        .arg(archive)
+        .args(arguments)
+        .current_dir(&directory)
+        .status();
     assert!(status.expect("tar runs").success(), "{}", archive.display());
     directory
 }
 
 fn check(cluster: &Cluster, node: usize, directory: &Path, origin: Origin) {
-    let definitions = fs::read_to_string(directory.join("definitions.json")).expect("the archive has them");
+    let definitions =
+        fs::read_to_string(directory.join("definitions.json")).expect("the archive has them");
     sample::check_definitions(cluster, node, &definitions);
-    VHOSTS.iter().for_each(|vhost| sample::check(cluster, node, vhost, origin));
+    VHOSTS
+        .iter()
+        .for_each(|vhost| sample::check(cluster, node, vhost, origin));
 }
 
 #[test]
@@ -55,11 +72,18 @@ fn the_data_directories_of_each_release_open() {
         check(&cluster, 1, &directory, Origin::Disk);
         // A node that took its data for damaged could have got them from the others.
         for log in (0..NODES).map(|node| cluster.log(node)) {
-            assert!(!log.contains(" ERROR ") && !log.contains("damaged") && !log.contains("restored"), "{log}");
+            assert!(
+                !log.contains(" ERROR ") && !log.contains("damaged") && !log.contains("restored"),
+                "{log}"
+            );
         }
         if archive.ends_with(Path::new("0.1.0").join(ARCHIVE)) {
-            let refusal = declare_ordered(&cluster, 0, "ordered").expect_err("the cluster has its old formats");
-            assert!(refusal.contains("'x-message-group-by'") && refusal.contains("enable_feature_flag"), "{refusal}");
+            let refusal = declare_ordered(&cluster, 0, "ordered")
+                .expect_err("the cluster has its old formats");
+            assert!(
+                refusal.contains("'x-message-group-by'") && refusal.contains("enable_feature_flag"),
+                "{refusal}"
+            );
         }
         ctl(&cluster, 1, &["enable_feature_flag", "all"]);
         declare_ordered(&cluster, 0, "ordered").expect("the cluster has switched");
@@ -73,7 +97,11 @@ fn the_backup_of_each_release_is_restored() {
     for archive in archives() {
         let cluster = cluster_of_one();
         let directory = tar(&cluster, "-xzof", &archive, &["backup", "definitions.json"]);
-        ctl(&cluster, ALONE, &["restore", &directory.join("backup").to_string_lossy()]);
+        ctl(
+            &cluster,
+            ALONE,
+            &["restore", &directory.join("backup").to_string_lossy()],
+        );
         check(&cluster, ALONE, &directory, Origin::Backup);
         cluster.finish();
     }
@@ -87,14 +115,31 @@ fn record(archive: &Path) {
     cluster.start_node(0);
     cluster.await_healthy();
     let logged = Sample::new(&cluster, VHOSTS[1]);
-    let file = |name| cluster.path(0).with_file_name(name).to_string_lossy().into_owned();
+    let file = |name| {
+        cluster
+            .path(0)
+            .with_file_name(name)
+            .to_string_lossy()
+            .into_owned()
+    };
     ctl(&cluster, 0, &["backup", &file("backup")]);
-    VHOSTS.iter().for_each(|vhost| sample::end_queue(&cluster, vhost));
-    ctl(&cluster, 0, &["export_definitions", &file("definitions.json")]);
+    VHOSTS
+        .iter()
+        .for_each(|vhost| sample::end_queue(&cluster, vhost));
+    ctl(
+        &cluster,
+        0,
+        &["export_definitions", &file("definitions.json")],
+    );
     cluster.kill_all(&[0, 1, 2]);
     drop((compacted, logged));
     let options = "--owner=0 --group=0 --sort=name --exclude=reserve --exclude=LOG*";
     let files = "backup definitions.json node1/data node2/data node3/data";
-    tar(&cluster, "-czf", archive, &Vec::from_iter(options.split(' ').chain(files.split(' '))));
+    tar(
+        &cluster,
+        "-czf",
+        archive,
+        &Vec::from_iter(options.split(' ').chain(files.split(' '))),
+    );
     cluster.finish();
 }

@@ -14,7 +14,8 @@ use warren_tests::load::{await_confirms, cluster_with, declare, open, publish, p
 
 const QUEUE: &str = "rots";
 const COUNT: u64 = 60;
-/// The sizes of bodies. Only the large ones lie in blob files, and so many of them cause two snapshots.
+/// The sizes of bodies. Only the large ones lie in blob files, and so many of them cause two
+/// snapshots.
 const SMALL: usize = 100;
 const MEDIUM: usize = 3_000;
 const LARGE: usize = 200_000;
@@ -39,7 +40,8 @@ fn start(cluster: &mut Cluster) {
     cluster.await_healthy();
 }
 
-/// Stops the cluster. With `flushes`, its messages are then in tables and blob files, not in the write-ahead log.
+/// Stops the cluster. With `flushes`, its messages are then in tables and blob files, not in the
+/// write-ahead log.
 fn stop(cluster: &mut Cluster, flushes: bool) {
     cluster.await_healthy();
     cluster.stop_all();
@@ -57,13 +59,26 @@ fn rot(cluster: &Cluster, node: usize, number: u64) {
 /// The same for a range of the message's body.
 fn rot_within(cluster: &Cluster, node: usize, number: u64, range: Range<usize>) {
     let (label, mut damaged) = (label(number), 0);
-    for file in fs::read_dir(cluster.data(node).join("log")).expect("the store is a directory").flatten() {
+    for file in fs::read_dir(cluster.data(node).join("log"))
+        .expect("the store is a directory")
+        .flatten()
+    {
         let bytes = fs::read(file.path()).expect("the store can be read");
-        if let Some(at) = (0..bytes.len()).find(|at| bytes[*at] == b'<' && bytes[*at..].starts_with(label.as_bytes())) {
-            let file = fs::OpenOptions::new().write(true).open(file.path()).expect("the store can be written");
-            let len = bytes[at + label.len()..].iter().take_while(|byte| **byte == b'.').count();
+        if let Some(at) = (0..bytes.len())
+            .find(|at| bytes[*at] == b'<' && bytes[*at..].starts_with(label.as_bytes()))
+        {
+            let file = fs::OpenOptions::new()
+                .write(true)
+                .open(file.path())
+                .expect("the store can be written");
+            let len = bytes[at + label.len()..]
+                .iter()
+                .take_while(|byte| **byte == b'.')
+                .count();
             let zeros = vec![0; range.end.min(label.len() + len) - range.start];
-            damaged += file.write_at(&zeros, (at + range.start) as u64).expect("the store can be written");
+            damaged += file
+                .write_at(&zeros, (at + range.start) as u64)
+                .expect("the store can be written");
         }
     }
     assert!(damaged > 0, "message {number} is in no file");
@@ -74,14 +89,26 @@ fn missing(cluster: &Cluster, count: u64) -> Vec<u64> {
     let mut missing: BTreeSet<u64> = (0..count).collect();
     await_some("the last message comes", PATIENCE, || {
         let mut connection = open(cluster, 0);
-        connection.consume(QUEUE, 10, PATIENCE).map_err(|end| end.to_string())?;
+        connection
+            .consume(QUEUE, 10, PATIENCE)
+            .map_err(|end| end.to_string())?;
         while missing.contains(&(count - 1)) {
             // A queue that has lost an entry after its snapshot closes its connections.
             let event = connection.next(PATIENCE);
-            let Ok(Some(Event::Delivered(delivery))) = event else { return Err(format!("{event:?}")) };
-            assert!(delivery.body[6..].iter().all(|byte| *byte == b'.'), "a damaged body is delivered");
+            let Ok(Some(Event::Delivered(delivery))) = event else {
+                return Err(format!("{event:?}"));
+            };
+            assert!(
+                delivery.body[6..].iter().all(|byte| *byte == b'.'),
+                "a damaged body is delivered"
+            );
             missing.retain(|number| !delivery.body.starts_with(label(*number).as_bytes()));
-            connection.ack(Tags { tag: delivery.tag, multiple: false }).map_err(|end| end.to_string())?;
+            connection
+                .ack(Tags {
+                    tag: delivery.tag,
+                    multiple: false,
+                })
+                .map_err(|end| end.to_string())?;
         }
         Ok(())
     });
@@ -101,19 +128,35 @@ fn two_damaged_nodes_repair_each_other_while_the_third_is_down() {
         }
         cluster.await_ready(0);
         assert_eq!(missing(&cluster, COUNT), [0; 0]);
-        assert_eq!(cluster.data(0).join("set-aside").exists(), size == SMALL, "only a damaged table costs a copy");
+        assert_eq!(
+            cluster.data(0).join("set-aside").exists(),
+            size == SMALL,
+            "only a damaged table costs a copy"
+        );
         cluster.finish();
     }
 }
 
 /// A cluster in which [`QUEUE`] and these others get all that is published to `amq.fanout`.
 fn cluster_with_fanout(others: usize) -> Cluster {
-    let names = Vec::from_iter((0..others).map(|nth| format!("other-{nth}")).chain([QUEUE.to_owned()]));
-    let cluster = cluster_with(&Vec::from_iter(names.iter().map(|name| (name.as_str(), "quorum"))));
+    let names = Vec::from_iter(
+        (0..others)
+            .map(|nth| format!("other-{nth}"))
+            .chain([QUEUE.to_owned()]),
+    );
+    let cluster = cluster_with(&Vec::from_iter(
+        names.iter().map(|name| (name.as_str(), "quorum")),
+    ));
     let mut connection = open(&cluster, 0);
     for name in &names {
-        let bind = QueueBind { queue: name.as_str().into(), exchange: "amq.fanout".into(), ..Default::default() };
-        connection.call(&bind, PATIENCE).expect("the cluster is whole");
+        let bind = QueueBind {
+            queue: name.as_str().into(),
+            exchange: "amq.fanout".into(),
+            ..Default::default()
+        };
+        connection
+            .call(&bind, PATIENCE)
+            .expect("the cluster is whole");
     }
     cluster
 }
@@ -124,7 +167,9 @@ fn broadcast(cluster: &Cluster, count: u64, size: usize) {
     for number in 0..count {
         let mut body = label(number).into_bytes();
         body.resize(size, b'.');
-        connection.publish_to("amq.fanout", "", &Default::default(), &body).expect("the node runs");
+        connection
+            .publish_to("amq.fanout", "", &Default::default(), &body)
+            .expect("the node runs");
     }
     await_confirms(&mut connection, 0);
 }
@@ -141,7 +186,11 @@ fn an_entry_is_put_together_from_copies_in_which_different_messages_are_damaged(
         }
         start(&mut cluster);
         assert_eq!(missing(&cluster, 4 * COUNT), [0; 0]);
-        assert!((0..3).any(|node| cluster.log(node).contains("put together from damaged copies")));
+        assert!((0..3).any(|node| {
+            cluster
+                .log(node)
+                .contains("put together from damaged copies")
+        }));
         cluster.finish();
     }
 }
@@ -154,7 +203,10 @@ fn a_message_that_is_damaged_everywhere_takes_no_neighbour_with_it() {
         stop(&mut cluster, true);
         // The snapshot covers the first of them.
         let lost = [COUNT, 5 * COUNT - 5];
-        (0..3).for_each(|node| lost.into_iter().for_each(|number| rot_within(&cluster, node, number, 5_000..15_000)));
+        (0..3).for_each(|node| {
+            lost.into_iter()
+                .for_each(|number| rot_within(&cluster, node, number, 5_000..15_000))
+        });
         start(&mut cluster);
         assert_eq!(missing(&cluster, 5 * COUNT), lost);
         cluster.finish();
@@ -169,15 +221,25 @@ fn a_node_that_catches_up_gets_each_broadcast_once() {
     broadcast(&cluster, 2 * COUNT, LARGE);
     // What the other two write goes to their disks and to their sockets.
     let written = |cluster: &mut Cluster, node| {
-        let counts = fs::read_to_string(format!("/proc/{}/io", cluster.pid(node))).expect("the node runs");
-        counts.lines().find_map(|line| line.strip_prefix("wchar: ")?.parse::<u64>().ok()).expect("Linux counts that")
+        let counts =
+            fs::read_to_string(format!("/proc/{}/io", cluster.pid(node))).expect("the node runs");
+        counts
+            .lines()
+            .find_map(|line| line.strip_prefix("wchar: ")?.parse::<u64>().ok())
+            .expect("Linux counts that")
     };
     let before = written(&mut cluster, 0) + written(&mut cluster, 1);
     cluster.start_node(2);
     cluster.await_healthy();
     cluster.lead(0, QUEUE, 2);
-    let (sent, stored) = (written(&mut cluster, 0) + written(&mut cluster, 1) - before, written(&mut cluster, 2));
-    assert!(sent < 3 * BYTES && (BYTES..2 * BYTES).contains(&stored), "{sent} sent and {stored} written for {BYTES}");
+    let (sent, stored) = (
+        written(&mut cluster, 0) + written(&mut cluster, 1) - before,
+        written(&mut cluster, 2),
+    );
+    assert!(
+        sent < 3 * BYTES && (BYTES..2 * BYTES).contains(&stored),
+        "{sent} sent and {stored} written for {BYTES}"
+    );
     assert_eq!(missing(&cluster, 2 * COUNT), [0; 0]);
     cluster.finish();
 }
@@ -206,7 +268,9 @@ fn a_single_node_loses_only_the_damaged_messages_and_says_so() {
     start(&mut cluster);
     assert_eq!(missing(&cluster, COUNT), lost);
     assert!(cluster.log(0).contains("no replica has an intact copy"));
-    let explained = cluster.ctl(0, &["explain_queue", QUEUE]).expect("the node runs");
+    let explained = cluster
+        .ctl(0, &["explain_queue", QUEUE])
+        .expect("the node runs");
     assert!(explained.contains("has lost 2 log entries"), "{explained}");
     cluster.finish();
 }
@@ -216,7 +280,11 @@ fn no_message_is_lost_with_the_manifests_of_all_nodes() {
     let mut cluster = cluster_with(&[(QUEUE, "quorum")]);
     fill(&cluster, 0..COUNT, LARGE);
     stop(&mut cluster, true);
-    for file in (0..3).flat_map(|node| fs::read_dir(cluster.data(node).join("log"))).flatten().flatten() {
+    for file in (0..3)
+        .flat_map(|node| fs::read_dir(cluster.data(node).join("log")))
+        .flatten()
+        .flatten()
+    {
         if file.file_name().to_string_lossy().starts_with("MANIFEST") {
             fs::write(file.path(), "damaged").expect("the store can be written");
         }
@@ -239,15 +307,22 @@ fn cluster_with_unnoticed_damage() -> Cluster {
 
 #[track_caller]
 fn finish_after_repair(cluster: Cluster) {
-    assert!((0..3).any(|node| cluster.log(node).contains("cannot read its log")), "no node has met the damage");
+    assert!(
+        (0..3).any(|node| cluster.log(node).contains("cannot read its log")),
+        "no node has met the damage"
+    );
     cluster.finish();
 }
 
-/// Takes messages with `basic.get` and without acknowledgements until the queue is empty, and returns their labels.
+/// Takes messages with `basic.get` and without acknowledgements until the queue is empty, and
+/// returns their labels.
 fn get_all(cluster: &Cluster, node: usize, queue: &str) -> Vec<String> {
     let mut client = cluster.login(node).attempt().expect("the node serves");
     let channel = client.channel();
-    drain(&mut client, channel, queue).iter().map(|body| body.trim_end_matches('.').to_owned()).collect()
+    drain(&mut client, channel, queue)
+        .iter()
+        .map(|body| body.trim_end_matches('.').to_owned())
+        .collect()
 }
 
 #[test]
@@ -256,8 +331,13 @@ fn gets_without_acknowledgements_lose_nothing_to_damage() {
     // With many clients, a leader has other answers to send when its read fails.
     let got: BTreeSet<String> = thread::scope(|scope| {
         let cluster = &cluster;
-        let clients: Vec<_> = (0..9).map(|client| scope.spawn(move || get_all(cluster, client % 3, QUEUE))).collect();
-        clients.into_iter().flat_map(|client| client.join().expect("each get is answered")).collect()
+        let clients: Vec<_> = (0..9)
+            .map(|client| scope.spawn(move || get_all(cluster, client % 3, QUEUE)))
+            .collect();
+        clients
+            .into_iter()
+            .flat_map(|client| client.join().expect("each get is answered"))
+            .collect()
     });
     assert_eq!(got, (0..COUNT).map(label).collect());
     finish_after_repair(cluster);
@@ -267,9 +347,16 @@ fn gets_without_acknowledgements_lose_nothing_to_damage() {
 fn a_backup_that_meets_damage_has_all_messages() {
     let cluster = cluster_with_unnoticed_damage();
     let file = cluster.path(0).join("backup").display().to_string();
-    cluster.ctl(0, &["backup", &file]).expect("the damage is repaired");
-    cluster.ctl(0, &["restore", &file, "--queue", QUEUE, "--as", "copy"]).expect("the backup is whole");
-    assert_eq!(get_all(&cluster, 0, "copy"), Vec::from_iter((0..COUNT).map(label)));
+    cluster
+        .ctl(0, &["backup", &file])
+        .expect("the damage is repaired");
+    cluster
+        .ctl(0, &["restore", &file, "--queue", QUEUE, "--as", "copy"])
+        .expect("the backup is whole");
+    assert_eq!(
+        get_all(&cluster, 0, "copy"),
+        Vec::from_iter((0..COUNT).map(label))
+    );
     finish_after_repair(cluster);
 }
 
@@ -282,10 +369,16 @@ fn a_queue_whose_replicas_run_but_cannot_vote_is_in_the_minority() {
         rot(&cluster, node, COUNT - 5);
         cluster.spawn(node);
     }
-    await_some("the replicas wait for the only intact copy", PATIENCE, || {
-        let row = cluster.queue(0, QUEUE)?;
-        (row["state"] == "minority" && row["online"][1].is_string()).then_some(()).ok_or_else(|| row.to_string())
-    });
+    await_some(
+        "the replicas wait for the only intact copy",
+        PATIENCE,
+        || {
+            let row = cluster.queue(0, QUEUE)?;
+            (row["state"] == "minority" && row["online"][1].is_string())
+                .then_some(())
+                .ok_or_else(|| row.to_string())
+        },
+    );
     cluster.start_node(2);
     assert_eq!(missing(&cluster, COUNT), [0; 0]);
     cluster.finish();
@@ -295,13 +388,24 @@ fn a_queue_whose_replicas_run_but_cannot_vote_is_in_the_minority() {
 fn a_queue_whose_only_store_is_truncated_warns_and_goes_on() {
     let mut cluster = cluster_with(&[(QUEUE, "quorum"), ("replicated", "quorum")]);
     for node in ["warren2", "warren3"] {
-        cluster.ctl(0, &["delete_member", QUEUE, node]).expect("the cluster is whole");
+        cluster
+            .ctl(0, &["delete_member", QUEUE, node])
+            .expect("the cluster is whole");
     }
     fill(&cluster, 0..COUNT, MEDIUM);
     cluster.kill(0);
-    for file in fs::read_dir(cluster.data(0).join("log")).expect("the store is a directory").flatten() {
-        let (bytes, cut) = (fs::read(file.path()).expect("the store can be read"), label(COUNT / 2));
-        if let Some(at) = bytes.windows(cut.len()).position(|bytes| bytes == cut.as_bytes()) {
+    for file in fs::read_dir(cluster.data(0).join("log"))
+        .expect("the store is a directory")
+        .flatten()
+    {
+        let (bytes, cut) = (
+            fs::read(file.path()).expect("the store can be read"),
+            label(COUNT / 2),
+        );
+        if let Some(at) = bytes
+            .windows(cut.len())
+            .position(|bytes| bytes == cut.as_bytes())
+        {
             fs::write(file.path(), &bytes[..at]).expect("the store can be written");
         }
     }
@@ -312,15 +416,28 @@ fn a_queue_whose_only_store_is_truncated_warns_and_goes_on() {
         explained.contains(WARNING).then_some(()).ok_or(explained)
     });
     assert!(cluster.log(0).contains(WARNING));
-    assert!(!cluster.ctl(1, &["explain_queue", "replicated"]).expect("the node runs").contains(WARNING));
-    assert_eq!(get_all(&cluster, 1, QUEUE), Vec::from_iter((0..COUNT / 2).map(label)));
+    assert!(
+        !cluster
+            .ctl(1, &["explain_queue", "replicated"])
+            .expect("the node runs")
+            .contains(WARNING)
+    );
+    assert_eq!(
+        get_all(&cluster, 1, QUEUE),
+        Vec::from_iter((0..COUNT / 2).map(label))
+    );
     cluster.finish();
 }
 
 /// Runs the line of the guide that ends with `comment`, in a node's data directory.
 fn follow_guide(cluster: &Cluster, node: usize, comment: &str) {
-    let line = include_str!("../../deploy/guide/recovery.md").lines().find(|line| line.ends_with(comment));
-    let status = Command::new("sh").args(["-c", line.expect("a recipe")]).current_dir(cluster.data(node)).status();
+    let line = include_str!("../../deploy/guide/recovery.md")
+        .lines()
+        .find(|line| line.ends_with(comment));
+    let status = Command::new("sh")
+        .args(["-c", line.expect("a recipe")])
+        .current_dir(cluster.data(node))
+        .status();
     assert!(status.expect("sh runs").success());
 }
 
@@ -345,14 +462,25 @@ fn a_store_that_was_set_aside_is_put_back() {
     fill(&cluster, 0..COUNT, 2 * MEDIUM);
     stop(&mut cluster, true);
     let files = fs::read_dir(cluster.data(0).join("log")).expect("the store is a directory");
-    let blob = files.flatten().find(|file| file.file_name() == "bodies-000002.blob");
-    let (blob, mislaid) = (blob.expect("the messages are in the first blob file"), cluster.path(0).join("mislaid"));
+    let blob = files
+        .flatten()
+        .find(|file| file.file_name() == "bodies-000002.blob");
+    let (blob, mislaid) = (
+        blob.expect("the messages are in the first blob file"),
+        cluster.path(0).join("mislaid"),
+    );
     fs::rename(blob.path(), &mislaid).expect("the store can be written");
     follow_guide(&cluster, 0, "# the store may be old");
     start(&mut cluster);
     cluster.stop_all();
-    let place = fs::read_dir(cluster.data(0).join("set-aside")).ok().and_then(|mut places| places.next()?.ok());
-    fs::rename(mislaid, place.expect("it is kept").path().join(blob.file_name())).expect("it can be written");
+    let place = fs::read_dir(cluster.data(0).join("set-aside"))
+        .ok()
+        .and_then(|mut places| places.next()?.ok());
+    fs::rename(
+        mislaid,
+        place.expect("it is kept").path().join(blob.file_name()),
+    )
+    .expect("it can be written");
     follow_guide(&cluster, 0, "# put back the store that was set aside last");
     start(&mut cluster);
     assert_eq!(missing(&cluster, COUNT), [0; 0]);

@@ -18,7 +18,9 @@ fn start(keys: &str) -> Cluster {
 
 pub(crate) fn ctl(cluster: &Cluster, command: &str) -> String {
     let arguments = Vec::from_iter(["-s"].into_iter().chain(command.split(' ')));
-    cluster.ctl(0, &arguments).unwrap_or_else(|error| panic!("{command}: {error}"))
+    cluster
+        .ctl(0, &arguments)
+        .unwrap_or_else(|error| panic!("{command}: {error}"))
 }
 
 #[track_caller]
@@ -27,33 +29,60 @@ pub(crate) fn await_rows(cluster: &Cluster, command: &str, expected: &str) {
         let printed = ctl(cluster, command).replace('\t', " ");
         let mut rows = Vec::from_iter(printed.lines());
         rows.sort_unstable();
-        if rows.join(",") == expected { Ok(()) } else { Err(printed) }
+        if rows.join(",") == expected {
+            Ok(())
+        } else {
+            Err(printed)
+        }
     });
 }
 
 /// Fails unless a frame has what `line` says. Remembers the values of its unknown variables.
 fn check(frame: &Frame, line: &str, variables: &mut BTreeMap<String, String>) {
-    let (head, body) = line.split_once(" | ").map_or((line, None), |(head, body)| (head, Some(body)));
+    let (head, body) = line
+        .split_once(" | ")
+        .map_or((line, None), |(head, body)| (head, Some(body)));
     assert!(body.is_none_or(|body| frame.body == body), "{frame:?}");
     for header in head.split("  ").skip(1) {
-        let unescaped = |text: &str| text.replace("\\c", ":").replace("\\n", "\n").replace("\\\\", "\\");
+        let unescaped = |text: &str| {
+            text.replace("\\c", ":")
+                .replace("\\n", "\n")
+                .replace("\\\\", "\\")
+        };
         let (name, value) = header.split_once(':').unwrap_or((header, ""));
         let given = frame.header(&unescaped(name.trim_start_matches('!')));
         let expected = match value.starts_with('$') {
-            true => variables.entry(value.to_owned()).or_insert_with(|| given.unwrap_or_default().to_owned()).clone(),
+            true => variables
+                .entry(value.to_owned())
+                .or_insert_with(|| given.unwrap_or_default().to_owned())
+                .clone(),
             false => unescaped(value),
         };
-        assert_eq!(given, (!name.starts_with('!')).then_some(&*expected), "{name} of {frame:?}");
+        assert_eq!(
+            given,
+            (!name.starts_with('!')).then_some(&*expected),
+            "{name} of {frame:?}"
+        );
     }
 }
 
 fn play(cluster: &Cluster, vhost: &str, dialogue: &str) {
     ctl(cluster, &format!("add_vhost {vhost}"));
-    ctl(cluster, &format!("set_permissions -p {vhost} guest .* .* .*"));
-    let (mut clients, mut variables) = (BTreeMap::new(), BTreeMap::from([("$V".to_owned(), vhost.to_owned())]));
+    ctl(
+        cluster,
+        &format!("set_permissions -p {vhost} guest .* .* .*"),
+    );
+    let (mut clients, mut variables) = (
+        BTreeMap::new(),
+        BTreeMap::from([("$V".to_owned(), vhost.to_owned())]),
+    );
     for line in dialogue.lines() {
         println!("{line}");
-        let line = variables.iter().fold(line.to_owned(), |line, (name, value)| line.replace(name, value));
+        let line = variables
+            .iter()
+            .fold(line.to_owned(), |line, (name, value)| {
+                line.replace(name, value)
+            });
         let (node, verb) = match *line.as_bytes() {
             [b'$', b' ', ..] => {
                 match line[2..].split_once(" =>") {
@@ -62,7 +91,11 @@ fn play(cluster: &Cluster, vhost: &str, dialogue: &str) {
                 }
                 continue;
             }
-            [name @ b'a'..=b'c', verb @ (b'>' | b'=' | b'<' | b'.' | b'!'), ..] => (usize::from(name - b'a'), verb),
+            [
+                name @ b'a'..=b'c',
+                verb @ (b'>' | b'=' | b'<' | b'.' | b'!'),
+                ..,
+            ] => (usize::from(name - b'a'), verb),
             _ => continue,
         };
         let (address, frame) = (cluster.stomp_address(node), line[2..].trim_start());
@@ -76,21 +109,33 @@ fn play(cluster: &Cluster, vhost: &str, dialogue: &str) {
             b'=' => client.call(frame),
             b'<' => check(&client.expect(command), frame, &mut variables),
             _ => {
-                assert!((verb == b'.' || client.receive().is_none()) && client.early.is_empty(), "{:?}", client.early);
+                assert!(
+                    (verb == b'.' || client.receive().is_none()) && client.early.is_empty(),
+                    "{:?}",
+                    client.early
+                );
                 clients.remove(&node);
             }
         }
     }
     for mut client in clients.into_values() {
         client.call("DISCONNECT");
-        assert!(client.receive().is_none() && client.early.is_empty(), "{:?}", client.early);
+        assert!(
+            client.receive().is_none() && client.early.is_empty(),
+            "{:?}",
+            client.early
+        );
     }
 }
 
 #[test]
 fn clients_get_what_the_dialogues_say() {
     let cluster = start("");
-    for (number, dialogue) in include_str!("stomp/dialogues.txt").split("\n## ").enumerate().skip(1) {
+    for (number, dialogue) in include_str!("stomp/dialogues.txt")
+        .split("\n## ")
+        .enumerate()
+        .skip(1)
+    {
         play(&cluster, &format!("case{number}"), dialogue);
     }
     cluster.finish();
@@ -99,8 +144,15 @@ fn clients_get_what_the_dialogues_say() {
 #[test]
 fn the_options_are_obeyed() {
     let cluster = start(
-        "login_timeout_ms = 3000\nimplicit_connect = true\nhide_server_info = true\nkeep_slashes = true\nnack_requeue = false\n\
-         topic_exchange = \"amq.direct\"\nvhost = \"own\"\ndefault_user = \"visitor\"\ndefault_pass = \"secret\"",
+        "login_timeout_ms = 3000\n\
+         implicit_connect = true\n\
+         hide_server_info = true\n\
+         keep_slashes = true\n\
+         nack_requeue = false\n\
+         topic_exchange = \"amq.direct\"\n\
+         vhost = \"own\"\n\
+         default_user = \"visitor\"\n\
+         default_pass = \"secret\"",
     );
     let dialogue = "$ add_user visitor secret\n$ set_permissions -p own visitor .* .* .*\n\
         a> CONNECT  accept-version:1.2\na< CONNECTED  !server\n\
@@ -113,11 +165,20 @@ fn the_options_are_obeyed() {
     await_rows(&cluster, "list_queues -p own name messages", "a/b 1");
 
     client.send("SEND  destination:/queue/a/b  receipt:1");
-    client.stream.shutdown(Shutdown::Write).expect("the connection is open");
+    client
+        .stream
+        .shutdown(Shutdown::Write)
+        .expect("the connection is open");
     client.expect("RECEIPT");
-    for first in ["POST / HTTP/1.1\r\nHost: a\r\n\r\n\0SEND\ndestination:q\n\n\0", "CONNECT\n"] {
+    for first in [
+        "POST / HTTP/1.1\r\nHost: a\r\n\r\n\0SEND\ndestination:q\n\n\0",
+        "CONNECT\n",
+    ] {
         let mut client = Client::dial(&cluster.stomp_address(0));
-        client.stream.write_all(first.as_bytes()).expect("the connection is open");
+        client
+            .stream
+            .write_all(first.as_bytes())
+            .expect("the connection is open");
         client.expect("ERROR");
         assert!(client.receive().is_none());
     }
@@ -137,14 +198,22 @@ fn a_certificate_logs_in_only_the_user_that_it_names() {
     let connect = |label, headers: &str, expected: &str| {
         let mut socket = Socket::dial_to(&cluster.tls_address(0)).with_tls(authority.client(label));
         socket.send(&encode(&format!("CONNECT  accept-version:1.2{headers}")));
-        assert_eq!(socket.exactly(expected.len(), PATIENCE), Some(expected.into()), "{label:?}{headers}");
+        assert_eq!(
+            socket.exactly(expected.len(), PATIENCE),
+            Some(expected.into()),
+            "{label:?}{headers}"
+        );
         socket
     };
     let _known = connect(Some("known"), "", "CONNECTED\n");
     await_rows(&cluster, "list_connections user ssl", "ann true");
     // Refusals are answered late, so these wait together.
     std::thread::scope(|scope| {
-        for (label, headers) in [(Some("unknown"), ""), (None, ""), (Some("known"), "  login:guest")] {
+        for (label, headers) in [
+            (Some("unknown"), ""),
+            (None, ""),
+            (Some("known"), "  login:guest"),
+        ] {
             scope.spawn(move || drop(connect(label, headers, "ERROR\n")));
         }
     });
@@ -154,7 +223,8 @@ fn a_certificate_logs_in_only_the_user_that_it_names() {
 #[test]
 fn an_alarm_blocks_a_sender_and_no_subscriber() {
     let cluster = start("");
-    let [mut sender, mut subscriber] = [1, 2].map(|node| Client::connect(&cluster.stomp_address(node), "/"));
+    let [mut sender, mut subscriber] =
+        [1, 2].map(|node| Client::connect(&cluster.stomp_address(node), "/"));
     ctl(&cluster, "set_disk_free_limit 1000000GB");
     let mut sent = 0;
     await_some("the sender is blocked", PATIENCE, || {
@@ -180,9 +250,18 @@ fn a_receipt_needs_a_majority_and_its_message_survives_the_end_of_all_nodes() {
     (0..3).for_each(|node| cluster.listen_for_stomp(node, ""));
     cluster.start_all();
     let mut sender = Client::connect(&cluster.stomp_address(0), "/");
-    let frames = (0..COUNT).flat_map(|number| encode(&format!("SEND  destination:q  receipt:{number} | {number}")));
-    sender.stream.write_all(&Vec::from_iter(frames)).expect("the connection is open");
-    (0..COUNT).for_each(|number| assert_eq!(sender.expect("RECEIPT").header("receipt-id"), Some(&*number.to_string())));
+    let frames = (0..COUNT)
+        .flat_map(|number| encode(&format!("SEND  destination:q  receipt:{number} | {number}")));
+    sender
+        .stream
+        .write_all(&Vec::from_iter(frames))
+        .expect("the connection is open");
+    (0..COUNT).for_each(|number| {
+        assert_eq!(
+            sender.expect("RECEIPT").header("receipt-id"),
+            Some(&*number.to_string())
+        )
+    });
 
     cluster.kill_all(&[1, 2]);
     sender.send("SEND  destination:q  receipt:alone");

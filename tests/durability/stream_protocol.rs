@@ -1,4 +1,5 @@
-//! The stream protocol: named producers, stored offsets and consumer groups while nodes fail, and what operators do with them.
+//! The stream protocol: named producers, stored offsets and consumer groups while nodes fail, and
+//! what operators do with them.
 
 use warren_tests::amqp::shorthand::{bind, consume, exchange, fill, prefetch, quorum};
 use warren_tests::amqp::wire::Table;
@@ -20,8 +21,13 @@ fn start() -> Cluster {
 
 fn start_with(options: &[(&str, &str)]) -> Cluster {
     let mut cluster = Cluster::prepare(options);
-    (0..NODES)
-        .for_each(|node| cluster.configure(node, "stream", &format!("listen = [{:?}]", cluster.stream_address(node))));
+    (0..NODES).for_each(|node| {
+        cluster.configure(
+            node,
+            "stream",
+            &format!("listen = [{:?}]", cluster.stream_address(node)),
+        )
+    });
     (0..NODES).for_each(|node| spawn(&mut cluster, node));
     cluster.await_healthy();
     connect(&cluster, 0).create(STREAM);
@@ -44,11 +50,13 @@ fn reader(cluster: &Cluster, node: usize, start: At) -> Client {
     client
 }
 
-/// Publishes and reads a stream of `STREAM_MESSAGES`. Its leader is killed under each, and at last all nodes are.
+/// Publishes and reads a stream of `STREAM_MESSAGES`. Its leader is killed under each, and at last
+/// all nodes are.
 #[test]
 fn a_long_stream_has_each_message_once_although_its_leader_is_killed() {
     const WINDOW: u64 = 20_000;
-    let count = std::env::var("STREAM_MESSAGES").map_or(1_000_000, |count| count.parse().expect("a number"));
+    let count = std::env::var("STREAM_MESSAGES")
+        .map_or(1_000_000, |count| count.parse().expect("a number"));
     let mut cluster = start();
     cluster.lead(0, STREAM, 0);
     let (mut publisher, mut confirmed) = (producer(&cluster, 0), 0);
@@ -59,7 +67,10 @@ fn a_long_stream_has_each_message_once_although_its_leader_is_killed() {
             // The producer's node dies with the leader, so it sends again what is not confirmed.
             cluster.kill(0);
             publisher = producer(&cluster, 1);
-            assert!((confirmed..=end).contains(&(publisher.query(key::QUERY_SEQUENCE, "producer", STREAM) + 1)));
+            assert!(
+                (confirmed..=end)
+                    .contains(&(publisher.query(key::QUERY_SEQUENCE, "producer", STREAM) + 1))
+            );
             publisher.send(confirmed..end);
             cluster.start_node(0);
         } else if first / WINDOW == count / WINDOW * 2 / 3 {
@@ -86,14 +97,19 @@ fn a_long_stream_has_each_message_once_although_its_leader_is_killed() {
     let mut publisher = producer(&cluster, 0);
     assert_eq!(publisher.query(key::QUERY_OFFSET, "reader", STREAM), half);
     publisher.publish(count - 1_000..count + 1);
-    assert_eq!(reader(&cluster, 1, At::Offset(half)).read(half..count + 1), count + 1);
+    assert_eq!(
+        reader(&cluster, 1, At::Offset(half)).read(half..count + 1),
+        count + 1
+    );
     cluster.finish();
 }
 
 #[test]
 fn a_named_producer_ends_instead_of_getting_errors_for_single_ids() {
-    let mut cluster =
-        start_with(&[("WARREN_AMQP_PUBLISH_TIMEOUT_MS", "2000"), ("WARREN_AMQP_MESSAGE_SIZE_MAX", "1024")]);
+    let mut cluster = start_with(&[
+        ("WARREN_AMQP_PUBLISH_TIMEOUT_MS", "2000"),
+        ("WARREN_AMQP_MESSAGE_SIZE_MAX", "1024"),
+    ]);
     let mut named = producer(&cluster, 0);
     named.publish(0..10);
     let mut nameless = connect(&cluster, 0);
@@ -105,8 +121,14 @@ fn a_named_producer_ends_instead_of_getting_errors_for_single_ids() {
     cluster.freeze(2);
     named.send(10..20);
     nameless.send(0..1);
-    assert_eq!(named.receive(), Some(Incoming::MetadataUpdate(STREAM.to_owned())));
-    assert_eq!(nameless.receive(), Some(Incoming::Outcomes(0, vec![(0, Code::NotAvailable as u16)])));
+    assert_eq!(
+        named.receive(),
+        Some(Incoming::MetadataUpdate(STREAM.to_owned()))
+    );
+    assert_eq!(
+        nameless.receive(),
+        Some(Incoming::Outcomes(0, vec![(0, Code::NotAvailable as u16)]))
+    );
     // These were on their way when the publisher ended.
     named.send(20..30);
     cluster.thaw(1);
@@ -120,7 +142,10 @@ fn a_named_producer_ends_instead_of_getting_errors_for_single_ids() {
     client::publish(&mut named.out, 0, [(30, client::entry(&[0; 2_000]))]);
     named.send(31..32);
     let answer = named.receive();
-    assert!(matches!(&answer, Some(Incoming::Close(_, reason)) if reason.contains("id 30")), "{answer:?}");
+    assert!(
+        matches!(&answer, Some(Incoming::Close(_, reason)) if reason.contains("id 30")),
+        "{answer:?}"
+    );
     producer(&cluster, 1).publish(30..32);
     assert_eq!(reader(&cluster, 2, FIRST).read(0..32), 32);
     cluster.finish();
@@ -133,23 +158,46 @@ fn a_follower_reads_the_backlog_for_its_own_node() {
     cluster.lead(0, STREAM, 0);
     let mut publisher = producer(&cluster, 0);
     publisher.publish(0..BACKLOG);
-    cluster.ctl(1, &["set_log_level", "debug"]).expect("the node runs");
+    cluster
+        .ctl(1, &["set_log_level", "debug"])
+        .expect("the node runs");
     // A follower that is behind, or silent for a second, leaves the reader to the leader.
     let mut subscriber = await_some("the follower reads to its end", PATIENCE, || {
         let mut subscriber = reader(&cluster, 1, FIRST);
         assert_eq!(subscriber.read(0..BACKLOG), BACKLOG);
-        let is_at_end = |line: &str| line.contains("a local reader goes on") && line.contains(&BACKLOG.to_string());
-        cluster.log(1).lines().any(is_at_end).then_some(subscriber).ok_or_else(|| cluster.tail(1))
+        let is_at_end = |line: &str| {
+            line.contains("a local reader goes on") && line.contains(&BACKLOG.to_string())
+        };
+        cluster
+            .log(1)
+            .lines()
+            .any(is_at_end)
+            .then_some(subscriber)
+            .ok_or_else(|| cluster.tail(1))
     });
     publisher.publish(BACKLOG..BACKLOG + 1);
     assert_eq!(subscriber.read(BACKLOG..BACKLOG + 1), BACKLOG + 1);
-    await_some("the leader counts what the follower has delivered", PATIENCE, || {
-        let queue = get(&cluster, 0, &format!("queues/%2F/{STREAM}"));
-        (queue["message_stats"]["deliver"].as_u64() > Some(BACKLOG)).then_some(()).ok_or_else(|| queue.to_string())
+    await_some(
+        "the leader counts what the follower has delivered",
+        PATIENCE,
+        || {
+            let queue = get(&cluster, 0, &format!("queues/%2F/{STREAM}"));
+            (queue["message_stats"]["deliver"].as_u64() > Some(BACKLOG))
+                .then_some(())
+                .ok_or_else(|| queue.to_string())
+        },
+    );
+    let metrics = ask(
+        &metrics_address(&cluster, 1),
+        "GET /metrics",
+        "host: node",
+        "",
+    );
+    let local = metrics.lines().find_map(|line| {
+        line.strip_prefix("warren_stream_local_deliveries_total ")?
+            .parse()
+            .ok()
     });
-    let metrics = ask(&metrics_address(&cluster, 1), "GET /metrics", "host: node", "");
-    let local =
-        metrics.lines().find_map(|line| line.strip_prefix("warren_stream_local_deliveries_total ")?.parse().ok());
     assert!(local >= Some(BACKLOG), "{metrics}");
     cluster.finish();
 }
@@ -157,9 +205,14 @@ fn a_follower_reads_the_backlog_for_its_own_node() {
 #[test]
 fn a_groups_next_member_goes_on_where_the_last_one_has_stopped() {
     let mut cluster = start();
-    ctl(&cluster, "add_super_stream orders --binding-keys north,south");
+    ctl(
+        &cluster,
+        "add_super_stream orders --binding-keys north,south",
+    );
     let (partition, mut publisher) = ("orders-south", connect(&cluster, 0));
-    let routed = publisher.call(key::ROUTE, Code::Ok, |request| request.str("south").str("orders"));
+    let routed = publisher.call(key::ROUTE, Code::Ok, |request| {
+        request.str("south").str("orders")
+    });
     assert!(routed.ends_with(partition.as_bytes()));
     publisher.declare_publisher("", partition);
     cluster.lead(0, partition, 2);
@@ -168,7 +221,11 @@ fn a_groups_next_member_goes_on_where_the_last_one_has_stopped() {
         member.subscribe(
             partition,
             FIRST,
-            &[("single-active-consumer", "true"), ("name", "app"), ("super-stream", "orders")],
+            &[
+                ("single-active-consumer", "true"),
+                ("name", "app"),
+                ("super-stream", "orders"),
+            ],
         );
         member
     };
@@ -187,13 +244,21 @@ fn a_groups_next_member_goes_on_where_the_last_one_has_stopped() {
     let mut second = join(2);
     let update = first.await_update(false);
     publisher.publish(100..200);
-    await_rows(&cluster, "list_stream_consumer_groups", "orders-south app 1 2");
+    await_rows(
+        &cluster,
+        "list_stream_consumer_groups",
+        "orders-south app 1 2",
+    );
     client::store_offset(&mut first.out, "app", partition, 100);
     client::updated(&mut first.out, update, At::Next(true));
     first.flush();
     take_over(&mut second, 100);
     await_rows(&cluster, "list_stream_consumers active", "false,true");
-    await_rows(&cluster, "list_consumers active activity_status", "false waiting,true single_active");
+    await_rows(
+        &cluster,
+        "list_consumers active activity_status",
+        "false waiting,true single_active",
+    );
 
     client::store_offset(&mut second.out, "app", partition, 200);
     assert_eq!(second.query(key::QUERY_OFFSET, "app", partition), 200);
@@ -201,7 +266,9 @@ fn a_groups_next_member_goes_on_where_the_last_one_has_stopped() {
     publisher.publish(200..300);
     take_over(&mut first, 200);
 
-    publisher.call(key::DELETE_SUPER_STREAM, Code::Ok, |request| request.str("orders"));
+    publisher.call(key::DELETE_SUPER_STREAM, Code::Ok, |request| {
+        request.str("orders")
+    });
     first.expect(|frame| *frame == Incoming::MetadataUpdate(partition.to_owned()));
     await_rows(&cluster, "list_queues name", STREAM);
     cluster.finish();
@@ -220,13 +287,25 @@ fn amqp_clients_and_backups_see_the_same_stream() {
     publisher.publish(7..10);
     client::store_offset(&mut publisher.out, "reader", STREAM, 5);
     publisher.flush();
-    await_rows(&cluster, "list_stream_tracking log", "offset reader 5,writer producer 9");
+    await_rows(
+        &cluster,
+        "list_stream_tracking log",
+        "offset reader 5,writer producer 9",
+    );
 
-    let file = cluster.path(0).join("backup").to_string_lossy().into_owned();
+    let file = cluster
+        .path(0)
+        .join("backup")
+        .to_string_lossy()
+        .into_owned();
     ctl(&cluster, &format!("backup {file}"));
     publisher.call(key::DELETE, Code::Ok, |request| request.str(STREAM));
     ctl(&cluster, &format!("restore {file}"));
-    await_rows(&cluster, "list_stream_tracking log", "offset reader 5,writer producer 9");
+    await_rows(
+        &cluster,
+        "list_stream_tracking log",
+        "offset reader 5,writer producer 9",
+    );
     producer(&cluster, 2).publish(8..12);
     assert_eq!(reader(&cluster, 0, FIRST).read(0..12), 12);
 
@@ -252,7 +331,11 @@ fn a_stream_forgets_only_the_names_beyond_its_bound() {
     }
     publisher.publish(0..300_000);
     let before = ctl(&cluster, "truncate_stream log --before 200000");
-    let first: u64 = before.split('\t').next().and_then(|first| first.parse().ok()).expect(&before);
+    let first: u64 = before
+        .split('\t')
+        .next()
+        .and_then(|first| first.parse().ok())
+        .expect(&before);
     assert!((1..=200_000).contains(&first), "{before}");
     ctl(&cluster, "reset_offset --stream log --reference busy");
 
@@ -262,10 +345,21 @@ fn a_stream_forgets_only_the_names_beyond_its_bound() {
     let mut subscriber = reader(&cluster, 2, FIRST);
     subscriber.read(first..300_000);
     assert_eq!(subscriber.query(key::QUERY_OFFSET, "busy", STREAM), 0);
-    assert_eq!(subscriber.query(key::QUERY_OFFSET, "101000", STREAM), 101_000);
-    subscriber.call(key::QUERY_OFFSET, Code::NoOffset, |request| request.str("99000").str(STREAM));
+    assert_eq!(
+        subscriber.query(key::QUERY_OFFSET, "101000", STREAM),
+        101_000
+    );
+    subscriber.call(key::QUERY_OFFSET, Code::NoOffset, |request| {
+        request.str("99000").str(STREAM)
+    });
     let listed = ctl(&cluster, "list_stream_tracking log --offset");
-    assert_eq!(listed.lines().filter(|line| line.starts_with("offset\t")).count() as u64, NAMES_MAX);
+    assert_eq!(
+        listed
+            .lines()
+            .filter(|line| line.starts_with("offset\t"))
+            .count() as u64,
+        NAMES_MAX
+    );
     cluster.finish();
 }
 
@@ -285,22 +379,42 @@ fn alarms_drains_and_permissions_hold_as_for_other_clients() {
     ctl(&cluster, "set_disk_free_limit 1MB");
     publisher.await_confirms(0..sent);
     subscriber.read(0..sent);
-    await_rows(&cluster, "list_stream_publishers reference messages_confirmed", &format!("producer {sent}"));
+    await_rows(
+        &cluster,
+        "list_stream_publishers reference messages_confirmed",
+        &format!("producer {sent}"),
+    );
 
     for node in 0..NODES {
-        let named =
-            connect(&cluster, node).call(key::METADATA, Code::Ok, |request| request.list([STREAM], Writer::str));
+        let named = connect(&cluster, node).call(key::METADATA, Code::Ok, |request| {
+            request.list([STREAM], Writer::str)
+        });
         let first = &mut Reader(&named[6..]);
-        let leader = format!("{}:{}", first.str().expect("a host"), first.u32().expect("a port"));
-        assert_eq!(leader, cluster.stream_address(node), "a local client is not sent elsewhere");
+        let leader = format!(
+            "{}:{}",
+            first.str().expect("a host"),
+            first.u32().expect("a port")
+        );
+        assert_eq!(
+            leader,
+            cluster.stream_address(node),
+            "a local client is not sent elsewhere"
+        );
     }
-    let mut brokers =
-        || Reader(&publisher.call(key::METADATA, Code::Ok, |request| request.list([STREAM], Writer::str))).u32().ok();
+    let mut brokers = || {
+        Reader(&publisher.call(key::METADATA, Code::Ok, |request| {
+            request.list([STREAM], Writer::str)
+        }))
+        .u32()
+        .ok()
+    };
     assert_eq!(brokers(), Some(3));
     cluster.ctl(2, &["drain"]).expect("the cluster is whole");
     assert_eq!(subscriber.receive(), None);
     await_some("the drained node is not named", PATIENCE, || {
-        brokers().filter(|count| *count == 2).ok_or_else(String::new)
+        brokers()
+            .filter(|count| *count == 2)
+            .ok_or_else(String::new)
     });
 
     ctl(&cluster, "add_user visitor secret");
@@ -308,21 +422,32 @@ fn alarms_drains_and_permissions_hold_as_for_other_clients() {
     assert_eq!(log_in("wrong").err(), Some(Code::LoginFailed as u16));
     ctl(&cluster, "set_permissions visitor ^$ ^$ ^log$");
     let mut visitor = log_in("secret").expect("the user may read");
-    visitor.call(key::DECLARE_PUBLISHER, Code::AccessRefused, |request| request.u8(0).str("").str(STREAM));
-    visitor.call(key::DELETE, Code::AccessRefused, |request| request.str(STREAM));
+    visitor.call(key::DECLARE_PUBLISHER, Code::AccessRefused, |request| {
+        request.u8(0).str("").str(STREAM)
+    });
+    visitor.call(key::DELETE, Code::AccessRefused, |request| {
+        request.str(STREAM)
+    });
     visitor.subscribe(STREAM, At::Next(true), &[]);
     ctl(&cluster, "set_permissions visitor ^$ ^$ ^$");
     visitor.expect(|frame| matches!(frame, Incoming::MetadataUpdate(_)));
-    visitor
-        .call(key::SASL_AUTHENTICATE, Code::LoginFailed, |request| request.str("PLAIN").u32(10).raw(b"\0visitor\0x"));
+    visitor.call(key::SASL_AUTHENTICATE, Code::LoginFailed, |request| {
+        request.str("PLAIN").u32(10).raw(b"\0visitor\0x")
+    });
 
     let mut amqp = cluster.login(0).connect();
     let channel = amqp.channel();
     amqp.call(channel, &quorum("work"));
     amqp.call(channel, &exchange("plain", "topic"));
     amqp.call(channel, &bind(STREAM, "plain", "#"));
-    publisher.call(key::DELETE_SUPER_STREAM, Code::PreconditionFailed, |request| request.str("plain"));
+    publisher.call(
+        key::DELETE_SUPER_STREAM,
+        Code::PreconditionFailed,
+        |request| request.str("plain"),
+    );
     publisher.call(key::DELETE, Code::NoStream, |request| request.str("work"));
-    publisher.call(key::CREATE, Code::PreconditionFailed, |request| request.str("work").u32(0));
+    publisher.call(key::CREATE, Code::PreconditionFailed, |request| {
+        request.str("work").u32(0)
+    });
     cluster.finish();
 }

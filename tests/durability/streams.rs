@@ -1,4 +1,5 @@
-//! Streams under leader failure during a read, a crash of all nodes, and replicas that lag far behind.
+//! Streams under leader failure during a read, a crash of all nodes, and replicas that lag far
+//! behind.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -17,27 +18,41 @@ const QUIET: Duration = Duration::from_millis(300);
 const MANY: u64 = 20_000;
 
 fn declare(cluster: &Cluster, arguments: Table) {
-    open(cluster, 0).call(&with(QUEUE, "stream", arguments), PATIENCE).expect("a whole cluster declares");
+    open(cluster, 0)
+        .call(&with(QUEUE, "stream", arguments), PATIENCE)
+        .expect("a whole cluster declares");
 }
 
-/// Publishes the numbered messages in batches, each small enough to send whole before waiting for its confirms.
+/// Publishes the numbered messages in batches, each small enough to send whole before waiting for
+/// its confirms.
 fn publish_these(connection: &mut Connection, numbers: Range<u64>) {
     for first in numbers.clone().step_by(500) {
         let part = first..numbers.end.min(first + 500);
-        publish(connection, QUEUE, part.map(|number| body(QUEUE, (0, number))));
+        publish(
+            connection,
+            QUEUE,
+            part.map(|number| body(QUEUE, (0, number))),
+        );
     }
 }
 
 fn reader(cluster: &Cluster, node: usize, prefetch: u16, offset: Value) -> Connection {
     let mut connection = open(cluster, node);
-    let qos = BasicQos { prefetch_count: prefetch, ..Default::default() };
-    connection.call(&qos, PATIENCE).expect("a channel takes basic.qos");
+    let qos = BasicQos {
+        prefetch_count: prefetch,
+        ..Default::default()
+    };
+    connection
+        .call(&qos, PATIENCE)
+        .expect("a channel takes basic.qos");
     let consume = BasicConsume {
         queue: QUEUE.into(),
         arguments: Table::from([("x-stream-offset", offset)]),
         ..Default::default()
     };
-    connection.call(&consume, PATIENCE).expect("a whole cluster serves readers");
+    connection
+        .call(&consume, PATIENCE)
+        .expect("a whole cluster serves readers");
     connection
 }
 
@@ -56,7 +71,12 @@ fn read(connection: &mut Connection, numbers: Range<u64>) {
             other => panic!("instead of message {number}: {other:?}"),
         };
         if number % 20 == 19 || number + 1 == numbers.end {
-            connection.ack(Tags { tag, multiple: true }).expect("the reader's node lives");
+            connection
+                .ack(Tags {
+                    tag,
+                    multiple: true,
+                })
+                .expect("the reader's node lives");
         }
     }
 }
@@ -75,7 +95,10 @@ fn a_reader_resumes_at_its_offset_when_the_leader_dies() {
     let others: Vec<usize> = (0..NODES).filter(|node| *node != leader).collect();
     let mut publisher = publisher(&cluster, others[0]);
     publish_these(&mut publisher, 0..2_000);
-    let mut readers: Vec<Connection> = others.iter().map(|node| reader(&cluster, *node, 50, "first".into())).collect();
+    let mut readers: Vec<Connection> = others
+        .iter()
+        .map(|node| reader(&cluster, *node, 50, "first".into()))
+        .collect();
     let mut at = 0;
     let mut end = 2_000;
     for round in 0..3 {
@@ -97,11 +120,19 @@ fn a_reader_resumes_at_its_offset_when_the_leader_dies() {
         at += 600;
         cluster.start_node(leader);
         cluster.await_healthy();
-        let members = cluster.ctl_within(others[0], 30, &["transfer_leadership", QUEUE, &name(leader)]);
+        let members = cluster.ctl_within(
+            others[0],
+            30,
+            &["transfer_leadership", QUEUE, &name(leader)],
+        );
         members.expect("the leader may be chosen");
         await_some("it leads again", PATIENCE, || {
             let led = cluster.leader(others[0], QUEUE);
-            if led == leader { Ok(()) } else { Err(format!("{} leads", name(led))) }
+            if led == leader {
+                Ok(())
+            } else {
+                Err(format!("{} leads", name(led)))
+            }
         });
     }
     for reader in &mut readers {
@@ -146,7 +177,11 @@ fn a_node_that_missed_most_of_a_stream_serves_all_of_it() {
     moved.expect("the leader may be chosen");
     await_some("it leads", PATIENCE, || {
         let led = cluster.leader(other, QUEUE);
-        if led == late { Ok(()) } else { Err(format!("{} leads", name(led))) }
+        if led == late {
+            Ok(())
+        } else {
+            Err(format!("{} leads", name(led)))
+        }
     });
     let mut reader = reader(&cluster, other, 1_000, "first".into());
     read(&mut reader, 0..MANY);
@@ -157,7 +192,10 @@ fn a_node_that_missed_most_of_a_stream_serves_all_of_it() {
 #[test]
 fn retention_frees_disk_space_and_dropped_messages_stay_gone() {
     let mut cluster = Cluster::start();
-    let arguments = Table::from([("x-max-length-bytes", 2_000_000), ("x-stream-max-segment-size-bytes", 500_000)]);
+    let arguments = Table::from([
+        ("x-max-length-bytes", 2_000_000),
+        ("x-stream-max-segment-size-bytes", 500_000),
+    ]);
     declare(&cluster, arguments);
     let mut before = publisher(&cluster, 0);
     publish_these(&mut before, 0..MANY);
@@ -171,7 +209,11 @@ fn retention_frees_disk_space_and_dropped_messages_stay_gone() {
     cluster.start_all();
     await_some("it is led", PATIENCE, || {
         let row = cluster.queue(0, QUEUE)?;
-        if row["messages"] == messages { Ok(()) } else { Err(row.to_string()) }
+        if row["messages"] == messages {
+            Ok(())
+        } else {
+            Err(row.to_string())
+        }
     });
     let mut reader = reader(&cluster, 1, 1_000, "first".into());
     read(&mut reader, MANY - messages..MANY);

@@ -1,5 +1,5 @@
-//! TLS for clients and between nodes: authentication, errors for invalid files, and certificate renewal with open
-//! connections.
+//! TLS for clients and between nodes: authentication, errors for invalid files, and certificate
+//! renewal with open connections.
 
 use std::fs;
 
@@ -21,16 +21,29 @@ fn files(authority: &Authority, prefix: &str, label: &str) -> String {
     )
 }
 
-/// Gives node 0 a TLS port for a protocol, with logins by certificate. The certificate `known` names `user`, and `unknown` no user.
-pub(crate) fn configure_certificate_logins(cluster: &Cluster, protocol: &str, user: &str) -> Authority {
+/// Gives node 0 a TLS port for a protocol, with logins by certificate. The certificate `known`
+/// names `user`, and `unknown` no user.
+pub(crate) fn configure_certificate_logins(
+    cluster: &Cluster,
+    protocol: &str,
+    user: &str,
+) -> Authority {
     let authority = Authority::new(cluster.path(0).join("tls"));
     for (label, name) in [("node", "node"), ("known", user), ("unknown", "nobody")] {
         authority.issue(label, name);
     }
     let files = files(&authority, "", "node");
-    cluster.configure(0, "tls", &format!("{files}\nverify_peer = true\ncert_login_from = 'common_name'"));
+    cluster.configure(
+        0,
+        "tls",
+        &format!("{files}\nverify_peer = true\ncert_login_from = 'common_name'"),
+    );
     let listener = format!("tls_listen = [{:?}]", cluster.tls_address(0));
-    cluster.configure(0, protocol, &format!("{listener}\ncert_login = true\nallow_anonymous = false"));
+    cluster.configure(
+        0,
+        protocol,
+        &format!("{listener}\ncert_login = true\nallow_anonymous = false"),
+    );
     authority
 }
 
@@ -40,14 +53,24 @@ fn dial(cluster: &Cluster, node: usize, tls: Ssl) -> Socket {
 }
 
 fn external() -> Login {
-    Login { mechanism: "EXTERNAL".into(), response: Vec::new(), properties: Table::default(), ..Login::default() }
+    Login {
+        mechanism: "EXTERNAL".into(),
+        response: Vec::new(),
+        properties: Table::default(),
+        ..Login::default()
+    }
 }
 
 /// Logs in with the socket's client certificate.
 fn log_in(socket: Socket) -> Client {
-    let client = external().attempt_over(socket).expect("the certificate names a user");
+    let client = external()
+        .attempt_over(socket)
+        .expect("the certificate names a user");
     let mechanisms = String::from_utf8_lossy(&client.start.mechanisms);
-    assert!(mechanisms.split(' ').any(|one| one == "EXTERNAL"), "{mechanisms}");
+    assert!(
+        mechanisms.split(' ').any(|one| one == "EXTERNAL"),
+        "{mechanisms}"
+    );
     client
 }
 
@@ -65,7 +88,10 @@ fn certificates_log_clients_in_and_are_reloaded_and_invalid_ones_are_reported() 
     for node in 0..NODES {
         cluster.configure(node, "cluster", &files(&authority, "tls_", "peers"));
         let mut keys = files(&authority, "", "node");
-        keys += &format!("\nlisten = [{:?}]\nverify_peer = true\n", cluster.tls_address(node));
+        keys += &format!(
+            "\nlisten = [{:?}]\nverify_peer = true\n",
+            cluster.tls_address(node)
+        );
         keys += "cert_login_from = \"common_name\"";
         cluster.configure(node, "tls", &keys);
         cluster.spawn(node);
@@ -73,29 +99,52 @@ fn certificates_log_clients_in_and_are_reloaded_and_invalid_ones_are_reported() 
     cluster.await_healthy();
 
     // The plaintext port still works alongside the TLS port.
-    let connection = Connection::open(&cluster.address(0), PATIENCE).expect("a whole cluster serves");
+    let connection =
+        Connection::open(&cluster.address(0), PATIENCE).expect("a whole cluster serves");
     connection.close(PATIENCE).expect("a whole cluster closes");
     let client = log_in(dial(&cluster, 1, authority.client(Some("client"))));
-    let rows = cluster.rows(0, &["list_connections", "user", "ssl", "peer_cert_subject", "auth_mechanism"]);
+    let rows = cluster.rows(
+        0,
+        &[
+            "list_connections",
+            "user",
+            "ssl",
+            "peer_cert_subject",
+            "auth_mechanism",
+        ],
+    );
     let rows = rows.expect("a whole cluster answers");
     assert_eq!(rows.len(), 1, "{rows:?}");
     assert_eq!(
-        (&rows[0]["ssl"], &rows[0]["peer_cert_subject"], &rows[0]["auth_mechanism"]),
-        (&true.into(), &"CN=guest,O=warren".into(), &"EXTERNAL".into())
+        (
+            &rows[0]["ssl"],
+            &rows[0]["peer_cert_subject"],
+            &rows[0]["auth_mechanism"]
+        ),
+        (
+            &true.into(),
+            &"CN=guest,O=warren".into(),
+            &"EXTERNAL".into()
+        )
     );
 
     let socket = dial(&cluster, 1, authority.client(Some("client")));
     assert_eq!(amqp10::Client::start(socket).log_in(&external()), Some(0));
 
-    // EXTERNAL is not offered without a client certificate. A certificate from an unknown CA is rejected.
+    // EXTERNAL is not offered without a client certificate. A certificate from an unknown CA is
+    // rejected.
     let nameless = Login::start_over(dial(&cluster, 1, authority.client(None)));
     assert_eq!(nameless.start.mechanisms, b"PLAIN AMQPLAIN ANONYMOUS");
     let strange = Authority::new(cluster.path(0).join("strange"));
     strange.issue("client", "guest");
     fs::copy(authority.file("ca.pem"), strange.file("ca.pem")).expect("copied");
     let mut stranger = dial(&cluster, 1, strange.client(Some("client")));
-    let is_refused = stranger.try_send(&PROTOCOL_HEADER).is_err() || matches!(stranger.frame(PATIENCE), Input::Gone);
-    assert!(is_refused, "a certificate of another authority was believed");
+    let is_refused = stranger.try_send(&PROTOCOL_HEADER).is_err()
+        || matches!(stranger.frame(PATIENCE), Input::Gone);
+    assert!(
+        is_refused,
+        "a certificate of another authority was believed"
+    );
 
     // SIGHUP loads renewed certificates immediately, without affecting open connections.
     let before = certificate(&client);
@@ -138,23 +187,38 @@ fn certificates_log_clients_in_and_are_reloaded_and_invalid_ones_are_reported() 
     cluster.kill(2);
     let failed = cluster.refused(2, &[]);
     assert_eq!(failed.status.code(), Some(78), "{}", failed.log);
-    assert!(failed.log.contains("node.pem holds no certificate in PEM"), "{}", failed.log);
+    assert!(
+        failed.log.contains("node.pem holds no certificate in PEM"),
+        "{}",
+        failed.log
+    );
     fs::write(authority.file("node.pem"), good).expect("the directory can be written");
     let missing = authority.file("missing.key").display().to_string();
     let failed = cluster.refused(2, &[("WARREN_CLUSTER_TLS_KEY_FILE", &missing)]);
     assert_eq!(failed.status.code(), Some(78), "{}", failed.log);
-    assert!(failed.log.contains(&format!("{missing} cannot be read")), "{}", failed.log);
+    assert!(
+        failed.log.contains(&format!("{missing} cannot be read")),
+        "{}",
+        failed.log
+    );
 
     // The peers refuse a node without TLS, and log it.
     let mark = cluster.log(0).len();
-    let plain =
-        [("WARREN_CLUSTER_TLS_CERT_FILE", ""), ("WARREN_CLUSTER_TLS_KEY_FILE", ""), ("WARREN_CLUSTER_TLS_CA_FILE", "")];
+    let plain = [
+        ("WARREN_CLUSTER_TLS_CERT_FILE", ""),
+        ("WARREN_CLUSTER_TLS_KEY_FILE", ""),
+        ("WARREN_CLUSTER_TLS_CA_FILE", ""),
+    ];
     cluster.spawn_with(2, &plain);
     await_some("it is named", PATIENCE, || {
         let log = cluster.log(0).split_off(mark);
         let text = format!("has no TLS connection to \\\"{}\\\"", name(2));
         let plain = text.replace('\\', "");
-        if log.contains(&text) || log.contains(&plain) { Ok(()) } else { Err(log) }
+        if log.contains(&text) || log.contains(&plain) {
+            Ok(())
+        } else {
+            Err(log)
+        }
     });
     cluster.kill(2);
     cluster.start_node(2);
@@ -172,7 +236,10 @@ fn all_listeners_share_the_connection_limit_and_a_subject_alternative_name_logs_
     authority.issue("client", "nobody");
     for node in 0..NODES {
         let mut keys = files(&authority, "", "node");
-        keys += &format!("\nlisten = [{:?}]\nverify_peer = true\n", cluster.tls_address(node));
+        keys += &format!(
+            "\nlisten = [{:?}]\nverify_peer = true\n",
+            cluster.tls_address(node)
+        );
         keys += "cert_login_from = \"subject_alternative_name\"\ncert_login_san_type = \"ip\"";
         cluster.configure(node, "tls", &keys);
         cluster.spawn(node);
@@ -187,7 +254,10 @@ fn all_listeners_share_the_connection_limit_and_a_subject_alternative_name_logs_
     let client = log_in(secured());
     let text = "NOT_ALLOWED - connection refused: node connection limit (2) is reached";
     match plain().map(drop) {
-        Err(End::Closed { code: 530, text: told }) => assert_eq!(told, text),
+        Err(End::Closed {
+            code: 530,
+            text: told,
+        }) => assert_eq!(told, text),
         other => panic!("a third connection: {other:?}"),
     }
     let Err(amqp::End::Closed(told)) = external().attempt_over(secured()) else {

@@ -1,4 +1,5 @@
-//! Transactions while the queue's leader is killed: committed messages arrive exactly once, rolled-back ones never.
+//! Transactions while the queue's leader is killed: committed messages arrive exactly once,
+//! rolled-back ones never.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -22,12 +23,18 @@ fn publish(mut connection: Connection, wanted: &AtomicBool, commits: &AtomicU64)
     while wanted.load(Ordering::Relaxed) {
         for number in 0..EACH {
             let body = format!("{begun} {number}");
-            connection.publish(QUEUE, body.as_bytes()).expect("its node is not killed");
+            connection
+                .publish(QUEUE, body.as_bytes())
+                .expect("its node is not killed");
         }
         if begun % ROLLED_BACK == ROLLED_BACK - 1 {
-            connection.call(&TxRollback::default(), PATIENCE).expect("a rollback asks nobody");
+            connection
+                .call(&TxRollback::default(), PATIENCE)
+                .expect("a rollback asks nobody");
         } else {
-            connection.call(&TxCommit::default(), PATIENCE).expect("a majority is there");
+            connection
+                .call(&TxCommit::default(), PATIENCE)
+                .expect("a majority is there");
             commits.fetch_add(1, Ordering::Relaxed);
         }
         begun += 1;
@@ -37,8 +44,11 @@ fn publish(mut connection: Connection, wanted: &AtomicBool, commits: &AtomicU64)
 }
 
 fn transactional(cluster: &Cluster, node: usize) -> Connection {
-    let mut connection = Connection::open(&cluster.address(node), PATIENCE).expect("a whole cluster serves");
-    connection.call(&TxSelect::default(), PATIENCE).expect("a channel takes tx.select");
+    let mut connection =
+        Connection::open(&cluster.address(node), PATIENCE).expect("a whole cluster serves");
+    connection
+        .call(&TxSelect::default(), PATIENCE)
+        .expect("a channel takes tx.select");
     connection
 }
 
@@ -46,7 +56,9 @@ fn transactional(cluster: &Cluster, node: usize) -> Connection {
 fn a_commit_is_atomic_and_applied_once_across_leader_changes() {
     let mut cluster = Cluster::start();
     let mut connection = transactional(&cluster, 0);
-    connection.declare(QUEUE, "quorum", PATIENCE).expect("a whole cluster declares");
+    connection
+        .declare(QUEUE, "quorum", PATIENCE)
+        .expect("a whole cluster declares");
     connection.close(PATIENCE).expect("a whole cluster closes");
     // Clients use a single node, which is never killed and is not the initial leader.
     let home = (cluster.leader(0, QUEUE) + 1) % NODES;
@@ -61,7 +73,11 @@ fn a_commit_is_atomic_and_applied_once_across_leader_changes() {
         let goal = commits.load(Ordering::Relaxed) + PROGRESS;
         await_some("commits are made", PATIENCE, || {
             let now = commits.load(Ordering::Relaxed);
-            if now >= goal { Ok(()) } else { Err(format!("{now} of {goal}")) }
+            if now >= goal {
+                Ok(())
+            } else {
+                Err(format!("{now} of {goal}"))
+            }
         });
     };
     for round in 0..ROUNDS {
@@ -74,7 +90,11 @@ fn a_commit_is_atomic_and_applied_once_across_leader_changes() {
         progress();
         cluster.start_node(node);
         cluster.await_healthy();
-        println!("round {round}: {} killed, the leader was {}", name(node), name(leader));
+        println!(
+            "round {round}: {} killed, the leader was {}",
+            name(node),
+            name(leader)
+        );
     }
     wanted.store(false, Ordering::Relaxed);
     let begun = publisher.join().expect("the publisher does not panic");
@@ -82,12 +102,17 @@ fn a_commit_is_atomic_and_applied_once_across_leader_changes() {
         .filter(|transaction| transaction % ROLLED_BACK != ROLLED_BACK - 1)
         .flat_map(|transaction| (0..EACH).map(move |number| format!("{transaction} {number}")))
         .collect();
-    println!("{begun} transactions, {} messages committed", expected.len());
+    println!(
+        "{begun} transactions, {} messages committed",
+        expected.len()
+    );
     let row = cluster.queue(home, QUEUE).expect("a whole cluster answers");
     assert_eq!(row["messages"], expected.len() as u64);
 
     let mut connection = transactional(&cluster, home);
-    connection.consume(QUEUE, 0, PATIENCE).expect("a whole cluster serves");
+    connection
+        .consume(QUEUE, 0, PATIENCE)
+        .expect("a whole cluster serves");
     let mut last = 0;
     for body in &expected {
         match connection.next(PATIENCE).expect("its node is not killed") {
@@ -98,13 +123,27 @@ fn a_commit_is_atomic_and_applied_once_across_leader_changes() {
             other => panic!("{other:?} instead of {body}"),
         }
     }
-    connection.ack(Tags { tag: last, multiple: true }).expect("its node is not killed");
+    connection
+        .ack(Tags {
+            tag: last,
+            multiple: true,
+        })
+        .expect("its node is not killed");
     let leader = cluster.leader(home, QUEUE);
-    let node = if leader == home { (home + 1) % NODES } else { leader };
+    let node = if leader == home {
+        (home + 1) % NODES
+    } else {
+        leader
+    };
     cluster.kill(node);
-    connection.call(&TxCommit::default(), PATIENCE).expect("a majority is there");
+    connection
+        .call(&TxCommit::default(), PATIENCE)
+        .expect("a majority is there");
     let row = cluster.queue(home, QUEUE).expect("a majority answers");
-    assert_eq!(row["messages"], 0, "commit-ok came before what was settled was gone");
+    assert_eq!(
+        row["messages"], 0,
+        "commit-ok came before what was settled was gone"
+    );
     cluster.start_node(node);
     cluster.await_healthy();
     cluster.finish();

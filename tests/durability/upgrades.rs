@@ -1,7 +1,7 @@
 //! An upgrade and a rollback, node by node and under load.
 //!
-//! The older release is the program that `WARREN_TEST_PREVIOUS` names, or else this build. The newer one is this build,
-//! which claims to support one more format version.
+//! The older release is the program that `WARREN_TEST_PREVIOUS` names, or else this build. The
+//! newer one is this build, which claims to support one more format version.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -40,7 +40,11 @@ impl Release {
     fn spawn(self, cluster: &mut Cluster, node: usize) {
         cluster.program = self.program();
         let (stomp, stream) = (cluster.stomp_address(node), cluster.stream_address(node));
-        let newer = [NEXT_VERSION, ("WARREN_STOMP_LISTEN", &stomp), ("WARREN_STREAM_LISTEN", &stream)];
+        let newer = [
+            NEXT_VERSION,
+            ("WARREN_STOMP_LISTEN", &stomp),
+            ("WARREN_STREAM_LISTEN", &stream),
+        ];
         cluster.spawn_with(node, if self == Self::Newer { &newer } else { &[] });
     }
 }
@@ -53,7 +57,9 @@ fn replace(cluster: &mut Cluster, load: &Load, node: usize, release: Release) {
     load.await_confirms(PROGRESS, PATIENCE);
     release.spawn(cluster, node);
     cluster.await_healthy();
-    QUEUES.iter().for_each(|queue| cluster.lead(node, queue, node));
+    QUEUES
+        .iter()
+        .for_each(|queue| cluster.lead(node, queue, node));
     load.await_confirms(PROGRESS, PATIENCE);
 }
 
@@ -61,20 +67,35 @@ fn has_switched(cluster: &Cluster, node: usize) -> bool {
     !ctl(cluster, node, &["list_feature_flags"]).contains("disabled")
 }
 
-/// Declares a queue whose messages are all in one message group. The error is the text of the refusal.
+/// Declares a queue whose messages are all in one message group. The error is the text of the
+/// refusal.
 pub(crate) fn declare_ordered(cluster: &Cluster, node: usize, queue: &str) -> Result<(), String> {
     let mut client = cluster.login(node).connect();
-    let (channel, arguments) = (client.channel(), Table::from([("x-message-group-by", "routing-key")]));
-    client.try_call(channel, &with(queue, "quorum", arguments)).map(drop).map_err(|closed| closed.text)
+    let (channel, arguments) = (
+        client.channel(),
+        Table::from([("x-message-group-by", "routing-key")]),
+    );
+    client
+        .try_call(channel, &with(queue, "quorum", arguments))
+        .map(drop)
+        .map_err(|closed| closed.text)
 }
 
-/// Publishes two messages to that queue. Returns how many a client can then hold at once; they go back to the queue.
+/// Publishes two messages to that queue. Returns how many a client can then hold at once; they go
+/// back to the queue.
 pub(crate) fn add_two_and_hold(cluster: &Cluster, node: usize, queue: &str) -> usize {
     let mut client = cluster.login(node).connect();
     fill(&mut client, queue, &["1", "2"]);
     let channel = client.channel();
     let held = std::iter::from_fn(|| client.get(channel, queue, false)).count();
-    client.send(channel, &BasicNack { delivery_tag: 0, multiple: true, requeue: true });
+    client.send(
+        channel,
+        &BasicNack {
+            delivery_tag: 0,
+            multiple: true,
+            requeue: true,
+        },
+    );
     // The answer comes after the settlement is committed.
     counts(&mut client, channel, queue);
     client.close();
@@ -109,9 +130,20 @@ fn use_stream_protocol(cluster: &Cluster) {
 
 /// The files below a directory, with their contents.
 fn files(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    let paths = fs::read_dir(directory).expect("it exists").map(|entry| entry.expect("it can be listed").path());
-    let read = |path: PathBuf| BTreeMap::from([(path.clone(), fs::read(path).expect("it can be read"))]);
-    paths.flat_map(|path| if path.is_dir() { files(&path) } else { read(path) }).collect()
+    let paths = fs::read_dir(directory)
+        .expect("it exists")
+        .map(|entry| entry.expect("it can be listed").path());
+    let read =
+        |path: PathBuf| BTreeMap::from([(path.clone(), fs::read(path).expect("it can be read"))]);
+    paths
+        .flat_map(|path| {
+            if path.is_dir() {
+                files(&path)
+            } else {
+                read(path)
+            }
+        })
+        .collect()
 }
 
 #[test]
@@ -137,20 +169,36 @@ fn a_cluster_is_upgraded_rolled_back_and_upgraded_for_good() {
         replace(&mut cluster, &load, node, Release::Newer);
         declare_ordered(&cluster, node, "ordered").expect("its clients go on");
         let new = declare_ordered(&cluster, node, "new");
-        assert!(has_groups || new.is_err_and(|text| text.contains("enable_feature_flag")), "a new one is refused");
-        assert_eq!(add_two_and_hold(&cluster, node, "ordered"), if has_groups { 1 } else { 4 + 2 * node });
+        assert!(
+            has_groups || new.is_err_and(|text| text.contains("enable_feature_flag")),
+            "a new one is refused"
+        );
+        assert_eq!(
+            add_two_and_hold(&cluster, node, "ordered"),
+            if has_groups { 1 } else { 4 + 2 * node }
+        );
         let opened = stream::Client::try_connect(&cluster.stream_address(node), ("guest", "guest"));
-        assert_eq!(opened.err(), (!has_groups).then_some(stream::Code::VhostRefused as u16));
+        assert_eq!(
+            opened.err(),
+            (!has_groups).then_some(stream::Code::VhostRefused as u16)
+        );
         if let Some(behind) = (node + 1..NODES).next() {
             use_stomp(&cluster, node, behind);
-            let refusal = cluster.ctl(behind, &["enable_feature_flag", "all"]).expect_err("a node is behind");
-            assert!(refusal.contains(&name(behind)) && !refusal.contains(&name(node)), "{refusal}");
+            let refusal = cluster
+                .ctl(behind, &["enable_feature_flag", "all"])
+                .expect_err("a node is behind");
+            assert!(
+                refusal.contains(&name(behind)) && !refusal.contains(&name(node)),
+                "{refusal}"
+            );
         }
     }
     drop(sample);
     assert!(!has_switched(&cluster, 0));
     assert_eq!(
-        ctl(&cluster, 0, &["cluster_status"]).matches("(Warren ").count(),
+        ctl(&cluster, 0, &["cluster_status"])
+            .matches("(Warren ")
+            .count(),
         NODES,
         "each node's version is shown"
     );
@@ -170,7 +218,8 @@ fn a_cluster_is_upgraded_rolled_back_and_upgraded_for_good() {
         cluster.await_healthy();
     }
     cluster.tool = Release::Older.program();
-    let format = |node| fs::read_to_string(cluster.data(node).join("format")).expect("a node records it");
+    let format =
+        |node| fs::read_to_string(cluster.data(node).join("format")).expect("a node records it");
     let before = format(0);
     ctl(&cluster, 1, &["enable_feature_flag", "all"]);
     load.await_confirms(PROGRESS, PATIENCE);
@@ -179,27 +228,49 @@ fn a_cluster_is_upgraded_rolled_back_and_upgraded_for_good() {
         is_done.then_some(()).ok_or_else(|| format(0))
     });
 
-    // The messages from before the switch leave as they would have, and the later ones in strict order.
+    // The messages from before the switch leave as they would have, and the later ones in strict
+    // order.
     declare_ordered(&cluster, 0, "new").expect("the cluster has switched");
     assert_eq!(add_two_and_hold(&cluster, 0, "new"), 1);
-    assert_eq!(add_two_and_hold(&cluster, 0, "ordered"), if has_groups { 1 } else { 2 + 2 * NODES + 1 });
-    ctl(&cluster, 0, &["set_policy", "grouped", "^(quorum|classic)$", r#"{"message-group-by": "user-id"}"#]);
+    assert_eq!(
+        add_two_and_hold(&cluster, 0, "ordered"),
+        if has_groups { 1 } else { 2 + 2 * NODES + 1 }
+    );
+    ctl(
+        &cluster,
+        0,
+        &[
+            "set_policy",
+            "grouped",
+            "^(quorum|classic)$",
+            r#"{"message-group-by": "user-id"}"#,
+        ],
+    );
     load.await_confirms(PROGRESS, PATIENCE);
 
     use_stream_protocol(&cluster);
 
-    // From now on, the older release touches no data directory, and does not get in with an empty one.
+    // From now on, the older release touches no data directory, and does not get in with an empty
+    // one.
     cluster.kill(0);
     cluster.program = Release::Older.program();
     let before = files(&cluster.data(0));
     let failed = cluster.refused(0, &[]);
     assert_eq!(failed.status.code(), Some(TOO_OLD), "{}", failed.log);
-    assert!(failed.log.contains("start the newer release"), "{}", failed.log);
+    assert!(
+        failed.log.contains("start the newer release"),
+        "{}",
+        failed.log
+    );
     assert!(files(&cluster.data(0)) == before);
     cluster.prepare_new(NODES);
     cluster.configure(NODES, "cluster", "join = true");
     let failed = cluster.refused(NODES, &[]);
-    assert!(failed.log.contains("is of an older release"), "{}", failed.log);
+    assert!(
+        failed.log.contains("is of an older release"),
+        "{}",
+        failed.log
+    );
 
     Release::Newer.spawn(&mut cluster, 0);
     cluster.await_healthy();
@@ -216,11 +287,20 @@ fn a_new_cluster_has_the_newest_formats_and_an_older_tool_refuses_its_backup() {
     cluster.prepare_single();
     Release::Newer.spawn(&mut cluster, 0);
     cluster.await_ready(0);
-    assert!(has_switched(&cluster, 0) && ctl(&cluster, 0, &["list_feature_flags"]).contains("formats_v"));
+    assert!(
+        has_switched(&cluster, 0)
+            && ctl(&cluster, 0, &["list_feature_flags"]).contains("formats_v")
+    );
     cluster.tool = Release::Older.program();
-    let file = cluster.path(0).join("backup").to_string_lossy().into_owned();
+    let file = cluster
+        .path(0)
+        .join("backup")
+        .to_string_lossy()
+        .into_owned();
     ctl(&cluster, 0, &["backup", &file]);
-    let refusal = cluster.ctl(0, &["restore", &file]).expect_err("the tool is too old");
+    let refusal = cluster
+        .ctl(0, &["restore", &file])
+        .expect_err("the tool is too old");
     assert!(refusal.contains("newer release"), "{refusal}");
     cluster.finish();
 }

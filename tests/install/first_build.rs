@@ -1,4 +1,5 @@
-//! `deploy/cluster.sh up` on a machine that has never built Warren, with stand-ins for cargo, apt and sudo.
+//! `deploy/cluster.sh up` on a machine that has never built Warren, with stand-ins for cargo, apt
+//! and sudo.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt as _, symlink};
@@ -10,18 +11,20 @@ use warren_tests::cluster::{PATIENCE, await_some, send};
 use warren_tests::program::warren;
 use warren_tests::script::{Scripted, script};
 
-/// What every build of the stand-in begins with. Like cargo's, it makes no directory at first. It takes long enough for
-/// the script to look at its progress: until that has called `find`.
+/// What every build of the stand-in begins with. Like cargo's, it makes no directory at first. It
+/// takes long enough for the script to look at its progress: until that has called `find`.
 const CARGO: &str = r#"
 [ "$1" != --version ] || { echo "cargo ${VERSION:-1.100.0} (0 2026-01-01)"; exit; }
 echo '   Compiling librocksdb-sys v0.1' >&2
 [ -z "$AWAITS_PROGRESS" ] || until [ -e "$HOME/looked" ]; do sleep 0.05; done
 "#;
-const SUCCEEDS: &str = r#"mkdir -p "$CARGO_TARGET_DIR/debug" && ln -s "$PROGRAM" "$CARGO_TARGET_DIR/debug/warren""#;
+const SUCCEEDS: &str =
+    r#"mkdir -p "$CARGO_TARGET_DIR/debug" && ln -s "$PROGRAM" "$CARGO_TARGET_DIR/debug/warren""#;
 /// The programs that the scripts install if they are missing.
 const TOOLS: [&str; 6] = ["clang", "protoc", "make", "g++", "pkg-config", "ccache"];
 
-/// A home directory, and a `PATH` with the stand-ins and the system's programs but for [`TOOLS`] and sudo.
+/// A home directory, and a `PATH` with the stand-ins and the system's programs but for [`TOOLS`]
+/// and sudo.
 struct Machine {
     // The cluster must stop before its `PATH` is deleted.
     cluster: Scripted,
@@ -39,8 +42,16 @@ impl Machine {
         machine.put("apt-get", r#"echo "$*" >>"$HOME/installed""#);
         machine.put("dpkg", "");
         machine.put("id", r#"echo "${USER_ID:-0}""#);
-        machine.put("find", r#"touch "$HOME/looked"; PATH=/usr/bin:/bin exec find "$@""#);
-        for program in ["/usr/bin", "/bin"].into_iter().flat_map(fs::read_dir).flatten().flatten() {
+        machine.put(
+            "find",
+            r#"touch "$HOME/looked"; PATH=/usr/bin:/bin exec find "$@""#,
+        );
+        for program in ["/usr/bin", "/bin"]
+            .into_iter()
+            .flat_map(fs::read_dir)
+            .flatten()
+            .flatten()
+        {
             let name = program.file_name();
             if name != "sudo" && !TOOLS.iter().any(|tool| name == *tool) {
                 // This fails where a stand-in has the name.
@@ -60,10 +71,14 @@ impl Machine {
 
     /// Makes or replaces a stand-in.
     fn put(&self, name: &str, text: &str) {
-        // A process that another test forks while this one has the file open would keep it from being executed.
+        // A process that another test forks while this one has the file open would keep it from
+        // being executed.
         let (file, draft) = (self.path("bin").join(name), self.path("draft"));
         fs::write(&draft, format!("#!/bin/sh\n{text}\n")).expect("the directory is ours");
-        let copied = Command::new("cp").arg("--remove-destination").args([&draft, &file]).status();
+        let copied = Command::new("cp")
+            .arg("--remove-destination")
+            .args([&draft, &file])
+            .status();
         assert!(copied.is_ok_and(|status| status.success()));
         fs::set_permissions(file, fs::Permissions::from_mode(0o755)).expect("the file was written");
     }
@@ -71,7 +86,9 @@ impl Machine {
     fn command(&self, program: &Path) -> Command {
         let mut command = self.cluster.command(program);
         command.env_remove("WARREN_BIN").env("PROGRAM", warren());
-        command.env("HOME", self.home.path()).env("PATH", self.path("bin"));
+        command
+            .env("HOME", self.home.path())
+            .env("PATH", self.path("bin"));
         command.env("CARGO_TARGET_DIR", self.path("target"));
         command.stdout(Stdio::piped()).stderr(Stdio::piped());
         command
@@ -90,13 +107,20 @@ fn expect(command: &mut Command, status: i32, texts: &[&str]) {
     let output = command.output().expect("it runs");
     let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     assert_eq!(output.status.code(), Some(status), "{said}");
-    assert!(texts.iter().all(|text| said.contains(text)), "not {texts:?}: {said}");
+    assert!(
+        texts.iter().all(|text| said.contains(text)),
+        "not {texts:?}: {said}"
+    );
 }
 
 #[test]
 fn the_script_installs_builds_and_starts_a_cluster() {
     let machine = Machine::new(SUCCEEDS);
-    expect(&mut machine.up(), 0, &["Installing clang", "Built in", "is ready"]);
+    expect(
+        &mut machine.up(),
+        0,
+        &["Installing clang", "Built in", "is ready"],
+    );
     assert!(machine.read("installed").contains("protobuf-compiler"));
 }
 
@@ -104,7 +128,9 @@ fn the_script_installs_builds_and_starts_a_cluster() {
 fn progress_is_shown_on_a_terminal_before_the_build_has_made_a_directory() {
     let machine = Machine::new(SUCCEEDS);
     let mut terminal = machine.command(Path::new("script"));
-    terminal.args(["-qec", r#""$UP" up"#, "/dev/null"]).env("UP", script());
+    terminal
+        .args(["-qec", r#""$UP" up"#, "/dev/null"])
+        .env("UP", script());
     terminal.env("SHELL", "/bin/sh").env("AWAITS_PROGRESS", "1");
     expect(&mut terminal, 0, &["0 %, ", "Built in", "is ready"]);
 }
@@ -116,8 +142,15 @@ fn a_user_installs_through_sudo_or_is_told_why_not() {
     up.env("USER_ID", "1000");
     expect(&mut up, 1, &["no sudo", "apt-get install clang"]);
     machine.put("sudo", "echo 'sudo: a password is required' >&2; exit 1");
-    expect(&mut up, 1, &["a password is required", "apt-get install clang"]);
-    machine.put("sudo", r#"[ "$1" = -p ] || { echo "$*" >>"$HOME/as-root"; "$@"; }"#);
+    expect(
+        &mut up,
+        1,
+        &["a password is required", "apt-get install clang"],
+    );
+    machine.put(
+        "sudo",
+        r#"[ "$1" = -p ] || { echo "$*" >>"$HOME/as-root"; "$@"; }"#,
+    );
     expect(&mut up, 0, &["is ready"]);
     assert!(machine.read("as-root").contains("apt-get install"));
 }
@@ -125,13 +158,25 @@ fn a_user_installs_through_sudo_or_is_told_why_not() {
 #[test]
 fn each_failure_is_explained() {
     let machine = Machine::new("echo 'error: no space left' >&2; exit 101");
-    expect(&mut machine.up(), 1, &["error: no space left", "failed with status 101"]);
-    expect(machine.up().env("VERSION", "1.65.0"), 1, &["needs Rust 1.", "is 1.65.0"]);
+    expect(
+        &mut machine.up(),
+        1,
+        &["error: no space left", "failed with status 101"],
+    );
+    expect(
+        machine.up().env("VERSION", "1.65.0"),
+        1,
+        &["needs Rust 1.", "is 1.65.0"],
+    );
     // A failure that the script does not foresee.
     machine.put("mkdir", "exit 7");
     expect(&mut machine.up(), 7, &["prepare.sh:", "status 7: mkdir -p"]);
     machine.put("apt-get", "echo 'E: no archive'; exit 100");
-    expect(&mut machine.up(), 1, &["E: no archive", "Could not install: clang"]);
+    expect(
+        &mut machine.up(),
+        1,
+        &["E: no archive", "Could not install: clang"],
+    );
     machine.put("cargo", "echo 'no default toolchain' >&2; exit 1");
     expect(&mut machine.up(), 1, &["no default toolchain", "rustup.rs"]);
 }
@@ -139,12 +184,17 @@ fn each_failure_is_explained() {
 #[test]
 fn an_interrupted_build_leaves_no_process_and_goes_on_the_next_time() {
     let machine = Machine::new(r#"sleep 600 & echo "$$ $!" >"$HOME/pids"; wait"#);
-    // SIGINT and SIGHUP take the path of SIGTERM, but whoever started this test may have had them ignored.
+    // SIGINT and SIGHUP take the path of SIGTERM, but whoever started this test may have had them
+    // ignored.
     for signal in ["TERM", "KILL"] {
         let up = machine.up().spawn().expect("it runs");
         let pids = await_some("the build runs", PATIENCE, || {
             let pids = machine.read("pids");
-            if pids.ends_with('\n') { Ok(pids) } else { Err(pids) }
+            if pids.ends_with('\n') {
+                Ok(pids)
+            } else {
+                Err(pids)
+            }
         });
         fs::remove_file(machine.path("pids")).expect("it was read");
         assert!(send(up.id(), signal));
@@ -154,7 +204,9 @@ fn an_interrupted_build_leaves_no_process_and_goes_on_the_next_time() {
         for pid in pids.split_whitespace() {
             await_some("the build ends", PATIENCE, || {
                 let status = fs::read_to_string(format!("/proc/{pid}/status")).ok();
-                status.filter(|status| !status.contains("State:\tZ")).map_or(Ok(()), Err)
+                status
+                    .filter(|status| !status.contains("State:\tZ"))
+                    .map_or(Ok(()), Err)
             });
         }
     }

@@ -54,11 +54,17 @@ pub(crate) struct Boxes {
 
 impl Boxes {
     pub(crate) fn new(capacity: usize) -> Arc<Self> {
-        Arc::new(Self { capacity, state: Mutex::default() })
+        Arc::new(Self {
+            capacity,
+            state: Mutex::default(),
+        })
     }
 
     pub(crate) fn slot(self: &Arc<Self>, target: Target) -> Slot {
-        Slot { boxes: self.clone(), target }
+        Slot {
+            boxes: self.clone(),
+            target,
+        }
     }
 
     /// Takes the oldest item, and returns whether more are waiting.
@@ -74,7 +80,11 @@ impl Boxes {
     /// Starts a queue's actor, ahead of anything else in its mailbox.
     pub(crate) fn begin(&self, target: Target, letter: Letter) {
         // Reopen the mailbox: the queue may have moved away from this node and back.
-        self.state.lock().expect("one thread").closed.retain(|closed| *closed != target);
+        self.state
+            .lock()
+            .expect("one thread")
+            .closed
+            .retain(|closed| *closed != target);
         let _ = self.put(target, letter, false);
     }
 
@@ -93,7 +103,11 @@ impl Boxes {
 
     /// Drops all letters, which may keep their mailboxes alive.
     pub(crate) fn clear(&self) {
-        let letters = self.state.lock().ok().map(|mut state| std::mem::take(&mut state.boxes));
+        let letters = self
+            .state
+            .lock()
+            .ok()
+            .map(|mut state| std::mem::take(&mut state.boxes));
         drop(letters);
     }
 

@@ -1,4 +1,5 @@
-//! Checks invariants on client observations and replica state. Uses no randomness and does not affect the run.
+//! Checks invariants on client observations and replica state. Uses no randomness and does not
+//! affect the run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::Hasher as _;
@@ -39,7 +40,8 @@ struct Message {
     len: usize,
     /// The publisher's connection number; order is only guaranteed within a connection.
     connection: u64,
-    /// Whether the message was published before a forced recovery, and so may be lost or delivered again.
+    /// Whether the message was published before a forced recovery, and so may be lost or delivered
+    /// again.
     pardoned: bool,
     /// Whether the operator has deleted its queue or its dead-letter queue since, or the stream.
     is_queue_deleted: bool,
@@ -48,7 +50,8 @@ struct Message {
 
 impl Message {
     fn note_deletion(&mut self, id: MessageId, names: &BTreeSet<String>) {
-        self.is_queue_deleted |= names.contains(&queue_name(id.queue)) || names.contains(&letters_name(id.queue));
+        self.is_queue_deleted |=
+            names.contains(&queue_name(id.queue)) || names.contains(&letters_name(id.queue));
         self.is_stream_deleted |= names.contains(STREAM);
     }
 }
@@ -81,7 +84,8 @@ pub(crate) struct Checker {
     /// The stream message that readers have seen at each offset. `offsets` is the inverse map.
     stream: BTreeMap<u64, MessageId>,
     offsets: BTreeMap<MessageId, u64>,
-    /// Groups whose queue was deleted. A lagging node may recreate a group that the others have removed.
+    /// Groups whose queue was deleted. A lagging node may recreate a group that the others have
+    /// removed.
     ended: BTreeSet<GroupId>,
     /// The queues of MQTT sessions that no node is known to have deleted.
     session_queues: BTreeSet<GroupId>,
@@ -93,20 +97,24 @@ pub(crate) struct Checker {
     states: BTreeMap<(GroupId, u64, u64), (u64, u64)>,
     /// The index at which each replica, by node and group, was compared and has stayed since.
     compared: BTreeMap<(u64, GroupId), u64>,
-    /// For each delivered message, and whether it came as a dead letter: whether it came without the redelivered flag.
+    /// For each delivered message, and whether it came as a dead letter: whether it came without
+    /// the redelivered flag.
     deliveries: BTreeMap<(MessageId, bool), bool>,
-    /// The client that holds each message, or has settled it on its present connection. Nobody may get it meanwhile.
+    /// The client that holds each message, or has settled it on its present connection. Nobody may
+    /// get it meanwhile.
     holders: BTreeMap<MessageId, u64>,
     /// The active client of each queue with a single active consumer.
     active: BTreeMap<usize, u64>,
     /// The message groups in strict order, by queue and key.
     message_groups: BTreeMap<(usize, u64), MessageGroup>,
-    /// For each read that has left its node, by group, session and number: the latest leader at that time.
+    /// For each read that has left its node, by group, session and number: the latest leader at
+    /// that time.
     reads: BTreeMap<(GroupId, SessionId, u64), (u64, u64)>,
     pub(crate) answered_reads: u64,
     /// The names of the lost queues that the operator is deleting.
     deleting: BTreeSet<String>,
-    /// The names of all queues that the operator has deleted. Until a client declares one again, nothing is routed to it.
+    /// The names of all queues that the operator has deleted. Until a client declares one again,
+    /// nothing is routed to it.
     pub(crate) deleted: BTreeSet<String>,
     /// The names among them that were deleted during a connection, by its client and its number.
     deleted_under: BTreeMap<(u64, u64), BTreeSet<String>>,
@@ -116,12 +124,13 @@ pub(crate) struct Checker {
     pub(crate) owed: BTreeSet<(u64, usize)>,
     /// The only entry that may be lost.
     pub(crate) destroyed: Option<Destroyed>,
-    /// By node and group: the replicas that have applied something in their node's present run, and those that a node has
-    /// deleted with their queues.
+    /// By node and group: the replicas that have applied something in their node's present run, and
+    /// those that a node has deleted with their queues.
     running: BTreeSet<(u64, GroupId)>,
     removed: BTreeSet<(u64, GroupId)>,
     has_salvaged: bool,
-    /// Messages dropped at a delivery limit, or because their dead-letter queue was deleted, by queue index.
+    /// Messages dropped at a delivery limit, or because their dead-letter queue was deleted, by
+    /// queue index.
     pub(crate) dropped: BTreeMap<usize, u64>,
     pub(crate) confirmed: u64,
     pub(crate) delivered: u64,
@@ -132,7 +141,8 @@ pub(crate) struct Checker {
     pub(crate) drains: u64,
     /// Messages of STOMP clients that have had their receipt.
     pub(crate) receipts: u64,
-    /// Messages that clients of the stream protocol have got, and how often the member of a group was told to step down.
+    /// Messages that clients of the stream protocol have got, and how often the member of a group
+    /// was told to step down.
     pub(crate) chunked: u64,
     pub(crate) stepped_down: u64,
     /// The offset up to which that group has read.
@@ -158,13 +168,24 @@ pub(crate) fn body(id: MessageId, len: usize) -> Vec<u8> {
 
 /// Reads the id from a message body.
 pub(crate) fn name(body: &[u8]) -> Option<MessageId> {
-    let part = |at: usize| Some(u64::from_le_bytes(body.get(at * 8..at * 8 + 8)?.try_into().ok()?));
-    Some(MessageId { queue: usize::try_from(part(0)?).ok()?, publisher: part(1)?, number: part(2)? })
+    let part = |at: usize| {
+        Some(u64::from_le_bytes(
+            body.get(at * 8..at * 8 + 8)?.try_into().ok()?,
+        ))
+    };
+    Some(MessageId {
+        queue: usize::try_from(part(0)?).ok()?,
+        publisher: part(1)?,
+        number: part(2)?,
+    })
 }
 
 impl Checker {
     pub(crate) fn new(verbose: bool) -> Self {
-        Self { verbose, ..Self::default() }
+        Self {
+            verbose,
+            ..Self::default()
+        }
     }
 
     pub(crate) fn say(&self, what: impl FnOnce() -> String) {
@@ -177,17 +198,28 @@ impl Checker {
         self.violation.get_or_insert(Violation(text));
     }
 
-    pub(crate) fn published(&mut self, id: MessageId, connection: u64, len: usize, is_classic: bool) {
+    pub(crate) fn published(
+        &mut self,
+        id: MessageId,
+        connection: u64,
+        len: usize,
+        is_classic: bool,
+    ) {
         self.say(|| format!("published {id:?}"));
-        let mut message = Message { len, connection, is_classic, ..Message::default() };
+        let mut message = Message {
+            len,
+            connection,
+            is_classic,
+            ..Message::default()
+        };
         if let Some(names) = self.deleted_under.get(&(id.publisher, connection)) {
             message.note_deletion(id, names);
         }
         self.messages.insert(id, message);
     }
 
-    /// Records a permanent quorum loss. Earlier messages may be lost, or reappear after being settled; later messages
-    /// get the full guarantees.
+    /// Records a permanent quorum loss. Earlier messages may be lost, or reappear after being
+    /// settled; later messages get the full guarantees.
     pub(crate) fn pardon_all(&mut self) {
         for message in self.messages.values_mut() {
             message.pardoned = true;
@@ -205,23 +237,37 @@ impl Checker {
         self.session_queues.clear();
     }
 
-    /// Records which lost queues the operator is deleting. The messages so far may be missing there, and nowhere else.
-    /// So may the later ones of the open `connections`, by client and number: only a new connection declares them again.
-    pub(crate) fn set_deleting(&mut self, names: BTreeSet<String>, connections: impl Iterator<Item = (u64, u64)>) {
+    /// Records which lost queues the operator is deleting. The messages so far may be missing
+    /// there, and nowhere else. So may the later ones of the open `connections`, by client and
+    /// number: only a new connection declares them again.
+    pub(crate) fn set_deleting(
+        &mut self,
+        names: BTreeSet<String>,
+        connections: impl Iterator<Item = (u64, u64)>,
+    ) {
         self.deleted.extend(names.iter().cloned());
         let names = &std::mem::replace(&mut self.deleting, names) | &self.deleting;
         if !names.is_empty() {
-            self.messages.iter_mut().for_each(|(id, message)| message.note_deletion(*id, &names));
-            connections.for_each(|key| self.deleted_under.entry(key).or_default().extend(names.iter().cloned()));
+            self.messages
+                .iter_mut()
+                .for_each(|(id, message)| message.note_deletion(*id, &names));
+            connections.for_each(|key| {
+                self.deleted_under
+                    .entry(key)
+                    .or_default()
+                    .extend(names.iter().cloned())
+            });
         }
     }
 
-    /// Relaxes the checks for one queue, for future messages too: its partitioned replicas keep running for a while.
+    /// Relaxes the checks for one queue, for future messages too: its partitioned replicas keep
+    /// running for a while.
     pub(crate) fn pardon(&mut self, queue: usize) {
         self.pardoned.insert(queue);
     }
 
-    /// Restores the full checks for new messages in these queues, once their partitioned replicas have stopped.
+    /// Restores the full checks for new messages in these queues, once their partitioned replicas
+    /// have stopped.
     pub(crate) fn end_pardons(&mut self, queues: &[usize]) {
         for (id, message) in &mut self.messages {
             message.pardoned |= queues.contains(&id.queue) && self.pardoned.contains(&id.queue);
@@ -236,18 +282,30 @@ impl Checker {
 
     /// Whether the checks are relaxed for this message.
     pub(crate) fn is_pardoned(&self, id: MessageId) -> bool {
-        self.pardoned.contains(&id.queue) || self.messages.get(&id).is_some_and(|message| message.pardoned)
+        self.pardoned.contains(&id.queue)
+            || self
+                .messages
+                .get(&id)
+                .is_some_and(|message| message.pardoned)
     }
 
     /// Whether every copy of the message was damaged, in the stream or else in its queue.
     pub(crate) fn is_destroyed(&self, id: &MessageId, in_stream: bool) -> bool {
-        self.destroyed.as_ref().is_some_and(|entry| entry.is_stream == in_stream && entry.messages.contains(id))
+        self.destroyed
+            .as_ref()
+            .is_some_and(|entry| entry.is_stream == in_stream && entry.messages.contains(id))
     }
 
-    /// Whether the stream, or else the message's queue, may lack it because of damage or an operator's deletion.
+    /// Whether the stream, or else the message's queue, may lack it because of damage or an
+    /// operator's deletion.
     pub(crate) fn may_lack(&self, id: &MessageId, in_stream: bool) -> bool {
         let message = &self.messages[id];
-        self.is_destroyed(id, in_stream) || if in_stream { message.is_stream_deleted } else { message.is_queue_deleted }
+        self.is_destroyed(id, in_stream)
+            || if in_stream {
+                message.is_stream_deleted
+            } else {
+                message.is_queue_deleted
+            }
     }
 
     /// The number of destroyed messages that were confirmed and that no client has received.
@@ -256,12 +314,20 @@ impl Checker {
             self.is_destroyed(id, true) && !self.offsets.contains_key(id)
                 || self.is_destroyed(id, false) && !self.deliveries.contains_key(&(**id, false))
         };
-        self.messages.iter().filter(|(_, message)| message.confirmed).filter(is_missing).count() as u64
+        self.messages
+            .iter()
+            .filter(|(_, message)| message.confirmed)
+            .filter(is_missing)
+            .count() as u64
     }
 
-    /// The confirmed messages, each with its publisher's connection and whether a client has settled it.
+    /// The confirmed messages, each with its publisher's connection and whether a client has
+    /// settled it.
     pub(crate) fn all_confirmed(&self) -> impl Iterator<Item = (MessageId, u64, bool)> {
-        let confirmed = self.messages.iter().filter(|(_, message)| message.confirmed);
+        let confirmed = self
+            .messages
+            .iter()
+            .filter(|(_, message)| message.confirmed);
         confirmed.map(|(id, message)| (*id, message.connection, message.settled))
     }
 
@@ -278,7 +344,8 @@ impl Checker {
         self.confirmed += 1;
     }
 
-    /// Checks a delivery. Returns the message's id and its publisher's connection, or `None` if it was never published.
+    /// Checks a delivery. Returns the message's id and its publisher's connection, or `None` if it
+    /// was never published.
     pub(crate) fn delivered(
         &mut self,
         client: u64,
@@ -286,13 +353,22 @@ impl Checker {
         redelivered: bool,
         letter: bool,
     ) -> Option<(MessageId, u64)> {
-        self.say(|| format!("client {client} gets {:?}, redelivered: {redelivered}, letter: {letter}", name(bytes)));
+        self.say(|| {
+            format!(
+                "client {client} gets {:?}, redelivered: {redelivered}, letter: {letter}",
+                name(bytes)
+            )
+        });
         let found = name(bytes).and_then(|id| Some((id, self.messages.get(&id)?)));
         let Some((id, message)) = found else {
-            self.fail(format!("a message was delivered that nobody published ({} bytes)", bytes.len()));
+            self.fail(format!(
+                "a message was delivered that nobody published ({} bytes)",
+                bytes.len()
+            ));
             return None;
         };
-        let (connection, may_be_early) = (message.connection, message.is_classic && !message.confirmed);
+        let (connection, may_be_early) =
+            (message.connection, message.is_classic && !message.confirmed);
         if bytes != body(id, message.len) {
             self.fail(format!("the body of {id:?} is not what was published"));
         }
@@ -300,8 +376,8 @@ impl Checker {
         Some((id, connection))
     }
 
-    /// Checks a delivery's redelivered flag, and that no client holds the message or has settled it. `may_be_early` says
-    /// that its publish may not be committed yet.
+    /// Checks a delivery's redelivered flag, and that no client holds the message or has settled
+    /// it. `may_be_early` says that its publish may not be committed yet.
     pub(crate) fn check_delivery(
         &mut self,
         client: u64,
@@ -317,16 +393,21 @@ impl Checker {
         if self.is_pardoned(id) {
             return;
         }
-        // What reaches a doubted client may have been on its way for long, while the queue has gone on without it.
+        // What reaches a doubted client may have been on its way for long, while the queue has gone
+        // on without it.
         let is_doubted = self.is_doubted(client);
         if !redelivered && was_unflagged.is_some_and(|was_unflagged| was_unflagged || !is_doubted) {
-            self.fail(format!("the second delivery of {id:?} lacks the redelivered flag (as a letter: {letter})"));
+            self.fail(format!(
+                "the second delivery of {id:?} lacks the redelivered flag (as a letter: {letter})"
+            ));
         }
         if is_doubted || letter {
             return;
         }
         if let Some(holder) = self.holders.insert(id, client) {
-            self.fail(format!("client {client} gets {id:?}, which client {holder} holds or has settled"));
+            self.fail(format!(
+                "client {client} gets {id:?}, which client {holder} holds or has settled"
+            ));
         }
         if may_be_early && !redelivered {
             // The publish may be lost and sent again, while this client holds the message.
@@ -334,8 +415,14 @@ impl Checker {
         }
     }
 
-    /// Checks a delivery from a message group in strict order, by its queue and key. Must precede [`Checker::check_delivery`].
-    pub(crate) fn check_strict_order(&mut self, client: u64, group: (usize, u64), id: MessageId) -> Result<(), String> {
+    /// Checks a delivery from a message group in strict order, by its queue and key. Must precede
+    /// [`Checker::check_delivery`].
+    pub(crate) fn check_strict_order(
+        &mut self,
+        client: u64,
+        group: (usize, u64),
+        id: MessageId,
+    ) -> Result<(), String> {
         if self.is_doubted(client) {
             return Ok(());
         }
@@ -343,19 +430,28 @@ impl Checker {
         if group.passed.contains(&id) {
             return Err(format!("{id:?} comes again after its successor has left"));
         }
-        let (before, is_answered) = (group.latest.replace(id), std::mem::take(&mut group.is_answered));
-        let Some(before) = before.filter(|before| *before != id) else { return Ok(()) };
+        let (before, is_answered) = (
+            group.latest.replace(id),
+            std::mem::take(&mut group.is_answered),
+        );
+        let Some(before) = before.filter(|before| *before != id) else {
+            return Ok(());
+        };
         group.passed.insert(before);
         self.successors += 1;
         match self.holders.get(&before).filter(|_| !is_answered) {
-            Some(holder) => Err(format!("{id:?} is delivered while client {holder} holds its predecessor {before:?}")),
+            Some(holder) => Err(format!(
+                "{id:?} is delivered while client {holder} holds its predecessor {before:?}"
+            )),
             None => Ok(()),
         }
     }
 
     /// Records that a client settles or requeues a message of this message group.
     pub(crate) fn answered(&mut self, group: (usize, u64), id: MessageId) {
-        self.message_groups.entry(group).and_modify(|group| group.is_answered |= group.latest == Some(id));
+        self.message_groups
+            .entry(group)
+            .and_modify(|group| group.is_answered |= group.latest == Some(id));
     }
 
     /// Lets the next delivery of a message count as its first.
@@ -367,9 +463,14 @@ impl Checker {
     /// Checks a delivery from a queue with a single active consumer.
     pub(crate) fn check_single_consumer(&mut self, client: u64, queue: usize) {
         if !self.is_doubted(client)
-            && let Some(other) = self.active.insert(queue, client).filter(|other| *other != client)
+            && let Some(other) = self
+                .active
+                .insert(queue, client)
+                .filter(|other| *other != client)
         {
-            self.fail(format!("clients {client} and {other} are both active on queue {queue}"));
+            self.fail(format!(
+                "clients {client} and {other} are both active on queue {queue}"
+            ));
         }
     }
 
@@ -384,14 +485,21 @@ impl Checker {
 
     /// Records a read that a session sends.
     pub(crate) fn read_sent(&mut self, group: GroupId, session: SessionId, number: u64) {
-        if let Some((&(_, epoch, term), _)) = self.leaders.range((group, 0, 0)..(group + 1, 0, 0)).next_back() {
+        if let Some((&(_, epoch, term), _)) = self
+            .leaders
+            .range((group, 0, 0)..(group + 1, 0, 0))
+            .next_back()
+        {
             self.reads.insert((group, session, number), (epoch, term));
         }
     }
 
-    /// Checks that the leader that answers a read was not deposed when it was sent. A forced recovery deposes nobody.
+    /// Checks that the leader that answers a read was not deposed when it was sent. A forced
+    /// recovery deposes nobody.
     pub(crate) fn read_answered(&mut self, events: &Events, session: SessionId, number: u64) {
-        let Some((epoch, term)) = self.reads.remove(&(events.group, session, number)) else { return };
+        let Some((epoch, term)) = self.reads.remove(&(events.group, session, number)) else {
+            return;
+        };
         self.answered_reads += 1;
         if events.recovery_epoch == epoch && events.term < term {
             self.fail(format!(
@@ -403,8 +511,14 @@ impl Checker {
 
     /// Checks that a consumer holds no more messages than its prefetch limit.
     pub(crate) fn holds(&mut self, client: u64, id: MessageId, held: usize, prefetch: u16) {
-        if prefetch > 0 && held > usize::from(prefetch) && !self.doubted.contains(&client) && !self.is_pardoned(id) {
-            self.fail(format!("client {client} holds {held} messages with a prefetch limit of {prefetch}"));
+        if prefetch > 0
+            && held > usize::from(prefetch)
+            && !self.doubted.contains(&client)
+            && !self.is_pardoned(id)
+        {
+            self.fail(format!(
+                "client {client} holds {held} messages with a prefetch limit of {prefetch}"
+            ));
         }
     }
 
@@ -436,8 +550,8 @@ impl Checker {
         self.holders.retain(|_, holder| *holder != client);
     }
 
-    /// Checks a stream delivery: all readers see the same message at an offset under any leader, and no message appears
-    /// at two offsets.
+    /// Checks a stream delivery: all readers see the same message at an offset under any leader,
+    /// and no message appears at two offsets.
     pub(crate) fn read(&mut self, client: u64, offset: u64, bytes: &[u8]) -> Option<MessageId> {
         self.say(|| format!("client {client} reads {:?} at {offset}", name(bytes)));
         let found = name(bytes).and_then(|id| Some((id, self.messages.get(&id)?)));
@@ -451,7 +565,9 @@ impl Checker {
         let known = *self.stream.entry(offset).or_insert(id);
         let at = *self.offsets.entry(id).or_insert(offset);
         if (known, at) != (id, offset) {
-            self.fail(format!("{id:?} is at offset {offset} of the stream, and at {at}; {known:?} was there"));
+            self.fail(format!(
+                "{id:?} is at offset {offset} of the stream, and at {at}; {known:?} was there"
+            ));
         }
         Some(id)
     }
@@ -463,14 +579,19 @@ impl Checker {
         }
     }
 
-    /// Notes which of a node's running replicas it deletes, because their queues are not in its `catalog`; `None` at a start.
+    /// Notes which of a node's running replicas it deletes, because their queues are not in its
+    /// `catalog`; `None` at a start.
     pub(crate) fn note_removals(&mut self, node: u64, catalog: Option<&Catalog>) {
-        let has_ended = |(_, group): &_| catalog.is_none_or(|catalog| catalog.queue_by_group(*group).is_none());
-        let ended = self.running.extract_if((node, 0)..=(node, u64::MAX), has_ended);
+        let has_ended =
+            |(_, group): &_| catalog.is_none_or(|catalog| catalog.queue_by_group(*group).is_none());
+        let ended = self
+            .running
+            .extract_if((node, 0)..=(node, u64::MAX), has_ended);
         self.removed.extend(ended.filter(|_| catalog.is_some()));
     }
 
-    /// Notes that a node goes on with an old copy of its store, which may have queues that were deleted since.
+    /// Notes that a node goes on with an old copy of its store, which may have queues that were
+    /// deleted since.
     pub(crate) fn forget_removals(&mut self, node: u64) {
         self.removed.retain(|(of, _)| *of != node);
     }
@@ -478,32 +599,45 @@ impl Checker {
     /// Checks a queue replica after a step.
     pub(crate) fn queue(&mut self, node: u64, replica: &QueueReplica) {
         let (group, core) = (replica.queue().group, replica.core());
-        let destroyed = self.destroyed.as_ref().is_some_and(|destroyed| destroyed.group == group);
+        let destroyed = self
+            .destroyed
+            .as_ref()
+            .is_some_and(|destroyed| destroyed.group == group);
         // A forced recovery also takes the last copy of an entry away.
-        if core.machine().base().losses.entries > u64::from(destroyed) && core.recovery_epoch() == 0 {
-            self.fail(format!("node {node}, group {group}: an entry with an intact copy was given up"));
+        if core.machine().base().losses.entries > u64::from(destroyed) && core.recovery_epoch() == 0
+        {
+            self.fail(format!(
+                "node {node}, group {group}: an entry with an intact copy was given up"
+            ));
         }
         if destroyed
             && core.machine().base().salvage_since.is_some()
             && !std::mem::replace(&mut self.has_salvaged, true)
         {
-            // The log is applied again without the lost entry, which gives other states than before.
+            // The log is applied again without the lost entry, which gives other states than
+            // before.
             self.states.retain(|(of, ..), _| *of != group);
         }
         let (status, epoch) = (core.status(), core.recovery_epoch());
         if status.applied > 0 {
             self.running.insert((node, group));
         } else if status.term == 0 && self.removed.contains(&(node, group)) {
-            self.fail(format!("node {node}, group {group}: a replica that was deleted with its queue begins anew"));
+            self.fail(format!(
+                "node {node}, group {group}: a replica that was deleted with its queue begins anew"
+            ));
         }
         if let Some(leader) = status.leader
             && self.leaders.get(&(group, 0, status.term)) == Some(&leader)
             && self.leaders.get(&(group, epoch, status.term)) != Some(&leader)
-            && self.leaders.range((group, epoch, 0)..(group, epoch, status.term)).any(|(_, led)| *led == node)
+            && self
+                .leaders
+                .range((group, epoch, 0)..(group, epoch, status.term))
+                .any(|(_, led)| *led == node)
             && leader != node
         {
             self.fail(format!(
-                "node {node}, group {group}: follows node {leader}, which a forced recovery has abandoned"
+                "node {node}, group {group}: follows node {leader}, which a forced recovery has \
+                 abandoned"
             ));
         }
         self.machine(node, group, status.applied, &**core.machine());
@@ -511,11 +645,19 @@ impl Checker {
     }
 
     /// Checks the machine of a replica or a transient queue after a step.
-    pub(crate) fn machine(&mut self, node: u64, group: GroupId, applied: u64, machine: &dyn MessageMachine) {
+    pub(crate) fn machine(
+        &mut self,
+        node: u64,
+        group: GroupId,
+        applied: u64,
+        machine: &dyn MessageMachine,
+    ) {
         let stats = machine.stats();
         self.ledger.note_queue(group, applied, stats);
         if !machine.balance().adds_up() {
-            self.fail(format!("node {node}, group {group}: a message is in no place or in two: {stats:?}"));
+            self.fail(format!(
+                "node {node}, group {group}: a message is in no place or in two: {stats:?}"
+            ));
         }
         if stats.ended {
             self.ended.insert(group);
@@ -525,9 +667,14 @@ impl Checker {
     /// The metadata delete an MQTT session's queue without a word to its group.
     pub(crate) fn note_deletions(&mut self, process: &NodeProcess) {
         let catalog = process.catalog();
-        let is_deleted = |group: &u64| catalog.routing_version() >= *group && catalog.queue_by_group(*group).is_none();
-        self.ended.extend(self.session_queues.extract_if(.., is_deleted));
-        let named = catalog.all_queues().filter(|queue| queue.name.starts_with("mqtt-"));
+        let is_deleted = |group: &u64| {
+            catalog.routing_version() >= *group && catalog.queue_by_group(*group).is_none()
+        };
+        self.ended
+            .extend(self.session_queues.extract_if(.., is_deleted));
+        let named = catalog
+            .all_queues()
+            .filter(|queue| queue.name.starts_with("mqtt-"));
         self.session_queues.extend(named.map(|queue| queue.group));
     }
 
@@ -541,14 +688,30 @@ impl Checker {
             let key = (group, core.recovery_epoch(), status.term);
             let leader = *self.leaders.entry(key).or_insert(node);
             if leader != node {
-                self.fail(format!("nodes {leader} and {node} both lead group {group} in term {}", status.term));
+                self.fail(format!(
+                    "nodes {leader} and {node} both lead group {group} in term {}",
+                    status.term
+                ));
             }
         }
-        self.state(node, group, core.recovery_epoch(), status.applied, core.machine());
+        self.state(
+            node,
+            group,
+            core.recovery_epoch(),
+            status.applied,
+            core.machine(),
+        );
     }
 
     /// Compares a machine's state with that of other replicas at the same applied index.
-    fn state<M: Machine>(&mut self, node: u64, group: GroupId, recovery_epoch: u64, applied: u64, machine: &M) {
+    fn state<M: Machine>(
+        &mut self,
+        node: u64,
+        group: GroupId,
+        recovery_epoch: u64,
+        applied: u64,
+        machine: &M,
+    ) {
         // Comparing is expensive, so sample the indexes, the same ones on every replica.
         if (applied.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 60) > 2 {
             self.compared.remove(&(node, group));
@@ -562,18 +725,22 @@ impl Checker {
         let (first, known) = *self.states.entry(key).or_insert((node, digest));
         if known != digest {
             self.fail(format!(
-                "nodes {first} and {node} differ in group {group} ({recovery_epoch}) after entry {applied}"
+                "nodes {first} and {node} differ in group {group} ({recovery_epoch}) after entry \
+                 {applied}"
             ));
         }
     }
 
-    /// Checks that replicas at the same applied index are equal, and that the state survives a snapshot round trip.
+    /// Checks that replicas at the same applied index are equal, and that the state survives a
+    /// snapshot round trip.
     pub(crate) fn compare<M: Machine>(&mut self, group: GroupId, node: u64, core: &GroupCore<M>) {
         let (index, digest) = (core.status().applied, digest(core.machine()));
         let key = (group, core.recovery_epoch(), index);
         let (first, known) = *self.states.entry(key).or_insert((node, digest));
         if known != digest {
-            self.fail(format!("nodes {first} and {node} differ in group {group} after entry {index}"));
+            self.fail(format!(
+                "nodes {first} and {node} differ in group {group} after entry {index}"
+            ));
         }
     }
 
@@ -582,7 +749,9 @@ impl Checker {
         match machine.restored(&chunks) {
             Ok(restored) => {
                 if restored.snapshot() != chunks {
-                    self.fail(format!("group {group}: the state read back from a snapshot is another"));
+                    self.fail(format!(
+                        "group {group}: the state read back from a snapshot is another"
+                    ));
                 }
             }
             Err(error) => self.fail(format!("group {group}: a snapshot does not read: {error}")),
@@ -592,9 +761,13 @@ impl Checker {
     /// Checks for lost messages once all queues have been drained.
     pub(crate) fn end(&mut self, options: &Options) {
         if options.stream {
-            let messages = self.messages.iter().filter(|(id, _)| !self.may_lack(id, true));
-            let mut lost = messages
-                .filter(|(id, message)| message.confirmed && !message.pardoned && !self.offsets.contains_key(id));
+            let messages = self
+                .messages
+                .iter()
+                .filter(|(id, _)| !self.may_lack(id, true));
+            let mut lost = messages.filter(|(id, message)| {
+                message.confirmed && !message.pardoned && !self.offsets.contains_key(id)
+            });
             if let Some(id) = lost.next().map(|(id, _)| *id) {
                 self.fail(format!("{id:?} was confirmed, and is not in the stream"));
             }
@@ -603,7 +776,9 @@ impl Checker {
         for (id, message) in &self.messages {
             let queue = &options.queues[id.queue];
 
-            let is_missed = !message.pardoned && !self.pardoned.contains(&id.queue) && !self.may_lack(id, false);
+            let is_missed = !message.pardoned
+                && !self.pardoned.contains(&id.queue)
+                && !self.may_lack(id, false);
             if is_missed && message.confirmed && !message.settled && !queue.deleted {
                 lost.entry(id.queue).or_default().push(*id);
             }
@@ -611,7 +786,11 @@ impl Checker {
         for (queue, lost) in lost {
             let dropped = self.dropped.get(&queue).copied().unwrap_or(0);
             if lost.len() as u64 > dropped {
-                self.fail(format!("{} confirmed messages are lost, such as {:?}", lost.len(), lost[0]));
+                self.fail(format!(
+                    "{} confirmed messages are lost, such as {:?}",
+                    lost.len(),
+                    lost[0]
+                ));
             }
         }
     }

@@ -1,4 +1,5 @@
-//! Clients: they speak AMQP, STOMP or the stream protocol, publish, consume, lose their connections and come back.
+//! Clients: they speak AMQP, STOMP or the stream protocol, publish, consume, lose their connections
+//! and come back.
 
 mod amqp10;
 mod features;
@@ -11,7 +12,9 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use warren_amqp10::codec::frame as frame10;
 use warren_codec::amqp091::frame::{self, Frame, Kind};
-use warren_codec::amqp091::{Header, Method, Properties, ShortStr, Table, Value, put_content, put_method};
+use warren_codec::amqp091::{
+    Header, Method, Properties, ShortStr, Table, Value, put_content, put_method,
+};
 use warren_machines::metadata::Catalog;
 
 pub(crate) use self::features::Role;
@@ -98,8 +101,8 @@ pub(crate) struct Client {
     pub(crate) published: u64,
     /// Unsettled deliveries by delivery tag.
     held: BTreeMap<u64, MessageId>,
-    /// For the ordering check: the number of the latest message that arrived on this connection without the redelivered
-    /// flag, by (queue, publisher, publisher's connection).
+    /// For the ordering check: the number of the latest message that arrived on this connection
+    /// without the redelivered flag, by (queue, publisher, publisher's connection).
     last: BTreeMap<(usize, u64, u64), u64>,
     /// The next stream offset to read.
     pub(crate) position: u64,
@@ -108,11 +111,13 @@ pub(crate) struct Client {
     getting: bool,
     prefetch: u16,
     no_ack: bool,
-    /// In the drain phase the client acks every delivery, and publishes only until each queue has confirmed once more.
+    /// In the drain phase the client acks every delivery, and publishes only until each queue has
+    /// confirmed once more.
     pub(crate) draining: bool,
     /// Whether it only listens.
     pub(crate) is_paused: bool,
-    /// The catalog of the client's node, for the routing checker. It does not affect what the client does.
+    /// The catalog of the client's node, for the routing checker. It does not affect what the
+    /// client does.
     pub(crate) catalog: Option<Arc<Catalog>>,
 }
 
@@ -142,7 +147,12 @@ fn offset(header: &Header) -> Option<u64> {
 }
 
 impl Client {
-    pub(crate) fn new(id: u64, purpose: Purpose, speaks: Speaks, mutation: Option<Mutation>) -> Self {
+    pub(crate) fn new(
+        id: u64,
+        purpose: Purpose,
+        speaks: Speaks,
+        mutation: Option<Mutation>,
+    ) -> Self {
         Self {
             mutation,
             id,
@@ -184,15 +194,18 @@ impl Client {
         matches!(self.phase, Phase::Declaring(_) | Phase::Running)
     }
 
-    /// Whether the client has no outstanding confirms, unsettled deliveries, or unanswered drain or echo.
+    /// Whether the client has no outstanding confirms, unsettled deliveries, or unanswered drain or
+    /// echo.
     pub(crate) fn is_at_rest(&self) -> bool {
         match self.purpose {
             Purpose::Publish | Purpose::Route | Purpose::Feature(_) => {
                 self.phase == Phase::Offline || self.unconfirmed.is_empty()
             }
-            Purpose::Consume(_) | Purpose::Letters(_) | Purpose::Get(_) | Purpose::Read | Purpose::Subscribe(_) => {
-                self.held.is_empty() && self.links.asked.is_none()
-            }
+            Purpose::Consume(_)
+            | Purpose::Letters(_)
+            | Purpose::Get(_)
+            | Purpose::Read
+            | Purpose::Subscribe(_) => self.held.is_empty() && self.links.asked.is_none(),
             Purpose::Produce => self.lasting.is_at_rest(),
             Purpose::Delete(_) | Purpose::Member => true,
         }
@@ -222,7 +235,9 @@ impl Client {
             Speaks::Amqp091 => &frame::PROTOCOL_HEADER,
             Speaks::Amqp10 => frame10::SASL_HEADER,
             Speaks::Stomp => stomp::CONNECT,
-            Speaks::Stream => return warren_stream::client::log_in(&mut self.out, "guest", "guest"),
+            Speaks::Stream => {
+                return warren_stream::client::log_in(&mut self.out, "guest", "guest");
+            }
         });
     }
 
@@ -265,7 +280,9 @@ impl Client {
         if self.speaks == Speaks::Amqp10 {
             return frame10::put(&mut self.out, 0, &amqp10::disposition(method));
         }
-        let spoiled = self.mutation.and_then(|mutation| mutation.spoil_method(method));
+        let spoiled = self
+            .mutation
+            .and_then(|mutation| mutation.spoil_method(method));
         put_method(&mut self.out, channel, spoiled.as_ref().unwrap_or(method));
     }
 
@@ -289,16 +306,27 @@ impl Client {
             match frame::decode(&mut self.read, u32::MAX) {
                 Ok(Some(frame)) => self.frame(&frame, now_ms, options, random, checker),
                 Ok(None) => return,
-                Err(error) => return checker.fail(format!("the broker's frames are malformed: {error}")),
+                Err(error) => {
+                    return checker.fail(format!("the broker's frames are malformed: {error}"));
+                }
             }
         }
     }
 
-    fn frame(&mut self, frame: &Frame, now_ms: u64, options: &Options, random: &mut Random, checker: &mut Checker) {
+    fn frame(
+        &mut self,
+        frame: &Frame,
+        now_ms: u64,
+        options: &Options,
+        random: &mut Random,
+        checker: &mut Checker,
+    ) {
         match (frame.kind, self.assembling.take()) {
             (Kind::Heartbeat, assembling) => self.assembling = assembling,
             (Kind::Method, None) => match Method::decode(&frame.payload) {
-                Ok(method) if method.has_content() => self.assembling = Some((method, None, BytesMut::new())),
+                Ok(method) if method.has_content() => {
+                    self.assembling = Some((method, None, BytesMut::new()))
+                }
                 Ok(method) => self.method(&method, now_ms, options, random, checker),
                 Err(error) => checker.fail(format!("the broker's methods are malformed: {error}")),
             },
@@ -314,7 +342,14 @@ impl Client {
         }
     }
 
-    fn assemble(&mut self, method: Method, header: Header, body: BytesMut, options: &Options, checker: &mut Checker) {
+    fn assemble(
+        &mut self,
+        method: Method,
+        header: Header,
+        body: BytesMut,
+        options: &Options,
+        checker: &mut Checker,
+    ) {
         if (body.len() as u64) < header.body_size {
             self.assembling = Some((method, Some(header), body));
             return;
@@ -324,10 +359,22 @@ impl Client {
             return result.unwrap_or_else(|text| checker.fail(text));
         }
         match method {
-            Method::BasicDeliver { delivery_tag, redelivered, .. } => {
-                self.delivered(delivery_tag, redelivered, || offset(&header), &body, checker)
-            }
-            Method::BasicGetOk { delivery_tag, redelivered, .. } => {
+            Method::BasicDeliver {
+                delivery_tag,
+                redelivered,
+                ..
+            } => self.delivered(
+                delivery_tag,
+                redelivered,
+                || offset(&header),
+                &body,
+                checker,
+            ),
+            Method::BasicGetOk {
+                delivery_tag,
+                redelivered,
+                ..
+            } => {
                 self.getting = false;
                 if let Some((id, _)) = checker.delivered(self.id, &body, redelivered, false) {
                     self.held.insert(delivery_tag, id);
@@ -347,17 +394,22 @@ impl Client {
         checker: &mut Checker,
     ) {
         if checker.destroyed.as_ref().is_some_and(|entry| {
-            entry.is_stream && offset.is_some_and(|offset| offset <= self.position + entry.messages.len() as u64)
+            entry.is_stream
+                && offset
+                    .is_some_and(|offset| offset <= self.position + entry.messages.len() as u64)
         }) {
             // The final check finds any message that the readers skip and that was not destroyed.
             self.position = self.position.max(offset.unwrap_or(0));
         }
         if redelivered || offset != Some(self.position) {
             let (id, wanted) = (self.id, self.position);
-            return checker.fail(format!("reader {id} gets offset {offset:?}, not {wanted}: {redelivered}"));
+            return checker.fail(format!(
+                "reader {id} gets offset {offset:?}, not {wanted}: {redelivered}"
+            ));
         }
         if self.starts_over {
-            // It was on its way during a forced recovery, after which another message may get its offset.
+            // It was on its way during a forced recovery, after which another message may get its
+            // offset.
             self.position += 1;
         } else if let Some(id) = checker.read(self.id, self.position, body) {
             self.position += 1;
@@ -378,9 +430,13 @@ impl Client {
             return self.read_at(delivery_tag, redelivered, offset(), body, checker);
         }
         if let Purpose::Subscribe(at) = self.purpose {
-            match checker.routing.delivered(at, self.connections, body, redelivered) {
+            match checker
+                .routing
+                .delivered(at, self.connections, body, redelivered)
+            {
                 Ok(id) => {
-                    checker.say(|| format!("subscriber {at} gets {id:?}, redelivered: {redelivered}"));
+                    checker
+                        .say(|| format!("subscriber {at} gets {id:?}, redelivered: {redelivered}"));
                     self.held.insert(delivery_tag, id);
                 }
                 Err(text) => checker.fail(text),
@@ -393,24 +449,37 @@ impl Client {
         };
         // Dead letters have no ordering guarantee.
         if !redelivered && !letter {
-            let last = self.last.insert((id.queue, id.publisher, connection), id.number);
+            let last = self
+                .last
+                .insert((id.queue, id.publisher, connection), id.number);
             if last.is_some_and(|last| last >= id.number) && !checker.is_pardoned(id) {
-                checker.fail(format!("{id:?} came first after number {last:?} of the same publisher"));
+                checker.fail(format!(
+                    "{id:?} came first after number {last:?} of the same publisher"
+                ));
             }
         }
         if self.no_ack {
             checker.settled(id);
         } else {
             self.held.insert(delivery_tag, id);
-            let lost = checker
-                .destroyed
-                .as_ref()
-                .map_or(0, |_| self.held.values().filter(|id| checker.is_destroyed(id, false)).count());
+            let lost = checker.destroyed.as_ref().map_or(0, |_| {
+                self.held
+                    .values()
+                    .filter(|id| checker.is_destroyed(id, false))
+                    .count()
+            });
             checker.holds(self.id, id, self.held.len() - lost, self.prefetch);
         }
     }
 
-    fn method(&mut self, method: &Method, now_ms: u64, options: &Options, random: &mut Random, checker: &mut Checker) {
+    fn method(
+        &mut self,
+        method: &Method,
+        now_ms: u64,
+        options: &Options,
+        random: &mut Random,
+        checker: &mut Checker,
+    ) {
         if let Purpose::Feature(role) = self.purpose
             && self.feature_method(role, method, options, random, checker)
         {
@@ -432,8 +501,20 @@ impl Client {
                 self.put(0, &method);
             }
             Method::ConnectionTune { .. } => {
-                self.put(0, &Method::ConnectionTuneOk { channel_max: 10, frame_max: 4_096, heartbeat: 0 });
-                self.put(0, &Method::ConnectionOpen { virtual_host: short("/") });
+                self.put(
+                    0,
+                    &Method::ConnectionTuneOk {
+                        channel_max: 10,
+                        frame_max: 4_096,
+                        heartbeat: 0,
+                    },
+                );
+                self.put(
+                    0,
+                    &Method::ConnectionOpen {
+                        virtual_host: short("/"),
+                    },
+                );
             }
             Method::ConnectionOpenOk {} => self.put(1, &Method::ChannelOpen {}),
             Method::ChannelOpenOk {} if self.is_routing() => {
@@ -473,13 +554,20 @@ impl Client {
             Method::QueueDeclareOk { .. } => {
                 if let Phase::Declaring(count) = self.phase {
                     self.enter(Phase::Declaring(count + 1), now_ms);
-                    let letters = options.queues.iter().filter(|queue| queue.letters.is_some()).count();
+                    let letters = options
+                        .queues
+                        .iter()
+                        .filter(|queue| queue.letters.is_some())
+                        .count();
                     if count + 1 == options.queues.len() + letters + usize::from(options.stream) {
                         self.begin(now_ms, options, random);
                     }
                 }
             }
-            Method::BasicAck { delivery_tag, multiple } => {
+            Method::BasicAck {
+                delivery_tag,
+                multiple,
+            } => {
                 for id in self.answered(*delivery_tag, *multiple, checker) {
                     checker.confirmed(id);
                     if let Some(catalog) = &self.catalog {
@@ -487,7 +575,11 @@ impl Client {
                     }
                 }
             }
-            Method::BasicNack { delivery_tag, multiple, .. } => {
+            Method::BasicNack {
+                delivery_tag,
+                multiple,
+                ..
+            } => {
                 self.answered(*delivery_tag, *multiple, checker);
             }
             Method::BasicGetEmpty {} => self.getting = false,
@@ -497,14 +589,22 @@ impl Client {
             | Method::BasicConsumeOk { .. }
             | Method::QueueDeleteOk { .. } => {}
             // The queue was deleted or the node was partitioned: the client reconnects.
-            Method::ChannelClose { reply_code, reply_text, .. } => {
+            Method::ChannelClose {
+                reply_code,
+                reply_text,
+                ..
+            } => {
                 self.check_close(*reply_code, reply_text, options, checker);
                 self.put(1, &Method::ChannelCloseOk {});
                 checker.doubt(self.id);
                 self.enter(Phase::Closed, now_ms);
             }
             Method::BasicCancel { .. } => self.enter(Phase::Closed, now_ms),
-            Method::ConnectionClose { reply_code, reply_text, .. } => {
+            Method::ConnectionClose {
+                reply_code,
+                reply_text,
+                ..
+            } => {
                 self.check_close(*reply_code, reply_text, options, checker);
                 self.put(0, &Method::ConnectionCloseOk {});
                 checker.doubt(self.id);
@@ -516,26 +616,37 @@ impl Client {
 
     /// Tells the checker which of a subscriber's bindings this answer is for.
     fn note_bindings(&self, answer: &Method, options: &Options, checker: &mut Checker) {
-        let (Purpose::Subscribe(at), Some(catalog)) = (self.purpose, &self.catalog) else { return };
+        let (Purpose::Subscribe(at), Some(catalog)) = (self.purpose, &self.catalog) else {
+            return;
+        };
         let first = &options.subscribers[at].bindings;
         match (answer, self.phase) {
             (Method::QueueBindOk {}, Phase::Preparing(left)) => {
-                checker.routing.bound(at, first[first.len() - left], catalog)
+                checker
+                    .routing
+                    .bound(at, first[first.len() - left], catalog)
             }
-            (Method::QueueBindOk {}, Phase::Rebinding(binding)) => checker.routing.bound(at, binding, catalog),
-            (Method::QueueUnbindOk {}, Phase::Rebinding(binding)) => checker.routing.unbound(at, binding),
+            (Method::QueueBindOk {}, Phase::Rebinding(binding)) => {
+                checker.routing.bound(at, binding, catalog)
+            }
+            (Method::QueueUnbindOk {}, Phase::Rebinding(binding)) => {
+                checker.routing.unbound(at, binding)
+            }
             _ => {}
         }
     }
 
-    /// Checks that something in the run explains why the broker closes the channel or the connection.
+    /// Checks that something in the run explains why the broker closes the channel or the
+    /// connection.
     fn check_close(&self, code: u16, text: &str, options: &Options, checker: &mut Checker) {
         checker.say(|| format!("client {} is closed: {code} {text}", self.id));
         crate::marks::hit(text.to_owned());
         let is_forced = options.recovers || options.shrinks;
-        // The transient queues of a node that never returns are unavailable until it is marked down.
+        // The transient queues of a node that never returns are unavailable until it is marked
+        // down.
         let down_ms = u64::from(options.loses_node) * u64::from(options.down_after_ticks) * 100;
-        let is_faulty = !options.is_ordinary && checker.ledger.now_ms < options.faulty_ms + down_ms + RECOVERY_MS;
+        let is_faulty = !options.is_ordinary
+            && checker.ledger.now_ms < options.faulty_ms + down_ms + RECOVERY_MS;
         let is_expected = match (self.purpose, code) {
             // The node was cut off, or a forced recovery has lost the session.
             (_, 320) => is_faulty || is_forced || options.logins,
@@ -553,25 +664,36 @@ impl Client {
             _ => false,
         };
         if !is_expected {
-            checker.fail(format!("nothing explains {code} {text} for {}", self.describe()));
+            checker.fail(format!(
+                "nothing explains {code} {text} for {}",
+                self.describe()
+            ));
         }
     }
 
     /// Removes and returns the unconfirmed publishes covered by an ack or nack.
     fn answered(&mut self, tag: u64, multiple: bool, checker: &mut Checker) -> Vec<MessageId> {
         if tag == 0 || tag >= self.next_tag {
-            checker.fail(format!("client {}: a confirm for publish {tag}, which was not made", self.id));
+            checker.fail(format!(
+                "client {}: a confirm for publish {tag}, which was not made",
+                self.id
+            ));
             return Vec::new();
         }
         if !multiple {
             let one = self.unconfirmed.remove(&tag);
             if one.is_none() {
-                checker.fail(format!("client {}: a second confirm for publish {tag}", self.id));
+                checker.fail(format!(
+                    "client {}: a second confirm for publish {tag}",
+                    self.id
+                ));
             }
             return one.into_iter().collect();
         }
         let rest = self.unconfirmed.split_off(&(tag + 1));
-        std::mem::replace(&mut self.unconfirmed, rest).into_values().collect()
+        std::mem::replace(&mut self.unconfirmed, rest)
+            .into_values()
+            .collect()
     }
 
     fn declare(&mut self, queue: usize, options: &Options) {
@@ -620,7 +742,9 @@ impl Client {
     fn begin(&mut self, now_ms: u64, options: &Options, random: &mut Random) {
         self.enter(Phase::Running, now_ms);
         match self.purpose {
-            Purpose::Publish | Purpose::Route => self.put(1, &Method::ConfirmSelect { no_wait: false }),
+            Purpose::Publish | Purpose::Route => {
+                self.put(1, &Method::ConfirmSelect { no_wait: false })
+            }
             Purpose::Consume(_) | Purpose::Letters(_) | Purpose::Read | Purpose::Subscribe(_) => {
                 let mut arguments = Table::new();
                 self.prefetch = *random.pick(&options.prefetch);
@@ -639,7 +763,14 @@ impl Client {
                         STREAM.to_owned()
                     }
                 };
-                self.put(1, &Method::BasicQos { prefetch_size: 0, prefetch_count: self.prefetch, global: false });
+                self.put(
+                    1,
+                    &Method::BasicQos {
+                        prefetch_size: 0,
+                        prefetch_count: self.prefetch,
+                        global: false,
+                    },
+                );
                 self.put(
                     1,
                     &Method::BasicConsume {
@@ -653,12 +784,22 @@ impl Client {
                     },
                 );
             }
-            Purpose::Get(_) | Purpose::Delete(_) | Purpose::Feature(_) | Purpose::Produce | Purpose::Member => {}
+            Purpose::Get(_)
+            | Purpose::Delete(_)
+            | Purpose::Feature(_)
+            | Purpose::Produce
+            | Purpose::Member => {}
         }
     }
 
     /// Performs the client's next action.
-    pub(crate) fn act(&mut self, now_ms: u64, options: &Options, random: &mut Random, checker: &mut Checker) {
+    pub(crate) fn act(
+        &mut self,
+        now_ms: u64,
+        options: &Options,
+        random: &mut Random,
+        checker: &mut Checker,
+    ) {
         if self.phase != Phase::Running || self.is_paused {
             return;
         }
@@ -667,8 +808,12 @@ impl Client {
         }
         match self.purpose {
             Purpose::Publish => self.publish(options, random, checker),
-            Purpose::Read if self.speaks == Speaks::Stream => self.act_on_stream(now_ms, options, random, checker),
-            Purpose::Produce | Purpose::Member => self.act_on_stream(now_ms, options, random, checker),
+            Purpose::Read if self.speaks == Speaks::Stream => {
+                self.act_on_stream(now_ms, options, random, checker)
+            }
+            Purpose::Produce | Purpose::Member => {
+                self.act_on_stream(now_ms, options, random, checker)
+            }
             Purpose::Consume(queue) if self.speaks == Speaks::Stomp => {
                 self.settle_stomp(queue, options, random, checker)
             }
@@ -693,7 +838,13 @@ impl Client {
                 self.settle(options, random, checker);
                 if !self.getting && self.held.len() < 5 && !self.draining {
                     self.getting = true;
-                    self.put(1, &Method::BasicGet { queue: short(&queue_name(queue)), no_ack: false });
+                    self.put(
+                        1,
+                        &Method::BasicGet {
+                            queue: short(&queue_name(queue)),
+                            no_ack: false,
+                        },
+                    );
                 }
             }
             Purpose::Delete(queue) => {
@@ -717,14 +868,25 @@ impl Client {
     fn read_on(&mut self, random: &mut Random) {
         let tags: Vec<u64> = self.held.keys().copied().collect();
         let Some(last) = tags.last() else { return };
-        let delivery_tag = if self.draining { *last } else { *random.pick(&tags) };
+        let delivery_tag = if self.draining {
+            *last
+        } else {
+            *random.pick(&tags)
+        };
         self.held = self.held.split_off(&(delivery_tag + 1));
         let multiple = true;
-        self.put(1, &Method::BasicAck { delivery_tag, multiple });
+        self.put(
+            1,
+            &Method::BasicAck {
+                delivery_tag,
+                multiple,
+            },
+        );
     }
 
     fn publish(&mut self, options: &Options, random: &mut Random, checker: &mut Checker) {
-        let owed = (0..options.queues.len()).find(|queue| checker.owed.contains(&(self.id, *queue)));
+        let owed =
+            (0..options.queues.len()).find(|queue| checker.owed.contains(&(self.id, *queue)));
         let (first, mut unsent) = (self.next_tag, Vec::new());
         for _ in 0..random.from(1, options.burst) {
             let is_held = self.speaks == Speaks::Amqp10 && !self.may_transfer();
@@ -770,7 +932,11 @@ impl Client {
             headers.insert("CC", Value::Array(vec![text(STREAM)]));
             headers
         });
-        let properties = Properties { delivery_mode: Some(2), headers, ..Properties::default() };
+        let properties = Properties {
+            delivery_mode: Some(2),
+            headers,
+            ..Properties::default()
+        };
         let body = Bytes::from(body(id, len));
         put_content(&mut self.out, 1, &properties.to_bytes(), &body, 4_096);
     }
@@ -782,10 +948,16 @@ impl Client {
         }
         for _ in 0..random.from(1, 4) {
             self.published += 1;
-            let id = MessageId { queue: 0, publisher: self.id, number: self.published };
+            let id = MessageId {
+                queue: 0,
+                publisher: self.id,
+                number: self.published,
+            };
             let route = Route::draw(random);
             checker.say(|| format!("published {id:?} to {route:?}"));
-            checker.routing.published(id, self.connections, route, self.catalog.clone());
+            checker
+                .routing
+                .published(id, self.connections, route, self.catalog.clone());
             let method = Method::BasicPublish {
                 exchange: short(route.exchange),
                 routing_key: short(route.key),
@@ -793,7 +965,10 @@ impl Client {
                 immediate: false,
             };
             self.put(1, &method);
-            let properties = Properties { delivery_mode: Some(2), ..Properties::default() };
+            let properties = Properties {
+                delivery_mode: Some(2),
+                ..Properties::default()
+            };
             let is_large = options.broadcasts && random.below(4) == 0;
             let body = Bytes::from(body(id, routing::FILLER_LENS[usize::from(is_large)]));
             put_content(&mut self.out, 1, &properties.to_bytes(), &body, 4_096);
@@ -809,12 +984,22 @@ impl Client {
         if self.draining || random.below(4) == 0 {
             // Ack all deliveries up to a chosen tag.
             let tags: Vec<u64> = self.held.keys().copied().collect();
-            let upto = if self.draining { tags[tags.len() - 1] } else { *random.pick(&tags) };
+            let upto = if self.draining {
+                tags[tags.len() - 1]
+            } else {
+                *random.pick(&tags)
+            };
             let rest = self.held.split_off(&(upto + 1));
             for id in std::mem::replace(&mut self.held, rest).into_values() {
                 checker.settled(id);
             }
-            self.put(1, &Method::BasicAck { delivery_tag: upto, multiple: true });
+            self.put(
+                1,
+                &Method::BasicAck {
+                    delivery_tag: upto,
+                    multiple: true,
+                },
+            );
             return;
         }
         for _ in 0..random.from(1, 5) {
@@ -832,17 +1017,44 @@ impl Client {
                 checker.requeued(self.id, id);
             }
             if drawn < mix.requeue {
-                self.put(1, &Method::BasicNack { delivery_tag, multiple: false, requeue: true });
+                self.put(
+                    1,
+                    &Method::BasicNack {
+                        delivery_tag,
+                        multiple: false,
+                        requeue: true,
+                    },
+                );
             } else if drawn < mix.requeue + mix.reject {
-                self.put(1, &Method::BasicReject { delivery_tag, requeue: true });
+                self.put(
+                    1,
+                    &Method::BasicReject {
+                        delivery_tag,
+                        requeue: true,
+                    },
+                );
             } else if drawn < mix.requeue + mix.reject + mix.discard {
-                if options.queues[id.queue].letters.is_none() || matches!(self.purpose, Purpose::Letters(_)) {
+                if options.queues[id.queue].letters.is_none()
+                    || matches!(self.purpose, Purpose::Letters(_))
+                {
                     checker.settled(id);
                 }
-                self.put(1, &Method::BasicReject { delivery_tag, requeue: false });
+                self.put(
+                    1,
+                    &Method::BasicReject {
+                        delivery_tag,
+                        requeue: false,
+                    },
+                );
             } else {
                 checker.settled(id);
-                self.put(1, &Method::BasicAck { delivery_tag, multiple: false });
+                self.put(
+                    1,
+                    &Method::BasicAck {
+                        delivery_tag,
+                        multiple: false,
+                    },
+                );
             }
         }
     }

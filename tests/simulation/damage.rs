@@ -1,4 +1,5 @@
-//! Damage on any number of nodes, read errors that pass, and what a node does about them outside of its replicas.
+//! Damage on any number of nodes, read errors that pass, and what a node does about them outside of
+//! its replicas.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -22,8 +23,8 @@ use super::world::{Event, World};
 const SCRUB_US: u64 = 2_000_000;
 
 impl World {
-    /// Corrupts records in a node's store, but never the last copy of one. Usually also crashes the node, so that it
-    /// reads them on restart.
+    /// Corrupts records in a node's store, but never the last copy of one. Usually also crashes the
+    /// node, so that it reads them on restart.
     pub(crate) fn rot(&mut self, id: NodeId) {
         let may_lose_disk = !self.has_recovered
             && self.task == Task::Idle
@@ -31,12 +32,17 @@ impl World {
             && self.is_whole()
             && self.is_spread(2);
         let store = self.nodes[&id].store.clone();
-        let groups = store.memory().groups().expect("the list of groups is never corrupt");
+        let groups = store
+            .memory()
+            .groups()
+            .expect("the list of groups is never corrupt");
         if groups.is_empty() || !(may_lose_disk || self.options.rots_everywhere) {
             return;
         }
         let group = *self.faults.pick(&groups);
-        let Ok(Some(state)) = store.memory().state(group) else { return };
+        let Ok(Some(state)) = store.memory().state(group) else {
+            return;
+        };
         let mut entries = store.intact_entries(group);
         if self.rot_neighbours(group, &entries) {
             return;
@@ -45,8 +51,16 @@ impl World {
         let records = match self.faults.below(4) {
             _ if body.is_some() => Vec::from_iter(body),
             0 if !self.options.rots_everywhere => vec![Record::State(group)],
-            1 if state.snapshot_chunks > 0 && state.voters.len() > 1 && !self.has_damage(group, |_| true) => {
-                vec![Record::Chunk(group, state.generation, state.snapshot_index, 0)]
+            1 if state.snapshot_chunks > 0
+                && state.voters.len() > 1
+                && !self.has_damage(group, |_| true) =>
+            {
+                vec![Record::Chunk(
+                    group,
+                    state.generation,
+                    state.snapshot_index,
+                    0,
+                )]
             }
             _ if entries.is_empty() || self.has_damage(group, |index| index.is_none()) => return,
             _ => {
@@ -55,13 +69,20 @@ impl World {
                 entries.truncate(*self.faults.pick(&[1, 1, 5, 100]));
                 entries.retain(|entry| !self.has_damage(group, |index| index == Some(entry.index)));
                 let others = self.nodes.values().filter(|node| node.id != id);
-                let copies: Vec<_> = others.flat_map(|node| node.store.intact_entries(group)).collect();
+                let copies: Vec<_> = others
+                    .flat_map(|node| node.store.intact_entries(group))
+                    .collect();
                 entries.retain(|entry| copies.contains(entry));
-                entries.iter().map(|entry| Record::Entry(group, state.generation, entry.index)).collect()
+                entries
+                    .iter()
+                    .map(|entry| Record::Entry(group, state.generation, entry.index))
+                    .collect()
             }
         };
         self.say(|| format!("node {id}: {records:?} rot"));
-        records.into_iter().for_each(|record| store.memory().corrupt(record));
+        records
+            .into_iter()
+            .for_each(|record| store.memory().corrupt(record));
         self.summary.rots += 1;
         match self.faults.below(6) {
             0 | 1 => {}
@@ -73,26 +94,40 @@ impl World {
         }
     }
 
-    /// Damages every copy of one of these entries, in its first shared body on one node and in its last on the others.
-    /// Returns whether the entries and the nodes have allowed that.
+    /// Damages every copy of one of these entries, in its first shared body on one node and in its
+    /// last on the others. Returns whether the entries and the nodes have allowed that.
     fn rot_neighbours(&mut self, group: GroupId, entries: &[LogEntry]) -> bool {
-        let stores: Vec<_> = self.nodes.values().map(|node| node.store.memory()).collect();
+        let stores: Vec<_> = self
+            .nodes
+            .values()
+            .map(|node| node.store.memory())
+            .collect();
         let is_calm = |store: &&MemoryStore| store.unsynced() == 0 && !store.is_corrupt();
         if !self.options.rots_everywhere || !self.is_whole() || !stores.iter().all(is_calm) {
             return false;
         }
         let ends = entries.iter().rev().find_map(|entry| {
             let generation = stores[0].state(group).ok()??.generation;
-            match stores[0].stripped_entry(group, generation, entry.index).ok()??.references[..] {
+            match stores[0]
+                .stripped_entry(group, generation, entry.index)
+                .ok()??
+                .references[..]
+            {
                 [first, .., last] => Some([first.key, last.key]),
                 _ => None,
             }
         });
         let Some(ends) = ends else { return false };
-        // Whoever holds the last body must have a copy on the first node, and the others on another one.
+        // Whoever holds the last body must have a copy on the first node, and the others on another
+        // one.
         let has_copy = |(group, _, index): Holder, store: &&MemoryStore| {
-            let Ok(Some(state)) = store.state(group) else { return false };
-            index <= state.commit && store.entry(group, state.generation, index).is_ok_and(|entry| entry.is_some())
+            let Ok(Some(state)) = store.state(group) else {
+                return false;
+            };
+            index <= state.commit
+                && store
+                    .entry(group, state.generation, index)
+                    .is_ok_and(|entry| entry.is_some())
         };
         let is_safe = |(holder, key): (Holder, BodyKey)| {
             !ends.contains(&key)
@@ -100,10 +135,17 @@ impl World {
                     && stores[1..].iter().any(|store| has_copy(holder, store))
                     && !self.has_damage(holder.0, |_| true)
         };
-        if !stores.iter().flat_map(|store| store.references()).all(is_safe) {
+        if !stores
+            .iter()
+            .flat_map(|store| store.references())
+            .all(is_safe)
+        {
             return false;
         }
-        stores.iter().enumerate().for_each(|(nth, store)| store.corrupt(Record::Body(ends[nth.min(1)])));
+        stores
+            .iter()
+            .enumerate()
+            .for_each(|(nth, store)| store.corrupt(Record::Body(ends[nth.min(1)])));
         self.say(|| format!("two bodies in an entry of group {group} rot, and no node has both"));
         self.summary.rots += 1;
         true
@@ -113,13 +155,18 @@ impl World {
     fn body_to_rot(&mut self, id: NodeId) -> Option<Record> {
         let store = self.nodes[&id].store.memory();
         // A crash could bring back holders whose removal is not synced.
-        let references = Some(store.references()).filter(|all| !all.is_empty() && store.unsynced() == 0)?;
+        let references =
+            Some(store.references()).filter(|all| !all.is_empty() && store.unsynced() == 0)?;
         let (_, body) = *self.faults.pick(&references);
-        for ((group, generation, index), _) in references.into_iter().filter(|(_, key)| *key == body) {
+        for ((group, generation, index), _) in
+            references.into_iter().filter(|(_, key)| *key == body)
+        {
             let entry = store.entry(group, generation, index).ok()??;
             let mut others = self.nodes.values().filter(|node| node.id != id);
             if store.state(group).ok()??.generation != generation
-                || self.has_damage(group, |damaged| damaged.is_none_or(|damaged| damaged == index))
+                || self.has_damage(group, |damaged| {
+                    damaged.is_none_or(|damaged| damaged == index)
+                })
                 || !others.any(|node| node.store.intact_entries(group).contains(&entry))
             {
                 return None;
@@ -128,7 +175,8 @@ impl World {
         Some(Record::Body(body))
     }
 
-    /// Whether a replica of the group has lost a record that passes `test`, which gets the index of an entry.
+    /// Whether a replica of the group has lost a record that passes `test`, which gets the index of
+    /// an entry.
     fn has_damage(&self, group: GroupId, test: impl Fn(Option<u64>) -> bool) -> bool {
         self.nodes.values().map(|node| node.store.memory()).any(|store| {
             let Ok(state) = store.state(group) else { return true };
@@ -144,7 +192,11 @@ impl World {
 
     /// Makes the device of one node, or the storage that all nodes share, fail to read for a while.
     pub(crate) fn fail_reads(&mut self, id: NodeId) {
-        let nodes = if self.faults.below(2) == 0 { vec![id] } else { self.members.clone() };
+        let nodes = if self.faults.below(2) == 0 {
+            vec![id]
+        } else {
+            self.members.clone()
+        };
         let for_us = 1_000 * self.faults.from(10, 5_000);
         self.say(|| format!("nodes {nodes:?} cannot read for {for_us} us"));
         for id in nodes {
@@ -164,19 +216,35 @@ impl World {
 
     pub(crate) fn scrub(&mut self, id: NodeId) {
         let node = &self.nodes[&id];
-        let Some(process) = node.process.as_ref().filter(|_| node.store.memory().is_corrupt()) else { return };
-        if node.store.memory().corrupt_records().iter().any(|record| matches!(record, Record::State(_))) {
+        let Some(process) = node
+            .process
+            .as_ref()
+            .filter(|_| node.store.memory().is_corrupt())
+        else {
+            return;
+        };
+        if node
+            .store
+            .memory()
+            .corrupt_records()
+            .iter()
+            .any(|record| matches!(record, Record::State(_)))
+        {
             return self.replace_store(id, false);
         }
         let mut scrub = Scrub::new(&*node.store).expect("the list of groups is never corrupt");
         while let Err(error) = scrub.step(node.store.memory(), usize::MAX) {
             let group = error.repairable_by().expect("only records are corrupt");
-            process.inbox.directory.deliver_always(group, Inbound::Group(GroupEvent::Damaged(error.into())));
+            process
+                .inbox
+                .directory
+                .deliver_always(group, Inbound::Group(GroupEvent::Damaged(error.into())));
         }
         self.after_step(id, Ok(()));
     }
 
-    /// Replaces the store of a node that has stopped with `error`, if a fault explains it. Returns whether one does.
+    /// Replaces the store of a node that has stopped with `error`, if a fault explains it. Returns
+    /// whether one does.
     pub(crate) fn handle_damage(&mut self, id: NodeId, error: &group::Error) -> bool {
         let store = &self.nodes[&id].store;
         let has_forgotten = matches!(error, group::Error::Lost { .. });
@@ -186,28 +254,51 @@ impl World {
         };
         if is_explained {
             self.summary.found_forgotten += u64::from(has_forgotten);
-            self.replace_store(id, has_forgotten && self.mutation != Some(Mutation::KeepsOldCopy));
+            self.replace_store(
+                id,
+                has_forgotten && self.mutation != Some(Mutation::KeepsOldCopy),
+            );
         }
         is_explained
     }
 
-    /// Stops all nodes, and starts them as if from snapshots of their volumes: none knows whether it has forgotten.
-    /// All but the one with the longest log of a group have lost the end of that log.
+    /// Stops all nodes, and starts them as if from snapshots of their volumes: none knows whether
+    /// it has forgotten. All but the one with the longest log of a group have lost the end of that
+    /// log.
     pub(crate) fn doubt_all_stores(&mut self) {
-        self.members.clone().into_iter().for_each(|id| self.crash(id, true));
+        self.members
+            .clone()
+            .into_iter()
+            .for_each(|id| self.crash(id, true));
         let stores: Vec<_> = self.nodes.values().map(|node| node.store.clone()).collect();
-        for group in stores.iter().flat_map(|store| store.groups().unwrap_or_default()).collect::<BTreeSet<_>>() {
-            let states = stores.iter().filter_map(|store| Some((store, store.state(group).ok()??)));
+        for group in stores
+            .iter()
+            .flat_map(|store| store.groups().unwrap_or_default())
+            .collect::<BTreeSet<_>>()
+        {
+            let states = stores
+                .iter()
+                .filter_map(|store| Some((store, store.state(group).ok()??)));
             let mut states: Vec<_> = states.collect();
             states.sort_by_key(|(store, state)| {
-                let last = store.intact_entries(group).pop().map(|entry| (entry.term, entry.index));
+                let last = store
+                    .intact_entries(group)
+                    .pop()
+                    .map(|entry| (entry.term, entry.index));
                 last.max(Some((state.snapshot_term, state.snapshot_index)))
             });
             states.pop();
             for (store, state) in states {
                 let end = state.commit + 1 + self.faults.from(1, 20)..u64::MAX;
-                let cut = Write::Remove { group, generation: state.generation, ranges: vec![end] };
-                store.memory().write(&[cut], true).expect("the node is down");
+                let cut = Write::Remove {
+                    group,
+                    generation: state.generation,
+                    ranges: vec![end],
+                };
+                store
+                    .memory()
+                    .write(&[cut], true)
+                    .expect("the node is down");
             }
         }
         for id in self.members.clone() {
@@ -217,7 +308,8 @@ impl World {
         crate::marks::hit("all nodes start from copies of their volumes".to_owned());
     }
 
-    /// Restarts a node that has no room for a copy of its store. Disks fill together, so the next node may soon follow.
+    /// Restarts a node that has no room for a copy of its store. Disks fill together, so the next
+    /// node may soon follow.
     pub(crate) fn replace_full_store(&mut self, id: NodeId) {
         if self.healed || self.nodes[&id].process.is_none() {
             return;
@@ -227,7 +319,11 @@ impl World {
         self.say(|| format!("node {id} has no room for its store, and may give up {copies:?}"));
         if copies.as_ref().is_ok_and(|copies| !copies.is_empty()) {
             marks::hit("a node without room gives up its entries".into());
-            let next = self.members.iter().find(|other| **other > id).unwrap_or(&self.members[0]);
+            let next = self
+                .members
+                .iter()
+                .find(|other| **other > id)
+                .unwrap_or(&self.members[0]);
             let (next, up_us) = (*next, *self.faults.pick(&[5_000, 50_000, 300_000]));
             self.after(up_us, Event::NoRoom(next));
         }
@@ -238,23 +334,46 @@ impl World {
     fn verified_copies(&self, asking: NodeId) -> Result<Vec<Copies>, String> {
         let is_careless = self.mutation == Some(Mutation::TrustsAbsentCopies);
         let mut running = self.nodes.values().filter_map(|node| node.process.as_ref());
-        let catalog = running.find(|process| is_careless || process.is_up_to_date()).ok_or("no majority")?.catalog();
+        let catalog = running
+            .find(|process| is_careless || process.is_up_to_date())
+            .ok_or("no majority")?
+            .catalog();
         let replica = |group, node| {
-            let described = self.nodes[&node].process.as_ref().and_then(|it| it.replica(group)).map(|replica| {
-                let (status, may_have_lost_log) = (replica.core().status(), replica.core().may_have_lost_log());
-                Replica {
-                    may_have_lost_log,
-                    is_repairing: status.is_repairing,
-                    applied: Some(status.applied),
+            let described = self.nodes[&node]
+                .process
+                .as_ref()
+                .and_then(|it| it.replica(group))
+                .map(|replica| {
+                    let (status, may_have_lost_log) =
+                        (replica.core().status(), replica.core().may_have_lost_log());
+                    Replica {
+                        may_have_lost_log,
+                        is_repairing: status.is_repairing,
+                        applied: Some(status.applied),
+                        ..Replica::default()
+                    }
+                });
+            if is_careless {
+                Some(Replica {
+                    applied: Some(u64::MAX),
                     ..Replica::default()
-                }
-            });
-            if is_careless { Some(Replica { applied: Some(u64::MAX), ..Replica::default() }) } else { described }
+                })
+            } else {
+                described
+            }
         };
         let verdict = |node| {
-            let node = self.nodes.get(&node).filter(|node| is_careless || node.process.is_some())?;
-            let is_damaged = node.store.memory().is_corrupt() || node.store.is_unreadable.load(Ordering::Relaxed);
-            Some(if is_damaged { Verdict::Damaged } else { Verdict::Intact })
+            let node = self
+                .nodes
+                .get(&node)
+                .filter(|node| is_careless || node.process.is_some())?;
+            let is_damaged = node.store.memory().is_corrupt()
+                || node.store.is_unreadable.load(Ordering::Relaxed);
+            Some(if is_damaged {
+                Verdict::Damaged
+            } else {
+                Verdict::Intact
+            })
         };
         let copies = copies::find(&catalog, asking, replica)?;
         copies::are_verified(&catalog, asking, verdict).map(|_| copies)
@@ -267,9 +386,18 @@ impl World {
     }
 
     /// Gives a node that is down a copy of what can be read from its store, and starts it.
-    pub(crate) fn copy_store(&mut self, id: NodeId, has_forgotten: bool, given_up: &[Copies]) -> Copied {
-        self.say(|| format!("node {id} replaces its store; it may have forgotten: {has_forgotten}"));
-        let Some(node) = self.nodes.get_mut(&id) else { return Copied::default() };
+    pub(crate) fn copy_store(
+        &mut self,
+        id: NodeId,
+        has_forgotten: bool,
+        given_up: &[Copies],
+    ) -> Copied {
+        self.say(|| {
+            format!("node {id} replaces its store; it may have forgotten: {has_forgotten}")
+        });
+        let Some(node) = self.nodes.get_mut(&id) else {
+            return Copied::default();
+        };
         let is_old = node.store.has_forgotten.load(Ordering::Relaxed) && !has_forgotten;
         let (store, copied) = node.store.salvaged(has_forgotten, given_up);
         store.has_forgotten.store(is_old, Ordering::Relaxed);

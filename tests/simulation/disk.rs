@@ -1,5 +1,5 @@
-//! A simulated disk: an in-memory store, and request queues that the simulation processes in place of the writer and
-//! reader threads.
+//! A simulated disk: an in-memory store, and request queues that the simulation processes in place
+//! of the writer and reader threads.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -40,7 +40,8 @@ pub(crate) struct Store {
     pub(crate) broken: AtomicBool,
     /// The store is an old copy, so the node may report damage.
     pub(crate) has_forgotten: AtomicBool,
-    /// All batches that the store has, oldest first. `None` unless [`Store::keep_history`] was called.
+    /// All batches that the store has, oldest first. `None` unless [`Store::keep_history`] was
+    /// called.
     history: Mutex<Option<Vec<Vec<Write>>>>,
 }
 
@@ -66,7 +67,11 @@ impl Store {
 
     /// The batches that the store has, oldest first. Empty if it does not remember them.
     pub(crate) fn history(&self) -> Vec<Vec<Write>> {
-        self.history.lock().expect("one thread").clone().unwrap_or_default()
+        self.history
+            .lock()
+            .expect("one thread")
+            .clone()
+            .unwrap_or_default()
     }
 
     /// A store that has synced these batches.
@@ -85,49 +90,84 @@ impl Store {
     /// Makes the next write fail, which stops the node.
     pub(crate) fn fail_next_write(&self) {
         self.broken.store(true, Ordering::Relaxed);
-        self.memory.fail_next_write(Error::Io("made to fail".into()));
+        self.memory
+            .fail_next_write(Error::Io("made to fail".into()));
     }
 
     /// The stored entries of a group that are not corrupt.
     pub(crate) fn intact_entries(&self, group: GroupId) -> Vec<LogEntry> {
-        let generation = self.memory.state(group).ok().flatten().unwrap_or_default().generation;
-        let last = self.memory.last_index(group, generation).expect("the end of a log is never corrupt");
-        (1..=last.unwrap_or(0)).filter_map(|index| self.memory.entry(group, generation, index).ok()?).collect()
+        let generation = self
+            .memory
+            .state(group)
+            .ok()
+            .flatten()
+            .unwrap_or_default()
+            .generation;
+        let last = self
+            .memory
+            .last_index(group, generation)
+            .expect("the end of a log is never corrupt");
+        (1..=last.unwrap_or(0))
+            .filter_map(|index| self.memory.entry(group, generation, index).ok()?)
+            .collect()
     }
 
-    /// The store that a node makes from this one when it cannot go on with it, without the entries in `given_up`.
-    pub(crate) fn salvaged(&self, has_forgotten: bool, given_up: &[Copies]) -> (Arc<Self>, salvage::Copied) {
+    /// The store that a node makes from this one when it cannot go on with it, without the entries
+    /// in `given_up`.
+    pub(crate) fn salvaged(
+        &self,
+        has_forgotten: bool,
+        given_up: &[Copies],
+    ) -> (Arc<Self>, salvage::Copied) {
         let new = Self::new(self.mutation);
         let keeps = |group, entry: &Stripped| !copies::include(given_up, group, entry.entry.index);
         let trusts_terms = has_forgotten && self.mutation == Some(Mutation::TrustsStoredTerms);
-        let copied = salvage::copy(&self.memory, &new.memory, has_forgotten && !trusts_terms, &keeps);
+        let copied = salvage::copy(
+            &self.memory,
+            &new.memory,
+            has_forgotten && !trusts_terms,
+            &keeps,
+        );
         let mut copied = copied.expect("the device works");
         if trusts_terms {
             new.take_votes();
             copied.has_all_replicas = false;
         }
         let held = new.memory.references().into_iter().map(|(_, body)| body);
-        new.lacking.get_or_init(|| held.filter(|body| !new.memory.has_body(body)).collect());
+        new.lacking
+            .get_or_init(|| held.filter(|body| !new.memory.has_body(body)).collect());
         (new, copied)
     }
 
     /// Marks all replicas as the copy of a store that has forgotten writes does.
     fn take_votes(&self) {
         for group in self.memory.groups().expect("a healthy store") {
-            let mut state = self.memory.state(group).expect("a healthy store").expect("a group has a state");
+            let mut state = self
+                .memory
+                .state(group)
+                .expect("a healthy store")
+                .expect("a group has a state");
             state.may_have_lost_log = true;
             state.is_salvaged = !state.removed;
-            self.memory.write(&[Write::State { group, state }], true).expect("a healthy store");
+            self.memory
+                .write(&[Write::State { group, state }], true)
+                .expect("a healthy store");
         }
     }
 
-    /// Removes a random entry that is neither in a snapshot nor the last of its log. Returns its group and index.
+    /// Removes a random entry that is neither in a snapshot nor the last of its log. Returns its
+    /// group and index.
     pub(crate) fn make_hole(&self, random: &mut Random) -> Option<(GroupId, u64)> {
         const HEALTHY: &str = "a healthy store";
         let group = *random.pick(&self.memory.groups().expect(HEALTHY));
         let state = self.memory.state(group).expect(HEALTHY)?;
         let generation = state.generation;
-        let entries = self.memory.entries(group, generation, state.snapshot_index + 1..u64::MAX, usize::MAX);
+        let entries = self.memory.entries(
+            group,
+            generation,
+            state.snapshot_index + 1..u64::MAX,
+            usize::MAX,
+        );
         let mut entries = entries.expect(HEALTHY);
         let stored_last = entries.last()?.index;
         if entries.len() < 2 {
@@ -137,8 +177,17 @@ impl Store {
         let (index, hole) = (entries[0].index, entries[0].index..entries[0].index + 1);
         entries[0].data = Bytes::new();
         let write = match self.mutation {
-            Some(Mutation::FillsHoles) => Write::Append { group, generation, entries, stored_last },
-            _ => Write::Remove { group, generation, ranges: vec![hole] },
+            Some(Mutation::FillsHoles) => Write::Append {
+                group,
+                generation,
+                entries,
+                stored_last,
+            },
+            _ => Write::Remove {
+                group,
+                generation,
+                ranges: vec![hole],
+            },
         };
         self.memory.write(&[write], true).expect(HEALTHY);
         Some((group, index))
@@ -146,19 +195,29 @@ impl Store {
 
     /// The size of the group's stored entries.
     pub(crate) fn log_bytes(&self, group: GroupId) -> u64 {
-        self.intact_entries(group).iter().map(|entry| entry.data.len() as u64).sum()
+        self.intact_entries(group)
+            .iter()
+            .map(|entry| entry.data.len() as u64)
+            .sum()
     }
 
     /// Applies the device's errors, and the mutations of reads, to a read that begins at `index`.
     fn read<T>(&self, group: GroupId, index: u64, read: Result<T, Error>) -> Result<T, Error> {
         match self.is_unreadable.load(Ordering::Relaxed) {
-            true if self.mutation == Some(Mutation::BlamesData) => Err(Error::Corrupt { group, index }),
-            true => Err(Error::Unreadable { group, index, reason: "made to fail".into() }),
+            true if self.mutation == Some(Mutation::BlamesData) => {
+                Err(Error::Corrupt { group, index })
+            }
+            true => Err(Error::Unreadable {
+                group,
+                index,
+                reason: "made to fail".into(),
+            }),
             false => read,
         }
     }
 
-    /// Reopens the store after a crash. `kept` is the number of unsynced write batches that survive.
+    /// Reopens the store after a crash. `kept` is the number of unsynced write batches that
+    /// survive.
     pub(crate) fn reopen(&self, kept: usize) {
         if let Some(history) = &mut *self.history.lock().expect("one thread") {
             let undone = self.memory.unsynced() - kept;
@@ -166,7 +225,10 @@ impl Store {
         }
         self.memory.crash_keeping(kept);
         self.broken.store(false, Ordering::Relaxed);
-        if !matches!(self.mutation, Some(Mutation::ForgetsVote | Mutation::ForgetsTail | Mutation::ForgetsCluster)) {
+        if !matches!(
+            self.mutation,
+            Some(Mutation::ForgetsVote | Mutation::ForgetsTail | Mutation::ForgetsCluster)
+        ) {
             return;
         }
         let groups = self.memory.groups().expect("a healthy store");
@@ -186,10 +248,17 @@ impl Store {
                     writes.push(Write::State { group, state });
                 }
                 Some(Mutation::ForgetsTail) => {
-                    let last = self.memory.last_index(group, state.generation).expect("a healthy store");
+                    let last = self
+                        .memory
+                        .last_index(group, state.generation)
+                        .expect("a healthy store");
                     if let Some(last) = last.filter(|last| *last > state.snapshot_index + 1) {
                         let forgotten = last..last + 1;
-                        writes.push(Write::Remove { group, generation: state.generation, ranges: vec![forgotten] });
+                        writes.push(Write::Remove {
+                            group,
+                            generation: state.generation,
+                            ranges: vec![forgotten],
+                        });
                     }
                 }
                 _ => {}
@@ -228,14 +297,28 @@ impl LogStore for Store {
         range: Range<u64>,
         bytes_max: usize,
     ) -> Result<Vec<LogEntry>, Error> {
-        self.read(group, range.start, self.memory.entries(group, generation, range, bytes_max))
+        self.read(
+            group,
+            range.start,
+            self.memory.entries(group, generation, range, bytes_max),
+        )
     }
 
-    fn entry(&self, group: GroupId, generation: u32, index: u64) -> Result<Option<LogEntry>, Error> {
+    fn entry(
+        &self,
+        group: GroupId,
+        generation: u32,
+        index: u64,
+    ) -> Result<Option<LogEntry>, Error> {
         self.read(group, index, self.memory.entry(group, generation, index))
     }
 
-    fn entry_from_memory(&self, group: GroupId, generation: u32, index: u64) -> Poll<Result<Option<LogEntry>, Error>> {
+    fn entry_from_memory(
+        &self,
+        group: GroupId,
+        generation: u32,
+        index: u64,
+    ) -> Poll<Result<Option<LogEntry>, Error>> {
         // Some entries are in memory, so that their messages could overtake others.
         match self.delays_reads.load(Ordering::Relaxed) && !index.is_multiple_of(5) {
             true => Poll::Pending,
@@ -243,13 +326,33 @@ impl LogStore for Store {
         }
     }
 
-    fn stripped_entry(&self, group: GroupId, generation: u32, index: u64) -> Result<Option<Stripped>, Error> {
-        self.read(group, index, self.memory.stripped_entry(group, generation, index))
+    fn stripped_entry(
+        &self,
+        group: GroupId,
+        generation: u32,
+        index: u64,
+    ) -> Result<Option<Stripped>, Error> {
+        self.read(
+            group,
+            index,
+            self.memory.stripped_entry(group, generation, index),
+        )
     }
 
-    fn remains(&self, group: GroupId, generation: u32, index: u64) -> Result<Option<Remains>, Error> {
+    fn remains(
+        &self,
+        group: GroupId,
+        generation: u32,
+        index: u64,
+    ) -> Result<Option<Remains>, Error> {
         let read = self.read(group, index, self.memory.remains(group, generation, index));
-        read.or_else(|error| if error.is_damage() { Ok(None) } else { Err(error) })
+        read.or_else(|error| {
+            if error.is_damage() {
+                Ok(None)
+            } else {
+                Err(error)
+            }
+        })
     }
 
     fn has_body(&self, key: &BodyKey) -> bool {
@@ -267,7 +370,8 @@ impl LogStore for Store {
         snapshot_index: u64,
         number: u32,
     ) -> Result<Option<Bytes>, Error> {
-        self.memory.snapshot_chunk(group, generation, snapshot_index, number)
+        self.memory
+            .snapshot_chunk(group, generation, snapshot_index, number)
     }
 
     fn write(&self, writes: &[Write], sync: bool) -> Result<(), Error> {
@@ -277,22 +381,39 @@ impl LogStore for Store {
         }
         let sync = sync && self.mutation != Some(Mutation::NeverSyncs);
         self.volume.admit(&self.memory, &writes, sync)?;
-        self.memory
-            .write_spoiled(&writes, sync, |changes| self.mutation.iter().for_each(|bug| bug.spoil_bodies(changes)))?;
+        self.memory.write_spoiled(&writes, sync, |changes| {
+            self.mutation
+                .iter()
+                .for_each(|bug| bug.spoil_bodies(changes))
+        })?;
         if let Some(history) = &mut *self.history.lock().expect("one thread") {
             history.push(writes);
         }
 
         // No client would notice a leak, and a repair would hide a loss.
-        let (references, stored) = (self.memory.references(), BTreeSet::from_iter(self.memory.bodies()));
+        let (references, stored) = (
+            self.memory.references(),
+            BTreeSet::from_iter(self.memory.bodies()),
+        );
         let held = BTreeSet::from_iter(references.iter().map(|(_, body)| *body));
         let is_staged = |(group, generation, _)| {
-            !self.memory.state(group).is_ok_and(|state| state.is_some_and(|state| state.generation == generation))
+            !self
+                .memory
+                .state(group)
+                .is_ok_and(|state| state.is_some_and(|state| state.generation == generation))
         };
-        let is_lacking = |body| self.lacking.get().is_some_and(|lacking| lacking.contains(body));
-        let is_complete =
-            references.iter().all(|(holder, body)| stored.contains(body) || is_staged(*holder) || is_lacking(body));
-        assert!(is_complete && stored.is_subset(&held), "the stored bodies are not those that the entries hold");
+        let is_lacking = |body| {
+            self.lacking
+                .get()
+                .is_some_and(|lacking| lacking.contains(body))
+        };
+        let is_complete = references
+            .iter()
+            .all(|(holder, body)| stored.contains(body) || is_staged(*holder) || is_lacking(body));
+        assert!(
+            is_complete && stored.is_subset(&held),
+            "the stored bodies are not those that the entries hold"
+        );
         Ok(())
     }
 
@@ -336,7 +457,8 @@ impl Disk {
         })
     }
 
-    /// Batches the pending requests into one write. True if there are any and no write was in progress.
+    /// Batches the pending requests into one write. True if there are any and no write was in
+    /// progress.
     pub(crate) fn begin(&self) -> bool {
         let mut queue = self.queue.lock().expect("one thread");
         if !queue.writing.is_empty() || queue.waiting.is_empty() {
@@ -355,7 +477,11 @@ impl Disk {
 
     /// The times of the writes since the last call.
     pub(crate) fn take_sample(&self) -> Sample {
-        self.queue.lock().expect("one thread").times.take_sample(WALL_MS.get())
+        self.queue
+            .lock()
+            .expect("one thread")
+            .times
+            .take_sample(WALL_MS.get())
     }
 
     /// Completes the write in progress and notifies its requesters.
@@ -378,7 +504,9 @@ impl Disk {
         let mut queue = self.queue.lock().expect("one thread");
         let batch = std::mem::take(&mut queue.writing);
         if std::mem::take(&mut queue.is_timed) {
-            queue.times.end(batch.iter().any(|request| request.sync), WALL_MS.get());
+            queue
+                .times
+                .end(batch.iter().any(|request| request.sync), WALL_MS.get());
         }
         drop(queue);
 
@@ -404,12 +532,16 @@ impl Disk {
         self.inline.store(inline, Ordering::Relaxed);
     }
 
-    /// Drops pending requests on a crash. If `written`, the write in progress reaches the store unsynced.
+    /// Drops pending requests on a crash. If `written`, the write in progress reaches the store
+    /// unsynced.
     pub(crate) fn abandon(&self, written: bool) {
         let batch = std::mem::take(&mut *self.queue.lock().expect("one thread")).writing;
         if written {
             let was_syncing = batch.iter().any(|request| request.sync);
-            let writes: Vec<Write> = batch.into_iter().flat_map(|request| request.writes).collect();
+            let writes: Vec<Write> = batch
+                .into_iter()
+                .flat_map(|request| request.writes)
+                .collect();
             // Ignore errors: a failed store rejects all writes.
             let _ = self.store.write(&writes, false);
             if was_syncing {

@@ -1,4 +1,5 @@
-//! Early deliveries: faults that hit a leader right after it has sent one, and who may lose what it holds.
+//! Early deliveries: faults that hit a leader right after it has sent one, and who may lose what it
+//! holds.
 
 use bytes::Buf as _;
 use warren_cluster::NodeId;
@@ -14,7 +15,8 @@ use super::world::{Event, World};
 const PAUSE_US: u64 = 1_500_000;
 
 impl World {
-    /// Counts the early deliveries and handovers in an outgoing envelope, checks its reads, and now and then lets its sender fail.
+    /// Counts the early deliveries and handovers in an outgoing envelope, checks its reads, and now
+    /// and then lets its sender fail.
     pub(crate) fn watch_early(&mut self, from: NodeId, to: NodeId, envelope: Envelope) -> Envelope {
         if envelope.port == Port::QUEUE
             && let Some((session, read)) = peek_read(&envelope.payload)
@@ -25,9 +27,17 @@ impl World {
             return envelope;
         }
         let mut payload = envelope.payload;
-        let session = SessionId { node: to, incarnation: payload.get_u64_le(), id: envelope.to };
+        let session = SessionId {
+            node: to,
+            incarnation: payload.get_u64_le(),
+            id: envelope.to,
+        };
         let mut events = Events::decode(&payload).expect("a leader has encoded them");
-        let early = events.deliveries.iter().filter(|delivery| delivery.is_early).count();
+        let early = events
+            .deliveries
+            .iter()
+            .filter(|delivery| delivery.is_early)
+            .count();
         for (_, reply) in &events.replies {
             if let Some(Reply::Read(answer)) = reply.kind
                 && answer.stats.is_some()
@@ -37,8 +47,10 @@ impl World {
         }
         let mut replies = events.replies.iter();
         self.summary.early += early as u64;
-        self.summary.handovers += u64::from(replies.any(|(_, reply)| matches!(reply.kind, Some(Reply::Handover(_)))));
-        let is_calm = self.healed || self.now_us < self.calm_until_us.max(self.struck_us + PAUSE_US);
+        self.summary.handovers +=
+            u64::from(replies.any(|(_, reply)| matches!(reply.kind, Some(Reply::Handover(_)))));
+        let is_calm =
+            self.healed || self.now_us < self.calm_until_us.max(self.struck_us + PAUSE_US);
         if early > 0 && self.options.workers && !is_calm && self.faults.below(10) == 0 {
             self.struck_us = self.now_us;
             if self.faults.below(3) == 0 {
@@ -48,7 +60,9 @@ impl World {
                 let for_us = 1_000 * self.faults.from(900, 1_600);
                 self.block_for(pairs, for_us);
             } else {
-                let after = self.faults.from(0, self.options.latency_us.1 + self.options.disk_us.0);
+                let after = self
+                    .faults
+                    .from(0, self.options.latency_us.1 + self.options.disk_us.0);
                 self.after(after, Event::Strike(from));
             }
         }
@@ -66,19 +80,25 @@ impl World {
         }
     }
 
-    /// Tells the checker which clients are connected to a process that the leader on node `id` cannot reach. The queue
-    /// may give their messages to others.
+    /// Tells the checker which clients are connected to a process that the leader on node `id`
+    /// cannot reach. The queue may give their messages to others.
     pub(crate) fn doubt_unreachable(&mut self, id: NodeId) {
         let Some(process) = &self.nodes[&id].process else {
             return;
         };
         let peers = process.net.peers();
         if let Some(devices) = &mut self.devices {
-            let is_up = |node: NodeId| node == id || peers.iter().any(|(peer, state)| *peer == node && state.is_up());
+            let is_up = |node: NodeId| {
+                node == id
+                    || peers
+                        .iter()
+                        .any(|(peer, state)| *peer == node && state.is_up())
+            };
             for node in self.nodes.keys().filter(|node| !is_up(**node)) {
                 devices.doubt(*node, process.applied().0, self.now_us);
             }
-            // A node can be marked down just after it is heard again. That also ends the connections since then.
+            // A node can be marked down just after it is heard again. That also ends the
+            // connections since then.
             if process.metadata.core().role() == Role::Leader {
                 for (node, _) in process.applied().1.nodes().filter(|(_, known)| !known.live) {
                     devices.doubt_connections(node, self.now_us);
@@ -86,9 +106,17 @@ impl World {
             }
         }
         for seat in &self.seats {
-            let Some((node, number, _)) = seat.server else { continue };
-            let runs = self.nodes[&node].process.as_ref().is_some_and(|there| there.number == number);
-            let is_up = node == id || peers.iter().any(|(peer, state)| *peer == node && state.is_up());
+            let Some((node, number, _)) = seat.server else {
+                continue;
+            };
+            let runs = self.nodes[&node]
+                .process
+                .as_ref()
+                .is_some_and(|there| there.number == number);
+            let is_up = node == id
+                || peers
+                    .iter()
+                    .any(|(peer, state)| *peer == node && state.is_up());
             if !runs || !is_up {
                 self.checker.doubt(seat.client.id);
             }

@@ -1,5 +1,6 @@
-//! The ends of connections on the event exchange: the production tracker and metadata machine, on three nodes that crash, are cut
-//! off and drop events between any two steps. The subscriber's queue is a model.
+//! The ends of connections on the event exchange: the production tracker and metadata machine, on
+//! three nodes that crash, are cut off and drop events between any two steps. The subscriber's
+//! queue is a model.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -45,7 +46,8 @@ struct Node {
     /// What is left of the round.
     changes: VecDeque<Change>,
     events: VecDeque<Event>,
-    /// The session that publishes, the number of its publishes, and those that the queue does not have yet.
+    /// The session that publishes, the number of its publishes, and those that the queue does not
+    /// have yet.
     publisher: Option<SessionId>,
     published: u64,
     in_flight: VecDeque<(u64, Event)>,
@@ -80,12 +82,18 @@ impl Node {
 
     fn new_session(&mut self) -> SessionId {
         self.last_session += 1;
-        SessionId { id: self.last_session, ..self.process.inbox_owner() }
+        SessionId {
+            id: self.last_session,
+            ..self.process.inbox_owner()
+        }
     }
 
     fn note(&mut self, transition: Transition) {
         if self.backlog.len() < BACKLOG_LEN_MAX {
-            self.backlog.push(Event { transition: Some(transition), ..Event::new("", 0, Table::new()) });
+            self.backlog.push(Event {
+                transition: Some(transition),
+                ..Event::new("", 0, Table::new())
+            });
         }
     }
 
@@ -98,30 +106,58 @@ impl Node {
 impl World {
     fn apply(&mut self, change: &Change) {
         self.index += 1;
-        let meta = Meta { index: self.index, term: 1, time_ms: 1, version: version::LATEST };
+        let meta = Meta {
+            index: self.index,
+            term: 1,
+            time_ms: 1,
+            version: version::LATEST,
+        };
         self.metadata.apply(
             &meta,
-            &change.encode(Request { node: 1, incarnation: 1, id: self.index }),
+            &change.encode(Request {
+                node: 1,
+                incarnation: 1,
+                id: self.index,
+            }),
             &mut Vec::new(),
         );
     }
 
     fn announce(&mut self, node: &mut Node) {
         let (name, address, zone) = Default::default();
-        let (process, sessions_from, version) = (node.process, node.last_session + 1, version::LATEST);
-        self.apply(&Change::NodeUp { process, name, address, zone, data_dir_id: 1, version, sessions_from });
+        let (process, sessions_from, version) =
+            (node.process, node.last_session + 1, version::LATEST);
+        self.apply(&Change::NodeUp {
+            process,
+            name,
+            address,
+            zone,
+            data_dir_id: 1,
+            version,
+            sessions_from,
+        });
         node.catalog = self.metadata.catalog().clone();
     }
 
     /// Lets a node that is cut off or has crashed return.
     fn heal(&mut self, node: &mut Node) {
         if !node.is_running {
-            let process = NodeIncarnation { incarnation: node.process.incarnation + 1, ..node.process };
+            let process = NodeIncarnation {
+                incarnation: node.process.incarnation + 1,
+                ..node.process
+            };
             *node = Node::start(process, Catalog::default());
-        } else if self.metadata.catalog().node(node.process.node).is_some_and(|known| known.live) {
+        } else if self
+            .metadata
+            .catalog()
+            .node(node.process.node)
+            .is_some_and(|known| known.live)
+        {
             return node.is_cut_off = false;
         }
-        std::mem::take(&mut node.open).into_iter().for_each(|session| node.note(Transition::Closed(session)));
+        std::mem::take(&mut node.open)
+            .into_iter()
+            .for_each(|session| node.note(Transition::Closed(session)));
         node.lose_publisher();
         node.is_cut_off = false;
         self.announce(node);
@@ -148,14 +184,19 @@ impl World {
         if node.publisher.is_none() {
             node.publisher = Some(node.new_session());
         }
-        let ended = node.catalog.tracked_sessions(node.process).filter(|session| !node.open.contains(session));
+        let ended = node
+            .catalog
+            .tracked_sessions(node.process)
+            .filter(|session| !node.open.contains(session));
         let events = std::mem::take(&mut node.backlog);
         let round = node.tracker.plan(Facts {
             catalog: &node.catalog,
             now_ms: 0,
             is_bound: true,
             leads: leads && self.bug != Some(Bug::NeverLeads),
-            ended: ended.filter(|_| self.bug != Some(Bug::NeverSweeps)).collect(),
+            ended: ended
+                .filter(|_| self.bug != Some(Bug::NeverSweeps))
+                .collect(),
             open: Vec::new(),
             events: events.clone(),
         });
@@ -168,12 +209,18 @@ impl World {
     /// The queue takes the node's next publish, unless its session was given up.
     fn enqueue(&mut self, node: &mut Node) -> Result<(), String> {
         let catalog = self.metadata.catalog();
-        let is_accepted = node.publisher.is_some_and(|session| !catalog.is_given_up(session));
-        let Some((number, event)) = node.in_flight.pop_front_if(|_| is_accepted) else { return Ok(()) };
+        let is_accepted = node
+            .publisher
+            .is_some_and(|session| !catalog.is_given_up(session));
+        let Some((number, event)) = node.in_flight.pop_front_if(|_| is_accepted) else {
+            return Ok(());
+        };
         node.tracker.on_confirmed(number..=number);
         match event.transition.expect("all are about connections") {
             Transition::Opened(session, _) => self.believed.insert(session, true),
-            Transition::Closed(session) if node.open.contains(&session) => return Err(format!("{session:?} is open")),
+            Transition::Closed(session) if node.open.contains(&session) => {
+                return Err(format!("{session:?} is open"));
+            }
             Transition::Closed(session) => self.believed.insert(session, false),
         };
         Ok(())
@@ -183,8 +230,21 @@ impl World {
 /// Returns the number of connections whose end the subscriber has heard of.
 fn simulate(seed: u64, bug: Option<Bug>) -> Result<usize, String> {
     let mut random = Random::new(seed, 0);
-    let mut world = World { bug, metadata: MetadataMachine::new(), index: 0, believed: BTreeMap::new() };
-    let mut nodes = [1, 2, 3].map(|node| Node::start(NodeIncarnation { node, incarnation: 1 }, Catalog::default()));
+    let mut world = World {
+        bug,
+        metadata: MetadataMachine::new(),
+        index: 0,
+        believed: BTreeMap::new(),
+    };
+    let mut nodes = [1, 2, 3].map(|node| {
+        Node::start(
+            NodeIncarnation {
+                node,
+                incarnation: 1,
+            },
+            Catalog::default(),
+        )
+    });
     nodes.iter_mut().for_each(|node| world.announce(node));
     for step in 0..STEPS {
         let (is_faulty, at) = (step < FAULTY_STEPS, random.below(3) as usize);
@@ -192,7 +252,9 @@ fn simulate(seed: u64, bug: Option<Bug>) -> Result<usize, String> {
         let leads = nodes.iter().position(is_connected) == Some(at);
         let node = &mut nodes[at];
         match random.below(100) {
-            0..8 if !is_connected(node) => world.apply(&Change::NodeDown { process: node.process }),
+            0..8 if !is_connected(node) => world.apply(&Change::NodeDown {
+                process: node.process,
+            }),
             8..16 if !is_connected(node) => world.heal(node),
             0..15 if is_faulty && node.is_running => {
                 let session = node.new_session();
@@ -200,7 +262,10 @@ fn simulate(seed: u64, bug: Option<Bug>) -> Result<usize, String> {
                 node.note(Transition::Opened(session, Box::default()));
             }
             16..26 if is_faulty && node.is_running => {
-                node.open.pop_last().into_iter().for_each(|session| node.note(Transition::Closed(session)));
+                node.open
+                    .pop_last()
+                    .into_iter()
+                    .for_each(|session| node.note(Transition::Closed(session)));
             }
             // What a crashed node has sent may still arrive.
             26..50 if !node.is_cut_off => world.enqueue(node)?,
@@ -210,18 +275,27 @@ fn simulate(seed: u64, bug: Option<Bug>) -> Result<usize, String> {
             52 if is_faulty => node.lose_publisher(),
             53 if is_faulty => {
                 let snapshot = world.metadata.snapshot();
-                world.metadata.restore(&snapshot).map_err(|error| error.to_string())?;
+                world
+                    .metadata
+                    .restore(&snapshot)
+                    .map_err(|error| error.to_string())?;
             }
             54..64 => node.catalog = world.metadata.catalog().clone(),
             _ => world.publish(node, leads),
         }
     }
     let is_open = |session: &SessionId| nodes.iter().any(|node| node.open.contains(session));
-    if let Some((session, _)) = world.believed.iter().find(|(session, believed)| **believed != is_open(session)) {
+    if let Some((session, _)) = world
+        .believed
+        .iter()
+        .find(|(session, believed)| **believed != is_open(session))
+    {
         return Err(format!("the subscriber is wrong about {session:?}"));
     }
     let catalog = world.metadata.catalog();
-    let tracked = nodes.iter().flat_map(|node| catalog.tracked_sessions(node.process));
+    let tracked = nodes
+        .iter()
+        .flat_map(|node| catalog.tracked_sessions(node.process));
     if tracked.filter(is_open).count() != catalog.tracked_connection_count() {
         return Err("connections that have ended stay in the metadata".to_owned());
     }
@@ -232,14 +306,23 @@ fn simulate(seed: u64, bug: Option<Bug>) -> Result<usize, String> {
 fn a_subscriber_to_events_hears_of_the_end_of_every_connection() {
     let first = crate::number("SIMULATION_FIRST").unwrap_or(1);
     let seeds = first..first + crate::number("SIMULATION_SEEDS").unwrap_or(SEEDS);
-    let ends = seeds.map(|seed| simulate(seed, None).unwrap_or_else(|violation| panic!("seed {seed}: {violation}")));
+    let ends = seeds.map(|seed| {
+        simulate(seed, None).unwrap_or_else(|violation| panic!("seed {seed}: {violation}"))
+    });
     assert!(ends.sum::<usize>() > 0);
 }
 
 #[test]
 fn every_bug_injected_into_the_tracking_of_connections_is_caught() {
-    for bug in [Bug::PublishesFirst, Bug::ConfirmsEarly, Bug::NeverSweeps, Bug::NeverLeads, Bug::IgnoresBeingGivenUp] {
-        let caught = (1..=crate::CAUGHT_WITHIN).find_map(|seed| Some((seed, simulate(seed, Some(bug)).err()?)));
+    for bug in [
+        Bug::PublishesFirst,
+        Bug::ConfirmsEarly,
+        Bug::NeverSweeps,
+        Bug::NeverLeads,
+        Bug::IgnoresBeingGivenUp,
+    ] {
+        let caught = (1..=crate::CAUGHT_WITHIN)
+            .find_map(|seed| Some((seed, simulate(seed, Some(bug)).err()?)));
         let (seed, violation) = caught.unwrap_or_else(|| panic!("{bug:?} is not caught"));
         println!("{bug:?}: caught by seed {seed}: {violation}");
     }

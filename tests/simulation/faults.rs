@@ -16,9 +16,11 @@ use super::world::{Ended, Event, World};
 pub(crate) const CRASH: &str = "a simulated fault";
 /// The shortest pause between two faults.
 const PAUSE_MS: u64 = 50;
-/// Fault-free period after the cluster's only founder has lost its disk. That node may be down for most of it.
+/// Fault-free period after the cluster's only founder has lost its disk. That node may be down for
+/// most of it.
 const CALM_US: u64 = 12_000_000;
-/// How long a node stays down before it starts from an old copy: until the others have all that it had acknowledged.
+/// How long a node stays down before it starts from an old copy: until the others have all that it
+/// had acknowledged.
 const RESTORE_US: u64 = 8_000_000;
 
 impl World {
@@ -68,10 +70,14 @@ impl World {
             drawn -= kinds[kind];
             kind += 1;
         }
-        // These faults need a whole cluster, which is rare among other faults. So they get its first chance.
+        // These faults need a whole cluster, which is rare among other faults. So they get its
+        // first chance.
         if self.checker.delivered > 0 && self.is_whole() {
             let rare = [(14, self.summary.holes), (16, self.summary.resumes)];
-            kind = rare.iter().find(|(rare, count)| kinds[*rare] > 0 && *count == 0).map_or(kind, |(rare, _)| *rare);
+            kind = rare
+                .iter()
+                .find(|(rare, count)| kinds[*rare] > 0 && *count == 0)
+                .map_or(kind, |(rare, _)| *rare);
         }
         let id = self.any_node();
         let now_us = self.now_us;
@@ -97,7 +103,11 @@ impl World {
             }
             4 => {
                 // Some nodes on one side, the rest on the other.
-                let sides: Vec<bool> = self.members.iter().map(|_| self.faults.below(2) == 0).collect();
+                let sides: Vec<bool> = self
+                    .members
+                    .iter()
+                    .map(|_| self.faults.below(2) == 0)
+                    .collect();
                 let members = self.members.clone();
                 let mut pairs = Vec::new();
                 for (from, side) in members.iter().zip(&sides) {
@@ -113,7 +123,11 @@ impl World {
                 let peer = self.any_node();
                 if peer != id && self.options.mutes {
                     // If the peer is elected, this node goes on as a leader that hears a majority.
-                    let muted = self.members.iter().filter(|other| **other != id).map(|other| (id, *other));
+                    let muted = self
+                        .members
+                        .iter()
+                        .filter(|other| **other != id)
+                        .map(|other| (id, *other));
                     self.block(muted.chain([(peer, id)]).collect());
                 } else if peer != id {
                     self.block(vec![(id, peer)]);
@@ -147,8 +161,8 @@ impl World {
             }
             // Lose one disk at a time: two disks may hold the only copies of an entry.
             10 => {
-                // Do not lose a disk while a node is being forgotten or a queue force-shrunk, or after the cluster's
-                // forced recovery.
+                // Do not lose a disk while a node is being forgotten or a queue force-shrunk, or
+                // after the cluster's forced recovery.
                 let may = !self.has_recovered
                     && !matches!(self.task, Task::Forget(_) | Task::Shrink(..))
                     && (!self.is_only_founder(id) || self.may_calm());
@@ -171,7 +185,11 @@ impl World {
     fn copy_or_restore(&mut self, id: NodeId) {
         let Some((id, data_dir_id, copy)) = self.copy.take() else {
             self.say(|| format!("the disk of node {id} is copied"));
-            self.copy = Some((id, self.nodes[&id].data_dir_id, self.nodes[&id].store.salvaged(false, &[]).0));
+            self.copy = Some((
+                id,
+                self.nodes[&id].data_dir_id,
+                self.nodes[&id].store.salvaged(false, &[]).0,
+            ));
             return;
         };
         let is_failing = |node: &super::node::Node| node.store.broken.load(Ordering::Relaxed);
@@ -199,18 +217,25 @@ impl World {
         }
     }
 
-    /// One replica panics, unless it has panicked so often that it would stay down. Schedules the next panic.
+    /// One replica panics, unless it has panicked so often that it would stay down. Schedules the
+    /// next panic.
     pub(crate) fn panic(&mut self) {
         if self.healed {
             return;
         }
-        let pause_ms = self.panics.from(PAUSE_MS, PAUSE_MS + 2 * 60_000 / self.options.panics);
+        let pause_ms = self
+            .panics
+            .from(PAUSE_MS, PAUSE_MS + 2 * 60_000 / self.options.panics);
         self.after(pause_ms * 1_000, Event::Panic);
         let id = *self.panics.pick(&self.members);
         let now_us = self.now_us;
-        let Some(node) = self.nodes.get_mut(&id) else { return };
+        let Some(node) = self.nodes.get_mut(&id) else {
+            return;
+        };
         let wall_ms = node.wall_ms(now_us);
-        let Some(process) = node.process.as_mut() else { return };
+        let Some(process) = node.process.as_mut() else {
+            return;
+        };
         let groups: Vec<_> = process.queues.keys().copied().collect();
         if groups.is_empty() {
             return;
@@ -222,7 +247,10 @@ impl World {
         if replica.replica().is_none() || replica.crashes().count() > 1 {
             return;
         }
-        let panic = Panic { reason: CRASH.to_owned(), location: String::new() };
+        let panic = Panic {
+            reason: CRASH.to_owned(),
+            location: String::new(),
+        };
         replica.crashed(&panic, wall_ms);
         self.summary.panics += 1;
         self.say(|| format!("node {id}'s replica of group {group} panics"));
@@ -247,15 +275,20 @@ impl World {
             self.say(|| format!("the disk of node {id} is lost"));
         }
         if self.is_only_founder(id) {
-            // The only founder has no other seeds, so its peers must reach it before it bootstraps a new cluster.
+            // The only founder has no other seeds, so its peers must reach it before it bootstraps
+            // a new cluster.
             self.calm();
         }
     }
 
-    /// Whether all nodes run. [`World::calm`] would let a frozen node's new events overtake its deferred ones.
+    /// Whether all nodes run. [`World::calm`] would let a frozen node's new events overtake its
+    /// deferred ones.
     fn may_calm(&self) -> bool {
         self.ready_nodes().len() >= self.members.len()
-            && self.nodes.values().all(|node| node.frozen_until_us < self.now_us)
+            && self
+                .nodes
+                .values()
+                .all(|node| node.frozen_until_us < self.now_us)
     }
 
     /// Suspends faults for a while and unblocks the peer links.
@@ -274,9 +307,15 @@ impl World {
     /// Moves a queue, as an operator on node `id` would.
     fn move_queue(&mut self, id: NodeId) {
         let members = self.members.clone();
-        // Keep enough replicas to survive the loss of a node or disk, if this run injects such faults.
-        let loses = self.options.loses_node || self.options.faults.lost_disks + self.options.faults.rots > 0;
-        let least = if loses { 3.min(members.len() as u64) } else { 1 };
+        // Keep enough replicas to survive the loss of a node or disk, if this run injects such
+        // faults.
+        let loses = self.options.loses_node
+            || self.options.faults.lost_disks + self.options.faults.rots > 0;
+        let least = if loses {
+            3.min(members.len() as u64)
+        } else {
+            1
+        };
         let count = self.faults.from(least, members.len() as u64) as usize;
         let mut wanted = members;
         while wanted.len() > count {
@@ -302,7 +341,8 @@ impl World {
         self.block_for(pairs, for_us);
     }
 
-    /// A firewall refuses connections between nodes that keep running. It resets their streams, or lets them time out.
+    /// A firewall refuses connections between nodes that keep running. It resets their streams, or
+    /// lets them time out.
     pub(crate) fn reject_for(&mut self, mut pairs: Vec<(NodeId, NodeId)>, for_us: u64) {
         if let [(from, to)] = pairs[..]
             && self.faults.below(2) == 0
@@ -312,7 +352,10 @@ impl World {
         self.say(|| format!("a firewall rejects {pairs:?} for {for_us} us"));
         let resets = self.faults.below(4) > 0;
         for (from, to) in pairs.iter().copied() {
-            let link = self.links.get_mut(&(from, to)).expect("all pairs have peer links");
+            let link = self
+                .links
+                .get_mut(&(from, to))
+                .expect("all pairs have peer links");
             link.refuses = true;
             link.blocked |= !resets;
             if resets {
@@ -332,23 +375,37 @@ impl World {
         self.after(for_us, Event::Unblock(pairs));
     }
 
-    /// Crashes a node. With `killed` only the process dies and its writes survive; otherwise the power fails and
-    /// unsynced writes may be lost.
+    /// Crashes a node. With `killed` only the process dies and its writes survive; otherwise the
+    /// power fails and unsynced writes may be lost.
     pub(crate) fn crash(&mut self, id: NodeId, killed: bool) {
         let written = self.faults.below(2) == 0;
-        let Some(node) = self.nodes.get_mut(&id) else { return };
-        let Some(process) = node.process.take() else { return };
+        let Some(node) = self.nodes.get_mut(&id) else {
+            return;
+        };
+        let Some(process) = node.process.take() else {
+            return;
+        };
         process.disk.abandon(written);
         self.checker.crashed(id, process.incarnation);
         let unsynced = node.store.memory().unsynced() as u64;
-        let kept = if killed { unsynced } else { self.faults.from(0, unsynced) };
-        let Some(node) = self.nodes.get_mut(&id) else { return };
+        let kept = if killed {
+            unsynced
+        } else {
+            self.faults.from(0, unsynced)
+        };
+        let Some(node) = self.nodes.get_mut(&id) else {
+            return;
+        };
         node.store.reopen(kept as usize);
         node.host_up = killed;
         node.frozen_until_us = 0;
         node.starting = true;
         self.summary.crashes += 1;
-        self.say(|| format!("node {id} is gone (killed: {killed}, {kept} of {unsynced} unsynced writes kept)"));
+        self.say(|| {
+            format!(
+                "node {id} is gone (killed: {killed}, {kept} of {unsynced} unsynced writes kept)"
+            )
+        });
         drop(process);
         for peer in self.nodes.keys().copied().collect::<Vec<_>>() {
             if peer == id {
@@ -356,29 +413,48 @@ impl World {
             }
             for (from, to) in [(id, peer), (peer, id)] {
                 let len = self.links[&(from, to)].flying.len() as u64;
-                let kept = if from == id { self.faults.from(0, len) as usize } else { 0 };
+                let kept = if from == id {
+                    self.faults.from(0, len) as usize
+                } else {
+                    0
+                };
                 let Some(link) = self.links.get_mut(&(from, to)) else {
                     continue;
                 };
                 link.flying.truncate(kept);
                 link.broken = true;
-                let stream = if from == id { link.receiver } else { link.sender };
+                let stream = if from == id {
+                    link.receiver
+                } else {
+                    link.sender
+                };
                 if from == id {
                     link.sender = 0;
                     link.waiting.clear();
                 } else {
                     link.receiver = 0;
                 }
-                let Some(process) = self.nodes[&peer].process.as_ref().map(|process| process.number) else {
+                let Some(process) = self.nodes[&peer]
+                    .process
+                    .as_ref()
+                    .map(|process| process.number)
+                else {
                     continue;
                 };
-                // The OS closes a killed process's sockets immediately; a dead machine is only detected by timeout.
+                // The OS closes a killed process's sockets immediately; a dead machine is only
+                // detected by timeout.
                 let delay = if killed && !self.links[&(id, peer)].blocked {
                     self.faults.from(200, 10_000)
                 } else {
                     self.faults.from(1_000_000, 3_000_000)
                 };
-                let ended = Ended { node: peer, process, from, to, stream };
+                let ended = Ended {
+                    node: peer,
+                    process,
+                    from,
+                    to,
+                    stream,
+                };
                 self.after(delay, Event::Ended(ended));
             }
         }
@@ -391,10 +467,19 @@ impl World {
                 self.after(delay, Event::ToClient(at, connection, None));
             }
         }
-        for key in self.devices.as_mut().map(|devices| devices.orphan(id, self.now_us)).unwrap_or_default() {
+        for key in self
+            .devices
+            .as_mut()
+            .map(|devices| devices.orphan(id, self.now_us))
+            .unwrap_or_default()
+        {
             self.after(delay, Event::ToClient(crate::devices::SEAT, key, None));
         }
-        let down_ms = if self.healed { 50 } else { *self.faults.pick(&[5, 50, 300, 2_000, 6_000]) };
+        let down_ms = if self.healed {
+            50
+        } else {
+            *self.faults.pick(&[5, 50, 300, 2_000, 6_000])
+        };
         self.after(1_000 * down_ms, Event::Start(id));
     }
 
@@ -417,7 +502,13 @@ impl World {
             return;
         }
         match bytes {
-            Some(bytes) => seat.client.hear(&bytes, now_ms, &self.options, &mut self.work, &mut self.checker),
+            Some(bytes) => seat.client.hear(
+                &bytes,
+                now_ms,
+                &self.options,
+                &mut self.work,
+                &mut self.checker,
+            ),
             None => {
                 seat.client.disconnected(now_ms);
                 self.checker.disconnected(seat.client.id);
@@ -434,7 +525,10 @@ impl World {
         if seat.client.is_routing()
             && let Some((id, number, _)) = seat.server
         {
-            let process = nodes[&id].process.as_ref().filter(|process| process.number == number);
+            let process = nodes[&id]
+                .process
+                .as_ref()
+                .filter(|process| process.number == number);
             seat.client.catalog = process.map(NodeProcess::catalog);
         }
     }
@@ -457,8 +551,16 @@ impl World {
     /// Runs a client's next action and schedules the following one.
     pub(crate) fn act(&mut self, at: usize) {
         let client = &self.seats[at].client;
-        let is_worker = matches!(client.purpose, Purpose::Consume(_) | Purpose::Get(_)) && !client.is_at_rest();
-        let pause = self.work.from(1_000, if self.options.workers && is_worker { 8_000 } else { 40_000 });
+        let is_worker =
+            matches!(client.purpose, Purpose::Consume(_) | Purpose::Get(_)) && !client.is_at_rest();
+        let pause = self.work.from(
+            1_000,
+            if self.options.workers && is_worker {
+                8_000
+            } else {
+                40_000
+            },
+        );
         self.after(pause, Event::Act(at));
         let now_ms = self.now_ms();
         if self.seats[at].client.is_offline() {
@@ -469,7 +571,8 @@ impl World {
         }
         self.refresh_catalog(at);
         let seat = &mut self.seats[at];
-        seat.client.act(now_ms, &self.options, &mut self.work, &mut self.checker);
+        seat.client
+            .act(now_ms, &self.options, &mut self.work, &mut self.checker);
         self.say_out(at);
     }
 
@@ -479,16 +582,22 @@ impl World {
         }
         let id = {
             let members = self.members.clone();
-            self.seats[at].only_node.unwrap_or_else(|| *self.work.pick(&members))
+            self.seats[at]
+                .only_node
+                .unwrap_or_else(|| *self.work.pick(&members))
         };
         let now_us = self.now_us;
         let now_ms = self.now_ms();
         let key = self.next_session + 1;
-        let Some(node) = self.nodes.get_mut(&id) else { return };
+        let Some(node) = self.nodes.get_mut(&id) else {
+            return;
+        };
         if node.frozen_until_us > now_us {
             return;
         }
-        let Some(process) = node.process.as_mut() else { return };
+        let Some(process) = node.process.as_mut() else {
+            return;
+        };
         if !process.accepts_clients() {
             return;
         }
@@ -497,7 +606,13 @@ impl World {
         seat.connection += 1;
         seat.server = Some((id, process.number, key));
         let is_producer = seat.client.purpose == Purpose::Produce;
-        process.accept(key, (at, seat.connection), seat.client.speaks, is_producer, now_us);
+        process.accept(
+            key,
+            (at, seat.connection),
+            seat.client.speaks,
+            is_producer,
+            now_us,
+        );
         seat.client.connected(now_ms);
         self.say_out(at);
     }
@@ -523,8 +638,13 @@ impl World {
         use raft::eraftpb::{Message, MessageType};
         use warren_cluster::transport::{Envelope, Port};
 
-        let Some(mutation) = self.mutation else { return envelope };
-        let number = self.nodes[&from].process.as_ref().map_or(0, |process| process.number);
+        let Some(mutation) = self.mutation else {
+            return envelope;
+        };
+        let number = self.nodes[&from]
+            .process
+            .as_ref()
+            .map_or(0, |process| process.number);
         match (mutation, envelope.port) {
             (Mutation::ConfirmsEarly, Port::QUEUE) => {
                 if let Some((batch, events)) = Mutation::early(envelope.to, &envelope.payload)
@@ -533,26 +653,42 @@ impl World {
                     let mut payload = BytesMut::new();
                     payload.put_u64_le(batch.session.incarnation);
                     events.encode(&mut payload);
-                    let early = Envelope { port: Port::SESSION, to: batch.session.id, payload: payload.freeze() };
+                    let early = Envelope {
+                        port: Port::SESSION,
+                        to: batch.session.id,
+                        payload: payload.freeze(),
+                    };
                     self.after(10, Event::Stray(from, number, from, early));
                 }
             }
             (Mutation::HidesResend, Port::QUEUE) => {
                 let mut payload = envelope.payload;
                 warren_proto::record::Speculation::set_resent(&mut payload, false);
-                return Envelope { payload, ..envelope };
+                return Envelope {
+                    payload,
+                    ..envelope
+                };
             }
             (Mutation::RenamesSessions, Port::QUEUE) => {
                 if let Some((batch, _)) = Mutation::early(envelope.to, &envelope.payload)
                     && batch.first_seq == 1
                 {
-                    let doubled = Envelope { payload: Mutation::renamed(&envelope.payload), ..envelope.clone() };
+                    let doubled = Envelope {
+                        payload: Mutation::renamed(&envelope.payload),
+                        ..envelope.clone()
+                    };
                     self.after(10, Event::Stray(from, number, from, doubled));
                     // Send the duplicate to every member, since any of them may be the leader.
                     for peer in self.members.clone() {
-                        if let Some(process) = self.nodes[&peer].process.as_ref().map(|process| process.number) {
-                            let doubled =
-                                Envelope { payload: Mutation::renamed(&envelope.payload), ..envelope.clone() };
+                        if let Some(process) = self.nodes[&peer]
+                            .process
+                            .as_ref()
+                            .map(|process| process.number)
+                        {
+                            let doubled = Envelope {
+                                payload: Mutation::renamed(&envelope.payload),
+                                ..envelope.clone()
+                            };
                             self.after(10, Event::Stray(peer, process, from, doubled));
                         }
                     }
@@ -567,15 +703,21 @@ impl World {
                 Port::RAFT,
             ) => {
                 if let Some(payload) = mutation.spoil_answer(&envelope.payload) {
-                    return Envelope { payload, ..envelope };
+                    return Envelope {
+                        payload,
+                        ..envelope
+                    };
                 }
             }
             (
-                Mutation::GrantsVotes | Mutation::AcksEarly | Mutation::DoesNotFence | Mutation::ConfirmsItself,
+                Mutation::GrantsVotes
+                | Mutation::AcksEarly
+                | Mutation::DoesNotFence
+                | Mutation::ConfirmsItself,
                 Port::RAFT,
             ) => {
-                // The envelope holds a length, the sender's recovery epoch and the Raft message; the payloads of its
-                // entries follow.
+                // The envelope holds a length, the sender's recovery epoch and the Raft message;
+                // the payloads of its entries follow.
                 let (len, rest) = envelope.payload.split_at(4);
                 let len = len.try_into().map_or(0, u32::from_le_bytes) as usize;
                 let Some((head, payloads)) = rest.split_at_checked(len).filter(|_| len > 0) else {
@@ -585,27 +727,51 @@ impl World {
                 let mut epoch = epoch.try_into().map_or(0, u64::from_le_bytes);
                 let encode = |message: &Message, epoch: u64| {
                     let len = 8 + message.encoded_len() as u32;
-                    let payload = [&len.to_le_bytes()[..], &epoch.to_le_bytes(), &message.encode_to_vec(), payloads]
-                        .concat()
-                        .into();
-                    Envelope { payload, ..envelope.clone() }
+                    let payload = [
+                        &len.to_le_bytes()[..],
+                        &epoch.to_le_bytes(),
+                        &message.encode_to_vec(),
+                        payloads,
+                    ]
+                    .concat()
+                    .into();
+                    Envelope {
+                        payload,
+                        ..envelope.clone()
+                    }
                 };
                 if let Ok(mut message) = Message::decode(head) {
                     match (mutation, message.get_msg_type()) {
-                        (Mutation::GrantsVotes, MessageType::MsgRequestVoteResponse) => message.reject = false,
-                        (Mutation::AcksEarly, MessageType::MsgAppendResponse) if !message.reject => message.index += 1,
+                        (Mutation::GrantsVotes, MessageType::MsgRequestVoteResponse) => {
+                            message.reject = false
+                        }
+                        (Mutation::AcksEarly, MessageType::MsgAppendResponse)
+                            if !message.reject =>
+                        {
+                            message.index += 1
+                        }
                         (Mutation::ConfirmsItself, MessageType::MsgReadIndex) => {
-                            for voter in self.members.clone().into_iter().filter(|voter| *voter != from) {
+                            for voter in self
+                                .members
+                                .clone()
+                                .into_iter()
+                                .filter(|voter| *voter != from)
+                            {
                                 let forged = Message {
                                     msg_type: MessageType::MsgReadIndexResp as i32,
                                     from: voter,
                                     to: from,
                                     ..message.clone()
                                 };
-                                self.after(10, Event::Stray(from, number, voter, encode(&forged, epoch)));
+                                self.after(
+                                    10,
+                                    Event::Stray(from, number, voter, encode(&forged, epoch)),
+                                );
                             }
                         }
-                        (Mutation::DoesNotFence, _) => epoch = self.recovery_epoch_at(to, envelope.to).unwrap_or(epoch),
+                        (Mutation::DoesNotFence, _) => {
+                            epoch = self.recovery_epoch_at(to, envelope.to).unwrap_or(epoch)
+                        }
                         _ => return envelope,
                     }
                     return encode(&message, epoch);

@@ -6,8 +6,9 @@
 //!        └──▶ delayed exchange ──────────────────┴───────▶ the audit queue
 //! ```
 //!
-//! The audit queue has no limits and gets a copy of all that the broker forwards. So clients see the whole path of each
-//! message. `client/features.rs` has the clients, `world/features.rs` the operator, and `ledger.rs` the rules.
+//! The audit queue has no limits and gets a copy of all that the broker forwards. So clients see
+//! the whole path of each message. `client/features.rs` has the clients, `world/features.rs` the
+//! operator, and `ledger.rs` the rules.
 
 use serde_json::{Value as Json, json};
 use warren_codec::amqp091::{Method, Table, Value};
@@ -33,7 +34,8 @@ pub(crate) struct QueuePlan {
     pub(crate) deduplicates: bool,
     /// Whether it remembers the keys of [twins](crate::ledger::twin) for longer than the run lasts.
     pub(crate) remembers: bool,
-    /// A single element is declared as arguments. Several are policies, between which the operator switches.
+    /// A single element is declared as arguments. Several are policies, between which the operator
+    /// switches.
     pub(crate) settings: Vec<Settings>,
     /// Its consumers before the drain phase.
     pub(crate) consumers: u64,
@@ -106,9 +108,16 @@ impl QueuePlan {
     }
 
     fn draw(random: &mut Random, queues: u64) -> Self {
-        let kind = *random.pick(&[Kind::Classic, Kind::Classic, Kind::Quorum, Kind::Quorum, Kind::Transient]);
-        let mut settings =
-            Vec::from_iter((0..*random.pick(&[1, 1, 1, 2, 3])).map(|_| Settings::draw(random, kind, queues)));
+        let kind = *random.pick(&[
+            Kind::Classic,
+            Kind::Classic,
+            Kind::Quorum,
+            Kind::Quorum,
+            Kind::Transient,
+        ]);
+        let mut settings = Vec::from_iter(
+            (0..*random.pick(&[1, 1, 1, 2, 3])).map(|_| Settings::draw(random, kind, queues)),
+        );
         if random.below(5) == 0 {
             settings.push(Settings::default());
         }
@@ -122,7 +131,11 @@ impl QueuePlan {
             settings,
             consumers: random.below(3),
             is_purged: random.below(5) == 0,
-            deletion: sometimes(random, 3, &[Deletion::Always, Deletion::IfEmpty, Deletion::IfUnused]),
+            deletion: sometimes(
+                random,
+                3,
+                &[Deletion::Always, Deletion::IfEmpty, Deletion::IfUnused],
+            ),
         }
     }
 
@@ -130,17 +143,25 @@ impl QueuePlan {
     pub(crate) fn draw_newer(&mut self, random: &mut Random) {
         self.remembers = random.below(5) == 0;
         let strict = [Some((KEYS[0], 1))];
-        let mixed = [None, strict[0], Some((KEYS[0], 0)), Some((KEYS[0], 2)), Some((KEYS[1], 1))];
+        let mixed = [
+            None,
+            strict[0],
+            Some((KEYS[0], 0)),
+            Some((KEYS[0], 2)),
+            Some((KEYS[1], 1)),
+        ];
         let choices = *random.pick(&[&[None][..], &[None], &strict, &strict, &mixed[1..4], &mixed]);
-        self.settings.iter_mut().for_each(|settings| settings.grouping = *random.pick(choices));
+        self.settings
+            .iter_mut()
+            .for_each(|settings| settings.grouping = *random.pick(choices));
     }
 
     pub(crate) fn needs_switch(&self) -> bool {
         self.remembers || self.ever(|settings| settings.grouping.is_some())
     }
 
-    /// The key under which the queue keeps this message in order, and whether priorities may reorder it. `None` if that
-    /// changes during the run.
+    /// The key under which the queue keeps this message in order, and whether priorities may
+    /// reorder it. `None` if that changes during the run.
     pub(crate) fn order_of(&self, id: MessageId) -> Option<(u64, bool)> {
         let is_by = |header| !self.ever(|settings| settings.grouping.map(|(by, _)| by) != header);
         is_by(None)
@@ -186,12 +207,24 @@ impl QueuePlan {
         }
         if let [settings] = &self.settings[..] {
             for (key, value) in settings.definition() {
-                let value = value.as_i64().map(Value::I64).or_else(|| value.as_str().map(text));
-                arguments.insert(short(&format!("x-{key}")), value.expect("a number or a string"));
+                let value = value
+                    .as_i64()
+                    .map(Value::I64)
+                    .or_else(|| value.as_str().map(text));
+                arguments.insert(
+                    short(&format!("x-{key}")),
+                    value.expect("a number or a string"),
+                );
             }
         }
         let name = queue_name(at);
-        declare_bound(&name, &name, self.kind != Kind::Transient, self.auto_delete, arguments)
+        declare_bound(
+            &name,
+            &name,
+            self.kind != Kind::Transient,
+            self.auto_delete,
+            arguments,
+        )
     }
 }
 
@@ -203,13 +236,28 @@ impl Settings {
             2 => DeadLetters::Unroutable,
             _ => DeadLetters::To(random.from(0, queues) as usize),
         };
-        let at_least_once = is_quorum && matches!(dead_letters, DeadLetters::To(_)) && random.below(2) == 0;
-        let overflows = ["drop-head", "drop-head", "reject-publish", "reject-publish-dlx"];
+        let at_least_once =
+            is_quorum && matches!(dead_letters, DeadLetters::To(_)) && random.below(2) == 0;
+        let overflows = [
+            "drop-head",
+            "drop-head",
+            "reject-publish",
+            "reject-publish-dlx",
+        ];
         let overflow = *random.pick(&overflows[..overflows.len() - usize::from(is_quorum)]);
-        let limits = [("max-length", 0), ("max-length", 3), ("max-length", 20), ("max-length-bytes", 2_000)];
+        let limits = [
+            ("max-length", 0),
+            ("max-length", 3),
+            ("max-length", 20),
+            ("max-length-bytes", 2_000),
+        ];
         Self {
             limit: sometimes(random, 2, &limits),
-            overflow: Some(if at_least_once { "reject-publish" } else { overflow }),
+            overflow: Some(if at_least_once {
+                "reject-publish"
+            } else {
+                overflow
+            }),
             ttl_ms: sometimes(random, 2, &[0, 30, 300, 2_000]),
             expires_ms: sometimes(random, 6, &[400, 2_100]),
             delivery_limit: sometimes(random, 2, &[0, 1, 3]).filter(|_| is_quorum),
@@ -246,9 +294,18 @@ impl Settings {
             ("delayed-retry-max", json!(self.retry.map(|_| 500))),
             ("dead-letter-exchange", json!(exchange)),
             ("dead-letter-routing-key", json!(key)),
-            ("dead-letter-strategy", json!(self.at_least_once.then_some("at-least-once"))),
-            ("message-group-by", json!(self.grouping.map(|(by, _)| format!("header:{by}")))),
-            ("message-group-concurrency", json!(self.grouping.map(|(_, concurrency)| concurrency))),
+            (
+                "dead-letter-strategy",
+                json!(self.at_least_once.then_some("at-least-once")),
+            ),
+            (
+                "message-group-by",
+                json!(self.grouping.map(|(by, _)| format!("header:{by}"))),
+            ),
+            (
+                "message-group-concurrency",
+                json!(self.grouping.map(|(_, concurrency)| concurrency)),
+            ),
         ];
         definition.extend(self.limit.map(|(key, limit)| (key, json!(limit))));
         definition.retain(|(_, value)| !value.is_null());
@@ -266,12 +323,24 @@ pub(crate) fn declare_audit() -> Vec<Method> {
         auto_delete: false,
         internal: false,
         no_wait: false,
-        arguments: [(short("x-delayed-type"), text("topic"))].into_iter().collect(),
+        arguments: [(short("x-delayed-type"), text("topic"))]
+            .into_iter()
+            .collect(),
     };
-    [vec![exchange], declare_bound(AUDIT, "#", true, false, Table::new())].concat()
+    [
+        vec![exchange],
+        declare_bound(AUDIT, "#", true, false, Table::new()),
+    ]
+    .concat()
 }
 
-fn declare_bound(name: &str, key: &str, durable: bool, auto_delete: bool, arguments: Table) -> Vec<Method> {
+fn declare_bound(
+    name: &str,
+    key: &str,
+    durable: bool,
+    auto_delete: bool,
+    arguments: Table,
+) -> Vec<Method> {
     let (queue, no_wait) = (short(name), false);
     let bind = |exchange| Method::QueueBind {
         queue: short(name),
@@ -280,7 +349,14 @@ fn declare_bound(name: &str, key: &str, durable: bool, auto_delete: bool, argume
         no_wait,
         arguments: Table::new(),
     };
-    let declare =
-        Method::QueueDeclare { queue, passive: false, durable, exclusive: false, auto_delete, no_wait, arguments };
+    let declare = Method::QueueDeclare {
+        queue,
+        passive: false,
+        durable,
+        exclusive: false,
+        auto_delete,
+        no_wait,
+        arguments,
+    };
     vec![declare, bind(DEAD_LETTERS), bind(DELAYED)]
 }

@@ -1,10 +1,13 @@
-//! Follows each message of the feature workload from queue to queue, and demands a reason when it is gone.
+//! Follows each message of the feature workload from queue to queue, and demands a reason when it
+//! is gone.
 //!
-//! - Each death that the audit queue shows happens once, in the queue that the message was in, and for a reason that
-//!   the queue's settings and the clients' actions allow.
+//! - Each death that the audit queue shows happens once, in the queue that the message was in, and
+//!   for a reason that the queue's settings and the clients' actions allow.
 //! - The audit queue gets every delayed message, and as many dead letters as the queues have made.
-//! - A message leaves its last queue by an [`Exit`] that the settings and the clients' actions allow for this message.
-//! - No more messages need an exit than the queue has counted for it. So a purge excuses only as many as it removed.
+//! - A message leaves its last queue by an [`Exit`] that the settings and the clients' actions
+//!   allow for this message.
+//! - No more messages need an exit than the queue has counted for it. So a purge excuses only as
+//!   many as it removed.
 //! - Of two [twins](twin), a queue that remembers keys delivers one at most, and drops one at most.
 //!
 //! The queues' counters only ever narrow what the clients' view allows.
@@ -41,7 +44,8 @@ enum Exit {
     Cycle,
 }
 
-/// The number of messages with only one possible exit, for each [`Exit`], and then the deaths for each of [`REASONS`].
+/// The number of messages with only one possible exit, for each [`Exit`], and then the deaths for
+/// each of [`REASONS`].
 pub(crate) type Coverage = [u64; EXITS + REASONS.len()];
 const EXITS: usize = Exit::Cycle as usize + 1;
 
@@ -126,14 +130,23 @@ pub(crate) struct Ledger {
     groups: BTreeMap<GroupId, Group>,
 }
 
-/// The message that has the same key for de-duplication, if it is published. Its publisher sends it right before or after.
+/// The message that has the same key for de-duplication, if it is published. Its publisher sends it
+/// right before or after.
 pub(crate) fn twin(id: MessageId) -> MessageId {
-    MessageId { number: id.number ^ 1, ..id }
+    MessageId {
+        number: id.number ^ 1,
+        ..id
+    }
 }
 
 impl Ledger {
     pub(crate) fn new(plans: Vec<QueuePlan>, clock_error_ms: u64) -> Self {
-        Self { histories: plans.iter().map(|_| History::default()).collect(), plans, clock_error_ms, ..Self::default() }
+        Self {
+            histories: plans.iter().map(|_| History::default()).collect(),
+            plans,
+            clock_error_ms,
+            ..Self::default()
+        }
     }
 
     pub(crate) fn message(&mut self, id: MessageId) -> &mut Message {
@@ -141,11 +154,14 @@ impl Ledger {
     }
 
     pub(crate) fn stay(&mut self, id: MessageId, deaths: usize) -> &mut Stay {
-        self.message(id).stays.get_mut(&deaths).expect("it was delivered")
+        self.message(id)
+            .stays
+            .get_mut(&deaths)
+            .expect("it was delivered")
     }
 
-    /// Checks a delivery from `queue`, or the audit queue's copy of a message for it. `death` is the latest one.
-    /// Returns whether it may be a second copy.
+    /// Checks a delivery from `queue`, or the audit queue's copy of a message for it. `death` is
+    /// the latest one. Returns whether it may be a second copy.
     pub(crate) fn seen(
         &mut self,
         id: MessageId,
@@ -154,11 +170,18 @@ impl Ledger {
         is_audit: bool,
     ) -> Result<bool, String> {
         let (seen_ms, clock_error_ms) = (self.now_ms, self.clock_error_ms);
-        let death = death.and_then(|(from, reason)| Some((from, REASONS.into_iter().find(|known| *known == reason)?)));
+        let death = death.and_then(|(from, reason)| {
+            Some((from, REASONS.into_iter().find(|known| *known == reason)?))
+        });
         let may_be_copy = self.may_have_copies(id, deaths + usize::from(!is_audit), seen_ms);
-        let is_first = deaths == 0 && !is_audit && self.plans[queue].remembers && !self.plans[queue].may_end();
+        let is_first =
+            deaths == 0 && !is_audit && self.plans[queue].remembers && !self.plans[queue].may_end();
         if is_first
-            && self.messages.get(&twin(id)).and_then(|twin| twin.stays.get(&0)).is_some_and(|stay| stay.is_delivered)
+            && self
+                .messages
+                .get(&twin(id))
+                .and_then(|twin| twin.stays.get(&0))
+                .is_some_and(|stay| stay.is_delivered)
         {
             return Err(format!("{id:?} is delivered, although its twin was"));
         }
@@ -166,16 +189,25 @@ impl Ledger {
         if seen_ms + clock_error_ms < message.published_ms + message.delay_ms.unwrap_or(0) {
             return Err(format!("{id:?} has arrived before the end of its delay"));
         }
-        let stay = message.stays.entry(deaths).or_insert_with(|| Stay { queue, death, seen_ms, ..Stay::default() });
+        let stay = message.stays.entry(deaths).or_insert_with(|| Stay {
+            queue,
+            death,
+            seen_ms,
+            ..Stay::default()
+        });
         let forks = (stay.queue, stay.death) != (queue, death);
-        if let Some((from, _)) = death.filter(|_| may_be_copy && is_audit && (forks || stay.is_audited)) {
+        if let Some((from, _)) =
+            death.filter(|_| may_be_copy && is_audit && (forks || stay.is_audited))
+        {
             self.histories[from].repeated_deaths += 1;
         }
         if forks && may_be_copy {
             message.has_forked = true;
             return Ok(true);
         } else if forks {
-            return Err(format!("{id:?} has taken two paths: to queue {queue} after {death:?}, and {stay:?}"));
+            return Err(format!(
+                "{id:?} has taken two paths: to queue {queue} after {death:?}, and {stay:?}"
+            ));
         }
         stay.last_seen_ms = seen_ms;
         stay.is_audited |= is_audit;
@@ -183,21 +215,35 @@ impl Ledger {
         Ok(may_be_copy)
     }
 
-    /// Whether one of a message's first `stays` may have begun twice by `at_ms`. A redeclared queue is a new target, so
-    /// it can get a dead letter that its predecessor has had. A node routes to the predecessor until its lease has ended.
+    /// Whether one of a message's first `stays` may have begun twice by `at_ms`. A redeclared queue
+    /// is a new target, so it can get a dead letter that its predecessor has had. A node routes to
+    /// the predecessor until its lease has ended.
     fn may_have_copies(&self, id: MessageId, stays: usize, at_ms: u64) -> bool {
         let message = &self.messages[&id];
         let since_ms = message.published_ms.saturating_sub(Lease::LENGTH_MS_MAX);
-        let is_new = |history: &History| history.declared_ms.iter().any(|ms| (since_ms..=at_ms).contains(ms));
-        (usize::from(message.delay_ms.is_none())..stays).any(|deaths| match message.stays.get(&deaths) {
-            Some(stay) => self.histories.get(stay.queue).is_some_and(is_new),
-            None => self.histories.iter().any(is_new),
+        let is_new = |history: &History| {
+            history
+                .declared_ms
+                .iter()
+                .any(|ms| (since_ms..=at_ms).contains(ms))
+        };
+        (usize::from(message.delay_ms.is_none())..stays).any(|deaths| {
+            match message.stays.get(&deaths) {
+                Some(stay) => self.histories.get(stay.queue).is_some_and(is_new),
+                None => self.histories.iter().any(is_new),
+            }
         })
     }
 
     /// Records a replica's state after a step.
     pub(crate) fn note_queue(&mut self, group: GroupId, applied: u64, stats: Stats) {
-        let Some(known) = self.groups.get_mut(&group).filter(|known| known.applied <= applied) else { return };
+        let Some(known) = self
+            .groups
+            .get_mut(&group)
+            .filter(|known| known.applied <= applied)
+        else {
+            return;
+        };
         if stats.ended && !known.stats.ended {
             self.histories[known.queue].ended_ms = self.now_ms;
         }
@@ -209,20 +255,32 @@ impl Ledger {
         if self.plans.is_empty() {
             return;
         }
-        catalog.all_queues().for_each(|queue| self.note_declared(queue));
+        catalog
+            .all_queues()
+            .for_each(|queue| self.note_declared(queue));
         for (id, node) in catalog.nodes().filter(|(_, node)| !node.live) {
             self.note_lost(id, node.process.incarnation);
         }
         let mut bindings = vec![0; self.plans.len()];
         for binding in catalog.bindings("/") {
             if let Destination::Queue(name) = &binding.destination
-                && let Some(known) = catalog.queue("/", name).and_then(|queue| self.groups.get(&queue.group))
+                && let Some(known) = catalog
+                    .queue("/", name)
+                    .and_then(|queue| self.groups.get(&queue.group))
             {
                 bindings[known.queue] += u8::from(!known.stats.ended && !known.is_lost);
             }
         }
-        for (history, _) in self.histories.iter_mut().zip(bindings).filter(|(_, bindings)| *bindings < 2) {
-            history.unbound_ms = u64::max(history.unbound_ms, self.now_ms + super::world::TICK_US / 1_000);
+        for (history, _) in self
+            .histories
+            .iter_mut()
+            .zip(bindings)
+            .filter(|(_, bindings)| *bindings < 2)
+        {
+            history.unbound_ms = u64::max(
+                history.unbound_ms,
+                self.now_ms + super::world::TICK_US / 1_000,
+            );
         }
     }
 
@@ -231,8 +289,16 @@ impl Ledger {
             && !self.groups.contains_key(&declared.group)
         {
             let home = declared.home().map(|home| (home.node, home.incarnation));
-            self.groups
-                .insert(declared.group, Group { queue, applied: 0, stats: Stats::default(), home, is_lost: false });
+            self.groups.insert(
+                declared.group,
+                Group {
+                    queue,
+                    applied: 0,
+                    stats: Stats::default(),
+                    home,
+                    is_lost: false,
+                },
+            );
             self.histories[queue].declared_ms.push(self.now_ms);
         }
     }
@@ -245,16 +311,30 @@ impl Ledger {
     }
 
     fn sum(&self, queue: usize, count: impl Fn(&Group) -> u64) -> u64 {
-        self.groups.values().filter(|group| group.queue == queue).map(count).sum()
+        self.groups
+            .values()
+            .filter(|group| group.queue == queue)
+            .map(count)
+            .sum()
     }
 
     fn count(&self, queue: usize, counters: &[Counter]) -> u64 {
-        self.sum(queue, |group| counters.iter().map(|counter| group.stats.totals.gone[*counter]).sum())
+        self.sum(queue, |group| {
+            counters
+                .iter()
+                .map(|counter| group.stats.totals.gone[*counter])
+                .sum()
+        })
     }
 
     fn audited(&self, queue: usize) -> u64 {
-        let stays = self.messages.values().flat_map(|message| message.stays.values());
-        stays.filter(|stay| stay.is_audited && stay.death.is_some_and(|(from, _)| from == queue)).count() as u64
+        let stays = self
+            .messages
+            .values()
+            .flat_map(|message| message.stays.values());
+        stays
+            .filter(|stay| stay.is_audited && stay.death.is_some_and(|(from, _)| from == queue))
+            .count() as u64
     }
 
     /// Checks that the audit queue has delivered all that it should have got.
@@ -262,20 +342,32 @@ impl Ledger {
         for (queue, plan) in self.plans.iter().enumerate() {
             let sent = self.count(queue, &[Counter::DeadLettered, Counter::Refused]);
             let made = sent + self.sum(queue, |group| group.stats.dead_letters);
-            let lost = self.sum(queue, |group| u64::from(group.is_lost) * group.stats.dead_letters);
+            let lost = self.sum(queue, |group| {
+                u64::from(group.is_lost) * group.stats.dead_letters
+            });
             let is_routed = !plan.ever(|settings| settings.dead_letters == DeadLetters::Unroutable);
             let audited = self.audited(queue);
             // The audit queue is a route for every dead letter, and closes no cycle.
             let unrouted = u64::from(is_routed) * self.count(queue, &[Counter::NoRoute]);
             if unrouted + self.count(queue, &[Counter::Cycle, Counter::Lost]) > 0 {
-                return Err(format!("queue {queue} has dropped dead letters that had a route"));
-            } else if audited > made || audited + self.histories[queue].repeated_deaths + lost < made {
-                return Err(format!("queue {queue} has made {made} dead letters, and {audited} have arrived"));
+                return Err(format!(
+                    "queue {queue} has dropped dead letters that had a route"
+                ));
+            } else if audited > made
+                || audited + self.histories[queue].repeated_deaths + lost < made
+            {
+                return Err(format!(
+                    "queue {queue} has made {made} dead letters, and {audited} have arrived"
+                ));
             }
         }
-        let mut delayed =
-            self.messages.iter().filter(|(_, message)| message.is_confirmed && message.delay_ms.is_some());
-        match delayed.find(|(_, message)| !message.stays.get(&0).is_some_and(|stay| stay.is_audited)) {
+        let mut delayed = self
+            .messages
+            .iter()
+            .filter(|(_, message)| message.is_confirmed && message.delay_ms.is_some());
+        match delayed
+            .find(|(_, message)| !message.stays.get(&0).is_some_and(|stay| stay.is_audited))
+        {
             Some((id, _)) => Err(format!("{id:?} has not left the delayed exchange")),
             None => Ok(()),
         }
@@ -286,25 +378,43 @@ impl Ledger {
         self.check_audit()?;
         for (id, message) in &mut self.messages {
             if message.is_void && !message.stays.is_empty() {
-                return Err(format!("{id:?} was returned or rolled back, and yet delivered"));
+                return Err(format!(
+                    "{id:?} was returned or rolled back, and yet delivered"
+                ));
             } else if !message.is_void && (message.is_confirmed || !message.stays.is_empty()) {
-                message.stays.entry(0).or_insert_with(|| Stay { queue: id.queue, ..Stay::default() });
+                message.stays.entry(0).or_insert_with(|| Stay {
+                    queue: id.queue,
+                    ..Stay::default()
+                });
             }
         }
         let (mut coverage, mut duplicates) = (Coverage::default(), BTreeSet::new());
         let mut gone: BTreeMap<usize, BTreeMap<BTreeSet<Exit>, Vec<MessageId>>> = BTreeMap::new();
-        for (id, message) in self.messages.iter().filter(|(_, message)| !message.has_forked) {
+        for (id, message) in self
+            .messages
+            .iter()
+            .filter(|(_, message)| !message.has_forked)
+        {
             for (&deaths, stay) in &message.stays {
-                let Some((from, reason)) = stay.death else { continue };
-                // A transient queue that is lost may have sent a dead letter to only one of its targets.
-                let Some(before) = message.stays.get(&(deaths - 1)) else { continue };
+                let Some((from, reason)) = stay.death else {
+                    continue;
+                };
+                // A transient queue that is lost may have sent a dead letter to only one of its
+                // targets.
+                let Some(before) = message.stays.get(&(deaths - 1)) else {
+                    continue;
+                };
                 let allows = |settings: &Settings| {
                     settings.dead_letters == DeadLetters::To(stay.queue)
                         && self.may_die(message, before, settings, reason, stay.seen_ms)
                 };
                 let is_justified = before.queue == from && self.plans[from].ever(allows);
-                if !is_justified && !self.may_have_copies(*id, deaths, stay.seen_ms.max(before.last_seen_ms)) {
-                    return Err(format!("nothing justifies death {deaths} of {id:?}: {message:?}"));
+                if !is_justified
+                    && !self.may_have_copies(*id, deaths, stay.seen_ms.max(before.last_seen_ms))
+                {
+                    return Err(format!(
+                        "nothing justifies death {deaths} of {id:?}: {message:?}"
+                    ));
                 }
                 coverage[EXITS + REASONS.iter().take_while(|known| **known != reason).count()] += 1;
             }
@@ -313,89 +423,163 @@ impl Ledger {
                 && last.queue < self.plans.len()
             {
                 let exits = self.exits(*id, last);
-                let is_duplicate = self.plans[last.queue].remembers && exits.iter().eq(&[Exit::Duplicate]);
+                let is_duplicate =
+                    self.plans[last.queue].remembers && exits.iter().eq(&[Exit::Duplicate]);
                 if is_duplicate && !duplicates.insert(twin(*id).min(*id)) {
                     return Err(format!("{id:?} and its twin are both gone as duplicates"));
                 }
-                let first = exits.first().ok_or_else(|| format!("{id:?} is gone without a reason: {message:?}"))?;
+                let first = exits
+                    .first()
+                    .ok_or_else(|| format!("{id:?} is gone without a reason: {message:?}"))?;
                 coverage[*first as usize] += u64::from(exits.len() == 1);
-                gone.entry(last.queue).or_default().entry(exits).or_default().push(*id);
+                gone.entry(last.queue)
+                    .or_default()
+                    .entry(exits)
+                    .or_default()
+                    .push(*id);
             }
         }
-        gone.iter().try_for_each(|(queue, gone)| self.check_counters(*queue, gone))?;
+        gone.iter()
+            .try_for_each(|(queue, gone)| self.check_counters(*queue, gone))?;
         Ok(coverage)
     }
 
-    /// Whether the message can have died for that reason by `at_ms`, while its queue had these settings.
-    fn may_die(&self, message: &Message, stay: &Stay, settings: &Settings, reason: &str, at_ms: u64) -> bool {
+    /// Whether the message can have died for that reason by `at_ms`, while its queue had these
+    /// settings.
+    fn may_die(
+        &self,
+        message: &Message,
+        stay: &Stay,
+        settings: &Settings,
+        reason: &str,
+        at_ms: u64,
+    ) -> bool {
         let plan = &self.plans[stay.queue];
         let has_passed = |ttl_ms: u64| message.published_ms + ttl_ms <= at_ms + self.clock_error_ms;
         let failures_max = stay.failures + self.histories[stay.queue].consumers;
         match reason {
             "rejected" => stay.is_rejected,
             _ if stay.is_committed => false,
-            // A message keeps the TTL of the settings under which it arrived, and loses its own at its first death.
+            // A message keeps the TTL of the settings under which it arrived, and loses its own at
+            // its first death.
             "expired" => {
                 plan.ever(|settings| settings.ttl_ms.is_some_and(has_passed))
                     || (stay.death.is_none() && message.ttl_ms.is_some_and(has_passed))
             }
             "maxlen" => {
-                // A classic queue may deliver a publish that is then lost with its leader, and refused by the next one.
+                // A classic queue may deliver a publish that is then lost with its leader, and
+                // refused by the next one.
                 let is_accepted = match is_forwarded(message, stay) {
                     true => stay.is_delivered,
-                    false => message.is_confirmed || (stay.is_delivered && plan.kind != Kind::Classic),
+                    false => {
+                        message.is_confirmed || (stay.is_delivered && plan.kind != Kind::Classic)
+                    }
                 };
-                settings.overflows_by("drop-head") || (settings.overflows_by("reject-publish-dlx") && !is_accepted)
+                settings.overflows_by("drop-head")
+                    || (settings.overflows_by("reject-publish-dlx") && !is_accepted)
             }
-            _ => plan.kind == Kind::Quorum && failures_max > settings.delivery_limit.unwrap_or(DELIVERY_LIMIT),
+            _ => {
+                plan.kind == Kind::Quorum
+                    && failures_max > settings.delivery_limit.unwrap_or(DELIVERY_LIMIT)
+            }
         }
     }
 
     /// The ways in which a message may have left its last queue, or not have entered it.
     fn exits(&self, id: MessageId, stay: &Stay) -> BTreeSet<Exit> {
-        let (message, plan, history) = (&self.messages[&id], &self.plans[stay.queue], &self.histories[stay.queue]);
+        let (message, plan, history) = (
+            &self.messages[&id],
+            &self.plans[stay.queue],
+            &self.histories[stay.queue],
+        );
         let drops = |settings: &Settings| {
             !matches!(settings.dead_letters, DeadLetters::To(_))
-                && REASONS.iter().any(|reason| self.may_die(message, stay, settings, reason, self.now_ms))
+                && REASONS
+                    .iter()
+                    .any(|reason| self.may_die(message, stay, settings, reason, self.now_ms))
         };
         let since_ms = message.published_ms;
         // Unsettled messages do not count for "if empty".
-        let is_deleted = history.has_deletion && (plan.deletion != Some(Deletion::IfEmpty) || history.consumers > 1);
+        let is_deleted = history.has_deletion
+            && (plan.deletion != Some(Deletion::IfEmpty) || history.consumers > 1);
         let is_lost = |queue| self.sum(queue, |group| group.is_lost.into()) > 0;
         let is_outside = is_forwarded(message, stay) && !stay.is_delivered;
         let source = stay.death.map(|(from, _)| from).filter(|_| is_outside);
-        let gives_up =
-            |settings: &Settings| settings.dead_letters == DeadLetters::To(stay.queue) && !settings.at_least_once;
+        let gives_up = |settings: &Settings| {
+            settings.dead_letters == DeadLetters::To(stay.queue) && !settings.at_least_once
+        };
         let deaths = message.stays.values().rev().filter_map(|stay| stay.death);
-        let is_cycle = deaths.take_while(|(_, reason)| *reason != "rejected").any(|(from, _)| from == stay.queue);
+        let is_cycle = deaths
+            .take_while(|(_, reason)| *reason != "rejected")
+            .any(|(from, _)| from == stay.queue);
         let may_be_repeat = match plan.remembers {
-            true => stay.death.is_none() && self.messages.get(&twin(id)).is_some_and(|twin| !twin.is_void),
+            true => {
+                stay.death.is_none()
+                    && self
+                        .messages
+                        .get(&twin(id))
+                        .is_some_and(|twin| !twin.is_void)
+            }
             false => plan.deduplicates && message.has_key,
         };
-        // A classic queue may deliver a publish that is then lost with its leader, and a duplicate for the next one.
+        // A classic queue may deliver a publish that is then lost with its leader, and a duplicate
+        // for the next one.
         let is_taken_in = stay.is_delivered && (plan.kind != Kind::Classic || plan.remembers);
         let exits = [
             (Exit::Acknowledged, stay.is_acknowledged),
             (Exit::Dropped, plan.ever(drops)),
-            (Exit::Purged, !stay.is_committed && (history.open_purges > 0 || history.purged_ms >= since_ms)),
-            (Exit::Deleted, history.ended_ms >= since_ms && (is_deleted || plan.ends_by_itself())),
+            (
+                Exit::Purged,
+                !stay.is_committed && (history.open_purges > 0 || history.purged_ms >= since_ms),
+            ),
+            (
+                Exit::Deleted,
+                history.ended_ms >= since_ms && (is_deleted || plan.ends_by_itself()),
+            ),
             (Exit::Duplicate, may_be_repeat && !is_taken_in),
-            (Exit::NodeLost, is_lost(stay.queue) || source.is_some_and(is_lost)),
-            (Exit::Refused, plan.ever(Settings::refuses) && source.is_some_and(|from| self.plans[from].ever(gives_up))),
-            (Exit::NoRoute, is_outside && plan.may_end() && history.unbound_ms >= since_ms),
+            (
+                Exit::NodeLost,
+                is_lost(stay.queue) || source.is_some_and(is_lost),
+            ),
+            (
+                Exit::Refused,
+                plan.ever(Settings::refuses)
+                    && source.is_some_and(|from| self.plans[from].ever(gives_up)),
+            ),
+            (
+                Exit::NoRoute,
+                is_outside && plan.may_end() && history.unbound_ms >= since_ms,
+            ),
             (Exit::Cycle, is_outside && is_cycle),
         ];
-        exits.into_iter().filter_map(|(exit, is_possible)| is_possible.then_some(exit)).collect()
+        exits
+            .into_iter()
+            .filter_map(|(exit, is_possible)| is_possible.then_some(exit))
+            .collect()
     }
 
-    /// Checks that each message can be given one of its exits without exceeding a counter. By Hall's theorem, that is so
-    /// if every set of exits has counted at least the messages that have no other exit.
-    fn check_counters(&self, queue: usize, gone: &BTreeMap<BTreeSet<Exit>, Vec<MessageId>>) -> Result<(), String> {
+    /// Checks that each message can be given one of its exits without exceeding a counter. By
+    /// Hall's theorem, that is so if every set of exits has counted at least the messages that have
+    /// no other exit.
+    fn check_counters(
+        &self,
+        queue: usize,
+        gone: &BTreeMap<BTreeSet<Exit>, Vec<MessageId>>,
+    ) -> Result<(), String> {
         let all = BTreeSet::from_iter(gone.keys().flatten().copied());
-        let counts = Vec::from_iter(all.into_iter().filter_map(|exit| Some((exit, self.counted(queue, exit)?))));
+        let counts = Vec::from_iter(
+            all.into_iter()
+                .filter_map(|exit| Some((exit, self.counted(queue, exit)?))),
+        );
         for mask in 1..1_u32 << counts.len() {
-            let chosen = BTreeMap::from_iter((0..counts.len()).filter(|at| mask >> at & 1 == 1).map(|at| counts[at]));
-            let needy = gone.iter().filter(|(exits, _)| exits.iter().all(|exit| chosen.contains_key(exit)));
+            let chosen = BTreeMap::from_iter(
+                (0..counts.len())
+                    .filter(|at| mask >> at & 1 == 1)
+                    .map(|at| counts[at]),
+            );
+            let needy = gone
+                .iter()
+                .filter(|(exits, _)| exits.iter().all(|exit| chosen.contains_key(exit)));
             let ids = Vec::from_iter(needy.flat_map(|(_, ids)| ids));
             if ids.len() as u64 > chosen.values().sum() {
                 return Err(format!(
@@ -411,7 +595,13 @@ impl Ledger {
     /// How many messages have taken this exit at most. `None` for those that the queue never sees.
     fn counted(&self, queue: usize, exit: Exit) -> Option<u64> {
         let left = |stats: &Stats| stats.ready + stats.unacked + stats.delayed;
-        let dropped = [Counter::Rejected, Counter::Expired, Counter::MaxLen, Counter::DeliveryLimit, Counter::NoRoute];
+        let dropped = [
+            Counter::Rejected,
+            Counter::Expired,
+            Counter::MaxLen,
+            Counter::DeliveryLimit,
+            Counter::NoRoute,
+        ];
         Some(match exit {
             Exit::Acknowledged => self.count(queue, &[Counter::Acknowledged]),
             Exit::Dropped => self.count(queue, &dropped),
@@ -420,11 +610,17 @@ impl Ledger {
             Exit::Duplicate => self.count(queue, &[Counter::Duplicate]),
             Exit::NodeLost => {
                 let lost = self.groups.values().filter(|group| group.is_lost);
-                lost.map(|group| group.stats.dead_letters + u64::from(group.queue == queue) * left(&group.stats)).sum()
+                lost.map(|group| {
+                    group.stats.dead_letters + u64::from(group.queue == queue) * left(&group.stats)
+                })
+                .sum()
             }
             Exit::Refused => {
-                let by_sources = (0..self.plans.len()).map(|source| self.count(source, &[Counter::Refused])).sum();
-                self.sum(queue, |group| group.stats.totals.refused).min(by_sources)
+                let by_sources = (0..self.plans.len())
+                    .map(|source| self.count(source, &[Counter::Refused]))
+                    .sum();
+                self.sum(queue, |group| group.stats.totals.refused)
+                    .min(by_sources)
             }
             Exit::NoRoute | Exit::Cycle => return None,
         })

@@ -1,6 +1,6 @@
-//! Clients from outside the user table. Their backends are slow, refuse and fail, and their tokens expire, for as long as
-//! the other faults last. Each session is watched: it must do nothing without a grant or after its expiry, and
-//! keep no consumer without a lease.
+//! Clients from outside the user table. Their backends are slow, refuse and fail, and their tokens
+//! expire, for as long as the other faults last. Each session is watched: it must do nothing
+//! without a grant or after its expiry, and keep no consumer without a lease.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -35,7 +35,8 @@ pub(crate) struct Backends {
     expires_ms: Option<u64>,
     /// The questions that were granted and not refused since.
     granted: Vec<Question>,
-    /// Whether a queue may be read, and which ones may be declared. A request in progress outlives a revocation.
+    /// Whether a queue may be read, and which ones may be declared. A request in progress outlives
+    /// a revocation.
     may_read: bool,
     may_declare: BTreeSet<String>,
     /// False from a review's no for a queue until the next yes.
@@ -47,7 +48,8 @@ pub(crate) struct Backends {
 
 impl Backends {
     pub(crate) fn new(mut random: Random, faulty_ms: u64, mutation: Option<Mutation>) -> Self {
-        let (has_token, is_remote) = *random.pick(&[(true, false), (false, true), (false, true), (true, true)]);
+        let (has_token, is_remote) =
+            *random.pick(&[(true, false), (false, true), (false, true), (true, true)]);
         Self {
             ttl_ms: *random.pick(&[0, 50, 15_000]),
             random,
@@ -75,25 +77,36 @@ impl Backends {
         if let Effect::Submit(_, change) = &effect
             && let Change::DeclareQueue(declare) = &**change
         {
-            assert!(!self.is_remote || self.may_declare.contains(&*declare.name), "a declaration without a grant");
+            assert!(
+                !self.is_remote || self.may_declare.contains(&*declare.name),
+                "a declaration without a grant"
+            );
         }
-        let (Effect::LogIn(_) | Effect::Renew(..) | Effect::Ask(_)) = effect else { return Some(effect) };
+        let (Effect::LogIn(_) | Effect::Renew(..) | Effect::Ask(_)) = effect else {
+            return Some(effect);
+        };
         let delay_ms_max = if self.fault(500) { 2_000 } else { 5 };
         if !(self.mutation == Some(Mutation::LosesAnswers) && self.fault(1_000)) {
-            self.calls.push((WALL_MS.get() + self.random.from(1, delay_ms_max), effect));
+            self.calls
+                .push((WALL_MS.get() + self.random.from(1, delay_ms_max), effect));
         }
         None
     }
 
-    /// Passes on the answers that are due. Now and then it renews the token in the client's place. Returns whether a review
-    /// was refused a queue, so that the client loses what it holds.
+    /// Passes on the answers that are due. Now and then it renews the token in the client's place.
+    /// Returns whether a review was refused a queue, so that the client loses what it holds.
     pub(crate) fn answer(&mut self, core: &mut dyn Protocol) -> bool {
         let mut has_revoked = false;
-        while let Some(at) = self.calls.iter().position(|(due_ms, _)| *due_ms <= WALL_MS.get()) {
+        while let Some(at) = self
+            .calls
+            .iter()
+            .position(|(due_ms, _)| *due_ms <= WALL_MS.get())
+        {
             let completion = match self.calls.remove(at).1 {
                 Effect::Ask(asking) => {
                     let mut answer = self.decide(&asking.question);
-                    let is_refused = asking.purpose == Purpose::Review && matches!(answer, Err(Denial::Refused(_)));
+                    let is_refused = asking.purpose == Purpose::Review
+                        && matches!(answer, Err(Denial::Refused(_)));
                     if let Question::Queue(Access::Read, _) = asking.question {
                         self.may_consume = !is_refused && (self.may_consume || answer.is_ok());
                         has_revoked |= is_refused;
@@ -118,10 +131,22 @@ impl Backends {
         if self.fault(200) {
             return Err("refused".into());
         }
-        // A new token never ends before its predecessor, which stays in force while questions about it are open.
-        let lifetime_ms = if self.fault(10_000) { self.random.from(1, 5_000) } else { 3_600_000 };
-        self.expires_ms = self.has_token.then_some(WALL_MS.get() + lifetime_ms).max(self.expires_ms);
-        let excess_ms = if self.mutation == Some(Mutation::ExtendsTokens) { 100 } else { 0 };
+        // A new token never ends before its predecessor, which stays in force while questions about
+        // it are open.
+        let lifetime_ms = if self.fault(10_000) {
+            self.random.from(1, 5_000)
+        } else {
+            3_600_000
+        };
+        self.expires_ms = self
+            .has_token
+            .then_some(WALL_MS.get() + lifetime_ms)
+            .max(self.expires_ms);
+        let excess_ms = if self.mutation == Some(Mutation::ExtendsTokens) {
+            100
+        } else {
+            0
+        };
         let (backend, subject) = (BackendKind::Http, String::new());
         let rights = match self.is_remote {
             true => Rights::Remote(Remote {
@@ -131,18 +156,34 @@ impl Backends {
                 allows_resources: false,
                 allows_topics: false,
             }),
-            false => Rights::Scopes(Scopes::parse(["configure:*/*", "write:*/*/*", "read:*/*/*"], |_| None)),
+            false => Rights::Scopes(Scopes::parse(
+                ["configure:*/*", "write:*/*/*", "read:*/*/*"],
+                |_| None,
+            )),
         };
-        let authn = if self.has_token { BackendKind::OAuth2 } else { backend };
+        let authn = if self.has_token {
+            BackendKind::OAuth2
+        } else {
+            backend
+        };
         let expires_ms = self.expires_ms.map(|expires_ms| expires_ms + excess_ms);
         // The local user of this name may do everything.
-        Ok(Arc::new(Principal { authn, expires_ms, rights, ..Principal::local("guest".into()) }))
+        Ok(Arc::new(Principal {
+            authn,
+            expires_ms,
+            rights,
+            ..Principal::local("guest".into())
+        }))
     }
 
     fn decide(&mut self, question: &Question) -> Result<(), Denial> {
         let failed = Err(Denial::Failed("down".into()));
         if self.fault(300) {
-            return if self.mutation == Some(Mutation::FailsOpen) { Ok(()) } else { failed };
+            return if self.mutation == Some(Mutation::FailsOpen) {
+                Ok(())
+            } else {
+                failed
+            };
         }
         self.granted.retain(|granted| granted != question);
         if self.fault(200) {
@@ -164,22 +205,51 @@ impl Backends {
 
     /// Checks the session after a turn. Returns when the next answer is due.
     pub(crate) fn check(&mut self, core: &dyn Protocol) -> Option<u64> {
-        if let Some(expires_ms) = self.expires_ms.filter(|_| core.session().phase().is_told_of_faults()) {
-            assert!(WALL_MS.get() < expires_ms, "a session has outlived its token");
+        if let Some(expires_ms) = self
+            .expires_ms
+            .filter(|_| core.session().phase().is_told_of_faults())
+        {
+            assert!(
+                WALL_MS.get() < expires_ms,
+                "a session has outlived its token"
+            );
             let latest_ms = core.session().now_ms() + expires_ms - WALL_MS.get();
-            assert!(core.next_tick_ms().is_some_and(|ms| ms <= latest_ms), "a session sleeps through its expiry");
+            assert!(
+                core.next_tick_ms().is_some_and(|ms| ms <= latest_ms),
+                "a session sleeps through its expiry"
+            );
         }
         if self.is_remote {
-            let gauges = core.describe().channels.first().map(|channel| channel.gauges).unwrap_or_default();
-            assert!(self.may_read || gauges.messages_unacknowledged == 0, "a delivery without a grant");
-            assert!(self.may_write || gauges.messages_unconfirmed <= self.unconfirmed, "a publish without a grant");
+            let gauges = core
+                .describe()
+                .channels
+                .first()
+                .map(|channel| channel.gauges)
+                .unwrap_or_default();
+            assert!(
+                self.may_read || gauges.messages_unacknowledged == 0,
+                "a delivery without a grant"
+            );
+            assert!(
+                self.may_write || gauges.messages_unconfirmed <= self.unconfirmed,
+                "a publish without a grant"
+            );
             let is_waiting = !self.calls.is_empty();
-            assert!(self.may_consume || is_waiting || gauges.consumers == 0, "a consumer has outlived its permission");
+            assert!(
+                self.may_consume || is_waiting || gauges.consumers == 0,
+                "a consumer has outlived its permission"
+            );
             let latest_ms = core.session().now_ms() + self.ttl_ms.max(1_000);
             let is_watched = is_waiting || core.next_tick_ms().is_some_and(|ms| ms <= latest_ms);
-            assert!(is_watched || gauges.consumers == 0, "a consumer sleeps through the end of its lease");
+            assert!(
+                is_watched || gauges.consumers == 0,
+                "a consumer sleeps through the end of its lease"
+            );
             self.unconfirmed = gauges.messages_unconfirmed;
-            self.may_write = self.granted.iter().any(|granted| matches!(granted, Question::Exchange(Access::Write, _)));
+            self.may_write = self
+                .granted
+                .iter()
+                .any(|granted| matches!(granted, Question::Exchange(Access::Write, _)));
         }
         self.calls.iter().map(|(due_ms, _)| *due_ms).min()
     }

@@ -1,5 +1,6 @@
-//! The whole cluster in one thread: the production cores on a simulated clock, network and disk, everything from a
-//! seed. Checks safety under faults; then the faults heal, and all messages must be consumed.
+//! The whole cluster in one thread: the production cores on a simulated clock, network and disk,
+//! everything from a seed. Checks safety under faults; then the faults heal, and all messages must
+//! be consumed.
 //!
 //! ```sh
 //! SIMULATION_SEEDS=5000 cargo test --workspace --test simulation -- seeds --nocapture   # 5,000 seeds
@@ -68,7 +69,10 @@ const CAUGHT_WITHIN: u64 = 2_000;
 
 fn number(variable: &str) -> Option<u64> {
     let text = std::env::var(variable).ok()?;
-    Some(text.parse().unwrap_or_else(|_| panic!("{variable} is not a number: {text}")))
+    Some(
+        text.parse()
+            .unwrap_or_else(|_| panic!("{variable} is not a number: {text}")),
+    )
 }
 
 fn simulate(seed: u64, mutation: Option<Mutation>, verbose: bool) -> Result<Summary, Violation> {
@@ -78,13 +82,21 @@ fn simulate(seed: u64, mutation: Option<Mutation>, verbose: bool) -> Result<Summ
         None => World::new(seed, mutation, verbose).run(),
     };
     catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|panic| {
-        let text = panic.downcast_ref::<String>().map(String::as_str).or_else(|| panic.downcast_ref::<&str>().copied());
-        Err(Violation(format!("a panic: {}", text.unwrap_or("of an unknown kind"))))
+        let text = panic
+            .downcast_ref::<String>()
+            .map(String::as_str)
+            .or_else(|| panic.downcast_ref::<&str>().copied());
+        Err(Violation(format!(
+            "a panic: {}",
+            text.unwrap_or("of an unknown kind")
+        )))
     })
 }
 
 fn replay(seed: u64) -> String {
-    format!("SIMULATION_SEED={seed} cargo test --workspace --test simulation -- one_seed --nocapture")
+    format!(
+        "SIMULATION_SEED={seed} cargo test --workspace --test simulation -- one_seed --nocapture"
+    )
 }
 
 /// Runs seeds from `first` on, on every processor, until `count` are done or the time is over.
@@ -105,7 +117,9 @@ fn seeds(first: u64, count: u64, limit: Duration) -> (u64, Vec<(u64, Violation)>
                     let result = simulate(seed, None, false);
                     done.fetch_add(1, Ordering::Relaxed);
                     if number("SIMULATION_MARKS").is_some() {
-                        marks::take().iter().for_each(|mark| println!("{seed} reaches: {mark}"));
+                        marks::take()
+                            .iter()
+                            .for_each(|mark| println!("{seed} reaches: {mark}"));
                     }
                     let mut found = found.lock().expect("no panic is let out");
                     match result {
@@ -141,7 +155,10 @@ fn random_seeds_violate_no_invariant() {
     let begun = Instant::now();
     let (done, violations, sum) = seeds(first, count, limit);
     let seconds = begun.elapsed().as_secs_f64();
-    println!("{done} seeds from {first} on in {seconds:.1} s ({:.1}/s): {sum:?}", done as f64 / seconds);
+    println!(
+        "{done} seeds from {first} on in {seconds:.1} s ({:.1}/s): {sum:?}",
+        done as f64 / seconds
+    );
     assert!(
         violations.is_empty(),
         "{} of {done} seeds found something; the first: seed {}: {}\n{}",
@@ -150,7 +167,10 @@ fn random_seeds_violate_no_invariant() {
         violations[0].1.0,
         replay(violations[0].0)
     );
-    assert!(done > 0 && (sum.confirmed > 0 && sum.delivered > 0 || sum.bridge_starts > 0), "nothing happened");
+    assert!(
+        done > 0 && (sum.confirmed > 0 && sum.delivered > 0 || sum.bridge_starts > 0),
+        "nothing happened"
+    );
     let each = [
         sum.letters,
         sum.transfers,
@@ -188,12 +208,27 @@ fn random_seeds_violate_no_invariant() {
         ]
         .into_iter()
         .any(|name| number(name).is_some());
-    assert!(is_partial || !sum.features.contains(&0), "some exits were never taken: {sum:?}");
-    assert!(is_partial || !each.contains(&0), "half of it did not happen: {sum:?}");
+    assert!(
+        is_partial || !sum.features.contains(&0),
+        "some exits were never taken: {sum:?}"
+    );
+    assert!(
+        is_partial || !each.contains(&0),
+        "half of it did not happen: {sum:?}"
+    );
     // Few seeds have them. For short runs, one of those is a regression seed.
-    assert!(is_partial || done < 2_000 || sum.panics > 0, "no replica has panicked: {sum:?}");
-    assert!(is_partial || done < 2_000 || sum.resumes > 0, "no cluster has started from copies: {sum:?}");
-    assert!(is_partial || sum.routing.is_complete(), "some routing rules were never checked: {sum:?}");
+    assert!(
+        is_partial || done < 2_000 || sum.panics > 0,
+        "no replica has panicked: {sum:?}"
+    );
+    assert!(
+        is_partial || done < 2_000 || sum.resumes > 0,
+        "no cluster has started from copies: {sum:?}"
+    );
+    assert!(
+        is_partial || sum.routing.is_complete(),
+        "some routing rules were never checked: {sum:?}"
+    );
     let least = number("SIMULATION_MIN").unwrap_or(1);
     assert!(done >= least, "only {done} seeds in time, not {least}");
 }
@@ -202,8 +237,15 @@ fn random_seeds_violate_no_invariant() {
 #[test]
 fn random_seeds_with_stomp_violate_no_invariant() {
     let (first, count, limit) = wanted_seeds();
-    let (done, violations, sum) = seeds(client::stomp::FIRST_SEED + first, count.div_ceil(5), limit / 5);
-    println!("with STOMP: {done} runs, {} receipts among {} confirms", sum.receipts, sum.confirmed);
+    let (done, violations, sum) = seeds(
+        client::stomp::FIRST_SEED + first,
+        count.div_ceil(5),
+        limit / 5,
+    );
+    println!(
+        "with STOMP: {done} runs, {} receipts among {} confirms",
+        sum.receipts, sum.confirmed
+    );
     assert!(violations.is_empty(), "{violations:?}");
     assert!(sum.receipts > 0 && sum.delivered > 0, "nothing happened");
 }
@@ -212,21 +254,35 @@ fn random_seeds_with_stomp_violate_no_invariant() {
 #[test]
 fn random_seeds_with_the_stream_protocol_violate_no_invariant() {
     let (first, count, limit) = wanted_seeds();
-    let (done, violations, sum) = seeds(client::stream::FIRST_SEED + first, count.div_ceil(5), limit / 5);
+    let (done, violations, sum) = seeds(
+        client::stream::FIRST_SEED + first,
+        count.div_ceil(5),
+        limit / 5,
+    );
     println!(
         "with the stream protocol: {done} runs, {} messages in chunks, {} steps down",
         sum.chunked, sum.stepped_down
     );
     assert!(violations.is_empty(), "{violations:?}");
-    assert!(sum.chunked > 0 && (sum.stepped_down > 0 || done < 10), "nothing happened");
+    assert!(
+        sum.chunked > 0 && (sum.stepped_down > 0 || done < 10),
+        "nothing happened"
+    );
 }
 
 /// Runs a fifth as many seeds, or for a fifth of the time.
 #[test]
 fn random_seeds_with_sick_disks_violate_no_invariant() {
     let (first, count, limit) = wanted_seeds();
-    let (done, violations, sum) = seeds(world::sickness::SEEDS.start + first, count.div_ceil(5), limit / 5);
-    println!("with sick disks: {done} runs, {} measured handovers", sum.sick_leaders);
+    let (done, violations, sum) = seeds(
+        world::sickness::SEEDS.start + first,
+        count.div_ceil(5),
+        limit / 5,
+    );
+    println!(
+        "with sick disks: {done} runs, {} measured handovers",
+        sum.sick_leaders
+    );
     assert!(violations.is_empty(), "{violations:?}");
     assert!(sum.sick_leaders > 0 || done < 20, "nothing happened");
 }
@@ -235,8 +291,15 @@ fn random_seeds_with_sick_disks_violate_no_invariant() {
 #[test]
 fn random_seeds_with_wrong_clocks_violate_no_invariant() {
     let (first, count, limit) = wanted_seeds();
-    let (done, violations, sum) = seeds(Scenario::FIRST_CLOCKS_SEED + first, count.div_ceil(10), limit / 10);
-    println!("with wrong clocks: {done} runs, {} confirms, {} crashes", sum.confirmed, sum.crashes);
+    let (done, violations, sum) = seeds(
+        Scenario::FIRST_CLOCKS_SEED + first,
+        count.div_ceil(10),
+        limit / 10,
+    );
+    println!(
+        "with wrong clocks: {done} runs, {} confirms, {} crashes",
+        sum.confirmed, sum.crashes
+    );
     assert!(violations.is_empty(), "{violations:?}");
     assert!(sum.confirmed > 0 && sum.delivered > 0, "nothing happened");
 }
@@ -246,7 +309,10 @@ fn random_seeds_with_wrong_clocks_violate_no_invariant() {
 fn random_seeds_with_login_backends_violate_no_invariant() {
     let (first, count, limit) = wanted_seeds();
     let (done, violations, sum) = seeds(logins::FIRST_SEED + first, count.div_ceil(10), limit / 10);
-    println!("with login backends: {done} runs, {} confirms, {} transfers", sum.confirmed, sum.transfers);
+    println!(
+        "with login backends: {done} runs, {} confirms, {} transfers",
+        sum.confirmed, sum.transfers
+    );
     assert!(violations.is_empty(), "{violations:?}");
     assert!(sum.confirmed > 0 && sum.delivered > 0, "nothing happened");
 }
@@ -255,18 +321,35 @@ fn random_seeds_with_login_backends_violate_no_invariant() {
 #[test]
 fn random_seeds_with_finite_disks_violate_no_invariant() {
     let (first, count, limit) = wanted_seeds();
-    let (done, violations, sum) = seeds(world::space::SEEDS.start + first, count.div_ceil(10), limit / 10);
-    println!("with finite disks: {done} runs, {} returns, {} discarded logs", sum.catch_ups, sum.discarded_logs);
+    let (done, violations, sum) = seeds(
+        world::space::SEEDS.start + first,
+        count.div_ceil(10),
+        limit / 10,
+    );
+    println!(
+        "with finite disks: {done} runs, {} returns, {} discarded logs",
+        sum.catch_ups, sum.discarded_logs
+    );
     assert!(violations.is_empty(), "{violations:?}");
-    assert!(done < 20 || (sum.catch_ups > 0 && sum.discarded_logs > 0), "no node has lacked room for a snapshot");
+    assert!(
+        done < 20 || (sum.catch_ups > 0 && sum.discarded_logs > 0),
+        "no node has lacked room for a snapshot"
+    );
 }
 
 /// Runs a fifth as many seeds, or for a fifth of the time.
 #[test]
 fn random_seeds_with_gaps_in_stores_violate_no_invariant() {
     let (first, count, limit) = wanted_seeds();
-    let (done, violations, sum) = seeds(world::gaps::SEEDS.start + first, count.div_ceil(5), limit / 5);
-    println!("with gaps in stores: {done} runs, {} gaps, {} repairs", sum.gaps, sum.repairs);
+    let (done, violations, sum) = seeds(
+        world::gaps::SEEDS.start + first,
+        count.div_ceil(5),
+        limit / 5,
+    );
+    println!(
+        "with gaps in stores: {done} runs, {} gaps, {} repairs",
+        sum.gaps, sum.repairs
+    );
     assert!(violations.is_empty(), "{violations:?}");
     assert!(done < 20 || sum.gaps > 0, "no store has lost a write");
 }
@@ -275,8 +358,15 @@ fn random_seeds_with_gaps_in_stores_violate_no_invariant() {
 #[test]
 fn random_seeds_with_stream_shovels_violate_no_invariant() {
     let (first, count, limit) = wanted_seeds();
-    let (done, violations, sum) = seeds(world::bridges::streams::SEEDS.start + first, count.div_ceil(10), limit / 10);
-    println!("with stream shovels: {done} runs, {} starts", sum.bridge_starts);
+    let (done, violations, sum) = seeds(
+        world::bridges::streams::SEEDS.start + first,
+        count.div_ceil(10),
+        limit / 10,
+    );
+    println!(
+        "with stream shovels: {done} runs, {} starts",
+        sum.bridge_starts
+    );
     assert!(violations.is_empty(), "{violations:?}");
     assert!(sum.bridge_starts > done, "no shovel has started again");
 }
@@ -285,7 +375,8 @@ fn random_seeds_with_stream_shovels_violate_no_invariant() {
 #[test]
 fn random_seeds_with_devices_violate_no_invariant() {
     let (first, count, limit) = wanted_seeds();
-    let (mut done, mut violations, mut sum) = seeds(devices::FIRST_SEED + first, count.div_ceil(3), limit / 3);
+    let (mut done, mut violations, mut sum) =
+        seeds(devices::FIRST_SEED + first, count.div_ceil(3), limit / 3);
     // Few runs check the rarest promise, and which ones do changes with the broker.
     while (60..CAUGHT_WITHIN).contains(&done) && !sum.devices.is_complete() {
         let (more, found, of_them) = seeds(devices::FIRST_SEED + first + done, 10, Duration::MAX);
@@ -293,9 +384,21 @@ fn random_seeds_with_devices_violate_no_invariant() {
         violations.extend(found);
         sum.include(&of_them);
     }
-    println!("with devices: {done} runs, {} events, {:?}", sum.events, sum.devices);
-    assert!(violations.is_empty(), "{} of {done} seeds found something: {:?}", violations.len(), violations[0]);
-    assert!(done < 60 || sum.devices.is_complete(), "some promises to devices were never checked: {:?}", sum.devices);
+    println!(
+        "with devices: {done} runs, {} events, {:?}",
+        sum.events, sum.devices
+    );
+    assert!(
+        violations.is_empty(),
+        "{} of {done} seeds found something: {:?}",
+        violations.len(),
+        violations[0]
+    );
+    assert!(
+        done < 60 || sum.devices.is_complete(),
+        "some promises to devices were never checked: {:?}",
+        sum.devices
+    );
 }
 
 /// Runs `SIMULATION_SEED` verbosely, or the first seed quietly if it is unset.
@@ -311,16 +414,22 @@ fn one_seed() {
     assert!(result.is_ok(), "{result:?}");
 }
 
-/// A seed's run changes with the broker. If it no longer takes its branch, the next seed that does so stands in.
+/// A seed's run changes with the broker. If it no longer takes its branch, the next seed that does
+/// so stands in.
 #[test]
 fn regression_seeds_reach_their_branches() {
     for &(mark, first) in marks::REGRESSIONS {
         let found = (first..first + CAUGHT_WITHIN).find(|seed| {
             let result = simulate(*seed, None, false);
             assert!(result.is_ok(), "seed {seed}: {result:?}\n{}", replay(*seed));
-            marks::take().iter().any(|reached| reached.starts_with(mark))
+            marks::take()
+                .iter()
+                .any(|reached| reached.starts_with(mark))
         });
-        println!("{mark}: reached by seed {}", found.unwrap_or_else(|| panic!("no seed reaches: {mark}")));
+        println!(
+            "{mark}: reached by seed {}",
+            found.unwrap_or_else(|| panic!("no seed reaches: {mark}"))
+        );
     }
 }
 
@@ -342,11 +451,16 @@ fn every_injected_bug_is_caught() {
             continue;
         }
         match caught_by(mutation, within) {
-            Some((seed, violation)) => println!("{mutation:?}: caught by seed {seed}: {}", violation.0),
+            Some((seed, violation)) => {
+                println!("{mutation:?}: caught by seed {seed}: {}", violation.0)
+            }
             None => missed.push(mutation),
         }
     }
-    assert!(missed.is_empty(), "not caught within {within} seeds: {missed:?}");
+    assert!(
+        missed.is_empty(),
+        "not caught within {within} seeds: {missed:?}"
+    );
 }
 
 /// Finds the first seed that catches the mutation, running one seed per processor at a time.
@@ -356,12 +470,21 @@ fn caught_by(mutation: Mutation, within: u64) -> Option<(u64, Violation)> {
     while first < mutation.first_seed() + within {
         let violations: Vec<_> = std::thread::scope(|scope| {
             let begun: Vec<_> = (first..first + workers)
-                .map(|seed| (seed, scope.spawn(move || simulate(seed, Some(mutation), false).err())))
+                .map(|seed| {
+                    (
+                        seed,
+                        scope.spawn(move || simulate(seed, Some(mutation), false).err()),
+                    )
+                })
                 .collect();
             let ended = begun.into_iter();
-            ended.map(|(seed, run)| (seed, run.join().expect("no panic is let out"))).collect()
+            ended
+                .map(|(seed, run)| (seed, run.join().expect("no panic is let out")))
+                .collect()
         });
-        let found = violations.into_iter().find_map(|(seed, found)| Some((seed, found?)));
+        let found = violations
+            .into_iter()
+            .find_map(|(seed, found)| Some((seed, found?)));
         if found.is_some() {
             return found;
         }
@@ -373,6 +496,13 @@ fn caught_by(mutation: Mutation, within: u64) -> Option<(u64, Violation)> {
 /// The mutation named by `SIMULATION_MISTAKE`.
 fn mistake() -> Option<Mutation> {
     let name = std::env::var("SIMULATION_MISTAKE").ok()?;
-    let known = mutation::ALL.into_iter().find(|known| format!("{known:?}") == name);
-    Some(known.unwrap_or_else(|| panic!("SIMULATION_MISTAKE names none of {:?}: {name}", mutation::ALL)))
+    let known = mutation::ALL
+        .into_iter()
+        .find(|known| format!("{known:?}") == name);
+    Some(known.unwrap_or_else(|| {
+        panic!(
+            "SIMULATION_MISTAKE names none of {:?}: {name}",
+            mutation::ALL
+        )
+    }))
 }

@@ -1,11 +1,15 @@
-//! Migrations: the production driver and metadata machine, on two nodes that freeze and crash between any two steps. The
-//! source, its clients and the copiers are models.
+//! Migrations: the production driver and metadata machine, on two nodes that freeze and crash
+//! between any two steps. The source, its clients and the copiers are models.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use warren_bridge::migration::driver::{Copying, Driver, Holding, QueueSurvey, Step, Survey, Take, needs_shovel};
+use warren_bridge::migration::driver::{
+    Copying, Driver, Holding, QueueSurvey, Step, Survey, Take, needs_shovel,
+};
 use warren_machines::metadata::migration::{Account, Copied, Migration, Stage, Switch, Way};
-use warren_machines::metadata::{Change, Effect, MetadataMachine, Outcome, Request, SetPermissions};
+use warren_machines::metadata::{
+    Change, Effect, MetadataMachine, Outcome, Request, SetPermissions,
+};
 use warren_proto::machine::{Machine as _, Meta};
 use warren_proto::version;
 
@@ -17,7 +21,8 @@ const TICK_MS: u64 = 100;
 /// Faults and the operator's aborts end at the first time, and the run at the second.
 const FAULTY_MS: u64 = 60_000;
 const END_MS: u64 = 200_000;
-/// The messages of the first queue expire into the second. The third follows by a shovel. The source feeds the fourth.
+/// The messages of the first queue expire into the second. The third follows by a shovel. The
+/// source feeds the fourth.
 const RETRY: usize = 0;
 const FOLLOWED: usize = 2;
 const FED: usize = 3;
@@ -103,27 +108,56 @@ impl Queue {
 
 impl Copier {
     fn fail(&mut self, queues: &mut [Queue]) {
-        self.queues.iter_mut().for_each(|(at, (held, _))| queues[*at].requeue(std::mem::take(held)));
+        self.queues
+            .iter_mut()
+            .for_each(|(at, (held, _))| queues[*at].requeue(std::mem::take(held)));
         self.has_failed = true;
     }
 }
 
 fn mark(messages: &[Message]) -> u64 {
-    messages.iter().fold(0, |sum, (_, serial)| sum.wrapping_add(Random::new(*serial, 0).below(u64::MAX)))
+    messages.iter().fold(0, |sum, (_, serial)| {
+        sum.wrapping_add(Random::new(*serial, 0).below(u64::MAX))
+    })
 }
 
 impl World {
     fn record(&self) -> Migration {
-        self.metadata.catalog().migration(VHOST).cloned().unwrap_or_default()
+        self.metadata
+            .catalog()
+            .migration(VHOST)
+            .cloned()
+            .unwrap_or_default()
     }
 
     /// Returns whether the change was made.
     fn apply(&mut self, change: &Change) -> bool {
         self.index += 1;
-        let (meta, mut effects) =
-            (Meta { index: self.index, term: 1, time_ms: 1, version: version::LATEST }, Vec::new());
-        self.metadata.apply(&meta, &change.encode(Request { node: 1, incarnation: 1, id: self.index }), &mut effects);
-        matches!(effects.last(), Some(Effect::Answer { outcome: Outcome::Done, .. }))
+        let (meta, mut effects) = (
+            Meta {
+                index: self.index,
+                term: 1,
+                time_ms: 1,
+                version: version::LATEST,
+            },
+            Vec::new(),
+        );
+        self.metadata.apply(
+            &meta,
+            &change.encode(Request {
+                node: 1,
+                incarnation: 1,
+                id: self.index,
+            }),
+            &mut effects,
+        );
+        matches!(
+            effects.last(),
+            Some(Effect::Answer {
+                outcome: Outcome::Done,
+                ..
+            })
+        )
     }
 
     fn is_faulty(&mut self, per_10_000: u64) -> bool {
@@ -131,7 +165,9 @@ impl World {
     }
 
     fn publish(&mut self, at: usize) {
-        self.queues[at].ready.push_back((self.now_ms, self.confirmed));
+        self.queues[at]
+            .ready
+            .push_back((self.now_ms, self.confirmed));
         self.confirmed += 1;
     }
 
@@ -141,17 +177,26 @@ impl World {
         if at == FED || !self.connected.is_empty() {
             self.publish(at);
         }
-        while let Some(message) = self.queues[RETRY].ready.pop_front_if(|(at_ms, _)| now_ms >= *at_ms + 15_000) {
+        while let Some(message) = self.queues[RETRY]
+            .ready
+            .pop_front_if(|(at_ms, _)| now_ms >= *at_ms + 15_000)
+        {
             self.queues[RETRY + 1].ready.push_back(message);
         }
         if self.is_faulty(30) {
             self.queues[at].down_until_ms = now_ms + self.random.below(10_000);
-            let holders = self.copiers.iter_mut().flatten().filter(|copier| copier.queues.contains_key(&at));
+            let holders = self
+                .copiers
+                .iter_mut()
+                .flatten()
+                .filter(|copier| copier.queues.contains_key(&at));
             holders.for_each(|copier| copier.fail(&mut self.queues));
         }
         let last = &mut self.queues[QUEUES - 1];
         if !self.connected.is_empty() {
-            last.unacked.0.extend(last.ready.pop_front_if(|_| last.unacked.0.len() < 3));
+            last.unacked
+                .0
+                .extend(last.ready.pop_front_if(|_| last.unacked.0.len() < 3));
             last.unacked.1 = now_ms + self.random.below(3_000);
         } else if last.unacked.1 <= now_ms {
             let held = std::mem::take(&mut last.unacked.0);
@@ -161,17 +206,36 @@ impl World {
 
     fn run_copier(&mut self, node: usize) {
         let (fails, is_early) = (self.is_faulty(100), self.bug == Some(Bug::ConfirmsEarly));
-        let Some(copier) = self.copiers[node].as_mut().filter(|copier| !copier.has_failed) else { return };
+        let Some(copier) = self.copiers[node]
+            .as_mut()
+            .filter(|copier| !copier.has_failed)
+        else {
+            return;
+        };
         for (at, (held, copying)) in &mut copier.queues {
             let (queue, stored) = (&mut self.queues[*at], copying.confirmed.count as usize);
             if self.random.chance(5_000) {
-                queue.here.extend(held[stored..].iter().filter(|_| copier.copies).map(|(_, serial)| serial));
-                copying.confirmed = Copied { count: held.len() as u64, mark: mark(held) };
+                queue.here.extend(
+                    held[stored..]
+                        .iter()
+                        .filter(|_| copier.copies)
+                        .map(|(_, serial)| serial),
+                );
+                copying.confirmed = Copied {
+                    count: held.len() as u64,
+                    mark: mark(held),
+                };
             }
             let count = queue.ready.len().min(self.random.from(1, 30) as usize);
             held.extend(queue.ready.drain(..count));
-            (copying.received, copying.quiet_ms) =
-                (held.len() as u64, if count > 0 { 0 } else { copying.quiet_ms + TICK_MS });
+            (copying.received, copying.quiet_ms) = (
+                held.len() as u64,
+                if count > 0 {
+                    0
+                } else {
+                    copying.quiet_ms + TICK_MS
+                },
+            );
         }
         if fails && !is_early {
             copier.fail(&mut self.queues);
@@ -179,20 +243,46 @@ impl World {
     }
 
     fn end_copier(&mut self, node: usize) {
-        self.copiers[node].take().iter_mut().for_each(|copier| copier.fail(&mut self.queues));
+        self.copiers[node]
+            .take()
+            .iter_mut()
+            .for_each(|copier| copier.fail(&mut self.queues));
     }
 
     fn operate(&mut self, record: &Migration, gives_up: bool) {
         let next = match record.stage {
             Stage::Relaying if self.random.chance(1_000) => {
                 let ways = [(FOLLOWED, Way::Followed), (FED, Way::Collected)];
-                let queues = ways.map(|(at, way)| (at.to_string(), Account { way, ..Account::default() })).into();
+                let queues = ways
+                    .map(|(at, way)| {
+                        (
+                            at.to_string(),
+                            Account {
+                                way,
+                                ..Account::default()
+                            },
+                        )
+                    })
+                    .into();
                 let pause_ms_max = if self.is_faulty(3_000) { 3_000 } else { 30_000 };
-                let switch = Switch { began_ms: self.now_ms, pause_ms_max, queues, ..Switch::default() };
-                Migration { switch, ..record.at(Stage::Locking) }
+                let switch = Switch {
+                    began_ms: self.now_ms,
+                    pause_ms_max,
+                    queues,
+                    ..Switch::default()
+                };
+                Migration {
+                    switch,
+                    ..record.at(Stage::Locking)
+                }
             }
-            Stage::Locking | Stage::Moving if self.is_faulty(100) => record.at(Stage::Unlocking { is_aborted: true }),
-            Stage::Aborted if !gives_up => Migration { switch: Switch::default(), ..record.at(Stage::Copying) },
+            Stage::Locking | Stage::Moving if self.is_faulty(100) => {
+                record.at(Stage::Unlocking { is_aborted: true })
+            }
+            Stage::Aborted if !gives_up => Migration {
+                switch: Switch::default(),
+                ..record.at(Stage::Copying)
+            },
             _ => return,
         };
         assert!(self.apply(&next.store(&VHOST.into())));
@@ -200,40 +290,81 @@ impl World {
 
     fn survey(&self, node: usize) -> Survey {
         let is_early = self.bug == Some(Bug::ConfirmsEarly);
-        let running = || self.copiers.iter().flatten().filter(|copier| !copier.has_failed);
+        let running = || {
+            self.copiers
+                .iter()
+                .flatten()
+                .filter(|copier| !copier.has_failed)
+        };
         let queue = |(at, queue): (usize, &Queue)| {
-            let (is_down, held) =
-                (queue.down_until_ms > self.now_ms, || running().filter_map(|copier| copier.queues.get(&at)));
+            let (is_down, held) = (queue.down_until_ms > self.now_ms, || {
+                running().filter_map(|copier| copier.queues.get(&at))
+            });
             let has_client = !queue.unacked.0.is_empty() && self.bug != Some(Bug::HidesConsumers);
-            let (ready, hidden) =
-                (queue.ready.len(), queue.unacked.0.len() + held().map(|(held, _)| held.len()).sum::<usize>());
+            let (ready, hidden) = (
+                queue.ready.len(),
+                queue.unacked.0.len() + held().map(|(held, _)| held.len()).sum::<usize>(),
+            );
             let surveyed = QueueSurvey {
-                take: Take { queue: at.to_string(), ready: if is_down { 0 } else { ready as u64 }, ..Take::default() },
+                take: Take {
+                    queue: at.to_string(),
+                    ready: if is_down { 0 } else { ready as u64 },
+                    ..Take::default()
+                },
                 total: (ready + hidden) as u64,
                 is_down: is_down && self.bug != Some(Bug::HidesDownQueues),
                 consumers: held().count() as u64 + u64::from(has_client),
-                moved: if is_early { u64::MAX } else { queue.here.len() as u64 },
+                moved: if is_early {
+                    u64::MAX
+                } else {
+                    queue.here.len() as u64
+                },
             };
             (at.to_string(), surveyed)
         };
         let permission = |user: &String| {
             let (configure, write, read) = Default::default();
-            SetPermissions { user: user.as_str().into(), vhost: VHOST.into(), configure, write, read }
+            SetPermissions {
+                user: user.as_str().into(),
+                vhost: VHOST.into(),
+                configure,
+                write,
+                read,
+            }
         };
         let holding = self.copiers[node].as_ref().map(|copier| {
             let told = |held: &[Message], copying: &Copying| match is_early {
-                true => Copying { confirmed: Copied { count: held.len() as u64, mark: mark(held) }, ..*copying },
+                true => Copying {
+                    confirmed: Copied {
+                        count: held.len() as u64,
+                        mark: mark(held),
+                    },
+                    ..*copying
+                },
                 false => *copying,
             };
-            let queues =
-                copier.queues.iter().map(|(at, (held, copying))| (at.to_string(), told(held, copying))).collect();
-            Holding { queues, failure: copier.has_failed.then(String::new) }
+            let queues = copier
+                .queues
+                .iter()
+                .map(|(at, (held, copying))| (at.to_string(), told(held, copying)))
+                .collect();
+            Holding {
+                queues,
+                failure: copier.has_failed.then(String::new),
+            }
         });
-        let copiers = (0..2).filter(|node| self.copiers[*node].as_ref().is_some_and(|copier| !copier.has_failed));
+        let copiers = (0..2).filter(|node| {
+            self.copiers[*node]
+                .as_ref()
+                .is_some_and(|copier| !copier.has_failed)
+        });
         Survey {
             permissions: self.permitted.iter().map(permission).collect(),
             clients: self.connected.iter().cloned().collect(),
-            own: copiers.map(|node| node.to_string()).chain([String::new()]).collect(),
+            own: copiers
+                .map(|node| node.to_string())
+                .chain([String::new()])
+                .collect(),
             holding: holding.map(|holding| [holding.clone(), holding]),
             queues: self.queues.iter().enumerate().map(queue).collect(),
             ..Survey::default()
@@ -244,44 +375,73 @@ impl World {
     fn perform(&mut self, node: usize, step: &Step) -> bool {
         match step {
             Step::Store(next) | Step::Copy(next) | Step::Clear(next) | Step::Follow(next) => {
-                let revision = if self.bug == Some(Bug::Unfenced) { self.record().revision } else { next.revision };
-                let next = Migration { revision, ..Migration::clone(next) };
+                let revision = if self.bug == Some(Bug::Unfenced) {
+                    self.record().revision
+                } else {
+                    next.revision
+                };
+                let next = Migration {
+                    revision,
+                    ..Migration::clone(next)
+                };
                 let clears = matches!(step, Step::Clear(_)) && self.bug != Some(Bug::KeepsCopies);
                 if clears && self.apply(&next.fence(&VHOST.into(), Change::NoOp)) {
                     self.queues.iter_mut().for_each(|queue| queue.here.clear());
                     // Their queues are gone.
-                    self.copiers.iter_mut().flatten().for_each(|copier| copier.copies = false);
+                    self.copiers
+                        .iter_mut()
+                        .flatten()
+                        .for_each(|copier| copier.copies = false);
                 }
                 return self.apply(&next.store(&VHOST.into()));
             }
-            Step::SetAccess { permissions, is_locked: true } => {
-                self.permitted.retain(|user| permissions.iter().all(|set| *set.user != *user))
-            }
+            Step::SetAccess {
+                permissions,
+                is_locked: true,
+            } => self
+                .permitted
+                .retain(|user| permissions.iter().all(|set| *set.user != *user)),
             Step::SetAccess { .. } if self.bug == Some(Bug::NeverUnlocks) => {}
-            Step::SetAccess { permissions, .. } => {
-                self.permitted.extend(permissions.iter().map(|set| set.user.to_string()))
-            }
+            Step::SetAccess { permissions, .. } => self
+                .permitted
+                .extend(permissions.iter().map(|set| set.user.to_string())),
             Step::Close(names) => {
-                self.connected.retain(|name| !names.contains(name) || self.bug == Some(Bug::NeverCloses));
+                self.connected
+                    .retain(|name| !names.contains(name) || self.bug == Some(Bug::NeverCloses));
                 for other in names.iter().filter_map(|name| name.parse::<usize>().ok()) {
-                    self.copiers[other].iter_mut().for_each(|copier| copier.fail(&mut self.queues));
+                    self.copiers[other]
+                        .iter_mut()
+                        .for_each(|copier| copier.fail(&mut self.queues));
                 }
             }
             Step::Take(takes) => {
                 let Migration { stage, switch, .. } = self.record();
-                let new = || Copier { began_ms: switch.began_ms, copies: stage == Stage::Moving, ..Copier::default() };
+                let new = || Copier {
+                    began_ms: switch.began_ms,
+                    copies: stage == Stage::Moving,
+                    ..Copier::default()
+                };
                 let copier = self.copiers[node].get_or_insert_with(new);
-                for at in takes.iter().map(|take| take.queue.parse().expect("a number")) {
+                for at in takes
+                    .iter()
+                    .map(|take| take.queue.parse().expect("a number"))
+                {
                     copier.queues.entry(at).or_default().1.consumers = 1;
                 }
             }
             Step::Acknowledge(originals) => {
                 for (name, copied) in originals {
-                    let of_queue = self.copiers[node].as_mut().and_then(|it| it.queues.get_mut(&name.parse().ok()?));
-                    let Some((held, _)) = of_queue.filter(|(held, _)| held.len() as u64 >= copied.count) else {
+                    let of_queue = self.copiers[node]
+                        .as_mut()
+                        .and_then(|it| it.queues.get_mut(&name.parse().ok()?));
+                    let Some((held, _)) =
+                        of_queue.filter(|(held, _)| held.len() as u64 >= copied.count)
+                    else {
                         continue;
                     };
-                    if mark(&held[..copied.count as usize]) == copied.mark || self.bug == Some(Bug::AcknowledgesAny) {
+                    if mark(&held[..copied.count as usize]) == copied.mark
+                        || self.bug == Some(Bug::AcknowledgesAny)
+                    {
                         held.drain(..copied.count as usize);
                     }
                 }
@@ -289,7 +449,8 @@ impl World {
             }
             Step::Remove(_) => unreachable!("the source has no bridges"),
         }
-        let amended = Driver::amend(step, &self.record()).filter(|_| self.bug != Some(Bug::NeverAmends));
+        let amended =
+            Driver::amend(step, &self.record()).filter(|_| self.bug != Some(Bug::NeverAmends));
         amended.is_none_or(|amended| self.perform(node, &amended))
     }
 
@@ -297,35 +458,61 @@ impl World {
         let (record, now_ms) = (self.record(), self.now_ms);
         if self.is_faulty(if node.steps.is_empty() { 20 } else { 800 }) {
             node.frozen_until_ms = now_ms + self.random.below(30_000);
-        } else if self.is_faulty(if record.stage == Stage::Releasing { 800 } else { 50 })
-            || node.driver.id == 0
+        } else if self.is_faulty(if record.stage == Stage::Releasing {
+            800
+        } else {
+            50
+        }) || node.driver.id == 0
             || (!leads && node.steps.is_empty())
         {
-            *node = Node { driver: Driver::new(2 * now_ms + at as u64 + 1), ..Node::default() };
+            *node = Node {
+                driver: Driver::new(2 * now_ms + at as u64 + 1),
+                ..Node::default()
+            };
             self.end_copier(at);
         } else if let Some(step) = node.steps.pop_front() {
-            let is_outdated =
-                matches!(step, Step::Take(_)) && self.copiers[at].is_none() && node.revision != record.revision;
+            let is_outdated = matches!(step, Step::Take(_))
+                && self.copiers[at].is_none()
+                && node.revision != record.revision;
             if is_outdated || self.is_faulty(1_000) || !self.perform(at, &step) {
                 node.steps.clear();
                 node.driver.on_failure("a step has failed".to_owned());
             }
-        } else if self.copiers[at].as_ref().is_some_and(|copier| !Driver::may_hold(&record, copier.began_ms)) {
+        } else if self.copiers[at]
+            .as_ref()
+            .is_some_and(|copier| !Driver::may_hold(&record, copier.began_ms))
+        {
             self.end_copier(at);
-        } else if node.driver.begin(&record, now_ms).is_some_and(|deadline_ms| deadline_ms <= now_ms) {
-            node.steps.push_back(node.driver.on_deadline(&record, now_ms));
+        } else if node
+            .driver
+            .begin(&record, now_ms)
+            .is_some_and(|deadline_ms| deadline_ms <= now_ms)
+        {
+            node.steps
+                .push_back(node.driver.on_deadline(&record, now_ms));
         } else if Driver::is_needed(record.stage) {
-            (node.steps, node.revision) =
-                (node.driver.decide(&record, &self.survey(at), now_ms).into(), record.revision);
+            (node.steps, node.revision) = (
+                node.driver.decide(&record, &self.survey(at), now_ms).into(),
+                record.revision,
+            );
         }
         self.run_copier(at);
     }
 
     /// The serial numbers of the messages that the source has in a queue.
     fn at_source(&self, at: usize) -> impl Iterator<Item = u64> {
-        let held =
-            self.copiers.iter().flatten().filter_map(move |copier| copier.queues.get(&at)).flat_map(|(held, _)| held);
-        self.queues[at].ready.iter().chain(&self.queues[at].unacked.0).chain(held).map(|(_, serial)| *serial)
+        let held = self
+            .copiers
+            .iter()
+            .flatten()
+            .filter_map(move |copier| copier.queues.get(&at))
+            .flat_map(|(held, _)| held);
+        self.queues[at]
+            .ready
+            .iter()
+            .chain(&self.queues[at].unacked.0)
+            .chain(held)
+            .map(|(_, serial)| *serial)
     }
 
     fn check(&self, before: Stage, record: &Migration) -> Result<(), String> {
@@ -339,10 +526,15 @@ impl World {
             return Err("copies are left".to_owned());
         }
         if !before.has_moved() && record.stage.has_moved() {
-            if (0..QUEUES).map(|at| self.at_source(at).count() as u64).sum::<u64>() != self.confirmed {
+            if (0..QUEUES)
+                .map(|at| self.at_source(at).count() as u64)
+                .sum::<u64>()
+                != self.confirmed
+            {
                 return Err("the source has not kept everything until the commit".to_owned());
             }
-            // A driver that was frozen may have locked the source late, or unlocked it for a moment.
+            // A driver that was frozen may have locked the source late, or unlocked it for a
+            // moment.
             let is_old = |serial: &u64| {
                 self.queues
                     .iter()
@@ -351,9 +543,13 @@ impl World {
             };
             for (at, queue) in self.queues.iter().enumerate().skip(FED + 1) {
                 if !queue.here.is_sorted()
-                    || self.at_source(at).any(|serial| !queue.here.contains(&serial) && is_old(&serial))
+                    || self
+                        .at_source(at)
+                        .any(|serial| !queue.here.contains(&serial) && is_old(&serial))
                 {
-                    return Err(format!("queue {at} is committed without its whole backlog in order"));
+                    return Err(format!(
+                        "queue {at} is committed without its whole backlog in order"
+                    ));
                 }
             }
         }
@@ -365,10 +561,24 @@ impl World {
 fn simulate(seed: u64, bug: Option<Bug>) -> Result<Stage, String> {
     let mut random = Random::new(seed, 0);
     let (is_calm, gives_up) = (random.chance(1_000), random.chance(3_000));
-    let (queues, permitted) = ((0..QUEUES).map(|_| Queue::default()).collect(), USERS.map(str::to_owned).into());
+    let (queues, permitted) = (
+        (0..QUEUES).map(|_| Queue::default()).collect(),
+        USERS.map(str::to_owned).into(),
+    );
     let (now_ms, metadata, index, copiers, connected, confirmed) = Default::default();
-    let mut world =
-        World { bug, random, now_ms, is_calm, metadata, index, queues, copiers, permitted, connected, confirmed };
+    let mut world = World {
+        bug,
+        random,
+        now_ms,
+        is_calm,
+        metadata,
+        index,
+        queues,
+        copiers,
+        permitted,
+        connected,
+        confirmed,
+    };
     (0..world.random.below(500) as usize).for_each(|number| world.publish(number % QUEUES));
     assert!(world.apply(&Migration::default().store(&VHOST.into())));
     let (mut nodes, mut leader) = (<[Node; 2]>::default(), 0);
@@ -380,22 +590,39 @@ fn simulate(seed: u64, bug: Option<Bug>) -> Result<Stage, String> {
         if nodes[leader].frozen_until_ms > now_ms || world.is_faulty(30) {
             leader = 1 - leader;
         }
-        for (at, node) in nodes.iter_mut().enumerate().filter(|(_, node)| node.frozen_until_ms <= now_ms) {
+        for (at, node) in nodes
+            .iter_mut()
+            .enumerate()
+            .filter(|(_, node)| node.frozen_until_ms <= now_ms)
+        {
             world.run_node(at, node, at == leader);
         }
         world.check(record.stage, &world.record())?;
         // Shovels begin to move what is left.
-        for (name, _) in record.switch.queues.iter().filter(|(_, it)| record.stage == Stage::Done && needs_shovel(it)) {
+        for (name, _) in record
+            .switch
+            .queues
+            .iter()
+            .filter(|(_, it)| record.stage == Stage::Done && needs_shovel(it))
+        {
             let queue = &mut world.queues[name.parse::<usize>().expect("a number")];
-            queue.here.extend(queue.ready.drain(..).map(|(_, serial)| serial));
+            queue
+                .here
+                .extend(queue.ready.drain(..).map(|(_, serial)| serial));
         }
     }
     let here = Vec::from_iter(world.queues.iter().flat_map(|queue| &queue.here));
-    let (moved, left) =
-        (BTreeSet::from_iter(&here).len() as u64, (0..QUEUES).flat_map(|at| world.at_source(at)).count() as u64);
+    let (moved, left) = (
+        BTreeSet::from_iter(&here).len() as u64,
+        (0..QUEUES).flat_map(|at| world.at_source(at)).count() as u64,
+    );
     match world.record().stage {
         Stage::Aborted if left == world.confirmed => Ok(Stage::Aborted),
-        Stage::Done if moved == world.confirmed && (!is_calm || here.len() as u64 <= moved + 10) => Ok(Stage::Done),
+        Stage::Done
+            if moved == world.confirmed && (!is_calm || here.len() as u64 <= moved + 10) =>
+        {
+            Ok(Stage::Done)
+        }
         stage => Err(format!(
             "it is {stage:?}, and {moved} of {} messages have moved, in {} copies",
             world.confirmed,
@@ -408,8 +635,11 @@ fn simulate(seed: u64, bug: Option<Bug>) -> Result<Stage, String> {
 fn a_migration_moves_every_message_or_leaves_the_source_as_it_was() {
     let first = crate::number("SIMULATION_FIRST").unwrap_or(1);
     let seeds = first..first + crate::number("SIMULATION_SEEDS").unwrap_or(SEEDS);
-    let ends: Vec<Stage> =
-        seeds.map(|seed| simulate(seed, None).unwrap_or_else(|violation| panic!("seed {seed}: {violation}"))).collect();
+    let ends: Vec<Stage> = seeds
+        .map(|seed| {
+            simulate(seed, None).unwrap_or_else(|violation| panic!("seed {seed}: {violation}"))
+        })
+        .collect();
     assert!(ends.contains(&Stage::Done) && ends.contains(&Stage::Aborted));
 }
 
@@ -426,7 +656,8 @@ fn every_bug_injected_into_a_migration_is_caught() {
         Bug::NeverUnlocks,
         Bug::KeepsCopies,
     ] {
-        let caught = (1..=crate::CAUGHT_WITHIN).find_map(|seed| Some((seed, simulate(seed, Some(bug)).err()?)));
+        let caught = (1..=crate::CAUGHT_WITHIN)
+            .find_map(|seed| Some((seed, simulate(seed, Some(bug)).err()?)));
         let (seed, violation) = caught.unwrap_or_else(|| panic!("{bug:?} is not caught"));
         println!("{bug:?}: caught by seed {seed}: {violation}");
     }

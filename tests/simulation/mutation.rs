@@ -14,7 +14,8 @@ use warren_machines::metadata::{self, GROUP};
 use warren_mqtt::codec::{Code, Packet, Qos};
 use warren_proto::queue::ClockLag;
 use warren_proto::record::{
-    BATCH_HEADER_LEN, Batch, BatchWriter, Command, Events, Exit, NumberRange, Outcome, SessionId, batches, system,
+    BATCH_HEADER_LEN, Batch, BatchWriter, Command, Events, Exit, NumberRange, Outcome, SessionId,
+    batches, system,
 };
 use warren_proto::transport::{RepairMessage, repair_message};
 use warren_replicas::queue::transient::TransientQueue;
@@ -53,7 +54,8 @@ pub(crate) enum Mutation {
     RenamesSessions,
     /// A peer link sometimes silently drops a queue's events for a session.
     LosesEvents,
-    /// A node that lost its disk claims to still have the old one, so its replicas wake with a vote.
+    /// A node that lost its disk claims to still have the old one, so its replicas wake with a
+    /// vote.
     HidesLoss,
     /// A message body is corrupted before one node writes it to disk.
     FlipsBits,
@@ -101,7 +103,8 @@ pub(crate) enum Mutation {
     IgnoresUnbind,
     /// A transient queue drops its ready messages.
     PurgesTransient,
-    /// A transient queue keeps the sessions of a node that has crashed, and their unsettled messages.
+    /// A transient queue keeps the sessions of a node that has crashed, and their unsettled
+    /// messages.
     KeepsDeadSessions,
     /// A node's queues go on ignoring a peer that was declared dead and is heard again.
     StaysDead,
@@ -117,7 +120,8 @@ pub(crate) enum Mutation {
     StagesWithoutRoom,
     /// A replica that lacks room is never told that its peers have its entries.
     NeverConfirmsCopies,
-    /// A replica that has lost its log counts for the majority that lets another one discard its own.
+    /// A replica that has lost its log counts for the majority that lets another one discard its
+    /// own.
     ConfirmsLostLog,
     /// A replica discards its log without the mark of a lost log.
     DiscardsUnmarked,
@@ -145,7 +149,8 @@ pub(crate) enum Mutation {
     AsksForNoBody,
     /// Sessions on other nodes than the leader's send no receipts for early deliveries.
     SendsNoReceipts,
-    /// Sessions on other nodes than the leader's accept early deliveries from a leader that they have fenced off.
+    /// Sessions on other nodes than the leader's accept early deliveries from a leader that they
+    /// have fenced off.
     IgnoresFence,
     /// Leased messages that a lost session may have got are not marked as redelivered.
     ForgetsLeased,
@@ -217,7 +222,8 @@ pub(crate) enum Mutation {
     KeepsClients,
     /// The nodes do not tell the metadata their zones.
     HidesZones,
-    /// A node starts the replicas of its stored metadata before it knows whether their queues still exist.
+    /// A node starts the replicas of its stored metadata before it knows whether their queues still
+    /// exist.
     JoinsEarly,
     /// The reconciler's moves are lost.
     NeverReconciles,
@@ -237,9 +243,11 @@ pub(crate) enum Mutation {
     NeverFollows,
     /// A node takes its own clock for the agreed time until a majority has another.
     TrustsOwnClock,
-    /// A queue's log says that its time does not lag, so that its next leader jumps to the agreed time.
+    /// A queue's log says that its time does not lag, so that its next leader jumps to the agreed
+    /// time.
     ForgetsLag,
-    /// A node that starts learns nothing about a correction of the time from its peers or from its disk.
+    /// A node that starts learns nothing about a correction of the time from its peers or from its
+    /// disk.
     MissesCorrection,
     /// A message group in strict order lets a second message go.
     ReleasesSuccessor,
@@ -387,12 +395,16 @@ pub(crate) struct SingleFailures {
 }
 
 impl SingleFailures {
-    /// Replaces the end of a publisher, in the output of a turn, with an error for its oldest unconfirmed id.
+    /// Replaces the end of a publisher, in the output of a turn, with an error for its oldest
+    /// unconfirmed id.
     pub(crate) fn spoil(&mut self, output: &mut BytesMut) {
         let mut frames = output.clone();
         loop {
             let start = output.len() - frames.len();
-            match (Incoming::take(&mut frames).expect("the frames are valid"), self.highest_confirmed) {
+            match (
+                Incoming::take(&mut frames).expect("the frames are valid"),
+                self.highest_confirmed,
+            ) {
                 (None, _) => return,
                 (Some(Incoming::Outcomes(_, outcomes)), highest) => {
                     self.highest_confirmed = outcomes.iter().map(|(id, _)| *id).max().max(highest);
@@ -402,7 +414,9 @@ impl SingleFailures {
                     // A producer skips at most one id.
                     let ids = [highest + 1, highest + 2];
                     let code = stream::Code::NotAvailable as u16;
-                    Writer::new(output, key::PUBLISH_ERROR, 1).u8(0).list(ids, |frame, id| frame.u64(id).u16(code));
+                    Writer::new(output, key::PUBLISH_ERROR, 1)
+                        .u8(0)
+                        .list(ids, |frame, id| frame.u64(id).u16(code));
                     return;
                 }
                 (Some(_), _) => {}
@@ -414,14 +428,20 @@ impl SingleFailures {
 /// A queue's declaration with another value of an argument that it has.
 fn with_argument(method: &Method, name: &str, value: Value) -> Option<Method> {
     let mut method = method.clone();
-    let Method::QueueDeclare { arguments, .. } = &mut method else { return None };
-    arguments.0.iter_mut().find(|(known, _)| known.as_str() == name)?.1 = value;
+    let Method::QueueDeclare { arguments, .. } = &mut method else {
+        return None;
+    };
+    arguments
+        .0
+        .iter_mut()
+        .find(|(known, _)| known.as_str() == name)?
+        .1 = value;
     Some(method)
 }
 
 impl Mutation {
-    /// Where the search for a seed that catches this mutation begins. For those that few seeds catch, it is a seed that
-    /// has done so before, which saves time.
+    /// Where the search for a seed that catches this mutation begins. For those that few seeds
+    /// catch, it is a seed that has done so before, which saves time.
     pub(crate) fn first_seed(self) -> u64 {
         match self {
             Self::ForgetsVote => 46,
@@ -434,7 +454,9 @@ impl Mutation {
             Self::KeepsOldHolder => 17,
             Self::SkipsHandover => 6,
             Self::ForgetsCheckpoint => 8,
-            Self::ForgetsFirstLandmark | Self::ForgetsLatestLandmark => crate::world::bridges::streams::SEEDS.start,
+            Self::ForgetsFirstLandmark | Self::ForgetsLatestLandmark => {
+                crate::world::bridges::streams::SEEDS.start
+            }
             Self::RetriesAllQueues => 18,
             Self::OverstatesDemand => 12,
             Self::FillsHoles => 10,
@@ -464,9 +486,11 @@ impl Mutation {
             Self::IgnoresRunningWrite | Self::FollowsSickLeader | Self::KeepsStuckClients => {
                 crate::world::sickness::SEEDS.start
             }
-            Self::FailsOpen | Self::NeverRevokes | Self::ExtendsTokens | Self::LosesAnswers | Self::KeepsConsumers => {
-                crate::logins::FIRST_SEED
-            }
+            Self::FailsOpen
+            | Self::NeverRevokes
+            | Self::ExtendsTokens
+            | Self::LosesAnswers
+            | Self::KeepsConsumers => crate::logins::FIRST_SEED,
             Self::RoutesNowhere
             | Self::ForgetsPacketIds
             | Self::IgnoresTakeover
@@ -477,12 +501,16 @@ impl Mutation {
             | Self::KeepsRetainFlag => crate::devices::FIRST_SEED,
             Self::AnswersCommitAtOnce => crate::client::stomp::FIRST_SEED + 8,
             Self::CommitsAbort => crate::client::stomp::FIRST_SEED,
-            Self::TrustsOwnClock | Self::MissesCorrection => crate::world::Scenario::FIRST_CLOCKS_SEED + 18,
+            Self::TrustsOwnClock | Self::MissesCorrection => {
+                crate::world::Scenario::FIRST_CLOCKS_SEED + 18
+            }
             Self::ForgetsLag => crate::world::Scenario::FIRST_CLOCKS_SEED + 12,
             Self::TrustsStoredTerms => crate::world::gaps::SEEDS.start + 48,
             Self::NeverRepeatsTerms => crate::world::gaps::SEEDS.start + 5,
             Self::FailsSingleIds => crate::client::stream::FIRST_SEED + 22,
-            Self::ForgetsProducer | Self::SkipsStepDown | Self::SkipsLocally => crate::client::stream::FIRST_SEED,
+            Self::ForgetsProducer | Self::SkipsStepDown | Self::SkipsLocally => {
+                crate::client::stream::FIRST_SEED
+            }
             _ => 1,
         }
     }
@@ -490,17 +518,29 @@ impl Mutation {
     /// Applies the mutations of what a node measures of its disk.
     pub(crate) fn spoil_sample(mutation: Option<Self>, sample: Sample) -> Sample {
         match mutation {
-            Some(Self::IgnoresRunningWrite) => Sample { running_ms: sample.running_ms.map(|_| 0), ..sample },
-            Some(Self::ClaimsQuickDisk) => {
-                Sample { slowest_ms: Some(0), running_ms: sample.running_ms.map(|_| 0), ..sample }
-            }
+            Some(Self::IgnoresRunningWrite) => Sample {
+                running_ms: sample.running_ms.map(|_| 0),
+                ..sample
+            },
+            Some(Self::ClaimsQuickDisk) => Sample {
+                slowest_ms: Some(0),
+                running_ms: sample.running_ms.map(|_| 0),
+                ..sample
+            },
             _ => sample,
         }
     }
 
-    /// Whether this mutation only affects the routing workload. Other mutations run without that workload.
+    /// Whether this mutation only affects the routing workload. Other mutations run without that
+    /// workload.
     pub(crate) fn needs_routing(self) -> bool {
-        matches!(self, Self::IgnoresBind | Self::IgnoresUnbind | Self::PurgesTransient | Self::KeepsDeadSessions)
+        matches!(
+            self,
+            Self::IgnoresBind
+                | Self::IgnoresUnbind
+                | Self::PurgesTransient
+                | Self::KeepsDeadSessions
+        )
     }
 
     /// Whether only the feature workload shows this mutation.
@@ -523,37 +563,73 @@ impl Mutation {
     /// What a node makes of a client's method, if this mutation changes it.
     pub(crate) fn spoil_method(self, method: &Method) -> Option<Method> {
         Some(match (self, method) {
-            (Self::RequeuesAcked, &Method::BasicAck { delivery_tag: delivery_tag @ 7, multiple }) => {
-                Method::BasicNack { delivery_tag, multiple, requeue: true }
-            }
-            (Self::AcksRejected, &Method::BasicReject { delivery_tag: delivery_tag @ 7, requeue: false }) => {
-                Method::BasicAck { delivery_tag, multiple: false }
-            }
+            (
+                Self::RequeuesAcked,
+                &Method::BasicAck {
+                    delivery_tag: delivery_tag @ 7,
+                    multiple,
+                },
+            ) => Method::BasicNack {
+                delivery_tag,
+                multiple,
+                requeue: true,
+            },
+            (
+                Self::AcksRejected,
+                &Method::BasicReject {
+                    delivery_tag: delivery_tag @ 7,
+                    requeue: false,
+                },
+            ) => Method::BasicAck {
+                delivery_tag,
+                multiple: false,
+            },
             (Self::CommitsRollback, Method::TxRollback {}) => Method::TxCommit {},
-            (Self::IgnoresConditions, Method::QueueDelete { queue, .. }) => {
-                Method::QueueDelete { queue: queue.clone(), if_unused: false, if_empty: false, no_wait: false }
+            (Self::IgnoresConditions, Method::QueueDelete { queue, .. }) => Method::QueueDelete {
+                queue: queue.clone(),
+                if_unused: false,
+                if_empty: false,
+                no_wait: false,
+            },
+            (Self::ReleasesSuccessor, _) => {
+                with_argument(method, "x-message-group-concurrency", Value::I64(2))?
             }
-            (Self::ReleasesSuccessor, _) => with_argument(method, "x-message-group-concurrency", Value::I64(2))?,
             (Self::ForgetsKeys, _) => with_argument(method, "x-cache-ttl", Value::I64(1))?,
-            (Self::ConfusesKeys, _) => {
-                with_argument(method, "x-deduplication-header", crate::features::KEYS[0].into())?
-            }
+            (Self::ConfusesKeys, _) => with_argument(
+                method,
+                "x-deduplication-header",
+                crate::features::KEYS[0].into(),
+            )?,
             _ => return None,
         })
     }
 
     /// Applies this mutation to a change of the metadata that a node submits.
     pub(crate) fn spoil_change(self, command: &mut Option<Bytes>, request: metadata::Request) {
-        let json = command.as_ref().and_then(|command| command.splitn(2, |byte| *byte == b' ').nth(1));
-        let mut change = json.and_then(|json| serde_json::from_slice(json).ok()).unwrap_or(metadata::Change::NoOp);
+        let json = command
+            .as_ref()
+            .and_then(|command| command.splitn(2, |byte| *byte == b' ').nth(1));
+        let mut change = json
+            .and_then(|json| serde_json::from_slice(json).ok())
+            .unwrap_or(metadata::Change::NoOp);
         match (self, &mut change) {
-            (Self::NeverReconciles | Self::NeverFollows, metadata::Change::PlaceQueue { expected: Some(_), .. }) => {
-                change = metadata::Change::NoOp
-            }
-            (Self::ForgetsWish, metadata::Change::PlaceQueue { expected: Some(_), wish, .. }) => {
-                *wish = Default::default()
-            }
-            (Self::DropsFilters, metadata::Change::ChangeFilters(filters)) if filters.exchange.is_some() => {
+            (
+                Self::NeverReconciles | Self::NeverFollows,
+                metadata::Change::PlaceQueue {
+                    expected: Some(_), ..
+                },
+            ) => change = metadata::Change::NoOp,
+            (
+                Self::ForgetsWish,
+                metadata::Change::PlaceQueue {
+                    expected: Some(_),
+                    wish,
+                    ..
+                },
+            ) => *wish = Default::default(),
+            (Self::DropsFilters, metadata::Change::ChangeFilters(filters))
+                if filters.exchange.is_some() =>
+            {
                 filters.added.pop();
             }
             _ => return,
@@ -564,7 +640,9 @@ impl Mutation {
     /// Whether [`Mutation::forged_command`] follows this message to a queue's replica.
     pub(crate) fn forges_after(self, message: &Inbound) -> bool {
         match self {
-            Self::DropsDeadLetters | Self::EndsWithDeadLetters => matches!(message, Inbound::DeadLetterEvent(..)),
+            Self::DropsDeadLetters | Self::EndsWithDeadLetters => {
+                matches!(message, Inbound::DeadLetterEvent(..))
+            }
             Self::ForgetsLag => matches!(message, Inbound::Batch { .. }),
             _ => false,
         }
@@ -573,11 +651,22 @@ impl Mutation {
     /// The command with which this mutation removes a queue's dead letters, or its lag.
     pub(crate) fn forged_command(self, machine: &AnyMachine) -> Option<Bytes> {
         if self == Self::ForgetsLag {
-            return Some(system(&Command::ClockLag(ClockLag { lag_ms: Some(0), follows_correction: false })));
+            return Some(system(&Command::ClockLag(ClockLag {
+                lag_ms: Some(0),
+                follows_correction: false,
+            })));
         }
-        let drops = self == Self::DropsDeadLetters || (self == Self::EndsWithDeadLetters && machine.stats().ended);
-        let all =
-            || system(&Command::RemoveDeadLetters(Exit::DeadLettered, vec![NumberRange { first: 1, len: u32::MAX }]));
+        let drops = self == Self::DropsDeadLetters
+            || (self == Self::EndsWithDeadLetters && machine.stats().ended);
+        let all = || {
+            system(&Command::RemoveDeadLetters(
+                Exit::DeadLettered,
+                vec![NumberRange {
+                    first: 1,
+                    len: u32::MAX,
+                }],
+            ))
+        };
         (drops && machine.base().has_dead_letters()).then(all)
     }
 
@@ -595,9 +684,13 @@ impl Mutation {
         )
     }
 
-    /// Whether this mutation only affects early deliveries. Other mutations run without the workers that get many.
+    /// Whether this mutation only affects early deliveries. Other mutations run without the workers
+    /// that get many.
     pub(crate) fn needs_workers(self) -> bool {
-        matches!(self, Self::SendsNoReceipts | Self::IgnoresFence | Self::ForgetsLeased | Self::HidesResend)
+        matches!(
+            self,
+            Self::SendsNoReceipts | Self::IgnoresFence | Self::ForgetsLeased | Self::HidesResend
+        )
     }
 
     /// Applies this mutation to a queue's events for a session.
@@ -605,9 +698,12 @@ impl Mutation {
         for delivery in &mut events.deliveries {
             match self {
                 Self::SendsNoReceipts => delivery.is_early = false,
-                Self::HidesResends if delivery.consumer == warren_machines::base::COPIES => delivery.get_seq &= !4,
+                Self::HidesResends if delivery.consumer == warren_machines::base::COPIES => {
+                    delivery.get_seq &= !4
+                }
                 Self::IgnoresFence if delivery.is_early => events.recovery_epoch = u64::MAX,
-                // In these runs no client requeues, so a message without a failed delivery was marked by a handover.
+                // In these runs no client requeues, so a message without a failed delivery was
+                // marked by a handover.
                 Self::ForgetsLeased if delivery.failed == 0 => delivery.redelivered = false,
                 _ => {}
             }
@@ -618,11 +714,19 @@ impl Mutation {
     pub(crate) fn spoil_local_read(mutation: Option<Self>, mut letter: Letter) -> Letter {
         match (mutation, &mut letter) {
             (Some(Self::SkipsLocally), Letter::Inbound(Inbound::Resync(request))) => {
-                request.local.iter_mut().for_each(|asked| asked.offset = asked.offset.map(|offset| offset + 1));
+                request
+                    .local
+                    .iter_mut()
+                    .for_each(|asked| asked.offset = asked.offset.map(|offset| offset + 1));
             }
             // Only a follower gives no credit.
-            (Some(Self::SkipsLocally), Letter::Session(SessionEvent::Events(events))) if events.credit == 0 => {
-                events.deliveries.iter_mut().for_each(|delivery| delivery.get_seq = 0);
+            (Some(Self::SkipsLocally), Letter::Session(SessionEvent::Events(events)))
+                if events.credit == 0 =>
+            {
+                events
+                    .deliveries
+                    .iter_mut()
+                    .for_each(|delivery| delivery.get_seq = 0);
             }
             _ => {}
         }
@@ -637,42 +741,64 @@ impl Mutation {
             {
                 publish.topic = "nowhere".into();
             }
-            (Self::ForgetsPacketIds, Packet::Publish(publish)) if publish.dup && publish.qos == Qos::ExactlyOnce => {
+            (Self::ForgetsPacketIds, Packet::Publish(publish))
+                if publish.dup && publish.qos == Qos::ExactlyOnce =>
+            {
                 return vec![Packet::PubRel(publish.id, Code::SUCCESS), packet];
             }
             (Self::HurriesWills, Packet::Connect(connect)) => {
-                connect.will.iter_mut().for_each(|will| will.properties.will_delay_s = None);
+                connect
+                    .will
+                    .iter_mut()
+                    .for_each(|will| will.properties.will_delay_s = None);
             }
             (Self::RetainsNothing, Packet::Publish(publish)) => publish.retain &= node != 1,
             (Self::KeepsRetainFlag, Packet::Subscribe { filters, .. }) => {
-                filters.iter_mut().for_each(|(_, options)| options.retain_as_published = true);
+                filters
+                    .iter_mut()
+                    .for_each(|(_, options)| options.retain_as_published = true);
             }
             _ => {}
         }
         vec![packet]
     }
 
-    /// Applies this mutation to a message between replicas. `None` unless it is an answer to a repair.
+    /// Applies this mutation to a message between replicas. `None` unless it is an answer to a
+    /// repair.
     pub(crate) fn spoil_answer(self, payload: &[u8]) -> Option<Bytes> {
         let mark = [u8::MAX; 4];
         let mut message = RepairMessage::decode(payload.strip_prefix(&mark)?).ok()?;
-        let Some(repair_message::Kind::Answer(answer)) = &mut message.kind else { return None };
+        let Some(repair_message::Kind::Answer(answer)) = &mut message.kind else {
+            return None;
+        };
         match self {
-            Self::DeniesCopies => answer.absent.extend(answer.entries.drain(..).map(|entry| entry.index)),
+            Self::DeniesCopies => answer
+                .absent
+                .extend(answer.entries.drain(..).map(|entry| entry.index)),
             Self::NeverGivesUp => answer.absent.clear(),
             Self::NeverConfirmsCopies => answer.log = None,
             Self::ConfirmsLostLog => answer.log.as_mut()?.is_whole = true,
-            _ => answer.log.as_mut().filter(|log| log.may_have_lost_log)?.last_index = 0,
+            _ => {
+                answer
+                    .log
+                    .as_mut()
+                    .filter(|log| log.may_have_lost_log)?
+                    .last_index = 0
+            }
         }
         Some([&mark[..], &message.encode_to_vec()].concat().into())
     }
 
     /// Whether an exchange misses this change of its bindings.
     pub(crate) fn drops_update(self, update: &Update) -> bool {
-        matches!((self, update), (Self::IgnoresBind, Update::Bound(_)) | (Self::IgnoresUnbind, Update::Unbound(_)))
+        matches!(
+            (self, update),
+            (Self::IgnoresBind, Update::Bound(_)) | (Self::IgnoresUnbind, Update::Unbound(_))
+        )
     }
 
-    /// Passes a message to a transient queue on that incarnation of a node, and applies this mutation.
+    /// Passes a message to a transient queue on that incarnation of a node, and applies this
+    /// mutation.
     pub(crate) fn spoil_transient(
         self,
         queue: &mut TransientQueue,
@@ -681,11 +807,21 @@ impl Mutation {
         wall_ms: u64,
     ) {
         match (self, &message) {
-            (Self::KeepsDeadSessions, Inbound::IncarnationEnded { .. } | Inbound::PeerLinkReset(_)) => return,
+            (
+                Self::KeepsDeadSessions,
+                Inbound::IncarnationEnded { .. } | Inbound::PeerLinkReset(_),
+            ) => return,
             (Self::PurgesTransient, Inbound::Batch { .. }) => {
-                // Inject a purge from a made-up session. The queue ends that session at once, so each purge needs a new
-                // session id.
-                let mut batch = BatchWriter::new(SessionId { node, incarnation, id: wall_ms }, 1);
+                // Inject a purge from a made-up session. The queue ends that session at once, so
+                // each purge needs a new session id.
+                let mut batch = BatchWriter::new(
+                    SessionId {
+                        node,
+                        incarnation,
+                        id: wall_ms,
+                    },
+                    1,
+                );
                 batch.push(&Command::Purge);
                 queue.handle(Inbound::batch(node, batch.finish()), wall_ms);
             }
@@ -704,9 +840,12 @@ impl Mutation {
                     }
                 }
                 (Self::ForgetsRetained, Write::State { state, .. }) => {
-                    (state.compacted_index, state.compacted_term) = (state.snapshot_index, state.snapshot_term);
+                    (state.compacted_index, state.compacted_term) =
+                        (state.snapshot_index, state.snapshot_term);
                 }
-                (Self::DiscardsUnmarked, Write::State { state, .. }) if state.promised_index > 0 => {
+                (Self::DiscardsUnmarked, Write::State { state, .. })
+                    if state.promised_index > 0 =>
+                {
                     state.may_have_lost_log = false;
                 }
                 (Self::KeepsLog, Write::Remove { ranges, .. }) => ranges.clear(),
@@ -725,7 +864,13 @@ impl Mutation {
 
     /// Whether this mutation only affects shared bodies. Other mutations run without them.
     pub(crate) fn needs_broadcasts(self) -> bool {
-        matches!(self, Self::ForgetsHolders | Self::FreesBodyEarly | Self::TrustsDamagedBody | Self::AsksForNoBody)
+        matches!(
+            self,
+            Self::ForgetsHolders
+                | Self::FreesBodyEarly
+                | Self::TrustsDamagedBody
+                | Self::AsksForNoBody
+        )
     }
 
     /// Applies this mutation to a store's changes of shared bodies.
@@ -746,10 +891,15 @@ impl Mutation {
         }
     }
 
-    /// Forges events that report this batch as applied as soon as it is sent, before it is committed.
+    /// Forges events that report this batch as applied as soon as it is sent, before it is
+    /// committed.
     pub(crate) fn early(group: u64, batch: &Bytes) -> Option<(Batch<'_>, Events)> {
         let batch = batches(batch).next()?.ok()?;
-        let events = Events { group, applied: batch.first_seq + u64::from(batch.count) - 1, ..Events::default() };
+        let events = Events {
+            group,
+            applied: batch.first_seq + u64::from(batch.count) - 1,
+            ..Events::default()
+        };
         Some((batch, events))
     }
 
@@ -772,7 +922,10 @@ impl Mutation {
                 Self::ForgetsSessions => system(&Command::SessionDown(session)),
                 Self::DropsHeld => {
                     let mut batch = BatchWriter::new(session, machine.base().last_seq(session) + 1);
-                    let all = NumberRange { first: 1, len: u32::MAX };
+                    let all = NumberRange {
+                        first: 1,
+                        len: u32::MAX,
+                    };
                     batch.settle(Outcome::Ack, &[all]);
                     batch.finish()
                 }

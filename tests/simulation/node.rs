@@ -38,7 +38,8 @@ use warren_replicas::queue::transient::TransientQueue;
 use warren_replicas::queue::{Kinds, WakeSchedule};
 use warren_replicas::replicas::exchange::ExchangeRoutes;
 use warren_replicas::replicas::metadata::{
-    Announcement, Decision, ExchangeStep, MetadataReplica, PeerEvent, Recovery, Rollout, Setup, Updates,
+    Announcement, Decision, ExchangeStep, MetadataReplica, PeerEvent, Recovery, Rollout, Setup,
+    Updates,
 };
 use warren_replicas::replicas::owner::Owner;
 use warren_replicas::replicas::sweep::Sweep;
@@ -64,7 +65,8 @@ mod queues;
 
 /// Milliseconds since 1970 when the simulation begins.
 pub(crate) const EPOCH_MS: u64 = 1_700_000_000_000;
-/// How long a session waits for a queue's answer: usually, and for half of the connections of named producers.
+/// How long a session waits for a queue's answer: usually, and for half of the connections of named
+/// producers.
 const TIMEOUT_MS: u64 = 10_000;
 const SHORT_TIMEOUT_MS: u64 = 500;
 
@@ -106,7 +108,8 @@ pub(crate) struct Node {
     pub(crate) starting: bool,
     /// The node joins an existing cluster instead of bootstrapping one.
     pub(crate) is_late: bool,
-    /// The reply to this node's successful join request, including the id of the data directory that joined.
+    /// The reply to this node's successful join request, including the id of the data directory
+    /// that joined.
     pub(crate) joined: Option<Joined>,
     /// Whether the node waits for the reply to a join request.
     pub(crate) asks_to_join: bool,
@@ -148,7 +151,8 @@ pub(crate) struct Session {
     metadata: MetadataClient,
     directory: Arc<Directory>,
     input: BytesMut,
-    /// How many of its bytes the session has not been told of. On a node that lags, they wait for later metadata.
+    /// How many of its bytes the session has not been told of. On a node that lags, they wait for
+    /// later metadata.
     unread: usize,
     outcomes: Vec<(Option<ChannelId>, oneshot::Receiver<Outcome>)>,
     /// The client's index and connection number; `None` once the socket is closed.
@@ -241,32 +245,55 @@ impl NodeProcess {
         let id = node.id;
         let incarnation = node.incarnation;
         let view = View::with_clock(|| WALL_MS.get());
-        let own = NodeIncarnation { node: id, incarnation };
+        let own = NodeIncarnation {
+            node: id,
+            incarnation,
+        };
         let boxes = Boxes::new(options.mailbox);
-        node.store.delays_reads.store(options.delays_reads, std::sync::atomic::Ordering::Relaxed);
+        node.store
+            .delays_reads
+            .store(options.delays_reads, std::sync::atomic::Ordering::Relaxed);
         let disk = Disk::new(node.store.clone(), options.batch_bytes_max);
         // Ignore the lost nodes until their removal is committed.
         let recovery = node.recovery.as_ref();
-        let is_left = |other: &NodeId| recovery.is_none_or(|recovery| recovery.survivors.contains(other));
-        let peer =
-            |other: &NodeId| Peer { node: *other, name: format!("node-{other}"), address: format!("node-{other}:1") };
-        let peers: Vec<Peer> = known.iter().filter(|other| **other != id).map(peer).collect();
-        let first: Vec<Peer> = peers.iter().filter(|peer| is_left(&peer.node)).cloned().collect();
+        let is_left =
+            |other: &NodeId| recovery.is_none_or(|recovery| recovery.survivors.contains(other));
+        let peer = |other: &NodeId| Peer {
+            node: *other,
+            name: format!("node-{other}"),
+            address: format!("node-{other}:1"),
+        };
+        let peers: Vec<Peer> = known
+            .iter()
+            .filter(|other| **other != id)
+            .map(peer)
+            .collect();
+        let first: Vec<Peer> = peers
+            .iter()
+            .filter(|peer| is_left(&peer.node))
+            .cloned()
+            .collect();
         let net = Net::new(options.link, id, node.data_dir_id, &first);
         let transport: Arc<dyn Transport> = net.clone();
-        let clock_offset = if options.compares_clocks && mutation != Some(Mutation::TrustsOwnClock) {
+        let clock_offset = if options.compares_clocks && mutation != Some(Mutation::TrustsOwnClock)
+        {
             SharedClockOffset::disputed()
         } else {
             SharedClockOffset::default()
         };
-        let memory = clock::Memory { correction: node.correction, wall_clock_set: None };
-        let directory = Directory::new(own, view.clone(), transport.clone()).with_bounds(options.bounds);
+        let memory = clock::Memory {
+            correction: node.correction,
+            wall_clock_set: None,
+        };
+        let directory =
+            Directory::new(own, view.clone(), transport.clone()).with_bounds(options.bounds);
         let directory = Arc::new(directory.with_clock(clock_offset.clone(), memory));
         let io = Io {
             node: id,
             incarnation,
             data_dir_id: node.data_dir_id,
-            // Support the next version, so that the cluster raises its format version while faults happen.
+            // Support the next version, so that the cluster raises its format version while faults
+            // happen.
             versions: Versions::new(version::NEXT),
             clock_offset,
             store: node.store.clone(),
@@ -289,7 +316,11 @@ impl NodeProcess {
         };
         let disk_space = group.disk_space.clone();
         // Alarms are not simulated. A run with finite disks fails where one would be raised.
-        let bounds = Bounds { memory: Watermark::Part(1_000), disk_free: 0, data_dir: std::path::PathBuf::new() };
+        let bounds = Bounds {
+            memory: Watermark::Part(1_000),
+            disk_free: 0,
+            data_dir: std::path::PathBuf::new(),
+        };
         let alarms = Arc::new(Alarms::new(id, bounds));
         let setup = Setup {
             client: client.clone(),
@@ -306,30 +337,52 @@ impl NodeProcess {
             recovery_epoch: node.joined.map_or(0, |joined| joined.recovery_epoch),
             founds_alone_after_ticks: 10,
             membership: net.membership.clone(),
-            recovery: node.recovery.clone().map(|recovery| Recovery { until: incarnation, ..recovery }),
+            recovery: node.recovery.clone().map(|recovery| Recovery {
+                until: incarnation,
+                ..recovery
+            }),
             bootstrap: bootstrap(number),
             announce: Announcement {
                 process: own,
                 name: format!("node-{id}"),
                 address: format!("node-{id}:1"),
-                zone: options.zone_of(id).filter(|_| mutation != Some(Mutation::HidesZones)).unwrap_or_default(),
+                zone: options
+                    .zone_of(id)
+                    .filter(|_| mutation != Some(Mutation::HidesZones))
+                    .unwrap_or_default(),
                 advertised: Default::default(),
             },
             reconciler: options.reconciler,
             alarms: alarms.clone(),
             down_after_ticks: options.down_after_ticks,
-            options: GroupOptions { skipped_entries: node.skipped_entries.clone(), ..group.clone() },
+            options: GroupOptions {
+                skipped_entries: node.skipped_entries.clone(),
+                ..group.clone()
+            },
         };
         let metadata = MetadataReplica::open(setup, wall_ms)?;
-        assert_eq!(net.membership.view().cluster_id, metadata.core().cluster_id(), "peer links may open from here on");
+        assert_eq!(
+            net.membership.view().cluster_id,
+            metadata.core().cluster_id(),
+            "peer links may open from here on"
+        );
         let inbox = Arc::new(NodeInbox {
             directory: directory.clone(),
             metadata: Arc::new(slot.clone()),
             sweep: Arc::new(boxes.slot(Target::Sweep)),
             admin: Arc::new(NoOperators),
             alarms,
-            stager: SnapshotStager::new(node.store.clone(), disk.clone(), disk_space.clone(), incarnation),
-            disk_watch: Arc::new(DiskWatch::new(directory.clone(), view.clone(), disk.clone())),
+            stager: SnapshotStager::new(
+                node.store.clone(),
+                disk.clone(),
+                disk_space.clone(),
+                incarnation,
+            ),
+            disk_watch: Arc::new(DiskWatch::new(
+                directory.clone(),
+                view.clone(),
+                disk.clone(),
+            )),
         });
         directory.register(GROUP, Arc::new(slot.clone()));
         let environment = Arc::new(Environment {
@@ -403,10 +456,14 @@ impl NodeProcess {
             self.update_exchanges(rollout.exchanges, rollout.updates);
             let mut decisions = self.metadata.publish(rollout.applied);
             if self.mutation == Some(Mutation::JoinsEarly) {
-                // Joining also deletes the stored groups that the catalog lacks, which would be another bug.
-                let is_known = |group: &GroupId| *group == GROUP || self.view.queue_by_group(*group).is_some();
+                // Joining also deletes the stored groups that the catalog lacks, which would be
+                // another bug.
+                let is_known =
+                    |group: &GroupId| *group == GROUP || self.view.queue_by_group(*group).is_some();
                 let stored = self.io.stored_groups().unwrap_or_default();
-                decisions.extend((stored.len() > 1 && stored.iter().all(is_known)).then_some(Decision::Joined));
+                decisions.extend(
+                    (stored.len() > 1 && stored.iter().all(is_known)).then_some(Decision::Joined),
+                );
             }
             self.owner.reconcile(decisions);
             self.metadata.finish_rollout();
@@ -415,14 +472,16 @@ impl NodeProcess {
         Ok(())
     }
 
-    /// Does the work of the exchanges' actors. It needs no mailboxes, because the metadata's actor waits for them.
+    /// Does the work of the exchanges' actors. It needs no mailboxes, because the metadata's actor
+    /// waits for them.
     fn update_exchanges(&mut self, steps: Vec<ExchangeStep>, updates: Updates) {
         for step in steps {
             match step {
                 ExchangeStep::Reset => self.exchanges.clear(),
-                ExchangeStep::Begin(exchange) => {
-                    drop(self.exchanges.insert(exchange.id, ExchangeRoutes::new(exchange)))
-                }
+                ExchangeStep::Begin(exchange) => drop(
+                    self.exchanges
+                        .insert(exchange.id, ExchangeRoutes::new(exchange)),
+                ),
                 ExchangeStep::End(id) => drop(self.exchanges.remove(&id)),
             }
         }
@@ -431,7 +490,10 @@ impl NodeProcess {
                 continue;
             };
             for update in updates {
-                if !self.mutation.is_some_and(|mutation| mutation.drops_update(&update)) {
+                if !self
+                    .mutation
+                    .is_some_and(|mutation| mutation.drops_update(&update))
+                {
                     routes.update(&update).expect("no matcher panics");
                 }
             }
@@ -453,7 +515,9 @@ impl NodeProcess {
     /// The queue groups that have a replica on this node, according to its own catalog.
     pub(crate) fn groups(&self) -> Vec<GroupId> {
         let catalog = self.view.catalog();
-        let here = catalog.queues("/").filter(|queue| queue.replicas().contains(&self.io.node));
+        let here = catalog
+            .queues("/")
+            .filter(|queue| queue.replicas().contains(&self.io.node));
         here.map(|queue| queue.group).collect()
     }
 
@@ -478,9 +542,9 @@ impl NodeProcess {
         self.directory.is_up_to_date()
     }
 
-    /// The reply to a join request of `node`; `None` if this node does not know it as a member. The reply has the
-    /// placement epoch at which `node` was added, or `u64::MAX` if it was a member already: as a founder, or with
-    /// another data directory.
+    /// The reply to a join request of `node`; `None` if this node does not know it as a member. The
+    /// reply has the placement epoch at which `node` was added, or `u64::MAX` if it was a member
+    /// already: as a founder, or with another data directory.
     pub(crate) fn has_joined(&self, node: NodeId, data_dir_id: u64) -> Option<Joined> {
         let catalog = self.view.catalog();
         let known = catalog.node(node)?;
@@ -491,10 +555,16 @@ impl NodeProcess {
         let placement_epoch = match known.data_dir_id == data_dir_id {
             true if known.joined > 0 => known.joined,
             true => u64::MAX,
-            false if known.process.incarnation > 0 && !catalog.is_forgotten(node, data_dir_id) => u64::MAX,
+            false if known.process.incarnation > 0 && !catalog.is_forgotten(node, data_dir_id) => {
+                u64::MAX
+            }
             false => return None,
         };
-        Some(Joined { data_dir_id, placement_epoch, recovery_epoch: self.metadata.core().recovery_epoch() })
+        Some(Joined {
+            data_dir_id,
+            placement_epoch,
+            recovery_epoch: self.metadata.core().recovery_epoch(),
+        })
     }
 
     /// The metadata's applied index, and the catalog at that index.
@@ -513,7 +583,8 @@ impl NodeProcess {
         self.client.submit_later(change);
     }
 
-    /// Whether `node` is one of only two voters of the metadata group, which then has no quorum without it.
+    /// Whether `node` is one of only two voters of the metadata group, which then has no quorum
+    /// without it.
     pub(crate) fn is_needed(&self, node: NodeId) -> bool {
         let core = self.metadata.core();
         core.is_pair() && core.members().contains(&node)
@@ -530,17 +601,31 @@ impl NodeProcess {
     }
 
     /// Requests a move of one replicated queue, if there is any, and returns its group id.
-    pub(crate) fn place_any_queue(&self, drawn: u64, replicas: Vec<NodeId>, leader: NodeId) -> Option<GroupId> {
+    pub(crate) fn place_any_queue(
+        &self,
+        drawn: u64,
+        replicas: Vec<NodeId>,
+        leader: NodeId,
+    ) -> Option<GroupId> {
         let catalog = self.view.catalog();
-        let groups: Vec<GroupId> =
-            catalog.all_queues().filter(|queue| !queue.is_transient()).map(|queue| queue.group).collect();
+        let groups: Vec<GroupId> = catalog
+            .all_queues()
+            .filter(|queue| !queue.is_transient())
+            .map(|queue| queue.group)
+            .collect();
         let group = *groups.get(drawn as usize % groups.len().max(1))?;
-        self.client.submit_later(Change::pin_queue(group, replicas, leader));
+        self.client
+            .submit_later(Change::pin_queue(group, replicas, leader));
         Some(group)
     }
 
     /// Passes one mailbox item to the metadata's replica or to a queue.
-    pub(crate) fn letter(&mut self, target: Target, letter: Letter, wall_ms: u64) -> Result<(), Error> {
+    pub(crate) fn letter(
+        &mut self,
+        target: Target,
+        letter: Letter,
+        wall_ms: u64,
+    ) -> Result<(), Error> {
         match (target, letter) {
             (Target::Metadata, Letter::Inbound(message)) => self.metadata.handle(message),
             (Target::Metadata, Letter::Submit(mut message)) => {
@@ -552,13 +637,22 @@ impl NodeProcess {
             }
             (Target::Metadata, Letter::PeerEvent(mut event)) => {
                 match (self.mutation, &mut event) {
-                    (Some(Mutation::HidesGrants), PeerEvent::BarrierPassed(_, passed)) => passed.grants.clear(),
-                    (Some(Mutation::NeverForwards), PeerEvent::BarrierAsked(_, barrier)) => barrier.detour = None,
+                    (Some(Mutation::HidesGrants), PeerEvent::BarrierPassed(_, passed)) => {
+                        passed.grants.clear()
+                    }
+                    (Some(Mutation::NeverForwards), PeerEvent::BarrierAsked(_, barrier)) => {
+                        barrier.detour = None
+                    }
                     (
                         Some(Mutation::TrustsOwnVerdict),
-                        &mut PeerEvent::Peer { node, state: PeerState::Dead { incarnation } },
+                        &mut PeerEvent::Peer {
+                            node,
+                            state: PeerState::Dead { incarnation },
+                        },
                     ) => {
-                        self.directory.running().tell(|| Inbound::IncarnationEnded { node, incarnation });
+                        self.directory
+                            .running()
+                            .tell(|| Inbound::IncarnationEnded { node, incarnation });
                     }
                     _ => {}
                 }
@@ -576,11 +670,19 @@ impl NodeProcess {
             (Target::Queue(group), Letter::Wake(replica)) => {
                 self.dormant.remove(&group);
                 self.alarms.remove(&group);
-                assert!(self.queues.insert(group, *replica).is_none(), "a replica has one actor");
-                return self.queues.get_mut(&group).map_or(Ok(()), |replica| replica.begin(wall_ms));
+                assert!(
+                    self.queues.insert(group, *replica).is_none(),
+                    "a replica has one actor"
+                );
+                return self
+                    .queues
+                    .get_mut(&group)
+                    .map_or(Ok(()), |replica| replica.begin(wall_ms));
             }
             (Target::Queue(group), Letter::Inbound(mut message)) => {
-                if self.mutation == Some(Mutation::FollowsSickLeader) && matches!(message, Inbound::DrainChanged(_)) {
+                if self.mutation == Some(Mutation::FollowsSickLeader)
+                    && matches!(message, Inbound::DrainChanged(_))
+                {
                     // A message without an effect, because the replica's handle has counted one.
                     message = Inbound::Resume;
                 }
@@ -588,8 +690,8 @@ impl NodeProcess {
                 if let Some(replica) = self.queues.get_mut(&group) {
                     let mutation = self.mutation.filter(|bug| bug.forges_after(&message));
                     replica.handle(message, wall_ms)?;
-                    if let Some(command) =
-                        mutation.and_then(|bug| bug.forged_command(replica.replica()?.core().machine()))
+                    if let Some(command) = mutation
+                        .and_then(|bug| bug.forged_command(replica.replica()?.core().machine()))
                     {
                         replica.handle(Inbound::batch(self.io.node, command), wall_ms)?;
                     }
@@ -615,10 +717,19 @@ impl NodeProcess {
 
     /// Arms the queues' timers. Returns the deadline and group of each new one.
     pub(crate) fn alarms(&mut self, wall_ms: u64, now_us: u64) -> Vec<(u64, GroupId)> {
-        let Self { queues, transients, alarms, .. } = self;
+        let Self {
+            queues,
+            transients,
+            alarms,
+            ..
+        } = self;
         let mut rings = Vec::new();
-        let replicas = queues.iter_mut().map(|(group, replica)| (group, replica.next_wake(wall_ms)));
-        let transients = transients.iter().map(|(group, queue)| (group, Some(queue.next_wake(wall_ms))));
+        let replicas = queues
+            .iter_mut()
+            .map(|(group, replica)| (group, replica.next_wake(wall_ms)));
+        let transients = transients
+            .iter()
+            .map(|(group, queue)| (group, Some(queue.next_wake(wall_ms))));
         for (group, wake) in replicas.chain(transients) {
             let Some((due, look)) = wake else {
                 alarms.remove(group);
@@ -629,8 +740,12 @@ impl NodeProcess {
                 continue;
             };
             let due_us = now_us + 1_000 * due_ms.saturating_sub(wall_ms).max(1);
-            // If the queue already has a timer that fires earlier, this deadline is armed only after that timer fires.
-            if alarm.armed_us.is_none_or(|armed_us| armed_us <= now_us || due_us < armed_us) {
+            // If the queue already has a timer that fires earlier, this deadline is armed only
+            // after that timer fires.
+            if alarm
+                .armed_us
+                .is_none_or(|armed_us| armed_us <= now_us || due_us < armed_us)
+            {
                 alarm.armed_us = Some(due_us);
                 rings.push((due_us, *group));
             }
@@ -664,34 +779,58 @@ impl NodeProcess {
 
     /// Ticks the disk's watch and the metadata replica; called every 100 ms.
     pub(crate) fn tick_metadata(&mut self, wall_ms: u64) -> Result<(), Error> {
-        self.inbox.disk_watch.tick(Mutation::spoil_sample(self.mutation, self.disk.take_sample()));
+        self.inbox.disk_watch.tick(Mutation::spoil_sample(
+            self.mutation,
+            self.disk.take_sample(),
+        ));
 
         let was_cut_off = self.metadata.cut_off().is_some();
         self.metadata.tick();
-        let keeps_clients = matches!(self.mutation, Some(Mutation::KeepsClients | Mutation::KeepsStuckClients));
+        let keeps_clients = matches!(
+            self.mutation,
+            Some(Mutation::KeepsClients | Mutation::KeepsStuckClients)
+        );
         if let Some(cause) = self.metadata.cut_off()
             && !was_cut_off
             && !keeps_clients
         {
-            for (key, _) in self.sessions.iter().filter(|(_, session)| session.client.is_some()) {
+            for (key, _) in self
+                .sessions
+                .iter()
+                .filter(|(_, session)| session.client.is_some())
+            {
                 self.boxes
                     .slot(Target::Session(*key))
-                    .force_send(SessionEvent::Close { reason: cause.reason().into() });
+                    .force_send(SessionEvent::Close {
+                        reason: cause.reason().into(),
+                    });
             }
         }
         self.drive(wall_ms)
     }
 
     /// A client's socket was accepted.
-    pub(crate) fn accept(&mut self, key: u64, client: (usize, u64), speaks: Speaks, is_producer: bool, now_us: u64) {
+    pub(crate) fn accept(
+        &mut self,
+        key: u64,
+        client: (usize, u64),
+        speaks: Speaks,
+        is_producer: bool,
+        now_us: u64,
+    ) {
         let offer = match speaks {
             Speaks::Amqp091 => warren_amqp091::OFFER,
             Speaks::Amqp10 => warren_amqp10::OFFER,
             Speaks::Stomp => warren_stomp::OFFER,
             Speaks::Stream => warren_stream::OFFER,
         };
-        // Most partitions end before the usual timeout, so a producer's publishes would hardly ever fail.
-        let timeout_ms = if is_producer && key.is_multiple_of(2) { SHORT_TIMEOUT_MS } else { TIMEOUT_MS };
+        // Most partitions end before the usual timeout, so a producer's publishes would hardly ever
+        // fail.
+        let timeout_ms = if is_producer && key.is_multiple_of(2) {
+            SHORT_TIMEOUT_MS
+        } else {
+            TIMEOUT_MS
+        };
         self.open_session_with_timeout(key, Some(client), offer.start, timeout_ms, now_us);
         if speaks == Speaks::Stream
             && self.mutation == Some(Mutation::FailsSingleIds)
@@ -701,8 +840,14 @@ impl NodeProcess {
         }
     }
 
-    /// Acts as the owner of an internal session, unless that has ended. A turn must follow if anything has changed.
-    pub(crate) fn internal(&mut self, key: u64, now_us: u64, act: impl FnOnce(&mut State)) -> Option<()> {
+    /// Acts as the owner of an internal session, unless that has ended. A turn must follow if
+    /// anything has changed.
+    pub(crate) fn internal(
+        &mut self,
+        key: u64,
+        now_us: u64,
+        act: impl FnOnce(&mut State),
+    ) -> Option<()> {
         let session = self.sessions.get_mut(&key)?;
         session.core.begin((now_us - session.begun_us) / 1_000 + 1);
         act((&mut *session.core as &mut dyn std::any::Any).downcast_mut()?);
@@ -728,29 +873,59 @@ impl NodeProcess {
         publish_timeout_ms: u64,
         now_us: u64,
     ) {
-        let id = self.directory.open_session(self.boxes.slot(Target::Session(key)));
+        let id = self
+            .directory
+            .open_session(self.boxes.slot(Target::Session(key)));
         let address = |port| SocketAddr::from(([127, 0, 0, 1], port));
-        let endpoints = Endpoints { peer: address(40_000), local: address(5672), connected_at_ms: 0 };
-        let backends = self.logins_faulty_ms.map(|ms| Backends::new(Random::new(now_us, key), ms, self.mutation));
-        let first = if backends.is_some() { BackendKind::Http } else { BackendKind::Internal };
+        let endpoints = Endpoints {
+            peer: address(40_000),
+            local: address(5672),
+            connected_at_ms: 0,
+        };
+        let backends = self
+            .logins_faulty_ms
+            .map(|ms| Backends::new(Random::new(now_us, key), ms, self.mutation));
+        let first = if backends.is_some() {
+            BackendKind::Http
+        } else {
+            BackendKind::Internal
+        };
         let limits = Limits {
-            logins: Arc::new(Logins { chain: vec![first.into()], ..Logins::default() }),
+            logins: Arc::new(Logins {
+                chain: vec![first.into()],
+                ..Logins::default()
+            }),
             wall_ms: || WALL_MS.get(),
             agreed_ms: || WALL_MS.get(),
             age_ms: |since_ms| WALL_MS.get().saturating_sub(since_ms),
             unapplied_bytes_max: 100_000,
             unapplied_commands_max: 1_000,
-            // Give every third connection a tiny limit for unread output, so that it skips deliveries as if its client
-            // read slowly.
-            unread_bytes_max: if key.is_multiple_of(3) { 500 } else { usize::MAX },
+            // Give every third connection a tiny limit for unread output, so that it skips
+            // deliveries as if its client read slowly.
+            unread_bytes_max: if key.is_multiple_of(3) {
+                500
+            } else {
+                usize::MAX
+            },
             publish_timeout_ms,
             members: self.members.clone(),
             protocol: Some(Arc::clone(&self.protocol_settings)),
             ..Limits::default()
         };
-        let neighbours = Neighbours { replies: self.directory.replies().clone(), ..Neighbours::default() };
+        let neighbours = Neighbours {
+            replies: self.directory.replies().clone(),
+            ..Neighbours::default()
+        };
         let (view, rng) = (self.view.clone(), StdRng::seed_from_u64(key));
-        let core = start(session::Session::new(Arc::new(limits), &neighbours, id, endpoints, view, rng, 1));
+        let core = start(session::Session::new(
+            Arc::new(limits),
+            &neighbours,
+            id,
+            endpoints,
+            view,
+            rng,
+            1,
+        ));
         let session = Session {
             leaders: Leaders::new(self.directory.clone(), self.view.clone(), id),
             core,
@@ -776,7 +951,12 @@ impl NodeProcess {
             Some(Mutation::KeepsLease) => self.view.lease().hold_until(u64::MAX),
             _ => {}
         }
-        let Self { sessions, directory, boxes, .. } = self;
+        let Self {
+            sessions,
+            directory,
+            boxes,
+            ..
+        } = self;
         let Some(session) = sessions.get_mut(&key) else {
             return Turned::default();
         };
@@ -797,7 +977,9 @@ impl NodeProcess {
                 session.core.act(session::Session::on_tick);
             }
             Turn::Event(mut event) => {
-                if let (Some(Mutation::IgnoresTakeover), SessionEvent::Events(events)) = (self.mutation, &mut event) {
+                if let (Some(Mutation::IgnoresTakeover), SessionEvent::Events(events)) =
+                    (self.mutation, &mut event)
+                {
                     events.replies.retain(|(seq, _)| *seq > 0);
                 }
                 session.leaders.observe(&event);
@@ -815,7 +997,9 @@ impl NodeProcess {
             session.outcomes_to_core();
             let waiting = session.input.len();
             if session.core.has_unfinished_work() {
-                session.core.receive(&mut session.input, std::mem::take(&mut session.unread));
+                session
+                    .core
+                    .receive(&mut session.input, std::mem::take(&mut session.unread));
             } else if session.core.session().wants_input() && waiting > 0 {
                 session.unread = 0;
                 session.core.receive(&mut session.input, waiting);
@@ -831,7 +1015,9 @@ impl NodeProcess {
                 break;
             }
             for group in gone {
-                session.core.act(|session| session.on_event(SessionEvent::QueueGone { group }));
+                session
+                    .core
+                    .act(|session| session.on_event(SessionEvent::QueueGone { group }));
             }
         }
         if let Some(bug) = &mut session.single_failures {
@@ -842,10 +1028,18 @@ impl NodeProcess {
         session.core.session_mut().decide_reading();
         let due = session.core.next_tick_ms();
         let due_us = due.map(|due| (session.begun_us + due * 1_000).max(now_us + 1_000));
-        let answer_us = session.backends.as_mut().and_then(|backends| Some(backends.check(&*session.core)? * 1_000));
-        // Like the real shells, it keeps a timer that fires earlier. Otherwise a busy session would never tick.
+        let answer_us = session
+            .backends
+            .as_mut()
+            .and_then(|backends| Some(backends.check(&*session.core)? * 1_000));
+        // Like the real shells, it keeps a timer that fires earlier. Otherwise a busy session would
+        // never tick.
         let wanted_us = due_us.into_iter().chain(answer_us).min();
-        turned.timer_us = wanted_us.filter(|wanted_us| session.timer_us.is_none_or(|armed_us| *wanted_us < armed_us));
+        turned.timer_us = wanted_us.filter(|wanted_us| {
+            session
+                .timer_us
+                .is_none_or(|armed_us| *wanted_us < armed_us)
+        });
         session.timer_us = turned.timer_us.or(session.timer_us);
         if turned.over {
             directory.close_session(session.core.session().id());
@@ -858,7 +1052,11 @@ impl NodeProcess {
     /// Sessions that wait for the metadata to change.
     pub(crate) fn waiting_sessions(&self) -> Vec<u64> {
         let waits = |session: &Session| !session.outcomes.is_empty();
-        self.sessions.iter().filter(|(_, session)| waits(session)).map(|(key, _)| *key).collect()
+        self.sessions
+            .iter()
+            .filter(|(_, session)| waits(session))
+            .map(|(key, _)| *key)
+            .collect()
     }
 }
 
@@ -880,6 +1078,9 @@ fn protocol_settings(options: &Options) -> Arc<dyn std::any::Any + Send + Sync> 
         Arc::new(warren_stream::settings::Settings::default())
     } else {
         // No run reaches this limit, but it is so low that a store often rewrites its messages.
-        Arc::new(warren_mqtt::settings::Settings { retained_bytes_max: 1 << 20, ..Default::default() })
+        Arc::new(warren_mqtt::settings::Settings {
+            retained_bytes_max: 1 << 20,
+            ..Default::default()
+        })
     }
 }

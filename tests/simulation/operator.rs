@@ -1,5 +1,5 @@
-//! Simulated operators who change membership during faults: they forget nodes, force the recovery of the cluster or of
-//! a queue after quorum loss, and restart expelled nodes.
+//! Simulated operators who change membership during faults: they forget nodes, force the recovery
+//! of the cluster or of a queue after quorum loss, and restart expelled nodes.
 //!
 //! ```text
 //! forgets    stop a node ─▶ move its queues ─▶ forget it ─▶ restart it with its old data: it is refused
@@ -7,7 +7,8 @@
 //! shrinks    partition most of a queue's nodes ─▶ force-shrink to the survivor ─▶ heal the partition
 //! ```
 //!
-//! An expelled node gets an empty disk and rejoins. The checker tolerates losing data that only the lost nodes held.
+//! An expelled node gets an empty disk and rejoins. The checker tolerates losing data that only the
+//! lost nodes held.
 
 use std::sync::Arc;
 
@@ -16,7 +17,9 @@ use warren_cluster::group::forced_recovery::{recovery_writes, replay};
 use warren_cluster::log::LogStore as _;
 use warren_cluster::version::{self, Versions};
 use warren_cluster::{GroupId, NodeId};
-use warren_machines::metadata::{Catalog, Change, GROUP, MetadataMachine, Queue, recovered_cluster_id};
+use warren_machines::metadata::{
+    Catalog, Change, GROUP, MetadataMachine, Queue, recovered_cluster_id,
+};
 use warren_replicas::queue::replica::QueueReplica;
 use warren_replicas::replicas::metadata::Recovery;
 
@@ -60,7 +63,12 @@ impl World {
                 return;
             }
             if catalog.nodes_behind(version::NEXT).is_empty() {
-                self.ask(id, Change::RaiseVersion { version: version::NEXT });
+                self.ask(
+                    id,
+                    Change::RaiseVersion {
+                        version: version::NEXT,
+                    },
+                );
             }
         }
         self.after(10 * LOOK_US, Event::Switch);
@@ -84,16 +92,22 @@ impl World {
         }
     }
 
-    /// A move waits for its nodes. So the operator takes the node that is gone for good out of unfinished moves, like
-    /// `warrenctl shrink`.
+    /// A move waits for its nodes. So the operator takes the node that is gone for good out of
+    /// unfinished moves, like `warrenctl shrink`.
     fn redirect_moves(&mut self) {
         let Some(gone) = self.gone else { return };
         self.after(10 * LOOK_US, Event::Operate);
-        let Some(asked) = self.some_ready_node() else { return };
+        let Some(asked) = self.some_ready_node() else {
+            return;
+        };
         for queue in self.catalog_of(asked).all_queues() {
             if queue.moves().is_some() && queue.wanted().contains(&gone) {
-                let replicas = Vec::from_iter(queue.wanted().iter().copied().filter(|node| *node != gone));
-                self.ask(asked, Change::pin_queue(queue.group, replicas.clone(), replicas[0]));
+                let replicas =
+                    Vec::from_iter(queue.wanted().iter().copied().filter(|node| *node != gone));
+                self.ask(
+                    asked,
+                    Change::pin_queue(queue.group, replicas.clone(), replicas[0]),
+                );
             }
         }
     }
@@ -121,7 +135,12 @@ impl World {
     }
 
     pub(crate) fn ready_nodes(&self) -> Vec<NodeId> {
-        let is_ready = |id: &NodeId| self.nodes[id].process.as_ref().is_some_and(NodeProcess::is_ready);
+        let is_ready = |id: &NodeId| {
+            self.nodes[id]
+                .process
+                .as_ref()
+                .is_some_and(NodeProcess::is_ready)
+        };
         self.members.iter().copied().filter(is_ready).collect()
     }
 
@@ -133,7 +152,10 @@ impl World {
     }
 
     fn begin_forget(&mut self) -> bool {
-        if self.members.len() < 3 || self.ready_nodes().len() < self.members.len() || !self.is_whole() {
+        if self.members.len() < 3
+            || self.ready_nodes().len() < self.members.len()
+            || !self.is_whole()
+        {
             return false;
         }
         let members = self.members.clone();
@@ -172,7 +194,9 @@ impl World {
             return;
         };
         if is_gone {
-            self.say(|| format!("node {id} is forgotten, says node {asked}; it is started as it is"));
+            self.say(|| {
+                format!("node {id} is forgotten, says node {asked}; it is started as it is")
+            });
             self.summary.forgotten += 1;
             self.members.retain(|member| *member != id);
             self.task = Task::Idle;
@@ -182,12 +206,30 @@ impl World {
         if catalog.node(id).is_none_or(|known| known.live) {
             return;
         }
-        let others: Vec<NodeId> = self.members.iter().copied().filter(|other| *other != id).collect();
-        let queues: Vec<_> = catalog.all_queues().filter(|queue| queue.replicas().contains(&id)).cloned().collect();
+        let others: Vec<NodeId> = self
+            .members
+            .iter()
+            .copied()
+            .filter(|other| *other != id)
+            .collect();
+        let queues: Vec<_> = catalog
+            .all_queues()
+            .filter(|queue| queue.replicas().contains(&id))
+            .cloned()
+            .collect();
         let stays = queues.is_empty();
         for queue in queues.iter().filter(|queue| queue.wanted().contains(&id)) {
-            let mut wanted: Vec<NodeId> = queue.wanted().iter().copied().filter(|node| *node != id).collect();
-            let spare: Vec<NodeId> = others.iter().copied().filter(|node| !wanted.contains(node)).collect();
+            let mut wanted: Vec<NodeId> = queue
+                .wanted()
+                .iter()
+                .copied()
+                .filter(|node| *node != id)
+                .collect();
+            let spare: Vec<NodeId> = others
+                .iter()
+                .copied()
+                .filter(|node| !wanted.contains(node))
+                .collect();
             if !spare.is_empty() {
                 wanted.push(*self.operations.pick(&spare));
             }
@@ -197,7 +239,10 @@ impl World {
             self.ask(asked, Change::pin_queue(group, replicas, leader));
         }
         if stays {
-            self.nodes.get_mut(&id).expect("a known node").may_be_expelled = true;
+            self.nodes
+                .get_mut(&id)
+                .expect("a known node")
+                .may_be_expelled = true;
             self.ask(asked, Change::NodeForgotten { node: id });
         }
     }
@@ -222,39 +267,66 @@ impl World {
         for id in &members {
             self.hold(*id);
         }
-        // Prepare the recovery from each survivor's store, as `warrenctl recover_lost_majority` does.
+        // Prepare the recovery from each survivor's store, as `warrenctl recover_lost_majority`
+        // does.
         let mut decided = Vec::new();
         for id in &left {
             let store = self.nodes[id].store.clone();
-            let state =
-                store.state(GROUP).expect("a healthy store").filter(|state| !state.may_have_lost_log && !state.removed);
+            let state = store
+                .state(GROUP)
+                .expect("a healthy store")
+                .filter(|state| !state.may_have_lost_log && !state.removed);
             let Some(state) = state else { break };
             let mut machine = MetadataMachine::new();
-            replay(&*store, GROUP, &state, &mut machine, &Versions::new(version::NEXT)).expect("a healthy store");
+            replay(
+                &*store,
+                GROUP,
+                &state,
+                &mut machine,
+                &Versions::new(version::NEXT),
+            )
+            .expect("a healthy store");
             let catalog = machine.catalog();
-            let voters = catalog.nodes().filter(|(_, known)| known.process.incarnation > 0).count();
+            let voters = catalog
+                .nodes()
+                .filter(|(_, known)| known.process.incarnation > 0)
+                .count();
             let knows = left.iter().all(|other| catalog.node(*other).is_some());
             if catalog.cluster_id().is_empty() || 2 * left.len() > voters || !knows {
                 break;
             }
-            let (cluster_id, placement_epoch) =
-                recovered_cluster_id(catalog.cluster_id(), left.iter().fold(0, |id, node| id << 8 | node));
-            decided.push((*id, store, recovery_writes(&state, GROUP, &left, placement_epoch), cluster_id));
+            let (cluster_id, placement_epoch) = recovered_cluster_id(
+                catalog.cluster_id(),
+                left.iter().fold(0, |id, node| id << 8 | node),
+            );
+            decided.push((
+                *id,
+                store,
+                recovery_writes(&state, GROUP, &left, placement_epoch),
+                cluster_id,
+            ));
         }
-        let is_one = decided.iter().all(|(.., cluster_id)| *cluster_id == decided[0].3);
+        let is_one = decided
+            .iter()
+            .all(|(.., cluster_id)| *cluster_id == decided[0].3);
         if decided.len() < left.len() || !is_one {
             for id in &members {
                 self.release(*id);
             }
             return true;
         }
-        self.say(|| format!("the cluster goes on with {left:?}, and without the others of {members:?}"));
+        self.say(|| {
+            format!("the cluster goes on with {left:?}, and without the others of {members:?}")
+        });
         self.has_recovered = true;
         self.summary.recoveries += 1;
         for (id, store, writes, cluster_id) in decided {
             store.write(&writes, true).expect("a healthy store");
-            self.nodes.get_mut(&id).expect("a known node").recovery =
-                Some(Recovery { survivors: left.clone(), until: 0, cluster_id });
+            self.nodes.get_mut(&id).expect("a known node").recovery = Some(Recovery {
+                survivors: left.clone(),
+                until: 0,
+                cluster_id,
+            });
             let pause = self.operations.from(1_000, 500_000);
             self.nodes.get_mut(&id).expect("a known node").held = false;
             self.after(pause, Event::Start(id));
@@ -279,15 +351,22 @@ impl World {
 
     /// Repairs the queues after a forced recovery.
     fn repair(&mut self) {
-        let Some(asked) = self.some_ready_node() else { return };
+        let Some(asked) = self.some_ready_node() else {
+            return;
+        };
         let catalog = self.catalog_of(asked);
         let lost: Vec<GroupId> = catalog
             .all_queues()
             .filter(|queue| queue.is_lost() || self.has_no_usable_replica(queue))
             .map(|queue| queue.group)
             .collect();
-        let names = lost.iter().filter_map(|group| Some(catalog.queue_by_group(*group)?.name.to_string()));
-        let connections = self.seats.iter().map(|seat| (seat.client.id, seat.client.connections));
+        let names = lost
+            .iter()
+            .filter_map(|group| Some(catalog.queue_by_group(*group)?.name.to_string()));
+        let connections = self
+            .seats
+            .iter()
+            .map(|seat| (seat.client.id, seat.client.connections));
         self.checker.set_deleting(names.collect(), connections);
         for group in &lost {
             self.say(|| format!("group {group} is deleted: nothing is left of it"));
@@ -301,8 +380,11 @@ impl World {
             .filter(|queue| !queue.is_transient() && !queue.is_lost() && queue.wanted().len() < 3)
             .map(|queue| queue.group)
             .collect();
-        let is_chosen =
-            |group: &&GroupId| catalog.queue_by_group(**group).is_some_and(|queue| queue.wish().size.is_some());
+        let is_chosen = |group: &&GroupId| {
+            catalog
+                .queue_by_group(**group)
+                .is_some_and(|queue| queue.wish().size.is_some())
+        };
         let reconciles = self.options.reconciler.is_enabled;
         for group in few.iter().filter(|group| !reconciles || is_chosen(group)) {
             let replicas: Vec<NodeId> = self.members.iter().copied().take(3).collect();
@@ -316,14 +398,19 @@ impl World {
         }
     }
 
-    /// Whether, after the cluster's forced recovery, all of a queue's remaining replicas wait for a leader to restore
-    /// them. The metadata cannot know that; `warrenctl delete_queue` asks the replicas in the same way.
+    /// Whether, after the cluster's forced recovery, all of a queue's remaining replicas wait for a
+    /// leader to restore them. The metadata cannot know that; `warrenctl delete_queue` asks the
+    /// replicas in the same way.
     fn has_no_usable_replica(&self, queue: &Queue) -> bool {
         let waits = |id: &NodeId| {
-            let replica = self.nodes[id].process.as_ref().and_then(|process| process.replica(queue.group));
+            let replica = self.nodes[id]
+                .process
+                .as_ref()
+                .and_then(|process| process.replica(queue.group));
             replica.map(QueueReplica::core).is_some_and(|core| {
                 let is_new = core.status().last_index == 0 && !core.members().contains(id);
-                core.recovery_epoch() == queue.recovery_epoch() && (core.may_have_lost_log() || is_new)
+                core.recovery_epoch() == queue.recovery_epoch()
+                    && (core.may_have_lost_log() || is_new)
             })
         };
         self.has_recovered && queue.recovery_epoch() > 0 && queue.replicas().iter().all(waits)
@@ -344,7 +431,9 @@ impl World {
         };
         let queues: Vec<_> = catalog
             .all_queues()
-            .filter(|queue| queue.replicas().len() == 3 && queue.moves().is_none() && is_plain(&queue.name))
+            .filter(|queue| {
+                queue.replicas().len() == 3 && queue.moves().is_none() && is_plain(&queue.name)
+            })
             .cloned()
             .collect();
         if queues.is_empty() {
@@ -353,12 +442,26 @@ impl World {
         let queue = self.operations.pick(&queues).clone();
         let replicas = queue.replicas().to_vec();
         let own = *self.operations.pick(&replicas);
-        let away: Vec<NodeId> = replicas.iter().copied().filter(|node| *node != own).collect();
+        let away: Vec<NodeId> = replicas
+            .iter()
+            .copied()
+            .filter(|node| *node != own)
+            .collect();
         let for_us = 1_000 * self.operations.from(2_000, 9_000);
-        self.say(|| format!("{away:?} are cut off, and with them most of group {}", queue.group));
+        self.say(|| {
+            format!(
+                "{away:?} are cut off, and with them most of group {}",
+                queue.group
+            )
+        });
         let mut pairs = Vec::new();
         for node in &away {
-            for other in self.nodes.keys().copied().filter(|other| !away.contains(other)) {
+            for other in self
+                .nodes
+                .keys()
+                .copied()
+                .filter(|other| !away.contains(other))
+            {
                 pairs.extend([(*node, other), (other, *node)]);
             }
         }
@@ -367,14 +470,19 @@ impl World {
         true
     }
 
-    /// Force-shrinks a queue to the replica on `own`, like `warrenctl force_shrink_member_to_current_member`.
+    /// Force-shrinks a queue to the replica on `own`, like `warrenctl
+    /// force_shrink_member_to_current_member`.
     fn shrink(&mut self, group: GroupId, own: NodeId) {
         if self.looks > PATIENCE / 2 || self.healed {
             self.task = Task::Idle;
             self.looks = 0;
             return;
         }
-        let Some(process) = self.nodes[&own].process.as_ref().filter(|process| process.is_ready()) else {
+        let Some(process) = self.nodes[&own]
+            .process
+            .as_ref()
+            .filter(|process| process.is_ready())
+        else {
             return;
         };
         let catalog = process.catalog();
@@ -386,15 +494,29 @@ impl World {
             self.summary.shrunk += 1;
             return self.end_shrink();
         }
-        let hears = |node: NodeId| node == own || process.liveness.state(node).is_some_and(|state| state.is_up());
+        let hears = |node: NodeId| {
+            node == own
+                || process
+                    .liveness
+                    .state(node)
+                    .is_some_and(|state| state.is_up())
+        };
         let heard = queue.replicas().iter().filter(|node| hears(**node)).count();
-        let here = process.replica(group).filter(|replica| !replica.core().may_have_lost_log());
+        let here = process
+            .replica(group)
+            .filter(|replica| !replica.core().may_have_lost_log());
         let Some(here) = here.filter(|_| 2 * heard <= queue.replicas().len()) else {
             return;
         };
-        let (last_index, known_epoch) = (here.core().status().last_index, here.core().recovery_epoch());
+        let (last_index, known_epoch) = (
+            here.core().status().last_index,
+            here.core().recovery_epoch(),
+        );
         let holds_more = |node: &&NodeId| {
-            let other = self.nodes[node].process.as_ref().and_then(|process| process.replica(group));
+            let other = self.nodes[node]
+                .process
+                .as_ref()
+                .and_then(|process| process.replica(group));
             hears(**node) && other.is_some_and(|other| other.core().status().commit > last_index)
         };
         if queue.replicas().iter().find(holds_more).is_some() {
@@ -404,18 +526,30 @@ impl World {
             // Retry only on every eighth poll: the previous request may still be in flight.
             return;
         }
-        let at = queue.name.as_str().strip_prefix("queue-").and_then(|at| at.parse().ok());
+        let at = queue
+            .name
+            .as_str()
+            .strip_prefix("queue-")
+            .and_then(|at| at.parse().ok());
         let at: usize = at.expect("a queue of the workload");
         self.asked.insert(at, known_epoch);
         self.checker.pardon(at);
-        let change = Change::ForceQueueRecovery { group, survivors: vec![own], known_epoch };
+        let change = Change::ForceQueueRecovery {
+            group,
+            survivors: vec![own],
+            known_epoch,
+        };
         self.ask(own, change);
     }
 
-    /// Restores full checks for force-recovered queues that are fully replicated again and have no stale replica.
+    /// Restores full checks for force-recovered queues that are fully replicated again and have no
+    /// stale replica.
     fn end_pardons(&mut self) {
         let processes = self.nodes.values().filter_map(|node| node.process.as_ref());
-        let Some((_, catalog)) = processes.map(NodeProcess::applied).max_by_key(|(applied, _)| *applied) else {
+        let Some((_, catalog)) = processes
+            .map(NodeProcess::applied)
+            .max_by_key(|(applied, _)| *applied)
+        else {
             return;
         };
         let is_repaired = |at: &usize| {
@@ -423,17 +557,26 @@ impl World {
                 return false;
             };
             let obeys = |id: &NodeId| {
-                let process = self.nodes[id].process.as_ref().filter(|process| process.is_ready());
+                let process = self.nodes[id]
+                    .process
+                    .as_ref()
+                    .filter(|process| process.is_ready());
                 process.is_some_and(|process| {
                     let here = process.replica(queue.group).map(QueueReplica::core);
                     here.is_some() == queue.replicas().contains(id)
                         && here.is_none_or(|core| {
-                            core.recovery_epoch() == queue.recovery_epoch() && !core.may_have_lost_log()
+                            core.recovery_epoch() == queue.recovery_epoch()
+                                && !core.may_have_lost_log()
                         })
                 })
             };
-            let is_whole = queue.moves().is_none() && queue.replicas().len() >= 3 && queue.recovery_epoch() > 0;
-            let is_done = self.asked.get(at).is_none_or(|known_epoch| queue.recovery_epoch() > *known_epoch);
+            let is_whole = queue.moves().is_none()
+                && queue.replicas().len() >= 3
+                && queue.recovery_epoch() > 0;
+            let is_done = self
+                .asked
+                .get(at)
+                .is_none_or(|known_epoch| queue.recovery_epoch() > *known_epoch);
             is_done && is_whole && self.members.iter().all(obeys)
         };
         let repaired: Vec<usize> = self.checker.pardoned().filter(is_repaired).collect();
@@ -454,7 +597,9 @@ impl World {
         self.say(|| format!("node {id} {why}"));
         let node = &self.nodes[&id];
         if !node.may_be_expelled {
-            return self.checker.fail(format!("node {id} {why}, and was never to go"));
+            return self
+                .checker
+                .fail(format!("node {id} {why}, and was never to go"));
         }
         self.summary.expelled += 1;
         self.members.retain(|member| *member != id);
@@ -475,22 +620,33 @@ impl World {
         let processes = || self.nodes.values().filter_map(|node| node.process.as_ref());
         let leads = processes().find(|process| process.metadata.core().role() == Role::Leader);
         let Some(leads) = leads else { return false };
-        // A group is not safe yet if it has a learner and at most two voters, because its quorum needs every voter; nor
-        // if a node that was removed from the cluster is still a voter.
+        // A group is not safe yet if it has a learner and at most two voters, because its quorum
+        // needs every voter; nor if a node that was removed from the cluster is still a voter.
         let is_safe = |members: &[NodeId], learners: &[NodeId]| {
             let is_there = |node: &NodeId| self.members.contains(node);
-            members.iter().all(is_there) && members.len() >= least && (members.len() > 2 || learners.is_empty())
+            members.iter().all(is_there)
+                && members.len() >= least
+                && (members.len() > 2 || learners.is_empty())
         };
-        let queues = leads.applied().1.all_queues().filter(|queue| !queue.is_transient());
+        let queues = leads
+            .applied()
+            .1
+            .all_queues()
+            .filter(|queue| !queue.is_transient());
         let is_led = |queue: &Arc<Queue>| {
-            let replicas = processes().filter_map(|process| process.replica(queue.group)).map(|replica| replica.core());
-            let mut leaders = replicas.filter(|core| core.role() == Role::Leader).peekable();
+            let replicas = processes()
+                .filter_map(|process| process.replica(queue.group))
+                .map(|replica| replica.core());
+            let mut leaders = replicas
+                .filter(|core| core.role() == Role::Leader)
+                .peekable();
             let is_settled = queue.moves().is_none() && queue.replicas().len() >= least;
             // Abandoned replicas may not know of the forced recovery yet.
             leaders.peek().is_some()
                 && is_settled
                 && leaders.all(|core| {
-                    // A move back to the old placement is no move, but the group may still have to promote a replica.
+                    // A move back to the old placement is no move, but the group may still have to
+                    // promote a replica.
                     let is_placed = core.members().len() == queue.replicas().len();
                     is_placed
                         && is_safe(core.members(), core.learners())
@@ -503,7 +659,12 @@ impl World {
 
     /// Whether all initial nodes have joined. Clients and faults do not start before that.
     pub(crate) fn is_assembled(&mut self) -> bool {
-        let is_one = |id: &NodeId| self.nodes[id].process.as_ref().is_some_and(NodeProcess::is_ready);
+        let is_one = |id: &NodeId| {
+            self.nodes[id]
+                .process
+                .as_ref()
+                .is_some_and(NodeProcess::is_ready)
+        };
         self.assembled |= !self.options.founds_alone
             || self.members.len() >= self.options.nodes as usize
                 && self.members.iter().all(is_one)

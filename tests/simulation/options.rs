@@ -17,7 +17,8 @@ use super::routing::Subscriber;
 pub(crate) struct QueueOptions {
     /// Whether the queue's `x-queue-type` is quorum.
     pub(crate) quorum: bool,
-    /// The queue is occasionally deleted and redeclared, so its messages are exempt from the loss check.
+    /// The queue is occasionally deleted and redeclared, so its messages are exempt from the loss
+    /// check.
     pub(crate) deleted: bool,
     pub(crate) letters: Option<Letters>,
 }
@@ -54,7 +55,8 @@ pub(crate) struct Mix {
     pub(crate) discard: u64,
 }
 
-/// Fault rates by kind: approximate count per simulated minute, or probability per envelope (in 10,000).
+/// Fault rates by kind: approximate count per simulated minute, or probability per envelope (in
+/// 10,000).
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Faults {
     pub(crate) kills: u64,
@@ -106,7 +108,8 @@ pub(crate) struct Options {
     pub(crate) publishers: u64,
     pub(crate) consumers: u64,
     pub(crate) getters: u64,
-    /// AMQP 1.0 clients work beside the others: a publisher, and a consumer for each queue and the stream.
+    /// AMQP 1.0 clients work beside the others: a publisher, and a consumer for each queue and the
+    /// stream.
     pub(crate) amqp10: bool,
     /// The same for STOMP.
     pub(crate) stomp: bool,
@@ -147,7 +150,8 @@ pub(crate) struct Options {
     pub(crate) panics_on: Option<bytes::Bytes>,
     /// Minimum and maximum latency between nodes, in microseconds.
     pub(crate) latency_us: (u64, u64),
-    /// Whether envelopes can overtake those of another `Flow` (ordering class), as small ones do on a real peer link.
+    /// Whether envelopes can overtake those of another `Flow` (ordering class), as small ones do on
+    /// a real peer link.
     pub(crate) overtakes: bool,
     /// Minimum and maximum latency of a synced write, in microseconds.
     pub(crate) disk_us: (u64, u64),
@@ -170,17 +174,20 @@ pub(crate) struct Options {
     pub(crate) founds_alone: bool,
     /// Nodes are forgotten during the fault phase, and rejoin.
     pub(crate) forgets: bool,
-    /// The cluster permanently loses its quorum once, and is force-recovered from one or two survivors.
+    /// The cluster permanently loses its quorum once, and is force-recovered from one or two
+    /// survivors.
     pub(crate) recovers: bool,
     /// Queues occasionally lose their quorum and are force-shrunk to one replica.
     pub(crate) shrinks: bool,
-    /// A node once starts with the store of its namesake in another cluster, which is simulated from this seed.
+    /// A node once starts with the store of its namesake in another cluster, which is simulated
+    /// from this seed.
     pub(crate) foreign_seed: Option<u64>,
     /// Approximate number of replica panics per simulated minute.
     pub(crate) panics: u64,
     /// When the faults end, one node goes down permanently and some of the others restart.
     pub(crate) loses_node: bool,
-    /// Quick workers with a small prefetch limit meet a slow disk, and leaders fail right after an early delivery.
+    /// Quick workers with a small prefetch limit meet a slow disk, and leaders fail right after an
+    /// early delivery.
     pub(crate) workers: bool,
     /// A one-way block keeps all nodes from hearing one, which still hears most of them.
     pub(crate) mutes: bool,
@@ -195,9 +202,14 @@ pub(crate) struct Options {
 impl Options {
     pub(crate) fn draw(seed: u64, mutation: Option<Mutation>) -> Self {
         let random = &mut Random::new(seed, 1);
-        // Most runs enable only some kinds of fault, because one kind can mask bugs that another exposes.
+        // Most runs enable only some kinds of fault, because one kind can mask bugs that another
+        // exposes.
         let some = |random: &mut Random, odds: u64, most: u64| {
-            if random.below(100) < odds { random.from(1, most) } else { 0 }
+            if random.below(100) < odds {
+                random.from(1, most)
+            } else {
+                0
+            }
         };
         let faults = Faults {
             kills: some(random, 60, 30),
@@ -225,7 +237,11 @@ impl Options {
             broken_snapshots: some(random, 30, 5_000),
         };
         let mut queues: Vec<QueueOptions> = (0..random.from(1, 3))
-            .map(|_| QueueOptions { quorum: random.below(2) == 0, deleted: random.below(6) == 0, letters: None })
+            .map(|_| QueueOptions {
+                quorum: random.below(2) == 0,
+                deleted: random.below(6) == 0,
+                letters: None,
+            })
             .collect();
         let apart = &mut Random::new(seed, 7);
         for queue in queues.iter_mut().filter(|queue| !queue.deleted) {
@@ -247,7 +263,8 @@ impl Options {
             zones: *keeping.pick(&[0, 0, 2, 3]),
             nodes: if random.below(4) == 0 { 5 } else { 3 },
             queues,
-            // Use a separate generator, so that older seeds without a stream queue still give the same runs.
+            // Use a separate generator, so that older seeds without a stream queue still give the
+            // same runs.
             stream: Random::new(seed, 9).below(3) == 0,
             publishers: random.from(1, 3),
             consumers: random.from(1, 4),
@@ -256,8 +273,14 @@ impl Options {
             body_max: *random.pick(&[0, 16, 300, 300, 2_000, 9_000]),
             window: *random.pick(&[1, 10, 50, 500]),
             burst: random.from(1, 20),
-            prefetch: (0..3).map(|_| *random.pick(&[0, 1, 2, 10, 50, 500])).collect(),
-            mix: Mix { requeue: some(random, 50, 30), reject: some(random, 30, 10), discard: some(random, 40, 20) },
+            prefetch: (0..3)
+                .map(|_| *random.pick(&[0, 1, 2, 10, 50, 500]))
+                .collect(),
+            mix: Mix {
+                requeue: some(random, 50, 30),
+                reject: some(random, 30, 10),
+                discard: some(random, 40, 20),
+            },
             faulty_ms: random.from(3_000, 30_000),
             faults,
             mailbox: *random.pick(&[3, 16, 128, 1_024, 1_024, 1_024]),
@@ -266,8 +289,12 @@ impl Options {
             cache_bytes: *random.pick(&[0, 500, 4_000, 1 << 20]),
             panics_on: None,
             reclaim_after_ms: *Random::new(seed, 19).pick(&[300, 2_000, 5_000]),
-            affinity: (mutation.is_none() && Random::new(seed, 77).below(3) == 0)
-                .then_some(Affinity { period_ms: 100, batches_min: 3 }),
+            affinity: (mutation.is_none() && Random::new(seed, 77).below(3) == 0).then_some(
+                Affinity {
+                    period_ms: 100,
+                    batches_min: 3,
+                },
+            ),
             dormancy: Dormancy {
                 awake_max: *sleeping.pick(if mutation == Some(Mutation::HidesLoss) {
                     &[0]
@@ -303,7 +330,8 @@ impl Options {
             amqp10: false,
             logins: (crate::logins::FIRST_SEED..crate::devices::FIRST_SEED).contains(&seed),
             devices: (crate::devices::FIRST_SEED..crate::client::stomp::FIRST_SEED).contains(&seed),
-            stomp: (crate::client::stomp::FIRST_SEED..crate::client::stream::FIRST_SEED).contains(&seed),
+            stomp: (crate::client::stomp::FIRST_SEED..crate::client::stream::FIRST_SEED)
+                .contains(&seed),
             stream_protocol: seed >= crate::client::stream::FIRST_SEED,
             compares_clocks: false,
             batch_bytes_max: usize::MAX,
@@ -336,25 +364,35 @@ impl Options {
             options.subscribers = Subscriber::draw_all(routing);
         }
         // An old copy is only safe to start among members that have not changed since.
-        let is_changing = options.joins || options.founds_alone || options.forgets || options.recovers;
-        let is_static = !is_changing && !options.shrinks && !options.loses_node && options.faults.moves == 0;
+        let is_changing =
+            options.joins || options.founds_alone || options.forgets || options.recovers;
+        let is_static =
+            !is_changing && !options.shrinks && !options.loses_node && options.faults.moves == 0;
         if is_static && mutation.is_none() {
             let random = &mut Random::new(seed, 20);
-            (options.faults.old_copies, options.faults.holes) = (some(random, 60, 60), some(random, 40, 20));
+            (options.faults.old_copies, options.faults.holes) =
+                (some(random, 60, 60), some(random, 40, 20));
         }
 
         let is_drawn = |stream| Random::new(seed, stream).below(4) == 0;
-        let is_foreign = mutation.map_or_else(|| is_drawn(48), |mutation| mutation == Mutation::ForgetsCluster);
+        let is_foreign = mutation.map_or_else(
+            || is_drawn(48),
+            |mutation| mutation == Mutation::ForgetsCluster,
+        );
         options.foreign_seed = (is_static && is_foreign).then_some(seed);
         options.amqp10 = mutation.is_none() && is_drawn(36);
-        options.rejects = mutation.map_or_else(|| is_drawn(48), |mutation| mutation == Mutation::StaysDead);
+        options.rejects =
+            mutation.map_or_else(|| is_drawn(48), |mutation| mutation == Mutation::StaysDead);
 
         let delays_reads = is_drawn(80) || is_drawn(81);
-        options.delays_reads = mutation.map_or(delays_reads, |mutation| mutation == Mutation::LosesReads);
+        options.delays_reads =
+            mutation.map_or(delays_reads, |mutation| mutation == Mutation::LosesReads);
         let broadcasts = is_drawn(90) && (is_drawn(91) || !options.subscribers.is_empty());
         if mutation.map_or(broadcasts, Mutation::needs_broadcasts) {
             options.broadcasts = true;
-            options.subscribers.extend([Subscriber::to_everything(), Subscriber::to_everything()]);
+            options
+                .subscribers
+                .extend([Subscriber::to_everything(), Subscriber::to_everything()]);
             options.faults.rots += 20;
         }
         options.mutes = mutation.is_none() && is_drawn(82);
@@ -368,20 +406,33 @@ impl Options {
             (options.workers, options.getters, options.messages) = (true, 1, 500);
             (options.prefetch, options.disk_us) = (vec![1, 1, 3], (5_000, 30_000));
             (options.window, options.body_max) = (500, options.body_max.min(300));
-            if mutation.map_or_else(|| is_drawn(64) || is_drawn(65), |mutation| mutation == Mutation::HidesResend) {
+            if mutation.map_or_else(
+                || is_drawn(64) || is_drawn(65),
+                |mutation| mutation == Mutation::HidesResend,
+            ) {
                 // The workers keep up, so classic queues deliver what is not committed.
                 (options.window, options.burst, options.prefetch) = (4, 2, vec![1, 3, 10]);
             }
         }
-        if mutation.map_or_else(|| is_drawn(60), |mutation| mutation == Mutation::BlamesData) && !options.recovers {
+        if mutation.map_or_else(|| is_drawn(60), |mutation| mutation == Mutation::BlamesData)
+            && !options.recovers
+        {
             options.faults.read_errors = 10;
         }
         let needs_damage = |mutation| {
-            matches!(mutation, Mutation::DeniesCopies | Mutation::HidesLongerLog | Mutation::TrustsAbsentCopies)
+            matches!(
+                mutation,
+                Mutation::DeniesCopies | Mutation::HidesLongerLog | Mutation::TrustsAbsentCopies
+            )
         };
         if is_static && mutation.map_or_else(|| is_drawn(61) || is_drawn(62), needs_damage) {
             let faults = &mut options.faults;
-            (faults.lost_disks, faults.old_copies, faults.holes, options.rots_everywhere) = (0, 0, 0, true);
+            (
+                faults.lost_disks,
+                faults.old_copies,
+                faults.holes,
+                options.rots_everywhere,
+            ) = (0, 0, 0, true);
             (faults.rots, faults.restores) = if is_drawn(63) { (0, 30) } else { (200, 0) };
         }
         match mutation {
@@ -389,27 +440,55 @@ impl Options {
             Some(Mutation::FillsHoles) if is_static => options.faults.holes = 60,
             // These mutations have no effect without the matching fault.
             Some(Mutation::HidesLoss) => {
-                (options.nodes, options.recovers, options.shrinks, options.faults.lost_disks) = (3, false, false, 200);
+                (
+                    options.nodes,
+                    options.recovers,
+                    options.shrinks,
+                    options.faults.lost_disks,
+                ) = (3, false, false, 200);
             }
-            Some(Mutation::FoundsAnew) => (options.founds_alone, options.faults.lost_disks) = (true, 100),
+            Some(Mutation::FoundsAnew) => {
+                (options.founds_alone, options.faults.lost_disks) = (true, 100)
+            }
 
             Some(Mutation::DropsLiveEntry) => {
-                (options.consumers, options.snapshot_log_bytes, options.faults.moves) = (0, 400, 60);
+                (
+                    options.consumers,
+                    options.snapshot_log_bytes,
+                    options.faults.moves,
+                ) = (0, 400, 60);
             }
             Some(Mutation::ForgetsLeased) => options.mix.requeue = 0,
 
             Some(Mutation::ClosesEarly) => {
-                let letters = Some(Letters { ttl_ms: 200, at_least_once: true, length_max: 0 });
-                options.queues.fill(QueueOptions { quorum: true, deleted: false, letters });
+                let letters = Some(Letters {
+                    ttl_ms: 200,
+                    at_least_once: true,
+                    length_max: 0,
+                });
+                options.queues.fill(QueueOptions {
+                    quorum: true,
+                    deleted: false,
+                    letters,
+                });
                 (options.consumers, options.messages, options.prefetch) = (0, 500, vec![1]);
-                (options.publishers, options.window, options.burst, options.stream) = (1, 10, 2, false);
+                (
+                    options.publishers,
+                    options.window,
+                    options.burst,
+                    options.stream,
+                ) = (1, 10, 2, false);
             }
             Some(Mutation::SkipsCorrupt) => options.faults.rots = 200,
             _ => {}
         }
         if options.stomp {
-            // STOMP has no headers for these arguments, and cannot address a queue and the stream with one message.
-            options.queues.iter_mut().for_each(|queue| queue.letters = None);
+            // STOMP has no headers for these arguments, and cannot address a queue and the stream
+            // with one message.
+            options
+                .queues
+                .iter_mut()
+                .for_each(|queue| queue.letters = None);
             (options.disconnected_timeouts, options.stream) = (false, false);
         }
         if options.stream_protocol {
@@ -437,8 +516,19 @@ impl Options {
     /// Leaves most of the run's work to the devices.
     fn make_room_for_devices(&mut self, random: &mut Random) {
         self.queues.truncate(1);
-        (self.publishers, self.consumers, self.messages, self.faulty_ms) = (1, 1, 30, self.faulty_ms.min(20_000));
-        (self.getters, self.stream, self.amqp10, self.broadcasts, self.subscribers) = Default::default();
+        (
+            self.publishers,
+            self.consumers,
+            self.messages,
+            self.faulty_ms,
+        ) = (1, 1, 30, self.faulty_ms.min(20_000));
+        (
+            self.getters,
+            self.stream,
+            self.amqp10,
+            self.broadcasts,
+            self.subscribers,
+        ) = Default::default();
         // All groups tick at the same instant, so a peer link needs room for a heartbeat of each.
         self.link = self.link.max(64);
         if random.below(3) > 0 {

@@ -1,8 +1,9 @@
-//! The simulated network: streams open and break, and envelopes are delivered, lost, delayed or duplicated.
+//! The simulated network: streams open and break, and envelopes are delivered, lost, delayed or
+//! duplicated.
 
 use warren_cluster::transport::{
-    Envelope, Flow, Inbox as _, OutgoingSnapshot, PeerState, Port, Relation, SnapshotEnd, SnapshotError, SnapshotOffer,
-    SnapshotPart, Transport as _,
+    Envelope, Flow, Inbox as _, OutgoingSnapshot, PeerState, Port, Relation, SnapshotEnd,
+    SnapshotError, SnapshotOffer, SnapshotPart, Transport as _,
 };
 use warren_cluster::{NodeId, liveness};
 
@@ -31,7 +32,8 @@ impl World {
             }
             return;
         }
-        // An envelope can only overtake envelopes on the same stream, and only if its `Flow` (ordering class) allows it.
+        // An envelope can only overtake envelopes on the same stream, and only if its `Flow`
+        // (ordering class) allows it.
         let flow = Flow::of(envelope.port, envelope.to);
         let overtakes = |(other_us, stream, other): &&(u64, u64, Envelope)| {
             self.options.overtakes
@@ -51,7 +53,12 @@ impl World {
         let Some(link) = self.links.get_mut(&(from, to)) else {
             return;
         };
-        if link.blocked || link.flying.front().is_none_or(|(at_us, ..)| *at_us > now_us) {
+        if link.blocked
+            || link
+                .flying
+                .front()
+                .is_none_or(|(at_us, ..)| *at_us > now_us)
+        {
             return;
         }
         let frozen_until_us = self.nodes[&to].frozen_until_us;
@@ -73,14 +80,21 @@ impl World {
             process.inbox.peer_link_writable(to);
             self.after_step(from, Ok(()));
         }
-        let Some(number) = self.nodes[&to].process.as_ref().map(|process| process.number) else {
+        let Some(number) = self.nodes[&to]
+            .process
+            .as_ref()
+            .map(|process| process.number)
+        else {
             return;
         };
         if !current {
             return;
         }
-        // Simulate drops at a full mailbox and duplicates after a reconnect. Only a mutation drops session events.
-        if self.mutation == Some(Mutation::LosesEvents) && envelope.port == Port::SESSION && self.network.chance(1_000)
+        // Simulate drops at a full mailbox and duplicates after a reconnect. Only a mutation drops
+        // session events.
+        if self.mutation == Some(Mutation::LosesEvents)
+            && envelope.port == Port::SESSION
+            && self.network.chance(1_000)
         {
             return;
         }
@@ -114,7 +128,11 @@ impl World {
     /// Feeds an event to the liveness core and performs its effects, as the transport does.
     fn live(&mut self, node: NodeId, event: liveness::Event) {
         let now_ms = self.now_ms();
-        let Some(process) = self.nodes.get_mut(&node).and_then(|node| node.process.as_mut()) else {
+        let Some(process) = self
+            .nodes
+            .get_mut(&node)
+            .and_then(|node| node.process.as_mut())
+        else {
             return;
         };
         let mut effects = Vec::new();
@@ -123,9 +141,11 @@ impl World {
         for effect in effects {
             match effect {
                 liveness::Effect::Changed(peer, state) => {
-                    let dead = PeerState::Dead { incarnation: state.incarnation() };
-                    let stays_dead =
-                        self.mutation == Some(Mutation::StaysDead) && process.net.peers().contains(&(peer, dead));
+                    let dead = PeerState::Dead {
+                        incarnation: state.incarnation(),
+                    };
+                    let stays_dead = self.mutation == Some(Mutation::StaysDead)
+                        && process.net.peers().contains(&(peer, dead));
                     process.net.set_peer(peer, state);
                     process.inbox.peer_changed(peer, state);
                     if stays_dead {
@@ -155,11 +175,17 @@ impl World {
 
     /// Applies the active mutation to a snapshot's machine state.
     fn spoil_snapshot(&self, from: NodeId, group: u64, parts: &mut Vec<Part>) {
-        let Some(mutation) = self.mutation else { return };
-        let replica = self.nodes[&from].process.as_ref().and_then(|process| process.replica(group));
+        let Some(mutation) = self.mutation else {
+            return;
+        };
+        let replica = self.nodes[&from]
+            .process
+            .as_ref()
+            .and_then(|process| process.replica(group));
         let Some(replica) = replica else { return };
-        let (state, entries): (Vec<Part>, Vec<Part>) =
-            std::mem::take(parts).into_iter().partition(|part| matches!(part, Ok(SnapshotPart::State(_))));
+        let (state, entries): (Vec<Part>, Vec<Part>) = std::mem::take(parts)
+            .into_iter()
+            .partition(|part| matches!(part, Ok(SnapshotPart::State(_))));
         let chunks: Vec<_> = state
             .iter()
             .filter_map(|part| match part {
@@ -168,7 +194,11 @@ impl World {
             })
             .collect();
         match mutation.spoil_state(replica.core().machine(), &chunks) {
-            Some(spoiled) => parts.extend(spoiled.into_iter().map(|chunk| Ok(SnapshotPart::State(chunk)))),
+            Some(spoiled) => parts.extend(
+                spoiled
+                    .into_iter()
+                    .map(|chunk| Ok(SnapshotPart::State(chunk))),
+            ),
             None => parts.extend(state),
         }
         parts.extend(entries);
@@ -176,13 +206,22 @@ impl World {
 
     /// Tries to open a node's stream to a peer.
     pub(crate) fn open(&mut self, id: NodeId, peer: NodeId) {
-        let number = self.nodes[&id].process.as_ref().map_or(0, |process| process.number);
-        let is_peer = self.nodes[&id].process.as_ref().is_some_and(|process| process.net.is_peer(peer));
+        let number = self.nodes[&id]
+            .process
+            .as_ref()
+            .map_or(0, |process| process.number);
+        let is_peer = self.nodes[&id]
+            .process
+            .as_ref()
+            .is_some_and(|process| process.net.is_peer(peer));
         if self.links[&(id, peer)].sender != 0 || !is_peer {
             return;
         }
         let blocked = self.links[&(id, peer)].blocked || self.links[&(peer, id)].blocked;
-        let there = self.nodes[&peer].process.as_ref().map(|process| (process.number, process.incarnation));
+        let there = self.nodes[&peer]
+            .process
+            .as_ref()
+            .map(|process| (process.number, process.incarnation));
         let frozen = self.nodes[&peer].frozen_until_us > self.now_us;
         let retry = self.network.from(20_000, 400_000);
         let refuses = self.links[&(id, peer)].refuses;
@@ -194,9 +233,15 @@ impl World {
             self.after_step(id, Ok(()));
             return self.after(retry, Event::Open(id, number, peer));
         };
-        let own = self.nodes[&id].process.as_ref().map_or(0, |process| process.incarnation);
+        let own = self.nodes[&id]
+            .process
+            .as_ref()
+            .map_or(0, |process| process.incarnation);
         let admits = |world: &Self, node: NodeId, of: NodeId, incarnation: u64| {
-            world.nodes[&node].process.as_ref().is_some_and(|process| process.liveness.admit(of, incarnation).is_ok())
+            world.nodes[&node]
+                .process
+                .as_ref()
+                .is_some_and(|process| process.liveness.admit(of, incarnation).is_ok())
         };
         if !admits(self, id, peer, incarnation) || !admits(self, peer, id, own) {
             return self.after(retry, Event::Open(id, number, peer));
@@ -207,18 +252,27 @@ impl World {
             return self.after(retry, Event::Open(id, number, peer));
         }
         if self.is_foreign(id) || self.is_foreign(peer) {
-            return self.checker.fail(format!("nodes {id} and {peer} have a peer link, and stores of two clusters"));
+            return self.checker.fail(format!(
+                "nodes {id} and {peer} have a peer link, and stores of two clusters"
+            ));
         }
         // Notify the callee first and then the caller, as in the real handshake.
-        let opened = liveness::Event::Opened { node: id, incarnation: own };
+        let opened = liveness::Event::Opened {
+            node: id,
+            incarnation: own,
+        };
         self.live(peer, opened);
         let now_us = self.now_us;
-        let link = self.links.get_mut(&(id, peer)).expect("all pairs have peer links");
+        let link = self
+            .links
+            .get_mut(&(id, peer))
+            .expect("all pairs have peer links");
         link.newest += 1;
         link.broken = false;
         let before = std::mem::replace(&mut link.receiver, link.newest);
         let stream = link.newest;
-        let follows = std::mem::replace(&mut link.runs, (own, incarnation)) == (own, incarnation) || before != 0;
+        let follows = std::mem::replace(&mut link.runs, (own, incarnation)) == (own, incarnation)
+            || before != 0;
         link.heard_us = now_us;
         link.answered_us = now_us;
         if follows && let Some(process) = self.nodes[&peer].process.as_ref() {
@@ -226,11 +280,26 @@ impl World {
         }
         if before != 0 {
             // The new stream supersedes one that this end still considered open.
-            self.live(peer, liveness::Event::Closed { node: id, incarnation: own });
+            self.live(
+                peer,
+                liveness::Event::Closed {
+                    node: id,
+                    incarnation: own,
+                },
+            );
         }
         self.after_step(peer, Ok(()));
-        self.live(id, liveness::Event::Opened { node: peer, incarnation });
-        let link = self.links.get_mut(&(id, peer)).expect("all pairs have peer links");
+        self.live(
+            id,
+            liveness::Event::Opened {
+                node: peer,
+                incarnation,
+            },
+        );
+        let link = self
+            .links
+            .get_mut(&(id, peer))
+            .expect("all pairs have peer links");
         link.sender = stream;
         let waiting = std::mem::take(&mut link.waiting);
         for envelope in waiting {
@@ -242,10 +311,11 @@ impl World {
         self.after_step(id, Ok(()));
     }
 
-    /// Runs the handshake and returns whether both ends accept each other. A node that is permanently refused
-    /// stops.
+    /// Runs the handshake and returns whether both ends accept each other. A node that is
+    /// permanently refused stops.
     fn introduce(&mut self, id: NodeId, peer: NodeId) -> bool {
-        let (Some(caller), Some(callee)) = (&self.nodes[&id].process, &self.nodes[&peer].process) else {
+        let (Some(caller), Some(callee)) = (&self.nodes[&id].process, &self.nodes[&peer].process)
+        else {
             return false;
         };
         let says = self.mutation != Some(Mutation::FoundsAnew);
@@ -263,7 +333,8 @@ impl World {
             return false;
         }
         let side = callee.net.membership.view().relation_to(&said);
-        let is_fenced = side == Relation::OlderEpoch && self.mutation != Some(Mutation::DoesNotFence);
+        let is_fenced =
+            side == Relation::OlderEpoch && self.mutation != Some(Mutation::DoesNotFence);
         let is_known = callee.net.is_peer(id);
         if callee.net.is_forgotten(id, self.nodes[&id].data_dir_id) || is_known && is_fenced {
             self.expel(id, "is told that it is no part of the cluster any more");
@@ -274,32 +345,54 @@ impl World {
 
     /// Applies a change to a node's set of peers.
     pub(crate) fn peers_change(&mut self, id: NodeId, new: Vec<NodeId>, gone: Vec<NodeId>) {
-        let Some(number) = self.nodes[&id].process.as_ref().map(|process| process.number) else {
+        let Some(number) = self.nodes[&id]
+            .process
+            .as_ref()
+            .map(|process| process.number)
+        else {
             return;
         };
         for peer in gone {
             self.say(|| format!("node {peer} is no peer of node {id} any more"));
             for (from, to) in [(id, peer), (peer, id)] {
-                let link = self.links.get_mut(&(from, to)).expect("all pairs have peer links");
+                let link = self
+                    .links
+                    .get_mut(&(from, to))
+                    .expect("all pairs have peer links");
                 let stream = if from == id {
                     link.waiting.clear();
                     std::mem::take(&mut link.sender)
                 } else {
                     std::mem::take(&mut link.receiver)
                 };
-                let other = self.nodes[&peer].process.as_ref().map(|process| process.number);
+                let other = self.nodes[&peer]
+                    .process
+                    .as_ref()
+                    .map(|process| process.number);
                 if let Some(process) = other.filter(|_| stream != 0) {
-                    let ended = Ended { node: peer, process, from, to, stream };
+                    let ended = Ended {
+                        node: peer,
+                        process,
+                        from,
+                        to,
+                        stream,
+                    };
                     let delay = self.network.from(200, 10_000);
                     self.after(delay, Event::Ended(ended));
                 }
             }
-            let Some(process) = self.nodes.get_mut(&id).and_then(|node| node.process.as_mut()) else {
+            let Some(process) = self
+                .nodes
+                .get_mut(&id)
+                .and_then(|node| node.process.as_mut())
+            else {
                 return;
             };
             process.net.drop_peer(peer);
             if let Some(PeerState::Up { incarnation }) = process.liveness.forget(peer) {
-                process.inbox.peer_changed(peer, PeerState::Unreachable { incarnation });
+                process
+                    .inbox
+                    .peer_changed(peer, PeerState::Unreachable { incarnation });
             }
             process.inbox.peer_link_reset(peer);
         }
@@ -310,8 +403,8 @@ impl World {
         self.after_step(id, Ok(()));
     }
 
-    /// Breaks the stream between two nodes. Some in-flight envelopes are lost, and each end notices after its own
-    /// delay.
+    /// Breaks the stream between two nodes. Some in-flight envelopes are lost, and each end notices
+    /// after its own delay.
     pub(crate) fn break_peer_link(&mut self, from: NodeId, to: NodeId, notice_us: u64) {
         let kept = {
             let len = self.links[&(from, to)].flying.len() as u64;
@@ -327,23 +420,43 @@ impl World {
         link.flying.truncate(kept);
         let stream = link.newest;
         for node in [from, to] {
-            let Some(process) = self.nodes[&node].process.as_ref().map(|process| process.number) else {
+            let Some(process) = self.nodes[&node]
+                .process
+                .as_ref()
+                .map(|process| process.number)
+            else {
                 continue;
             };
             let delay = self.faults.from(100, notice_us);
-            let ended = Ended { node, process, from, to, stream };
+            let ended = Ended {
+                node,
+                process,
+                from,
+                to,
+                stream,
+            };
             self.after(delay, Event::Ended(ended));
         }
     }
 
     /// Handles one end noticing that a stream has closed.
     pub(crate) fn ended(&mut self, ended: &Ended) {
-        let Ended { node, process, from, to, stream } = *ended;
+        let Ended {
+            node,
+            process,
+            from,
+            to,
+            stream,
+        } = *ended;
         let peer = if node == from { to } else { from };
         let Some(link) = self.links.get_mut(&(from, to)) else {
             return;
         };
-        let end = if node == from { &mut link.sender } else { &mut link.receiver };
+        let end = if node == from {
+            &mut link.sender
+        } else {
+            &mut link.receiver
+        };
         if *end != stream {
             return;
         }
@@ -353,7 +466,13 @@ impl World {
             .as_ref()
             .and_then(|process| process.liveness.state(peer))
             .map_or(0, PeerState::incarnation);
-        self.live(node, liveness::Event::Closed { node: peer, incarnation });
+        self.live(
+            node,
+            liveness::Event::Closed {
+                node: peer,
+                incarnation,
+            },
+        );
         if let Some(present) = self.nodes[&node].process.as_ref() {
             if node == from {
                 present.net.reset(peer);
@@ -370,16 +489,25 @@ impl World {
     /// Simulates pings and ping timeouts.
     pub(crate) fn beat(&mut self, id: NodeId) {
         let now_us = self.now_us;
-        let number = self.nodes[&id].process.as_ref().map_or(0, |process| process.number);
+        let number = self.nodes[&id]
+            .process
+            .as_ref()
+            .map_or(0, |process| process.number);
         for peer in self.nodes.keys().copied().collect::<Vec<_>>() {
             if peer == id {
                 continue;
             }
             let there = self.nodes[&peer].frozen_until_us <= now_us;
-            let incarnation = self.nodes[&peer].process.as_ref().map(|process| process.incarnation);
+            let incarnation = self.nodes[&peer]
+                .process
+                .as_ref()
+                .map(|process| process.incarnation);
             let clear = !self.links[&(peer, id)].blocked;
             let back = !self.links[&(id, peer)].blocked;
-            let inward = self.links.get_mut(&(peer, id)).expect("all pairs have peer links");
+            let inward = self
+                .links
+                .get_mut(&(peer, id))
+                .expect("all pairs have peer links");
             let mut given_up = Vec::new();
             if inward.receiver != 0 {
                 if there && clear && inward.sender == inward.receiver && !inward.broken {
@@ -391,7 +519,10 @@ impl World {
             }
             let heard_us = inward.heard_us;
             let open = inward.receiver != 0;
-            let outward = self.links.get_mut(&(id, peer)).expect("all pairs have peer links");
+            let outward = self
+                .links
+                .get_mut(&(id, peer))
+                .expect("all pairs have peer links");
             if outward.sender != 0 {
                 if there && clear && back && outward.sender == outward.receiver && !outward.broken {
                     outward.answered_us = now_us;
@@ -401,10 +532,23 @@ impl World {
                 }
             }
             if open && let Some(incarnation) = incarnation {
-                self.live(id, liveness::Event::Heard { node: peer, incarnation, at_ms: heard_us / 1_000 });
+                self.live(
+                    id,
+                    liveness::Event::Heard {
+                        node: peer,
+                        incarnation,
+                        at_ms: heard_us / 1_000,
+                    },
+                );
             }
             for (from, to, stream) in given_up {
-                self.ended(&Ended { node: id, process: number, from, to, stream });
+                self.ended(&Ended {
+                    node: id,
+                    process: number,
+                    from,
+                    to,
+                    stream,
+                });
             }
         }
         self.live(id, liveness::Event::Tick);
@@ -431,21 +575,37 @@ impl World {
 
     /// Transfers a snapshot between two nodes.
     pub(crate) fn snapshot(&mut self, from: NodeId, to: NodeId, snapshot: OutgoingSnapshot) {
-        let OutgoingSnapshot { group, message, chunks, bodies, done } = snapshot;
+        let OutgoingSnapshot {
+            group,
+            message,
+            chunks,
+            bodies,
+            done,
+        } = snapshot;
         let name = || format!("node-{to}");
         let broken = |text: &str| Err(SnapshotError::Broken(name(), text.into()));
         let blocked = self.links[&(from, to)].blocked || self.links[&(to, from)].blocked;
         // The transfer is written in no time, which a hung disk cannot do.
-        let is_hung = self.illness(to).is_some_and(|illness| !matches!(illness.ailment, Ailment::Slow(_)));
+        let is_hung = self
+            .illness(to)
+            .is_some_and(|illness| !matches!(illness.ailment, Ailment::Slow(_)));
         let frozen = self.nodes[&to].frozen_until_us > self.now_us || is_hung;
         let fault = !self.healed && self.faults.chance(self.options.faults.broken_snapshots);
-        let breaks_after = if fault { self.faults.below(3) } else { u64::MAX };
+        let breaks_after = if fault {
+            self.faults.below(3)
+        } else {
+            u64::MAX
+        };
         let mut parts: Vec<_> = chunks.collect();
         if self.mutation == Some(Mutation::DropsLiveEntry) {
             drop_entry(&mut parts);
         }
         self.spoil_snapshot(from, group, &mut parts);
-        let said = self.nodes[&from].process.as_ref().map(|process| process.net.says_to(to)).unwrap_or_default();
+        let said = self.nodes[&from]
+            .process
+            .as_ref()
+            .map(|process| process.net.says_to(to))
+            .unwrap_or_default();
         let result = match self.nodes[&to].process.as_ref() {
             Some(process) if process.net.membership.is_foreign(&said) => broken("another cluster"),
             Some(process) if !blocked && !frozen && process.net.is_peer(from) => {
@@ -480,17 +640,21 @@ impl World {
                         while result.is_ok()
                             && let wanted @ [_, ..] = &sink.wanted()[..]
                         {
-                            super::marks::hit("a snapshot's receiver asks for shared bodies".into());
+                            super::marks::hit(
+                                "a snapshot's receiver asks for shared bodies".into(),
+                            );
                             result = match bodies(wanted) {
                                 Ok(_) if fault => broken("the stream broke"),
-                                Ok(bodies) => sink.bodies(bodies).or_else(|error| broken(&error.to_string())),
+                                Ok(bodies) => sink
+                                    .bodies(bodies)
+                                    .or_else(|error| broken(&error.to_string())),
                                 Err(error) => Err(SnapshotError::Source(error)),
                             };
                         }
                         match result {
-                            Ok(()) => {
-                                sink.finish(end).map_err(|error| SnapshotError::Refused(name(), error.to_string()))
-                            }
+                            Ok(()) => sink
+                                .finish(end)
+                                .map_err(|error| SnapshotError::Refused(name(), error.to_string())),
                             failed => failed,
                         }
                     }
@@ -501,7 +665,9 @@ impl World {
             _ => broken("no way there"),
         };
         self.summary.snapshots += u64::from(result.is_ok());
-        self.say(|| format!("a snapshot of group {group} from node {from} to node {to}: {result:?}"));
+        self.say(|| {
+            format!("a snapshot of group {group} from node {from} to node {to}: {result:?}")
+        });
         done(result);
         self.after_step(to, Ok(()));
         self.after_step(from, Ok(()));

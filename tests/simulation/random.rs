@@ -1,11 +1,13 @@
-//! The simulation's own PRNG, so that a seed gives the same run regardless of machine and library versions.
+//! The simulation's own PRNG, so that a seed gives the same run regardless of machine and library
+//! versions.
 
 /// A stream of numbers (SplitMix64).
 #[derive(Clone, Debug)]
 pub(crate) struct Random(u64);
 
 impl Random {
-    /// Derives the stream `salt` from a seed. Streams are independent, so adding a fault does not change the workload.
+    /// Derives the stream `salt` from a seed. Streams are independent, so adding a fault does not
+    /// change the workload.
     pub(crate) fn new(seed: u64, salt: u64) -> Self {
         let mut random = Self(seed ^ salt.wrapping_mul(0xa076_1d64_78bd_642f));
         random.next();

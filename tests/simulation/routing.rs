@@ -1,13 +1,16 @@
-//! The routing workload and its checker: publishers use a direct, a fanout and a topic exchange, while subscribers bind
-//! and unbind their durable or transient queues.
+//! The routing workload and its checker: publishers use a direct, a fanout and a topic exchange,
+//! while subscribers bind and unbind their durable or transient queues.
 //!
-//! - A confirmed message reaches every queue that had a matching binding from the publish to the confirm, unless that
-//!   queue is deleted, as a transient one is with its node. A binding counts if the catalog of the publisher's node has
-//!   it, or if any node has answered a client's request for it.
+//! - A confirmed message reaches every queue that had a matching binding from the publish to the
+//!   confirm, unless that queue is deleted, as a transient one is with its node. A binding counts
+//!   if the catalog of the publisher's node has it, or if any node has answered a client's request
+//!   for it.
 //! - It reaches no other queue if that catalog did not change in that time.
-//! - A subscriber gets each message at most once without the redelivered flag, and in the order of publishing.
+//! - A subscriber gets each message at most once without the redelivered flag, and in the order of
+//!   publishing.
 //!
-//! Which keys a binding matches is written down in [`BINDINGS`], so the checker shares no code with the exchanges.
+//! Which keys a binding matches is written down in [`BINDINGS`], so the checker shares no code with
+//! the exchanges.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,7 +18,9 @@ use std::sync::Arc;
 use warren_cluster::log::bodies::BODY_LEN_MIN;
 use warren_cluster::{GroupId, NodeId};
 use warren_codec::amqp091::{Method, Table};
-use warren_machines::metadata::{Bind, Binding, Catalog, Change, DeclareQueue, Destination, Placement, Queue};
+use warren_machines::metadata::{
+    Bind, Binding, Catalog, Change, DeclareQueue, Destination, Placement, Queue,
+};
 use warren_proto::record::SessionId;
 
 use super::checker::{MessageId, body, name};
@@ -48,19 +53,25 @@ pub(crate) struct Subscriber {
 }
 
 impl Subscriber {
-    /// Draws the subscribers of a run. The first has a durable queue, and the second a transient one.
+    /// Draws the subscribers of a run. The first has a durable queue, and the second a transient
+    /// one.
     pub(crate) fn draw_all(random: &mut Random) -> Vec<Self> {
         let count = random.from(2, 4);
         let subscriber = |at: u64| Self {
             durable: at == 0 || (at > 1 && random.below(2) == 0),
-            bindings: (0..BINDINGS.len()).filter(|_| random.below(2) == 0).collect(),
+            bindings: (0..BINDINGS.len())
+                .filter(|_| random.below(2) == 0)
+                .collect(),
         };
         (0..count).map(subscriber).collect()
     }
 
     /// A subscriber with a durable queue and all bindings.
     pub(crate) fn to_everything() -> Self {
-        Self { durable: true, bindings: (0..BINDINGS.len()).collect() }
+        Self {
+            durable: true,
+            bindings: (0..BINDINGS.len()).collect(),
+        }
     }
 
     /// The methods that declare and bind the queue of this subscriber, whose index is `at`.
@@ -98,7 +109,13 @@ impl Subscriber {
             arguments: Table::new(),
             session: SessionId::SYSTEM,
         };
-        [Change::DeclareQueue(queue)].into_iter().chain(self.bindings.clone().into_iter().map(bind).map(Change::Bind))
+        [Change::DeclareQueue(queue)].into_iter().chain(
+            self.bindings
+                .clone()
+                .into_iter()
+                .map(bind)
+                .map(Change::Bind),
+        )
     }
 }
 
@@ -153,7 +170,13 @@ impl Coverage {
 
     /// Whether every counter is non-zero, so that each routing rule was checked at least once.
     pub(crate) fn is_complete(&self) -> bool {
-        let others = [self.durable, self.transient, self.fanned_out, self.unroutable, self.transient_ended];
+        let others = [
+            self.durable,
+            self.transient,
+            self.fanned_out,
+            self.unroutable,
+            self.transient_ended,
+        ];
         !self.by_exchange.contains(&0) && !others.contains(&0)
     }
 }
@@ -162,11 +185,13 @@ struct Message {
     route: Route,
     /// The publisher's connection number.
     connection: u64,
-    /// The catalog of the publisher's node at the time of the publish; `None` once the message is confirmed.
+    /// The catalog of the publisher's node at the time of the publish; `None` once the message is
+    /// confirmed.
     catalog: Option<Arc<Catalog>>,
     /// The number of messages before this one.
     position: usize,
-    /// The queues that the message must reach, by name: each queue's group, and whether it is transient.
+    /// The queues that the message must reach, by name: each queue's group, and whether it is
+    /// transient.
     required: BTreeMap<String, (GroupId, bool)>,
     /// Whether the message must reach only the queues in `required`.
     is_exact: bool,
@@ -174,27 +199,37 @@ struct Message {
     reached: BTreeSet<String>,
     /// The subscribers that got the message without the redelivered flag.
     first_deliveries: BTreeSet<usize>,
-    /// Whether the message was published before a forced recovery, and so may be lost or delivered again.
+    /// Whether the message was published before a forced recovery, and so may be lost or delivered
+    /// again.
     pardoned: bool,
 }
 
-/// Checks that confirmed messages reach the queues bound for them and no others, and that first deliveries are unique
-/// and in order; the module's text has the exact rules. An error describes a violation.
+/// Checks that confirmed messages reach the queues bound for them and no others, and that first
+/// deliveries are unique and in order; the module's text has the exact rules. An error describes a
+/// violation.
 #[derive(Default)]
 pub(crate) struct RoutingChecker {
     messages: BTreeMap<MessageId, Message>,
-    /// The bindings that were answered, by subscriber and index: the queue, and the number of messages at that time.
+    /// The bindings that were answered, by subscriber and index: the queue, and the number of
+    /// messages at that time.
     answered: BTreeMap<(usize, usize), (Arc<Queue>, usize)>,
-    /// How many requests to remove each binding have had no answer. They can take effect at any time.
+    /// How many requests to remove each binding have had no answer. They can take effect at any
+    /// time.
     open_unbinds: BTreeMap<(usize, usize), u64>,
-    /// For the ordering check: the number of the latest message that arrived without the redelivered flag, by
-    /// (subscriber, its connection, publisher, its connection).
+    /// For the ordering check: the number of the latest message that arrived without the
+    /// redelivered flag, by (subscriber, its connection, publisher, its connection).
     last: BTreeMap<(usize, u64, u64, u64), u64>,
 }
 
 impl RoutingChecker {
     /// Records a publish. `catalog` is `None` if the publisher's node has crashed.
-    pub(crate) fn published(&mut self, id: MessageId, connection: u64, route: Route, catalog: Option<Arc<Catalog>>) {
+    pub(crate) fn published(
+        &mut self,
+        id: MessageId,
+        connection: u64,
+        route: Route,
+        catalog: Option<Arc<Catalog>>,
+    ) {
         let message = Message {
             route,
             connection,
@@ -209,21 +244,30 @@ impl RoutingChecker {
         self.messages.insert(id, message);
     }
 
-    /// Determines the queues that a confirmed message must reach. `now` is the catalog of the publisher's node.
+    /// Determines the queues that a confirmed message must reach. `now` is the catalog of the
+    /// publisher's node.
     pub(crate) fn confirmed(&mut self, id: MessageId, now: &Arc<Catalog>) {
         let Some(message) = self.messages.get_mut(&id) else {
             return;
         };
-        let Some(before) = message.catalog.take() else { return };
+        let Some(before) = message.catalog.take() else {
+            return;
+        };
         message.is_exact = Arc::ptr_eq(&before, now);
         for binding in before.bindings("/") {
-            // Compare bindings by pointer, because a binding may have been removed and added again since the publish.
-            if BINDINGS.into_iter().any(|known| is_binding(known, binding) && message.route.matches(known))
+            // Compare bindings by pointer, because a binding may have been removed and added again
+            // since the publish.
+            if BINDINGS
+                .into_iter()
+                .any(|known| is_binding(known, binding) && message.route.matches(known))
                 && now.bindings("/").any(|other| Arc::ptr_eq(other, binding))
                 && let Destination::Queue(name) = &binding.destination
                 && let Some(queue) = before.queue("/", name.as_str())
             {
-                message.required.insert(name.as_str().to_owned(), (queue.group, queue.is_transient()));
+                message.required.insert(
+                    name.as_str().to_owned(),
+                    (queue.group, queue.is_transient()),
+                );
             }
         }
         for (&(subscriber, binding), (queue, position)) in &self.answered {
@@ -235,19 +279,27 @@ impl RoutingChecker {
         }
     }
 
-    /// Records that a subscriber's request for a binding was answered. `catalog` is that of its node.
+    /// Records that a subscriber's request for a binding was answered. `catalog` is that of its
+    /// node.
     pub(crate) fn bound(&mut self, subscriber: usize, binding: usize, catalog: &Catalog) {
         let name = queue_name(subscriber);
         let destination = Destination::Queue(name.as_str().into());
-        if self.open_unbinds.get(&(subscriber, binding)).is_none_or(|count| *count == 0)
-            && catalog.bindings_to("/", &destination).any(|found| is_binding(BINDINGS[binding], found))
+        if self
+            .open_unbinds
+            .get(&(subscriber, binding))
+            .is_none_or(|count| *count == 0)
+            && catalog
+                .bindings_to("/", &destination)
+                .any(|found| is_binding(BINDINGS[binding], found))
             && let Some(queue) = catalog.queue("/", &name)
         {
-            self.answered.insert((subscriber, binding), (queue.clone(), self.messages.len()));
+            self.answered
+                .insert((subscriber, binding), (queue.clone(), self.messages.len()));
         }
     }
 
-    /// Records that a subscriber asks to remove a binding. [`RoutingChecker::unbound`] follows if that is answered.
+    /// Records that a subscriber asks to remove a binding. [`RoutingChecker::unbound`] follows if
+    /// that is answered.
     pub(crate) fn unbinding(&mut self, subscriber: usize, binding: usize) {
         self.answered.remove(&(subscriber, binding));
         *self.open_unbinds.entry((subscriber, binding)).or_default() += 1;
@@ -266,18 +318,24 @@ impl RoutingChecker {
         redelivered: bool,
     ) -> Result<MessageId, String> {
         let unknown = || format!("subscriber {subscriber} got a message that nobody published");
-        let id = name(bytes).filter(|id| FILLER_LENS.iter().any(|len| bytes == body(*id, *len))).ok_or_else(unknown)?;
+        let id = name(bytes)
+            .filter(|id| FILLER_LENS.iter().any(|len| bytes == body(*id, *len)))
+            .ok_or_else(unknown)?;
         let message = self.messages.get_mut(&id).ok_or_else(unknown)?;
         message.reached.insert(queue_name(subscriber));
         if redelivered || message.pardoned {
             return Ok(id);
         }
         if !message.first_deliveries.insert(subscriber) {
-            return Err(format!("subscriber {subscriber} got {id:?} twice without the redelivered flag"));
+            return Err(format!(
+                "subscriber {subscriber} got {id:?} twice without the redelivered flag"
+            ));
         }
         let key = (subscriber, connection, id.publisher, message.connection);
         match self.last.insert(key, id.number) {
-            Some(last) if last > id.number => Err(format!("subscriber {subscriber} got {id:?} after number {last}")),
+            Some(last) if last > id.number => Err(format!(
+                "subscriber {subscriber} got {id:?} after number {last}"
+            )),
             _ => Ok(id),
         }
     }
@@ -290,10 +348,15 @@ impl RoutingChecker {
         }
     }
 
-    /// Checks where the messages went, once all queues have been drained. `catalog` is the latest one.
+    /// Checks where the messages went, once all queues have been drained. `catalog` is the latest
+    /// one.
     pub(crate) fn end(&self, catalog: &Catalog) -> Result<Coverage, String> {
         let mut coverage = Coverage::default();
-        for (id, message) in self.messages.iter().filter(|(_, message)| !message.pardoned) {
+        for (id, message) in self
+            .messages
+            .iter()
+            .filter(|(_, message)| !message.pardoned)
+        {
             let route = message.route;
             let mut copies = 0_u64;
             for (queue, &(group, is_transient)) in &message.required {
@@ -303,7 +366,8 @@ impl RoutingChecker {
                 }
                 if !message.reached.contains(queue) {
                     return Err(format!(
-                        "{id:?} to {route:?} was confirmed, and did not reach {queue} (group {group})"
+                        "{id:?} to {route:?} was confirmed, and did not reach {queue} (group \
+                         {group})"
                     ));
                 }
                 copies += 1;
@@ -311,11 +375,18 @@ impl RoutingChecker {
                 coverage.durable += u64::from(!is_transient);
             }
             if message.is_exact
-                && let Some(queue) = message.reached.iter().find(|queue| !message.required.contains_key(*queue))
+                && let Some(queue) = message
+                    .reached
+                    .iter()
+                    .find(|queue| !message.required.contains_key(*queue))
             {
-                return Err(format!("{id:?} to {route:?} reached {queue} without a matching binding"));
+                return Err(format!(
+                    "{id:?} to {route:?} reached {queue} without a matching binding"
+                ));
             }
-            let exchange = EXCHANGES.iter().position(|exchange| *exchange == route.exchange);
+            let exchange = EXCHANGES
+                .iter()
+                .position(|exchange| *exchange == route.exchange);
             coverage.by_exchange[exchange.expect("a known exchange")] += copies;
             coverage.fanned_out += u64::from(copies > 1);
             coverage.unroutable += u64::from(message.is_exact && message.required.is_empty());

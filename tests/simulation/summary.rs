@@ -12,7 +12,8 @@ pub(crate) struct Summary {
     pub(crate) delivered: u64,
     /// Number of deliveries that were dead letters.
     pub(crate) letters: u64,
-    /// Early deliveries to sessions on other nodes, and how often such a session was told of a handover.
+    /// Early deliveries to sessions on other nodes, and how often such a session was told of a
+    /// handover.
     pub(crate) early: u64,
     pub(crate) handovers: u64,
     pub(crate) reads: u64,
@@ -23,7 +24,8 @@ pub(crate) struct Summary {
     pub(crate) drains: u64,
     /// Messages of STOMP clients that have had their receipt.
     pub(crate) receipts: u64,
-    /// Messages that clients of the stream protocol have got, and how often the member of a group was told to step down.
+    /// Messages that clients of the stream protocol have got, and how often the member of a group
+    /// was told to step down.
     pub(crate) chunked: u64,
     pub(crate) stepped_down: u64,
     /// Deliveries in strict order that have followed another message of their message group.
@@ -125,6 +127,9 @@ impl Summary {
         self.routing.include(&other.routing);
         self.devices.include(other.devices);
         self.successors += other.successors;
-        self.features.iter_mut().zip(other.features).for_each(|(sum, count)| *sum += count);
+        self.features
+            .iter_mut()
+            .zip(other.features)
+            .for_each(|(sum, count)| *sum += count);
     }
 }

@@ -26,7 +26,10 @@ pub(crate) struct Discard {
 
 impl Default for Volume {
     fn default() -> Self {
-        Self { capacity: AtomicU64::new(u64::MAX), discards: Mutex::default() }
+        Self {
+            capacity: AtomicU64::new(u64::MAX),
+            discards: Mutex::default(),
+        }
     }
 }
 
@@ -36,10 +39,13 @@ impl Volume {
     }
 
     pub(crate) fn free_bytes(&self, store: &MemoryStore) -> u64 {
-        self.capacity.load(Ordering::Relaxed).saturating_sub(store.disk_usage().expect("the size is never corrupt"))
+        self.capacity
+            .load(Ordering::Relaxed)
+            .saturating_sub(store.disk_usage().expect("the size is never corrupt"))
     }
 
-    /// Records that a crash has interrupted the sync of the last write. That write survives as a whole, or not at all.
+    /// Records that a crash has interrupted the sync of the last write. That write survives as a
+    /// whole, or not at all.
     pub(crate) fn note_interrupted_sync(&self) {
         for discard in self.discards.lock().expect("one thread").iter_mut() {
             discard.is_synced = true;
@@ -47,16 +53,28 @@ impl Volume {
     }
 
     /// Must precede each write to `store`. Fails if the volume is full.
-    pub(crate) fn admit(&self, store: &MemoryStore, writes: &[Write], sync: bool) -> Result<(), Error> {
+    pub(crate) fn admit(
+        &self,
+        store: &MemoryStore,
+        writes: &[Write],
+        sync: bool,
+    ) -> Result<(), Error> {
         for pair in writes.windows(2) {
-            if let [Write::State { group, state }, Write::DropGeneration { generation, .. }] = pair
+            if let [
+                Write::State { group, state },
+                Write::DropGeneration { generation, .. },
+            ] = pair
                 && state.snapshot_index == 0
                 && let Ok(Some(old)) = store.state(*group)
                 && old.generation == *generation
                 && state.generation != *generation
             {
-                let discard =
-                    Discard { group: *group, commit: old.commit, is_marked: state.may_have_lost_log, is_synced: sync };
+                let discard = Discard {
+                    group: *group,
+                    commit: old.commit,
+                    is_marked: state.may_have_lost_log,
+                    is_synced: sync,
+                };
                 self.discards.lock().expect("one thread").push(discard);
             }
         }
@@ -66,7 +84,10 @@ impl Volume {
         let adds = |write: &&Write| !matches!(write, Write::Remove { .. });
         let bytes: usize = writes.iter().filter(adds).map(Write::len).sum();
         if bytes as u64 > self.free_bytes(store) {
-            return Err(Error::NoSpace { path: "a simulated disk".into(), reason: "it is full".into() });
+            return Err(Error::NoSpace {
+                path: "a simulated disk".into(),
+                reason: "it is full".into(),
+            });
         }
         Ok(())
     }

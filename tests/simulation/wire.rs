@@ -21,7 +21,8 @@ struct State {
     told: BTreeSet<NodeId>,
     /// Added and removed peers.
     changes: (Vec<NodeId>, Vec<NodeId>),
-    /// Permanently removed nodes, each with the highest data directory id that the removal applies to.
+    /// Permanently removed nodes, each with the highest data directory id that the removal applies
+    /// to.
     forgotten: BTreeMap<NodeId, u64>,
 }
 
@@ -38,8 +39,17 @@ pub(crate) struct Net {
 impl Net {
     pub(crate) fn new(len_max: usize, own: NodeId, data_dir_id: u64, peers: &[Peer]) -> Arc<Self> {
         let told = peers.iter().map(|peer| peer.node).collect();
-        let state = State { told, ..State::default() };
-        Arc::new(Self { len_max, own, data_dir_id, membership: Membership::default(), state: Mutex::new(state) })
+        let state = State {
+            told,
+            ..State::default()
+        };
+        Arc::new(Self {
+            len_max,
+            own,
+            data_dir_id,
+            membership: Membership::default(),
+            state: Mutex::new(state),
+        })
     }
 
     pub(crate) fn is_peer(&self, node: NodeId) -> bool {
@@ -47,12 +57,21 @@ impl Net {
     }
 
     pub(crate) fn peer_ids(&self) -> Vec<NodeId> {
-        self.state.lock().expect("one thread").told.iter().copied().collect()
+        self.state
+            .lock()
+            .expect("one thread")
+            .told
+            .iter()
+            .copied()
+            .collect()
     }
 
     pub(crate) fn is_forgotten(&self, node: NodeId, data_dir_id: u64) -> bool {
         let state = self.state.lock().expect("one thread");
-        state.forgotten.get(&node).is_some_and(|until| data_dir_id <= *until)
+        state
+            .forgotten
+            .get(&node)
+            .is_some_and(|until| data_dir_id <= *until)
     }
 
     /// Takes the added and removed peers.
@@ -93,10 +112,15 @@ impl Net {
     }
 
     pub(crate) fn set_peer(&self, node: NodeId, state: PeerState) {
-        self.state.lock().expect("one thread").peers.insert(node, state);
+        self.state
+            .lock()
+            .expect("one thread")
+            .peers
+            .insert(node, state);
     }
 
-    /// Records that an envelope has left the peer link. Returns true if refused senders can now retry.
+    /// Records that an envelope has left the peer link. Returns true if refused senders can now
+    /// retry.
     pub(crate) fn left(&self, to: NodeId) -> bool {
         let mut state = self.state.lock().expect("one thread");
         let len = state.lens.entry(to).or_default();
@@ -130,12 +154,20 @@ impl Transport for Net {
 
     fn peers(&self) -> Vec<(NodeId, PeerState)> {
         let state = self.state.lock().expect("one thread");
-        state.peers.iter().map(|(node, state)| (*node, *state)).collect()
+        state
+            .peers
+            .iter()
+            .map(|(node, state)| (*node, *state))
+            .collect()
     }
 
     fn set_peers(&self, peers: Vec<Peer>) {
         let mut state = self.state.lock().expect("one thread");
-        let now: BTreeSet<NodeId> = peers.iter().map(|peer| peer.node).filter(|node| *node != self.own).collect();
+        let now: BTreeSet<NodeId> = peers
+            .iter()
+            .map(|peer| peer.node)
+            .filter(|node| *node != self.own)
+            .collect();
         let before = std::mem::replace(&mut state.told, now.clone());
         state.changes.0.extend(now.difference(&before));
         state.changes.1.extend(before.difference(&now));
@@ -146,7 +178,11 @@ impl Transport for Net {
     }
 
     fn send_snapshot(&self, to: NodeId, snapshot: OutgoingSnapshot) {
-        self.state.lock().expect("one thread").snapshots.push((to, snapshot));
+        self.state
+            .lock()
+            .expect("one thread")
+            .snapshots
+            .push((to, snapshot));
     }
 }
 

@@ -90,7 +90,8 @@ pub(crate) enum Event {
     Start(NodeId),
     /// Bytes from a client; `None` means that the client closed its socket.
     FromClient(NodeId, u64, u64, Option<Bytes>),
-    /// Bytes for a client, on the connection with this number; `None` means that the socket was closed.
+    /// Bytes for a client, on the connection with this number; `None` means that the socket was
+    /// closed.
     ToClient(usize, u64, Option<Bytes>),
     /// A client performs its next action.
     Act(usize),
@@ -124,7 +125,8 @@ pub(crate) enum Event {
     Heal,
 }
 
-/// Whether an event of a node has to wait until the ailment of its disk has ended, once a write has begun.
+/// Whether an event of a node has to wait until the ailment of its disk has ended, once a write has
+/// begun.
 fn waits_for_disk(event: &Event, ailment: Ailment) -> bool {
     match event {
         Event::Written(..) => matches!(ailment, Ailment::Hung | Ailment::Blocked),
@@ -178,7 +180,8 @@ pub(crate) struct World {
     /// The operator's current task.
     pub(crate) task: Task,
     pub(crate) looks: u32,
-    /// Each queue's recovery epoch when its forced shrink was requested; the request may commit much later.
+    /// Each queue's recovery epoch when its forced shrink was requested; the request may commit
+    /// much later.
     pub(crate) asked: BTreeMap<usize, u64>,
     pub(crate) operations: Random,
     pub(crate) has_recovered: bool,
@@ -203,12 +206,22 @@ pub(crate) struct World {
 
 impl World {
     pub(crate) fn new(seed: u64, mutation: Option<Mutation>, verbose: bool) -> Self {
-        Self::with_options(Options::draw(seed, mutation), seed, mutation, verbose).with_backups(seed)
+        Self::with_options(Options::draw(seed, mutation), seed, mutation, verbose)
+            .with_backups(seed)
     }
 
-    fn with_options(options: Options, seed: u64, mutation: Option<Mutation>, verbose: bool) -> Self {
+    fn with_options(
+        options: Options,
+        seed: u64,
+        mutation: Option<Mutation>,
+        verbose: bool,
+    ) -> Self {
         let members: Vec<NodeId> = (1..=options.nodes).collect();
-        let founders = if options.founds_alone { vec![1] } else { members.clone() };
+        let founders = if options.founds_alone {
+            vec![1]
+        } else {
+            members.clone()
+        };
         let mut world = Self {
             mutation,
             now_us: 0,
@@ -217,7 +230,9 @@ impl World {
             nodes: BTreeMap::new(),
             links: BTreeMap::new(),
             seats: Vec::new(),
-            devices: options.devices.then(|| Box::new(Devices::new(Random::new(seed, 1883), false, verbose))),
+            devices: options
+                .devices
+                .then(|| Box::new(Devices::new(Random::new(seed, 1883), false, verbose))),
             checker: Checker::new(verbose),
             pace: Random::new(seed, 2),
             network: Random::new(seed, 3),
@@ -324,15 +339,21 @@ impl World {
 
     pub(crate) fn at(&mut self, at_us: u64, event: Event) {
         self.next += 1;
-        self.agenda.insert((at_us.max(self.now_us), self.next), Box::new(event));
+        self.agenda
+            .insert((at_us.max(self.now_us), self.next), Box::new(event));
     }
 
     /// Runs the whole simulation, and returns its statistics or the violation found.
     pub(crate) fn run(&mut self) -> Result<Summary, Violation> {
         loop {
-            self.advance().inspect_err(|_| self.say(|| format!("not at rest: {}", self.unrest())))?;
+            self.advance()
+                .inspect_err(|_| self.say(|| format!("not at rest: {}", self.unrest())))?;
             // The check is expensive, so a run that is slow to drain gets it less often.
-            let interval = if self.now_ms() < self.options.faulty_ms + 5_000 { 64 } else { 512 };
+            let interval = if self.now_ms() < self.options.faulty_ms + 5_000 {
+                64
+            } else {
+                512
+            };
             if self.healed && self.summary.events.is_multiple_of(interval) && self.is_at_rest() {
                 break;
             }
@@ -347,17 +368,23 @@ impl World {
         self.summary.simulated_ms = self.now_ms();
         self.summary.confirmed = self.checker.confirmed;
         self.summary.delivered = self.checker.delivered;
-        (self.summary.transfers, self.summary.drains) = (self.checker.transfers, self.checker.drains);
+        (self.summary.transfers, self.summary.drains) =
+            (self.checker.transfers, self.checker.drains);
         self.summary.receipts = self.checker.receipts;
-        (self.summary.chunked, self.summary.stepped_down) = (self.checker.chunked, self.checker.stepped_down);
+        (self.summary.chunked, self.summary.stepped_down) =
+            (self.checker.chunked, self.checker.stepped_down);
         self.summary.reads = self.checker.answered_reads;
-        (self.summary.letters, self.summary.successors) = (self.checker.letters, self.checker.successors);
+        (self.summary.letters, self.summary.successors) =
+            (self.checker.letters, self.checker.successors);
         Ok(self.summary)
     }
 
     /// Takes the next event, and moves the clocks to its time.
     fn next_event(&mut self) -> Event {
-        let ((at_us, _), event) = self.agenda.pop_first().expect("nodes tick, and clients always have a next action");
+        let ((at_us, _), event) = self
+            .agenda
+            .pop_first()
+            .expect("nodes tick, and clients always have a next action");
         self.now_us = at_us;
         self.checker.ledger.now_ms = at_us / 1_000;
         super::logins::WALL_MS.set(at_us / 1_000);
@@ -372,17 +399,23 @@ impl World {
         }
         self.summary.events += 1;
         if self.summary.events > EVENTS_MAX {
-            self.checker.fail(format!("no rest after {EVENTS_MAX} events"));
+            self.checker
+                .fail(format!("no rest after {EVENTS_MAX} events"));
         }
         self.step(event);
         self.checker.violation.take().map_or(Ok(()), Err)
     }
 
-    /// Returns the event if it can be handled now. Defers it if the node is frozen; drops it if its incarnation ended.
+    /// Returns the event if it can be handled now. Defers it if the node is frozen; drops it if its
+    /// incarnation ended.
     fn present(&mut self, node: NodeId, process: u64, event: Event) -> Option<Event> {
         let now_us = self.now_us;
         let place = self.nodes.get(&node)?;
-        if place.process.as_ref().is_none_or(|present| present.number != process) {
+        if place
+            .process
+            .as_ref()
+            .is_none_or(|present| present.number != process)
+        {
             return None;
         }
         if place.frozen_until_us > now_us {
@@ -391,13 +424,17 @@ impl World {
             return None;
         }
         if let Some(illness) = self.illness(node)
-            && place.process.as_ref().is_some_and(|present| present.disk.is_writing())
+            && place
+                .process
+                .as_ref()
+                .is_some_and(|present| present.disk.is_writing())
             && waits_for_disk(&event, illness.ailment)
         {
             self.at(illness.until_us, event);
             return None;
         }
-        self.summary.trace = (self.summary.trace ^ now_us ^ (node << 56)).wrapping_mul(0x0100_0000_01b3);
+        self.summary.trace =
+            (self.summary.trace ^ now_us ^ (node << 56)).wrapping_mul(0x0100_0000_01b3);
         Some(event)
     }
 
@@ -429,7 +466,10 @@ impl World {
             Event::Wake(node, _, target) => self.wake(node, target),
             Event::Tick(node, _, target) => self.tick(node, target),
             Event::Timer(node, _, key) => {
-                let due = self.nodes[&node].process.as_ref().and_then(|process| process.sessions.get(&key)?.timer_us);
+                let due = self.nodes[&node]
+                    .process
+                    .as_ref()
+                    .and_then(|process| process.sessions.get(&key)?.timer_us);
                 // The timer may have been re-armed meanwhile.
                 if due.is_some_and(|due| due <= self.now_us) {
                     self.turn(node, key, Turn::Tick);
@@ -483,7 +523,9 @@ impl World {
     fn start(&mut self, id: NodeId) {
         let number = self.runs + 1;
         let now_us = self.now_us;
-        let Some(node) = self.nodes.get_mut(&id) else { return };
+        let Some(node) = self.nodes.get_mut(&id) else {
+            return;
+        };
         if node.down_until_us > now_us {
             let until_us = node.down_until_us;
             return self.at(until_us, Event::Start(id));
@@ -500,7 +542,10 @@ impl World {
         let is_late = node.is_late;
         // A node keeps its data directory id while its join request is pending.
         let asks = node.asks_to_join && node.data_dir_id > 0;
-        if is_empty && !asks && (self.mutation != Some(Mutation::HidesLoss) || node.data_dir_id == 0) {
+        if is_empty
+            && !asks
+            && (self.mutation != Some(Mutation::HidesLoss) || node.data_dir_id == 0)
+        {
             node.data_dir_id = node.incarnation;
         }
         let data_dir_id = node.data_dir_id;
@@ -509,14 +554,28 @@ impl World {
             let after = self.pace.from(100_000, 1_000_000);
             return self.after(after, Event::Start(id));
         }
-        let Some(node) = self.nodes.get_mut(&id) else { return };
+        let Some(node) = self.nodes.get_mut(&id) else {
+            return;
+        };
         node.asks_to_join = false;
         node.host_up = true;
         self.runs = number;
         let founders: &[NodeId] = if is_late { &[] } else { &self.founders };
         // A founder knows the other founders; a joining node knows the current members.
-        let known: &[NodeId] = if is_late { &self.members } else { &self.founders };
-        let started = NodeProcess::start(node, number, known, founders, &self.options, self.mutation, wall_ms);
+        let known: &[NodeId] = if is_late {
+            &self.members
+        } else {
+            &self.founders
+        };
+        let started = NodeProcess::start(
+            node,
+            number,
+            known,
+            founders,
+            &self.options,
+            self.mutation,
+            wall_ms,
+        );
         let result = match started {
             Ok(process) => {
                 node.process = Some(process);
@@ -528,7 +587,10 @@ impl World {
         self.checker.note_removals(id, None);
         self.measure_disk(id);
         self.reset_streams(id);
-        let peers = self.nodes[&id].process.as_ref().map(|process| process.net.peer_ids());
+        let peers = self.nodes[&id]
+            .process
+            .as_ref()
+            .map(|process| process.net.peer_ids());
         for peer in peers.unwrap_or_default() {
             let delay = self.network.from(1_000, 20_000);
             self.after(delay, Event::Open(id, number, peer));
@@ -540,8 +602,18 @@ impl World {
 
     /// A rebooted machine has forgotten its streams, and resets them when peers still send on them.
     fn reset_streams(&mut self, id: NodeId) {
-        for peer in self.nodes.keys().copied().filter(|peer| *peer != id).collect::<Vec<_>>() {
-            let Some(process) = self.nodes[&peer].process.as_ref().map(|process| process.number) else {
+        for peer in self
+            .nodes
+            .keys()
+            .copied()
+            .filter(|peer| *peer != id)
+            .collect::<Vec<_>>()
+        {
+            let Some(process) = self.nodes[&peer]
+                .process
+                .as_ref()
+                .map(|process| process.number)
+            else {
                 continue;
             };
             if self.links[&(id, peer)].blocked || self.links[&(peer, id)].blocked {
@@ -549,11 +621,21 @@ impl World {
             }
             for (from, to) in [(id, peer), (peer, id)] {
                 let link = &self.links[&(from, to)];
-                let stream = if from == id { link.receiver } else { link.sender };
+                let stream = if from == id {
+                    link.receiver
+                } else {
+                    link.sender
+                };
                 if stream == 0 {
                     continue;
                 }
-                let ended = Ended { node: peer, process, from, to, stream };
+                let ended = Ended {
+                    node: peer,
+                    process,
+                    from,
+                    to,
+                    stream,
+                };
                 let delay = self.network.from(1_000, 150_000);
                 self.after(delay, Event::Ended(ended));
             }
@@ -563,34 +645,59 @@ impl World {
     /// Handles one item of a mailbox.
     fn wake(&mut self, id: NodeId, target: Target) {
         let now_us = self.now_us;
-        let Some(node) = self.nodes.get_mut(&id) else { return };
+        let Some(node) = self.nodes.get_mut(&id) else {
+            return;
+        };
         let wall_ms = node.wall_ms(now_us);
-        let Some(process) = node.process.as_mut() else { return };
+        let Some(process) = node.process.as_mut() else {
+            return;
+        };
         let (letter, more) = process.boxes.take(target);
         if more {
             let (number, delay) = (process.number, self.pace.from(1, 30));
             self.after(delay, Event::Wake(id, number, target));
         }
-        let Some(letter) = letter.map(|letter| Mutation::spoil_local_read(self.mutation, letter)) else { return };
+        let Some(letter) = letter.map(|letter| Mutation::spoil_local_read(self.mutation, letter))
+        else {
+            return;
+        };
         let letter = match (target, letter) {
-            (Target::Session(key), Letter::Session(event)) => return self.turn(id, key, Turn::Event(event)),
+            (Target::Session(key), Letter::Session(event)) => {
+                return self.turn(id, key, Turn::Event(event));
+            }
             (Target::Queue(group), letter @ Letter::Wake(_)) => {
                 *self.wake_ups.entry(group).or_default() += 1;
-                self.summary.wake_ups +=
-                    u64::from(self.nodes[&id].process.as_ref().is_some_and(|it| it.dormant.contains_key(&group)));
+                self.summary.wake_ups += u64::from(
+                    self.nodes[&id]
+                        .process
+                        .as_ref()
+                        .is_some_and(|it| it.dormant.contains_key(&group)),
+                );
                 letter
             }
             (Target::Queue(group), letter @ Letter::Inbound(Inbound::Batch { .. }))
                 if self.mutation == Some(Mutation::NeverDefersAcks) =>
             {
                 let answer = tokio::sync::oneshot::channel().0;
-                let process = self.nodes[&id].process.as_ref().expect("it has got the letter");
-                process.directory.deliver(group, Inbound::Describe { in_detail: false, answer });
+                let process = self.nodes[&id]
+                    .process
+                    .as_ref()
+                    .expect("it has got the letter");
+                process.directory.deliver(
+                    group,
+                    Inbound::Describe {
+                        in_detail: false,
+                        answer,
+                    },
+                );
                 letter
             }
             (_, letter) => letter,
         };
-        let process = self.nodes.get_mut(&id).and_then(|node| node.process.as_mut());
+        let process = self
+            .nodes
+            .get_mut(&id)
+            .and_then(|node| node.process.as_mut());
         let result = process.map_or(Ok(()), |process| process.letter(target, letter, wall_ms));
         self.look(id, target);
         self.after_step(id, result);
@@ -598,15 +705,22 @@ impl World {
 
     fn tick(&mut self, id: NodeId, target: Target) {
         let now_us = self.now_us;
-        let Some(node) = self.nodes.get_mut(&id) else { return };
+        let Some(node) = self.nodes.get_mut(&id) else {
+            return;
+        };
         let wall_ms = node.wall_ms(now_us);
-        let Some(process) = node.process.as_mut() else { return };
+        let Some(process) = node.process.as_mut() else {
+            return;
+        };
         let number = process.number;
         let result = match target {
             Target::Metadata => {
                 self.after(TICK_US, Event::Tick(id, number, target));
                 self.compare_clocks(id);
-                let process = self.nodes.get_mut(&id).and_then(|node| node.process.as_mut());
+                let process = self
+                    .nodes
+                    .get_mut(&id)
+                    .and_then(|node| node.process.as_mut());
                 process.map_or(Ok(()), |process| process.tick_metadata(wall_ms))
             }
             Target::Queue(group) => {
@@ -629,9 +743,13 @@ impl World {
     /// Fires a queue's timer.
     fn ring(&mut self, id: NodeId, group: GroupId) {
         let now_us = self.now_us;
-        let Some(node) = self.nodes.get_mut(&id) else { return };
+        let Some(node) = self.nodes.get_mut(&id) else {
+            return;
+        };
         let wall_ms = node.wall_ms(now_us);
-        let Some(process) = node.process.as_mut() else { return };
+        let Some(process) = node.process.as_mut() else {
+            return;
+        };
         let result = process.ring(group, wall_ms, now_us);
         self.look(id, Target::Queue(group));
         self.after_step(id, result);
@@ -640,7 +758,8 @@ impl World {
     /// Runs the checker on a replica whose state may have changed.
     fn look(&mut self, id: NodeId, target: Target) {
         if !self.members.contains(&id) || self.is_foreign(id) {
-            // Skip the checks: an abandoned or forgotten replica may diverge until it learns of its removal.
+            // Skip the checks: an abandoned or forgotten replica may diverge until it learns of its
+            // removal.
             return;
         }
         let Some(process) = self.nodes.get(&id).and_then(|node| node.process.as_ref()) else {
@@ -665,7 +784,8 @@ impl World {
                     return;
                 };
                 if let Some(crash) = supervised.crashes().find(|crash| crash.reason != CRASH) {
-                    self.checker.fail(format!("node {id}, group {group} has crashed: {crash:?}"));
+                    self.checker
+                        .fail(format!("node {id}, group {group} has crashed: {crash:?}"));
                 }
                 if let Some(replica) = supervised.replica() {
                     role = replica.core().role();
@@ -673,7 +793,10 @@ impl World {
                     self.checker.queue(id, replica);
                 }
             }
-            Target::Sweep => process.dormant.values().for_each(|replica| self.checker.queue(id, replica)),
+            Target::Sweep => process
+                .dormant
+                .values()
+                .for_each(|replica| self.checker.queue(id, replica)),
             Target::Session(_) => {}
         }
         if role == Role::Leader {
@@ -684,11 +807,18 @@ impl World {
     /// Runs one turn of a session and forwards its output to the client.
     fn turn(&mut self, id: NodeId, key: u64, turn: Turn) {
         let now_us = self.now_us;
-        let Some(process) = self.nodes.get_mut(&id).and_then(|node| node.process.as_mut()) else {
+        let Some(process) = self
+            .nodes
+            .get_mut(&id)
+            .and_then(|node| node.process.as_mut())
+        else {
             return;
         };
         let number = process.number;
-        let client = process.sessions.get(&key).and_then(|session| session.client);
+        let client = process
+            .sessions
+            .get(&key)
+            .and_then(|session| session.client);
         let turned = process.turn(key, turn, now_us);
         if let Some(due_us) = turned.timer_us {
             self.at(due_us, Event::Timer(id, number, key));
@@ -699,7 +829,10 @@ impl World {
             }
             if !turned.output.is_empty() {
                 // A constant delay keeps the socket's bytes in order.
-                self.after(40, Event::ToClient(at, connection, Some(turned.output.freeze())));
+                self.after(
+                    40,
+                    Event::ToClient(at, connection, Some(turned.output.freeze())),
+                );
             }
             if turned.hung_up || turned.over {
                 self.after(100, Event::ToClient(at, connection, None));
@@ -712,16 +845,30 @@ impl World {
     }
 
     fn session(&mut self, id: NodeId, key: u64) -> Option<&mut super::node::Session> {
-        self.nodes.get_mut(&id)?.process.as_mut()?.sessions.get_mut(&key)
+        self.nodes
+            .get_mut(&id)?
+            .process
+            .as_mut()?
+            .sessions
+            .get_mut(&key)
     }
 
     /// Collects the effects of a node's step.
-    pub(crate) fn after_step(&mut self, id: NodeId, result: Result<(), warren_cluster::group::Error>) {
+    pub(crate) fn after_step(
+        &mut self,
+        id: NodeId,
+        result: Result<(), warren_cluster::group::Error>,
+    ) {
         self.check_discards(id);
         let now_us = self.now_us;
-        let Some(node) = self.nodes.get_mut(&id) else { return };
+        let Some(node) = self.nodes.get_mut(&id) else {
+            return;
+        };
         let made_to_fail = node.store.broken.load(std::sync::atomic::Ordering::Relaxed);
-        let failed = node.process.as_ref().is_some_and(|process| process.disk.has_failed());
+        let failed = node
+            .process
+            .as_ref()
+            .is_some_and(|process| process.disk.has_failed());
         if let Err(error) = result {
             if self.handle_damage(id, &error) {
                 return;
@@ -733,14 +880,22 @@ impl World {
         }
         if failed {
             if !made_to_fail {
-                return self.checker.fail(format!("node {id} stops: its disk failed"));
+                return self
+                    .checker
+                    .fail(format!("node {id} stops: its disk failed"));
             }
             return self.crash(id, true);
         }
         let slow = node.slow_until_us > now_us;
         let wall_ms = node.wall_ms(now_us);
-        let Some(process) = &mut node.process else { return };
-        if let Some(conflict) = process.metadata.conflict().filter(|_| self.mutation != Some(Mutation::DoesNotFence)) {
+        let Some(process) = &mut node.process else {
+            return;
+        };
+        if let Some(conflict) = process
+            .metadata
+            .conflict()
+            .filter(|_| self.mutation != Some(Mutation::DoesNotFence))
+        {
             let why = format!("ends: {conflict}");
             return self.expel(id, &why);
         }
@@ -751,28 +906,48 @@ impl World {
         if !new.is_empty() || !gone.is_empty() {
             return self.peers_change(id, new, gone);
         }
-        let Some(node) = self.nodes.get_mut(&id) else { return };
-        let Some(process) = &mut node.process else { return };
+        let Some(node) = self.nodes.get_mut(&id) else {
+            return;
+        };
+        let Some(process) = &mut node.process else {
+            return;
+        };
         let number = process.number;
         let out = process.net.take_out();
         let snapshots = process.net.take_snapshots();
         let filled = process.boxes.take_filled();
         let waiting = process.waiting_sessions();
-        let unticked = process.queues.iter().filter(|(group, _)| !process.ticking.contains(group));
+        let unticked = process
+            .queues
+            .iter()
+            .filter(|(group, _)| !process.ticking.contains(group));
         let needs_ticks = |replica: &SupervisedReplica| match self.mutation {
-            Some(Mutation::ForgetsDeferred) => replica.replica().is_some_and(|replica| replica.core().is_active()),
+            Some(Mutation::ForgetsDeferred) => replica
+                .replica()
+                .is_some_and(|replica| replica.core().is_active()),
             _ => replica.needs_ticks(),
         };
-        let needs = Vec::from_iter(unticked.filter(|(_, replica)| needs_ticks(replica)).map(|(group, _)| *group));
+        let needs = Vec::from_iter(
+            unticked
+                .filter(|(_, replica)| needs_ticks(replica))
+                .map(|(group, _)| *group),
+        );
         let sweep_us = process.arm_sweep(wall_ms, now_us);
         let writes = process.disk.begin();
         let wall_ms = node.wall_ms(now_us);
-        let process = self.nodes.get_mut(&id).and_then(|node| node.process.as_mut());
-        let rings = process.map(|process| process.alarms(wall_ms, now_us)).unwrap_or_default();
+        let process = self
+            .nodes
+            .get_mut(&id)
+            .and_then(|node| node.process.as_mut());
+        let rings = process
+            .map(|process| process.alarms(wall_ms, now_us))
+            .unwrap_or_default();
         for (at_us, group) in rings {
             self.at(at_us, Event::Ring(id, number, group));
         }
-        sweep_us.into_iter().for_each(|at_us| self.at(at_us, Event::Tick(id, number, Target::Sweep)));
+        sweep_us
+            .into_iter()
+            .for_each(|at_us| self.at(at_us, Event::Tick(id, number, Target::Sweep)));
         self.envelopes += out.len() as u64;
         for (to, envelope) in out {
             self.counts.note(&envelope);
@@ -783,20 +958,31 @@ impl World {
             self.after(delay, Event::Snapshot(id, number, to, Box::new(snapshot)));
         }
         for target in filled {
-            let delay = if self.pace.chance(200) { self.pace.from(1_000, 20_000) } else { self.pace.from(2, 60) };
+            let delay = if self.pace.chance(200) {
+                self.pace.from(1_000, 20_000)
+            } else {
+                self.pace.from(2, 60)
+            };
             self.after(delay, Event::Wake(id, number, target));
         }
         for key in waiting {
-            // Poll for the outcome of a metadata change, because it does not arrive through a mailbox.
-            let answered = self.session(id, key).is_some_and(|session| session.has_answer());
+            // Poll for the outcome of a metadata change, because it does not arrive through a
+            // mailbox.
+            let answered = self
+                .session(id, key)
+                .is_some_and(|session| session.has_answer());
             if answered {
                 self.turn(id, key, Turn::Look);
             }
         }
         for group in needs {
-            let process = self.nodes.get_mut(&id).and_then(|node| node.process.as_mut());
+            let process = self
+                .nodes
+                .get_mut(&id)
+                .and_then(|node| node.process.as_mut());
             if process.is_some_and(|process| process.ticking.insert(group)) {
-                // Real timers are not exact. Otherwise the same groups would always find a small peer link full.
+                // Real timers are not exact. Otherwise the same groups would always find a small
+                // peer link full.
                 let delay = self.pace.from(TICK_US - 2_000, TICK_US + 2_000);
                 self.after(delay, Event::Tick(id, number, Target::Queue(group)));
             }
@@ -804,9 +990,16 @@ impl World {
         self.schedule_reads(id);
         if writes {
             let (low, high) = self.options.disk_us;
-            let delay = if slow { self.pace.from(20_000, 400_000) } else { self.pace.from(low, high) };
+            let delay = if slow {
+                self.pace.from(20_000, 400_000)
+            } else {
+                self.pace.from(low, high)
+            };
             let sick_us = match self.illness(id) {
-                Some(Illness { ailment: Ailment::Slow(sick_us), .. }) => sick_us,
+                Some(Illness {
+                    ailment: Ailment::Slow(sick_us),
+                    ..
+                }) => sick_us,
                 _ => 0,
             };
             self.after(delay + sick_us, Event::Written(id, number));
@@ -824,12 +1017,16 @@ impl World {
             self.unblock(pair);
         }
         let options = &self.options;
-        // A queue that was declared before all nodes had joined may have only two replicas, and cannot lose either.
+        // A queue that was declared before all nodes had joined may have only two replicas, and
+        // cannot lose either.
         let is_growing = options.joins || options.founds_alone;
         let is_changing = options.forgets || options.recovers || options.shrinks || is_growing;
-        let is_large =
-            self.have_all_registered() && self.members.len() >= self.options.nodes as usize && self.task == Task::Idle;
-        if self.options.loses_node && (!is_changing || is_large && self.assembled && self.is_spread(3)) {
+        let is_large = self.have_all_registered()
+            && self.members.len() >= self.options.nodes as usize
+            && self.task == Task::Idle;
+        if self.options.loses_node
+            && (!is_changing || is_large && self.assembled && self.is_spread(3))
+        {
             self.lose_node();
         }
         self.scrub_all();
@@ -864,16 +1061,28 @@ impl World {
 
     /// Whether the metadata know an incarnation of every member.
     fn have_all_registered(&self) -> bool {
-        self.ready_nodes().into_iter().map(|id| self.catalog_of(id)).any(|catalog| {
-            self.members.iter().all(|id| catalog.node(*id).is_some_and(|node| node.process.incarnation > 0))
-        })
+        self.ready_nodes()
+            .into_iter()
+            .map(|id| self.catalog_of(id))
+            .any(|catalog| {
+                self.members.iter().all(|id| {
+                    catalog
+                        .node(*id)
+                        .is_some_and(|node| node.process.incarnation > 0)
+                })
+            })
     }
 
-    /// Takes one node down permanently and restarts some others, whose new incarnations never see it.
+    /// Takes one node down permanently and restarts some others, whose new incarnations never see
+    /// it.
     fn lose_node(&mut self) {
         let members = self.members.clone();
         let mut id = *self.faults.pick(&members);
-        let broken: Vec<NodeId> = members.iter().copied().filter(|member| !self.has_all(*member)).collect();
+        let broken: Vec<NodeId> = members
+            .iter()
+            .copied()
+            .filter(|member| !self.has_all(*member))
+            .collect();
         match broken[..] {
             [] => {}
             // Pick the node with the damaged disk: the others hold all of its data.

@@ -1,8 +1,8 @@
 //! A raw AMQP 0-9-1 client for tests: blocking, one socket, nothing hidden.
 //!
-//! It sends whatever bytes a test wants, good or bad, and keeps what arrives in the order it arrived.
-//! A failed expectation panics with what was seen instead; every wait has a limit.
-//! It shares no code with the broker.
+//! It sends whatever bytes a test wants, good or bad, and keeps what arrives in the order it
+//! arrived. A failed expectation panics with what was seen instead; every wait has a limit. It
+//! shares no code with the broker.
 
 mod apart;
 pub mod fallible;
@@ -48,7 +48,8 @@ pub struct Content {
 impl Content {
     /// The decoded properties.
     pub fn properties(&self) -> Properties {
-        Properties::take(&mut Reader::new(&self.raw_properties)).expect("the broker sends well-formed properties")
+        Properties::take(&mut Reader::new(&self.raw_properties))
+            .expect("the broker sends well-formed properties")
     }
 
     /// The body as text.
@@ -74,13 +75,20 @@ impl Incoming {
     pub fn get<M: Method>(&self) -> Option<M> {
         (self.id == M::ID).then(|| {
             let mut reader = Reader::new(&self.arguments);
-            let method = M::take(&mut reader).unwrap_or_else(|| panic!("malformed {}: {:?}", M::NAME, self.arguments));
-            assert!(reader.is_empty(), "{} has bytes left over: {:?}", M::NAME, self.arguments);
+            let method = M::take(&mut reader)
+                .unwrap_or_else(|| panic!("malformed {}: {:?}", M::NAME, self.arguments));
+            assert!(
+                reader.is_empty(),
+                "{} has bytes left over: {:?}",
+                M::NAME,
+                self.arguments
+            );
             method
         })
     }
 
-    /// Whether this method ends the wait for a reply on `channel`: it is a reply on that channel, or a close.
+    /// Whether this method ends the wait for a reply on `channel`: it is a reply on that channel,
+    /// or a close.
     pub(crate) fn answers(&self, channel: u16) -> bool {
         self.id == ConnectionClose::ID || (self.channel == channel && !UNASKED.contains(&self.id))
     }
@@ -96,11 +104,29 @@ impl Incoming {
         let (hard, close) = match self.get::<ConnectionClose>() {
             Some(close) => (true, close),
             None => {
-                let ChannelClose { code, text, class, method } = self.get()?;
-                (false, ConnectionClose { code, text, class, method })
+                let ChannelClose {
+                    code,
+                    text,
+                    class,
+                    method,
+                } = self.get()?;
+                (
+                    false,
+                    ConnectionClose {
+                        code,
+                        text,
+                        class,
+                        method,
+                    },
+                )
             }
         };
-        Some(Closed { hard, code: close.code, text: close.text, id: (close.class, close.method) })
+        Some(Closed {
+            hard,
+            code: close.code,
+            text: close.text,
+            id: (close.class, close.method),
+        })
     }
 }
 
@@ -229,7 +255,10 @@ impl Default for Login {
             channel_max: None,
             frame_max: None,
             heartbeat: 0,
-            properties: Table::from([("capabilities", Table::from(capabilities.map(|name| (name, true))))]),
+            properties: Table::from([(
+                "capabilities",
+                Table::from(capabilities.map(|name| (name, true))),
+            )]),
         }
     }
 }
@@ -237,7 +266,10 @@ impl Default for Login {
 /// The user the tests log in as, from `WARREN_TEST_USER` and `WARREN_TEST_PASSWORD`, else guest.
 pub fn credentials() -> (String, String) {
     let or_guest = |name| std::env::var(name).unwrap_or_else(|_| "guest".into());
-    (or_guest("WARREN_TEST_USER"), or_guest("WARREN_TEST_PASSWORD"))
+    (
+        or_guest("WARREN_TEST_USER"),
+        or_guest("WARREN_TEST_PASSWORD"),
+    )
 }
 
 /// Builds the SASL response for the PLAIN mechanism.
@@ -275,13 +307,20 @@ impl Login {
         };
         client.frame_max = chosen.frame_max;
         client.send(0, &chosen);
-        client.send(0, &ConnectionOpen { vhost: self.vhost.clone(), ..Default::default() });
+        client.send(
+            0,
+            &ConnectionOpen {
+                vhost: self.vhost.clone(),
+                ..Default::default()
+            },
+        );
     }
 
     /// Connects and performs the handshake; panics if that fails.
     #[track_caller]
     pub fn connect(&self) -> Client {
-        self.attempt().unwrap_or_else(|end| panic!("the broker refused the connection: {end:?}"))
+        self.attempt()
+            .unwrap_or_else(|end| panic!("the broker refused the connection: {end:?}"))
     }
 
     /// Attempts a handshake that must fail, and returns how the connection ended.
@@ -370,7 +409,11 @@ impl Client {
     /// A connection to endpoint number `index`, with the defaults.
     #[track_caller]
     pub fn connect(index: usize) -> Self {
-        Login { endpoint: index, ..Login::default() }.connect()
+        Login {
+            endpoint: index,
+            ..Login::default()
+        }
+        .connect()
     }
 
     /// Opens the next channel.
@@ -386,11 +429,12 @@ impl Client {
         self.socket.send(&Frame::method(channel, method).bytes());
     }
 
-    /// Sends a method and waits for its reply. Deliveries and other unsolicited methods that arrive first stay
-    /// buffered.
+    /// Sends a method and waits for its reply. Deliveries and other unsolicited methods that arrive
+    /// first stay buffered.
     #[track_caller]
     pub fn call<C: Call>(&mut self, channel: u16, method: &C) -> C::Reply {
-        self.try_call(channel, method).unwrap_or_else(|closed| panic!("{} was refused: {closed:?}", C::NAME))
+        self.try_call(channel, method)
+            .unwrap_or_else(|closed| panic!("{} was refused: {closed:?}", C::NAME))
     }
 
     /// Sends a method that the broker must answer with a close of the channel or connection.
@@ -435,7 +479,9 @@ impl Client {
 
     #[track_caller]
     fn settle_close(&mut self, answer: &Incoming, wanted: &str) -> Closed {
-        let Some(closed) = answer.closed() else { panic!("expected {wanted}, got {}", answer.describe()) };
+        let Some(closed) = answer.closed() else {
+            panic!("expected {wanted}, got {}", answer.describe())
+        };
         if closed.hard {
             self.send(0, &ConnectionCloseOk::default());
             self.socket.rest(PATIENCE);
@@ -454,8 +500,9 @@ impl Client {
     /// The next method on a channel, which must be an `M`, and its content.
     #[track_caller]
     pub fn expect_content<M: Method>(&mut self, channel: u16) -> (M, Content) {
-        let incoming =
-            self.wait(|incoming| incoming.channel == channel || CLOSES.contains(&incoming.id) && incoming.channel == 0);
+        let incoming = self.wait(|incoming| {
+            incoming.channel == channel || CLOSES.contains(&incoming.id) && incoming.channel == 0
+        });
         match incoming.get::<M>() {
             Some(method) => (method, incoming.content.unwrap_or_default()),
             None => panic!("expected {}, got {}", M::NAME, incoming.describe()),
@@ -479,12 +526,21 @@ impl Client {
     /// Takes one message, if there is one.
     #[track_caller]
     pub fn get(&mut self, channel: u16, queue: &str, no_ack: bool) -> Option<(Delivery, u32)> {
-        self.send(channel, &BasicGet { queue: queue.into(), no_ack, ..Default::default() });
+        self.send(
+            channel,
+            &BasicGet {
+                queue: queue.into(),
+                no_ack,
+                ..Default::default()
+            },
+        );
         let answer = self.wait(|incoming| incoming.answers(channel));
         if answer.get::<BasicGetEmpty>().is_some() {
             return None;
         }
-        let Some(got) = answer.get::<BasicGetOk>() else { panic!("expected basic.get-ok, got {}", answer.describe()) };
+        let Some(got) = answer.get::<BasicGetOk>() else {
+            panic!("expected basic.get-ok, got {}", answer.describe())
+        };
         let delivery = Delivery {
             consumer_tag: String::new(),
             tag: got.delivery_tag,
@@ -496,8 +552,15 @@ impl Client {
         Some((delivery, got.messages))
     }
 
-    /// Publishes with the given basic.publish arguments, splitting the body at the negotiated frame size.
-    pub fn publish_with(&mut self, channel: u16, method: &BasicPublish, properties: &Properties, body: &[u8]) {
+    /// Publishes with the given basic.publish arguments, splitting the body at the negotiated frame
+    /// size.
+    pub fn publish_with(
+        &mut self,
+        channel: u16,
+        method: &BasicPublish,
+        properties: &Properties,
+        body: &[u8],
+    ) {
         let bytes = self.encode_publish(channel, method, properties, body);
         self.socket.send(&bytes);
         if let Some(confirms) = self.confirming.get_mut(&channel) {
@@ -524,8 +587,19 @@ impl Client {
     }
 
     /// Publishes a message.
-    pub fn publish(&mut self, channel: u16, exchange: &str, routing_key: &str, properties: &Properties, body: &[u8]) {
-        let method = BasicPublish { exchange: exchange.into(), routing_key: routing_key.into(), ..Default::default() };
+    pub fn publish(
+        &mut self,
+        channel: u16,
+        exchange: &str,
+        routing_key: &str,
+        properties: &Properties,
+        body: &[u8],
+    ) {
+        let method = BasicPublish {
+            exchange: exchange.into(),
+            routing_key: routing_key.into(),
+            ..Default::default()
+        };
         self.publish_with(channel, &method, properties, body);
     }
 
@@ -543,7 +617,8 @@ impl Client {
         assert!(nacked.is_empty(), "nacked: {nacked:?}");
     }
 
-    /// Waits for exactly one ack or nack per publish on a channel in confirm mode. Returns the nacked delivery tags.
+    /// Waits for exactly one ack or nack per publish on a channel in confirm mode. Returns the
+    /// nacked delivery tags.
     #[track_caller]
     pub fn answered(&mut self, channel: u16) -> Vec<u64> {
         let mut nacked = Vec::new();
@@ -560,13 +635,23 @@ impl Client {
                 (None, Some(nack)) => (nack.delivery_tag, nack.multiple),
                 (None, None) => panic!("not confirmed: {}", incoming.describe()),
             };
-            let open = &mut self.confirming.get_mut(&channel).expect("looked up above").open;
+            let open = &mut self
+                .confirming
+                .get_mut(&channel)
+                .expect("looked up above")
+                .open;
             let answered = if multiple {
-                assert!(open.last().is_some_and(|last| *last >= tag), "a confirm of what was not published");
+                assert!(
+                    open.last().is_some_and(|last| *last >= tag),
+                    "a confirm of what was not published"
+                );
                 let later = open.split_off(&(tag + 1));
                 std::mem::replace(open, later)
             } else {
-                assert!(open.remove(&tag), "publish {tag} was not open when confirmed");
+                assert!(
+                    open.remove(&tag),
+                    "publish {tag} was not open when confirmed"
+                );
                 [tag].into()
             };
             if nack.is_some() {
@@ -578,7 +663,10 @@ impl Client {
 
     /// The unsolicited methods received on a channel so far.
     pub fn pending(&mut self, channel: u16) -> Vec<Incoming> {
-        let (of_channel, others) = self.inbox.drain(..).partition(|incoming| incoming.channel == channel);
+        let (of_channel, others) = self
+            .inbox
+            .drain(..)
+            .partition(|incoming| incoming.channel == channel);
         self.inbox = others;
         Vec::from_iter::<VecDeque<_>>(of_channel)
     }
@@ -606,7 +694,14 @@ impl Client {
     /// Closes the connection gracefully; the receiver of close-ok closes the socket.
     #[track_caller]
     pub fn close(mut self) {
-        self.call(0, &ConnectionClose { code: 200, text: "done".into(), ..Default::default() });
+        self.call(
+            0,
+            &ConnectionClose {
+                code: 200,
+                text: "done".into(),
+                ..Default::default()
+            },
+        );
     }
 
     #[track_caller]
@@ -626,13 +721,19 @@ impl Client {
     fn wait(&mut self, wanted: impl Fn(&Incoming) -> bool) -> Incoming {
         match self.try_wait(PATIENCE, wanted) {
             Ok(incoming) => incoming,
-            Err(WaitError::Dropped) => panic!("the broker dropped the connection; waiting: {}", self.describe_inbox()),
-            Err(WaitError::TimedOut) => panic!("not within {PATIENCE:?}; waiting: {}", self.describe_inbox()),
+            Err(WaitError::Dropped) => panic!(
+                "the broker dropped the connection; waiting: {}",
+                self.describe_inbox()
+            ),
+            Err(WaitError::TimedOut) => panic!(
+                "not within {PATIENCE:?}; waiting: {}",
+                self.describe_inbox()
+            ),
         }
     }
 
-    /// Waits for the first method that satisfies `wanted`; other methods stay buffered in order. Data that has already
-    /// arrived is read even after the timeout.
+    /// Waits for the first method that satisfies `wanted`; other methods stay buffered in order.
+    /// Data that has already arrived is read even after the timeout.
     pub(crate) fn try_wait(
         &mut self,
         within: Duration,
@@ -642,10 +743,16 @@ impl Client {
         let mut skipped = 0;
         loop {
             if let Some(at) = self.inbox.range(skipped..).position(&wanted) {
-                return Ok(self.inbox.remove(skipped + at).expect("the position was just found"));
+                return Ok(self
+                    .inbox
+                    .remove(skipped + at)
+                    .expect("the position was just found"));
             }
             skipped = self.inbox.len();
-            match self.socket.frame(deadline.saturating_duration_since(Instant::now())) {
+            match self
+                .socket
+                .frame(deadline.saturating_duration_since(Instant::now()))
+            {
                 Input::Frame(frame) => self.accept(frame),
                 Input::Gone => return Err(WaitError::Dropped),
                 Input::Silence => return Err(WaitError::TimedOut),
@@ -654,12 +761,18 @@ impl Client {
     }
 
     fn describe_inbox(&self) -> String {
-        self.inbox.iter().map(Incoming::describe).collect::<Vec<_>>().join(", ")
+        self.inbox
+            .iter()
+            .map(Incoming::describe)
+            .collect::<Vec<_>>()
+            .join(", ")
     }
 
     fn accept(&mut self, frame: Frame) {
         assert!(
-            self.frame_max == 0 || frame.payload.len() + 8 <= self.frame_max as usize || frame.channel == 0,
+            self.frame_max == 0
+                || frame.payload.len() + 8 <= self.frame_max as usize
+                || frame.channel == 0,
             "a frame of {} bytes over the agreed {}",
             frame.payload.len() + 8,
             self.frame_max
@@ -668,9 +781,20 @@ impl Client {
         let channel = frame.channel;
         match frame.kind {
             METHOD => {
-                let id = u16::take(&mut reader).zip(u16::take(&mut reader)).expect("a method frame names its method");
-                let incoming = Incoming { channel, id, arguments: frame.payload[4..].to_vec(), content: None };
-                assert!(!self.unfinished.contains_key(&channel), "{} inside a message", incoming.describe());
+                let id = u16::take(&mut reader)
+                    .zip(u16::take(&mut reader))
+                    .expect("a method frame names its method");
+                let incoming = Incoming {
+                    channel,
+                    id,
+                    arguments: frame.payload[4..].to_vec(),
+                    content: None,
+                };
+                assert!(
+                    !self.unfinished.contains_key(&channel),
+                    "{} inside a message",
+                    incoming.describe()
+                );
                 if [BasicDeliver::ID, BasicGetOk::ID, BasicReturn::ID].contains(&id) {
                     self.unfinished.insert(channel, (incoming, None));
                 } else {
@@ -678,28 +802,50 @@ impl Client {
                 }
             }
             HEADER => {
-                let (incoming, missing) = self.unfinished.get_mut(&channel).expect("a header follows its method");
+                let (incoming, missing) = self
+                    .unfinished
+                    .get_mut(&channel)
+                    .expect("a header follows its method");
                 assert!(missing.is_none(), "a second content header");
                 let (class, weight) = (u16::take(&mut reader), u16::take(&mut reader));
-                assert_eq!((class, weight), (Some(60), Some(0)), "class and weight of a content header");
+                assert_eq!(
+                    (class, weight),
+                    (Some(60), Some(0)),
+                    "class and weight of a content header"
+                );
                 let size = u64::take(&mut reader).expect("a content header states the body's size");
                 *missing = Some(size);
                 let raw_properties = frame.payload[12..].to_vec();
-                incoming.content = Some(Content { raw_properties, ..Content::default() });
+                incoming.content = Some(Content {
+                    raw_properties,
+                    ..Content::default()
+                });
                 self.finish(channel);
             }
             BODY => {
-                let (incoming, missing) = self.unfinished.get_mut(&channel).expect("a body follows its header");
+                let (incoming, missing) = self
+                    .unfinished
+                    .get_mut(&channel)
+                    .expect("a body follows its header");
                 let missing = missing.as_mut().expect("a body follows its header");
-                let content = incoming.content.as_mut().expect("the header made the content");
+                let content = incoming
+                    .content
+                    .as_mut()
+                    .expect("the header made the content");
                 assert!(!frame.payload.is_empty(), "an empty body frame");
-                *missing = missing.checked_sub(frame.payload.len() as u64).expect("no more body than announced");
+                *missing = missing
+                    .checked_sub(frame.payload.len() as u64)
+                    .expect("no more body than announced");
                 content.body.extend_from_slice(&frame.payload);
                 content.body_frames += 1;
                 self.finish(channel);
             }
             HEARTBEAT => {
-                assert_eq!((channel, frame.payload.len()), (0, 0), "a heartbeat is empty and on channel 0");
+                assert_eq!(
+                    (channel, frame.payload.len()),
+                    (0, 0),
+                    "a heartbeat is empty and on channel 0"
+                );
                 self.heartbeats += 1;
             }
             kind => panic!("the broker sent a frame of unknown type {kind}"),

@@ -1,7 +1,8 @@
 //! A raw AMQP 1.0 client for tests: blocking, frame by frame. It shares no code with the broker.
 //!
-//! It counts frames, deliveries and handles, and fills in the fields that a test leaves out. It obeys no window and no
-//! credit. A wait panics if it takes too long, or if a link, the session or the connection ends unexpectedly.
+//! It counts frames, deliveries and handles, and fills in the fields that a test leaves out. It
+//! obeys no window and no credit. A wait panics if it takes too long, or if a link, the session or
+//! the connection ends unexpectedly.
 
 mod value;
 
@@ -16,7 +17,8 @@ use crate::of;
 pub const SASL_HEADER: &[u8] = b"AMQP\x03\x01\x00\x00";
 /// The protocol header after the login.
 pub const AMQP_HEADER: &[u8] = b"AMQP\x00\x01\x00\x00";
-/// Our first transfer id, delivery id and delivery count. With it, every case makes these serial numbers wrap.
+/// Our first transfer id, delivery id and delivery count. With it, every case makes these serial
+/// numbers wrap.
 pub const FIRST: u32 = u32::MAX - 1;
 
 /// A connection. Links are named by their handles, which both brokers echo.
@@ -109,7 +111,10 @@ pub fn frame(kind: u8, channel: u16, body: &[u8]) -> Vec<u8> {
 
 /// The bodies of messages.
 pub fn texts(deliveries: &[Delivery]) -> Vec<&str> {
-    deliveries.iter().map(|delivery| delivery.body.text()).collect()
+    deliveries
+        .iter()
+        .map(|delivery| delivery.body.text())
+        .collect()
 }
 
 impl Client {
@@ -125,7 +130,10 @@ impl Client {
         let socket = login.address.as_deref().map(Socket::dial_to);
         let mut client = Self::start(socket.unwrap_or_else(|| Socket::dial(login.endpoint)));
         assert_eq!(client.log_in(login), Some(0));
-        client.send(of!(open: container_id = "tests", hostname = format!("vhost:{}", login.vhost)).with(open));
+        client.send(
+            of!(open: container_id = "tests", hostname = format!("vhost:{}", login.vhost))
+                .with(open),
+        );
         client.open = client.expect(of!(open));
         client.begin();
         client
@@ -154,12 +162,15 @@ impl Client {
         assert_eq!(self.socket.exactly(8, PATIENCE).as_deref(), Some(header));
     }
 
-    /// Returns the code of the SASL outcome, if there is one. After a success, the broker waits for open.
+    /// Returns the code of the SASL outcome, if there is one. After a success, the broker waits for
+    /// open.
     #[track_caller]
     pub fn log_in(&mut self, login: &Login) -> Option<u8> {
         let init = of!(sasl_init: mechanism = symbol(&login.mechanism), initial_response = binary(&login.response));
         self.socket.send(&frame(1, 0, &init.bytes()));
-        let Value::U8(code) = self.read()?.performative["code"] else { panic!("an outcome has a code") };
+        let Value::U8(code) = self.read()?.performative["code"] else {
+            panic!("an outcome has a code")
+        };
         if code == 0 {
             self.exchange_headers(AMQP_HEADER);
         }
@@ -181,17 +192,21 @@ impl Client {
         let usual = of!(begin: next_outgoing_id = FIRST, incoming_window = self.window, outgoing_window = u32::MAX);
         self.send(usual.with(begin));
         let answer = self.expect(of!(begin: remote_channel = channel));
-        self.session().next_incoming_id = answer["next_outgoing_id"].uint().expect("it is mandatory");
+        self.session().next_incoming_id =
+            answer["next_outgoing_id"].uint().expect("it is mandatory");
         answer
     }
 
     fn session(&mut self) -> &mut Session {
-        self.sessions.get_mut(&self.channel).expect("the session has begun")
+        self.sessions
+            .get_mut(&self.channel)
+            .expect("the session has begun")
     }
 
     /// Sends a performative as it is.
     pub fn send(&mut self, performative: Value) {
-        self.socket.send(&frame(0, self.channel, &performative.bytes()));
+        self.socket
+            .send(&frame(0, self.channel, &performative.bytes()));
     }
 
     /// Reads a frame from the socket; `None` if the connection has ended.
@@ -201,12 +216,22 @@ impl Client {
         let size = u32::from_be_bytes([head[0], head[1], head[2], head[3]]) as usize;
         let channel = u16::from_be_bytes([head[6], head[7]]);
         let mut body = &self.socket.exactly(size - 8, PATIENCE)?[usize::from(head[4]) * 4 - 8..];
-        let performative = if body.is_empty() { Value::Null } else { Value::take(&mut body) };
-        if let (Some(session), "transfer") = (self.sessions.get_mut(&channel), performative.name()) {
+        let performative = if body.is_empty() {
+            Value::Null
+        } else {
+            Value::take(&mut body)
+        };
+        if let (Some(session), "transfer") = (self.sessions.get_mut(&channel), performative.name())
+        {
             session.next_incoming_id = session.next_incoming_id.wrapping_add(1);
         }
         let payload = body.to_vec();
-        Some(Frame { size, channel, performative, payload })
+        Some(Frame {
+            size,
+            channel,
+            performative,
+            payload,
+        })
     }
 
     /// All performatives up to the end of the connection. It answers a close.
@@ -236,7 +261,10 @@ impl Client {
                 if wanted(found) {
                     return at;
                 }
-                assert!(!matches!(found.name(), "detach" | "end" | "close"), "unexpected {found:?}");
+                assert!(
+                    !matches!(found.name(), "detach" | "end" | "close"),
+                    "unexpected {found:?}"
+                );
             }
             at += 1;
         }
@@ -249,11 +277,14 @@ impl Client {
         self.inbox.remove(at)
     }
 
-    /// Takes the next performative with the type and the handle of `pattern`, and asserts the other fields.
+    /// Takes the next performative with the type and the handle of `pattern`, and asserts the other
+    /// fields.
     #[track_caller]
     pub fn expect(&mut self, pattern: Value) -> Value {
         let has_handle = matches!(pattern.name(), "attach" | "flow" | "transfer" | "detach");
-        let is_next = |it: &Value| it.name() == pattern.name() && (!has_handle || it["handle"] == pattern["handle"]);
+        let is_next = |it: &Value| {
+            it.name() == pattern.name() && (!has_handle || it["handle"] == pattern["handle"])
+        };
         let found = self.wait(is_next).performative;
         found.has(pattern);
         found
@@ -261,14 +292,19 @@ impl Client {
 
     /// The number of buffered frames of a type.
     pub fn buffered(&self, name: &str) -> usize {
-        self.inbox.iter().filter(|it| it.performative.name() == name).count()
+        self.inbox
+            .iter()
+            .filter(|it| it.performative.name() == name)
+            .count()
     }
 
     /// Sends an attach with a new handle, and returns the handle.
     pub fn send_attach(&mut self, attach: Value) -> u32 {
         let link = self.session().delivery_counts.len() as u32;
         self.session().delivery_counts.push(0);
-        self.send(of!(attach: name = format!("link-{}-{link}", self.channel), handle = link).with(attach));
+        self.send(
+            of!(attach: name = format!("link-{}-{link}", self.channel), handle = link).with(attach),
+        );
         link
     }
 
@@ -278,7 +314,8 @@ impl Client {
         let role = !attach["role"].is_true();
         let link = self.send_attach(attach);
         let answer = self.expect(of!(attach: handle = link, role = role));
-        self.session().delivery_counts[link as usize] = answer["initial_delivery_count"].uint().unwrap_or(0);
+        self.session().delivery_counts[link as usize] =
+            answer["initial_delivery_count"].uint().unwrap_or(0);
         (link, answer)
     }
 
@@ -319,10 +356,13 @@ impl Client {
         end
     }
 
-    /// Sends a flow with the state of the session, and the delivery count of the link that it names.
+    /// Sends a flow with the state of the session, and the delivery count of the link that it
+    /// names.
     pub fn flow(&mut self, flow: Value) {
         let (window, session) = (self.window, self.session());
-        let count = flow["handle"].uint().and_then(|link| session.delivery_counts.get(link as usize));
+        let count = flow["handle"]
+            .uint()
+            .and_then(|link| session.delivery_counts.get(link as usize));
         let state = of!(flow: next_incoming_id = session.next_incoming_id, incoming_window = window,
             next_outgoing_id = FIRST.wrapping_add(session.frames_sent), outgoing_window = u32::MAX,
             delivery_count = count.map_or(Value::Null, |count| Value::U32(*count)));
@@ -332,7 +372,11 @@ impl Client {
     /// Sends one transfer frame as it is.
     pub fn transfer(&mut self, transfer: Value, payload: &[u8]) {
         self.session().frames_sent += 1;
-        self.socket.send(&frame(0, self.channel, &[&transfer.bytes(), payload].concat()));
+        self.socket.send(&frame(
+            0,
+            self.channel,
+            &[&transfer.bytes(), payload].concat(),
+        ));
     }
 
     /// Sends the first transfer frame of a delivery, and returns the delivery id.
@@ -346,7 +390,10 @@ impl Client {
 
     /// Sends an unsettled message, and returns the delivery id.
     pub fn post(&mut self, link: u32, sections: &[Value]) -> u32 {
-        self.deliver(of!(transfer: handle = link, settled = false), &encode(sections))
+        self.deliver(
+            of!(transfer: handle = link, settled = false),
+            &encode(sections),
+        )
     }
 
     /// Waits for the outcome of a delivery. No delivery may get two.
@@ -357,7 +404,10 @@ impl Client {
             let first = settled["first"].uint().expect("it is mandatory");
             for step in 0..=settled["last"].uint().unwrap_or(first).wrapping_sub(first) {
                 let (id, session) = (first.wrapping_add(step), self.session());
-                assert!(id.wrapping_sub(FIRST) < session.deliveries_sent, "{settled:?}");
+                assert!(
+                    id.wrapping_sub(FIRST) < session.deliveries_sent,
+                    "{settled:?}"
+                );
                 assert_eq!(session.outcomes.insert(id, settled["state"].clone()), None);
             }
         }
@@ -391,7 +441,10 @@ impl Client {
     #[track_caller]
     pub fn receive(&mut self, link: u32) -> Delivery {
         let mut frames: Vec<Frame> = Vec::new();
-        while frames.last().is_none_or(|frame| frame.performative["more"].is_true()) {
+        while frames
+            .last()
+            .is_none_or(|frame| frame.performative["more"].is_true())
+        {
             frames.push(self.wait(|it| it.name() == "transfer" && it["handle"] == link.into()));
         }
         let count = &mut self.session().delivery_counts[link as usize];
@@ -411,7 +464,8 @@ impl Client {
     pub fn until_flow(&mut self, link: u32) -> (Vec<Delivery>, Value) {
         let mut deliveries = Vec::new();
         loop {
-            let at = self.find(|it| matches!(it.name(), "transfer" | "flow") && it["handle"] == link.into());
+            let at = self
+                .find(|it| matches!(it.name(), "transfer" | "flow") && it["handle"] == link.into());
             if self.inbox[at].performative.name() == "flow" {
                 return (deliveries, self.inbox.remove(at).performative);
             }
@@ -444,7 +498,9 @@ impl Client {
     }
 
     pub fn settle(&mut self, delivery: &Delivery, outcome: Value) {
-        self.send(of!(disposition: role = true, first = delivery.id, settled = true, state = outcome));
+        self.send(
+            of!(disposition: role = true, first = delivery.id, settled = true, state = outcome),
+        );
     }
 }
 
@@ -465,7 +521,10 @@ impl Delivery {
                 },
                 other => panic!("not a section: {other:?}"),
             };
-            assert!(last < Some(code) || (last, code) == (Some(0x75), 0x75), "{section:?} is out of order");
+            assert!(
+                last < Some(code) || (last, code) == (Some(0x75), 0x75),
+                "{section:?} is out of order"
+            );
             last = Some(code);
             sections[code as usize - 0x70] = section;
             if code < 0x73 {
@@ -474,7 +533,9 @@ impl Delivery {
         }
         let [header, _, annotations, properties, application, body, ..] = sections;
         Self {
-            id: frames[0].performative["delivery_id"].uint().expect("it is mandatory"),
+            id: frames[0].performative["delivery_id"]
+                .uint()
+                .expect("it is mandatory"),
             transfer: frames[0].performative.clone(),
             frame_sizes: frames.iter().map(|frame| frame.size).collect(),
             header,

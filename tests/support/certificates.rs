@@ -18,7 +18,8 @@ pub const LEAF: &str = "-extfile ca.cnf -extensions leaf";
 /// The arguments for a certificate that may sign others.
 pub const AUTHORITY: &str = "-extfile ca.cnf -extensions authority";
 
-/// A directory with the root `ca`. Each certificate has a label, and the files `LABEL.pem` and `LABEL.key`.
+/// A directory with the root `ca`. Each certificate has a label, and the files `LABEL.pem` and
+/// `LABEL.key`.
 pub struct Authority {
     directory: PathBuf,
 }
@@ -45,8 +46,14 @@ impl Authority {
 
     /// Runs `openssl` in the directory.
     pub fn openssl(&self, line: &str) {
-        let output = Command::new("openssl").args(line.split_whitespace()).current_dir(&self.directory).output();
-        assert!(output.as_ref().is_ok_and(|output| output.status.success()), "openssl {line}: {output:?}");
+        let output = Command::new("openssl")
+            .args(line.split_whitespace())
+            .current_dir(&self.directory)
+            .output();
+        assert!(
+            output.as_ref().is_ok_and(|output| output.status.success()),
+            "openssl {line}: {output:?}"
+        );
     }
 
     /// Lets the root issue an ordinary certificate.
@@ -54,34 +61,51 @@ impl Authority {
         self.make(label, common_name, P256, "ca", LEAF);
     }
 
-    /// Lets `issuer`, which may be `label` itself, sign a new key of the kind `key`. `more` is for `openssl x509`.
+    /// Lets `issuer`, which may be `label` itself, sign a new key of the kind `key`. `more` is for
+    /// `openssl x509`.
     pub fn make(&self, label: &str, common_name: &str, key: &str, issuer: &str, more: &str) {
         self.openssl(&format!(
             "req -newkey {key} -nodes -subj /O=warren/CN={common_name} -keyout {label}.key -out csr"
         ));
-        let signer = if issuer == label { "-key".to_owned() } else { format!("-CA {issuer}.pem -CAkey") };
-        self.openssl(&format!("x509 -req -in csr {signer} {issuer}.key -out {label}.pem {more}"));
+        let signer = if issuer == label {
+            "-key".to_owned()
+        } else {
+            format!("-CA {issuer}.pem -CAkey")
+        };
+        self.openssl(&format!(
+            "x509 -req -in csr {signer} {issuer}.key -out {label}.pem {more}"
+        ));
     }
 
-    /// Writes the revocation list of `issuer` to `file`, which further arguments for `openssl ca` may follow.
+    /// Writes the revocation list of `issuer` to `file`, which further arguments for `openssl ca`
+    /// may follow.
     pub fn revoke(&self, issuer: &str, labels: &[&str], file: &str) {
         let ca = format!("ca -config ca.cnf -cert {issuer}.pem -keyfile {issuer}.key");
         self.write("index", "");
-        labels.iter().for_each(|label| self.openssl(&format!("{ca} -revoke {label}.pem")));
+        labels
+            .iter()
+            .for_each(|label| self.openssl(&format!("{ca} -revoke {label}.pem")));
         self.openssl(&format!("{ca} -gencrl -out {file}"));
     }
 
-    /// A client's TLS session that trusts only the root, and presents the certificate `label`, however weak.
+    /// A client's TLS session that trusts only the root, and presents the certificate `label`,
+    /// however weak.
     pub fn client(&self, label: Option<&str>) -> Ssl {
         let mut context = SslContext::builder(SslMethod::tls()).expect("a context");
         context.set_security_level(0);
         let signatures = "ECDSA+SHA256:ECDSA+SHA512:ECDSA+SHA1:ed448:rsa_pss_pss_sha256:rsa_pss_rsae_sha256:RSA+SHA256";
         context.set_sigalgs_list(signatures).expect("known schemes");
         context.set_verify(SslVerifyMode::PEER);
-        context.set_ca_file(self.file("ca.pem")).expect("an authority");
+        context
+            .set_ca_file(self.file("ca.pem"))
+            .expect("an authority");
         if let Some(label) = label {
-            context.set_certificate_chain_file(self.file(&format!("{label}.pem"))).expect("a certificate");
-            context.set_private_key_file(self.file(&format!("{label}.key")), SslFiletype::PEM).expect("its key");
+            context
+                .set_certificate_chain_file(self.file(&format!("{label}.pem")))
+                .expect("a certificate");
+            context
+                .set_private_key_file(self.file(&format!("{label}.key")), SslFiletype::PEM)
+                .expect("its key");
         }
         Ssl::new(&context.build()).expect("a session")
     }

@@ -1,10 +1,12 @@
-//! A cluster of three real processes with a directory and ports of its own, for tests that kill them.
+//! A cluster of three real processes with a directory and ports of its own, for tests that kill
+//! them.
 //!
-//! Nodes are numbered from 0. Dropping a cluster kills its processes by pid; its directory is kept if the test failed.
-//! `WARREN_TEST_LOG` sets the nodes' log filter (`debug`, `warn,warren_replicas=debug`).
+//! Nodes are numbered from 0. Dropping a cluster kills its processes by pid; its directory is kept
+//! if the test failed. `WARREN_TEST_LOG` sets the nodes' log filter (`debug`,
+//! `warn,warren_replicas=debug`).
 //!
-//! Tests mostly wait for elections and restarts, so each test thread runs its cluster alongside the others.
-//! [`Cluster::prepare_alone`] is for a test that other clusters could disturb.
+//! Tests mostly wait for elections and restarts, so each test thread runs its cluster alongside the
+//! others. [`Cluster::prepare_alone`] is for a test that other clusters could disturb.
 
 use std::any::Any;
 use std::fs;
@@ -36,7 +38,8 @@ const CALL_S: u64 = 20;
 const READY_S: u64 = 2;
 /// Polling interval.
 const PAUSE: Duration = Duration::from_millis(25);
-/// The ports of test clusters. `tests/run.sh` uses those above, and outgoing connections take theirs from 32,768 up.
+/// The ports of test clusters. `tests/run.sh` uses those above, and outgoing connections take
+/// theirs from 32,768 up.
 const PORTS: Range<u16> = 16_000..26_000;
 const PORTS_EACH: u16 = 20;
 const SECRET: &str = "the secret of a cluster under test";
@@ -53,7 +56,8 @@ pub struct Cluster {
     /// The nodes that the test expects to be cluster members.
     members: Vec<usize>,
     variables: Vec<(String, String)>,
-    /// The program that nodes are started with from now on, and the one that serves as `warren ctl`.
+    /// The program that nodes are started with from now on, and the one that serves as
+    /// `warren ctl`.
     pub program: PathBuf,
     pub tool: PathBuf,
     /// The nodes have the default options, and have met no fault yet.
@@ -73,15 +77,17 @@ pub struct Failed {
 }
 
 impl Cluster {
-    /// Starts three nodes and waits until they serve clients. They must log no warning until [`Cluster::begin_faults`].
+    /// Starts three nodes and waits until they serve clients. They must log no warning until
+    /// [`Cluster::begin_faults`].
     pub fn start() -> Self {
         let cluster = Self::start_with(&[]);
         cluster.is_faultless.store(true, Ordering::Relaxed);
         cluster
     }
 
-    /// Asserts that the nodes have raised no false alarm so far, and permits warnings from now on. The first kill, stop,
-    /// signal or access to a data directory calls this, and so does the end of the test.
+    /// Asserts that the nodes have raised no false alarm so far, and permits warnings from now on.
+    /// The first kill, stop, signal or access to a data directory calls this, and so does the end
+    /// of the test.
     #[track_caller]
     pub fn begin_faults(&self) {
         if self.is_faultless.swap(false, Ordering::Relaxed) {
@@ -89,7 +95,8 @@ impl Cluster {
         }
     }
 
-    /// Like [`Cluster::start`], with options given as environment variables, and without the check for warnings.
+    /// Like [`Cluster::start`], with options given as environment variables, and without the check
+    /// for warnings.
     pub fn start_with(options: &[(&str, &str)]) -> Self {
         let mut cluster = Self::prepare(options);
         cluster.start_all();
@@ -102,14 +109,15 @@ impl Cluster {
         Self::prepare_holding(Box::new(shared), options)
     }
 
-    /// Like [`Cluster::prepare`], but no other cluster of this process runs until this one is dropped.
+    /// Like [`Cluster::prepare`], but no other cluster of this process runs until this one is
+    /// dropped.
     pub fn prepare_alone(options: &[(&str, &str)]) -> Self {
         let alone = RUNNING.write().unwrap_or_else(PoisonError::into_inner);
         Self::prepare_holding(Box::new(alone), options)
     }
 
-    /// Like [`Cluster::prepare`], for a test that has this cluster already. A second `prepare` would deadlock with a
-    /// test that waits to run alone.
+    /// Like [`Cluster::prepare`], for a test that has this cluster already. A second `prepare`
+    /// would deadlock with a test that waits to run alone.
     pub fn prepare_another(&self, options: &[(&str, &str)]) -> Self {
         Self::prepare_holding(Box::new(()), options)
     }
@@ -129,14 +137,18 @@ impl Cluster {
 
     fn prepare_holding(running: Box<dyn Any + Sync>, options: &[(&str, &str)]) -> Self {
         let ports = free_ports();
-        let directory = std::env::temp_dir().join(format!("warren-durability.{}.{ports}", std::process::id()));
+        let directory =
+            std::env::temp_dir().join(format!("warren-durability.{}.{ports}", std::process::id()));
         fs::create_dir_all(&directory).expect("the directory for temporary files can be written");
         let cluster = Self {
             directory,
             ports,
             nodes: [const { None }; SLOTS],
             members: (0..NODES).collect(),
-            variables: options.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect(),
+            variables: options
+                .iter()
+                .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
+                .collect(),
             program: warren().to_owned(),
             tool: warren().to_owned(),
             is_faultless: AtomicBool::new(false),
@@ -178,18 +190,36 @@ impl Cluster {
     }
 
     fn write_configuration(&self, node: usize, seeds: &[usize]) {
-        fs::write(self.file(node), self.configuration(node, seeds)).expect("the directory can be written");
+        fs::write(self.file(node), self.configuration(node, seeds))
+            .expect("the directory can be written");
         // Make the configuration file private, because it holds the cluster's secret.
-        fs::set_permissions(self.file(node), fs::Permissions::from_mode(0o600)).expect("the file was written");
+        fs::set_permissions(self.file(node), fs::Permissions::from_mode(0o600))
+            .expect("the file was written");
     }
 
     fn configuration(&self, node: usize, seeds: &[usize]) -> String {
-        let seeds: Vec<String> =
-            seeds.iter().map(|other| format!("\"{}={}\"", name(*other), self.cluster_address(*other))).collect();
+        let seeds: Vec<String> = seeds
+            .iter()
+            .map(|other| format!("\"{}={}\"", name(*other), self.cluster_address(*other)))
+            .collect();
         format!(
-            "[node]\nname = {:?}\ndata_dir = {:?}\n[cluster]\nlisten = {:?}\nseeds = [{}]\nsecret = {SECRET:?}\n\
-             [amqp]\nlisten = [{:?}]\n[mqtt]\nlisten = [{:?}]\n\
-             [management]\nlisten = []\n[prometheus]\nlisten = []\n[runtime]\nworkers = 2\n",
+            "[node]\n\
+             name = {:?}\n\
+             data_dir = {:?}\n\
+             [cluster]\n\
+             listen = {:?}\n\
+             seeds = [{}]\n\
+             secret = {SECRET:?}\n\
+             [amqp]\n\
+             listen = [{:?}]\n\
+             [mqtt]\n\
+             listen = [{:?}]\n\
+             [management]\n\
+             listen = []\n\
+             [prometheus]\n\
+             listen = []\n\
+             [runtime]\n\
+             workers = 2\n",
             name(node),
             self.data(node),
             self.cluster_address(node),
@@ -199,7 +229,8 @@ impl Cluster {
         )
     }
 
-    /// Adds keys to a section of a node's configuration file, appending the section if it is missing.
+    /// Adds keys to a section of a node's configuration file, appending the section if it is
+    /// missing.
     pub fn configure(&self, node: usize, section: &str, keys: &str) {
         let text = fs::read_to_string(self.file(node)).expect("the file was written");
         let header = format!("[{section}]\n");
@@ -225,7 +256,8 @@ impl Cluster {
         format!("127.0.0.1:{}", usize::from(self.ports) + 3 * SLOTS + node)
     }
 
-    /// A node's address for STOMP clients, if enabled: MQTT's port on another address of the loopback interface.
+    /// A node's address for STOMP clients, if enabled: MQTT's port on another address of the
+    /// loopback interface.
     pub fn stomp_address(&self, node: usize) -> String {
         self.mqtt_address(node).replace("127.0.0.1", "127.0.0.2")
     }
@@ -237,12 +269,19 @@ impl Cluster {
 
     /// Enables STOMP from the node's next start on, with these further keys.
     pub fn listen_for_stomp(&self, node: usize, keys: &str) {
-        self.configure(node, "stomp", &format!("listen = [{:?}]\n{keys}", self.stomp_address(node)));
+        self.configure(
+            node,
+            "stomp",
+            &format!("listen = [{:?}]\n{keys}", self.stomp_address(node)),
+        );
     }
 
     /// The default handshake parameters for a client of this node.
     pub fn login(&self, node: usize) -> Login {
-        Login { address: Some(self.address(node)), ..Login::default() }
+        Login {
+            address: Some(self.address(node)),
+            ..Login::default()
+        }
     }
 
     /// A node's address for peer links from other nodes.
@@ -281,7 +320,11 @@ impl Cluster {
             .expect("the node's directory can be written");
         let mut command = own(&self.program);
         let output = log.try_clone().expect("an open file can be shared");
-        command.arg("--config").arg(self.file(node)).stdout(output).stderr(log);
+        command
+            .arg("--config")
+            .arg(self.file(node))
+            .stdout(output)
+            .stderr(log);
         if let Ok(filter) = std::env::var("WARREN_TEST_LOG") {
             command.env("WARREN_LOG_FILTER", filter);
         }
@@ -304,9 +347,15 @@ impl Cluster {
     /// Like [`Cluster::spawn`], with additional environment variables.
     #[track_caller]
     pub fn spawn_with(&mut self, node: usize, variables: &[(&str, &str)]) {
-        assert!(self.nodes[node].is_none(), "node {} runs already", name(node));
+        assert!(
+            self.nodes[node].is_none(),
+            "node {} runs already",
+            name(node)
+        );
         let mut command = self.command(node, variables);
-        let child = command.spawn().unwrap_or_else(|error| panic!("{}: {error}", self.program.display()));
+        let child = command
+            .spawn()
+            .unwrap_or_else(|error| panic!("{}: {error}", self.program.display()));
         self.nodes[node] = Some(child);
     }
 
@@ -333,7 +382,10 @@ impl Cluster {
         self.spawn_with(node, variables);
         let status = self.await_exit(node);
         let log = self.log(node).split_off(before);
-        assert!(!status.success(), "a node that could not start ended well: {log}");
+        assert!(
+            !status.success(),
+            "a node that could not start ended well: {log}"
+        );
         Failed { status, log }
     }
 
@@ -346,7 +398,11 @@ impl Cluster {
                 return status;
             }
             if Instant::now() >= deadline {
-                panic!("{} did not end within {PATIENCE:?}; its log:\n{}", name(node), self.tail(node));
+                panic!(
+                    "{} did not end within {PATIENCE:?}; its log:\n{}",
+                    name(node),
+                    self.tail(node)
+                );
             }
             pause();
         }
@@ -354,7 +410,10 @@ impl Cluster {
 
     /// A node's exit status, if it has exited.
     pub fn exited(&mut self, node: usize) -> Option<ExitStatus> {
-        let status = self.nodes[node].as_mut()?.try_wait().expect("a child can be waited for")?;
+        let status = self.nodes[node]
+            .as_mut()?
+            .try_wait()
+            .expect("a child can be waited for")?;
         self.nodes[node] = None;
         Some(status)
     }
@@ -385,16 +444,20 @@ impl Cluster {
         }
     }
 
-    /// Kills two of three nodes, the second once the first is marked down. The survivor then keeps its clients for almost a
-    /// minute: the others cannot have given them up.
+    /// Kills two of three nodes, the second once the first is marked down. The survivor then keeps
+    /// its clients for almost a minute: the others cannot have given them up.
     #[track_caller]
     pub fn kill_in_turn(&mut self, first: usize, second: usize) {
-        let survivor = (0..NODES).find(|node| ![first, second].contains(node)).expect("there are three");
+        let survivor = (0..NODES)
+            .find(|node| ![first, second].contains(node))
+            .expect("there are three");
         let line = format!("given up node=\"{}\"", name(first));
         let before = self.log(survivor).matches(&line).count();
         self.kill(first);
         await_some("the first node is marked down", PATIENCE, || {
-            (self.log(survivor).matches(&line).count() > before).then_some(()).ok_or_else(|| self.tail(survivor))
+            (self.log(survivor).matches(&line).count() > before)
+                .then_some(())
+                .ok_or_else(|| self.tail(survivor))
         });
         self.kill(second);
     }
@@ -403,9 +466,15 @@ impl Cluster {
     fn running(&mut self, node: usize) -> Child {
         self.begin_faults();
         if let Some(status) = self.exited(node) {
-            panic!("{} had ended by itself ({status}); its log:\n{}", name(node), self.tail(node));
+            panic!(
+                "{} had ended by itself ({status}); its log:\n{}",
+                name(node),
+                self.tail(node)
+            );
         }
-        self.nodes[node].take().unwrap_or_else(|| panic!("{} does not run", name(node)))
+        self.nodes[node]
+            .take()
+            .unwrap_or_else(|| panic!("{} does not run", name(node)))
     }
 
     /// Stops a node with SIGTERM, and returns its exit status.
@@ -422,9 +491,13 @@ impl Cluster {
         // The threads run on until one of them has been scheduled to take the signal.
         let pid = self.pid(node);
         await_some("the node has stopped", PATIENCE, || {
-            let threads = fs::read_dir(format!("/proc/{pid}/task")).map_err(|error| error.to_string())?;
-            let mut states = threads.filter_map(|thread| fs::read_to_string(thread.ok()?.path().join("stat")).ok());
-            states.find(|stat| stat.contains(") R ") || stat.contains(") S ")).map_or(Ok(()), Err)
+            let threads =
+                fs::read_dir(format!("/proc/{pid}/task")).map_err(|error| error.to_string())?;
+            let mut states = threads
+                .filter_map(|thread| fs::read_to_string(thread.ok()?.path().join("stat")).ok());
+            states
+                .find(|stat| stat.contains(") R ") || stat.contains(") S "))
+                .map_or(Ok(()), Err)
         });
     }
 
@@ -437,7 +510,12 @@ impl Cluster {
     /// The pid of a running node.
     #[track_caller]
     pub fn pid(&mut self, node: usize) -> u32 {
-        assert!(self.runs(node), "{} does not run; its log:\n{}", name(node), self.tail(node));
+        assert!(
+            self.runs(node),
+            "{} does not run; its log:\n{}",
+            name(node),
+            self.tail(node)
+        );
         self.nodes[node].as_ref().map_or(0, Child::id)
     }
 
@@ -455,7 +533,12 @@ impl Cluster {
     }
 
     /// Like [`Cluster::ctl`], with another timeout, in seconds.
-    pub fn ctl_within(&self, node: usize, within_s: u64, arguments: &[&str]) -> Result<String, String> {
+    pub fn ctl_within(
+        &self,
+        node: usize,
+        within_s: u64,
+        arguments: &[&str],
+    ) -> Result<String, String> {
         if matches!(arguments, ["stop" | "stop_app" | "shutdown", ..]) {
             self.begin_faults();
         }
@@ -491,8 +574,16 @@ impl Cluster {
 
     /// A queue's `list_queues` row on the given node, with the columns that tests need.
     pub fn queue(&self, node: usize, queue: &str) -> Result<Value, String> {
-        let columns =
-            ["name", "state", "leader", "online", "messages", "messages_ready", "messages_unacknowledged", "consumers"];
+        let columns = [
+            "name",
+            "state",
+            "leader",
+            "online",
+            "messages",
+            "messages_ready",
+            "messages_unacknowledged",
+            "consumers",
+        ];
         let mut arguments = vec!["list_queues"];
         arguments.extend(columns);
         let rows = self.rows(node, &arguments)?;
@@ -505,18 +596,24 @@ impl Cluster {
     pub fn leader(&self, asked: usize, queue: &str) -> usize {
         await_some(&format!("{queue} has a leader"), PATIENCE, || {
             let row = self.queue(asked, queue)?;
-            (0..SLOTS).find(|node| row["leader"] == name(*node)).ok_or_else(|| row.to_string())
+            (0..SLOTS)
+                .find(|node| row["leader"] == name(*node))
+                .ok_or_else(|| row.to_string())
         })
     }
 
-    /// Transfers a queue's leadership to the replica on `node` if necessary. A node normally leads the queues declared
-    /// on it, but may lose leadership on a busy machine.
+    /// Transfers a queue's leadership to the replica on `node` if necessary. A node normally leads
+    /// the queues declared on it, but may lose leadership on a busy machine.
     #[track_caller]
     pub fn lead(&self, asked: usize, queue: &str, node: usize) {
         let to = name(node);
-        await_some(&format!("{to} leads {queue}"), PATIENCE, || match self.leader(asked, queue) {
-            led if led == node => Ok(()),
-            _ => self.ctl(asked, &["transfer_leadership", queue, &to]).map(drop),
+        await_some(&format!("{to} leads {queue}"), PATIENCE, || {
+            match self.leader(asked, queue) {
+                led if led == node => Ok(()),
+                _ => self
+                    .ctl(asked, &["transfer_leadership", queue, &to])
+                    .map(drop),
+            }
         });
     }
 
@@ -535,17 +632,25 @@ impl Cluster {
                 return;
             }
             if let Some(status) = self.exited(node) {
-                panic!("{} ended ({status}); its log:\n{}", name(node), self.tail(node));
+                panic!(
+                    "{} ended ({status}); its log:\n{}",
+                    name(node),
+                    self.tail(node)
+                );
             }
             if Instant::now() >= deadline {
                 let why = answer.err().unwrap_or_default();
-                panic!("{} not ready within {PATIENCE:?}: {why}; its log:\n{}", name(node), self.tail(node));
+                panic!(
+                    "{} not ready within {PATIENCE:?}: {why}; its log:\n{}",
+                    name(node),
+                    self.tail(node)
+                );
             }
         }
     }
 
-    /// Waits until every node serves clients and sees every other, and every queue has a leader and all its replicas,
-    /// which have caught up.
+    /// Waits until every node serves clients and sees every other, and every queue has a leader and
+    /// all its replicas, which have caught up.
     #[track_caller]
     pub fn await_healthy(&mut self) {
         for node in self.members.clone() {
@@ -565,7 +670,9 @@ impl Cluster {
 
     fn sees_all(&self, node: usize) -> Result<(), String> {
         let status = self.rows(node, &["cluster_status"])?;
-        let running = status.first().and_then(|row| row["running_nodes"].as_array().map(Vec::len));
+        let running = status
+            .first()
+            .and_then(|row| row["running_nodes"].as_array().map(Vec::len));
         if running != Some(self.members.len()) {
             return Err(format!("{} sees {status:?}", name(node)));
         }
@@ -584,8 +691,15 @@ impl Cluster {
             let replicas = self.rows(asked, &["quorum_status", queue])?;
             let number = |row: &Value, key: &str| row[key].as_u64().unwrap_or(0);
             // Traffic continues meanwhile, so tolerate a small replication lag.
-            let commit = replicas.iter().map(|row| number(row, "Commit Index")).max().unwrap_or(0);
-            if let Some(late) = replicas.iter().find(|row| number(row, "Last Applied") + 1000 < commit) {
+            let commit = replicas
+                .iter()
+                .map(|row| number(row, "Commit Index"))
+                .max()
+                .unwrap_or(0);
+            if let Some(late) = replicas
+                .iter()
+                .find(|row| number(row, "Last Applied") + 1000 < commit)
+            {
                 return Err(format!("{queue}: a replica at {late}, others at {commit}"));
             }
         }
@@ -617,7 +731,12 @@ impl Cluster {
         for node in 0..SLOTS {
             if self.nodes[node].is_some() {
                 let status = self.await_exit(node);
-                assert!(status.success(), "{} stopped with {status}:\n{}", name(node), self.tail(node));
+                assert!(
+                    status.success(),
+                    "{} stopped with {status}:\n{}",
+                    name(node),
+                    self.tail(node)
+                );
             }
         }
         self.assert_no_panic();
@@ -626,7 +745,10 @@ impl Cluster {
     /// Asserts that no node has logged a panic, except for injected ones.
     #[track_caller]
     pub fn assert_no_panic(&self) {
-        let is_asked_for = self.variables.iter().any(|(name, _)| name == "WARREN_TEST_PANICS_ON");
+        let is_asked_for = self
+            .variables
+            .iter()
+            .any(|(name, _)| name == "WARREN_TEST_PANICS_ON");
         for node in 0..SLOTS {
             let log = self.log(node);
             let contained = log.find("panic=").filter(|_| !is_asked_for);
@@ -648,7 +770,11 @@ impl Drop for Cluster {
         if self.finished && std::env::var_os("WARREN_TEST_KEEP").is_none() {
             let _ = fs::remove_dir_all(&self.directory);
         } else {
-            let _ = writeln!(std::io::stderr(), "logs and data: {}", self.directory.display());
+            let _ = writeln!(
+                std::io::stderr(),
+                "logs and data: {}",
+                self.directory.display()
+            );
         }
     }
 }
@@ -660,12 +786,18 @@ pub fn name(node: usize) -> String {
 
 /// Polls until the check succeeds; panics with its last error on timeout.
 #[track_caller]
-pub fn await_some<T>(what: &str, within: Duration, mut look: impl FnMut() -> Result<T, String>) -> T {
+pub fn await_some<T>(
+    what: &str,
+    within: Duration,
+    mut look: impl FnMut() -> Result<T, String>,
+) -> T {
     let deadline = Instant::now() + within;
     loop {
         match look() {
             Ok(found) => return found,
-            Err(why) if Instant::now() >= deadline => panic!("not within {within:?}: {what}; {why}"),
+            Err(why) if Instant::now() >= deadline => {
+                panic!("not within {within:?}: {what}; {why}")
+            }
             Err(_) => pause(),
         }
     }
@@ -678,7 +810,10 @@ pub fn pause() {
 
 /// Sends a signal, such as `TERM`, to a process. Returns whether there was one.
 pub fn send(pid: u32, signal: &str) -> bool {
-    let status = Command::new("sh").arg("-c").arg(format!("kill -{signal} {pid}")).status();
+    let status = Command::new("sh")
+        .arg("-c")
+        .arg(format!("kill -{signal} {pid}"))
+        .status();
     status.is_ok_and(|status| status.success())
 }
 
@@ -687,11 +822,15 @@ pub(crate) fn free_ports() -> u16 {
     loop {
         let first = NEXT_PORTS.fetch_add(PORTS_EACH, Ordering::Relaxed);
         assert!(PORTS.contains(&first), "no free ports in {PORTS:?}");
-        // Suites run side by side. A process reserves a range for its whole life by binding its first port for UDP.
-        let Ok(reservation) = UdpSocket::bind(("127.0.0.1", first)) else { continue };
-        // Probe by connecting, not by binding: a child process that another thread forks would inherit the listener,
-        // and block the port until its exec.
-        if (first..first + PORTS_EACH).all(|port| TcpStream::connect(("127.0.0.1", port)).is_err()) {
+        // Suites run side by side. A process reserves a range for its whole life by binding its
+        // first port for UDP.
+        let Ok(reservation) = UdpSocket::bind(("127.0.0.1", first)) else {
+            continue;
+        };
+        // Probe by connecting, not by binding: a child process that another thread forks would
+        // inherit the listener, and block the port until its exec.
+        if (first..first + PORTS_EACH).all(|port| TcpStream::connect(("127.0.0.1", port)).is_err())
+        {
             std::mem::forget(reservation);
             return first;
         }

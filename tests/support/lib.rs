@@ -1,4 +1,5 @@
-//! The harness for tests against real processes: AMQP, MQTT and STOMP clients, clusters, and a load that accounts for every message.
+//! The harness for tests against real processes: AMQP, MQTT and STOMP clients, clusters, and a load
+//! that accounts for every message.
 
 pub mod amqp;
 pub mod amqp10;

@@ -1,8 +1,8 @@
 //! Publishers and consumers that keep running through node failures and record their history.
 //!
-//! A publisher keeps a window of unconfirmed messages to one queue. On connection loss it fails over to the next node
-//! and first resends its unconfirmed messages in order. It also resends nacked messages. A consumer acks in batches,
-//! and fails over in the same way.
+//! A publisher keeps a window of unconfirmed messages to one queue. On connection loss it fails
+//! over to the next node and first resends its unconfirmed messages in order. It also resends
+//! nacked messages. A consumer acks in batches, and fails over in the same way.
 
 #![expect(clippy::print_stdout, reason = "a case says what its load did")]
 
@@ -24,9 +24,11 @@ const PREFETCH: u16 = 100;
 const ACK_EVERY: u64 = 20;
 /// How long a handshake or a call may take before the next node is tried.
 const CALL: Duration = Duration::from_secs(10);
-/// How long a publisher waits for a confirm before it fails over. Longer than the broker may take to nack a publish.
+/// How long a publisher waits for a confirm before it fails over. Longer than the broker may take
+/// to nack a publish.
 const SILENCE: Duration = Duration::from_secs(45);
-/// Pause between a publisher's batches, so that the test exercises durability without saturating the machine.
+/// Pause between a publisher's batches, so that the test exercises durability without saturating
+/// the machine.
 const TICK: Duration = Duration::from_millis(10);
 const BATCH: usize = 8;
 
@@ -67,7 +69,8 @@ impl Shared {
         }
     }
 
-    /// Connects to the first available node, starting at `at`. Returns `None` once `wanted` is false.
+    /// Connects to the first available node, starting at `at`. Returns `None` once `wanted` is
+    /// false.
     fn connect(&self, at: &mut usize, wanted: &AtomicBool) -> Option<Connection> {
         while wanted.load(Ordering::Relaxed) {
             match Connection::open(&self.addresses[*at % self.addresses.len()], CALL) {
@@ -94,7 +97,8 @@ pub struct Load {
 }
 
 impl Load {
-    /// Starts `each` publishers and as many consumers per queue, initially connected to different nodes.
+    /// Starts `each` publishers and as many consumers per queue, initially connected to different
+    /// nodes.
     pub fn start(cluster: &Cluster, queues: &[&str], each: usize) -> Self {
         Self::start_at(cluster, &[0, 1, 2], queues, each)
     }
@@ -109,7 +113,14 @@ impl Load {
         Self::spawn(cluster, &[0, 1, 2], exchange, keys, 1, false)
     }
 
-    fn spawn(cluster: &Cluster, nodes: &[usize], exchange: &str, queues: &[&str], each: usize, consumes: bool) -> Self {
+    fn spawn(
+        cluster: &Cluster,
+        nodes: &[usize],
+        exchange: &str,
+        queues: &[&str],
+        each: usize,
+        consumes: bool,
+    ) -> Self {
         let count = queues.len() * each;
         let shared = Arc::new(Shared {
             addresses: nodes.iter().map(|node| cluster.address(*node)).collect(),
@@ -133,20 +144,42 @@ impl Load {
             };
             publishers.push(std::thread::spawn(move || publisher.run()));
             let shared = shared.clone();
-            consumers.push(std::thread::spawn(move || consume(&shared, &queue, number + 1)));
+            consumers.push(std::thread::spawn(move || {
+                consume(&shared, &queue, number + 1)
+            }));
         }
-        Self { shared, publishers, consumers }
+        Self {
+            shared,
+            publishers,
+            consumers,
+        }
     }
 
     /// Waits until every publisher has received the given number of further confirms.
     #[track_caller]
     pub fn await_confirms(&self, more: u64, within: Duration) {
-        let now = || -> Vec<u64> { self.shared.confirmed.iter().map(|count| count.load(Ordering::Relaxed)).collect() };
+        let now = || -> Vec<u64> {
+            self.shared
+                .confirmed
+                .iter()
+                .map(|count| count.load(Ordering::Relaxed))
+                .collect()
+        };
         let goal: Vec<u64> = now().iter().map(|count| count + more).collect();
         await_some("every publisher goes on", within, || {
             let current = now();
-            let reached = current.iter().zip(&goal).all(|(current, goal)| current >= goal);
-            if reached { Ok(()) } else { Err(format!("confirmed {current:?}, not yet {goal:?}; {:?}", self.notes())) }
+            let reached = current
+                .iter()
+                .zip(&goal)
+                .all(|(current, goal)| current >= goal);
+            if reached {
+                Ok(())
+            } else {
+                Err(format!(
+                    "confirmed {current:?}, not yet {goal:?}; {:?}",
+                    self.notes()
+                ))
+            }
         });
     }
 
@@ -156,32 +189,54 @@ impl Load {
         let goal = self.shared.delivered.load(Ordering::Relaxed) + more;
         await_some("consumers go on", within, || {
             let current = self.shared.delivered.load(Ordering::Relaxed);
-            if current >= goal { Ok(()) } else { Err(format!("{current} of {goal} delivered; {:?}", self.notes())) }
+            if current >= goal {
+                Ok(())
+            } else {
+                Err(format!("{current} of {goal} delivered; {:?}", self.notes()))
+            }
         });
     }
 
     pub fn notes(&self) -> Notes {
-        self.shared.notes.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.shared
+            .notes
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
     }
 
-    /// Waits for outstanding confirms, lets the consumers drain the queues, and returns the recorded history.
+    /// Waits for outstanding confirms, lets the consumers drain the queues, and returns the
+    /// recorded history.
     #[track_caller]
     pub fn finish(self, cluster: &Cluster, queues: &[&str], within: Duration) -> (History, Notes) {
         let deadline = Instant::now() + within;
         self.shared.publishing.store(false, Ordering::Relaxed);
         await_some("publishers are done", within, || {
-            let busy = self.publishers.iter().filter(|thread| !thread.is_finished()).count();
-            if busy == 0 { Ok(()) } else { Err(format!("{busy} are not; {:?}", self.notes())) }
+            let busy = self
+                .publishers
+                .iter()
+                .filter(|thread| !thread.is_finished())
+                .count();
+            if busy == 0 {
+                Ok(())
+            } else {
+                Err(format!("{busy} are not; {:?}", self.notes()))
+            }
         });
         let mut history = History::default();
         for (id, thread) in (0..).zip(self.publishers) {
-            history.sendings.insert(id, thread.join().expect("a publisher does not panic"));
+            history
+                .sendings
+                .insert(id, thread.join().expect("a publisher does not panic"));
         }
         for queue in queues {
             let left = deadline.saturating_duration_since(Instant::now());
             await_some(&format!("{queue} is empty"), left, || {
                 let members = cluster.members().iter().copied();
-                let node = members.into_iter().find(|node| cluster.ctl(*node, &["ping"]).is_ok()).unwrap_or(0);
+                let node = members
+                    .into_iter()
+                    .find(|node| cluster.ctl(*node, &["ping"]).is_ok())
+                    .unwrap_or(0);
                 let row = cluster.queue(node, queue)?;
                 let empty = row["state"] == "running" && row["messages"] == 0;
                 if empty { Ok(()) } else { Err(row.to_string()) }
@@ -189,19 +244,30 @@ impl Load {
         }
         self.shared.consuming.store(false, Ordering::Relaxed);
         for thread in self.consumers {
-            history.receipts.extend(thread.join().expect("a consumer does not panic"));
+            history
+                .receipts
+                .extend(thread.join().expect("a consumer does not panic"));
         }
-        let notes = self.shared.notes.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let notes = self
+            .shared
+            .notes
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone();
         (history, notes)
     }
 
-    /// Calls [`Load::finish`] and prints a summary; fails if a guarantee was violated or a consumer was cancelled.
+    /// Calls [`Load::finish`] and prints a summary; fails if a guarantee was violated or a consumer
+    /// was cancelled.
     #[track_caller]
     pub fn conclude(self, what: &str, cluster: &Cluster, queues: &[&str]) {
         let (history, notes) = self.finish(cluster, queues, 2 * PATIENCE);
         println!("{what}: {notes:?}");
         assert_kept(what, &history);
-        assert_eq!(notes.cancels, 0, "{what}: consumers were ended by the broker");
+        assert_eq!(
+            notes.cancels, 0,
+            "{what}: consumers were ended by the broker"
+        );
     }
 }
 
@@ -226,9 +292,11 @@ pub fn cluster_with(queues: &[(&str, &str)]) -> Cluster {
 #[track_caller]
 pub fn declare(cluster: &Cluster, queues: &[(&str, &str)]) {
     for (node, (queue, kind)) in queues.iter().enumerate() {
-        let mut connection =
-            Connection::open(&cluster.address(node % NODES), PATIENCE).expect("a whole cluster serves");
-        connection.declare(queue, kind, PATIENCE).expect("a whole cluster declares");
+        let mut connection = Connection::open(&cluster.address(node % NODES), PATIENCE)
+            .expect("a whole cluster serves");
+        connection
+            .declare(queue, kind, PATIENCE)
+            .expect("a whole cluster declares");
     }
 }
 
@@ -243,16 +311,24 @@ pub fn open(cluster: &Cluster, node: usize) -> Connection {
 #[track_caller]
 pub fn publisher(cluster: &Cluster, node: usize) -> Connection {
     let mut connection = open(cluster, node);
-    connection.confirm(PATIENCE).expect("a channel takes confirm.select");
+    connection
+        .confirm(PATIENCE)
+        .expect("a channel takes confirm.select");
     connection
 }
 
 /// Publishes the bodies to a queue and waits for all confirms, even across leader changes.
 #[track_caller]
-pub fn publish(connection: &mut Connection, queue: &str, bodies: impl IntoIterator<Item = Vec<u8>>) {
+pub fn publish(
+    connection: &mut Connection,
+    queue: &str,
+    bodies: impl IntoIterator<Item = Vec<u8>>,
+) {
     let before = connection.published();
     for body in bodies {
-        connection.publish(queue, &body).expect("the publisher's node lives");
+        connection
+            .publish(queue, &body)
+            .expect("the publisher's node lives");
     }
     await_confirms(connection, before);
 }
@@ -272,39 +348,75 @@ pub fn await_confirms(connection: &mut Connection, before: u64) {
     }
 }
 
-/// Consumes exactly `total` messages, and asserts that there are no duplicates or extras. `number` identifies a
-/// message.
+/// Consumes exactly `total` messages, and asserts that there are no duplicates or extras. `number`
+/// identifies a message.
 #[track_caller]
-pub fn take_each_once(connection: &mut Connection, queue: &str, total: u64, mut number: impl FnMut(&Delivery) -> u64) {
-    connection.consume(queue, 500, PATIENCE).expect("the queue is served");
+pub fn take_each_once(
+    connection: &mut Connection,
+    queue: &str,
+    total: u64,
+    mut number: impl FnMut(&Delivery) -> u64,
+) {
+    connection
+        .consume(queue, 500, PATIENCE)
+        .expect("the queue is served");
     let mut seen: BTreeMap<u64, u32> = BTreeMap::new();
     let deadline = Instant::now() + PATIENCE;
     while (seen.len() as u64) < total {
         let event = connection.next(PATIENCE).expect("its node is not killed");
         let Some(Event::Delivered(delivery)) = event else {
-            panic!("{} of {total} messages of {queue}, then {event:?}", seen.len())
+            panic!(
+                "{} of {total} messages of {queue}, then {event:?}",
+                seen.len()
+            )
         };
         *seen.entry(number(&delivery)).or_default() += 1;
-        let tags = Tags { tag: delivery.tag, multiple: false };
+        let tags = Tags {
+            tag: delivery.tag,
+            multiple: false,
+        };
         connection.ack(tags).expect("its node is not killed");
-        assert!(Instant::now() < deadline, "{} of {total} messages of {queue}", seen.len());
+        assert!(
+            Instant::now() < deadline,
+            "{} of {total} messages of {queue}",
+            seen.len()
+        );
     }
-    assert_eq!(connection.next(Duration::from_millis(500)), Ok(None), "more than was published");
+    assert_eq!(
+        connection.next(Duration::from_millis(500)),
+        Ok(None),
+        "more than was published"
+    );
     let twice: Vec<_> = seen.iter().filter(|(_, times)| **times > 1).collect();
     assert!(twice.is_empty(), "came more than once: {twice:?}");
 }
 
 /// Consumes and acks messages made by [`body`] until the node lists the queue as empty.
 #[track_caller]
-pub fn take_until_empty(cluster: &Cluster, node: usize, queue: &str, prefetch: u16) -> Vec<Receipt> {
+pub fn take_until_empty(
+    cluster: &Cluster,
+    node: usize,
+    queue: &str,
+    prefetch: u16,
+) -> Vec<Receipt> {
     let mut connection = open(cluster, node);
-    connection.consume(queue, prefetch, PATIENCE).expect("the queue is served");
+    connection
+        .consume(queue, prefetch, PATIENCE)
+        .expect("the queue is served");
     let mut receipts = Vec::new();
     await_some(&format!("{queue} is empty"), PATIENCE, || {
-        while let Some(event) = connection.next(Duration::from_millis(200)).expect("the consumer stays") {
-            let Event::Delivered(delivery) = event else { panic!("to a consumer: {event:?}") };
+        while let Some(event) = connection
+            .next(Duration::from_millis(200))
+            .expect("the consumer stays")
+        {
+            let Event::Delivered(delivery) = event else {
+                panic!("to a consumer: {event:?}")
+            };
             receipts.push(receipt(queue, &delivery));
-            let tags = Tags { tag: delivery.tag, multiple: false };
+            let tags = Tags {
+                tag: delivery.tag,
+                multiple: false,
+            };
             connection.ack(tags).expect("the consumer stays");
         }
         let row = cluster.queue(node, queue)?;
@@ -331,7 +443,9 @@ impl Publisher {
         // Keep retrying unconfirmed messages even after publishing has stopped.
         let always = AtomicBool::new(true);
         let shared = self.shared.clone();
-        let wanted = |publisher: &Self| shared.publishing.load(Ordering::Relaxed) || !publisher.again.is_empty();
+        let wanted = |publisher: &Self| {
+            shared.publishing.load(Ordering::Relaxed) || !publisher.again.is_empty()
+        };
         for channel in 0.. {
             if !wanted(&self) {
                 break;
@@ -345,8 +459,10 @@ impl Publisher {
                 Err(end) => {
                     shared.ended(&end);
                     at += 1;
-                    let mut unconfirmed: Vec<u64> =
-                        open.into_values().map(|sending: usize| self.sendings[sending].message).collect();
+                    let mut unconfirmed: Vec<u64> = open
+                        .into_values()
+                        .map(|sending: usize| self.sendings[sending].message)
+                        .collect();
                     unconfirmed.extend(self.again.drain(..));
                     unconfirmed.sort_unstable();
                     self.again = unconfirmed.into();
@@ -356,7 +472,8 @@ impl Publisher {
         self.sendings
     }
 
-    /// Publishes on one connection until done or disconnected. `open` tracks the unconfirmed publishes.
+    /// Publishes on one connection until done or disconnected. `open` tracks the unconfirmed
+    /// publishes.
     fn publish(
         &mut self,
         mut connection: Connection,
@@ -382,13 +499,25 @@ impl Publisher {
                     heard = Instant::now();
                 }
                 let key = (self.id, self.sendings.len() as u64);
-                self.sendings.push(Sending { message, channel, confirmed: false });
+                self.sendings.push(Sending {
+                    message,
+                    channel,
+                    confirmed: false,
+                });
                 // Record the publish first: it may arrive even if the write fails.
                 open.insert(connection.published() + 1, self.sendings.len() - 1);
                 let body = body(&self.queue, key);
-                connection.publish_to(&self.shared.exchange, &self.queue, &Properties::persistent(), &body)?;
+                connection.publish_to(
+                    &self.shared.exchange,
+                    &self.queue,
+                    &Properties::persistent(),
+                    &body,
+                )?;
             }
-            if open.is_empty() && self.again.is_empty() && !self.shared.publishing.load(Ordering::Relaxed) {
+            if open.is_empty()
+                && self.again.is_empty()
+                && !self.shared.publishing.load(Ordering::Relaxed)
+            {
                 return connection.close(CALL);
             }
             let mut within = TICK;
@@ -399,12 +528,14 @@ impl Publisher {
                     Event::Nacked(tags) => (tags, false),
                     other => return Err(End::Lost(format!("to a publisher: {other:?}"))),
                 };
-                self.shared.note(|notes| notes.longest_wait = notes.longest_wait.max(heard.elapsed()));
+                self.shared
+                    .note(|notes| notes.longest_wait = notes.longest_wait.max(heard.elapsed()));
                 heard = Instant::now();
                 self.answered(open, tags, confirmed);
             }
             if !open.is_empty() && heard.elapsed() > SILENCE {
-                self.shared.note(|notes| notes.longest_wait = notes.longest_wait.max(heard.elapsed()));
+                self.shared
+                    .note(|notes| notes.longest_wait = notes.longest_wait.max(heard.elapsed()));
                 return Err(End::Late("a confirm"));
             }
         }
@@ -444,7 +575,12 @@ fn consume(shared: &Shared, queue: &str, mut at: usize) -> Vec<Vec<Receipt>> {
     all
 }
 
-fn take(shared: &Shared, mut connection: Connection, queue: &str, receipts: &mut Vec<Receipt>) -> Result<(), End> {
+fn take(
+    shared: &Shared,
+    mut connection: Connection,
+    queue: &str,
+    receipts: &mut Vec<Receipt>,
+) -> Result<(), End> {
     connection.consume(queue, PREFETCH, CALL)?;
     let (mut unacked, mut last) = (0, 0);
     while shared.consuming.load(Ordering::Relaxed) {
@@ -465,13 +601,17 @@ fn take(shared: &Shared, mut connection: Connection, queue: &str, receipts: &mut
             None if unacked == 0 => continue,
             None => {}
         }
-        connection.ack(Tags { tag: last, multiple: true })?;
+        connection.ack(Tags {
+            tag: last,
+            multiple: true,
+        })?;
         unacked = 0;
     }
     connection.close(CALL)
 }
 
-/// Builds a message body: its identity, followed by deterministic filler. Some bodies span several frames.
+/// Builds a message body: its identity, followed by deterministic filler. Some bodies span several
+/// frames.
 pub fn body(queue: &str, (publisher, number): Key) -> Vec<u8> {
     let length = match number % 400 {
         399 => 200_000,
@@ -491,8 +631,16 @@ pub fn receipt(queue: &str, delivery: &Delivery) -> Receipt {
     let head = String::from_utf8_lossy(&delivery.body[..delivery.body.len().min(120)]).into_owned();
     let mut words = head.split(' ').skip(1);
     let mut number = || words.next().and_then(|word| word.parse::<u64>().ok());
-    let key = number().zip(number()).map(|(publisher, number)| (publisher as u32, number));
+    let key = number()
+        .zip(number())
+        .map(|(publisher, number)| (publisher as u32, number));
     let key = key.unwrap_or_else(|| panic!("a delivery that nobody sent: {head}"));
-    assert!(delivery.body == body(queue, key), "a delivery that was changed on its way: {head}");
-    Receipt { key, redelivered: delivery.redelivered }
+    assert!(
+        delivery.body == body(queue, key),
+        "a delivery that was changed on its way: {head}"
+    );
+    Receipt {
+        key,
+        redelivered: delivery.redelivered,
+    }
 }

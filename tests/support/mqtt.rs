@@ -1,7 +1,7 @@
 //! A blocking MQTT client that sends only what a test tells it to.
 //!
-//! [`Client::try_read`] and [`Client::attempt`] report a lost connection. The other methods panic if the broker does not
-//! answer as it should.
+//! [`Client::try_read`] and [`Client::attempt`] report a lost connection. The other methods panic
+//! if the broker does not answer as it should.
 
 use std::collections::VecDeque;
 use std::net::TcpStream;
@@ -17,24 +17,45 @@ pub const QOS: [Qos; 3] = [Qos::AtMostOnce, Qos::AtLeastOnce, Qos::ExactlyOnce];
 
 /// An anonymous CONNECT of version 5, for a session that ends with its connection.
 pub fn clean(client_id: &str) -> Connect {
-    Connect { version: Version::V5, clean_start: true, client_id: client_id.to_owned(), ..Connect::default() }
+    Connect {
+        version: Version::V5,
+        clean_start: true,
+        client_id: client_id.to_owned(),
+        ..Connect::default()
+    }
 }
 
-/// An anonymous CONNECT of version 5 that resumes a session, or begins one that outlives its connection by an hour.
+/// An anonymous CONNECT of version 5 that resumes a session, or begins one that outlives its
+/// connection by an hour.
 pub fn persistent(client_id: &str) -> Connect {
-    let properties = Properties { session_expiry_s: Some(3_600), ..Properties::default() };
-    Connect { clean_start: false, properties, ..clean(client_id) }
+    let properties = Properties {
+        session_expiry_s: Some(3_600),
+        ..Properties::default()
+    };
+    Connect {
+        clean_start: false,
+        properties,
+        ..clean(client_id)
+    }
 }
 
 /// A message without a packet id.
 pub fn message(topic: &str, qos: u8, payload: impl AsRef<[u8]>) -> Publish {
     let payload = Bytes::copy_from_slice(payload.as_ref());
-    Publish { topic: topic.to_owned(), qos: QOS[usize::from(qos)], payload, ..Publish::default() }
+    Publish {
+        topic: topic.to_owned(),
+        qos: QOS[usize::from(qos)],
+        payload,
+        ..Publish::default()
+    }
 }
 
 /// The options of a subscription that only chooses its QoS.
 pub fn at(qos: u8) -> Options {
-    Options { qos: QOS[usize::from(qos)], ..Options::default() }
+    Options {
+        qos: QOS[usize::from(qos)],
+        ..Options::default()
+    }
 }
 
 /// A message's payload as text.
@@ -54,7 +75,8 @@ pub struct Client {
     pub is_present: bool,
     /// The properties of CONNACK.
     pub granted: Properties,
-    /// If it is set, a PUBREL that [`Client::acknowledge`] has not asked for is answered, and its packet id is added here.
+    /// If it is set, a PUBREL that [`Client::acknowledge`] has not asked for is answered, and its
+    /// packet id is added here.
     pub released: Option<Vec<u16>>,
     received_id: u16,
     last_id: u16,
@@ -66,12 +88,24 @@ impl Client {
     /// A client that has sent nothing yet.
     pub fn over(socket: Socket, version: Version) -> Self {
         let (is_present, granted, released, received_id, last_id, early) = Default::default();
-        Self { socket, version, is_present, granted, released, received_id, last_id, early }
+        Self {
+            socket,
+            version,
+            is_present,
+            granted,
+            released,
+            received_id,
+            last_id,
+            early,
+        }
     }
 
     /// Connects to `host:port`. Fails with the code of CONNACK, or with `None` if there is none.
     pub fn attempt(address: &str, connect: &Connect) -> Result<Self, Option<Code>> {
-        Self::attempt_over(Socket::over(TcpStream::connect(address).map_err(|_| None)?), connect)
+        Self::attempt_over(
+            Socket::over(TcpStream::connect(address).map_err(|_| None)?),
+            connect,
+        )
     }
 
     /// Like [`Client::attempt`], over a socket that may have TLS.
@@ -79,9 +113,15 @@ impl Client {
         let mut client = Self::over(socket, connect.version);
         client.send(Packet::Connect(Box::new(connect.clone())));
         match client.try_read(PATIENCE) {
-            Ok(Some(Packet::ConnAck { is_present, code: Code::SUCCESS, properties })) => {
-                Ok(Self { is_present, granted: properties, ..client })
-            }
+            Ok(Some(Packet::ConnAck {
+                is_present,
+                code: Code::SUCCESS,
+                properties,
+            })) => Ok(Self {
+                is_present,
+                granted: properties,
+                ..client
+            }),
             Ok(Some(Packet::ConnAck { code, .. })) => Err(Some(code)),
             Ok(Some(other)) => panic!("{other:?} instead of CONNACK"),
             Ok(None) | Err(Gone) => Err(None),
@@ -92,7 +132,10 @@ impl Client {
     pub fn connect(address: &str, connect: &Connect) -> Self {
         match Self::attempt(address, connect) {
             Ok(client) => client,
-            Err(code) => panic!("{} is refused at {address} with {code:x?}", connect.client_id),
+            Err(code) => panic!(
+                "{} is refused at {address} with {code:x?}",
+                connect.client_id
+            ),
         }
     }
 
@@ -118,12 +161,15 @@ impl Client {
     }
 
     fn read_socket(&mut self, within: Duration) -> Result<Option<Packet>, Gone> {
-        match self
-            .socket
-            .read(within, |input| Packet::decode(input, self.version).expect("the broker's packet is valid"))
-        {
-            Input::Frame(Packet::PubRel(id, _)) if self.released.is_some() && id != self.received_id => {
-                self.released.iter_mut().for_each(|released| released.push(id));
+        match self.socket.read(within, |input| {
+            Packet::decode(input, self.version).expect("the broker's packet is valid")
+        }) {
+            Input::Frame(Packet::PubRel(id, _))
+                if self.released.is_some() && id != self.received_id =>
+            {
+                self.released
+                    .iter_mut()
+                    .for_each(|released| released.push(id));
                 self.send(Packet::PubComp(id, Code::SUCCESS));
                 self.read_socket(within)
             }
@@ -137,7 +183,11 @@ impl Client {
     #[track_caller]
     pub fn answer(&mut self) -> Packet {
         loop {
-            match self.read_socket(PATIENCE).expect("the connection is open").expect("the broker answers in time") {
+            match self
+                .read_socket(PATIENCE)
+                .expect("the connection is open")
+                .expect("the broker answers in time")
+            {
                 Packet::Publish(message) => self.early.push_back(message),
                 other => return other,
             }
@@ -153,9 +203,18 @@ impl Client {
 
     /// Subscribes, and returns the code of SUBACK.
     #[track_caller]
-    pub fn subscribe_with(&mut self, filter: &str, options: Options, subscription_id: Option<u32>) -> Code {
+    pub fn subscribe_with(
+        &mut self,
+        filter: &str,
+        options: Options,
+        subscription_id: Option<u32>,
+    ) -> Code {
         let id = self.next_id();
-        match self.call(Packet::Subscribe { id, subscription_id, filters: vec![(filter.to_owned(), options)] }) {
+        match self.call(Packet::Subscribe {
+            id,
+            subscription_id,
+            filters: vec![(filter.to_owned(), options)],
+        }) {
             Packet::SubAck(other, codes) if other == id && codes.len() == 1 => codes[0],
             other => panic!("{other:x?} instead of SUBACK"),
         }
@@ -164,17 +223,26 @@ impl Client {
     /// Subscribes, and expects that this QoS is granted.
     #[track_caller]
     pub fn subscribe(&mut self, filter: &str, qos: u8) {
-        assert_eq!(self.subscribe_with(filter, at(qos), None), Code(qos), "{filter}");
+        assert_eq!(
+            self.subscribe_with(filter, at(qos), None),
+            Code(qos),
+            "{filter}"
+        );
     }
 
     /// Sends a message with a new packet id, and returns that.
     pub fn post(&mut self, message: Publish) -> u16 {
-        let id = if message.qos == Qos::AtMostOnce { 0 } else { self.next_id() };
+        let id = if message.qos == Qos::AtMostOnce {
+            0
+        } else {
+            self.next_id()
+        };
         self.send(Packet::Publish(Publish { id, ..message }));
         id
     }
 
-    /// Publishes with the whole exchange of the message's QoS, and returns the code of PUBACK or PUBREC.
+    /// Publishes with the whole exchange of the message's QoS, and returns the code of PUBACK or
+    /// PUBREC.
     #[track_caller]
     pub fn try_publish(&mut self, message: Publish) -> Code {
         let (qos, id) = (message.qos, self.post(message));
@@ -185,7 +253,10 @@ impl Client {
             (Qos::AtLeastOnce, Packet::PubAck(other, code)) if other == id => code,
             (Qos::ExactlyOnce, Packet::PubRec(other, code)) if other == id => {
                 if !code.is_error() {
-                    assert_eq!(self.call(Packet::PubRel(id, Code::SUCCESS)), Packet::PubComp(id, Code::SUCCESS));
+                    assert_eq!(
+                        self.call(Packet::PubRel(id, Code::SUCCESS)),
+                        Packet::PubComp(id, Code::SUCCESS)
+                    );
                 }
                 code
             }
@@ -217,7 +288,10 @@ impl Client {
             Qos::AtLeastOnce => self.send(Packet::PubAck(id, Code::SUCCESS)),
             Qos::ExactlyOnce => {
                 self.received_id = id;
-                assert_eq!(self.call(Packet::PubRec(id, Code::SUCCESS)), Packet::PubRel(id, Code::SUCCESS));
+                assert_eq!(
+                    self.call(Packet::PubRec(id, Code::SUCCESS)),
+                    Packet::PubRel(id, Code::SUCCESS)
+                );
                 self.send(Packet::PubComp(id, Code::SUCCESS));
             }
         }
@@ -231,21 +305,27 @@ impl Client {
         message
     }
 
-    /// Pings, and returns the number of messages that have arrived before the answer and were not received yet.
+    /// Pings, and returns the number of messages that have arrived before the answer and were not
+    /// received yet.
     #[track_caller]
     pub fn ping(&mut self) -> usize {
         assert_eq!(self.call(Packet::PingReq), Packet::PingResp);
         self.early.len()
     }
 
-    /// Waits until the broker closes the connection, and returns the code of its DISCONNECT. Skips all other packets.
+    /// Waits until the broker closes the connection, and returns the code of its DISCONNECT. Skips
+    /// all other packets.
     #[track_caller]
     pub fn ended(&mut self) -> Option<Code> {
         let mut last = None;
         while let Ok(packet) = self.try_read(PATIENCE) {
             last = Some(packet.expect("the broker closes the connection in time"));
         }
-        if let Some(Packet::Disconnect(code, _)) = last { Some(code) } else { None }
+        if let Some(Packet::Disconnect(code, _)) = last {
+            Some(code)
+        } else {
+            None
+        }
     }
 
     /// Sends DISCONNECT, and waits until the broker closes the connection.

@@ -1,4 +1,5 @@
-//! A cluster that `deploy/cluster.sh` runs, as it does for a user, with a directory and ports of its own.
+//! A cluster that `deploy/cluster.sh` runs, as it does for a user, with a directory and ports of
+//! its own.
 
 use std::io::Write as _;
 use std::os::unix::process::CommandExt as _;
@@ -13,8 +14,8 @@ const NODES_MAX: u16 = 6;
 /// What each node has a port for, as the variables `WARREN_*_BASE` call it.
 const SERVICES: [&str; 6] = ["AMQP", "CLUSTER", "HTTP", "METRICS", "MQTT", "WS"];
 
-/// Waits for the end of its input, stops the cluster, and deletes its directory unless the input had a line.
-/// Without their configuration, nodes cannot be started again meanwhile.
+/// Waits for the end of its input, stops the cluster, and deletes its directory unless the input
+/// had a line. Without their configuration, nodes cannot be started again meanwhile.
 const JANITOR: &str = r#"
 keep=$(cat)
 rm -f "$WARREN_CLUSTER_DIR"/node*/warren.toml
@@ -35,10 +36,17 @@ pub struct Scripted {
 impl Scripted {
     /// Chooses a directory and ports, without starting any node.
     pub fn prepare(nodes: u16) -> Self {
-        assert!((1..=NODES_MAX).contains(&nodes), "{nodes} nodes: 1 to {NODES_MAX}");
+        assert!(
+            (1..=NODES_MAX).contains(&nodes),
+            "{nodes} nodes: 1 to {NODES_MAX}"
+        );
         let ports = [free_ports(), free_ports()];
         let mut cluster = Self {
-            directory: std::env::temp_dir().join(format!("warren-cluster.{}.{}", std::process::id(), ports[0])),
+            directory: std::env::temp_dir().join(format!(
+                "warren-cluster.{}.{}",
+                std::process::id(),
+                ports[0]
+            )),
             nodes,
             ports,
             janitor: None,
@@ -61,14 +69,21 @@ impl Scripted {
         cluster
     }
 
-    /// A command that has the variables with which `cluster.sh` finds this cluster and the program under test.
+    /// A command that has the variables with which `cluster.sh` finds this cluster and the program
+    /// under test.
     pub fn command(&self, program: &Path) -> Command {
         let mut command = own(program);
-        command.env("WARREN_BIN", warren().parent().expect("it is in a directory"));
+        command.env(
+            "WARREN_BIN",
+            warren().parent().expect("it is in a directory"),
+        );
         command.env("WARREN_CLUSTER_DIR", &self.directory);
         command.env("WARREN_NODES", self.nodes.to_string());
         for service in SERVICES {
-            command.env(format!("WARREN_{service}_BASE"), self.port(service).to_string());
+            command.env(
+                format!("WARREN_{service}_BASE"),
+                self.port(service).to_string(),
+            );
         }
         command
     }
@@ -79,15 +94,21 @@ impl Scripted {
         let mut command = self.command(&script());
         let output = command.args(arguments).stdout(Stdio::piped()).output();
         let output = output.expect("the script runs");
-        let [out, errors] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
-        assert!(output.status.success(), "cluster.sh {arguments:?}: {out}{errors}");
+        let [out, errors] =
+            [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
+        assert!(
+            output.status.success(),
+            "cluster.sh {arguments:?}: {out}{errors}"
+        );
         out.into_owned()
     }
 
     /// The nodes' addresses for a service: `AMQP`, `HTTP`, `METRICS`, `MQTT` or `WS`.
     pub fn addresses(&self, service: &str) -> Vec<String> {
         let first = self.port(service);
-        (first..first + self.nodes).map(|port| format!("127.0.0.1:{port}")).collect()
+        (first..first + self.nodes)
+            .map(|port| format!("127.0.0.1:{port}"))
+            .collect()
     }
 
     fn port(&self, service: &str) -> u16 {
@@ -98,7 +119,10 @@ impl Scripted {
 
     /// Keeps the directory, with the nodes' logs, after the cluster has been stopped.
     pub fn keep(&self) {
-        if let Some(mut input) = self.janitor.as_ref().and_then(|janitor| janitor.stdin.as_ref())
+        if let Some(mut input) = self
+            .janitor
+            .as_ref()
+            .and_then(|janitor| janitor.stdin.as_ref())
             && input.write_all(b"keep\n").is_ok()
         {
             eprintln!("logs and data: {}", self.directory.display());
@@ -111,7 +135,8 @@ impl Drop for Scripted {
         if std::thread::panicking() {
             self.keep();
         }
-        // `wait` closes the janitor's input first. It fails only for a process that has been waited for.
+        // `wait` closes the janitor's input first. It fails only for a process that has been waited
+        // for.
         let _ = self.janitor.as_mut().map(Child::wait);
     }
 }

@@ -18,7 +18,8 @@ pub struct Client {
     pub early: Vec<Frame>,
 }
 
-/// Encodes a frame that is written in one line: `SEND  destination:q  receipt:1 | body`, with two spaces before each header.
+/// Encodes a frame that is written in one line: `SEND  destination:q  receipt:1 | body`, with two
+/// spaces before each header.
 pub fn encode(line: &str) -> Vec<u8> {
     let (head, body) = line.split_once(" | ").unwrap_or((line, ""));
     format!("{}\n\n{body}\0", head.replace("  ", "\n")).into()
@@ -29,8 +30,16 @@ impl Client {
     #[track_caller]
     pub fn dial(address: &str) -> Self {
         let stream = TcpStream::connect(address).expect("the node listens");
-        stream.set_read_timeout(Some(PATIENCE)).and_then(|()| stream.set_nodelay(true)).expect("the socket is open");
-        Self { stream, input: BytesMut::new(), decoder: Decoder::default(), early: Vec::new() }
+        stream
+            .set_read_timeout(Some(PATIENCE))
+            .and_then(|()| stream.set_nodelay(true))
+            .expect("the socket is open");
+        Self {
+            stream,
+            input: BytesMut::new(),
+            decoder: Decoder::default(),
+            early: Vec::new(),
+        }
     }
 
     /// Logs in with version 1.2, as the default user.
@@ -45,7 +54,9 @@ impl Client {
     /// Sends a frame: see [`encode`].
     #[track_caller]
     pub fn send(&mut self, line: &str) {
-        self.stream.write_all(&encode(line)).expect("the connection is open");
+        self.stream
+            .write_all(&encode(line))
+            .expect("the connection is open");
     }
 
     /// Sends a frame without a body, and waits for its receipt.
@@ -59,7 +70,11 @@ impl Client {
     #[track_caller]
     pub fn receive(&mut self) -> Option<Frame> {
         loop {
-            if let Some(frame) = self.decoder.decode(&mut self.input, usize::MAX).expect("the frames are valid") {
+            if let Some(frame) = self
+                .decoder
+                .decode(&mut self.input, usize::MAX)
+                .expect("the frames are valid")
+            {
                 return Some(frame);
             }
             let mut buffer = [0; 16 << 10];
@@ -77,11 +92,17 @@ impl Client {
     #[track_caller]
     pub fn expect(&mut self, command: &str) -> Frame {
         loop {
-            if let Some(at) = self.early.iter().position(|frame| frame.command() == command) {
+            if let Some(at) = self
+                .early
+                .iter()
+                .position(|frame| frame.command() == command)
+            {
                 return self.early.remove(at);
             }
             match self.receive() {
-                Some(frame) if frame.command() != "ERROR" || command == "ERROR" => self.early.push(frame),
+                Some(frame) if frame.command() != "ERROR" || command == "ERROR" => {
+                    self.early.push(frame)
+                }
                 other => panic!("{other:?} instead of {command}, after {:?}", self.early),
             }
         }

@@ -1,4 +1,5 @@
-//! A client of the stream protocol that panics on anything unexpected. A message's body is its publishing id, as text.
+//! A client of the stream protocol that panics on anything unexpected. A message's body is its
+//! publishing id, as text.
 
 use std::collections::VecDeque;
 use std::io::{ErrorKind, Read as _, Write as _};
@@ -14,7 +15,8 @@ use crate::cluster::PATIENCE;
 /// The most messages in a Publish frame.
 const FRAME_LEN: u64 = 1_000;
 
-/// A connection with at most one publisher and one subscription, which have the id 0. Dropping it closes the socket.
+/// A connection with at most one publisher and one subscription, which have the id 0. Dropping it
+/// closes the socket.
 pub struct Client {
     socket: TcpStream,
     input: BytesMut,
@@ -35,8 +37,16 @@ impl Client {
     #[track_caller]
     pub fn try_connect(address: &str, (user, password): (&str, &str)) -> Result<Self, u16> {
         let socket = TcpStream::connect(address).expect("the node listens");
-        socket.set_read_timeout(Some(PATIENCE)).and_then(|()| socket.set_nodelay(true)).expect("the socket is open");
-        let mut client = Self { socket, input: BytesMut::new(), out: BytesMut::new(), early: VecDeque::new() };
+        socket
+            .set_read_timeout(Some(PATIENCE))
+            .and_then(|()| socket.set_nodelay(true))
+            .expect("the socket is open");
+        let mut client = Self {
+            socket,
+            input: BytesMut::new(),
+            out: BytesMut::new(),
+            early: VecDeque::new(),
+        };
         client::log_in(&mut client.out, user, password);
         loop {
             match client.receive().expect("the node answers") {
@@ -50,7 +60,9 @@ impl Client {
 
     #[track_caller]
     pub fn flush(&mut self) {
-        self.socket.write_all(&self.out.split()).expect("the connection is open");
+        self.socket
+            .write_all(&self.out.split())
+            .expect("the connection is open");
     }
 
     /// The next frame from the socket; `None` once that is closed.
@@ -76,7 +88,12 @@ impl Client {
     #[track_caller]
     pub fn expect(&mut self, wanted: impl Fn(&Incoming) -> bool) -> Incoming {
         self.flush();
-        if let Some(frame) = self.early.iter().position(&wanted).and_then(|at| self.early.remove(at)) {
+        if let Some(frame) = self
+            .early
+            .iter()
+            .position(&wanted)
+            .and_then(|at| self.early.remove(at))
+        {
             return frame;
         }
         loop {
@@ -118,13 +135,17 @@ impl Client {
 
     #[track_caller]
     pub fn declare_publisher(&mut self, name: &str, stream: &str) {
-        self.call(key::DECLARE_PUBLISHER, Code::Ok, |request| request.u8(0).str(name).str(stream));
+        self.call(key::DECLARE_PUBLISHER, Code::Ok, |request| {
+            request.u8(0).str(name).str(stream)
+        });
     }
 
     /// What QueryOffset or QueryPublisherSequence finds.
     #[track_caller]
     pub fn query(&mut self, key: u16, name: &str, stream: &str) -> u64 {
-        Reader(&self.call(key, Code::Ok, |request| request.str(name).str(stream))).u64().expect("a number")
+        Reader(&self.call(key, Code::Ok, |request| request.str(name).str(stream)))
+            .u64()
+            .expect("a number")
     }
 
     /// Sends these messages without waiting for their confirms.
@@ -132,16 +153,23 @@ impl Client {
     pub fn send(&mut self, ids: Range<u64>) {
         for first in ids.clone().step_by(FRAME_LEN as usize) {
             let part = first..ids.end.min(first + FRAME_LEN);
-            client::publish(&mut self.out, 0, part.map(|id| (id, client::entry(id.to_string().as_bytes()))));
+            client::publish(
+                &mut self.out,
+                0,
+                part.map(|id| (id, client::entry(id.to_string().as_bytes()))),
+            );
         }
         self.flush();
     }
 
-    /// Expects these confirms next, and may take later ones with them. Returns the id after the last one.
+    /// Expects these confirms next, and may take later ones with them. Returns the id after the
+    /// last one.
     #[track_caller]
     pub fn await_confirms(&mut self, mut ids: Range<u64>) -> u64 {
         while !ids.is_empty() {
-            if let Incoming::Outcomes(_, outcomes) = self.expect(|frame| matches!(frame, Incoming::Outcomes(..))) {
+            if let Incoming::Outcomes(_, outcomes) =
+                self.expect(|frame| matches!(frame, Incoming::Outcomes(..)))
+            {
                 for outcome in outcomes {
                     assert_eq!(outcome, (ids.start, Code::Ok as u16));
                     ids.start += 1;
@@ -163,19 +191,24 @@ impl Client {
         assert_eq!(self.response().0, Code::Ok as u16);
     }
 
-    /// Expects the messages with these ids next, each at the offset of that number, and may take later ones with them. Returns the
-    /// offset after the last one.
+    /// Expects the messages with these ids next, each at the offset of that number, and may take
+    /// later ones with them. Returns the offset after the last one.
     #[track_caller]
     pub fn read(&mut self, mut offsets: Range<u64>) -> u64 {
         while !offsets.is_empty() {
-            if let Incoming::Chunk(mut chunk) = self.expect(|frame| matches!(frame, Incoming::Chunk(_))) {
+            if let Incoming::Chunk(mut chunk) =
+                self.expect(|frame| matches!(frame, Incoming::Chunk(_)))
+            {
                 client::credit(&mut self.out, 0, 1);
                 while chunk.next(|offset, message| {
                     // A message from an AMQP client has further sections before its body.
-                    let id =
-                        client::body(message).unwrap_or_else(|| &message[message.len() - offset.to_string().len()..]);
+                    let id = client::body(message)
+                        .unwrap_or_else(|| &message[message.len() - offset.to_string().len()..]);
                     assert_eq!(
-                        (offset, str::from_utf8(id).ok().and_then(|id| id.parse().ok())),
+                        (
+                            offset,
+                            str::from_utf8(id).ok().and_then(|id| id.parse().ok())
+                        ),
                         (offsets.start, Some(offset))
                     );
                     offsets.start += 1;
@@ -189,7 +222,11 @@ impl Client {
     #[track_caller]
     pub fn await_update(&mut self, wanted: bool) -> u32 {
         match self.expect(|frame| matches!(frame, Incoming::ConsumerUpdate { .. })) {
-            Incoming::ConsumerUpdate { correlation, is_active, .. } if is_active == wanted => correlation,
+            Incoming::ConsumerUpdate {
+                correlation,
+                is_active,
+                ..
+            } if is_active == wanted => correlation,
             other => panic!("{other:?}"),
         }
     }

@@ -28,7 +28,10 @@ pub const DISCOVERY: &str = "/.well-known/openid-configuration";
 
 /// Seconds since 1970.
 pub fn now_s() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).expect("the clock is set").as_secs()
+    SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .expect("the clock is set")
+        .as_secs()
 }
 
 /// The claims of a token for the audience `rabbitmq` that is valid for an hour.
@@ -38,7 +41,10 @@ pub fn claims(user: &str, scopes: &str) -> Value {
 
 /// Base64 for URLs, without padding.
 pub fn base64(bytes: impl AsRef<[u8]>) -> String {
-    openssl::base64::encode_block(bytes.as_ref()).replace('+', "-").replace('/', "_").replace('=', "")
+    openssl::base64::encode_block(bytes.as_ref())
+        .replace('+', "-")
+        .replace('/', "_")
+        .replace('=', "")
 }
 
 /// A signing key.
@@ -55,20 +61,33 @@ pub struct Key {
 impl Key {
     /// A new key. One for `ES256` is quick to make.
     pub fn new(id: &str, algorithm: &'static str) -> Self {
-        let on_curve = |curve| PKey::from_ec_key(EcKey::generate(&*EcGroup::from_curve_name(curve)?)?);
+        let on_curve =
+            |curve| PKey::from_ec_key(EcKey::generate(&*EcGroup::from_curve_name(curve)?)?);
         let private = match algorithm {
             "ES256" => on_curve(Nid::X9_62_PRIME256V1),
             "ES384" => on_curve(Nid::SECP384R1),
             "EdDSA" => PKey::generate_ed25519(),
-            _ if algorithm.starts_with("HS") => PKey::hmac(format!("the secret of {id}").as_bytes()),
+            _ if algorithm.starts_with("HS") => {
+                PKey::hmac(format!("the secret of {id}").as_bytes())
+            }
             _ => Rsa::generate(2_048).and_then(PKey::from_rsa),
         };
-        Self { id: id.to_owned(), algorithm, private: private.expect("a key can be made") }
+        Self {
+            id: id.to_owned(),
+            algorithm,
+            private: private.expect("a key can be made"),
+        }
     }
 
     /// The public key, for a file in `oauth2.signing_keys`.
     pub fn pem(&self) -> String {
-        String::from_utf8_lossy(&self.private.public_key_to_pem().expect("the key is not symmetric")).into_owned()
+        String::from_utf8_lossy(
+            &self
+                .private
+                .public_key_to_pem()
+                .expect("the key is not symmetric"),
+        )
+        .into_owned()
     }
 
     /// The public or symmetric key as a JWK that names no algorithm.
@@ -91,13 +110,26 @@ impl Key {
 
     /// A token with these claims.
     pub fn sign(&self, claims: &Value) -> String {
-        self.sign_with(&json!({"typ": "JWT", "alg": self.algorithm, "kid": self.id}), claims)
+        self.sign_with(
+            &json!({"typ": "JWT", "alg": self.algorithm, "kid": self.id}),
+            claims,
+        )
     }
 
     /// A token that is signed with the key's algorithm, whatever the header says.
     pub fn sign_with(&self, header: &Value, claims: &Value) -> String {
-        let message = format!("{}.{}", base64(header.to_string()), base64(claims.to_string()));
-        format!("{message}.{}", base64(self.signature(message.as_bytes()).expect("the algorithm fits the key")))
+        let message = format!(
+            "{}.{}",
+            base64(header.to_string()),
+            base64(claims.to_string())
+        );
+        format!(
+            "{message}.{}",
+            base64(
+                self.signature(message.as_bytes())
+                    .expect("the algorithm fits the key")
+            )
+        )
     }
 
     fn signature(&self, message: &[u8]) -> Result<Vec<u8>, ErrorStack> {
@@ -114,12 +146,16 @@ impl Key {
         if family != "ES" {
             return Ok(signature);
         }
-        let (pair, len) = (EcdsaSig::from_der(&signature)?, self.private.bits().cast_signed() / 8);
+        let (pair, len) = (
+            EcdsaSig::from_der(&signature)?,
+            self.private.bits().cast_signed() / 8,
+        );
         Ok([pair.r().to_vec_padded(len)?, pair.s().to_vec_padded(len)?].concat())
     }
 }
 
-/// An HTTPS server with fixed answers. Its discovery document names `/keys`, `/authorize`, `/token` and `/logout`.
+/// An HTTPS server with fixed answers. Its discovery document names `/keys`, `/authorize`, `/token`
+/// and `/logout`.
 pub struct Provider {
     /// Its URL, for `oauth2.issuer`.
     pub issuer: String,
@@ -142,11 +178,17 @@ impl Provider {
         let authority = Authority::new(directory);
         authority.issue("provider", "provider");
         let mut tls = SslAcceptor::mozilla_intermediate_v5(SslMethod::tls()).expect("a context");
-        tls.set_certificate_chain_file(authority.file("provider.pem")).expect("a certificate");
-        tls.set_private_key_file(authority.file("provider.key"), SslFiletype::PEM).expect("its key");
+        tls.set_certificate_chain_file(authority.file("provider.pem"))
+            .expect("a certificate");
+        tls.set_private_key_file(authority.file("provider.key"), SslFiletype::PEM)
+            .expect("its key");
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port is free");
         let issuer = format!("https://{}", listener.local_addr().expect("it is bound"));
-        let provider = Self { issuer, ca_file: authority.file("ca.pem").display().to_string(), state: Arc::default() };
+        let provider = Self {
+            issuer,
+            ca_file: authority.file("ca.pem").display().to_string(),
+            state: Arc::default(),
+        };
         let url = |path| format!("{}{path}", provider.issuer);
         let document = json!({
             "issuer": url(""), "jwks_uri": url("/keys"), "authorization_endpoint": url("/authorize"),
@@ -166,36 +208,64 @@ impl Provider {
 
     /// Replaces the key set.
     pub fn publish(&self, keys: &[&Key]) {
-        self.answer("/keys", &json!({"keys": keys.iter().map(|key| key.jwk()).collect::<Vec<_>>()}));
+        self.answer(
+            "/keys",
+            &json!({"keys": keys.iter().map(|key| key.jwk()).collect::<Vec<_>>()}),
+        );
     }
 
     /// Sets the answer for a path.
     pub fn answer(&self, path: &str, body: &Value) {
         let len = body.to_string().len();
-        self.answer_raw(path, &format!("HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: {len}\r\n\r\n{body}"));
+        self.answer_raw(
+            path,
+            &format!("HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: {len}\r\n\r\n{body}"),
+        );
     }
 
-    /// Sets all that is sent for a path. The connection then stays open, so an incomplete answer hangs.
+    /// Sets all that is sent for a path. The connection then stays open, so an incomplete answer
+    /// hangs.
     pub fn answer_raw(&self, path: &str, text: &str) {
-        self.state.lock().expect("no panic").answers.insert(path.to_owned(), text.to_owned());
+        self.state
+            .lock()
+            .expect("no panic")
+            .answers
+            .insert(path.to_owned(), text.to_owned());
     }
 
     /// The requests for a path so far, each with its head and its body.
     pub fn requests(&self, path: &str) -> Vec<String> {
         let state = self.state.lock().expect("no panic");
-        state.requests.iter().filter(|(asked, _)| asked == path).map(|(_, text)| text.clone()).collect()
+        state
+            .requests
+            .iter()
+            .filter(|(asked, _)| asked == path)
+            .map(|(_, text)| text.clone())
+            .collect()
     }
 }
 
 fn serve(tls: &SslAcceptor, socket: TcpStream, state: &Mutex<State>) -> Option<u64> {
     let (mut stream, mut request) = (BufReader::new(tls.accept(socket).ok()?), String::new());
     while stream.read_line(&mut request).ok()? > 2 {}
-    let len = request.lines().find_map(|line| line.to_lowercase().strip_prefix("content-length: ")?.parse().ok());
-    stream.by_ref().take(len.unwrap_or(0)).read_to_string(&mut request).ok()?;
+    let len = request.lines().find_map(|line| {
+        line.to_lowercase()
+            .strip_prefix("content-length: ")?
+            .parse()
+            .ok()
+    });
+    stream
+        .by_ref()
+        .take(len.unwrap_or(0))
+        .read_to_string(&mut request)
+        .ok()?;
     let path = request.split([' ', '?']).nth(1)?.to_owned();
     let answer = state.lock().ok()?.answers.get(&path).cloned();
     state.lock().ok()?.requests.push((path, request));
     let missing = "HTTP/1.1 404 Not Found\r\nconnection: close\r\ncontent-length: 0\r\n\r\n";
-    stream.get_mut().write_all(answer.as_deref().unwrap_or(missing).as_bytes()).ok()?;
+    stream
+        .get_mut()
+        .write_all(answer.as_deref().unwrap_or(missing).as_bytes())
+        .ok()?;
     io::copy(&mut stream, &mut io::sink()).ok()
 }

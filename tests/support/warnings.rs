@@ -35,10 +35,18 @@ const LEGITIMATE: &[&str] = &[
     "and wait for a binding",
 ];
 
-/// Asserts that the logs of nodes that have met no fault hold no other warnings or errors than the legitimate ones.
+/// Asserts that the logs of nodes that have met no fault hold no other warnings or errors than the
+/// legitimate ones.
 #[track_caller]
 pub fn assert_no_false_alarm(logs: &str) {
-    let warnings = logs.lines().filter(|line| line.contains(" WARN ") || line.contains(" ERROR "));
-    let alarms: Vec<_> = warnings.filter(|line| !LEGITIMATE.iter().any(|text| line.contains(text))).collect();
-    assert!(alarms.is_empty(), "nodes that met no fault have logged {alarms:#?}");
+    let warnings = logs
+        .lines()
+        .filter(|line| line.contains(" WARN ") || line.contains(" ERROR "));
+    let alarms: Vec<_> = warnings
+        .filter(|line| !LEGITIMATE.iter().any(|text| line.contains(text)))
+        .collect();
+    assert!(
+        alarms.is_empty(),
+        "nodes that met no fault have logged {alarms:#?}"
+    );
 }

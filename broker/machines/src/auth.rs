@@ -15,8 +15,8 @@ use warren_model::types::{Table, Value};
 
 pub use self::caller::{Caller, Owner, UserKey};
 pub use self::principal::{
-    Access, BackendKind, BackendPair, Credentials, Denial, Device, Password, Principal, Question, Remote, Rights,
-    key_word,
+    Access, BackendKind, BackendPair, Credentials, Denial, Device, Password, Principal, Question,
+    Remote, Rights, key_word,
 };
 
 mod caller;
@@ -34,8 +34,8 @@ pub enum Algorithm {
     Argon2id,
 }
 
-/// The Argon2id parameters that OWASP recommends: 7 MiB of memory, 5 passes, one thread. Different parameters would
-/// need a new [`Algorithm`] variant.
+/// The Argon2id parameters that OWASP recommends: 7 MiB of memory, 5 passes, one thread. Different
+/// parameters would need a new [`Algorithm`] variant.
 const ARGON2ID: (u32, u32, u32) = (7 << 10, 5, 1);
 
 impl Algorithm {
@@ -53,7 +53,9 @@ impl Algorithm {
 
     /// The algorithm with this name.
     pub fn from_name(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|algorithm| algorithm.name() == name)
+        Self::ALL
+            .into_iter()
+            .find(|algorithm| algorithm.name() == name)
     }
 
     fn digest(self, salt: &[u8], password: &[u8]) -> Vec<u8> {
@@ -89,7 +91,8 @@ fn digest<D: Digest>(salt: &[u8], password: &[u8]) -> Vec<u8> {
 
 fn argon2id(salt: &[u8], password: &[u8]) -> Vec<u8> {
     let (memory_kib, passes, threads) = ARGON2ID;
-    let params = argon2::Params::new(memory_kib, passes, threads, None).expect("the parameters are valid");
+    let params =
+        argon2::Params::new(memory_kib, passes, threads, None).expect("the parameters are valid");
     let argon2 = Argon2::new(argon2::Algorithm::Argon2id, argon2::Version::V0x13, params);
     let mut digest = vec![0; Algorithm::Argon2id.digest_len()];
     let hashed = argon2.hash_password_into(password, salt, &mut digest);
@@ -100,15 +103,18 @@ fn argon2id(salt: &[u8], password: &[u8]) -> Vec<u8> {
 const SALT_LEN_MAX: usize = 16;
 
 /// Like RabbitMQ, allows trailing bits in the last character. The caller strips white space first.
-const LENIENT_BASE64: GeneralPurpose =
-    GeneralPurpose::new(&alphabet::STANDARD, PAD.with_decode_allow_trailing_bits(true));
+const LENIENT_BASE64: GeneralPurpose = GeneralPurpose::new(
+    &alphabet::STANDARD,
+    PAD.with_decode_allow_trailing_bits(true),
+);
 
 /// The text is not valid base64.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("no base64")]
 pub struct NotBase64;
 
-/// A salted password: four octets of salt, or 16 with Argon2id, then the digest of salt and password.
+/// A salted password: four octets of salt, or 16 with Argon2id, then the digest of salt and
+/// password.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PasswordHash {
     algorithm: Algorithm,
@@ -116,17 +122,23 @@ pub struct PasswordHash {
 }
 
 impl PasswordHash {
-    /// Hashes `password`; `salt` must be random. Algorithms with a shorter salt use its first octets.
+    /// Hashes `password`; `salt` must be random. Algorithms with a shorter salt use its first
+    /// octets.
     pub fn new(algorithm: Algorithm, salt: [u8; SALT_LEN_MAX], password: &[u8]) -> Self {
         let salt = &salt[..algorithm.salt_len()];
         let mut salted = salt.to_vec();
         salted.extend_from_slice(&algorithm.digest(salt, password));
-        Self { algorithm, salted: salted.into() }
+        Self {
+            algorithm,
+            salted: salted.into(),
+        }
     }
 
-    /// Builds a hash from its stored salt and digest; `None` if the length is wrong for the algorithm.
+    /// Builds a hash from its stored salt and digest; `None` if the length is wrong for the
+    /// algorithm.
     pub fn from_bytes(algorithm: Algorithm, salted: Bytes) -> Option<Self> {
-        (salted.len() == algorithm.salt_len() + algorithm.digest_len()).then_some(Self { algorithm, salted })
+        (salted.len() == algorithm.salt_len() + algorithm.digest_len())
+            .then_some(Self { algorithm, salted })
     }
 
     /// Builds a hash from its salt and digest in base64, the form used in definition files.
@@ -134,8 +146,9 @@ impl PasswordHash {
         Self::from_bytes(algorithm, BASE64.decode(text).ok()?.into())
     }
 
-    /// Parses a hash from a definitions file. Without `algorithm`, it is inferred from the length. Returns `None` if
-    /// the length does not fit. RabbitMQ imports such users too, but no password works for them.
+    /// Parses a hash from a definitions file. Without `algorithm`, it is inferred from the length.
+    /// Returns `None` if the length does not fit. RabbitMQ imports such users too, but no password
+    /// works for them.
     pub fn imported(algorithm: Option<Algorithm>, text: &str) -> Result<Option<Self>, NotBase64> {
         let text: String = text.split_ascii_whitespace().collect();
         let salted: Bytes = LENIENT_BASE64.decode(text).map_err(|_| NotBase64)?.into();
@@ -143,12 +156,16 @@ impl PasswordHash {
             Some(algorithm) => std::slice::from_ref(algorithm),
             None => &Algorithm::ALL,
         };
-        Ok(candidates.iter().find_map(|algorithm| Self::from_bytes(*algorithm, salted.clone())))
+        Ok(candidates
+            .iter()
+            .find_map(|algorithm| Self::from_bytes(*algorithm, salted.clone())))
     }
 
     /// Parses a base64 hash, inferring the algorithm from its length.
     pub fn of_any_algorithm(text: &str) -> Option<Self> {
-        Algorithm::ALL.into_iter().find_map(|algorithm| Self::from_base64(algorithm, text))
+        Algorithm::ALL
+            .into_iter()
+            .find_map(|algorithm| Self::from_base64(algorithm, text))
     }
 
     pub fn algorithm(&self) -> Algorithm {
@@ -178,7 +195,8 @@ pub struct LoginAttempt {
     pub peer: IpAddr,
     /// The user's name.
     pub user: String,
-    /// The user's password hash. `None` if the user does not exist, or the login must fail whatever the password.
+    /// The user's password hash. `None` if the user does not exist, or the login must fail whatever
+    /// the password.
     pub hash: Option<PasswordHash>,
     /// The password that the client has sent.
     pub password: Vec<u8>,
@@ -186,7 +204,10 @@ pub struct LoginAttempt {
 
 impl std::fmt::Debug for LoginAttempt {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("LoginAttempt").field("peer", &self.peer).field("user", &self.user).finish_non_exhaustive()
+        f.debug_struct("LoginAttempt")
+            .field("peer", &self.peer)
+            .field("user", &self.user)
+            .finish_non_exhaustive()
     }
 }
 
@@ -205,14 +226,16 @@ impl Mechanism {
     /// All SASL mechanisms, in order of preference.
     pub const ALL: [Self; 4] = [Self::Plain, Self::Amqplain, Self::External, Self::Anonymous];
 
-    /// The mechanisms that connection.start offers. EXTERNAL requires a client certificate, and ANONYMOUS a configured
-    /// anonymous user.
+    /// The mechanisms that connection.start offers. EXTERNAL requires a client certificate, and
+    /// ANONYMOUS a configured anonymous user.
     pub fn offer(is_certified: bool, has_anonymous: bool) -> impl Iterator<Item = Self> {
-        Self::ALL.into_iter().filter(move |mechanism| match mechanism {
-            Self::Plain | Self::Amqplain => true,
-            Self::External => is_certified,
-            Self::Anonymous => has_anonymous,
-        })
+        Self::ALL
+            .into_iter()
+            .filter(move |mechanism| match mechanism {
+                Self::Plain | Self::Amqplain => true,
+                Self::External => is_certified,
+                Self::Anonymous => has_anonymous,
+            })
     }
 
     pub fn name(self) -> &'static str {
@@ -237,7 +260,8 @@ pub enum CertLogin {
     SubjectAlternativeName,
 }
 
-/// The type of subject alternative name that gives the user name, like RabbitMQ's `ssl_cert_login_san_type`.
+/// The type of subject alternative name that gives the user name, like RabbitMQ's
+/// `ssl_cert_login_san_type`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SanType {
     #[default]
@@ -265,15 +289,22 @@ pub struct PlainCredentials {
 
 impl std::fmt::Debug for PlainCredentials {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("PlainCredentials").field("user", &self.user).finish_non_exhaustive()
+        f.debug_struct("PlainCredentials")
+            .field("user", &self.user)
+            .finish_non_exhaustive()
     }
 }
 
-/// Whether this has the form of a signed JSON Web Token: three parts, of which the first is a JSON object in base64.
+/// Whether this has the form of a signed JSON Web Token: three parts, of which the first is a JSON
+/// object in base64.
 pub fn is_token(text: &[u8]) -> bool {
     let mut parts = text.split(|byte| *byte == b'.');
-    let header = parts.next().and_then(|header| base64::prelude::BASE64_URL_SAFE_NO_PAD.decode(header).ok());
-    parts.count() == 2 && header.is_some_and(|json| json.starts_with(b"{") && json.trim_ascii_end().ends_with(b"}"))
+    let header = parts
+        .next()
+        .and_then(|header| base64::prelude::BASE64_URL_SAFE_NO_PAD.decode(header).ok());
+    parts.count() == 2
+        && header
+            .is_some_and(|json| json.starts_with(b"{") && json.trim_ascii_end().ends_with(b"}"))
 }
 
 /// How a client says who it is.
@@ -288,30 +319,41 @@ pub enum Identity {
 impl Identity {
     /// Reads a SASL response. Those of EXTERNAL and ANONYMOUS carry no credentials.
     pub fn from_sasl(name: &str, response: &Bytes) -> Result<Self, String> {
-        let mechanism = Mechanism::ALL.into_iter().find(|mechanism| mechanism.name() == name);
-        let mechanism = mechanism.ok_or_else(|| format!("unsupported authentication mechanism '{name}'"))?;
+        let mechanism = Mechanism::ALL
+            .into_iter()
+            .find(|mechanism| mechanism.name() == name);
+        let mechanism =
+            mechanism.ok_or_else(|| format!("unsupported authentication mechanism '{name}'"))?;
         let credentials = match mechanism {
             Mechanism::Plain => PlainCredentials::plain(response),
             Mechanism::Amqplain => PlainCredentials::amqplain(response),
             Mechanism::External => return Ok(Self::Certificate),
             Mechanism::Anonymous => return Ok(Self::Anonymous),
         };
-        Ok(Self::Password(mechanism, credentials.ok_or_else(|| format!("malformed response for mechanism {name}"))?))
+        Ok(Self::Password(
+            mechanism,
+            credentials.ok_or_else(|| format!("malformed response for mechanism {name}"))?,
+        ))
     }
 }
 
 impl PlainCredentials {
-    /// Parses a PLAIN response: NUL, user, NUL, password. The leading authorization identity must be empty.
+    /// Parses a PLAIN response: NUL, user, NUL, password. The leading authorization identity must
+    /// be empty.
     fn plain(response: &Bytes) -> Option<Self> {
         let mut parts = response.splitn(3, |byte| *byte == 0);
         let (authzid, user, password) = (parts.next()?, parts.next()?, parts.next()?);
         if !authzid.is_empty() || password.contains(&0) {
             return None;
         }
-        Some(Self { user: std::str::from_utf8(user).ok()?.to_owned(), password: Bytes::copy_from_slice(password) })
+        Some(Self {
+            user: std::str::from_utf8(user).ok()?.to_owned(),
+            password: Bytes::copy_from_slice(password),
+        })
     }
 
-    /// Parses an AMQPLAIN response: a field table without its length prefix, with the fields LOGIN and PASSWORD.
+    /// Parses an AMQPLAIN response: a field table without its length prefix, with the fields LOGIN
+    /// and PASSWORD.
     fn amqplain(response: &Bytes) -> Option<Self> {
         let table = Table::decode_fields(response).ok()?;
         let text = |name| match table.get(name) {
@@ -319,11 +361,15 @@ impl PlainCredentials {
             _ => None,
         };
         let user = std::str::from_utf8(text("LOGIN")?).ok()?.to_owned();
-        Some(Self { user, password: Bytes::copy_from_slice(text("PASSWORD")?) })
+        Some(Self {
+            user,
+            password: Bytes::copy_from_slice(text("PASSWORD")?),
+        })
     }
 }
 
-/// Whether `user` may connect from `peer`. The `loopback_users` may only connect from a loopback address.
+/// Whether `user` may connect from `peer`. The `loopback_users` may only connect from a loopback
+/// address.
 pub fn may_connect_from<N: AsRef<str>>(user: &str, peer: IpAddr, loopback_users: &[N]) -> bool {
     peer.to_canonical().is_loopback() || !loopback_users.iter().any(|name| name.as_ref() == user)
 }

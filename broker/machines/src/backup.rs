@@ -1,35 +1,40 @@
-//! Decides the steps of a backup. It runs in the tool, and each queue's backup snapshot is replicated, so it depends on no
-//! single node.
+//! Decides the steps of a backup. It runs in the tool, and each queue's backup snapshot is
+//! replicated, so it depends on no single node.
 //!
 //! ```text
 //!   list the queues ──▶ open their snapshots ──▶ close all ──▶ header ──▶ read each in parts, release it
 //!          ▲─────── until none is new ──┘
 //! ```
 //!
-//! No snapshot is closed before all are open. So there is a moment at which every snapshot takes in what arrives, and a
-//! message that moves from one queue to another is in one snapshot or in both.
+//! No snapshot is closed before all are open. So there is a moment at which every snapshot takes in
+//! what arrives, and a message that moves from one queue to another is in one snapshot or in both.
 //!
-//! Every step may be lost, repeated or late. Leaders answer with committed state, so a deposed one is only outdated.
+//! Every step may be lost, repeated or late. Leaders answer with committed state, so a deposed one
+//! is only outdated.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
-/// A leader releases a snapshot this long after the last step that its node has seen, because the tool must have ended.
+/// A leader releases a snapshot this long after the last step that its node has seen, because the
+/// tool must have ended.
 pub const IDLE_TIMEOUT_MS: u64 = 30_000;
 /// How often the tool renews the snapshots. It has time to try several nodes.
 pub const RENEW_MS: u64 = IDLE_TIMEOUT_MS / 10;
-/// A backup or a restore fails after this time without progress. By then abandoned snapshots have made room.
+/// A backup or a restore fails after this time without progress. By then abandoned snapshots have
+/// made room.
 pub const PATIENCE_MS: u64 = IDLE_TIMEOUT_MS + 3 * RENEW_MS;
-/// The most snapshots of one queue. Each adds to the queue's Raft snapshots, but a backup should not wait for an abandoned one.
+/// The most snapshots of one queue. Each adds to the queue's Raft snapshots, but a backup should
+/// not wait for an abandoned one.
 pub const BACKUPS_MAX: usize = 4;
 /// How many queues one step is for. Each is woken by it, and other clients wait behind them.
 pub const WIDTH: usize = 256;
-/// Clients that keep declaring queues must not hold a backup up. To escape it, a message would have to pass through a new
-/// queue after each of these listings.
+/// Clients that keep declaring queues must not hold a backup up. To escape it, a message would have
+/// to pass through a new queue after each of these listings.
 const LISTINGS_MAX: u32 = 4;
 
-/// What a backup asks of a queue's leader. Every step renews all snapshots on the nodes that it reaches.
+/// What a backup asks of a queue's leader. Every step renews all snapshots on the nodes that it
+/// reaches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Step {
     Open,
@@ -54,7 +59,8 @@ pub struct Position {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupState {
-    /// The index of the entry that has opened the snapshot. A late step can open another one after this one has expired.
+    /// The index of the entry that has opened the snapshot. A late step can open another one after
+    /// this one has expired.
     pub opened: u64,
     /// `None` while the snapshot is open.
     pub messages: Option<u64>,
@@ -78,7 +84,8 @@ pub struct StepResult {
     /// The index of the last entry that it has applied.
     pub applied: u64,
     pub snapshot: Option<BackupState>,
-    /// Whether the requested part comes with the answer, and where the next one begins, if there is one.
+    /// Whether the requested part comes with the answer, and where the next one begins, if there is
+    /// one.
     pub has_part: bool,
     pub next: Option<Position>,
 }
@@ -98,7 +105,8 @@ pub enum Action {
     List,
     /// Ask, and call [`Backup::replied`].
     Ask(Ask),
-    /// Write the header with the last listing's definitions, and these groups and their numbers of messages.
+    /// Write the header with the last listing's definitions, and these groups and their numbers of
+    /// messages.
     Header(Vec<(u64, u64)>),
     /// Write the end mark.
     End,
@@ -171,7 +179,12 @@ struct Queue {
 impl Backup {
     /// `id` must be unique. For `width`, see [`WIDTH`].
     pub fn new(id: u64, part_bytes: usize, width: usize) -> Self {
-        Self { id, part_bytes, width, ..Self::default() }
+        Self {
+            id,
+            part_bytes,
+            width,
+            ..Self::default()
+        }
     }
 
     pub fn next_action(&mut self) -> Action {
@@ -182,7 +195,11 @@ impl Backup {
             if let Some(open) = self.ask_next(Step::Open, |queue| queue.snapshot.is_none()) {
                 return open;
             }
-            self.phase = if self.listings < LISTINGS_MAX { Phase::Listing } else { Phase::Closing };
+            self.phase = if self.listings < LISTINGS_MAX {
+                Phase::Listing
+            } else {
+                Phase::Closing
+            };
         }
         match self.phase {
             Phase::Listing | Phase::Opening => Action::List,
@@ -192,16 +209,26 @@ impl Backup {
     }
 
     fn close(&mut self) -> Action {
-        let are_open = self.cursor > 0 || self.queues.values().all(|queue| queue.snapshot.is_some());
+        let are_open =
+            self.cursor > 0 || self.queues.values().all(|queue| queue.snapshot.is_some());
         assert!(are_open, "no snapshot is closed before all are open");
         if let Some(close) = self.ask_next(Step::Close, |queue| queue.messages().is_none()) {
             return close;
         }
-        let header =
-            self.order.iter().filter_map(|group| Some((*group, self.queues.get(group)?.messages()?))).collect();
-        let empty =
-            Vec::from_iter(self.queues.extract_if(.., |_, queue| queue.messages() == Some(0)).map(|(group, _)| group));
-        self.releases = empty.chunks(self.width).map(|groups| self.ask(Step::Release, groups.iter())).collect();
+        let header = self
+            .order
+            .iter()
+            .filter_map(|group| Some((*group, self.queues.get(group)?.messages()?)))
+            .collect();
+        let empty = Vec::from_iter(
+            self.queues
+                .extract_if(.., |_, queue| queue.messages() == Some(0))
+                .map(|(group, _)| group),
+        );
+        self.releases = empty
+            .chunks(self.width)
+            .map(|groups| self.ask(Step::Release, groups.iter()))
+            .collect();
         self.phase = Phase::Copying;
         Action::Header(header)
     }
@@ -210,8 +237,16 @@ impl Backup {
         while let Some(group) = self.order.front() {
             if let Some(&Queue { leader: node, .. }) = self.queues.get(group) {
                 // A renewal finds the leader.
-                let step = node.map_or(Step::Renew, |_| Step::Read { from: self.position, bytes: self.part_bytes });
-                return Action::Ask(Ask { backup: self.id, step, groups: vec![*group], node });
+                let step = node.map_or(Step::Renew, |_| Step::Read {
+                    from: self.position,
+                    bytes: self.part_bytes,
+                });
+                return Action::Ask(Ask {
+                    backup: self.id,
+                    step,
+                    groups: vec![*group],
+                    node,
+                });
             }
             self.order.pop_front();
             self.position = Position::default();
@@ -219,42 +254,65 @@ impl Backup {
         Action::End
     }
 
-    /// A step for all nodes: a renewal every [`RENEW_MS`], or the release after a failure. It names the first queues that may
-    /// have a snapshot. The others are renewed with them, or expire. The reply is not needed.
+    /// A step for all nodes: a renewal every [`RENEW_MS`], or the release after a failure. It names
+    /// the first queues that may have a snapshot. The others are renewed with them, or expire. The
+    /// reply is not needed.
     pub fn ask_all(&self, step: Step) -> Ask {
         self.ask(step, self.queues.keys())
     }
 
     /// The step for the first queues that still need it.
     fn ask_next(&mut self, step: Step, is_needed: impl Fn(&Queue) -> bool) -> Option<Action> {
-        let needing = self.queues.range(self.cursor..).filter(|(_, queue)| is_needed(queue));
+        let needing = self
+            .queues
+            .range(self.cursor..)
+            .filter(|(_, queue)| is_needed(queue));
         let ask = self.ask(step, needing.map(|(group, _)| group));
         self.cursor = ask.groups.first().copied().unwrap_or(0);
         (!ask.groups.is_empty()).then_some(Action::Ask(ask))
     }
 
     fn ask<'a>(&self, step: Step, groups: impl Iterator<Item = &'a u64>) -> Ask {
-        Ask { backup: self.id, step, groups: groups.take(self.width).copied().collect(), node: None }
+        Ask {
+            backup: self.id,
+            step,
+            groups: groups.take(self.width).copied().collect(),
+            node: None,
+        }
     }
 
     /// Takes the groups of the queues to copy, in the order of the file.
     pub fn listed(&mut self, groups: Vec<u64>) {
-        assert_eq!(self.phase, Phase::Listing, "no queue joins a backup after a snapshot is closed");
+        assert_eq!(
+            self.phase,
+            Phase::Listing,
+            "no queue joins a backup after a snapshot is closed"
+        );
         let mut known = std::mem::take(&mut self.queues);
-        self.phase = if groups.iter().all(|group| known.contains_key(group)) { Phase::Closing } else { Phase::Opening };
-        self.queues = groups.iter().map(|group| (*group, known.remove(group).unwrap_or_default())).collect();
+        self.phase = if groups.iter().all(|group| known.contains_key(group)) {
+            Phase::Closing
+        } else {
+            Phase::Opening
+        };
+        self.queues = groups
+            .iter()
+            .map(|group| (*group, known.remove(group).unwrap_or_default()))
+            .collect();
         self.order = groups.into();
         self.listings += 1;
     }
 
     /// Takes the reply to the last action. `now_ms` is of a steady clock.
     pub fn replied(&mut self, ask: &Ask, reply: &Reply, now_ms: u64) -> Result<Outcome, Error> {
-        let mut outcome = (ask.step == Step::Release || !reply.deleted.is_empty()).then_some(Outcome::Progress);
+        let mut outcome =
+            (ask.step == Step::Release || !reply.deleted.is_empty()).then_some(Outcome::Progress);
         for group in &reply.deleted {
             self.queues.remove(group);
         }
         for group in &ask.groups {
-            self.queues.entry(*group).and_modify(|queue| queue.leader = None);
+            self.queues
+                .entry(*group)
+                .and_modify(|queue| queue.leader = None);
         }
         for answer in &reply.answers {
             outcome = self.answered(answer)?.or(outcome);
@@ -276,12 +334,19 @@ impl Backup {
 
     fn answered(&mut self, answer: &StepResult) -> Result<Option<Outcome>, Error> {
         let group = answer.group;
-        let queue = self.queues.get_mut(&group).filter(|queue| answer.applied >= queue.applied);
+        let queue = self
+            .queues
+            .get_mut(&group)
+            .filter(|queue| answer.applied >= queue.applied);
         let Some(queue) = queue else { return Ok(None) };
         let follows = |known| {
-            answer
-                .snapshot
-                .is_some_and(|snapshot| snapshot == known || BackupState { messages: None, ..snapshot } == known)
+            answer.snapshot.is_some_and(|snapshot| {
+                snapshot == known
+                    || BackupState {
+                        messages: None,
+                        ..snapshot
+                    } == known
+            })
         };
         if !queue.snapshot.is_none_or(follows) {
             return Err(Error::SnapshotLost(group));
@@ -299,7 +364,10 @@ impl Backup {
             self.position = next;
         } else {
             self.queues.remove(&group);
-            self.releases.push(Ask { node: Some(answer.node), ..self.ask(Step::Release, [group].iter()) });
+            self.releases.push(Ask {
+                node: Some(answer.node),
+                ..self.ask(Step::Release, [group].iter())
+            });
         }
         Ok(Some(Outcome::Part { group, is_first }))
     }

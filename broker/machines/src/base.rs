@@ -1,8 +1,9 @@
 //! What the state machines of queues, streams and protocols' stores have in common.
 //!
-//! A replica of a durable queue applies its log entries to a machine; a transient queue applies each mailbox message to
-//! one. A machine has no actors, disk or clock, and does not know which replica leads. It does not keep message bodies: it
-//! remembers where in the log each message is (see [`LogRef`]).
+//! A replica of a durable queue applies its log entries to a machine; a transient queue applies
+//! each mailbox message to one. A machine has no actors, disk or clock, and does not know which
+//! replica leads. It does not keep message bodies: it remembers where in the log each message is
+//! (see [`LogRef`]).
 //!
 //! ```text
 //!   a replica ──▶ MessageMachine ──▶ Rules, which each machine implements
@@ -11,9 +12,10 @@
 //!
 //! Invariants, after every command:
 //! - A message is removed only with a reason: see `base/exits.rs`.
-//! - Each command of a session is applied once and in order, even if it arrives several times. A dead letter from
-//!   another queue is also accepted once.
-//! - The machine remembers that it refused a publish until the publisher's session has received the refusal.
+//! - Each command of a session is applied once and in order, even if it arrives several times. A
+//!   dead letter from another queue is also accepted once.
+//! - The machine remembers that it refused a publish until the publisher's session has received the
+//!   refusal.
 
 pub mod backup;
 pub(crate) mod block_map;
@@ -71,15 +73,15 @@ use self::slab::Slab;
 pub use self::stats::{Cached, ConsumerRow, Details, LocalTotals, Stats, Totals};
 pub use crate::queue_settings::{Arguments, DelayedRetry, Grouping, Kind, Overflow};
 
-/// How many ended sessions the machine remembers. It ignores batches of these sessions that arrive late; otherwise such
-/// a batch would create the session again.
+/// How many ended sessions the machine remembers. It ignores batches of these sessions that arrive
+/// late; otherwise such a batch would create the session again.
 const ENDED_SESSIONS_MAX: usize = 64;
-/// The machine forgets that it refused a publish once the session's sequence numbers are this far beyond it. A session
-/// never gets so far ahead of the replies that it has received.
+/// The machine forgets that it refused a publish once the session's sequence numbers are this far
+/// beyond it. A session never gets so far ahead of the replies that it has received.
 pub const REFUSED_WINDOW: u64 = 1 << 16;
 
-/// The consumer number in the deliveries of a protocol's machine, which numbers and repeats them itself. No session counts so
-/// far.
+/// The consumer number in the deliveries of a protocol's machine, which numbers and repeats them
+/// itself. No session counts so far.
 pub const COPIES: u32 = u32::MAX;
 
 /// Approximate overhead of an entry in a BTreeMap, in bytes.
@@ -90,8 +92,8 @@ const QUORUM_PRIORITY_MAX: u8 = 31;
 /// The priority of a message without the priority property in a quorum queue.
 const QUORUM_DEFAULT_PRIORITY: u8 = 4;
 
-/// The queue's settings. Those from its declaration are the same on every replica; a policy can change some of them
-/// later, with a command in the log: see `configure.rs`.
+/// The queue's settings. Those from its declaration are the same on every replica; a policy can
+/// change some of them later, with a command in the log: see `configure.rs`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Config {
     /// The queue type.
@@ -121,10 +123,12 @@ impl Config {
         priority.map(|priority| priority.min(max))
     }
 
-    /// Whether the outcome of a publish depends on the ready messages, because of a length limit or deduplication. If
-    /// so, all expired messages must be removed first.
+    /// Whether the outcome of a publish depends on the ready messages, because of a length limit or
+    /// deduplication. If so, all expired messages must be removed first.
     pub(crate) fn depends_on_ready(&self) -> bool {
-        self.settings.len_max.is_some() || self.settings.bytes_max.is_some() || self.settings.has_unique_keys()
+        self.settings.len_max.is_some()
+            || self.settings.bytes_max.is_some()
+            || self.settings.has_unique_keys()
     }
 
     fn active_consumers(&self) -> ActiveConsumers {
@@ -137,8 +141,8 @@ impl Config {
     }
 }
 
-/// A reference to a message in the log: its publish payload is at `offset..offset + len` in the payload of the log
-/// entry at `index`.
+/// A reference to a message in the log: its publish payload is at `offset..offset + len` in the
+/// payload of the log entry at `index`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct LogRef {
     /// The log index of the entry.
@@ -156,23 +160,24 @@ impl LogRef {
     }
 }
 
-/// What the leader has to do after the machine has applied a command. An effect can be performed twice or, if the
-/// leader fails, never; sessions use the sequence numbers to ignore duplicates.
+/// What the leader has to do after the machine has applied a command. An effect can be performed
+/// twice or, if the leader fails, never; sessions use the sequence numbers to ignore duplicates.
 ///
-/// The leader must perform the effects before it deletes the log entries that [`MessageMachine::take_freed`] returns: a
-/// basic.get without acknowledgement delivers a message that the queue has already removed.
+/// The leader must perform the effects before it deletes the log entries that
+/// [`MessageMachine::take_freed`] returns: a basic.get without acknowledgement delivers a message
+/// that the queue has already removed.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Effect {
-    /// The machine has applied all commands of the session up to `upto`. The publishes among them are confirmed, except
-    /// those that are reported as refused.
+    /// The machine has applied all commands of the session up to `upto`. The publishes among them
+    /// are confirmed, except those that are reported as refused.
     Applied {
         /// The session whose commands were applied.
         session: SessionId,
         /// The sequence number of the last applied command.
         upto: u64,
     },
-    /// The queue refused these publishes, or could not decode these commands. Sent again with every [`Effect::Applied`]
-    /// until the session has acknowledged it with [`Command::RepliesReceived`].
+    /// The queue refused these publishes, or could not decode these commands. Sent again with every
+    /// [`Effect::Applied`] until the session has acknowledged it with [`Command::RepliesReceived`].
     Refused {
         /// The session whose commands were refused.
         session: SessionId,
@@ -193,16 +198,19 @@ pub enum Effect {
         session: SessionId,
         /// The session's number for the consumer; 0 for a basic.get.
         consumer: u32,
-        /// The number of this delivery to the consumer, counted from 1 without gaps; 0 for a basic.get.
+        /// The number of this delivery to the consumer, counted from 1 without gaps; 0 for a
+        /// basic.get.
         delivery_id: u64,
-        /// For a basic.get, the sequence number of the command. For a stream, the offset at which the consumer's
-        /// previous delivery left off, so that the session can detect a missed delivery. Otherwise 0.
+        /// For a basic.get, the sequence number of the command. For a stream, the offset at which
+        /// the consumer's previous delivery left off, so that the session can detect a missed
+        /// delivery. Otherwise 0.
         get_seq: u64,
         /// The message's number in the queue. In a stream, its offset.
         seq: u64,
         /// Whether the message was delivered before.
         redelivered: bool,
-        /// Whether the delivery is not committed yet. Only a [`Preview`](crate::queue::Preview) sets this.
+        /// Whether the delivery is not committed yet. Only a [`Preview`](crate::queue::Preview)
+        /// sets this.
         is_early: bool,
         /// How often the message was delivered before.
         acquired: u32,
@@ -213,22 +221,23 @@ pub enum Effect {
         /// Where the message is in the log.
         log_ref: LogRef,
     },
-    /// The machine ignored a batch because earlier commands of the session are missing. The session has to send
-    /// everything again from `expected`. If `expected` is 1 although the session has sent commands before, the machine
-    /// was told that the session had ended.
+    /// The machine ignored a batch because earlier commands of the session are missing. The session
+    /// has to send everything again from `expected`. If `expected` is 1 although the session has
+    /// sent commands before, the machine was told that the session had ended.
     Gap {
         /// The session that must resend its commands.
         session: SessionId,
         /// The sequence number of the first missing command.
         expected: u64,
     },
-    /// The machine has applied the end of a session, so the session's node can stop resending that notice.
+    /// The machine has applied the end of a session, so the session's node can stop resending that
+    /// notice.
     SessionEnded {
         /// The session that ended.
         session: SessionId,
     },
-    /// The queue has cancelled a consumer, because it did not settle a message in time or because its node was
-    /// unreachable or down, and has requeued the messages concerned.
+    /// The queue has cancelled a consumer, because it did not settle a message in time or because
+    /// its node was unreachable or down, and has requeued the messages concerned.
     ConsumerTimedOut {
         /// The consumer's session.
         session: SessionId,
@@ -239,8 +248,13 @@ pub enum Effect {
     QueueEnded,
     /// The machine does not keep this message. Its driver passes it on.
     FanOut(LogRef),
-    /// The machine leaves this call to its driver, which has to answer. It may be repeated until then.
-    Called { session: SessionId, seq: u64, request: Bytes },
+    /// The machine leaves this call to its driver, which has to answer. It may be repeated until
+    /// then.
+    Called {
+        session: SessionId,
+        seq: u64,
+        request: Bytes,
+    },
 }
 
 #[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
@@ -248,10 +262,11 @@ pub(crate) struct Session {
     pub(crate) id: SessionId,
     /// The sequence number of the session's last applied command.
     pub(crate) last_seq: u64,
-    /// Sequence numbers of refused publishes, ascending. An entry is removed once the session has received the refusal.
+    /// Sequence numbers of refused publishes, ascending. An entry is removed once the session has
+    /// received the refusal.
     pub(crate) refused: Vec<NumberRange>,
-    /// The slots of the session's consumers, by the session's number for them. Includes cancelled consumers that still
-    /// have unsettled deliveries.
+    /// The slots of the session's consumers, by the session's number for them. Includes cancelled
+    /// consumers that still have unsettled deliveries.
     #[serde(skip)]
     pub(crate) consumers: BTreeMap<u32, u32>,
 }
@@ -275,8 +290,9 @@ pub struct Base {
     pub live_entries: LiveEntries,
     /// The most recently ended sessions, oldest first.
     pub(crate) ended_sessions: VecDeque<SessionId>,
-    /// For each node, the newest session that ended because the node was down. The node's process may still run, and send
-    /// a session's first batch again: it must not be applied a second time, for that session or an older one.
+    /// For each node, the newest session that ended because the node was down. The node's process
+    /// may still run, and send a session's first batch again: it must not be applied a second time,
+    /// for that session or an older one.
     ended_with_node: BTreeMap<u64, SessionId>,
     pub(crate) dead_letters: DeadLetters,
     pub(crate) received_origins: ReceivedOrigins,
@@ -333,7 +349,8 @@ impl Base {
         }
     }
 
-    /// Takes an entry's index, term and time. Returns whether the entry is the first of a new leader.
+    /// Takes an entry's index, term and time. Returns whether the entry is the first of a new
+    /// leader.
     #[inline]
     pub fn open_entry(&mut self, meta: &Meta) -> bool {
         self.live_entries.open(meta.index);
@@ -346,21 +363,25 @@ impl Base {
         has_new_leader
     }
 
-    /// Notes that the cluster uses at least this format version. A command can show that before the entries do, if its sender
-    /// has heard of the switch before the leader.
+    /// Notes that the cluster uses at least this format version. A command can show that before the
+    /// entries do, if its sender has heard of the switch before the leader.
     pub(crate) fn require_version(&mut self, version: u16) {
         self.version = self.version.max(version);
     }
 
-    /// Whether there is no message, de-duplication key or backup snapshot, any of which can have a time without being the
-    /// next deadline.
+    /// Whether there is no message, de-duplication key or backup snapshot, any of which can have a
+    /// time without being the next deadline.
     pub(crate) fn is_timeless(&self) -> bool {
         self.live_entries.len() == 0 && self.recent_keys.is_empty() && self.backups.is_empty()
     }
 
     /// The version and the time of the last applied entry.
     pub fn stamp(&self) -> Stamp {
-        Stamp { version: self.version, time_ms: self.now_ms, lag_ms: self.clock_lag.lag_ms() }
+        Stamp {
+            version: self.version,
+            time_ms: self.now_ms,
+            lag_ms: self.clock_lag.lag_ms(),
+        }
     }
 
     /// The session in this slot.
@@ -376,10 +397,13 @@ impl Base {
 
     /// The sequence number of a session's last applied command; 0 if the session is unknown.
     pub fn last_seq(&self, session: SessionId) -> u64 {
-        self.session_slots.get(&session).map_or(0, |slot| self.sessions[*slot].last_seq)
+        self.session_slots
+            .get(&session)
+            .map_or(0, |slot| self.sessions[*slot].last_seq)
     }
 
-    /// The command that started the consumer; `None` if there is no such consumer or it was cancelled.
+    /// The command that started the consumer; `None` if there is no such consumer or it was
+    /// cancelled.
     pub fn attached(&self, session: SessionId, consumer: u32) -> Option<&queue::Attach> {
         let session = &self.sessions[*self.session_slots.get(&session)?];
         let consumer = self.consumers.get(*session.consumers.get(&consumer)?);
@@ -388,20 +412,31 @@ impl Base {
 
     pub fn reply(&self, slot: u32, seq: u64, kind: ReplyKind, out: &mut Vec<Effect>) {
         let session = self.sessions[slot].id;
-        out.push(Effect::Reply { session, seq, reply: queue::Reply { kind: Some(kind) } });
+        out.push(Effect::Reply {
+            session,
+            seq,
+            reply: queue::Reply { kind: Some(kind) },
+        });
     }
 
     /// Whether a message is a repeat of one from another queue.
     #[inline]
     pub fn is_repeat(&self, message: &Stored<'_>) -> bool {
-        !message.is_moved && message.origin.is_some_and(|origin| self.received_origins.contains(&origin))
+        !message.is_moved
+            && message
+                .origin
+                .is_some_and(|origin| self.received_origins.contains(&origin))
     }
 
-    /// Whether a message of the entry at `index` is no such repeat. It counts as received from now on.
+    /// Whether a message of the entry at `index` is no such repeat. It counts as received from now
+    /// on.
     #[inline]
     pub fn is_new(&mut self, message: &Stored<'_>, index: u64) -> bool {
         let is_new = !self.is_repeat(message);
-        self.received_origins.record(message.origin.filter(|_| is_new && !message.is_moved), index);
+        self.received_origins.record(
+            message.origin.filter(|_| is_new && !message.is_moved),
+            index,
+        );
         is_new
     }
 
@@ -412,14 +447,33 @@ impl Base {
         refused.retain(|range| range.first + u64::from(range.len) + REFUSED_WINDOW > seq);
     }
 
-    /// Answers a command of a session as a machine does that hands no message over. Returns false if a session must not
-    /// send it.
-    fn answer_without_messages(&self, slot: u32, seq: u64, command: &Command<'_>, out: &mut Vec<Effect>) -> bool {
+    /// Answers a command of a session as a machine does that hands no message over. Returns false
+    /// if a session must not send it.
+    fn answer_without_messages(
+        &self,
+        slot: u32,
+        seq: u64,
+        command: &Command<'_>,
+        out: &mut Vec<Effect>,
+    ) -> bool {
         match command {
             Command::Get(_) => self.reply(slot, seq, ReplyKind::GetEmpty(queue::GetEmpty {}), out),
-            Command::Purge => self.reply(slot, seq, ReplyKind::Purged(queue::Purged { count: 0 }), out),
-            Command::Room(_) => self.reply(slot, seq, ReplyKind::Room(queue::Room { is_full: false }), out),
-            Command::Settle { .. } | Command::Modify(_) | Command::EarlyReceipts(_) | Command::Fenced(_) => {}
+            Command::Purge => self.reply(
+                slot,
+                seq,
+                ReplyKind::Purged(queue::Purged { count: 0 }),
+                out,
+            ),
+            Command::Room(_) => self.reply(
+                slot,
+                seq,
+                ReplyKind::Room(queue::Room { is_full: false }),
+                out,
+            ),
+            Command::Settle { .. }
+            | Command::Modify(_)
+            | Command::EarlyReceipts(_)
+            | Command::Fenced(_) => {}
             _ => return false,
         }
         true

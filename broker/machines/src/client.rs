@@ -6,19 +6,20 @@
 //! leader --Events--> apply: confirms and replies;  accept: deliveries, each once and in order
 //! ```
 //!
-//! Commands are numbered from 1 without gaps. An encoded batch is kept until the queue has applied it and has replied
-//! to every request in it. So whatever is lost between the two nodes is sent again, and the queue ignores what it has
-//! applied already.
+//! Commands are numbered from 1 without gaps. An encoded batch is kept until the queue has applied
+//! it and has replied to every request in it. So whatever is lost between the two nodes is sent
+//! again, and the queue ignores what it has applied already.
 //!
 //! This file has the sending side; `client/events.rs` handles what the queue sends back.
 //!
-//! A leader sends some deliveries before they are committed. The session sends receipts for them: see `client/early_receipts.rs`.
+//! A leader sends some deliveries before they are committed. The session sends receipts for them:
+//! see `client/early_receipts.rs`.
 //!
-//! Consumers of a stream do not use the queue's log. `client/stream.rs` keeps their position and credit, and sends both
-//! to the leader beside the batches.
+//! Consumers of a stream do not use the queue's log. `client/stream.rs` keeps their position and
+//! credit, and sends both to the leader beside the batches.
 //!
-//! The client has no clock and no mailbox: the caller passes the time in and sends the batches. Channels are only known
-//! by their [`ChannelId`].
+//! The client has no clock and no mailbox: the caller passes the time in and sends the batches.
+//! Channels are only known by their [`ChannelId`].
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -26,41 +27,46 @@ use bytes::Bytes;
 use rustc_hash::FxHashMap;
 use warren_model::message::may_have_deduplication_key;
 use warren_proto::queue::{self, reply::Kind as Reply};
-use warren_proto::record::{BatchWriter, Command, Events, NumberRange, Outcome, Publish, SessionId, Speculation};
+use warren_proto::record::{
+    BatchWriter, Command, Events, NumberRange, Outcome, Publish, SessionId, Speculation,
+};
 
 use self::credit::Credit;
 pub use self::stream::Share;
 use self::stream::StreamReader;
 use crate::base::REFUSED_WINDOW;
 
-/// The maximum number of batches in flight: sent to the queue and not answered yet. They can all be in its mailbox.
+/// The maximum number of batches in flight: sent to the queue and not answered yet. They can all be
+/// in its mailbox.
 const SENT_BATCHES_MAX: usize = 128;
-/// Up to this many, each new delivery allows one more, because it shows that the leader takes them in. A worker with a
-/// prefetch limit of 1 sends a batch for each message, and goes on during the commit.
+/// Up to this many, each new delivery allows one more, because it shows that the leader takes them
+/// in. A worker with a prefetch limit of 1 sends a batch for each message, and goes on during the
+/// commit.
 pub const PACED_BATCHES_MAX: usize = 768;
-/// The maximum total size of the batches in flight, unless the queue gives less credit. A single larger batch is still
-/// sent.
+/// The maximum total size of the batches in flight, unless the queue gives less credit. A single
+/// larger batch is still sent.
 const SENT_BYTES_MAX: usize = 4 << 20;
-/// A batch is sealed at this size. Many batches fit in one log entry, and the queue can put other sessions' batches
-/// between them.
+/// A batch is sealed at this size. Many batches fit in one log entry, and the queue can put other
+/// sessions' batches between them.
 pub const BATCH_BYTES_MAX: usize = 64 << 10;
 /// The highest number of commands in a batch.
 const BATCH_COMMANDS_MAX: u32 = 256;
 /// If nothing arrives from the queue for this long, all unapplied batches are sent again.
 const SILENCE_MS: u64 = 1_000;
-/// That time doubles with each repeat that has had no effect, at most this often. A queue that is merely slow would
-/// otherwise get more work the slower it is.
+/// That time doubles with each repeat that has had no effect, at most this often. A queue that is
+/// merely slow would otherwise get more work the slower it is.
 const DOUBLINGS_MAX: u8 = 3;
-/// While deliveries keep arriving, the queue's confirms and replies may be delayed behind them. The session then waits
-/// up to this much longer before it asks for deliveries again.
+/// While deliveries keep arriving, the queue's confirms and replies may be delayed behind them. The
+/// session then waits up to this much longer before it asks for deliveries again.
 const ARRIVING_MS: u64 = 5_000;
-/// The minimum interval between two retransmissions of unapplied batches, and between two resync requests.
+/// The minimum interval between two retransmissions of unapplied batches, and between two resync
+/// requests.
 const REPEAT_MS: u64 = 250;
 /// A command without an effect.
 const NO_OP: Command<'static> = Command::RepliesReceived(queue::RepliesReceived { upto: 0 });
 
-/// Identifies a channel within its connection. `number` alone does not, because it is reused after a channel is closed;
-/// `number` and `opening` together are unique.
+/// Identifies a channel within its connection. `number` alone does not, because it is reused after
+/// a channel is closed; `number` and `opening` together are unique.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct ChannelId {
     /// The channel's number in the protocol.
@@ -95,8 +101,8 @@ pub enum RequestKind {
 pub enum NackCause {
     /// The queue with this group id has refused it, because of a length limit.
     Full(u64),
-    /// The queue with this group id has crashed, or has not answered in time. For the metadata's group: no route was
-    /// found, by bindings that may be outdated.
+    /// The queue with this group id has crashed, or has not answered in time. For the metadata's
+    /// group: no route was found, by bindings that may be outdated.
     Unavailable(u64),
     /// All its queues were deleted before they confirmed it.
     Deleted,
@@ -125,11 +131,13 @@ pub enum QueueNotice {
     Overdue(u32, Vec<u64>),
     /// This consumer has used up its allowance, and the queue has more messages ready for it.
     MoreWaits(u32),
-    /// The answer to this consumer's [grant](QueueClient::grant), with the number of ready messages.
+    /// The answer to this consumer's [grant](QueueClient::grant), with the number of ready
+    /// messages.
     Granted(u32, u64),
     /// Whether this consumer with link credit is the single active one.
     Active(u32, bool),
-    /// The queue has lost this session, because this node was wrongly counted as dead. The connection must be closed.
+    /// The queue has lost this session, because this node was wrongly counted as dead. The
+    /// connection must be closed.
     Forgotten,
     /// A protocol's machine tells the session something that it has not asked for.
     Told(Bytes),
@@ -140,9 +148,11 @@ pub enum QueueNotice {
 pub enum Accepted {
     /// Pass the delivery on to the consumer.
     Deliver,
-    /// Answer this channel's basic.get with the delivery. The number counts the remaining ready messages.
+    /// Answer this channel's basic.get with the delivery. The number counts the remaining ready
+    /// messages.
     Got(ChannelId, u64),
-    /// Ignore the delivery: it is a duplicate, or an earlier one is missing and was requested again.
+    /// Ignore the delivery: it is a duplicate, or an earlier one is missing and was requested
+    /// again.
     Drop,
     /// Requeue the message, because its consumer has ended.
     Return,
@@ -158,7 +168,8 @@ struct SealedBatch {
     bytes: Bytes,
 }
 
-/// Consecutive publishes of one channel: sequence numbers from `seq` on, with confirm numbers from `tag` on.
+/// Consecutive publishes of one channel: sequence numbers from `seq` on, with confirm numbers from
+/// `tag` on.
 #[derive(Debug)]
 struct Unconfirmed {
     seq: u64,
@@ -181,7 +192,8 @@ struct PendingRequest {
 #[derive(Debug)]
 struct Consumer {
     next: u64,
-    /// How many deliveries were lost with their messages. The queue has counted them, and the protocol has not.
+    /// How many deliveries were lost with their messages. The queue has counted them, and the
+    /// protocol has not.
     lost: u64,
     /// Set once the queue has confirmed the consumer's start.
     attached: Option<Attached>,
@@ -205,7 +217,8 @@ struct Attached {
     seq: u64,
 }
 
-/// The latest resync request or credit grant for stream consumers, while the leader has not answered it.
+/// The latest resync request or credit grant for stream consumers, while the leader has not
+/// answered it.
 #[derive(Clone, Copy, Debug)]
 struct PendingResync {
     /// The number of the request.
@@ -216,7 +229,8 @@ struct PendingResync {
     is_resync: bool,
 }
 
-/// The part of a session that talks to one queue: batches commands, resends them, and deduplicates deliveries.
+/// The part of a session that talks to one queue: batches commands, resends them, and deduplicates
+/// deliveries.
 #[derive(Debug, Default)]
 pub struct QueueClient {
     session: SessionId,
@@ -235,7 +249,8 @@ pub struct QueueClient {
     unconfirmed: VecDeque<Unconfirmed>,
     requests: VecDeque<PendingRequest>,
     reads: reads::Reads,
-    /// Whether a classic queue may deliver the messages of the next batches before they are committed.
+    /// Whether a classic queue may deliver the messages of the next batches before they are
+    /// committed.
     pub speculates: bool,
     /// The latest term in which the queue has sent events.
     term: u64,
@@ -247,12 +262,13 @@ pub struct QueueClient {
     unanswered_allowances: BTreeMap<u32, u64>,
     /// The consumers about whose credit the queue has sent something that is not reported yet.
     unreported: BTreeSet<u32>,
-    /// Whether the queue keeps a client's id or subscriptions for this session. Then even an idle session has to find
-    /// out whether the queue has ended it with its node, which a resync does.
+    /// Whether the queue keeps a client's id or subscriptions for this session. Then even an idle
+    /// session has to find out whether the queue has ended it with its node, which a resync does.
     is_registered: bool,
     /// Whether to send a resync request.
     needs_resync: bool,
-    /// Whether deliveries were skipped or left out of a resync, and the session has not requested them again yet.
+    /// Whether deliveries were skipped or left out of a resync, and the session has not requested
+    /// them again yet.
     is_behind: bool,
     /// The latest resync request or stream credit that was not answered.
     pending_resync: Option<PendingResync>,
@@ -278,7 +294,8 @@ pub struct QueueClient {
     has_new_delivery: bool,
     rewound_ms: u64,
     resynced_ms: u64,
-    /// How often batches or resync requests were repeated since the queue has last answered or got a new leader.
+    /// How often batches or resync requests were repeated since the queue has last answered or got
+    /// a new leader.
     repeats: u8,
     forgotten_since_ms: Option<u64>,
 }
@@ -286,7 +303,13 @@ pub struct QueueClient {
 impl QueueClient {
     /// Creates the client for a queue that the session has not used before.
     pub fn new(session: SessionId, group: u64) -> Self {
-        Self { session, group, next_seq: 1, credit_bytes: SENT_BYTES_MAX, ..Self::default() }
+        Self {
+            session,
+            group,
+            next_seq: 1,
+            credit_bytes: SENT_BYTES_MAX,
+            ..Self::default()
+        }
     }
 
     /// Frees the unused room of its lists.
@@ -332,11 +355,17 @@ impl QueueClient {
     }
 
     /// Adds a message. `confirm` is the channel and the confirm number to confirm it with.
-    pub fn publish(&mut self, message: &Publish<'_>, confirm: Option<(ChannelId, u64)>, now_ms: u64) {
+    pub fn publish(
+        &mut self,
+        message: &Publish<'_>,
+        confirm: Option<(ChannelId, u64)>,
+        now_ms: u64,
+    ) {
         self.publish_copy(message, None, confirm, now_ms);
     }
 
-    /// Like [`QueueClient::publish`], for a message that can be a [broadcast](BatchWriter::broadcast).
+    /// Like [`QueueClient::publish`], for a message that can be a
+    /// [broadcast](BatchWriter::broadcast).
     pub fn publish_copy(
         &mut self,
         message: &Publish<'_>,
@@ -344,8 +373,9 @@ impl QueueClient {
         confirm: Option<(ChannelId, u64)>,
         now_ms: u64,
     ) {
-        // A client may settle a message and then publish another one with the same deduplication key. The queue must
-        // apply the settlement first, or it would drop the new message as a duplicate.
+        // A client may settle a message and then publish another one with the same deduplication
+        // key. The queue must apply the settlement first, or it would drop the new message as a
+        // duplicate.
         if self.settlements.is_some() && may_have_deduplication_key(message.properties) {
             self.write_settlements(now_ms);
         }
@@ -357,14 +387,22 @@ impl QueueClient {
     }
 
     /// Adds a command that the queue confirms or refuses, as it does a publish.
-    pub fn tell(&mut self, command: &Command<'_>, size_hint: usize, confirm: Option<(ChannelId, u64)>, now_ms: u64) {
+    pub fn tell(
+        &mut self,
+        command: &Command<'_>,
+        size_hint: usize,
+        confirm: Option<(ChannelId, u64)>,
+        now_ms: u64,
+    ) {
         let seq = self.push_command(now_ms, size_hint, |batch| batch.push(command));
         self.await_confirm(seq, confirm, now_ms);
     }
 
     #[inline]
     fn await_confirm(&mut self, seq: u64, confirm: Option<(ChannelId, u64)>, now_ms: u64) {
-        let Some((channel, tag)) = confirm else { return };
+        let Some((channel, tag)) = confirm else {
+            return;
+        };
         if let Some(range) = self.unconfirmed.back_mut()
             && range.channel == channel
             && range.seq + u64::from(range.len) == seq
@@ -375,12 +413,18 @@ impl QueueClient {
             range.len += 1;
             return;
         }
-        self.unconfirmed.push_back(Unconfirmed { seq, tag, len: 1, channel, since_ms: now_ms });
+        self.unconfirmed.push_back(Unconfirmed {
+            seq,
+            tag,
+            len: 1,
+            channel,
+            since_ms: now_ms,
+        });
     }
 
-    /// Settles a message that was delivered to `consumer`, or to a basic.get if that is 0. Settlements with the same
-    /// outcome are combined into one command. Returns false for a stream: the queue is not told, and the settlement
-    /// only gives the consumer credit.
+    /// Settles a message that was delivered to `consumer`, or to a basic.get if that is 0.
+    /// Settlements with the same outcome are combined into one command. Returns false for a stream:
+    /// the queue is not told, and the settlement only gives the consumer credit.
     pub fn settle(&mut self, outcome: Outcome, message: u64, consumer: u32, now_ms: u64) -> bool {
         if self.is_stream {
             self.settled(consumer);
@@ -400,17 +444,26 @@ impl QueueClient {
     pub fn modify(&mut self, modify: queue::Modify, now_ms: u64) {
         self.write_settlements(now_ms);
         let size = prost::Message::encoded_len(&modify);
-        self.reads.settled_seq = self.push_command(now_ms, size, |batch| batch.push(&Command::Modify(modify)));
+        self.reads.settled_seq =
+            self.push_command(now_ms, size, |batch| batch.push(&Command::Modify(modify)));
     }
 
-    /// Requests a confirm with this confirm number once the queue has applied all settlements so far, as for a publish.
+    /// Requests a confirm with this confirm number once the queue has applied all settlements so
+    /// far, as for a publish.
     pub fn confirm_settled(&mut self, confirm: (ChannelId, u64), now_ms: u64) {
         self.write_settlements(now_ms);
         let (channel, tag) = confirm;
-        self.unconfirmed.push_back(Unconfirmed { seq: self.next_seq - 1, tag, len: 1, channel, since_ms: now_ms });
+        self.unconfirmed.push_back(Unconfirmed {
+            seq: self.next_seq - 1,
+            tag,
+            len: 1,
+            channel,
+            since_ms: now_ms,
+        });
     }
 
-    /// Has the leader commit the settlements so far at once. It defers acknowledgements that nothing follows.
+    /// Has the leader commit the settlements so far at once. It defers acknowledgements that
+    /// nothing follows.
     pub fn await_settlements(&mut self, now_ms: u64) {
         self.write_settlements(now_ms);
         if self.reads.settled_seq + 1 == self.next_seq && self.reads.settled_seq > self.applied {
@@ -419,7 +472,13 @@ impl QueueClient {
     }
 
     /// Adds a request. The queue applies earlier settlements before it.
-    pub fn ask(&mut self, channel: ChannelId, asked: RequestKind, command: &Command<'_>, now_ms: u64) {
+    pub fn ask(
+        &mut self,
+        channel: ChannelId,
+        asked: RequestKind,
+        command: &Command<'_>,
+        now_ms: u64,
+    ) {
         self.write_settlements(now_ms);
         if let Command::Attach(attach) = command {
             let consumer_state = Consumer {
@@ -440,16 +499,29 @@ impl QueueClient {
             consumer_state.is_requeuing |= cancel.requeue;
         }
         self.is_registered |= matches!(asked, RequestKind::Call(_));
-        let get = if let Command::Get(get) = command { Some(*get) } else { None };
+        let get = if let Command::Get(get) = command {
+            Some(*get)
+        } else {
+            None
+        };
         let seq = self.push_command(now_ms, 0, |batch| batch.push(command));
-        self.requests.push_back(PendingRequest { seq, asked, channel, since_ms: now_ms, get });
+        self.requests.push_back(PendingRequest {
+            seq,
+            asked,
+            channel,
+            since_ms: now_ms,
+            get,
+        });
     }
 
     /// Tells the queue how many deliveries to a consumer were written to the client's socket.
     #[inline]
     pub fn report_written(&mut self, consumer: u32, written: u64, now_ms: u64) {
         if let Some(state) = self.consumers.get(&consumer) {
-            let written = queue::Written { consumer, written: written + state.lost };
+            let written = queue::Written {
+                consumer,
+                written: written + state.lost,
+            };
             self.push_command(now_ms, 0, |batch| batch.push(&Command::Written(written)));
         }
     }
@@ -469,7 +541,9 @@ impl QueueClient {
                 batch.push(&Command::RepliesReceived(queue::RepliesReceived { upto }))
             });
         }
-        let Some(mut batch) = self.current_batch.take() else { return };
+        let Some(mut batch) = self.current_batch.take() else {
+            return;
+        };
         if self.speculates {
             batch.allow_speculation(self.term);
         }
@@ -478,10 +552,21 @@ impl QueueClient {
         }
         let last = batch.next_seq() - 1;
         let first = last + 1 - u64::from(batch.count());
-        assert!(self.unapplied.back().is_none_or(|before| before.last + 1 == first), "batches have no gaps");
+        assert!(
+            self.unapplied
+                .back()
+                .is_none_or(|before| before.last + 1 == first),
+            "batches have no gaps"
+        );
         let bytes = batch.finish();
         self.unapplied_bytes += bytes.len();
-        self.unapplied.push_back(SealedBatch { first, last, sealed_ms: now_ms, sends: 0, bytes });
+        self.unapplied.push_back(SealedBatch {
+            first,
+            last,
+            sealed_ms: now_ms,
+            sends: 0,
+            bytes,
+        });
     }
 
     /// Whether a sealed batch waits to be sent.
@@ -490,9 +575,9 @@ impl QueueClient {
         self.sent < self.unapplied.len()
     }
 
-    /// Returns the next batch to send to the leader, if the limits for unanswered batches allow it. The batch then
-    /// counts as sent. Small batches that are sent again are concatenated: one by one, they could overflow the same
-    /// mailbox each time.
+    /// Returns the next batch to send to the leader, if the limits for unanswered batches allow it.
+    /// The batch then counts as sent. Small batches that are sent again are concatenated: one by
+    /// one, they could overflow the same mailbox each time.
     #[inline]
     pub fn next_send(&mut self) -> Option<Bytes> {
         let (first, mut joined) = (self.next_batch()?, Vec::new());
@@ -506,7 +591,11 @@ impl QueueClient {
             len += next.len();
             joined.extend_from_slice(&next);
         }
-        Some(if joined.is_empty() { first } else { [&first[..], &joined].concat().into() })
+        Some(if joined.is_empty() {
+            first
+        } else {
+            [&first[..], &joined].concat().into()
+        })
     }
 
     #[inline]
@@ -530,7 +619,8 @@ impl QueueClient {
         Some(batch.bytes.clone())
     }
 
-    /// Must be called if the `len` bytes that [`QueueClient::next_send`] returned last could not be sent.
+    /// Must be called if the `len` bytes that [`QueueClient::next_send`] returned last could not be
+    /// sent.
     pub fn not_sent(&mut self, mut len: usize) {
         self.sent_bytes -= len;
         while len > 0 {
@@ -540,8 +630,8 @@ impl QueueClient {
         }
     }
 
-    /// Must be called when the queue has a new leader, or messages between the two nodes may have been lost. Sends
-    /// everything unapplied again, and requests missed deliveries.
+    /// Must be called when the queue has a new leader, or messages between the two nodes may have
+    /// been lost. Sends everything unapplied again, and requests missed deliveries.
     pub fn rewind(&mut self, now_ms: u64) {
         self.repeats = 0;
         self.give_up_reads(true, now_ms);
@@ -563,22 +653,31 @@ impl QueueClient {
             || self.awaits_local_replica()
     }
 
-    /// Reports publishes and requests that were not answered within `timeout_ms`. If the queue has made no progress
-    /// on the unapplied batches for too long, they are sent again.
+    /// Reports publishes and requests that were not answered within `timeout_ms`. If the queue has
+    /// made no progress on the unapplied batches for too long, they are sent again.
     ///
-    /// The queue can still apply a publish that was reported as refused here. Its confirm number is not reported again.
+    /// The queue can still apply a publish that was reported as refused here. Its confirm number is
+    /// not reported again.
     pub fn tick(&mut self, now_ms: u64, timeout_ms: u64, out: &mut Vec<QueueNotice>) {
         while let Some(range) = self.unconfirmed.front()
             && now_ms.saturating_sub(range.since_ms) >= timeout_ms
         {
             out.push(QueueNotice::Refused(
                 range.channel,
-                NumberRange { first: range.tag, len: range.len },
+                NumberRange {
+                    first: range.tag,
+                    len: range.len,
+                },
                 NackCause::Unavailable(self.group),
             ));
             self.unconfirmed.pop_front();
         }
-        if self.reads.pending.first().is_some_and(|read| now_ms >= read.since_ms + SILENCE_MS) {
+        if self
+            .reads
+            .pending
+            .first()
+            .is_some_and(|read| now_ms >= read.since_ms + SILENCE_MS)
+        {
             self.give_up_reads(false, now_ms);
         }
         self.requests.retain(|request| {
@@ -592,9 +691,14 @@ impl QueueClient {
         self.time_out_local_reads(now_ms);
         self.drop_applied();
         let since_ms = self.progress_ms.max(self.rewound_ms);
-        if self.unapplied.front().is_some_and(|batch| now_ms >= since_ms.max(batch.sealed_ms) + self.silence_ms()) {
+        if self
+            .unapplied
+            .front()
+            .is_some_and(|batch| now_ms >= since_ms.max(batch.sealed_ms) + self.silence_ms())
+        {
             let repeats = self.repeats.saturating_add(u8::from(self.sent > 0));
-            // While deliveries arrive, the missed ones need not be requested. But a batch may be lost all the same.
+            // While deliveries arrive, the missed ones need not be requested. But a batch may be
+            // lost all the same.
             match self.is_silent(since_ms, now_ms) {
                 true => self.rewind(now_ms),
                 false => self.send_again(now_ms),
@@ -607,13 +711,21 @@ impl QueueClient {
         SILENCE_MS << self.repeats.min(DOUBLINGS_MAX)
     }
 
-    /// Frees the memory of all unapplied publishes, and reports the unconfirmed ones as refused. The queue can still
-    /// apply those that it has received. Only for a client that sends nothing but publishes.
+    /// Frees the memory of all unapplied publishes, and reports the unconfirmed ones as refused.
+    /// The queue can still apply those that it has received. Only for a client that sends nothing
+    /// but publishes.
     pub fn discard_publishes(&mut self, now_ms: u64, out: &mut Vec<QueueNotice>) {
         self.seal(now_ms);
         for range in self.unconfirmed.drain(..) {
-            let numbers = NumberRange { first: range.tag, len: range.len };
-            out.push(QueueNotice::Refused(range.channel, numbers, NackCause::Unavailable(self.group)));
+            let numbers = NumberRange {
+                first: range.tag,
+                len: range.len,
+            };
+            out.push(QueueNotice::Refused(
+                range.channel,
+                numbers,
+                NackCause::Unavailable(self.group),
+            ));
         }
         // Sequence numbers allow no gaps, so each command is replaced by one that has no effect.
         for batch in &mut self.unapplied {
@@ -627,19 +739,24 @@ impl QueueClient {
         self.rewind(now_ms);
     }
 
-    /// Whether the queue should have answered by now. New deliveries extend the time, because an answer can be queued
-    /// behind them.
+    /// Whether the queue should have answered by now. New deliveries extend the time, because an
+    /// answer can be queued behind them.
     fn is_silent(&self, since_ms: u64, now_ms: u64) -> bool {
         now_ms >= since_ms.max(self.delivered_ms.min(since_ms + ARRIVING_MS)) + self.silence_ms()
     }
 
-    /// Ends all pending publishes and requests. Must be called when the queue was deleted, or has crashed before the
-    /// session sent anything to it.
+    /// Ends all pending publishes and requests. Must be called when the queue was deleted, or has
+    /// crashed before the session sent anything to it.
     pub fn end(self, has_crashed: bool, out: &mut Vec<QueueNotice>) {
         for range in self.unconfirmed {
-            let numbers = NumberRange { first: range.tag, len: range.len };
+            let numbers = NumberRange {
+                first: range.tag,
+                len: range.len,
+            };
             out.push(match has_crashed {
-                true => QueueNotice::Refused(range.channel, numbers, NackCause::Unavailable(self.group)),
+                true => {
+                    QueueNotice::Refused(range.channel, numbers, NackCause::Unavailable(self.group))
+                }
                 false => QueueNotice::Lost(range.channel, numbers),
             });
         }
@@ -653,7 +770,9 @@ impl QueueClient {
 
     /// Whether a request waits for its reply.
     pub fn has_requests(&self) -> bool {
-        !self.requests.is_empty() || !self.reads.pending.is_empty() || !self.unanswered_allowances.is_empty()
+        !self.requests.is_empty()
+            || !self.reads.pending.is_empty()
+            || !self.unanswered_allowances.is_empty()
     }
 
     /// Whether the session waits for the queue, or has consumers there.
@@ -663,7 +782,12 @@ impl QueueClient {
     }
 
     /// Adds a command to the current batch and returns its sequence number.
-    fn push_command(&mut self, now_ms: u64, size_hint: usize, push: impl FnOnce(&mut BatchWriter)) -> u64 {
+    fn push_command(
+        &mut self,
+        now_ms: u64,
+        size_hint: usize,
+        push: impl FnOnce(&mut BatchWriter),
+    ) -> u64 {
         self.write_receipts(now_ms);
         if let Some(batch) = &self.current_batch
             && (batch.len() + size_hint > BATCH_BYTES_MAX || batch.count() >= BATCH_COMMANDS_MAX)
@@ -672,9 +796,17 @@ impl QueueClient {
             self.seal_batch(now_ms);
         }
         let batch = self.current_batch.get_or_insert_with(|| {
-            // Under load, a batch is about as long as the one before it, and growing it would copy it several times.
-            let expected_len = self.unapplied.back().map_or(0, |before| before.bytes.len() * 3 / 2);
-            BatchWriter::with_capacity(self.session, self.next_seq, expected_len.min(BATCH_BYTES_MAX))
+            // Under load, a batch is about as long as the one before it, and growing it would copy
+            // it several times.
+            let expected_len = self
+                .unapplied
+                .back()
+                .map_or(0, |before| before.bytes.len() * 3 / 2);
+            BatchWriter::with_capacity(
+                self.session,
+                self.next_seq,
+                expected_len.min(BATCH_BYTES_MAX),
+            )
         });
         push(batch);
         let seq = self.next_seq;
@@ -693,14 +825,19 @@ impl QueueClient {
         for message in messages {
             NumberRange::push(&mut ranges, message);
         }
-        self.reads.settled_seq = self.push_command(now_ms, ranges.len() * 12, |batch| batch.settle(outcome, &ranges));
+        self.reads.settled_seq = self.push_command(now_ms, ranges.len() * 12, |batch| {
+            batch.settle(outcome, &ranges)
+        });
     }
 
     /// Removes batches that are applied and contain no unanswered request.
     fn drop_applied(&mut self) {
         while let Some(batch) = self.unapplied.front()
             && batch.last <= self.applied
-            && self.requests.front().is_none_or(|request| request.seq > batch.last)
+            && self
+                .requests
+                .front()
+                .is_none_or(|request| request.seq > batch.last)
         {
             self.unapplied_bytes -= batch.bytes.len();
             if self.sent > 0 {
@@ -709,8 +846,14 @@ impl QueueClient {
             }
             self.unapplied.pop_front();
         }
-        assert!(self.applied < self.next_seq, "a queue applies only what the session has sent");
-        assert!(self.sent <= self.unapplied.len() && self.sent_bytes <= self.unapplied_bytes, "sent batches are kept");
+        assert!(
+            self.applied < self.next_seq,
+            "a queue applies only what the session has sent"
+        );
+        assert!(
+            self.sent <= self.unapplied.len() && self.sent_bytes <= self.unapplied_bytes,
+            "sent batches are kept"
+        );
     }
 }
 

@@ -1,8 +1,9 @@
-//! The metadata machine: vhosts, users, permissions, policies, limits, exchanges, bindings, queues and where they live,
-//! nodes.
+//! The metadata machine: vhosts, users, permissions, policies, limits, exchanges, bindings, queues
+//! and where they live, nodes.
 //!
-//! It is the state machine of a Raft group that has a replica on every node, so routing is always a local read. It is
-//! pure: no clock, no randomness, no IO. It knows nothing of Raft, connections or messages.
+//! It is the state machine of a Raft group that has a replica on every node, so routing is always a
+//! local read. It is pure: no clock, no randomness, no IO. It knows nothing of Raft, connections or
+//! messages.
 //!
 //! ```text
 //! connection -> Change -> log -> MetadataMachine::apply -> Effect ... on every node
@@ -12,11 +13,13 @@
 //!
 //! Invariants:
 //! - A binding's source and destination both exist. Deleting either deletes the binding.
-//! - A group id or exchange id is never reused, so nothing can mistake a redeclared queue for the old one.
+//! - A group id or exchange id is never reused, so nothing can mistake a redeclared queue for the
+//!   old one.
 //! - A refused change leaves the state untouched.
-//! - Every node handles every effect. Only [`Effect::Answer`] and [`Effect::OutcomeUnknown`] are addressed to a single
-//!   incarnation of a node.
-//! - A retried request is not performed again, and is answered with success only if it was performed.
+//! - Every node handles every effect. Only [`Effect::Answer`] and [`Effect::OutcomeUnknown`] are
+//!   addressed to a single incarnation of a node.
+//! - A retried request is not performed again, and is answered with success only if it was
+//!   performed.
 
 use std::sync::Arc;
 
@@ -27,13 +30,16 @@ use warren_proto::{GroupId, NodeId};
 
 pub use self::apply::IDS_MAX;
 pub use self::arguments::{Arguments, Kind, validate, validate_exchange};
-pub use self::bridge_leases::{BridgeLease, Checkpoint, Landmark, Landmarks, LeaseStep, StreamStart};
+pub use self::bridge_leases::{
+    BridgeLease, Checkpoint, Landmark, Landmarks, LeaseStep, StreamStart,
+};
 pub use self::change::{
-    AddUser, Bind, Bootstrap, Change, DeclareExchange, DeclareQueue, DeleteExchange, DescribeVhost, Parameter, Request,
-    SetPermissions, SetTopicPermission, VhostDefaults,
+    AddUser, Bind, Bootstrap, Change, DeclareExchange, DeclareQueue, DeleteExchange, DescribeVhost,
+    Parameter, Request, SetPermissions, SetTopicPermission, VhostDefaults,
 };
 pub use self::checks::{
-    check_exchange_declare, check_exchange_name, check_new_queue, check_queue_name, check_server_named, fill_in_type,
+    check_exchange_declare, check_exchange_name, check_new_queue, check_queue_name,
+    check_server_named, fill_in_type,
 };
 pub use self::codec::table as serde_table;
 pub use self::connections::{EVENT_EXCHANGE, TrackedConnection};
@@ -44,8 +50,8 @@ pub use self::lease::Lease;
 pub use self::limits::{Limits, USER_LIMITS, VHOST_LIMITS};
 pub use self::nodes::{SURVIVORS_MAX, nth_recovery_epoch, recovered_cluster_id, recovery_epoch_of};
 pub use self::objects::{
-    Binding, Destination, Exchange, Forgotten, Node, NodeIncarnation, Placement, Purpose, Queue, Resource,
-    RevokedTokens, User, Vhost, Wish,
+    Binding, Destination, Exchange, Forgotten, Node, NodeIncarnation, Placement, Purpose, Queue,
+    Resource, RevokedTokens, User, Vhost, Wish,
 };
 pub use self::permission::{Access, Permission, TopicPermission, TopicPermissions};
 pub use self::placement::{BulkPlacer, place, place_hidden_queue, place_replicas};
@@ -105,9 +111,11 @@ pub enum Effect {
         request: Request,
         outcome: Outcome,
     },
-    /// The request is a duplicate whose outcome is no longer known. The requester must stop retrying it.
+    /// The request is a duplicate whose outcome is no longer known. The requester must stop
+    /// retrying it.
     OutcomeUnknown(Request),
-    /// A change of [settings](Change::is_setting) was made, by its own request or as a part of another change.
+    /// A change of [settings](Change::is_setting) was made, by its own request or as a part of
+    /// another change.
     SettingChanged(Box<Change>),
     VhostDeleted(VhostName),
     UserDeleted(UserName),

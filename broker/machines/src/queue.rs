@@ -8,17 +8,19 @@
 //!                 dead letter: expired, over a limit, refused by consumers -> sent to its targets: removed
 //! ```
 //!
-//! The leader of a durable queue delivers some messages before the deliveries are committed: see `queue/preview.rs`.
-//! The next leader finds out who holds them: see `queue/handover.rs`.
+//! The leader of a durable queue delivers some messages before the deliveries are committed: see
+//! `queue/preview.rs`. The next leader finds out who holds them: see `queue/handover.rs`.
 //!
 //! Invariants, after every command:
-//! - A message is in exactly one state: ready, delayed (a retry that waits), unacked, dead letter, or removed.
-//! - While a consumer has credit, no message is ready, other than those that their message groups hold up. No ready
-//!   message has expired, and the ready messages do not exceed the queue's limits. There are two exceptions, during
-//!   which no message is delivered: a handover, and very many messages that have expired at once, which are removed
-//!   in steps.
-//! - Within a priority, messages that were never delivered have higher numbers than those that were, unless the
-//!   latter come from a backup, or their publishes were lost with a leader. With message groups, that holds within each.
+//! - A message is in exactly one state: ready, delayed (a retry that waits), unacked, dead letter,
+//!   or removed.
+//! - While a consumer has credit, no message is ready, other than those that their message groups
+//!   hold up. No ready message has expired, and the ready messages do not exceed the queue's
+//!   limits. There are two exceptions, during which no message is delivered: a handover, and very
+//!   many messages that have expired at once, which are removed in steps.
+//! - Within a priority, messages that were never delivered have higher numbers than those that
+//!   were, unless the latter come from a backup, or their publishes were lost with a leader. With
+//!   message groups, that holds within each.
 
 mod attribute_index;
 mod backup;
@@ -52,21 +54,23 @@ use crate::base::backup::BackupReader;
 use crate::base::block_map::BlockMap;
 use crate::base::snapshot::{Error, Positions, Reader, Writer, ensure};
 use crate::base::{
-    AnyMachine, Arguments, Arrival, Base, Cached, Config, Details, Effect, Holder, Listed, LogRef, MessageState, Rules,
-    Stats, TREE_ENTRY,
+    AnyMachine, Arguments, Arrival, Base, Cached, Config, Details, Effect, Holder, Listed, LogRef,
+    MessageState, Rules, Stats, TREE_ENTRY,
 };
 
-/// While an unused queue waits for its `x-expires`, its leader writes an entry in each quarter of that time, but not
-/// more often than this. The entries show that the queue could have been used.
+/// While an unused queue waits for its `x-expires`, its leader writes an entry in each quarter of
+/// that time, but not more often than this. The entries show that the queue could have been used.
 const IDLE_CHECK_MIN_MS: u64 = 5_000;
-/// If such an entry is more than this many milliseconds late, the leader's process was frozen or its machine suspended.
+/// If such an entry is more than this many milliseconds late, the leader's process was frozen or
+/// its machine suspended.
 const IDLE_CHECK_LATE_MS: u64 = 2_000;
 
 /// A message that was delivered and is not settled.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 struct Unacked {
     log_ref: LogRef,
-    /// The number of the delivery to the consumer; for [`Unacked::GET`] the sequence number of the basic.get.
+    /// The number of the delivery to the consumer; for [`Unacked::GET`] the sequence number of the
+    /// basic.get.
     delivery: u64,
     /// The session's slot in [`Base::sessions`].
     session: u32,
@@ -76,7 +80,8 @@ struct Unacked {
     acquired: u32,
     /// How many earlier deliveries of the message failed.
     failed: u32,
-    /// When it was delivered, in milliseconds since 1970; 0 if the consumer has no acknowledgement timeout.
+    /// When it was delivered, in milliseconds since 1970; 0 if the consumer has no acknowledgement
+    /// timeout.
     delivered_ms: u64,
 }
 
@@ -84,7 +89,8 @@ impl Unacked {
     /// Marks a message that was delivered by a basic.get and not to a consumer.
     const GET: u32 = u32::MAX;
 
-    /// Whether it is an orphan: its publish was lost, so it has no place in the log. See `queue/handover.rs`.
+    /// Whether it is an orphan: its publish was lost, so it has no place in the log. See
+    /// `queue/handover.rs`.
     #[inline]
     const fn is_orphan(&self) -> bool {
         self.log_ref.index == 0
@@ -110,7 +116,8 @@ struct Receiver {
     /// The number of messages that were delivered to the session and are not settled.
     #[serde(skip)]
     unacked: u64,
-    /// Whether the session has started a consumer or sent a basic.get, so that it may be sent early deliveries.
+    /// Whether the session has started a consumer or sent a basic.get, so that it may be sent early
+    /// deliveries.
     is_receiver: bool,
     /// The term of the handover that the session has not answered; 0 if there is none.
     unfenced_term: u64,
@@ -125,7 +132,11 @@ impl Index<u32> for Receivers {
 
     #[inline]
     fn index(&self, slot: u32) -> &Receiver {
-        self.0.get(slot as usize).unwrap_or(&Receiver { unacked: 0, is_receiver: false, unfenced_term: 0 })
+        self.0.get(slot as usize).unwrap_or(&Receiver {
+            unacked: 0,
+            is_receiver: false,
+            unfenced_term: 0,
+        })
     }
 }
 
@@ -149,20 +160,21 @@ pub struct QueueMachine {
     delayed: DelayedMessages,
     receivers: Receivers,
     attribute_index: AttributeIndex,
-    /// When the queue was last used, in milliseconds since 1970. 0 before the first entry, and if the queue does not
-    /// expire.
+    /// When the queue was last used, in milliseconds since 1970. 0 before the first entry, and if
+    /// the queue does not expire.
     last_used_ms: u64,
     /// What the leader of the last entry's term may have delivered early.
     lease: queue::Lease,
     /// Leaders before this term may have delivered messages whose publishes were lost.
     doubted_term: u64,
     handover: Option<Box<Handover>>,
-    /// No acknowledgement timeout can pass before this time, in milliseconds since 1970; 0 if no delivery has a
-    /// timeout.
+    /// No acknowledgement timeout can pass before this time, in milliseconds since 1970; 0 if no
+    /// delivery has a timeout.
     next_timeout_ms: u64,
     /// How many more expired messages this entry can remove.
     expired_left: usize,
-    /// For `local_totals`: the unacked messages that their sessions acknowledge in place of the clients.
+    /// For `local_totals`: the unacked messages that their sessions acknowledge in place of the
+    /// clients.
     acked_by_sessions: BTreeSet<u64>,
 }
 
@@ -199,40 +211,72 @@ impl Rules for QueueMachine {
     }
 
     fn open_entry(&mut self, meta: &Meta, payload: &[u8], out: &mut Vec<Effect>) {
-        // Whether the previous entry left expired messages in the queue. Consumers get nothing until all of them are
-        // removed.
+        // Whether the previous entry left expired messages in the queue. Consumers get nothing
+        // until all of them are removed.
         let had_expired_left = self.attribute_index.has_due(self.base.now_ms);
-        let was_frozen =
-            self.next_idle_check().is_some_and(|due_ms| meta.time_ms > due_ms.saturating_add(IDLE_CHECK_LATE_MS));
+        let was_frozen = self
+            .next_idle_check()
+            .is_some_and(|due_ms| meta.time_ms > due_ms.saturating_add(IDLE_CHECK_LATE_MS));
         let has_new_leader = self.base.open_entry(meta);
         if was_frozen || has_new_leader || self.base.salvage_since.is_some() {
-            // Restart the `x-expires` idle time, because nobody could use the queue while it had no working leader.
+            // Restart the `x-expires` idle time, because nobody could use the queue while it had no
+            // working leader.
             self.record_use();
         }
         if has_new_leader {
             self.begin_handover(out);
         }
-        self.expired_left =
-            if self.may_expire_in_steps(payload) { self.base.config.bounds.expired_max } else { usize::MAX };
+        self.expired_left = if self.may_expire_in_steps(payload) {
+            self.base.config.bounds.expired_max
+        } else {
+            usize::MAX
+        };
         self.advance_time(had_expired_left, out);
         if had_expired_left {
             self.after_command(out);
         }
     }
 
-    /// Checks what must hold after every entry, as far as that takes constant time. The tests recount everything.
+    /// Checks what must hold after every entry, as far as that takes constant time. The tests
+    /// recount everything.
     fn close_entry(&mut self, _: u64, _: &[u8]) {
         // Unacked messages may be orphans, which are in no entry.
         let stored = self.ready.len() + self.delayed.len() + self.base.dead_letters.len();
-        assert!(stored == 0 || self.base.live_entries.len() > 0, "a message keeps its entry in the log");
-        assert!(self.base.live_entries.len() <= stored + self.unacked.len(), "each live entry holds a message");
-        assert!(!self.unacked.is_empty() || self.unacked_bytes == 0, "only unacked messages count as unacked bytes");
-        let members = self.message_groups().map_or(0, |groups| groups.members_len());
-        assert!(members <= stored + self.unacked.len(), "only messages of the queue are in message groups");
+        assert!(
+            stored == 0 || self.base.live_entries.len() > 0,
+            "a message keeps its entry in the log"
+        );
+        assert!(
+            self.base.live_entries.len() <= stored + self.unacked.len(),
+            "each live entry holds a message"
+        );
+        assert!(
+            !self.unacked.is_empty() || self.unacked_bytes == 0,
+            "only unacked messages count as unacked bytes"
+        );
+        let members = self
+            .message_groups()
+            .map_or(0, |groups| groups.members_len());
+        assert!(
+            members <= stored + self.unacked.len(),
+            "only messages of the queue are in message groups"
+        );
         if self.ready.is_empty() {
-            assert_eq!(self.ready.bytes(), 0, "only ready messages count as ready bytes");
-            assert_eq!(self.attribute_index.ready_size(), 0, "only ready messages count towards a length limit");
-            assert_eq!(self.attribute_index.next_expiry(), None, "only ready messages expire");
+            assert_eq!(
+                self.ready.bytes(),
+                0,
+                "only ready messages count as ready bytes"
+            );
+            assert_eq!(
+                self.attribute_index.ready_size(),
+                0,
+                "only ready messages count towards a length limit"
+            );
+            assert_eq!(
+                self.attribute_index.next_expiry(),
+                None,
+                "only ready messages expire"
+            );
         }
     }
 
@@ -240,16 +284,24 @@ impl Rules for QueueMachine {
         if self.base.ended || self.handover.is_some() {
             return None;
         }
-        // The timer requests only one entry per second for the same deadline. So if expired messages are left, move the
-        // deadline forward after each entry, to get the next entry at once.
+        // The timer requests only one entry per second for the same deadline. So if expired
+        // messages are left, move the deadline forward after each entry, to get the next entry at
+        // once.
         let message = self.attribute_index.next_expiry();
         let message = message.map(|(due_ms, _)| due_ms.max(self.base.now_ms + 1));
-        let timed_out = (self.next_timeout_ms > 0).then_some(self.next_timeout_ms.max(self.base.now_ms + 1));
+        let timed_out =
+            (self.next_timeout_ms > 0).then_some(self.next_timeout_ms.max(self.base.now_ms + 1));
         let delay_ends = self.delayed.first_due();
-        [message, timed_out, self.next_idle_check(), delay_ends, self.base.recent_keys.next_end_ms()]
-            .into_iter()
-            .flatten()
-            .min()
+        [
+            message,
+            timed_out,
+            self.next_idle_check(),
+            delay_ends,
+            self.base.recent_keys.next_end_ms(),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     /// A handover hides the deadlines.
@@ -263,15 +315,26 @@ impl Rules for QueueMachine {
 
     /// So many messages have expired that a single entry should not remove them all.
     fn needs_ticks_first(&self, now_ms: u64, reads_messages: &dyn Fn() -> bool) -> bool {
-        let Base { config, now_ms: group_ms, .. } = &self.base;
+        let Base {
+            config,
+            now_ms: group_ms,
+            ..
+        } = &self.base;
         self.handover.is_none()
-            && self.attribute_index.has_more_due(3 * config.bounds.expired_max, now_ms.max(*group_ms))
+            && self
+                .attribute_index
+                .has_more_due(3 * config.bounds.expired_max, now_ms.max(*group_ms))
             && (config.depends_on_ready() || reads_messages())
     }
 
-    /// Message groups take a backlog's messages from many entries in turn, and each is read from the disk as a whole.
+    /// Message groups take a backlog's messages from many entries in turn, and each is read from
+    /// the disk as a whole.
     fn entry_bytes_max(&self) -> usize {
-        if self.message_groups().is_some() { 128 << 10 } else { 1 << 20 }
+        if self.message_groups().is_some() {
+            128 << 10
+        } else {
+            1 << 20
+        }
     }
 
     #[inline]
@@ -286,7 +349,8 @@ impl Rules for QueueMachine {
         true
     }
 
-    /// The request is the key of a message group to purge. The answer has one byte: whether the call must be repeated.
+    /// The request is the key of a message group to purge. The answer has one byte: whether the
+    /// call must be repeated.
     fn call(
         &mut self,
         (slot, seq): (Option<u32>, u64),
@@ -302,13 +366,26 @@ impl Rules for QueueMachine {
     }
 
     fn answer_call(&self, slot: u32, seq: u64, request: &[u8], out: &mut Vec<Effect>) -> bool {
-        let Ok(key) = str::from_utf8(request) else { return false };
+        let Ok(key) = str::from_utf8(request) else {
+            return false;
+        };
         let has_more = self.waiting_with(key).next().is_some();
-        self.base.reply(slot, seq, ReplyKind::Answer(vec![u8::from(has_more)].into()), out);
+        self.base.reply(
+            slot,
+            seq,
+            ReplyKind::Answer(vec![u8::from(has_more)].into()),
+            out,
+        );
         true
     }
 
-    fn apply_command(&mut self, slot: u32, seq: u64, command: Command<'_>, out: &mut Vec<Effect>) -> bool {
+    fn apply_command(
+        &mut self,
+        slot: u32,
+        seq: u64,
+        command: Command<'_>,
+        out: &mut Vec<Effect>,
+    ) -> bool {
         match command {
             Command::Settle { outcome, ranges } => self.settle(slot, outcome, &ranges),
             Command::Modify(modify) => self.modify(slot, &modify),
@@ -321,36 +398,60 @@ impl Rules for QueueMachine {
             Command::Get(get) => self.get(slot, seq, get, out),
             Command::Purge => {
                 let count = self.purge();
-                self.base.reply(slot, seq, ReplyKind::Purged(queue::Purged { count }), out);
+                self.base
+                    .reply(slot, seq, ReplyKind::Purged(queue::Purged { count }), out);
             }
             _ => return self.repeat_reply(slot, seq, &command, out),
         }
         true
     }
 
-    fn repeat_reply(&self, slot: u32, seq: u64, command: &Command<'_>, out: &mut Vec<Effect>) -> bool {
+    fn repeat_reply(
+        &self,
+        slot: u32,
+        seq: u64,
+        command: &Command<'_>,
+        out: &mut Vec<Effect>,
+    ) -> bool {
         match command {
-            Command::Settle { .. } | Command::Modify(_) | Command::EarlyReceipts(_) | Command::Fenced(_) => {}
-            Command::Get(get) if get.peek_position > 0 => self.peek(slot, seq, get.peek_position, out),
+            Command::Settle { .. }
+            | Command::Modify(_)
+            | Command::EarlyReceipts(_)
+            | Command::Fenced(_) => {}
+            Command::Get(get) if get.peek_position > 0 => {
+                self.peek(slot, seq, get.peek_position, out)
+            }
             Command::Get(_) => {
                 let mut messages = self.unacked.iter().filter(|(_, unacked)| {
-                    unacked.session == slot && unacked.consumer == Unacked::GET && unacked.delivery == seq
+                    unacked.session == slot
+                        && unacked.consumer == Unacked::GET
+                        && unacked.delivery == seq
                 });
                 match messages.next() {
                     Some((number, unacked)) => {
                         out.push(self.deliver(number, unacked));
                         let ready = self.ready.len() as u64;
-                        self.base.reply(slot, seq, ReplyKind::GetOk(queue::GetOk { ready }), out);
+                        self.base
+                            .reply(slot, seq, ReplyKind::GetOk(queue::GetOk { ready }), out);
                     }
-                    None => self.base.reply(slot, seq, ReplyKind::GetAgain(queue::GetAgain {}), out),
+                    None => {
+                        self.base
+                            .reply(slot, seq, ReplyKind::GetAgain(queue::GetAgain {}), out)
+                    }
                 }
             }
-            Command::Purge => self.base.reply(slot, seq, ReplyKind::Purged(queue::Purged { count: 0 }), out),
+            Command::Purge => self.base.reply(
+                slot,
+                seq,
+                ReplyKind::Purged(queue::Purged { count: 0 }),
+                out,
+            ),
             Command::Room(size) => {
                 let is_full = self.base.config.settings.refuses_when_full()
                     && !self.would_deliver(None)
                     && self.exceeds_limit(*size, None);
-                self.base.reply(slot, seq, ReplyKind::Room(queue::Room { is_full }), out);
+                self.base
+                    .reply(slot, seq, ReplyKind::Room(queue::Room { is_full }), out);
             }
             _ => return false,
         }
@@ -366,18 +467,23 @@ impl Rules for QueueMachine {
         true
     }
 
-    /// Delivers ready messages to consumers with credit, then removes expired messages and those that exceed a limit. Last,
-    /// it answers grants.
+    /// Delivers ready messages to consumers with credit, then removes expired messages and those
+    /// that exceed a limit. Last, it answers grants.
     #[inline]
     fn after_command(&mut self, out: &mut Vec<Effect>) {
-        if self.handover.as_ref().is_some_and(|handover| handover.awaited.is_empty()) {
+        if self
+            .handover
+            .as_ref()
+            .is_some_and(|handover| handover.awaited.is_empty())
+        {
             self.end_handover(out);
         }
         self.deliver_ready(out);
         self.expire();
         self.enforce_limits();
         if self.base.consumers.has_credit_reports() {
-            self.base.report_credits(self.backlog(), self.has_next(), out);
+            self.base
+                .report_credits(self.backlog(), self.has_next(), out);
         }
     }
 
@@ -389,25 +495,37 @@ impl Rules for QueueMachine {
     fn reconfigure(&mut self, config: &Config) {
         // What has expired goes where the old settings say.
         self.expire_all();
-        self.attribute_index.set_grouping(config.settings.grouping.as_deref());
-        let Arguments { bytes_max, expires_ms, .. } = self.base.config.settings;
+        self.attribute_index
+            .set_grouping(config.settings.grouping.as_deref());
+        let Arguments {
+            bytes_max,
+            expires_ms,
+            ..
+        } = self.base.config.settings;
         if bytes_max.is_some() != config.settings.bytes_max.is_some() {
             self.recount_sizes(bytes_max.is_none());
         }
         if config.settings.expires_ms != expires_ms {
-            self.last_used_ms = config.settings.expires_ms.map_or(0, |_| self.base.now_ms.max(1));
+            self.last_used_ms = config
+                .settings
+                .expires_ms
+                .map_or(0, |_| self.base.now_ms.max(1));
         }
     }
 
     fn clear(&mut self) -> u64 {
-        // Messages whose death was only put off, by a handover or by the limit for one entry, still become dead letters.
+        // Messages whose death was only put off, by a handover or by the limit for one entry, still
+        // become dead letters.
         self.handover = None;
         self.expire_all();
         self.enforce_limits();
         let count = self.ready.len() + self.delayed.len() + self.unacked.len();
         self.delayed.clear();
         self.ready.clear();
-        self.receivers.0.iter_mut().for_each(|receiver| receiver.unacked = 0);
+        self.receivers
+            .0
+            .iter_mut()
+            .for_each(|receiver| receiver.unacked = 0);
         (self.attribute_index, self.next_timeout_ms) = Default::default();
         (self.unacked, self.unacked_bytes) = (BlockMap::new(), 0);
         count as u64
@@ -430,17 +548,28 @@ impl Rules for QueueMachine {
 
     fn release(&mut self, holder: Holder<'_>, outcome: Outcome) {
         match holder {
-            Holder::Sessions(slots) if slots.iter().all(|slot| self.receivers[*slot].unacked == 0) => {}
+            Holder::Sessions(slots)
+                if slots.iter().all(|slot| self.receivers[*slot].unacked == 0) => {}
             Holder::Sessions(slots) => {
-                self.settle_matching(0, u64::MAX, |unacked| slots.binary_search(&unacked.session).is_ok(), outcome);
+                self.settle_matching(
+                    0,
+                    u64::MAX,
+                    |unacked| slots.binary_search(&unacked.session).is_ok(),
+                    outcome,
+                );
             }
-            Holder::Consumer(slot) => self.settle_matching(0, u64::MAX, |unacked| unacked.consumer == slot, outcome),
+            Holder::Consumer(slot) => {
+                self.settle_matching(0, u64::MAX, |unacked| unacked.consumer == slot, outcome)
+            }
         }
     }
 
     fn session_ended(&mut self, slot: u32, session: SessionId) {
         let receiver = std::mem::take(&mut self.receivers[slot]);
-        assert_eq!(receiver.unacked, 0, "a session gives back all its messages before its slot is reused");
+        assert_eq!(
+            receiver.unacked, 0,
+            "a session gives back all its messages before its slot is reused"
+        );
         if let Some(handover) = &mut self.handover {
             handover.is_in_doubt |= handover.awaited.remove(&session);
         }
@@ -451,7 +580,8 @@ impl Rules for QueueMachine {
     fn remind(&self, slot: u32, out: &mut Vec<Effect>) {
         let term = self.receivers[slot].unfenced_term;
         if term > 0 {
-            self.base.reply(slot, 0, ReplyKind::Handover(queue::Handover { term }), out);
+            self.base
+                .reply(slot, 0, ReplyKind::Handover(queue::Handover { term }), out);
         }
     }
 
@@ -474,7 +604,9 @@ impl Rules for QueueMachine {
             ready: self.ready.len() as u64,
             unacked: self.unacked.len() as u64,
             delayed: self.delayed.len() as u64,
-            message_groups: self.message_groups().map_or(0, |groups| groups.len() as u64),
+            message_groups: self
+                .message_groups()
+                .map_or(0, |groups| groups.len() as u64),
             ready_bytes: self.ready.bytes(),
             unacked_bytes: self.unacked_bytes,
             ..Stats::default()
@@ -496,26 +628,52 @@ impl Rules for QueueMachine {
 
     fn entries(&self) -> Box<dyn Iterator<Item = (u64, u32)> + '_> {
         let unacked = self.stored_unacked().map(|(_, unacked)| unacked.log_ref);
-        let others = unacked.chain(self.delayed.iter().map(|(_, delayed)| delayed.message.log_ref));
-        Box::new(self.ready.entries().chain(others.map(|log_ref| (log_ref.index, 1))))
+        let others = unacked.chain(
+            self.delayed
+                .iter()
+                .map(|(_, delayed)| delayed.message.log_ref),
+        );
+        Box::new(
+            self.ready
+                .entries()
+                .chain(others.map(|log_ref| (log_ref.index, 1))),
+        )
     }
 
     fn list(&self, from: u64, count: usize) -> Vec<Listed> {
         let ready = self.ready.messages_from(from).map(|(number, message)| {
-            let Message { log_ref, acquired, .. } = message;
+            let Message {
+                log_ref, acquired, ..
+            } = message;
             (number, log_ref, MessageState::Ready, acquired)
         });
         let unacked = self.stored_unacked().filter(|(number, _)| *number >= from);
         let unacked = unacked.map(|(number, unacked)| {
-            (number, unacked.log_ref, MessageState::Unacked(self.consumer_tag(unacked.consumer)), unacked.acquired)
+            (
+                number,
+                unacked.log_ref,
+                MessageState::Unacked(self.consumer_tag(unacked.consumer)),
+                unacked.acquired,
+            )
         });
         let delayed = self.delayed.iter().filter(|(number, _)| *number >= from);
         let delayed = delayed.map(|(number, delayed)| {
-            let Message { log_ref, acquired, .. } = delayed.message;
-            (number, log_ref, MessageState::Delayed(delayed.until_ms), acquired)
+            let Message {
+                log_ref, acquired, ..
+            } = delayed.message;
+            (
+                number,
+                log_ref,
+                MessageState::Delayed(delayed.until_ms),
+                acquired,
+            )
         });
         // Each of the three iterators is sorted, so its first `count` messages are enough.
-        let mut found: Vec<_> = ready.take(count).chain(unacked.take(count)).chain(delayed.take(count)).collect();
+        let mut found: Vec<_> = ready
+            .take(count)
+            .chain(unacked.take(count))
+            .chain(delayed.take(count))
+            .collect();
         found.sort_by_key(|(number, ..)| *number);
         found.truncate(count);
         found
@@ -527,13 +685,22 @@ impl Rules for QueueMachine {
 
     fn annotated(&self, number: u64, payload: Bytes) -> Bytes {
         let modified = self.attribute_index.modified(number);
-        modified.and_then(|modified| modified.annotate(&payload)).unwrap_or(payload)
+        modified
+            .and_then(|modified| modified.annotate(&payload))
+            .unwrap_or(payload)
     }
 
-    /// The oldest among the first ready message of each priority and the unacked message with the lowest number.
+    /// The oldest among the first ready message of each priority and the unacked message with the
+    /// lowest number.
     fn approximate_head(&self) -> Option<LogRef> {
-        let unacked = self.stored_unacked().next().map(|(_, unacked)| unacked.log_ref);
-        self.ready.heads().chain(unacked).min_by_key(|log_ref| (log_ref.index, log_ref.offset))
+        let unacked = self
+            .stored_unacked()
+            .next()
+            .map(|(_, unacked)| unacked.log_ref);
+        self.ready
+            .heads()
+            .chain(unacked)
+            .min_by_key(|log_ref| (log_ref.index, log_ref.offset))
     }
 
     fn details(&self, cached_from: u64) -> Details {
@@ -547,8 +714,15 @@ impl Rules for QueueMachine {
             cached.unacked += 1;
             cached.bytes += u64::from(log_ref.len);
         }
-        let head = self.ready.heads().chain(unacked()).min_by_key(|log_ref| (log_ref.index, log_ref.offset));
-        Details { head, cached: Some(cached) }
+        let head = self
+            .ready
+            .heads()
+            .chain(unacked())
+            .min_by_key(|log_ref| (log_ref.index, log_ref.offset));
+        Details {
+            head,
+            cached: Some(cached),
+        }
     }
 
     fn own_memory(&self) -> usize {
@@ -572,7 +746,12 @@ impl Rules for QueueMachine {
     fn end_salvage(&mut self, out: &mut Vec<Effect>) {
         self.end_handover(out);
         // Delivered messages are not ready, and are marked when their sessions end.
-        for seq in self.ready.messages().map(|(seq, _)| seq).collect::<Vec<_>>() {
+        for seq in self
+            .ready
+            .messages()
+            .map(|(seq, _)| seq)
+            .collect::<Vec<_>>()
+        {
             if let Some(mut message) = self.ready.remove(seq) {
                 message.acquired = message.acquired.max(1);
                 self.ready.requeue(seq, message);
@@ -590,11 +769,24 @@ impl Rules for QueueMachine {
 
     fn check_restored(&self) -> Result<(), Error> {
         let Some(handover) = &self.handover else {
-            let is_stuck = self.base.consumers.any_credit() && self.has_next() && !self.has_expired_left();
+            let is_stuck =
+                self.base.consumers.any_credit() && self.has_next() && !self.has_expired_left();
             return ensure(!is_stuck, "ready messages");
         };
-        ensure(handover.awaited.iter().all(|session| self.base.session_slots.contains_key(session)), "handover")?;
-        ensure(handover.leased.keys().all(|seq| self.ready.was_delivered(*seq)), "handover")
+        ensure(
+            handover
+                .awaited
+                .iter()
+                .all(|session| self.base.session_slots.contains_key(session)),
+            "handover",
+        )?;
+        ensure(
+            handover
+                .leased
+                .keys()
+                .all(|seq| self.ready.was_delivered(*seq)),
+            "handover",
+        )
     }
 
     fn open_backup(&self, base: Base) -> AnyMachine {

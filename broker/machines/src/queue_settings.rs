@@ -1,7 +1,8 @@
-//! The queue settings that both the metadata and the queue machine use, so that neither depends on the other.
+//! The queue settings that both the metadata and the queue machine use, so that neither depends on
+//! the other.
 //!
-//! `metadata/arguments/keys.rs` reads them from arguments and policies. A queue's log and snapshots store [`Arguments`]
-//! as JSON, so the names of its fields and variants must not change.
+//! `metadata/arguments/keys.rs` reads them from arguments and policies. A queue's log and snapshots
+//! store [`Arguments`] as JSON, so the names of its fields and variants must not change.
 
 use serde::{Deserialize, Serialize};
 use warren_model::message::deduplication::KeyCache;
@@ -9,7 +10,8 @@ use warren_model::message::group_key::GroupBy;
 use warren_model::name::{ExchangeName, RoutingKey};
 pub use warren_model::queue_type::Kind;
 
-/// A queue's parsed arguments, alone or merged with its policies. Absent ones are `None` or the default.
+/// A queue's parsed arguments, alone or merged with its policies. Absent ones are `None` or the
+/// default.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Arguments {
@@ -22,7 +24,8 @@ pub struct Arguments {
     pub dead_letter_strategy: DeadLetterStrategy,
     /// The limit for the number of ready messages.
     pub len_max: Option<u64>,
-    /// The limit for the total size of ready messages. Bodies count; in a quorum queue properties count as well.
+    /// The limit for the total size of ready messages. Bodies count; in a quorum queue properties
+    /// count as well.
     pub bytes_max: Option<u64>,
     /// What happens when the queue exceeds `len_max` or `bytes_max`.
     pub overflow: Overflow,
@@ -43,8 +46,8 @@ pub struct Arguments {
     pub disconnected_timeout_ms: Option<u64>,
     /// How long requeued messages are delayed; `None`: not at all.
     pub delayed_retry: Option<DelayedRetry>,
-    /// Whether repeated messages are dropped. Without `key_cache`, a message is a repeat while one with the same
-    /// `x-deduplication-header` is in the queue.
+    /// Whether repeated messages are dropped. Without `key_cache`, a message is a repeat while one
+    /// with the same `x-deduplication-header` is in the queue.
     pub deduplicates: bool,
     /// With it, a message is a repeat for a time after the first, even if that has left the queue.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -55,15 +58,18 @@ pub struct Arguments {
     pub age_max_ms: Option<u64>,
     /// The size at which a stream starts a new segment; `None`: the default.
     pub segment_bytes: Option<u64>,
-    /// For a protocol's store, whose parts stand for queues: the encoded `Policies` of its virtual host.
+    /// For a protocol's store, whose parts stand for queues: the encoded `Policies` of its virtual
+    /// host.
     pub policies: Box<str>,
 }
 
 impl Arguments {
-    /// Whether a dead letter that finds no taker is kept. As in RabbitMQ, that also needs the overflow mode reject-publish.
+    /// Whether a dead letter that finds no taker is kept. As in RabbitMQ, that also needs the
+    /// overflow mode reject-publish.
     #[inline]
     pub fn is_at_least_once(&self) -> bool {
-        self.dead_letter_strategy == DeadLetterStrategy::AtLeastOnce && self.overflow == Overflow::RejectPublish
+        self.dead_letter_strategy == DeadLetterStrategy::AtLeastOnce
+            && self.overflow == Overflow::RejectPublish
     }
 
     /// Whether no two messages in the queue may have the same de-duplication key.
@@ -96,11 +102,13 @@ pub enum Overflow {
 /// Which requeued messages a quorum queue delays, and for how long.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DelayedRetry {
-    /// Whether to delay messages whose delivery failed: the consumer rejected them, or its session ended.
+    /// Whether to delay messages whose delivery failed: the consumer rejected them, or its session
+    /// ended.
     pub failed: bool,
     /// Whether to delay messages that were returned without a failure.
     pub returned: bool,
-    /// The base retry delay. It is multiplied by the number of failed deliveries, or by 1 if there were none.
+    /// The base retry delay. It is multiplied by the number of failed deliveries, or by 1 if there
+    /// were none.
     pub min_ms: u64,
     /// The longest retry delay.
     pub max_ms: u64,

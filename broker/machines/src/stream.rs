@@ -1,8 +1,10 @@
-//! The state machine of a stream. It appends published messages, and keeps them until retention removes them.
+//! The state machine of a stream. It appends published messages, and keeps them until retention
+//! removes them.
 //!
-//! No message is ready or unacked. The base knows the consumers, but the leader reads the messages for them, and only the
-//! sessions know their positions. Beside the index of its messages it keeps what the stream protocol needs: the highest
-//! publishing id of each named producer, stored offsets, and consumer groups. Retention leaves all three alone.
+//! No message is ready or unacked. The base knows the consumers, but the leader reads the messages
+//! for them, and only the sessions know their positions. Beside the index of its messages it keeps
+//! what the stream protocol needs: the highest publishing id of each named producer, stored
+//! offsets, and consumer groups. Retention leaves all three alone.
 
 mod backup;
 mod calls;
@@ -44,7 +46,13 @@ pub struct StreamMachine {
 impl Rules for StreamMachine {
     fn on(base: Base) -> Self {
         let (stream, sequences, offsets, groups) = Default::default();
-        Self { base, stream, sequences, offsets, groups }
+        Self {
+            base,
+            stream,
+            sequences,
+            offsets,
+            groups,
+        }
     }
 
     fn base(&self) -> &Base {
@@ -65,44 +73,76 @@ impl Rules for StreamMachine {
         let dropped = stream.close(payload, base);
         base.totals.expired += dropped.expired;
         base.totals.overflowed += dropped.over_limit;
-        base.exits().remove(Leaving::Untracked(dropped.expired), Exit::Expired);
-        base.exits().remove(Leaving::Untracked(dropped.over_limit), Exit::MaxLen);
+        base.exits()
+            .remove(Leaving::Untracked(dropped.expired), Exit::Expired);
+        base.exits()
+            .remove(Leaving::Untracked(dropped.over_limit), Exit::MaxLen);
         base.live_entries.free(stream.take_freed());
     }
 
     fn next_deadline(&self) -> Option<u64> {
-        self.stream.first_due(&self.base).into_iter().chain(self.base.recent_keys.next_end_ms()).min()
+        self.stream
+            .first_due(&self.base)
+            .into_iter()
+            .chain(self.base.recent_keys.next_end_ms())
+            .min()
     }
 
-    /// A stream is never empty, and its readers look for messages by their timestamps. So it catches up at once, and its
-    /// retention leaves the jump out. That needs the lag in the log.
+    /// A stream is never empty, and its readers look for messages by their timestamps. So it
+    /// catches up at once, and its retention leaves the jump out. That needs the lag in the log.
     fn may_skip_time(&self) -> bool {
         let keeps_ages = self.stream.is_empty() || self.base.stamp().version >= version::CLOCK_LAG;
         keeps_ages && self.base.recent_keys.is_empty()
     }
 
-    fn publish(&mut self, _: u32, Arrival { log_ref, stored, .. }: &Arrival<'_>, _: &mut Vec<Effect>) -> bool {
+    fn publish(
+        &mut self,
+        _: u32,
+        Arrival {
+            log_ref, stored, ..
+        }: &Arrival<'_>,
+        _: &mut Vec<Effect>,
+    ) -> bool {
         if self.base.is_new(stored, log_ref.index) {
             self.stream.append(*log_ref, 1, 0);
             self.base.totals.published += 1;
-            let is_migrated = !stored.is_moved && bridge_note(stored).is_some_and(|note| note.is_migrated);
+            let is_migrated =
+                !stored.is_moved && bridge_note(stored).is_some_and(|note| note.is_migrated);
             self.base.totals.migrated += u64::from(is_migrated);
         }
         true
     }
 
-    /// Duplicates are confirmed as new messages are. The ids ascend, so they are the bundle's first entries.
-    fn append(&mut self, Arrival { log_ref, payload, stored, .. }: &Arrival<'_>, append: &queue::Append) -> bool {
+    /// Duplicates are confirmed as new messages are. The ids ascend, so they are the bundle's first
+    /// entries.
+    fn append(
+        &mut self,
+        Arrival {
+            log_ref,
+            payload,
+            stored,
+            ..
+        }: &Arrival<'_>,
+        append: &queue::Append,
+    ) -> bool {
         if !format::is_bundle(payload) {
             return false;
         }
         self.base.require_version(version::STREAM_PROTOCOL);
         let mut duplicates = 0;
-        if let Some(last) = append.ids.last().map(|last| last.first.saturating_add(last.len.saturating_sub(1).into())) {
+        if let Some(last) = append
+            .ids
+            .last()
+            .map(|last| last.first.saturating_add(last.len.saturating_sub(1).into()))
+        {
             let highest = self.sequences.get(&append.producer);
-            let ids =
-                append.ids.iter().flat_map(|range| (0..range.len).map(|nth| range.first.saturating_add(nth.into())));
-            let known = ids.zip(bundle::entries(stored)).take_while(|(id, _)| Some(*id) <= highest);
+            let ids = append
+                .ids
+                .iter()
+                .flat_map(|range| (0..range.len).map(|nth| range.first.saturating_add(nth.into())));
+            let known = ids
+                .zip(bundle::entries(stored))
+                .take_while(|(id, _)| Some(*id) <= highest);
             duplicates = known.fold(0, |sum: u32, (_, entry)| sum.saturating_add(entry.messages));
             self.sequences.set(
                 &append.producer,
@@ -123,19 +163,32 @@ impl Rules for StreamMachine {
             self.base.require_version(version::STREAM_PROTOCOL);
         }
         if state.count() == 0 {
-            let Ok(saved) = SavedNames::decode(&*state.own) else { return false };
-            for (names, saved) in [(&mut self.sequences, saved.sequences), (&mut self.offsets, saved.offsets)] {
-                saved
-                    .iter()
-                    .for_each(|one| names.set(&one.name, one.number, (self.base.config.bounds.names_max, u64::MAX)));
+            let Ok(saved) = SavedNames::decode(&*state.own) else {
+                return false;
+            };
+            for (names, saved) in [
+                (&mut self.sequences, saved.sequences),
+                (&mut self.offsets, saved.offsets),
+            ] {
+                saved.iter().for_each(|one| {
+                    names.set(
+                        &one.name,
+                        one.number,
+                        (self.base.config.bounds.names_max, u64::MAX),
+                    )
+                });
             }
             return true;
         }
         let time_ms = state.time_ms.min(self.base.now_ms);
         if state.age_start_ms > 0 && self.base.stamp().version >= version::CLOCK_LAG {
-            self.base.clock_lag.restore(time_ms, state.age_start_ms.min(self.base.now_ms));
+            self.base
+                .clock_lag
+                .restore(time_ms, state.age_start_ms.min(self.base.now_ms));
         }
-        let is_next = self.stream.append_restored(message.log_ref, state.count(), state.offset, time_ms);
+        let is_next =
+            self.stream
+                .append_restored(message.log_ref, state.count(), state.offset, time_ms);
         self.base.totals.published += u64::from(is_next) * u64::from(state.count());
         is_next
     }
@@ -156,8 +209,12 @@ impl Rules for StreamMachine {
     }
 
     fn answer_call(&self, slot: u32, seq: u64, request: &[u8], out: &mut Vec<Effect>) -> bool {
-        let request = StreamRequest::decode(request).ok().and_then(|request| request.kind);
-        request.map(|request| self.answer(slot, seq, &request, out)).is_some()
+        let request = StreamRequest::decode(request)
+            .ok()
+            .and_then(|request| request.kind);
+        request
+            .map(|request| self.answer(slot, seq, &request, out))
+            .is_some()
     }
 
     fn after_command(&mut self, out: &mut Vec<Effect>) {
@@ -166,9 +223,13 @@ impl Rules for StreamMachine {
     }
 
     fn apply_system(&mut self, command: Command<'_>, _: &mut Vec<Effect>) -> bool {
-        let Command::MessagesLost(lost) = command else { return false };
+        let Command::MessagesLost(lost) = command else {
+            return false;
+        };
         let added = self.stream.set_missing(lost.index, lost.messages);
-        self.base.exits().remove(Leaving::Untracked(added), Exit::Lost);
+        self.base
+            .exits()
+            .remove(Leaving::Untracked(added), Exit::Lost);
         self.base.losses.messages += added;
         true
     }
@@ -180,7 +241,8 @@ impl Rules for StreamMachine {
         count
     }
 
-    /// The start position is resolved to an offset here, once, so that a repeated request gets the same offset.
+    /// The start position is resolved to an offset here, once, so that a repeated request gets the
+    /// same offset.
     fn admit(&mut self, slot: u32, attach: &mut queue::Attach) {
         attach.from = Some(match attach.chunk_bytes {
             0 => self.stream.resolve(attach.from.as_ref(), self.base.now_ms),
@@ -188,14 +250,21 @@ impl Rules for StreamMachine {
         });
         if let Some(member) = &attach.member {
             self.base.require_version(version::STREAM_PROTOCOL);
-            self.groups.join((self.base.session(slot), attach.consumer), member);
+            self.groups
+                .join((self.base.session(slot), attach.consumer), member);
         }
     }
 
     fn dismiss(&mut self, consumers: &[u32]) {
         for consumer in consumers.iter().map(|slot| self.base.consumers.get(*slot)) {
             if let Some(member) = &consumer.attach.member {
-                self.groups.leave((self.base.session(consumer.session), consumer.attach.consumer), &member.group);
+                self.groups.leave(
+                    (
+                        self.base.session(consumer.session),
+                        consumer.attach.consumer,
+                    ),
+                    &member.group,
+                );
             }
         }
     }
@@ -209,7 +278,11 @@ impl Rules for StreamMachine {
         for asked in request.consumers.iter().filter(|asked| !asked.credit_only) {
             let member = (self.base.session(slot), asked.consumer);
             let group = group_of(&self.base, member).and_then(|name| self.groups.by_name.get(name));
-            out.extend(group.filter(|group| group.active == Some(member)).and_then(Group::notice));
+            out.extend(
+                group
+                    .filter(|group| group.active == Some(member))
+                    .and_then(Group::notice),
+            );
         }
         false
     }
@@ -217,14 +290,25 @@ impl Rules for StreamMachine {
     fn greet(&self, out: &mut Vec<Effect>) {
         self.repeat_notices(out);
         for row in self.base.consumers() {
-            let kind = Some(ReplyKind::ReaderUnknown(queue::ReaderUnknown { consumer: row.attach.consumer }));
-            out.push(Effect::Reply { session: row.session, seq: 0, reply: queue::Reply { kind } });
+            let kind = Some(ReplyKind::ReaderUnknown(queue::ReaderUnknown {
+                consumer: row.attach.consumer,
+            }));
+            out.push(Effect::Reply {
+                session: row.session,
+                seq: 0,
+                reply: queue::Reply { kind },
+            });
         }
     }
 
     fn contents(&self) -> Stats {
         let offsets = Some((self.stream.first(), self.stream.next()));
-        Stats { ready: self.stream.len(), ready_bytes: self.stream.bytes(), offsets, ..Stats::default() }
+        Stats {
+            ready: self.stream.len(),
+            ready_bytes: self.stream.bytes(),
+            offsets,
+            ..Stats::default()
+        }
     }
 
     fn holds(&self, index: u64) -> bool {
@@ -236,7 +320,11 @@ impl Rules for StreamMachine {
     }
 
     fn is_consumer_active(&self, row: &ConsumerRow<'_>) -> bool {
-        let group = row.attach.member.as_ref().and_then(|member| self.groups.by_name.get(&member.group));
+        let group = row
+            .attach
+            .member
+            .as_ref()
+            .and_then(|member| self.groups.by_name.get(&member.group));
         group.is_none_or(|group| group.active == Some((row.session, row.attach.consumer)))
     }
 
@@ -249,7 +337,8 @@ impl Rules for StreamMachine {
     }
 
     fn query(&self, question: &str) -> Option<String> {
-        self.answer_query(&serde_json::from_str(question).ok()?).ok()
+        self.answer_query(&serde_json::from_str(question).ok()?)
+            .ok()
     }
 
     fn has_own_messages_in(&self, index: u64, holes: &[Range<usize>]) -> bool {
@@ -282,10 +371,14 @@ impl Rules for StreamMachine {
         self.stream = input.take()?;
         if self.base.stamp().version >= version::STREAM_PROTOCOL {
             self.stream.read_bundles(input)?;
-            (self.sequences, self.offsets, self.groups) = (Names::read(input)?, Names::read(input)?, input.take()?);
+            (self.sequences, self.offsets, self.groups) =
+                (Names::read(input)?, Names::read(input)?, input.take()?);
         }
         ensure(self.groups.is_valid(&self.base), "consumer groups")?;
-        ensure(self.stream.is_valid() && !self.base.has_dead_letters(), "stream")
+        ensure(
+            self.stream.is_valid() && !self.base.has_dead_letters(),
+            "stream",
+        )
     }
 
     fn snapshot_bytes(&self) -> u64 {
@@ -300,8 +393,11 @@ impl Rules for StreamMachine {
     fn close_backup(&self, snapshot: &mut AnyMachine) {
         let snapshot = snapshot.expect_mut::<Self>();
         snapshot.base.require_version(self.base.stamp().version);
-        (snapshot.stream, snapshot.sequences, snapshot.offsets) =
-            (self.stream.clone(), self.sequences.clone(), self.offsets.clone());
+        (snapshot.stream, snapshot.sequences, snapshot.offsets) = (
+            self.stream.clone(),
+            self.sequences.clone(),
+            self.offsets.clone(),
+        );
     }
 
     fn read_backup(&self) -> Box<dyn BackupReader> {

@@ -1,7 +1,7 @@
 //! The data model of AMQP 1.0: its type system, its messages, and RabbitMQ's addresses and filters.
 //!
-//! It is here and not in the codec because queues and exchanges read stored messages of this protocol. Nothing here
-//! knows a frame.
+//! It is here and not in the codec because queues and exchanges read stored messages of this
+//! protocol. Nothing here knows a frame.
 
 pub mod address;
 pub mod convert;

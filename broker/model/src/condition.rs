@@ -1,7 +1,8 @@
-//! Conditions on a message, and their evaluation. JMS selectors and the filters of AMQP 1.0 are parsed to these.
+//! Conditions on a message, and their evaluation. JMS selectors and the filters of AMQP 1.0 are
+//! parsed to these.
 //!
-//! Conditions have three truth values, as in SQL. A comparison with a missing field is unknown: neither true nor false.
-//! A message only matches if the whole condition is true.
+//! Conditions have three truth values, as in SQL. A comparison with a missing field is unknown:
+//! neither true nor false. A message only matches if the whole condition is true.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -13,11 +14,12 @@ pub(crate) mod like;
 /// The languages differ in these rules, because they do in RabbitMQ.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Dialect {
-    /// Values of all types are ordered, numbers may be infinite, and LIKE is false for a value that is no text. A wildcard
-    /// takes any byte but a line feed, because RabbitMQ translates it to `.` or `.*` of a regular expression.
+    /// Values of all types are ordered, numbers may be infinite, and LIKE is false for a value that
+    /// is no text. A wildcard takes any byte but a line feed, because RabbitMQ translates it to `.`
+    /// or `.*` of a regular expression.
     Jms,
-    /// Only two numbers or two texts are ordered. An infinite number is unknown, and so is LIKE for a value that is no
-    /// text. A wildcard takes any character of UTF-8.
+    /// Only two numbers or two texts are ordered. An infinite number is unknown, and so is LIKE for
+    /// a value that is no text. A wildcard takes any character of UTF-8.
     Sql,
 }
 
@@ -51,8 +53,9 @@ pub(crate) enum Operator {
     Remainder,
 }
 
-/// A known value, without the differences between types that comparisons ignore. The variants are in the order in
-/// which Erlang compares different types. Constants own their text; evaluation borrows it from them and from the message.
+/// A known value, without the differences between types that comparisons ignore. The variants are
+/// in the order in which Erlang compares different types. Constants own their text; evaluation
+/// borrows it from them and from the message.
 #[derive(Clone, Debug, PartialEq, PartialOrd)]
 pub(crate) enum Scalar<'a> {
     /// Also a timestamp or a character.
@@ -66,8 +69,12 @@ pub(crate) enum Scalar<'a> {
 /// Whether a comparison is true of two values in this order.
 type Holds = fn(Ordering) -> bool;
 
-pub(crate) const ORDERINGS: [(&str, Holds); 4] =
-    [("<", Ordering::is_lt), ("<=", Ordering::is_le), (">", Ordering::is_gt), (">=", Ordering::is_ge)];
+pub(crate) const ORDERINGS: [(&str, Holds); 4] = [
+    ("<", Ordering::is_lt),
+    ("<=", Ordering::is_le),
+    (">", Ordering::is_gt),
+    (">=", Ordering::is_ge),
+];
 
 /// A piece of an evaluation's work.
 pub(crate) enum Cost {
@@ -79,7 +86,8 @@ pub(crate) enum Cost {
     Like,
 }
 
-/// The comparison of one message with conditions. A language supplies the message's fields and limits the work.
+/// The comparison of one message with conditions. A language supplies the message's fields and
+/// limits the work.
 pub(crate) trait Evaluation<'a, F: 'a> {
     const DIALECT: Dialect;
 
@@ -91,7 +99,9 @@ pub(crate) trait Evaluation<'a, F: 'a> {
 
     /// `None` means unknown.
     fn truth(&self, expression: &'a Expression<F>) -> Option<bool> {
-        let Scalar::Bool(truth) = self.value(expression)? else { return None };
+        let Scalar::Bool(truth) = self.value(expression)? else {
+            return None;
+        };
         Some(truth)
     }
 
@@ -99,13 +109,16 @@ pub(crate) trait Evaluation<'a, F: 'a> {
     fn value(&self, expression: &'a Expression<F>) -> Option<Scalar<'a>> {
         self.charge(Cost::Step)?;
         let truth = match expression {
-            Expression::Constant(Scalar::Text(text)) => return Some(Scalar::Text(Cow::Borrowed(text))),
+            Expression::Constant(Scalar::Text(text)) => {
+                return Some(Scalar::Text(Cow::Borrowed(text)));
+            }
             Expression::Constant(constant) => return Some(constant.clone()),
             Expression::Field(field) => return self.field(field),
             Expression::Calculate(operator, of) => {
                 let result = operator.apply(&self.value(&of[0])?, &self.value(&of[1])?);
-                return result
-                    .filter(|result| Self::DIALECT == Dialect::Jms || result.as_float().is_some_and(f64::is_finite));
+                return result.filter(|result| {
+                    Self::DIALECT == Dialect::Jms || result.as_float().is_some_and(f64::is_finite)
+                });
             }
             Expression::Not(of) => !self.truth(of)?,
             Expression::IsNull(of) => self.value(of).is_none(),
@@ -117,18 +130,29 @@ pub(crate) trait Evaluation<'a, F: 'a> {
                 others.any(|other| self.is_equal(&value, &other))
             }
             Expression::Equal(of) => self.is_equal(&self.value(&of[0])?, &self.value(&of[1])?),
-            Expression::Ordered(holds, of) => self.order(&self.value(&of[0])?, &self.value(&of[1])?).is_some_and(holds),
+            Expression::Ordered(holds, of) => self
+                .order(&self.value(&of[0])?, &self.value(&of[1])?)
+                .is_some_and(holds),
             Expression::Between(of) => {
-                let (value, from, to) = (self.value(&of[0])?, self.value(&of[1])?, self.value(&of[2])?);
-                [from, value, to].is_sorted_by(|low, high| self.order(low, high).is_some_and(Ordering::is_le))
+                let (value, from, to) = (
+                    self.value(&of[0])?,
+                    self.value(&of[1])?,
+                    self.value(&of[2])?,
+                );
+                [from, value, to]
+                    .is_sorted_by(|low, high| self.order(low, high).is_some_and(Ordering::is_le))
             }
             Expression::Like(of, pattern) => match self.value(of)? {
                 Scalar::Text(text) => pattern.matches(&text, || self.charge(Cost::Like).is_some()),
                 _ if Self::DIALECT == Dialect::Jms => false,
                 _ => return None,
             },
-            Expression::StartsWith(of, prefix) => self.text(of, prefix.len())?.starts_with(prefix.as_bytes()),
-            Expression::EndsWith(of, suffix) => self.text(of, suffix.len())?.ends_with(suffix.as_bytes()),
+            Expression::StartsWith(of, prefix) => {
+                self.text(of, prefix.len())?.starts_with(prefix.as_bytes())
+            }
+            Expression::EndsWith(of, suffix) => {
+                self.text(of, suffix.len())?.ends_with(suffix.as_bytes())
+            }
         };
         Some(Scalar::Bool(truth))
     }
@@ -136,11 +160,14 @@ pub(crate) trait Evaluation<'a, F: 'a> {
     /// Evaluates a text of which `compared` bytes will be compared.
     fn text(&self, expression: &'a Expression<F>, compared: usize) -> Option<Cow<'a, [u8]>> {
         self.charge(Cost::Text(compared))?;
-        let Scalar::Text(text) = self.value(expression)? else { return None };
+        let Scalar::Text(text) = self.value(expression)? else {
+            return None;
+        };
         Some(text)
     }
 
-    /// Evaluates AND or OR: one operand with the `decisive` value is enough, even if the other is unknown.
+    /// Evaluates AND or OR: one operand with the `decisive` value is enough, even if the other is
+    /// unknown.
     fn decided_by(&self, decisive: bool, [one, other]: &'a [Expression<F>; 2]) -> Option<bool> {
         let first = self.truth(one);
         if first == Some(decisive) || self.truth(other)? == decisive {
@@ -174,7 +201,9 @@ impl Operator {
     /// A quotient is a floating-point number, and so is an integer result of more than 128 bits.
     fn apply(self, one: &Scalar<'_>, other: &Scalar<'_>) -> Option<Scalar<'static>> {
         let exact = |operation: fn(i128, i128) -> Option<i128>| match (one, other) {
-            (Scalar::Integer(one), Scalar::Integer(other)) => operation(*one, *other).map(Scalar::Integer),
+            (Scalar::Integer(one), Scalar::Integer(other)) => {
+                operation(*one, *other).map(Scalar::Integer)
+            }
             _ => None,
         };
         let (left, right) = (one.as_float()?, other.as_float()?);

@@ -1,5 +1,5 @@
-//! Reads the Erlang that RabbitMQ's users write: JMS selectors, configuration files, and calls with literal arguments for
-//! `rabbitmqctl eval`.
+//! Reads the Erlang that RabbitMQ's users write: JMS selectors, configuration files, and calls with
+//! literal arguments for `rabbitmqctl eval`.
 
 use std::fmt;
 
@@ -36,16 +36,37 @@ impl Term {
 
     /// The parts of a tuple. Anything else has none.
     pub fn parts(&self) -> &[Self] {
-        if let Self::Tuple(parts) = self { parts } else { &[] }
+        if let Self::Tuple(parts) = self {
+            parts
+        } else {
+            &[]
+        }
     }
 }
 
 /// Writes the term so that [`parse`] reads it again.
 impl fmt::Display for Term {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let joined = |terms: &[Self]| terms.iter().map(Self::to_string).collect::<Vec<_>>().join(", ");
-        let escaped = |text: &str, quote: char| text.replace('\\', r"\\").replace(quote, &format!("\\{quote}"));
-        let is_bare = |name: &str| Reader { rest: name.as_bytes(), is_code: true }.atom().as_deref() == Ok(name);
+        let joined = |terms: &[Self]| {
+            terms
+                .iter()
+                .map(Self::to_string)
+                .collect::<Vec<_>>()
+                .join(", ")
+        };
+        let escaped = |text: &str, quote: char| {
+            text.replace('\\', r"\\")
+                .replace(quote, &format!("\\{quote}"))
+        };
+        let is_bare = |name: &str| {
+            Reader {
+                rest: name.as_bytes(),
+                is_code: true,
+            }
+            .atom()
+            .as_deref()
+                == Ok(name)
+        };
         match self {
             Self::Atom(name) if is_bare(name) => f.write_str(name),
             Self::Atom(name) => write!(f, "'{}'", escaped(name, '\'')),
@@ -54,16 +75,23 @@ impl fmt::Display for Term {
             Self::Text(text) => write!(f, "\"{}\"", escaped(&String::from_utf8_lossy(text), '"')),
             Self::List(items) => write!(f, "[{}]", joined(items)),
             Self::Tuple(parts) => write!(f, "{{{}}}", joined(parts)),
-            Self::Call { function, arguments } => write!(f, "{function}({})", joined(arguments)),
+            Self::Call {
+                function,
+                arguments,
+            } => write!(f, "{function}({})", joined(arguments)),
         }
     }
 }
 
-/// Reads an operator's terms, which are separated by commas and end with a dot. The error is the offset of anything else.
+/// Reads an operator's terms, which are separated by commas and end with a dot. The error is the
+/// offset of anything else.
 pub fn parse(code: &str) -> Result<Vec<Term>, usize> {
     let code = code.trim_end();
     let code = code.strip_suffix('.').ok_or(code.len())?;
-    let mut reader = Reader { rest: code.as_bytes(), is_code: true };
+    let mut reader = Reader {
+        rest: code.as_bytes(),
+        is_code: true,
+    };
     let terms = reader.sequence(CODE_DEPTH_MAX).ok();
     let left = reader.skip_blanks().len();
     terms.filter(|_| left == 0).ok_or(code.len() - left)
@@ -71,10 +99,17 @@ pub fn parse(code: &str) -> Result<Vec<Term>, usize> {
 
 /// Reads the one term of a selector. The full stop after it is optional.
 pub(crate) fn parse_selector(text: &[u8]) -> Result<Term, String> {
-    let mut reader = Reader { rest: text, is_code: false };
+    let mut reader = Reader {
+        rest: text,
+        is_code: false,
+    };
     let term = reader.term(SELECTOR_DEPTH_MAX)?;
     reader.take(".");
-    if reader.skip_blanks().is_empty() { Ok(term) } else { Err("there is more than one term".into()) }
+    if reader.skip_blanks().is_empty() {
+        Ok(term)
+    } else {
+        Err("there is more than one term".into())
+    }
 }
 
 /// The code without its comments, which begin with a `%` outside of quotes. All lines stay.
@@ -102,10 +137,15 @@ struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    /// Returns what follows the blanks. Code that was copied from a web page may have no-break spaces.
+    /// Returns what follows the blanks. Code that was copied from a web page may have no-break
+    /// spaces.
     fn skip_blanks(&mut self) -> &'a [u8] {
         self.rest = self.rest.trim_ascii_start();
-        while let Some(rest) = self.rest.strip_prefix("\u{a0}".as_bytes()).filter(|_| self.is_code) {
+        while let Some(rest) = self
+            .rest
+            .strip_prefix("\u{a0}".as_bytes())
+            .filter(|_| self.is_code)
+        {
             self.rest = rest.trim_ascii_start();
         }
         self.rest
@@ -113,15 +153,24 @@ impl<'a> Reader<'a> {
 
     /// Consumes the token if it comes next; returns whether it did.
     fn take(&mut self, token: &str) -> bool {
-        self.skip_blanks().strip_prefix(token.as_bytes()).inspect(|rest| self.rest = rest).is_some()
+        self.skip_blanks()
+            .strip_prefix(token.as_bytes())
+            .inspect(|rest| self.rest = rest)
+            .is_some()
     }
 
     fn expect(&mut self, token: &str) -> Result<(), String> {
-        if self.take(token) { Ok(()) } else { Err(format!("{token} is missing")) }
+        if self.take(token) {
+            Ok(())
+        } else {
+            Err(format!("{token} is missing"))
+        }
     }
 
     fn take_while(&mut self, is_part: impl Fn(&u8) -> bool) -> String {
-        let (part, rest) = self.rest.split_at(self.rest.iter().take_while(|byte| is_part(byte)).count());
+        let (part, rest) = self
+            .rest
+            .split_at(self.rest.iter().take_while(|byte| is_part(byte)).count());
         self.rest = rest;
         String::from_utf8_lossy(part).into_owned()
     }
@@ -131,7 +180,11 @@ impl<'a> Reader<'a> {
         let mut terms = Vec::new();
         while terms.is_empty() || self.take(",") {
             let term = self.term(depth)?;
-            terms.push(if self.is_code && self.take("=>") { Term::Tuple(vec![term, self.term(depth)?]) } else { term });
+            terms.push(if self.is_code && self.take("=>") {
+                Term::Tuple(vec![term, self.term(depth)?])
+            } else {
+                term
+            });
         }
         Ok(terms)
     }
@@ -150,40 +203,64 @@ impl<'a> Reader<'a> {
             _ if self.take("{") => self.items("}", depth).map(Term::Tuple),
             _ if self.take("[") => self.items("]", depth).map(Term::List),
             _ if self.is_code && self.take("#{") => self.items("}", depth).map(Term::List),
-            _ if self.take("<<") => self.binary().and_then(|term| self.expect(">>").map(|()| term)),
+            _ if self.take("<<") => self
+                .binary()
+                .and_then(|term| self.expect(">>").map(|()| term)),
             _ if self.take("\"") => self.quoted(b'"').map(Term::Text),
-            b'0'..=b'9' | b'-' | b'+' => self.number().ok_or_else(|| "a number cannot be read".into()),
+            b'0'..=b'9' | b'-' | b'+' => self
+                .number()
+                .ok_or_else(|| "a number cannot be read".into()),
             _ if self.is_code => self.atom_or_call(depth),
             _ => self.atom().map(Term::Atom),
         }
     }
 
     fn binary(&mut self) -> Result<Term, String> {
-        // A binary of numbers, as raw socket options have. It is not evaluated, so it must not pass for a text.
+        // A binary of numbers, as raw socket options have. It is not evaluated, so it must not pass
+        // for a text.
         if self.is_code && self.skip_blanks().first().is_some_and(u8::is_ascii_digit) {
             let bits = Term::Text(self.take_while(|byte| *byte != b'>').into());
-            return Ok(Term::List(vec![Term::Tuple(vec![Term::Atom("bits".into()), bits])]));
+            return Ok(Term::List(vec![Term::Tuple(vec![
+                Term::Atom("bits".into()),
+                bits,
+            ])]));
         }
-        let text = if self.take("\"") { self.quoted(b'"')? } else { Vec::new() };
+        let text = if self.take("\"") {
+            self.quoted(b'"')?
+        } else {
+            Vec::new()
+        };
         self.take("/utf8");
         Ok(Term::Text(text))
     }
 
     fn number(&mut self) -> Option<Term> {
         if self.is_code && self.take("16#") {
-            return i64::from_str_radix(&self.take_while(u8::is_ascii_hexdigit), 16).ok().map(Term::Integer);
+            return i64::from_str_radix(&self.take_while(u8::is_ascii_hexdigit), 16)
+                .ok()
+                .map(Term::Integer);
         }
         let mut text = if self.take("-") { "-" } else { "" }.to_owned();
         self.take("+");
         self.skip_blanks();
-        let digits: &[u8] = if self.is_code { b"0123456789_e" } else { b"0123456789" };
+        let digits: &[u8] = if self.is_code {
+            b"0123456789_e"
+        } else {
+            b"0123456789"
+        };
         text += &self.take_while(|byte| digits.contains(byte));
         // A full stop without a following digit ends the term.
         if matches!(self.rest, [b'.', b'0'..=b'9', ..]) && self.take(".") {
-            text = format!("{text}.{}", self.take_while(|byte| digits.contains(byte) || b"eE-+".contains(byte)));
+            text = format!(
+                "{text}.{}",
+                self.take_while(|byte| digits.contains(byte) || b"eE-+".contains(byte))
+            );
         }
         let text = text.replace('_', "");
-        text.parse().map(Term::Integer).or_else(|_| text.parse().map(Term::Float)).ok()
+        text.parse()
+            .map(Term::Integer)
+            .or_else(|_| text.parse().map(Term::Float))
+            .ok()
     }
 
     fn atom_or_call(&mut self, depth: usize) -> Result<Term, String> {
@@ -195,14 +272,21 @@ impl<'a> Reader<'a> {
             return Ok(Term::Atom(name));
         }
         self.expect("(")?;
-        Ok(Term::Call { function: name, arguments: self.items(")", depth)? })
+        Ok(Term::Call {
+            function: name,
+            arguments: self.items(")", depth)?,
+        })
     }
 
     /// Accepts only atoms: a name that begins with a capital letter is a variable.
     fn atom(&mut self) -> Result<String, String> {
         match self.skip_blanks() {
-            [b'a'..=b'z', ..] => Ok(self.take_while(|byte| byte.is_ascii_alphanumeric() || b"_@".contains(byte))),
-            _ if self.take("'") => String::from_utf8(self.quoted(b'\'')?).map_err(|error| error.to_string()),
+            [b'a'..=b'z', ..] => {
+                Ok(self.take_while(|byte| byte.is_ascii_alphanumeric() || b"_@".contains(byte)))
+            }
+            _ if self.take("'") => {
+                String::from_utf8(self.quoted(b'\'')?).map_err(|error| error.to_string())
+            }
             _ => Err("an unexpected character".into()),
         }
     }
@@ -241,11 +325,25 @@ mod tests {
     fn calls_with_literals_are_read() {
         let text = |text: &str| Term::Text(text.into());
         let atom = |name: &str| Term::Atom(name.to_owned());
-        let call = |function: &str, arguments: Vec<Term>| Term::Call { function: function.to_owned(), arguments };
-        let resource = Term::Tuple(vec![atom("resource"), text("/"), atom("queue"), text("a \"b\"")]);
+        let call = |function: &str, arguments: Vec<Term>| Term::Call {
+            function: function.to_owned(),
+            arguments,
+        };
+        let resource = Term::Tuple(vec![
+            atom("resource"),
+            text("/"),
+            atom("queue"),
+            text("a \"b\""),
+        ]);
         for (code, expected) in [
             ("node().", vec![call("node", vec![])]),
-            ("a:b( 1 , -2.5, [] ) .", vec![call("a:b", vec![Term::Integer(1), Term::Float(-2.5), Term::List(vec![])])]),
+            (
+                "a:b( 1 , -2.5, [] ) .",
+                vec![call(
+                    "a:b",
+                    vec![Term::Integer(1), Term::Float(-2.5), Term::List(vec![])],
+                )],
+            ),
             (
                 "'x-y':declare({resource, <<\"/\">>, queue, <<\"a \\\"b\\\"\">>}), ok.",
                 vec![call("x-y:declare", vec![resource]), atom("ok")],
@@ -255,7 +353,17 @@ mod tests {
             assert_eq!(parse(code), Ok(expected), "{code}");
         }
         let deep = format!("{}{}.", "[".repeat(10_000), "]".repeat(10_000));
-        for code in ["", ".", "node()", "node(.", "X = 1.", "[a || a <- b].", "\"open.", "1 + 1.", &deep] {
+        for code in [
+            "",
+            ".",
+            "node()",
+            "node(.",
+            "X = 1.",
+            "[a || a <- b].",
+            "\"open.",
+            "1 + 1.",
+            &deep,
+        ] {
             assert!(parse(code).is_err(), "{code:.20}");
         }
     }

@@ -1,12 +1,14 @@
-//! Exchanges: decides which queues and exchanges get a message, by the exchange's type and its bindings.
+//! Exchanges: decides which queues and exchanges get a message, by the exchange's type and its
+//! bindings.
 //!
-//! A [`Matcher`] holds the bindings of one exchange. Copies share their data. The exchange's actor changes a copy and
-//! then publishes it, while connections continue to route with an older one. This module knows no vhosts and no
-//! connections, and only those parts of a message that matter for routing: see [`RoutingInput`].
+//! A [`Matcher`] holds the bindings of one exchange. Copies share their data. The exchange's actor
+//! changes a copy and then publishes it, while connections continue to route with an older one.
+//! This module knows no vhosts and no connections, and only those parts of a message that matter
+//! for routing: see [`RoutingInput`].
 //!
-//! An `x-delayed-message` exchange has the matcher of another type, which its arguments name. The delay itself is
-//! implemented elsewhere: a delayed message first goes to a hidden queue. An `x-recent-history` exchange also stores
-//! its messages in a hidden queue.
+//! An `x-delayed-message` exchange has the matcher of another type, which its arguments name. The
+//! delay itself is implemented elsewhere: a delayed message first goes to a hidden queue. An
+//! `x-recent-history` exchange also stores its messages in a hidden queue.
 
 use std::str::FromStr;
 
@@ -58,7 +60,8 @@ pub enum Kind {
     JmsTopic,
     /// Delays messages, then routes them like another type.
     Delayed,
-    /// Routes like fanout, but only what its [`HopFilter`] admits. Federation links declare it at their upstreams.
+    /// Routes like fanout, but only what its [`HopFilter`] admits. Federation links declare it at
+    /// their upstreams.
     FederationUpstream,
     /// Routes like fanout, and its queues drop repeated messages: see [`Kind::key_cache`].
     Deduplication,
@@ -106,21 +109,25 @@ impl Kind {
         matches!(self, Self::Delayed | Self::RecentHistory)
     }
 
-    /// The type whose routing rules an exchange with these arguments uses. Never [`Kind::Delayed`]: a delayed exchange
-    /// without a valid `x-delayed-type` routes like a direct one.
+    /// The type whose routing rules an exchange with these arguments uses. Never [`Kind::Delayed`]:
+    /// a delayed exchange without a valid `x-delayed-type` routes like a direct one.
     pub fn matching(self, arguments: &Table) -> Self {
         if self != Self::Delayed {
             return self;
         }
         let named = arguments.get(DELAYED_TYPE).and_then(Value::as_str);
         let named = named.and_then(|name| name.parse().ok());
-        named.filter(|kind| *kind != Self::Delayed).unwrap_or(Self::Direct)
+        named
+            .filter(|kind| *kind != Self::Delayed)
+            .unwrap_or(Self::Direct)
     }
 
-    /// How the queues that an exchange with these arguments routes to remember keys; `None` if it does not de-duplicate.
+    /// How the queues that an exchange with these arguments routes to remember keys; `None` if it
+    /// does not de-duplicate.
     pub fn key_cache(self, arguments: &Table) -> Option<KeyCache> {
         let is_enabled = arguments.get(deduplication::ENABLED) == Some(&Value::Bool(true));
-        (is_enabled || self.matching(arguments) == Self::Deduplication).then(|| KeyCache::read(arguments))
+        (is_enabled || self.matching(arguments) == Self::Deduplication)
+            .then(|| KeyCache::read(arguments))
     }
 }
 
@@ -139,7 +146,8 @@ const HISTORY_NO_STORE: &str = "x-recent-history-no-store";
 /// The number of messages that a recent-history exchange with these arguments stores.
 pub fn history_len(arguments: &Table) -> u64 {
     let len = arguments.get(HISTORY_LEN).and_then(Value::as_i64);
-    len.and_then(|len| u64::try_from(len).ok()).unwrap_or(HISTORY_LEN_DEFAULT)
+    len.and_then(|len| u64::try_from(len).ok())
+        .unwrap_or(HISTORY_LEN_DEFAULT)
 }
 
 /// The argument with the type whose routing rules a delayed exchange uses.
@@ -154,7 +162,10 @@ impl FromStr for Kind {
     type Err = UnknownKind;
 
     fn from_str(name: &str) -> Result<Self, UnknownKind> {
-        Self::ALL.into_iter().find(|kind| kind.name() == name).ok_or(UnknownKind)
+        Self::ALL
+            .into_iter()
+            .find(|kind| kind.name() == name)
+            .ok_or(UnknownKind)
     }
 }
 
@@ -183,7 +194,8 @@ pub struct RoutingInput<'a> {
     pub node: NodeId,
 }
 
-/// The `x-delay` header in whole milliseconds. As in RabbitMQ's plugin, it may be any number, or a text with one.
+/// The `x-delay` header in whole milliseconds. As in RabbitMQ's plugin, it may be any number, or a
+/// text with one.
 #[expect(clippy::cast_possible_truncation, reason = "the cast saturates")]
 pub fn delay_of(headers: &Table) -> Option<i64> {
     let value = headers.get(DELAY)?;
@@ -202,22 +214,34 @@ pub fn delay_of(headers: &Table) -> Option<i64> {
 }
 
 impl<'a> RoutingInput<'a> {
-    /// How long a delayed exchange must delay the message, in milliseconds; `None`: not at all. An `x-delay` header
-    /// that is zero or negative marks a message whose delay has passed already.
+    /// How long a delayed exchange must delay the message, in milliseconds; `None`: not at all. An
+    /// `x-delay` header that is zero or negative marks a message whose delay has passed already.
     pub fn delay_ms(&self) -> Option<u64> {
-        u64::try_from(delay_of(self.headers?)?).ok().filter(|delay| *delay > 0).map(|delay| delay.min(DELAY_MS_MAX))
+        u64::try_from(delay_of(self.headers?)?)
+            .ok()
+            .filter(|delay| *delay > 0)
+            .map(|delay| delay.min(DELAY_MS_MAX))
     }
 
     /// Whether the message must not be added to an exchange's history.
     pub fn is_not_stored(&self) -> bool {
-        self.headers.and_then(|headers| headers.get(HISTORY_NO_STORE)) == Some(&Value::Bool(true))
+        self.headers
+            .and_then(|headers| headers.get(HISTORY_NO_STORE))
+            == Some(&Value::Bool(true))
     }
 
     /// Creates routing input that has only routing keys, without headers or properties.
     #[inline]
     pub fn by_key(routing_keys: &'a [&'a str]) -> Self {
         static NOTHING: Bytes = Bytes::new();
-        Self { routing_keys, headers: None, properties: &NOTHING, draw: 0, work: Work::default(), node: 0 }
+        Self {
+            routing_keys,
+            headers: None,
+            properties: &NOTHING,
+            draw: 0,
+            work: Work::default(),
+            node: 0,
+        }
     }
 }
 
@@ -231,10 +255,11 @@ pub enum Matcher {
     Headers(Headers),
     ConsistentHash(ConsistentHash),
     ModulusHash(WeightedTargets),
-    /// Chooses one target by the random number that comes with the message. All targets have the same probability, even
-    /// if several bindings lead to one of them.
+    /// Chooses one target by the random number that comes with the message. All targets have the
+    /// same probability, even if several bindings lead to one of them.
     Random(WeightedTargets),
-    /// Matches all bound targets. The caller chooses one, because only it knows where the queues' leaders are.
+    /// Matches all bound targets. The caller chooses one, because only it knows where the queues'
+    /// leaders are.
     LocalRandom(Targets),
     JmsTopic(JmsTopic),
     FederationUpstream(Targets, HopFilter),
@@ -247,7 +272,9 @@ impl Matcher {
     pub fn new(kind: Kind, arguments: &Table) -> Self {
         match kind.matching(arguments) {
             Kind::Direct | Kind::Delayed => Self::Direct(Direct::default()),
-            Kind::Fanout | Kind::RecentHistory | Kind::Deduplication => Self::Fanout(Targets::default()),
+            Kind::Fanout | Kind::RecentHistory | Kind::Deduplication => {
+                Self::Fanout(Targets::default())
+            }
             Kind::Topic => Self::Topic(Topic::default()),
             Kind::Headers => Self::Headers(Headers::default()),
             Kind::ConsistentHash => Self::ConsistentHash(ConsistentHash::new(arguments)),
@@ -255,7 +282,9 @@ impl Matcher {
             Kind::Random => Self::Random(WeightedTargets::default()),
             Kind::LocalRandom => Self::LocalRandom(Targets::default()),
             Kind::JmsTopic => Self::JmsTopic(JmsTopic::default()),
-            Kind::FederationUpstream => Self::FederationUpstream(Targets::default(), HopFilter::of(arguments)),
+            Kind::FederationUpstream => {
+                Self::FederationUpstream(Targets::default(), HopFilter::of(arguments))
+            }
         }
     }
 
@@ -263,7 +292,9 @@ impl Matcher {
     pub fn bind(&mut self, routing_key: &str, arguments: &Table, target: &Target, rank: Rank) {
         match self {
             Self::Direct(direct) => direct.bind(routing_key, target),
-            Self::Fanout(all) | Self::LocalRandom(all) | Self::FederationUpstream(all, _) => all.add(target),
+            Self::Fanout(all) | Self::LocalRandom(all) | Self::FederationUpstream(all, _) => {
+                all.add(target)
+            }
             Self::Topic(topic) => topic.bind(routing_key, target),
             Self::Headers(headers) => headers.bind(arguments, target),
             Self::ConsistentHash(hash) => hash.bind(routing_key, target, rank),
@@ -277,7 +308,9 @@ impl Matcher {
     pub fn unbind(&mut self, routing_key: &str, arguments: &Table, target: &Target, rank: Rank) {
         match self {
             Self::Direct(direct) => direct.unbind(routing_key, target),
-            Self::Fanout(all) | Self::LocalRandom(all) | Self::FederationUpstream(all, _) => all.remove(target),
+            Self::Fanout(all) | Self::LocalRandom(all) | Self::FederationUpstream(all, _) => {
+                all.remove(target)
+            }
             Self::Topic(topic) => topic.unbind(routing_key, target),
             Self::Headers(headers) => headers.unbind(arguments, target),
             Self::ConsistentHash(hash) => hash.unbind(routing_key, target, rank),
@@ -287,19 +320,25 @@ impl Matcher {
         }
     }
 
-    /// Appends the targets of all matching bindings. The same target can appear several times. Stops early, with an
-    /// incomplete result, when [`Work::is_too_much`].
+    /// Appends the targets of all matching bindings. The same target can appear several times.
+    /// Stops early, with an incomplete result, when [`Work::is_too_much`].
     pub fn matches(&self, arrival: &RoutingInput<'_>, out: &mut Vec<Target>) {
         match self {
             Self::Direct(direct) => by_each_key(arrival, out, |key, out| direct.matches(key, out)),
             Self::Fanout(all) | Self::LocalRandom(all) => all.extend(out),
-            Self::Topic(topic) => by_each_key(arrival, out, |key, out| topic.matches(key, &arrival.work, out)),
+            Self::Topic(topic) => by_each_key(arrival, out, |key, out| {
+                topic.matches(key, &arrival.work, out)
+            }),
             Self::Headers(rules) => rules.matches(arrival.headers, &arrival.work, out),
             Self::ConsistentHash(hash) => hash.matches(arrival, out),
             Self::ModulusHash(targets) => out.extend(hashed::by_modulus(targets, arrival)),
             Self::Random(targets) => out.extend(targets.by_modulus(arrival.draw).cloned()),
             Self::JmsTopic(topic) => topic.matches(arrival.headers, &arrival.work, out),
-            Self::FederationUpstream(all, filter) if filter.admits(arrival.headers, &arrival.work) => all.extend(out),
+            Self::FederationUpstream(all, filter)
+                if filter.admits(arrival.headers, &arrival.work) =>
+            {
+                all.extend(out)
+            }
             Self::FederationUpstream(..) | Self::Failed => {}
         }
     }
@@ -320,9 +359,14 @@ impl Matcher {
     }
 }
 
-/// Finds the targets for each routing key. From the second key on, the targets that are found count towards the work
-/// limit, because a message can have thousands of keys that all match the same bindings.
-fn by_each_key(arrival: &RoutingInput<'_>, out: &mut Vec<Target>, matches: impl Fn(&str, &mut Vec<Target>)) {
+/// Finds the targets for each routing key. From the second key on, the targets that are found count
+/// towards the work limit, because a message can have thousands of keys that all match the same
+/// bindings.
+fn by_each_key(
+    arrival: &RoutingInput<'_>,
+    out: &mut Vec<Target>,
+    matches: impl Fn(&str, &mut Vec<Target>),
+) {
     for (number, key) in arrival.routing_keys.iter().enumerate() {
         let found = out.len();
         matches(key, out);
@@ -360,14 +404,16 @@ pub fn validate_arguments(kind: Kind, arguments: &Table) -> Result<(), InvalidAr
         Kind::FederationUpstream => federation::validate_arguments(arguments),
         Kind::ConsistentHash => hashed::validate_arguments(arguments),
         Kind::Delayed => match arguments.get(DELAYED_TYPE).and_then(Value::as_str) {
-            None => {
-                Err(InvalidArguments(format!("Invalid argument, '{DELAYED_TYPE}' must be an existing exchange type")))
-            }
+            None => Err(InvalidArguments(format!(
+                "Invalid argument, '{DELAYED_TYPE}' must be an existing exchange type"
+            ))),
             Some(name) => match name.parse::<Kind>() {
-                Err(UnknownKind) => Err(InvalidArguments(format!("unknown exchange type '{name}'"))),
-                Ok(kind) if kind.keeps_messages() => {
-                    Err(InvalidArguments(format!("Invalid argument, '{name}' can't be used for '{DELAYED_TYPE}'")))
+                Err(UnknownKind) => {
+                    Err(InvalidArguments(format!("unknown exchange type '{name}'")))
                 }
+                Ok(kind) if kind.keeps_messages() => Err(InvalidArguments(format!(
+                    "Invalid argument, '{name}' can't be used for '{DELAYED_TYPE}'"
+                ))),
                 Ok(kind) => validate_arguments(kind, arguments),
             },
         },
@@ -380,7 +426,11 @@ pub fn validate_arguments(kind: Kind, arguments: &Table) -> Result<(), InvalidAr
 pub struct InvalidBinding(pub String);
 
 /// Checks a binding to an exchange with the routing rules of `kind`.
-pub fn validate_binding(kind: Kind, routing_key: &str, arguments: &Table) -> Result<(), InvalidBinding> {
+pub fn validate_binding(
+    kind: Kind,
+    routing_key: &str,
+    arguments: &Table,
+) -> Result<(), InvalidBinding> {
     match kind {
         Kind::Direct
         | Kind::Fanout
@@ -391,7 +441,9 @@ pub fn validate_binding(kind: Kind, routing_key: &str, arguments: &Table) -> Res
         | Kind::Deduplication
         | Kind::FederationUpstream => Ok(()),
         Kind::LocalRandom if routing_key.is_empty() => Ok(()),
-        Kind::LocalRandom => Err(InvalidBinding(format!("Non empty binding '{routing_key}' key not permitted"))),
+        Kind::LocalRandom => Err(InvalidBinding(format!(
+            "Non empty binding '{routing_key}' key not permitted"
+        ))),
         Kind::Topic => topic::validate(routing_key),
         Kind::Headers => headers::validate(arguments),
         Kind::JmsTopic => jms_topic::validate(arguments),

@@ -2,7 +2,8 @@
 //!
 //! Nothing here uses an actor, an async runtime, a socket, a store or a clock.
 //!
-//! The quick build has no link-time optimization, so small functions that other crates call for each message are `#[inline]`.
+//! The quick build has no link-time optimization, so small functions that other crates call for
+//! each message are `#[inline]`.
 
 pub mod amqp10;
 mod condition;
@@ -17,6 +18,6 @@ pub mod queue_type;
 pub mod refusal;
 pub mod types;
 
-/// The version of RabbitMQ that Warren is compatible with. Clients and scripts compare it to decide which features they
-/// use.
+/// The version of RabbitMQ that Warren is compatible with. Clients and scripts compare it to decide
+/// which features they use.
 pub const RABBITMQ_VERSION: &str = "4.3.6";

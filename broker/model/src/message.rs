@@ -1,7 +1,9 @@
-//! What the broker reads from a message: its attributes when it is published, and its contents once it is stored.
+//! What the broker reads from a message: its attributes when it is published, and its contents once
+//! it is stored.
 //!
-//! A stored message has the publisher's properties and body, encoded as in the publisher's protocol. [`Message`]
-//! converts them when it is asked. What the broker adds stands beside them: see [`annotations`].
+//! A stored message has the publisher's properties and body, encoded as in the publisher's
+//! protocol. [`Message`] converts them when it is asked. What the broker adds stands beside them:
+//! see [`annotations`].
 
 use std::borrow::Cow;
 
@@ -30,11 +32,13 @@ pub const DELAY: &str = "x-delay";
 const PERSISTENT: u8 = 2;
 /// The longest expiration: ten years, in milliseconds.
 const EXPIRATION_MS_MAX: i128 = 315_360_000_000;
-/// The most bytes of properties that fit into a content header frame of the default `frame_max`. AMQP 0-9-1 cannot split
-/// them, so a consumer does not get the largest headers if clients of other protocols have supplied more than that.
+/// The most bytes of properties that fit into a content header frame of the default `frame_max`.
+/// AMQP 0-9-1 cannot split them, so a consumer does not get the largest headers if clients of other
+/// protocols have supplied more than that.
 pub const CONVERTED_LEN_MAX: usize = (128 << 10) - 20;
 
-/// A stored message of any protocol. It returns its properties and body in the form of [`crate::types`].
+/// A stored message of any protocol. It returns its properties and body in the form of
+/// [`crate::types`].
 #[derive(Debug)]
 pub struct Message<'a> {
     pub stored: Stored<'a>,
@@ -44,28 +48,43 @@ pub struct Message<'a> {
 }
 
 impl<'a> Message<'a> {
-    /// Reads a publish payload. Leaves out what a bridge or an exchange has said to this one queue, so that it does
-    /// not follow the message to the next.
+    /// Reads a publish payload. Leaves out what a bridge or an exchange has said to this one queue,
+    /// so that it does not follow the message to the next.
     #[inline]
     pub fn read(payload: &'a [u8]) -> record::Result<Self> {
         let mut stored = Stored::decode(payload)?;
         (stored.origin, stored.is_repeat) = (stored.origin.filter(Origin::is_dead_letter), false);
         let mut annotations = match stored.annotations {
             [] => Annotations::default(),
-            encoded => Annotations::decode(encoded).map_err(|_| record::Error::Invalid("annotation"))?,
+            encoded => {
+                Annotations::decode(encoded).map_err(|_| record::Error::Invalid("annotation"))?
+            }
         };
-        let has_notes = annotations.note.take().is_some() | annotations.deduplication.take().is_some();
+        let has_notes =
+            annotations.note.take().is_some() | annotations.deduplication.take().is_some();
         if has_notes && annotations == Annotations::default() {
             stored.annotations = &[];
         }
-        Ok(Self { stored, annotations, sent_ms: None })
+        Ok(Self {
+            stored,
+            annotations,
+            sent_ms: None,
+        })
     }
 
-    /// The publisher's properties, encoded: without the annotations. The message was read from `payload`.
+    /// The publisher's properties, encoded: without the annotations. The message was read from
+    /// `payload`.
     pub fn published(&self, payload: &Bytes) -> Bytes {
-        let Stored { format, properties, body, .. } = self.stored;
+        let Stored {
+            format,
+            properties,
+            body,
+            ..
+        } = self.stored;
         match format::needs_conversion(format) {
-            true => format::properties(format, properties, body).unwrap_or_default().to_bytes(),
+            true => format::properties(format, properties, body)
+                .unwrap_or_default()
+                .to_bytes(),
             false => payload.slice_ref(properties),
         }
     }
@@ -76,19 +95,29 @@ impl<'a> Message<'a> {
         format::body(self.stored.format, payload.slice_ref(self.stored.body))
     }
 
-    /// The properties, with the annotations as headers. `None` if they are malformed, which publishers cannot cause.
+    /// The properties, with the annotations as headers. `None` if they are malformed, which
+    /// publishers cannot cause.
     pub fn properties(&self) -> Option<Properties> {
         self.delivered_properties(None)
     }
 
     /// Like [`Message::properties`], with the delivery's annotations too.
     pub fn delivered_properties(&self, delivery: Option<DeliveryAnnotation>) -> Option<Properties> {
-        let mut properties = format::properties(self.stored.format, self.stored.properties, self.stored.body)?;
+        let mut properties =
+            format::properties(self.stored.format, self.stored.properties, self.stored.body)?;
         if self.annotations != Annotations::default() {
-            annotations::write_headers(&self.annotations, properties.headers.get_or_insert_default());
-            properties.expiration.take_if(|_| self.annotations.is_expiration_removed);
+            annotations::write_headers(
+                &self.annotations,
+                properties.headers.get_or_insert_default(),
+            );
+            properties
+                .expiration
+                .take_if(|_| self.annotations.is_expiration_removed);
             if self.annotations.overwrites_timestamp || properties.timestamp.is_none() {
-                properties.timestamp = self.annotations.received_ms.map(|received_ms| received_ms / 1_000);
+                properties.timestamp = self
+                    .annotations
+                    .received_ms
+                    .map(|received_ms| received_ms / 1_000);
             }
         }
         if let Some(sent_ms) = self.sent_ms {
@@ -102,16 +131,21 @@ impl<'a> Message<'a> {
         Some(properties)
     }
 
-    /// The encoded properties as an AMQP 0-9-1 consumer gets them: the publisher's bytes, with the message's and the
-    /// delivery's annotations as headers. Without annotations or a conversion, nothing is decoded or copied.
+    /// The encoded properties as an AMQP 0-9-1 consumer gets them: the publisher's bytes, with the
+    /// message's and the delivery's annotations as headers. Without annotations or a conversion,
+    /// nothing is decoded or copied.
     #[inline]
     pub fn encoded_properties(&self, delivery: Option<DeliveryAnnotation>) -> Cow<'a, [u8]> {
         let stored = &self.stored;
-        let is_plain = stored.annotations.is_empty() && delivery.is_none() && self.sent_ms.is_none();
+        let is_plain =
+            stored.annotations.is_empty() && delivery.is_none() && self.sent_ms.is_none();
         if !format::needs_conversion(stored.format) && is_plain {
             return Cow::Borrowed(stored.properties);
         }
-        self.encode(delivery).map_or(Cow::Borrowed(stored.properties), |encoded| Cow::Owned(encoded.into()))
+        self.encode(delivery)
+            .map_or(Cow::Borrowed(stored.properties), |encoded| {
+                Cow::Owned(encoded.into())
+            })
     }
 
     fn encode(&self, delivery: Option<DeliveryAnnotation>) -> Option<Bytes> {
@@ -126,7 +160,10 @@ impl<'a> Message<'a> {
         let keep_expiration = !self.annotations.is_expiration_removed;
         let mut published = Bytes::copy_from_slice(self.stored.properties);
         if self.annotations.received_ms.is_some() {
-            let timestamp = Properties { timestamp: properties.timestamp, ..Properties::default() };
+            let timestamp = Properties {
+                timestamp: properties.timestamp,
+                ..Properties::default()
+            };
             published = with_replaced(&published, &timestamp.to_bytes(), true).ok()?;
         }
         with_headers(&published, properties.headers.as_ref(), keep_expiration).ok()
@@ -140,7 +177,8 @@ impl<'a> Message<'a> {
         }
     }
 
-    /// The value of a header that the publisher has set. Decodes nothing if the name is nowhere in the properties.
+    /// The value of a header that the publisher has set. Decodes nothing if the name is nowhere in
+    /// the properties.
     fn header(&self, name: &str) -> Option<Value> {
         may_have(self.stored.properties, name).then(|| self.properties()?.headers?.remove(name))?
     }
@@ -149,13 +187,15 @@ impl<'a> Message<'a> {
 /// What a bridge has said to the queue that stores this message.
 #[inline]
 pub fn bridge_note(stored: &Stored<'_>) -> Option<BridgeNote> {
-    if stored.annotations.is_empty() || stored.origin.is_some_and(|origin| origin.is_dead_letter()) {
+    if stored.annotations.is_empty() || stored.origin.is_some_and(|origin| origin.is_dead_letter())
+    {
         return None;
     }
     Annotations::decode(stored.annotations).ok()?.note
 }
 
-/// Whether an operator has replayed this message: into its present queue, or after one of its deaths.
+/// Whether an operator has replayed this message: into its present queue, or after one of its
+/// deaths.
 pub fn is_replayed(stored: &Stored<'_>) -> bool {
     if stored.is_moved {
         return true;
@@ -178,7 +218,8 @@ impl From<encoding::Error> for Invalid {
     }
 }
 
-/// Everything in a message's properties that affects how the broker handles it. Read when the message is published.
+/// Everything in a message's properties that affects how the broker handles it. Read when the
+/// message is published.
 #[derive(Clone, Debug, Default)]
 pub struct MessageAttributes {
     pub persistent: bool,
@@ -193,8 +234,8 @@ pub struct MessageAttributes {
 }
 
 impl MessageAttributes {
-    /// Reads a message's properties. Fails if the expiration is not a number, or CC or BCC is not a list of routing
-    /// keys.
+    /// Reads a message's properties. Fails if the expiration is not a number, or CC or BCC is not a
+    /// list of routing keys.
     #[inline]
     pub fn read(properties: &Bytes, summary: &PropertySummary) -> Result<Self, Invalid> {
         let copies = match &summary.headers {
@@ -204,7 +245,11 @@ impl MessageAttributes {
         Ok(Self {
             persistent: summary.delivery_mode == Some(PERSISTENT),
             priority: summary.priority,
-            ttl_ms: summary.expiration.as_deref().map(expiration_ms).transpose()?,
+            ttl_ms: summary
+                .expiration
+                .as_deref()
+                .map(expiration_ms)
+                .transpose()?,
             copies,
             ..Self::default()
         })
@@ -213,9 +258,14 @@ impl MessageAttributes {
 
 /// Parses the expiration property, a decimal number of milliseconds.
 pub fn expiration_ms(text: &str) -> Result<u64, Invalid> {
-    let refused = |term: String| Invalid { text: format!("invalid expiration '{text}': {term}") };
+    let refused = |term: String| Invalid {
+        text: format!("invalid expiration '{text}': {term}"),
+    };
     let sign_len = usize::from(text.starts_with(['-', '+']));
-    let digits_len = text[sign_len..].bytes().take_while(u8::is_ascii_digit).count();
+    let digits_len = text[sign_len..]
+        .bytes()
+        .take_while(u8::is_ascii_digit)
+        .count();
     if digits_len == 0 {
         return Err(refused("no_integer".to_owned()));
     }
@@ -226,10 +276,19 @@ pub fn expiration_ms(text: &str) -> Result<u64, Invalid> {
     let is_negative = number.starts_with('-');
     let value = number.parse::<i128>();
     let fits = |value: &i128| (0..=EXPIRATION_MS_MAX).contains(value);
-    match value.as_ref().ok().filter(|value| fits(value)).map(|value| u64::try_from(*value)) {
+    match value
+        .as_ref()
+        .ok()
+        .filter(|value| fits(value))
+        .map(|value| u64::try_from(*value))
+    {
         Some(Ok(value)) => Ok(value),
         _ => {
-            let why = if is_negative { "value_negative" } else { "value_too_large" };
+            let why = if is_negative {
+                "value_negative"
+            } else {
+                "value_too_large"
+            };
             let value = value.map_or_else(|_| number.to_owned(), |value| value.to_string());
             Err(refused(format!("{{{why},{value}}}")))
         }
@@ -262,7 +321,9 @@ impl Copies {
     /// The bytes of memory that the CC and BCC routing keys and the properties take.
     pub fn bytes(&self) -> usize {
         let keys: usize = self.routing_keys.iter().map(String::len).sum();
-        keys + self.routing_keys.capacity() * size_of::<String>() + self.bcc.capacity() + self.properties.len()
+        keys + self.routing_keys.capacity() * size_of::<String>()
+            + self.bcc.capacity()
+            + self.properties.len()
     }
 }
 
@@ -275,15 +336,23 @@ pub(crate) fn copies(properties: &Bytes, headers: &Bytes) -> Result<Option<Copie
     let mut routing_keys = Vec::new();
     let mut bcc = Vec::new();
     for name in ["CC", "BCC"] {
-        let Some(value) = table.get(name) else { continue };
+        let Some(value) = table.get(name) else {
+            continue;
+        };
         let Some(keys) = value.as_array() else {
-            let text = format!("invalid message: {{unacceptable_type_in_header,\"{name}\",{}}}", value.type_name());
+            let text = format!(
+                "invalid message: {{unacceptable_type_in_header,\"{name}\",{}}}",
+                value.type_name()
+            );
             return Err(Invalid { text });
         };
         // Entries that are not strings are ignored.
         let keys = || keys.iter().filter_map(Value::as_str);
         if let Some(key) = keys().find(|key| key.len() > LEN_MAX) {
-            let text = format!("invalid message: {{routing_key_too_long,\"{name}\",{}}}", key.len());
+            let text = format!(
+                "invalid message: {{routing_key_too_long,\"{name}\",{}}}",
+                key.len()
+            );
             return Err(Invalid { text });
         }
         routing_keys.extend(keys().map(str::to_owned));
@@ -298,12 +367,18 @@ pub(crate) fn copies(properties: &Bytes, headers: &Bytes) -> Result<Option<Copie
         Some(_) => with_headers(properties, Some(&table), true)?,
         None => properties.clone(),
     };
-    Ok(Some(Copies { routing_keys, bcc, properties }))
+    Ok(Some(Copies {
+        routing_keys,
+        bcc,
+        properties,
+    }))
 }
 
 #[inline]
 fn may_have(properties: &[u8], header: &str) -> bool {
-    properties.windows(header.len()).any(|window| window == header.as_bytes())
+    properties
+        .windows(header.len())
+        .any(|window| window == header.as_bytes())
 }
 
 /// The timestamp property of the message in a publish payload.
@@ -311,8 +386,8 @@ pub fn timestamp(payload: &Bytes) -> Option<u64> {
     Message::read(payload).ok()?.properties()?.timestamp
 }
 
-/// The filter value of the message in a publish payload, for streams; `None` if it has none, or one that is not a
-/// string.
+/// The filter value of the message in a publish payload, for streams; `None` if it has none, or one
+/// that is not a string.
 pub fn filter_value(payload: &Bytes) -> Option<String> {
     const NAME: &str = "x-stream-filter-value";
     let message = Message::read(payload).ok()?;

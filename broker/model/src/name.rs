@@ -1,4 +1,5 @@
-//! Names of vhosts, users, exchanges and queues, each its own type. Cheap to clone, ordered by their bytes.
+//! Names of vhosts, users, exchanges and queues, each its own type. Cheap to clone, ordered by
+//! their bytes.
 
 use std::{borrow::Borrow, fmt, ops::Deref, sync::Arc};
 
@@ -122,20 +123,29 @@ pub fn node_id(name: &str) -> warren_proto::NodeId {
 
 /// FNV-1a, for hashes that must be the same on every node and in every build.
 pub fn fnv(bytes: &[u8]) -> u64 {
-    bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3))
+    bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
+        (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3)
+    })
 }
 
 /// Decodes a name from a URI. `None` if an escape is malformed, or the result is not UTF-8.
 pub fn percent_decode(text: &str) -> Option<String> {
-    let is_escape =
-        |rest: &str| matches!(rest.as_bytes(), [a, b, ..] if a.is_ascii_hexdigit() && b.is_ascii_hexdigit());
-    let decoded = percent_encoding::percent_decode_str(text).decode_utf8().ok()?;
-    text.split('%').skip(1).all(is_escape).then(|| decoded.into_owned())
+    let is_escape = |rest: &str| matches!(rest.as_bytes(), [a, b, ..] if a.is_ascii_hexdigit() && b.is_ascii_hexdigit());
+    let decoded = percent_encoding::percent_decode_str(text)
+        .decode_utf8()
+        .ok()?;
+    text.split('%')
+        .skip(1)
+        .all(is_escape)
+        .then(|| decoded.into_owned())
 }
 
 /// Encodes a name for a URI: all but the unreserved characters of RFC 3986.
 pub fn percent_encode(name: &str) -> impl std::fmt::Display {
-    const ENCODED: &percent_encoding::AsciiSet =
-        &percent_encoding::NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+    const ENCODED: &percent_encoding::AsciiSet = &percent_encoding::NON_ALPHANUMERIC
+        .remove(b'-')
+        .remove(b'.')
+        .remove(b'_')
+        .remove(b'~');
     percent_encoding::utf8_percent_encode(name, ENCODED)
 }

@@ -1,4 +1,5 @@
-//! A socket's output buffer: small writes are coalesced, large bodies are passed through without copying.
+//! A socket's output buffer: small writes are coalesced, large bodies are passed through without
+//! copying.
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
@@ -6,11 +7,12 @@ use std::io::IoSlice;
 use bytes::{Buf, Bytes, BytesMut};
 use warren_proto::buffer::Append;
 
-/// Pieces of a body at least this long are not copied. For shorter pieces, a copy is cheaper than one more slice in a
-/// write.
+/// Pieces of a body at least this long are not copied. For shorter pieces, a copy is cheaper than
+/// one more slice in a write.
 pub const SHARE_MIN: usize = 4096;
 
-/// Maximum capacity that the tail buffer keeps once it is drained. A buffer that grew beyond it in a burst is freed.
+/// Maximum capacity that the tail buffer keeps once it is drained. A buffer that grew beyond it in
+/// a burst is freed.
 const KEEP_MAX: usize = 64 * 1024;
 
 /// A destination for encoded bytes.
@@ -34,7 +36,8 @@ impl Sink for BytesMut {
     }
 }
 
-/// The bytes to write to a socket, in order. The buffer has no size limit: its owner watches [`Output::len`].
+/// The bytes to write to a socket, in order. The buffer has no size limit: its owner watches
+/// [`Output::len`].
 ///
 /// ```text
 /// chunks: [small bytes, frozen] [body] [small bytes, frozen] [body] ...   tail: small bytes, still growing
@@ -75,12 +78,20 @@ impl Output {
     pub fn chunks<'a>(&'a self, slices: &mut [IoSlice<'a>]) -> usize {
         let tail = Some(&self.tail[..]).filter(|tail| !tail.is_empty());
         let waiting = self.chunks.iter().map(|chunk| &chunk[..]).chain(tail);
-        slices.iter_mut().zip(waiting).map(|(slice, chunk)| *slice = IoSlice::new(chunk)).count()
+        slices
+            .iter_mut()
+            .zip(waiting)
+            .map(|(slice, chunk)| *slice = IoSlice::new(chunk))
+            .count()
     }
 
     /// Drops `written` bytes off the front. Panics if fewer are buffered.
     pub fn advance(&mut self, mut written: usize) {
-        assert!(written <= self.len(), "{written} bytes written of {}", self.len());
+        assert!(
+            written <= self.len(),
+            "{written} bytes written of {}",
+            self.len()
+        );
         while let Some(chunk) = self.chunks.front_mut() {
             if written < chunk.len() {
                 chunk.advance(written);
@@ -105,7 +116,8 @@ impl Output {
         self.clear_tail();
     }
 
-    /// Empties the tail buffer. Unlike advancing past the written bytes, this makes their space reusable at once.
+    /// Empties the tail buffer. Unlike advancing past the written bytes, this makes their space
+    /// reusable at once.
     fn clear_tail(&mut self) {
         if self.tail.capacity() > KEEP_MAX {
             self.tail = BytesMut::new();

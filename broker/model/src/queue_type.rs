@@ -2,8 +2,9 @@
 
 use crate::types::{Table, Value};
 
-/// The declared type of a queue (`x-queue-type`). Durable, non-exclusive queues of every type are replicated. Between
-/// classic and quorum queues, the type selects the defaults and what is refused.
+/// The declared type of a queue (`x-queue-type`). Durable, non-exclusive queues of every type are
+/// replicated. Between classic and quorum queues, the type selects the defaults and what is
+/// refused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Kind {
     #[default]
@@ -33,7 +34,9 @@ impl Kind {
 
     /// The type with this name.
     pub fn from_name(name: &str) -> Option<Self> {
-        [Self::Classic, Self::Quorum, Self::Stream].into_iter().find(|kind| kind.name() == name)
+        [Self::Classic, Self::Quorum, Self::Stream]
+            .into_iter()
+            .find(|kind| kind.name() == name)
     }
 
     /// The type that these arguments declare; classic by default.

@@ -1,4 +1,5 @@
-//! Why the broker refuses a client's request. Each protocol translates the reason into its own error codes.
+//! Why the broker refuses a client's request. Each protocol translates the reason into its own
+//! error codes.
 
 use serde::{Deserialize, Serialize};
 
@@ -35,7 +36,8 @@ pub enum Reason {
     Forced,
     /// The user's token is no longer valid.
     Expired,
-    /// The user's backend has to be asked first. The client is not told, because its step is repeated.
+    /// The user's backend has to be asked first. The client is not told, because its step is
+    /// repeated.
     Undecided,
     /// The cluster cannot perform the request at present.
     InternalError,

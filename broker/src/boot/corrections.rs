@@ -1,4 +1,5 @@
-//! Keeps what the node knows about [corrections](Correction) of the cluster's time in the file [`CLOCK`], for its next start.
+//! Keeps what the node knows about [corrections](Correction) of the cluster's time in the file
+//! [`CLOCK`], for its next start.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -19,7 +20,8 @@ const INTERVAL: Duration = Duration::from_secs(1);
 struct Stored {
     corrected_at_ms: u64,
     corrected_by_ms: u64,
-    /// When the wall clock was set forward, by the wall clock, and how far. Both are 0 if it was not.
+    /// When the wall clock was set forward, by the wall clock, and how far. Both are 0 if it was
+    /// not.
     set_at_ms: u64,
     set_by_ms: u64,
 }
@@ -33,26 +35,42 @@ pub(super) struct ClockFile {
 }
 
 impl ClockFile {
-    /// Reads the file. If that fails, the node starts all the same, because its peers know what it has missed.
+    /// Reads the file. If that fails, the node starts all the same, because its peers know what it
+    /// has missed.
     pub(super) fn open(data_dir: &Path) -> (Self, Memory) {
         let path = data_dir.join(CLOCK);
         let stored: Stored = match data_dir::stored_json(&path, "corrections of the time") {
             Ok(stored) => stored.unwrap_or_default(),
             Err(error) => {
-                tracing::warn!(error = format!("{error:#}"), "the node has forgotten whether the time was corrected");
+                tracing::warn!(
+                    error = format!("{error:#}"),
+                    "the node has forgotten whether the time was corrected"
+                );
                 Stored::default()
             }
         };
 
         let mut memory = Memory {
-            correction: Correction { at_ms: stored.corrected_at_ms, by_ms: stored.corrected_by_ms },
+            correction: Correction {
+                at_ms: stored.corrected_at_ms,
+                by_ms: stored.corrected_by_ms,
+            },
             wall_clock_set: None,
         };
         // A wall clock that was set back again shows an earlier time.
         if stored.set_by_ms > 0 && clock::own_ms() >= stored.set_at_ms {
-            memory.wall_clock_set = Some(Correction { at_ms: stored.set_at_ms, by_ms: stored.set_by_ms });
+            memory.wall_clock_set = Some(Correction {
+                at_ms: stored.set_at_ms,
+                by_ms: stored.set_by_ms,
+            });
         }
-        (Self { path, stored: Arc::new(Mutex::new(stored)) }, memory)
+        (
+            Self {
+                path,
+                stored: Arc::new(Mutex::new(stored)),
+            },
+            memory,
+        )
     }
 
     /// Keeps the file up to date. Never returns.
@@ -71,7 +89,10 @@ impl ClockFile {
         let written = tokio::task::spawn_blocking(move || data_dir::store_json(&path, &news)).await;
         match written {
             Ok(Ok(())) => *stored = news,
-            Ok(Err(error)) => tracing::warn!(error = format!("{error:#}"), "a correction of the time is not stored"),
+            Ok(Err(error)) => tracing::warn!(
+                error = format!("{error:#}"),
+                "a correction of the time is not stored"
+            ),
             // The process is ending.
             Err(_) => {}
         }
@@ -80,10 +101,17 @@ impl ClockFile {
 
 /// What the file should hold, if that is not `stored`.
 fn news(stored: Stored) -> Option<Stored> {
-    // A note that the wall clock was set stays until a majority has this node's time, and the note has had its effect.
-    let ClockOffset::Agreed(offset_ms) = clock::OFFSET.get() else { return None };
+    // A note that the wall clock was set stays until a majority has this node's time, and the note
+    // has had its effect.
+    let ClockOffset::Agreed(offset_ms) = clock::OFFSET.get() else {
+        return None;
+    };
     let correction = clock::OFFSET.correction();
-    let mut wanted = Stored { corrected_at_ms: correction.at_ms, corrected_by_ms: correction.by_ms, ..stored };
+    let mut wanted = Stored {
+        corrected_at_ms: correction.at_ms,
+        corrected_by_ms: correction.by_ms,
+        ..stored
+    };
 
     let wall_ms = clock::wall_ms();
     let ahead_ms = wall_ms.saturating_sub(clock::own_ms());

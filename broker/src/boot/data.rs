@@ -12,8 +12,8 @@ use warren_config::Config;
 use warren_directory::alarms::Reserve;
 use warren_directory::{fatal, files, stage};
 use warren_host::data_dir::{
-    DIRECTORY, FORMAT, INCARNATION, LOG, SET_ASIDE, first_incarnation, is_garbled, next_incarnation, store_number,
-    stored_number,
+    DIRECTORY, FORMAT, INCARNATION, LOG, SET_ASIDE, first_incarnation, is_garbled,
+    next_incarnation, store_number, stored_number,
 };
 use warren_host::resources::free_bytes;
 use warren_replicas::queue::bodies::find_bodies;
@@ -30,8 +30,8 @@ const POLL: Duration = Duration::from_secs(1);
 /// The data directory is in a format that only a newer release supports.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "the data directory {path} has formats of version {found}, and this release supports up to version {supported}: start \
-     the newer release, whose feature flags the cluster has enabled"
+    "the data directory {path} has formats of version {found}, and this release supports up to \
+     version {supported}: start the newer release, whose feature flags the cluster has enabled"
 )]
 pub struct NewerFormat {
     path: PathBuf,
@@ -46,10 +46,11 @@ pub(super) struct Data {
     pub(super) disk_space: Arc<DiskSpace>,
     /// This process's incarnation, greater than all earlier ones of the node.
     pub(super) incarnation: u64,
-    /// Identifies the data directory: the incarnation of the first process that used it. A new id reveals that a node
-    /// has lost its disk.
+    /// Identifies the data directory: the incarnation of the first process that used it. A new id
+    /// reveals that a node has lost its disk.
     pub(super) data_dir_id: u64,
-    /// The cluster's reply to this node's join request; `None` if the node is one of the cluster's founders.
+    /// The cluster's reply to this node's join request; `None` if the node is one of the cluster's
+    /// founders.
     pub(super) joined: Option<Joined>,
     /// See [`vanished::check`].
     pub(super) was_member: bool,
@@ -65,9 +66,16 @@ async fn open_store(
 ) -> anyhow::Result<Arc<dyn LogStore>> {
     let data_dir = &config.node.data_dir;
     loop {
-        match RocksStore::open_with_memory(data_dir.join(LOG), &identity(config), config.limits.node_bytes_max() as u64)
-        {
-            Ok(store) => return Ok(Arc::new(store.sharing(find_bodies).watching(disk_space.clone()))),
+        match RocksStore::open_with_memory(
+            data_dir.join(LOG),
+            &identity(config),
+            config.limits.node_bytes_max() as u64,
+        ) {
+            Ok(store) => {
+                return Ok(Arc::new(
+                    store.sharing(find_bodies).watching(disk_space.clone()),
+                ));
+            }
             Err(error @ log::Error::NoSpace { .. }) => {
                 tracing::error!(%error, "the disk is full: the node starts when there is space");
                 reserve.await_space(free_bytes(data_dir)).await;
@@ -79,8 +87,8 @@ async fn open_store(
 }
 
 impl Data {
-    /// Opens the data directory. A node that is to join a cluster first sends its join request, and waits for the
-    /// answer.
+    /// Opens the data directory. A node that is to join a cluster first sends its join request, and
+    /// waits for the answer.
     pub(super) async fn open(config: &Config, certificates: &Certificates) -> anyhow::Result<Self> {
         let data_dir = &config.node.data_dir;
         fatal::watch(data_dir);
@@ -104,7 +112,8 @@ impl Data {
         let tls = certificates.cluster.as_ref();
         rebuild::replace_if_marked(config, &identity, tls).await?;
         if data_dir.join(SET_ASIDE).exists() {
-            // A node with a log does not ask to join, which it could not with the files that it keeps.
+            // A node with a log does not ask to join, which it could not with the files that it
+            // keeps.
             std::fs::create_dir_all(data_dir.join(LOG)).context("the new store cannot be made")?;
         }
         let joined = stopped::answer_during(config, tls, joining::at_start(config, tls)).await?;
@@ -114,11 +123,14 @@ impl Data {
             match staging::drop_staged(&*store) {
                 Ok(()) => {}
                 // The replica that needs the record meets the damage again, and repairs it.
-                Err(error) if error.is_damage() => tracing::warn!(%error, "unfinished snapshots stay on the disk"),
+                Err(error) if error.is_damage() => {
+                    tracing::warn!(%error, "unfinished snapshots stay on the disk")
+                }
                 Err(error) => fatal::stop(&error),
             }
-            // The store's upkeep frees what was removed while the node waits. It may meet the full disk, after which
-            // RocksDB refuses all writes. So the store is closed, and opened again.
+            // The store's upkeep frees what was removed while the node waits. It may meet the full
+            // disk, after which RocksDB refuses all writes. So the store is closed, and opened
+            // again.
             reserve.await_space(stage::failed_with()).await;
         }
         let store = open_store(config, &reserve, &disk_space).await?;
@@ -128,33 +140,55 @@ impl Data {
         let is_empty = groups.is_empty() && !has_just_joined;
         let data_dir_id = first_incarnation(&data_dir.join(DIRECTORY), is_empty, incarnation)?;
         if let Some(joined) = &joined {
-            let begun = Joined { begun: true, ..joined.clone() };
+            let begun = Joined {
+                begun: true,
+                ..joined.clone()
+            };
             joining::write(data_dir, &begun)?;
         }
         let recovery = recovery::at_start(data_dir, incarnation)?;
-        Ok(Self { store, disk_space, incarnation, data_dir_id, joined, was_member, recovery })
+        Ok(Self {
+            store,
+            disk_space,
+            incarnation,
+            data_dir_id,
+            joined,
+            was_member,
+            recovery,
+        })
     }
 }
 
-/// Opens the replicas of a stopped node; `None` if it has no store. The store is locked until they are dropped.
+/// Opens the replicas of a stopped node; `None` if it has no store. The store is locked until they
+/// are dropped.
 pub fn open_replicas(config: &Config) -> anyhow::Result<Option<OfflineStore>> {
     check_format(&config.node.data_dir)?;
     let path = config.node.data_dir.join(LOG);
     if vanished::is_empty(&path) {
         return Ok(None);
     }
-    Ok(Some(OfflineStore::new(Box::new(RocksStore::open(path, &identity(config))?), cluster_port::versions())))
+    Ok(Some(OfflineStore::new(
+        Box::new(RocksStore::open(path, &identity(config))?),
+        cluster_port::versions(),
+    )))
 }
 
-/// Must precede all else that looks at the directory: what a newer release has written there would be taken for damage.
+/// Must precede all else that looks at the directory: what a newer release has written there would
+/// be taken for damage.
 pub(super) fn check_format(dir: &Path) -> anyhow::Result<()> {
     let (file, supported) = (dir.join(FORMAT), cluster_port::versions().supported());
-    // Without the file, the versions of the log's entries still protect them, and [`record`] writes it again.
+    // Without the file, the versions of the log's entries still protect them, and [`record`] writes
+    // it again.
     if !file.exists() || is_garbled(&file)? {
         return Ok(());
     }
     match stored_number(&file)? {
-        found if found > supported.into() => Err(NewerFormat { path: dir.to_owned(), found, supported }.into()),
+        found if found > supported.into() => Err(NewerFormat {
+            path: dir.to_owned(),
+            found,
+            supported,
+        }
+        .into()),
         _ => Ok(()),
     }
 }
@@ -185,5 +219,8 @@ pub(super) fn record(path: PathBuf, number: impl Fn() -> u64 + Send + 'static) {
 }
 
 fn identity(config: &Config) -> Identity {
-    Identity { cluster: config.cluster.name.clone(), node: config.node.name.clone() }
+    Identity {
+        cluster: config.cluster.name.clone(),
+        node: config.node.name.clone(),
+    }
 }

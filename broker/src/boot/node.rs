@@ -46,19 +46,22 @@ use crate::process::test_switch;
 
 /// How long a leaving node tries to reach its cluster.
 const LEAVE_CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long the first import waits for more nodes, which may in turn be waiting for this one to be ready.
+/// How long the first import waits for more nodes, which may in turn be waiting for this one to be
+/// ready.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(300);
 const MEMBERS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How often the statistics take a sample. Rates are computed from one sample to the next.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
-/// A write that runs for so many milliseconds is logged before it ends, also if no other disk is better.
+/// A write that runs for so many milliseconds is logged before it ends, also if no other disk is
+/// better.
 const STUCK_WRITE_MS: u64 = 5_000;
 /// Room for the events of 100,000 clients that connect at once.
 const EVENT_BACKLOG_BYTES_MAX: usize = 256 << 20;
 /// Extra delay before a lone node bootstraps a cluster, so that a retrying peer finds it first.
 const FOUNDS_ALONE_SLACK: Duration = Duration::from_millis(500);
 
-/// A node whose peer links, log writer and replicas are running. It may not be a member of its cluster yet.
+/// A node whose peer links, log writer and replicas are running. It may not be a member of its
+/// cluster yet.
 pub(super) struct Node {
     peer_links: transport::Handle,
     writer: Arc<Writer>,
@@ -83,28 +86,46 @@ pub(super) struct Node {
 
 /// The peers that this node knows of before it has received the metadata.
 struct InitialPeers {
-    /// The nodes that bootstrapped the cluster, including this one; empty if this node joined later.
+    /// The nodes that bootstrapped the cluster, including this one; empty if this node joined
+    /// later.
     founders: Vec<NodeId>,
     peers: Vec<Peer>,
     /// The placement epoch that added this node to the metadata group: see [`Environment`].
     placement_epoch: u64,
-    /// The epoch of the cluster's latest forced recovery when this node joined; 0 if there was none.
+    /// The epoch of the cluster's latest forced recovery when this node joined; 0 if there was
+    /// none.
     recovery_epoch: u64,
 }
 
 impl InitialPeers {
     fn of(config: &Config, data: &Data) -> Self {
         let name = &config.node.name;
-        let others = config.cluster.seeds.iter().filter(|member| member.name != *name);
-        let peer = |name: &str, address| Peer { node: node_id(name), name: name.to_owned(), address };
-        let mut peers: Vec<Peer> = others.map(|member| peer(&member.name, member.address.to_string())).collect();
+        let others = config
+            .cluster
+            .seeds
+            .iter()
+            .filter(|member| member.name != *name);
+        let peer = |name: &str, address| Peer {
+            node: node_id(name),
+            name: name.to_owned(),
+            address,
+        };
+        let mut peers: Vec<Peer> = others
+            .map(|member| peer(&member.name, member.address.to_string()))
+            .collect();
         let Some(joined) = &data.joined else {
             let mut founders: Vec<NodeId> = peers.iter().map(|peer| peer.node).collect();
             founders.push(node_id(name));
             founders.sort_unstable();
-            return Self { founders, peers, placement_epoch: u64::MAX, recovery_epoch: 0 };
+            return Self {
+                founders,
+                peers,
+                placement_epoch: u64::MAX,
+                recovery_epoch: 0,
+            };
         };
-        // A node that joined later gets the membership from the metadata. The join reply only adds peers to connect to.
+        // A node that joined later gets the membership from the metadata. The join reply only adds
+        // peers to connect to.
         let is_unknown = |peer: &Peer| !peers.iter().any(|known| known.node == peer.node);
         let told: Vec<Peer> = joined.peers(name).into_iter().filter(is_unknown).collect();
         peers.extend(told);
@@ -130,13 +151,20 @@ impl Node {
     ) -> anyhow::Result<Self> {
         let name = config.node.name.clone();
         let node = node_id(&name);
-        let node_incarnation = NodeIncarnation { node, incarnation: data.incarnation };
+        let node_incarnation = NodeIncarnation {
+            node,
+            incarnation: data.incarnation,
+        };
         let own = config.cluster.advertised_address(&name);
         let others = InitialPeers::of(config, &data);
         let versions = crate::cluster_port::versions();
         let membership = transport::Membership::default();
         let identity = transport::Identity {
-            address: if own.is_unspecified() { String::new() } else { own.to_string() },
+            address: if own.is_unspecified() {
+                String::new()
+            } else {
+                own.to_string()
+            },
             membership: membership.clone(),
             versions: versions.clone(),
             ..crate::cluster_port::identity(config, data.incarnation, data.data_dir_id)
@@ -152,12 +180,18 @@ impl Node {
             true => Duration::ZERO,
             false => Duration::from_millis(options.reconnects_within_ms()) + FOUNDS_ALONE_SLACK,
         };
-        // After a forced recovery, connect only to survivors: the metadata may not have forgotten the lost nodes yet.
+        // After a forced recovery, connect only to survivors: the metadata may not have forgotten
+        // the lost nodes yet.
         let mut first_peers = others.peers.clone();
         if let Some(recovery) = &data.recovery {
             first_peers.retain(|peer| recovery.survivors.contains(&peer.node));
         }
-        let peer_links = GrpcTransport::bind(identity, config.cluster.listen.resolve()?, first_peers, options)?;
+        let peer_links = GrpcTransport::bind(
+            identity,
+            config.cluster.listen.resolve()?,
+            first_peers,
+            options,
+        )?;
         let transport = peer_links.transport();
 
         let view = View::with_clock(warren_directory::clock::own_ms);
@@ -169,18 +203,27 @@ impl Node {
                 .with_previews(previews(config))
                 .with_events(event_settings(config)),
         );
-        let writer = Arc::new(Writer::start(data.store.clone(), |error| fatal::stop(&error))?);
+        let writer = Arc::new(Writer::start(data.store.clone(), |error| {
+            fatal::stop(&error)
+        })?);
         let workers = match config.runtime.workers {
             0 => std::thread::available_parallelism().map_or(1, usize::from),
             workers => workers,
         };
         let events = Arc::new(Reports::new(directory.clone()));
-        // Twice the workers, so that the disk has work while half of the threads wait for a processor.
-        let reader = Arc::new(Reader::start(data.store.clone(), 2 * workers, events.clone())?);
+        // Twice the workers, so that the disk has work while half of the threads wait for a
+        // processor.
+        let reader = Arc::new(Reader::start(
+            data.store.clone(),
+            2 * workers,
+            events.clone(),
+        )?);
         let mut threads: Vec<Arbiter> = (0..=workers).map(|_| Arbiter::new()).collect();
         let mut handles: Vec<ArbiterHandle> = threads.iter().map(Arbiter::handle).collect();
         let sweep_arbiter = handles.remove(workers);
-        handles.iter().for_each(|worker| _ = worker.spawn(inline::serve(Thread::Worker)));
+        handles
+            .iter()
+            .for_each(|worker| _ = worker.spawn(inline::serve(Thread::Worker)));
         let bounds = Bounds {
             memory: config.limits.memory_high_watermark,
             disk_free: config.limits.disk_free_limit,
@@ -189,8 +232,10 @@ impl Node {
         let alarms = Arc::new(Alarms::new(node, bounds));
         let disk_space = data.disk_space.clone();
         let groups = directory.clone();
-        // The mailbox bound can be ignored: a group is not asked again before it has handled the request.
-        let give_way = move |group| groups.deliver_always(group, Inbound::Group(Event::RemoveSpareEntries));
+        // The mailbox bound can be ignored: a group is not asked again before it has handled the
+        // request.
+        let give_way =
+            move |group| groups.deliver_always(group, Inbound::Group(Event::RemoveSpareEntries));
         actix::spawn(share_disk(alarms.clone(), disk_space.clone(), give_way));
         let (cut_off_tx, cut_off) = watch::channel(None);
         let (ready_tx, ready) = watch::channel(false);
@@ -213,7 +258,12 @@ impl Node {
             io: io.clone(),
             members: others.founders.clone(),
             peers: others.peers,
-            seeds: config.cluster.seeds.iter().map(|seed| node_id(&seed.name)).collect(),
+            seeds: config
+                .cluster
+                .seeds
+                .iter()
+                .map(|seed| node_id(&seed.name))
+                .collect(),
             placement_epoch: others.placement_epoch,
             recovery_epoch: others.recovery_epoch,
             founds_alone_after,
@@ -227,13 +277,23 @@ impl Node {
                 name: name.clone(),
                 address: own.to_string(),
                 zone: config.node.zone.clone(),
-                advertised: config.listeners().iter().filter_map(Listener::advertisement).collect(),
+                advertised: config
+                    .listeners()
+                    .iter()
+                    .filter_map(Listener::advertisement)
+                    .collect(),
             },
             reconciler: config.cluster.reconciler(),
             alarms: alarms.clone(),
             skipped_entries: config.cluster.skip_metadata_entries.clone(),
-            queue_options: Options { disk_space: disk_space.clone(), ..queue_options(config) },
-            dormancy: Dormancy { awake_max: config.limits.idle_replicas_max, ..Dormancy::default() },
+            queue_options: Options {
+                disk_space: disk_space.clone(),
+                ..queue_options(config)
+            },
+            dormancy: Dormancy {
+                awake_max: config.limits.idle_replicas_max,
+                ..Dormancy::default()
+            },
             affinity: affinity(config),
             sweep_arbiter,
             transient_pool: transient_pool(config),
@@ -243,9 +303,18 @@ impl Node {
             cut_off: cut_off_tx,
         });
 
-        statistics::start_sampling(directory.statistics().clone(), alarms.clone(), view.clone(), SAMPLE_INTERVAL);
+        statistics::start_sampling(
+            directory.statistics().clone(),
+            alarms.clone(),
+            view.clone(),
+            SAMPLE_INTERVAL,
+        );
         actix::spawn(query_clocks(directory.clone(), transport.clone()));
-        let disk_watch = Arc::new(DiskWatch::new(directory.clone(), view.clone(), writer.clone()));
+        let disk_watch = Arc::new(DiskWatch::new(
+            directory.clone(),
+            view.clone(),
+            writer.clone(),
+        ));
         let disk_thread = Arbiter::new();
         disk_thread.spawn(watch_disk(disk_watch.clone(), writer.clone()));
         threads.push(disk_thread);
@@ -303,52 +372,91 @@ impl Node {
         })
     }
 
-    /// Waits until this incarnation is marked as alive in the metadata. Returns false if the node stops before that.
+    /// Waits until this incarnation is marked as alive in the metadata. Returns false if the node
+    /// stops before that.
     async fn becomes_member(&self) -> bool {
         self.ready.clone().wait_for(|ready| *ready).await.is_ok()
     }
 
     /// Leaves the cluster. Returns the [`Stage`] in which the process restarts, if it does.
-    pub(super) async fn leave(&self, config: &Config, certificates: &Certificates) -> Option<Stage> {
+    pub(super) async fn leave(
+        &self,
+        config: &Config,
+        certificates: &Certificates,
+    ) -> Option<Stage> {
         let others_down = "the node cannot leave its cluster while the others are down: start them, or use force_reset";
         let left = match tokio::time::timeout(LEAVE_CONNECT_TIMEOUT, self.becomes_member()).await {
-            Ok(true) => joining::leave(config, certificates.cluster.as_ref(), &self.metadata.view().catalog()).await,
+            Ok(true) => {
+                joining::leave(
+                    config,
+                    certificates.cluster.as_ref(),
+                    &self.metadata.view().catalog(),
+                )
+                .await
+            }
             Ok(false) => return None,
             Err(_elapsed) => Err(anyhow::anyhow!(others_down)),
         };
-        Some(Stage::Stopped { failed: left.err().map(|error| format!("{error:#}")) })
+        Some(Stage::Stopped {
+            failed: left.err().map(|error| format!("{error:#}")),
+        })
     }
 
-    /// Waits until the node is a member, then imports the configured definitions. Returns false if the node stops first.
+    /// Waits until the node is a member, then imports the configured definitions. Returns false if
+    /// the node stops first.
     pub(super) async fn join(&self, config: &Config) -> anyhow::Result<bool> {
         if !self.becomes_member().await {
             return Ok(false);
         }
         if let Some(path) = &config.definitions.path {
             self.await_members(config.cluster.target_size).await;
-            let first =
-                DefaultAccount { user: config.users.default_user.clone(), vhost: config.users.default_vhost.clone() };
-            self.admin.import_file(path, &first, config.definitions.skip_if_unchanged).await?;
-        } else if let Err(reason) = config.users.password_rules.check(config.users.default_pass.reveal())
-            && self.metadata.view().user(&config.users.default_user).is_some_and(|user| user.password.is_none())
+            let first = DefaultAccount {
+                user: config.users.default_user.clone(),
+                vhost: config.users.default_vhost.clone(),
+            };
+            self.admin
+                .import_file(path, &first, config.definitions.skip_if_unchanged)
+                .await?;
+        } else if let Err(reason) = config
+            .users
+            .password_rules
+            .check(config.users.default_pass.reveal())
+            && self
+                .metadata
+                .view()
+                .user(&config.users.default_user)
+                .is_some_and(|user| user.password.is_none())
         {
-            tracing::error!("the default user cannot log in until `warrenctl change_password` is run: {reason}");
+            tracing::error!(
+                "the default user cannot log in until `warrenctl change_password` is run: {reason}"
+            );
         }
-        self.admin.declare_event_exchange(!config.events.vhost.is_empty()).await;
-        if config.events.enabled && self.metadata.view().catalog().version() < warren_proto::version::EVENTS {
-            tracing::warn!("the event exchange is created after `warrenctl enable_feature_flag all`");
+        self.admin
+            .declare_event_exchange(!config.events.vhost.is_empty())
+            .await;
+        if config.events.enabled
+            && self.metadata.view().catalog().version() < warren_proto::version::EVENTS
+        {
+            tracing::warn!(
+                "the event exchange is created after `warrenctl enable_feature_flag all`"
+            );
         }
         Ok(true)
     }
 
-    /// Before the first import, waits until so many nodes have joined, so that the queues get all their replicas.
+    /// Before the first import, waits until so many nodes have joined, so that the queues get all
+    /// their replicas.
     async fn await_members(&self, target_size: usize) {
         let is_early = || {
             let catalog = self.metadata.view().catalog();
-            catalog.nodes().count() < target_size && catalog.users().all(|user| user.password.is_none())
+            catalog.nodes().count() < target_size
+                && catalog.users().all(|user| user.password.is_none())
         };
         if is_early() {
-            tracing::warn!(target_size, "waiting for more nodes before the definitions are imported");
+            tracing::warn!(
+                target_size,
+                "waiting for more nodes before the definitions are imported"
+            );
         }
         let deadline = tokio::time::Instant::now() + MEMBERS_TIMEOUT;
         while is_early() && tokio::time::Instant::now() < deadline {
@@ -358,9 +466,15 @@ impl Node {
 
     /// Shuts down the peer links and the log writer.
     pub(super) async fn stop(self) -> anyhow::Result<()> {
-        let Self { peer_links, writer, clock_file, .. } = self;
+        let Self {
+            peer_links,
+            writer,
+            clock_file,
+            ..
+        } = self;
         clock_file.update().await;
-        // Shut down the peer links first: anything that arrives after the log writer has stopped would be lost.
+        // Shut down the peer links first: anything that arrives after the log writer has stopped
+        // would be lost.
         tokio::task::spawn_blocking(move || {
             peer_links.shutdown();
             writer.stop();
@@ -370,7 +484,8 @@ impl Node {
     }
 }
 
-/// Gives the disk's watch its ticks, and warns of a write that does not end. The writer itself could only do so afterwards.
+/// Gives the disk's watch its ticks, and warns of a write that does not end. The writer itself
+/// could only do so afterwards.
 async fn watch_disk(watch: Arc<DiskWatch>, writer: Arc<Writer>) {
     let mut was_stuck = false;
     loop {
@@ -380,13 +495,17 @@ async fn watch_disk(watch: Arc<DiskWatch>, writer: Arc<Writer>) {
 
         let is_stuck = sample.running_ms >= Some(STUCK_WRITE_MS);
         if is_stuck && !was_stuck {
-            tracing::warn!(ms = sample.running_ms, "the disk is slow: a write to the log has not ended");
+            tracing::warn!(
+                ms = sample.running_ms,
+                "the disk is slow: a write to the log has not ended"
+            );
         }
         was_stuck = is_stuck;
     }
 }
 
-/// Periodically asks the reachable nodes for their time. [`NodeInbox`] compares the answers with this node's clock.
+/// Periodically asks the reachable nodes for their time. [`NodeInbox`] compares the answers with
+/// this node's clock.
 async fn query_clocks(directory: Arc<Directory>, transport: Arc<dyn Transport>) {
     loop {
         tokio::time::sleep(Duration::from_millis(clock::QUERY_INTERVAL_MS)).await;
@@ -399,12 +518,19 @@ async fn query_clocks(directory: Arc<Directory>, transport: Arc<dyn Transport>) 
     }
 }
 
-/// The initial metadata. If definitions will be imported, the default user cannot log in, and the import replaces it.
+/// The initial metadata. If definitions will be imported, the default user cannot log in, and the
+/// import replaces it.
 fn bootstrap(config: &Config) -> Bootstrap {
     let is_open = config.definitions.path.is_none();
     let password = config.users.default_pass.reveal();
     let has_password = is_open && config.users.password_rules.check(password).is_ok();
-    let hash = || PasswordHash::new(config.users.password_hashing, rand::random(), password.as_bytes());
+    let hash = || {
+        PasswordHash::new(
+            config.users.password_hashing,
+            rand::random(),
+            password.as_bytes(),
+        )
+    };
     let mut defaults = warren_admin::Rules::of(config).defaults(&config.users.default_vhost);
     if !is_open {
         // The import adds them, unless it deletes the vhost.
@@ -420,7 +546,11 @@ fn bootstrap(config: &Config) -> Bootstrap {
         user: AddUser {
             name: config.users.default_user.as_str().into(),
             password: has_password.then(hash),
-            tags: if is_open { config.users.default_tags.clone() } else { Vec::new() },
+            tags: if is_open {
+                config.users.default_tags.clone()
+            } else {
+                Vec::new()
+            },
         },
     }
 }
@@ -431,44 +561,60 @@ fn affinity(config: &Config) -> Option<Affinity> {
     (is_local && config.cluster.reconciler().is_enabled).then(Affinity::default)
 }
 
-/// The size limit for each peer link's send queue: a tenth of the memory watermark, but no more than the default and no
-/// less than half of it.
+/// The size limit for each peer link's send queue: a tenth of the memory watermark, but no more
+/// than the default and no less than half of it.
 fn peer_link_queue_bytes(config: &Config) -> usize {
     let default = transport::Options::default().queue_bytes_max;
     let tenth = config.limits.node_bytes_max() / 10;
     tenth.clamp(default / 2, default)
 }
 
-/// The budget for previews: a quarter of the memory watermark, which a node at its default watermark can still spare.
+/// The budget for previews: a quarter of the memory watermark, which a node at its default
+/// watermark can still spare.
 fn previews(config: &Config) -> NodeMemory {
     let quarter = config.limits.node_bytes_max() / 4;
     NodeMemory::of(Budget::Previews, quarter)
 }
 
-/// The events that wait to be published may take 1/32 of the memory watermark, up to [`EVENT_BACKLOG_BYTES_MAX`].
+/// The events that wait to be published may take 1/32 of the memory watermark, up to
+/// [`EVENT_BACKLOG_BYTES_MAX`].
 fn event_settings(config: &Config) -> events::Settings {
-    let vhost = if config.events.vhost.is_empty() { &config.users.default_vhost } else { &config.events.vhost };
+    let vhost = if config.events.vhost.is_empty() {
+        &config.users.default_vhost
+    } else {
+        &config.events.vhost
+    };
     let backlog_bytes_max = EVENT_BACKLOG_BYTES_MAX.min(config.limits.node_bytes_max() / 32);
-    events::Settings { is_enabled: config.events.enabled, vhost: vhost.as_str().into(), backlog_bytes_max }
+    events::Settings {
+        is_enabled: config.events.enabled,
+        vhost: vhost.as_str().into(),
+        backlog_bytes_max,
+    }
 }
 
-/// Transient queues keep at most an eighth of the memory watermark in memory, so that they page out long before an alarm.
+/// Transient queues keep at most an eighth of the memory watermark in memory, so that they page out
+/// long before an alarm.
 fn transient_pool(config: &Config) -> Pool {
     let eighth = config.limits.node_bytes_max() / 8;
-    Pool::new(config.node.data_dir.clone(), NodeMemory::of(Budget::Transient, eighth.min(Pool::BUDGET_MAX)))
+    Pool::new(
+        config.node.data_dir.clone(),
+        NodeMemory::of(Budget::Transient, eighth.min(Pool::BUDGET_MAX)),
+    )
 }
 
-/// Options of the Raft groups of queues. With the environment variable `WARREN_TEST_PANICS_ON`, tests make queues and the
-/// metadata crash on log entries that contain its value.
+/// Options of the Raft groups of queues. With the environment variable `WARREN_TEST_PANICS_ON`,
+/// tests make queues and the metadata crash on log entries that contain its value.
 fn queue_options(config: &Config) -> Options {
     let defaults = Options::default();
-    // A lagging follower holds the appends in flight in memory. Each queue's appends are limited to 1/32 of the memory
-    // watermark, and the caches of all queues shrink when they have that much together.
+    // A lagging follower holds the appends in flight in memory. Each queue's appends are limited to
+    // 1/32 of the memory watermark, and the caches of all queues shrink when they have that much
+    // together.
     let share = config.limits.node_bytes_max() / 32;
     let appends = share as u64 / defaults.append_bytes_max;
     Options {
         appends_in_flight_max: appends.clamp(8, defaults.appends_in_flight_max as u64) as usize,
-        cache_bytes_max: usize::try_from(config.limits.queue_cached_bytes_max).unwrap_or(usize::MAX),
+        cache_bytes_max: usize::try_from(config.limits.queue_cached_bytes_max)
+            .unwrap_or(usize::MAX),
         caches_size: Arc::new(CachesSize::with_limit(share)),
         panics_on: test_switch("WARREN_TEST_PANICS_ON").map(Into::into),
         ..defaults

@@ -6,9 +6,10 @@
 //! an operator ────────────────────▶ DATA_DIR/rebuild ──┘    and each replica repairs its gaps
 //! ```
 //!
-//! A single damaged entry needs none of this. The new store shares the old one's blob files, and [`room`] decides what
-//! happens if the rest does not fit. [`salvage::copy`] decides which replicas keep their votes. A cluster of one
-//! cannot tell what its store has forgotten, so only an operator can make it go on with such a store.
+//! A single damaged entry needs none of this. The new store shares the old one's blob files, and
+//! [`room`] decides what happens if the rest does not fit. [`salvage::copy`] decides which replicas
+//! keep their votes. A cluster of one cannot tell what its store has forgotten, so only an operator
+//! can make it go on with such a store.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -32,7 +33,8 @@ use warren_config::Config;
 use warren_directory::directory::{Directory, Inbound};
 use warren_directory::{clock, fatal};
 use warren_host::data_dir::{
-    self, DAMAGE, DIRECTORY, INCARNATION, JOINED, LOG, OUTDATED, REBUILD, RECOVERED, REPLACED, SET_ASIDE, remove,
+    self, DAMAGE, DIRECTORY, INCARNATION, JOINED, LOG, OUTDATED, REBUILD, RECOVERED, REPLACED,
+    SET_ASIDE, remove,
 };
 use warren_machines::metadata::{GROUP, View};
 use warren_model::name::node_id;
@@ -52,7 +54,8 @@ const COPIED: &str = "COPIED";
 /// With this many stores replaced within [`RECENT_MS`], the disk is failing.
 const RECENT_MAX: usize = 3;
 const RECENT_MS: u64 = 3_600_000;
-/// The scrub reads this much and then pauses, which takes about 3 % of a slow cloud volume's throughput.
+/// The scrub reads this much and then pauses, which takes about 3 % of a slow cloud volume's
+/// throughput.
 const SCRUB_STEP_BYTES: usize = 1 << 20;
 const SCRUB_STEP_PAUSE: Duration = Duration::from_millis(250);
 const SCRUB_PASS_PAUSE: Duration = Duration::from_secs(6 * 3_600);
@@ -71,7 +74,8 @@ pub(super) fn delete_leftovers(data_dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Replaces the store if damage was recorded or an operator has asked for it. Goes on where it was interrupted.
+/// Replaces the store if damage was recorded or an operator has asked for it. Goes on where it was
+/// interrupted.
 ///
 /// # Errors
 /// [`log::Error::Damaged`] if only an operator may replace this store.
@@ -88,7 +92,10 @@ pub(super) async fn replace_if_marked(
         remove(&dir.join(INCARNATION))?;
     }
     if is_garbled(DIRECTORY)? && !damage.exists() {
-        data_dir::store_text(&damage, &format!("the file {DIRECTORY} does not hold a number"))?;
+        data_dir::store_text(
+            &damage,
+            &format!("the file {DIRECTORY} does not hold a number"),
+        )?;
     }
     if !damage.exists() && !outdated.exists() && !order.exists() {
         return Ok(());
@@ -103,69 +110,133 @@ pub(super) async fn replace_if_marked(
         let reason = reason.unwrap_or_else(|_| "an operator has asked for it".to_owned());
         let refuse = |why: &str| {
             remove(&new_log)?;
-            // The next start may try the store again: it finds the damage anew, unless the operator has repaired it.
+            // The next start may try the store again: it finds the damage anew, unless the operator
+            // has repaired it.
             remove(&damage)?;
-            let reason = format!("{reason}; {why} create the file {} to go on with what can be read", order.display());
-            Err(log::Error::Damaged { path: log.clone(), reason }.into())
+            let reason = format!(
+                "{reason}; {why} create the file {} to go on with what can be read",
+                order.display()
+            );
+            Err(log::Error::Damaged {
+                path: log.clone(),
+                reason,
+            }
+            .into())
         };
-        let mut recent: Vec<u64> =
-            data_dir::stored_json(&dir.join(REPLACED), "a list").ok().flatten().unwrap_or_default();
+        let mut recent: Vec<u64> = data_dir::stored_json(&dir.join(REPLACED), "a list")
+            .ok()
+            .flatten()
+            .unwrap_or_default();
         recent.retain(|at_ms| at_ms.abs_diff(clock::wall_ms()) < RECENT_MS);
         if recent.len() >= RECENT_MAX && !order.exists() {
-            return refuse(&format!("it was replaced {RECENT_MAX} times in the last hour. Check the disk, then"));
+            return refuse(&format!(
+                "it was replaced {RECENT_MAX} times in the last hour. Check the disk, then"
+            ));
         }
-        let copy = |keeps: Keeps<'_>| copy(&source, &new_log, identity, outdated.exists(), order.exists(), keeps);
-        let room::Rebuilt { new, copied: Copied { is_complete, has_all_replicas, .. }, has_given_up } =
-            room::copy_within(config, tls, &new_log, source == log, &copy).await.inspect_err(|_| {
+        let copy = |keeps: Keeps<'_>| {
+            copy(
+                &source,
+                &new_log,
+                identity,
+                outdated.exists(),
+                order.exists(),
+                keeps,
+            )
+        };
+        let room::Rebuilt {
+            new,
+            copied:
+                Copied {
+                    is_complete,
+                    has_all_replicas,
+                    ..
+                },
+            has_given_up,
+        } = room::copy_within(config, tls, &new_log, source == log, &copy)
+            .await
+            .inspect_err(|_| {
                 tracing::error!(reason, "the store cannot be rebuilt, and is unchanged");
                 drop(remove(&new_log));
             })?;
-        let has_seeds = config.cluster.seeds.iter().any(|seed| seed.name != config.node.name);
+        let has_seeds = config
+            .cluster
+            .seeds
+            .iter()
+            .any(|seed| seed.name != config.node.name);
         let is_alone = salvage::is_sole_voter(&new, GROUP, node_id(&config.node.name))?;
         let metadata = new.state(GROUP)?;
         if is_alone.unwrap_or_else(|| !has_seeds && !dir.join(JOINED).exists())
-            && metadata.as_ref().is_none_or(|state| state.may_have_lost_log)
+            && metadata
+                .as_ref()
+                .is_none_or(|state| state.may_have_lost_log)
         {
             if !order.exists() {
                 return refuse("no other node has its data. Restore a backup, or");
             }
-            // The metadata decide whether a queue's only replica may vote. The operator has decided it for the metadata.
-            let state = metadata.map(|state| ReplicaState { may_have_lost_log: false, is_salvaged: false, ..state });
-            new.write(state.map(|state| Write::State { group: GROUP, state }).as_slice(), true)?;
+            // The metadata decide whether a queue's only replica may vote. The operator has decided
+            // it for the metadata.
+            let state = metadata.map(|state| ReplicaState {
+                may_have_lost_log: false,
+                is_salvaged: false,
+                ..state
+            });
+            new.write(
+                state
+                    .map(|state| Write::State {
+                        group: GROUP,
+                        state,
+                    })
+                    .as_slice(),
+                true,
+            )?;
         }
         if !has_all_replicas || is_garbled(DIRECTORY)? {
-            // A new id tells the cluster, and this node's replicas, that earlier replicas were lost.
-            data_dir::store_number(&dir.join(DIRECTORY), data_dir::next_incarnation(&dir.join(INCARNATION))?)?;
+            // A new id tells the cluster, and this node's replicas, that earlier replicas were
+            // lost.
+            data_dir::store_number(
+                &dir.join(DIRECTORY),
+                data_dir::next_incarnation(&dir.join(INCARNATION))?,
+            )?;
             remove(&dir.join(RECOVERED))?;
         }
         if is_complete {
             data_dir::store_text(&source.join(COPIED), "")?;
         }
         if source != log {
-            data_dir::store_text(&log.join(KEPT_FOR), "all queues: an older store has taken its place")?;
+            data_dir::store_text(
+                &log.join(KEPT_FOR),
+                "all queues: an older store has taken its place",
+            )?;
         }
         recent.push(clock::wall_ms());
         data_dir::store_json(&dir.join(REPLACED), &recent)?;
         let place = dir.join(SET_ASIDE).join(clock::wall_ms().to_string());
-        fs::create_dir_all(dir.join(SET_ASIDE)).with_context(|| format!("{} cannot be made", place.display()))?;
+        fs::create_dir_all(dir.join(SET_ASIDE))
+            .with_context(|| format!("{} cannot be made", place.display()))?;
         if has_given_up {
             data_dir::rename(&log, &dir.join(GIVEN_UP))?;
             remove(&dir.join(GIVEN_UP))?;
-            tracing::warn!(reason, "the store is replaced by a part of it; the node fetches the rest from the others");
+            tracing::warn!(
+                reason,
+                "the store is replaced by a part of it; the node fetches the rest from the others"
+            );
         } else {
             data_dir::rename(&log, &place)?;
             tracing::warn!(
                 reason,
                 is_complete,
                 place = %place.display(),
-                "the store is copied and set aside; it takes disk space until the node has caught up"
+                "the store is copied and set aside; it takes disk space until the node has caught \
+                 up"
             );
         }
     }
     if new_log.exists() {
         data_dir::rename(&new_log, &log)?;
     }
-    [damage, outdated, order].iter().try_for_each(|path| remove(path))
+    [damage, outdated, order]
+        .iter()
+        .try_for_each(|path| remove(path))
 }
 
 /// The store to copy from: the set-aside one that the operator's order names, or the present one.
@@ -175,8 +246,15 @@ fn source(dir: &Path) -> anyhow::Result<PathBuf> {
     if name.trim().is_empty() {
         return Ok(dir.join(LOG));
     }
-    let place = set_aside(dir).find(|(at_ms, _)| name.trim().parse() == Ok(*at_ms)).map(|(_, place)| place);
-    place.with_context(|| format!("{} must be empty or name a directory in {SET_ASIDE}, not {name:?}", order.display()))
+    let place = set_aside(dir)
+        .find(|(at_ms, _)| name.trim().parse() == Ok(*at_ms))
+        .map(|(_, place)| place);
+    place.with_context(|| {
+        format!(
+            "{} must be empty or name a directory in {SET_ASIDE}, not {name:?}",
+            order.display()
+        )
+    })
 }
 
 /// Copies what can be read from the store in `source` into a new one in `new_log`.
@@ -192,8 +270,16 @@ fn copy(
     let copied = match DamagedStore::open(source, identity, is_ordered).map(Arc::new) {
         Ok(old) => {
             new.share_files_of(&old);
-            let copied = salvage::copy(&*old, &new, is_outdated || is_ordered || old.has_forgotten(), keeps)?;
-            Copied { is_complete: copied.is_complete && !old.has_forgotten(), ..copied }
+            let copied = salvage::copy(
+                &*old,
+                &new,
+                is_outdated || is_ordered || old.has_forgotten(),
+                keeps,
+            )?;
+            Copied {
+                is_complete: copied.is_complete && !old.has_forgotten(),
+                ..copied
+            }
         }
         Err(error) if error.is_damage() => {
             tracing::error!(%error, "nothing can be read from the old store");
@@ -206,7 +292,10 @@ fn copy(
 
 /// The stores that were set aside, each with the time of that in milliseconds since 1970.
 fn set_aside(data_dir: &Path) -> impl Iterator<Item = (u64, PathBuf)> + use<> {
-    let places = fs::read_dir(data_dir.join(SET_ASIDE)).into_iter().flatten().flatten();
+    let places = fs::read_dir(data_dir.join(SET_ASIDE))
+        .into_iter()
+        .flatten()
+        .flatten();
     places.filter_map(|place| Some((place.file_name().to_str()?.parse().ok()?, place.path())))
 }
 
@@ -215,7 +304,8 @@ fn is_copied(place: &Path) -> bool {
     place.join(COPIED).exists() && !place.join(KEPT_FOR).exists()
 }
 
-/// Deletes the set-aside stores that were copied completely, for a node that is short of room at its start.
+/// Deletes the set-aside stores that were copied completely, for a node that is short of room at
+/// its start.
 pub(super) fn delete_copied_stores(data_dir: &Path) -> anyhow::Result<()> {
     // An operator's order may name one of them.
     if data_dir.join(REBUILD).exists() {
@@ -228,10 +318,18 @@ pub(super) fn delete_copied_stores(data_dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// What deleting the store in `place` would free: the size of the files that it does not share with another store.
+/// What deleting the store in `place` would free: the size of the files that it does not share with
+/// another store.
 fn unshared_bytes(place: &Path) -> u64 {
-    let files = fs::read_dir(place).into_iter().flatten().flatten().filter_map(|file| file.metadata().ok());
-    files.filter(|file| file.nlink() == 1).map(|file| file.len()).sum()
+    let files = fs::read_dir(place)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .filter_map(|file| file.metadata().ok());
+    files
+        .filter(|file| file.nlink() == 1)
+        .map(|file| file.len())
+        .sum()
 }
 
 /// Looks after the store of a running node.
@@ -246,8 +344,8 @@ pub(super) struct Keeper {
 }
 
 impl Keeper {
-    /// Deletes set-aside stores once they are not needed, and then scrubs the store for as long as the node runs.
-    /// Begins when `has_joined` becomes true.
+    /// Deletes set-aside stores once they are not needed, and then scrubs the store for as long as
+    /// the node runs. Begins when `has_joined` becomes true.
     pub(super) async fn run(self, mut has_joined: watch::Receiver<bool>) {
         if has_joined.wait_for(|has_joined| *has_joined).await.is_err() {
             return;
@@ -255,14 +353,22 @@ impl Keeper {
         tokio::join!(self.keep(), self.verify_on_request());
     }
 
-    /// Reads the whole store without pauses whenever another node is about to rely on it: see [`room`].
+    /// Reads the whole store without pauses whenever another node is about to rely on it: see
+    /// [`room`].
     async fn verify_on_request(&self) {
         let mut requests = self.admin.verification().subscribe();
-        while let Ok(id) =
-            requests.wait_for(|asked| asked.id > 0 && asked.is_intact.is_none()).await.map(|asked| asked.id)
+        while let Ok(id) = requests
+            .wait_for(|asked| asked.id > 0 && asked.is_intact.is_none())
+            .await
+            .map(|asked| asked.id)
         {
-            tracing::info!("the node verifies its store for another that has no room to rebuild its own");
-            let is_intact = Some(matches!(self.read_store(Duration::ZERO).await, Ok(Ok(true))));
+            tracing::info!(
+                "the node verifies its store for another that has no room to rebuild its own"
+            );
+            let is_intact = Some(matches!(
+                self.read_store(Duration::ZERO).await,
+                Ok(Ok(true))
+            ));
             self.admin.verification().send_if_modified(|latest| {
                 let is_answer = latest.id == id;
                 if is_answer {
@@ -287,16 +393,21 @@ impl Keeper {
         }
     }
 
-    /// Waits until the store in `place` is not needed, and deletes it. Keeps it for good if not all of it could be
-    /// copied, and a queue has lost entries or has no replica on another node.
+    /// Waits until the store in `place` is not needed, and deletes it. Keeps it for good if not all
+    /// of it could be copied, and a queue has lost entries or has no replica on another node.
     async fn release(&self, place: PathBuf) -> anyhow::Result<()> {
         while self.may_need(&place).await? {
             sleep(POLL).await;
         }
         let (kept_for, catalog) = (place.join(KEPT_FOR), self.view.catalog());
-        let has_given_up =
-            |group| self.store.state(group).is_ok_and(|state| state.is_some_and(|state| state.has_given_up));
-        let alone = catalog.all_queues().filter(|queue| queue.replicas() == [self.node] || has_given_up(queue.group));
+        let has_given_up = |group| {
+            self.store
+                .state(group)
+                .is_ok_and(|state| state.is_some_and(|state| state.has_given_up))
+        };
+        let alone = catalog
+            .all_queues()
+            .filter(|queue| queue.replicas() == [self.node] || has_given_up(queue.group));
         let mut alone: Vec<String> = alone.map(|queue| queue.resource().to_string()).collect();
         if catalog.nodes().count() == 1 || has_given_up(GROUP) {
             alone.push("all definitions, and the queues in them".to_owned());
@@ -306,19 +417,24 @@ impl Keeper {
         }
         anyhow::ensure!(
             !kept_for.exists(),
-            "it may have the only copy of messages of the queues in its file {KEPT_FOR}; delete it when you have checked them"
+            "it may have the only copy of messages of the queues in its file {KEPT_FOR}; delete it \
+             when you have checked them"
         );
         tracing::info!(place = %place.display(), "the node has caught up, and deletes the store that it had set aside");
         Ok(spawn_blocking(move || fs::remove_dir_all(place)).await??)
     }
 
-    /// Whether the set-aside store in `place` is still to be kept. That is so until every replica has caught up. If its
-    /// space is needed, it is only so until the repairs have shown whether another node has what could not be copied.
+    /// Whether the set-aside store in `place` is still to be kept. That is so until every replica
+    /// has caught up. If its space is needed, it is only so until the repairs have shown whether
+    /// another node has what could not be copied.
     async fn may_need(&self, place: &Path) -> anyhow::Result<bool> {
         let owned = place.to_owned();
-        let (bytes, is_copied) = spawn_blocking(move || (unshared_bytes(&owned), is_copied(&owned))).await?;
-        let is_repaired = |state: ReplicaState| state.unverified_end == 0 && state.verifies_again_at == 0;
-        let has_caught_up = |state: ReplicaState| !state.may_have_lost_log && state.unverified_end == 0;
+        let (bytes, is_copied) =
+            spawn_blocking(move || (unshared_bytes(&owned), is_copied(&owned))).await?;
+        let is_repaired =
+            |state: ReplicaState| state.unverified_end == 0 && state.verifies_again_at == 0;
+        let has_caught_up =
+            |state: ReplicaState| !state.may_have_lost_log && state.unverified_end == 0;
         if self.do_all_replicas(has_caught_up).await? {
             return Ok(false);
         }
@@ -331,14 +447,21 @@ impl Keeper {
     /// Whether each replica that this node should have is stored, with a state that passes `test`.
     async fn do_all_replicas(&self, test: fn(ReplicaState) -> bool) -> anyhow::Result<bool> {
         let (store, catalog) = (self.store.clone(), self.view.catalog());
-        let here = catalog.all_queues().filter(|queue| queue.replicas().contains(&self.node));
+        let here = catalog
+            .all_queues()
+            .filter(|queue| queue.replicas().contains(&self.node));
         let groups: Vec<GroupId> = here.map(|queue| queue.group).chain([GROUP]).collect();
-        let passes = move |group| store.state(group).is_ok_and(|state| state.is_some_and(test));
+        let passes = move |group| {
+            store
+                .state(group)
+                .is_ok_and(|state| state.is_some_and(test))
+        };
         Ok(spawn_blocking(move || groups.into_iter().all(passes)).await?)
     }
 
-    /// Reads the whole store once. A damaged record goes to its replica. A damaged file restarts the node, but only
-    /// when all other replicas can vote: the damage has done no harm yet, and the queues need this node's votes.
+    /// Reads the whole store once. A damaged record goes to its replica. A damaged file restarts
+    /// the node, but only when all other replicas can vote: the damage has done no harm yet, and
+    /// the queues need this node's votes.
     async fn scrub(&self) -> anyhow::Result<()> {
         let Err(error) = self.read_store(SCRUB_STEP_PAUSE).await? else {
             return Ok(());
@@ -368,7 +491,8 @@ impl Keeper {
             pass = match step.await? {
                 Ok((Ok(true), scrub)) => Some(scrub),
                 Ok((Err(error), scrub)) if let Some(group) = error.repairable_by() => {
-                    self.directory.deliver_always(group, Inbound::Group(Event::Damaged(error.into())));
+                    self.directory
+                        .deliver_always(group, Inbound::Group(Event::Damaged(error.into())));
                     is_intact = false;
                     Some(scrub)
                 }

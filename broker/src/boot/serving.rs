@@ -1,5 +1,5 @@
-//! Serves clients once the node is a member of its cluster: opens the client ports, and closes them while an operator
-//! drains the node.
+//! Serves clients once the node is a member of its cluster: opens the client ports, and closes them
+//! while an operator drains the node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,14 +33,15 @@ use super::{Certificates, ShutdownSignal};
 use crate::process::test_switch;
 use crate::{protocols, startup};
 
-/// Unless its limit is set, another protocol leaves so many sockets to AMQP, or a quarter of all if that is less.
+/// Unless its limit is set, another protocol leaves so many sockets to AMQP, or a quarter of all if
+/// that is less.
 const KEPT_FOR_AMQP: usize = 512;
 /// How long connections may take to end when the node stops or drains.
 const SHUTDOWN: Duration = Duration::from_secs(5);
 
 impl Node {
-    /// Serves clients until a signal or an operator stops the node. Returns the [`Stage`] in which the process
-    /// restarts, if it does.
+    /// Serves clients until a signal or an operator stops the node. Returns the [`Stage`] in which
+    /// the process restarts, if it does.
     pub(super) async fn serve(
         &self,
         config: &Config,
@@ -50,30 +51,53 @@ impl Node {
     ) -> anyhow::Result<Option<Stage>> {
         let service = self.service(config);
         let services = own_services(config, &service);
-        let Self { admin, alarms, directory, .. } = self;
+        let Self {
+            admin,
+            alarms,
+            directory,
+            ..
+        } = self;
         let mut drains = self.drains.clone();
         // Management has its own thread, so that it does not slow down queues and connections.
         let management = Arbiter::new();
-        // The HTTP API starts once, after the first listeners, and keeps running while the node is drained.
+        // The HTTP API starts once, after the first listeners, and keeps running while the node is
+        // drained.
         let mut actions_rx = Some(actions_rx);
         loop {
             listen_for_clients(certificates, &services, admin)?;
             admin.mark_started();
             if let Some(actions_rx) = actions_rx.take() {
-                let (listeners, sessions) = (&certificates.listeners, InternalSessions::new(&service));
-                warren_management::start(config, listeners, admin, actions_rx, sessions, &management.handle())?;
+                let (listeners, sessions) =
+                    (&certificates.listeners, InternalSessions::new(&service));
+                warren_management::start(
+                    config,
+                    listeners,
+                    admin,
+                    actions_rx,
+                    sessions,
+                    &management.handle(),
+                )?;
                 admin.bridges().start(
                     Arc::clone(&service.shared),
                     config.shovel.predeclared,
                     config.bridge.tls.clone(),
                 );
                 admin.start_migrations(&management.handle(), Arc::clone(&service.shared));
-                let (publisher, shared, protocol) =
-                    (admin.clone(), Arc::clone(&service.shared), config.events.protocol);
-                management.spawn_fn(move || drop(actix::spawn(publisher.publish_events(shared, protocol))));
+                let (publisher, shared, protocol) = (
+                    admin.clone(),
+                    Arc::clone(&service.shared),
+                    config.events.protocol,
+                );
+                management.spawn_fn(move || {
+                    drop(actix::spawn(publisher.publish_events(shared, protocol)))
+                });
                 startup::complete(config);
             }
-            let watch = actix::spawn(report_alarms(alarms.clone(), directory.clone(), service.connections.clone()));
+            let watch = actix::spawn(report_alarms(
+                alarms.clone(),
+                directory.clone(),
+                service.connections.clone(),
+            ));
             let isolation = actix::spawn(follow_isolation(self.cut_off.clone(), admin.clone()));
             stage::settle();
             reset::mark_joined(&config.node.data_dir);
@@ -138,12 +162,21 @@ impl Node {
             handshake_timeout_ms: config.amqp.handshake_timeout_ms,
             consumer_timeout_ms: self.admin.consumer_timeout_ms(),
             publish_timeout_ms: config.amqp.publish_timeout_ms,
-            unapplied_bytes_max: usize::try_from(config.limits.unapplied_bytes_max).unwrap_or(usize::MAX),
-            // Room for several messages of the maximum size, because multi-threaded clients may interleave their
-            // frames.
+            unapplied_bytes_max: usize::try_from(config.limits.unapplied_bytes_max)
+                .unwrap_or(usize::MAX),
+            // Room for several messages of the maximum size, because multi-threaded clients may
+            // interleave their frames.
             unfinished_bytes_max: messages_of_largest_size(3),
-            buffers: NodeMemory::of(Budget::Input, client_max.min(BUFFER_BYTES_MAX).max(messages_of_largest_size(4))),
-            in_flight: NodeMemory::of(Budget::InFlight, (client_max / 4).clamp(BUFFER_BYTES_MAX / 8, BUFFER_BYTES_MAX)),
+            buffers: NodeMemory::of(
+                Budget::Input,
+                client_max
+                    .min(BUFFER_BYTES_MAX)
+                    .max(messages_of_largest_size(4)),
+            ),
+            in_flight: NodeMemory::of(
+                Budget::InFlight,
+                (client_max / 4).clamp(BUFFER_BYTES_MAX / 8, BUFFER_BYTES_MAX),
+            ),
             unread: NodeMemory::of(Budget::Output, client_max.max(messages_of_largest_size(4))),
             declared: NodeMemory::of(Budget::Channels, client_max),
             topology_bytes_max: client_max,
@@ -209,72 +242,135 @@ fn own_services(config: &Config, amqp: &Service) -> Services {
             own_service(config, ports, amqp, &sockets),
         ))
     });
-    own.chain([(Serves::Amqp, protocols::SHARING.as_slice(), amqp.clone())]).collect()
+    own.chain([(Serves::Amqp, protocols::SHARING.as_slice(), amqp.clone())])
+        .collect()
 }
 
-/// A protocol with its own ports has its own limit of connections, admission, and threads: a thread serves its actors in turn,
-/// so a queue or an AMQP client would wait behind a whole fleet at each step. It shares all budgets of memory with AMQP.
-/// `sockets` counts the connections of all such protocols, which together leave some open files to AMQP.
+/// A protocol with its own ports has its own limit of connections, admission, and threads: a thread
+/// serves its actors in turn, so a queue or an AMQP client would wait behind a whole fleet at each
+/// step. It shares all budgets of memory with AMQP. `sockets` counts the connections of all such
+/// protocols, which together leave some open files to AMQP.
 fn own_service(config: &Config, ports: &Ports, amqp: &Service, sockets: &Arc<()>) -> Service {
     let mut limits = Limits::clone(&amqp.shared.limits);
-    let (wanted, files) = ((ports.limits)(config, &mut limits), Sockets::of_process().clients);
-    let connections_max = if wanted == 0 { files - KEPT_FOR_AMQP.min(files / 4) } else { wanted.min(files) };
+    let (wanted, files) = (
+        (ports.limits)(config, &mut limits),
+        Sockets::of_process().clients,
+    );
+    let connections_max = if wanted == 0 {
+        files - KEPT_FOR_AMQP.min(files / 4)
+    } else {
+        wanted.min(files)
+    };
     let mut threads = Arc::clone(&amqp.shared.threads);
     let serves = Serves::Protocol(ports.section.0);
-    if config.listeners().iter().any(|listener| listener.serves == serves && !listener.addresses.is_empty()) {
-        ports.names.iter().for_each(|name| amqp.shared.directory.statistics().add_protocol(name.label));
+    if config
+        .listeners()
+        .iter()
+        .any(|listener| listener.serves == serves && !listener.addresses.is_empty())
+    {
+        ports
+            .names
+            .iter()
+            .for_each(|name| amqp.shared.directory.statistics().add_protocol(name.label));
         threads = threads.iter().map(|_| Arbiter::new().handle()).collect();
     }
     Service {
         connections_max,
         admission: Admission::new(unauthenticated_max(connections_max)),
         connections: amqp.connections.with_own_count(),
-        quotas: vec![Quota { sockets: Arc::clone(sockets), max: if wanted == 0 { connections_max } else { files } }],
-        shared: Arc::new(host::Shared { limits: Arc::new(limits), threads, ..host::Shared::clone(&amqp.shared) }),
+        quotas: vec![Quota {
+            sockets: Arc::clone(sockets),
+            max: if wanted == 0 { connections_max } else { files },
+        }],
+        shared: Arc::new(host::Shared {
+            limits: Arc::new(limits),
+            threads,
+            ..host::Shared::clone(&amqp.shared)
+        }),
         ..amqp.clone()
     }
 }
 
-/// Opens the ports for clients. This is where a kind of listener gets its protocols, its limits and its layers.
-fn listen_for_clients(certificates: &Certificates, services: &Services, admin: &Admin) -> anyhow::Result<()> {
+/// Opens the ports for clients. This is where a kind of listener gets its protocols, its limits and
+/// its layers.
+fn listen_for_clients(
+    certificates: &Certificates,
+    services: &Services,
+    admin: &Admin,
+) -> anyhow::Result<()> {
     for (kind, credentials) in &certificates.listeners {
-        let Some(&(_, protocols, ref service)) = services.iter().find(|(serves, ..)| *serves == kind.serves) else {
+        let Some(&(_, protocols, ref service)) =
+            services.iter().find(|(serves, ..)| *serves == kind.serves)
+        else {
             continue;
         };
-        let (web, title) =
-            (if kind.websocket.is_some() { "Web " } else { "" }, kind.purpose.split(' ').next().unwrap_or_default());
+        let (web, title) = (
+            if kind.websocket.is_some() { "Web " } else { "" },
+            kind.purpose.split(' ').next().unwrap_or_default(),
+        );
         let mut service = service.clone();
-        let max = kind.websocket.as_ref().map(|web| web.connections_max).filter(|max| *max > 0);
-        service.quotas.extend(max.map(|max| Quota { sockets: Arc::default(), max }));
+        let max = kind
+            .websocket
+            .as_ref()
+            .map(|web| web.connections_max)
+            .filter(|max| *max > 0);
+        service.quotas.extend(max.map(|max| Quota {
+            sockets: Arc::default(),
+            max,
+        }));
         for address in &kind.addresses {
             let mut layers: Vec<_> = credentials.iter().cloned().map(tls::layer).collect();
-            if let Some(WebSocket { path, origins, subprotocols, has_messages, .. }) = kind.websocket.clone() {
-                layers.push(websocket::layer(websocket::Settings { path, origins, subprotocols, has_messages }));
+            if let Some(WebSocket {
+                path,
+                origins,
+                subprotocols,
+                has_messages,
+                ..
+            }) = kind.websocket.clone()
+            {
+                layers.push(websocket::layer(websocket::Settings {
+                    path,
+                    origins,
+                    subprotocols,
+                    has_messages,
+                }));
             }
-            let port = Port { protocols, layers, expects_proxy: kind.expects_proxy, service: service.clone() };
+            let port = Port {
+                protocols,
+                layers,
+                expects_proxy: kind.expects_proxy,
+                service: service.clone(),
+            };
             let failed = || format!("cannot listen for clients on {address}");
             let address = address.resolve()?;
             let listener = Listener::start(address, port).with_context(failed)?;
             tracing::info!(%address, tls = credentials.is_some(), "listening for {web}{title} clients");
-            admin.listeners().add(kind, address.ip(), address.port(), Some(listener));
+            admin
+                .listeners()
+                .add(kind, address.ip(), address.port(), Some(listener));
         }
     }
     Ok(())
 }
 
-/// Closes the ports for clients and their connections whenever the node is cut off, and opens the ports again afterwards.
+/// Closes the ports for clients and their connections whenever the node is cut off, and opens the
+/// ports again afterwards.
 async fn follow_isolation(mut cut_off: watch::Receiver<Option<CutOff>>, admin: Admin) {
     cut_off.mark_changed();
     while cut_off.changed().await.is_ok() {
         let cause = *cut_off.borrow_and_update();
-        admin.listeners().suspend(Suspension::CutOff, cause.is_some()).await;
+        admin
+            .listeners()
+            .suspend(Suspension::CutOff, cause.is_some())
+            .await;
         if let Some(cause) = cause {
             admin.registry().close_each(cause.reason());
         }
     }
 }
 
-/// Sends this node's alarms to the other nodes, and the cluster's alarms to this node's connections.
+/// Sends this node's alarms to the other nodes, and the cluster's alarms to this node's
+/// connections.
 async fn report_alarms(alarms: Arc<Alarms>, directory: Arc<Directory>, clients: Registry) {
     let mut watch = Watch::new(alarms);
     loop {

@@ -1,5 +1,6 @@
-//! Starts the process of a stopped node (`stop_app`). Its cluster port takes operators' calls, and tells other nodes
-//! that this one is down. A node that waits to be admitted to a cluster uses its port in the same way.
+//! Starts the process of a stopped node (`stop_app`). Its cluster port takes operators' calls, and
+//! tells other nodes that this one is down. A node that waits to be admitted to a cluster uses its
+//! port in the same way.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +11,8 @@ use warren_admin_api::Cause;
 use warren_cluster::NodeId;
 use warren_cluster::tls::Credentials;
 use warren_cluster::transport::{
-    self, AdminAnswer, AdminHandler, Envelope, GrpcTransport, Inbox, PeerState, Refused, SnapshotOffer, SnapshotSink,
+    self, AdminAnswer, AdminHandler, Envelope, GrpcTransport, Inbox, PeerState, Refused,
+    SnapshotOffer, SnapshotSink,
 };
 use warren_config::Config;
 use warren_directory::stage::Stage;
@@ -25,14 +27,22 @@ const CALLS_MAX: usize = 16;
 /// A node that has its answers to its join requests within this time does not open its port twice.
 const QUICK_JOIN: Duration = Duration::from_secs(1);
 
-/// Answers operators' calls until one starts or resets the node, and returns the [`Stage`] in which the process
-/// restarts. Returns `None` if the process should end.
-pub(super) async fn run_stopped(config: Config, failed: Option<String>) -> anyhow::Result<Option<Stage>> {
+/// Answers operators' calls until one starts or resets the node, and returns the [`Stage`] in which
+/// the process restarts. Returns `None` if the process should end.
+pub(super) async fn run_stopped(
+    config: Config,
+    failed: Option<String>,
+) -> anyhow::Result<Option<Stage>> {
     let tls = crate::cluster_port::credentials(&config.cluster).context("cluster.tls_*")?;
     actix::spawn(renewal::watch(tls.iter().cloned().collect())?);
     let (peer_links, mut calls_rx) = listen(&config, tls.clone())?;
     tracing::info!(node = config.node.name, cluster = %config.cluster.listen, "the node is stopped, and waits for an operator");
-    let stopped = StoppedNode { config, tls, open_replicas, failed };
+    let stopped = StoppedNode {
+        config,
+        tls,
+        open_replicas,
+        failed,
+    };
     let next = stopped.serve(&mut calls_rx).await?;
     tokio::task::spawn_blocking(move || peer_links.shutdown()).await?;
     Ok(next)
@@ -49,7 +59,12 @@ pub(super) async fn answer_during<T>(
         return joined;
     }
     let (peer_links, mut calls_rx) = listen(config, tls.cloned())?;
-    let node = StoppedNode { config: config.clone(), tls: None, open_replicas, failed: None };
+    let node = StoppedNode {
+        config: config.clone(),
+        tls: None,
+        open_replicas,
+        failed: None,
+    };
     let joined = loop {
         tokio::select! {
             joined = &mut joining => break joined,
@@ -69,7 +84,11 @@ fn listen(
     let data_dir = &config.node.data_dir;
     // The incarnation that has just ended.
     let incarnation = stored_number(&data_dir.join(INCARNATION))?;
-    let identity = crate::cluster_port::identity(config, incarnation, stored_number(&data_dir.join(DIRECTORY))?);
+    let identity = crate::cluster_port::identity(
+        config,
+        incarnation,
+        stored_number(&data_dir.join(DIRECTORY))?,
+    );
     let options = transport::Options {
         unreachable_after_ms: config.cluster.silence_ms,
         tls,
@@ -79,7 +98,10 @@ fn listen(
     let (calls_tx, calls_rx) = mpsc::channel(CALLS_MAX);
     let listen = config.cluster.listen.resolve()?;
     let (inbox, calls) = (Arc::new(NullInbox), Arc::new(CallQueue(calls_tx)));
-    Ok((GrpcTransport::start(identity, listen, Vec::new(), options, inbox, calls)?, calls_rx))
+    Ok((
+        GrpcTransport::start(identity, listen, Vec::new(), options, inbox, calls)?,
+        calls_rx,
+    ))
 }
 
 /// Receives nothing, because a stopped node accepts no peer links.
@@ -92,7 +114,11 @@ impl Inbox for NullInbox {
 
     fn peer_link_reset(&self, _node: NodeId) {}
 
-    fn snapshot_begin(&self, _from: NodeId, _offer: SnapshotOffer) -> Result<Box<dyn SnapshotSink>, Refused> {
+    fn snapshot_begin(
+        &self,
+        _from: NodeId,
+        _offer: SnapshotOffer,
+    ) -> Result<Box<dyn SnapshotSink>, Refused> {
         Err(Refused("the node is stopped".to_owned()))
     }
 }

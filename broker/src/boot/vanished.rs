@@ -11,11 +11,12 @@ use warren_host::data_dir::{
 
 use super::rebuild::NEW_LOG;
 
-/// Prepares the start of a node whose store may have vanished. Returns whether its cluster had other nodes: without
-/// data, it must then catch up from them, and not bootstrap another cluster.
+/// Prepares the start of a node whose store may have vanished. Returns whether its cluster had
+/// other nodes: without data, it must then catch up from them, and not bootstrap another cluster.
 ///
 /// # Errors
-/// [`log::Error::Unusable`] if the store of a cluster of one has vanished, and no operator has accepted that.
+/// [`log::Error::Unusable`] if the store of a cluster of one has vanished, and no operator has
+/// accepted that.
 pub(super) fn check(dir: &Path) -> anyhow::Result<bool> {
     let (log, order) = (dir.join(LOG), dir.join(REBUILD));
     // If the file cannot be read, the operator decides.
@@ -28,21 +29,30 @@ pub(super) fn check(dir: &Path) -> anyhow::Result<bool> {
     }
     if size > 1 {
         tracing::error!(path = %log.display(), "the store has vanished; the node catches up from the others");
-        // A node with this directory does not ask to join, which it could not with the files that it keeps.
+        // A node with this directory does not ask to join, which it could not with the files that
+        // it keeps.
         fs::create_dir_all(&log).context("the new store cannot be made")?;
     } else if order.exists() {
-        [JOINED, DIRECTORY, CLUSTER_SIZE, FORMAT].iter().try_for_each(|name| remove(&dir.join(name)))?;
+        [JOINED, DIRECTORY, CLUSTER_SIZE, FORMAT]
+            .iter()
+            .try_for_each(|name| remove(&dir.join(name)))?;
     } else {
         let reason = format!(
-            "its store {} has vanished, and no other node has its data. Put it back, or create the file {} to go on \
-             without any messages and definitions",
+            "its store {} has vanished, and no other node has its data. Put it back, or create the \
+             file {} to go on without any messages and definitions",
             log.display(),
             order.display()
         );
-        return Err(log::Error::Unusable { path: dir.to_owned(), reason }.into());
+        return Err(log::Error::Unusable {
+            path: dir.to_owned(),
+            reason,
+        }
+        .into());
     }
     // There is nothing to rebuild, and a forced recovery concerned the store that is gone.
-    [RECOVERED, REBUILD].iter().try_for_each(|name| remove(&dir.join(name)))?;
+    [RECOVERED, REBUILD]
+        .iter()
+        .try_for_each(|name| remove(&dir.join(name)))?;
     Ok(size > 1)
 }
 

@@ -12,14 +12,20 @@ fn a_data_directory_keeps_its_id_and_the_join_answer() {
     let path = directory("number");
     let number = assign_data_dir_id(&path).expect("nothing is there");
     assert!(number > 0);
-    assert_eq!(assign_data_dir_id(&path).expect("nothing of a log is there"), number);
+    assert_eq!(
+        assign_data_dir_id(&path).expect("nothing of a log is there"),
+        number
+    );
     assert_eq!(read(&path).expect("nothing is there"), None);
     let joined = Joined {
         data_dir_id: number,
         begun: false,
         answer: JoinedRow {
             placement_epoch: 7,
-            members: vec![MemberRow { name: "a".into(), address: "h:1".into() }],
+            members: vec![MemberRow {
+                name: "a".into(),
+                address: "h:1".into(),
+            }],
             ..JoinedRow::default()
         },
     };
@@ -46,7 +52,10 @@ fn a_wildcard_listener_needs_an_advertised_address() {
     assert!(Request::join(&config, 1, 1).is_err());
     config.cluster.seeds = vec!["warren=h:7101".parse().expect("a member")];
     let request = Request::join(&config, 1, 1).expect("it says where");
-    assert_eq!((request.name("address"), request.parse("data_dir_id")), ("h:7101", Ok(1)));
+    assert_eq!(
+        (request.name("address"), request.parse("data_dir_id")),
+        ("h:7101", Ok(1))
+    );
 }
 
 #[test]

@@ -1,4 +1,5 @@
-//! Checks the invariants of `changing.md`: identifiers that could break one may appear only in the modules listed here.
+//! Checks the invariants of `changing.md`: identifiers that could break one may appear only in the
+//! modules listed here.
 
 use super::{CLUSTER, CORES, NODE, broker, is_within, sources};
 
@@ -8,14 +9,19 @@ struct Rule {
     invariant: &'static str,
     /// Lists of crates.
     roots: &'static [&'static str],
-    /// The Rust identifiers or paths that may appear only in the modules of `only_in`, separated by spaces.
+    /// The Rust identifiers or paths that may appear only in the modules of `only_in`, separated by
+    /// spaces.
     names: &'static str,
-    /// The modules, with their submodules, that may use `names`. Each must use at least one of the names, so that
-    /// renaming an identifier fails the test instead of disabling the rule.
+    /// The modules, with their submodules, that may use `names`. Each must use at least one of the
+    /// names, so that renaming an identifier fails the test instead of disabling the rule.
     only_in: &'static [&'static str],
 }
 
-const BROKER: &[&str] = &[CORES, NODE, ". operations/admin operations/config operations/ctl operations/management"];
+const BROKER: &[&str] = &[
+    CORES,
+    NODE,
+    ". operations/admin operations/config operations/ctl operations/management",
+];
 const ALL: &[&str] = &[BROKER[0], BROKER[1], BROKER[2], CLUSTER];
 
 const RULES: &[Rule] = &[
@@ -37,7 +43,8 @@ const RULES: &[Rule] = &[
         names: "rocksdb RocksStore LogStore OfflineStore::new log::Write Writer::start GrpcTransport",
         only_in: &["boot"],
     },
-    // `recovery` is allowed only because it names the type of the store handle that `boot` gives it.
+    // `recovery` is allowed only because it names the type of the store handle that `boot` gives
+    // it.
     Rule {
         invariant: "Only `boot` opens the store",
         roots: BROKER,
@@ -62,7 +69,14 @@ const RULES: &[Rule] = &[
         invariant: "Only `replicas` starts and ends",
         roots: BROKER,
         names: "Inbound::Stop Inbound::Retire",
-        only_in: &["replicas", "queue/actor", "queue/handle", "queue/replica", "queue/supervisor", "queue/transient"],
+        only_in: &[
+            "replicas",
+            "queue/actor",
+            "queue/handle",
+            "queue/replica",
+            "queue/supervisor",
+            "queue/transient",
+        ],
     },
     Rule {
         invariant: "State machines read no clock",
@@ -82,7 +96,12 @@ const RULES: &[Rule] = &[
         names: "record::Format Format::Amqp091 Format::Amqp10 Format::Mqtt",
         only_in: &["message/format"],
     },
-    Rule { invariant: "The crates of `node` know no", roots: &[CORES, NODE], names: "warren_codec", only_in: &[] },
+    Rule {
+        invariant: "The crates of `node` know no",
+        roots: &[CORES, NODE],
+        names: "warren_codec",
+        only_in: &[],
+    },
     // The drivers of a queue and a stream belong to their machines.
     Rule {
         invariant: "Only `node/replicas/src/queue/kinds.rs` asks",
@@ -127,7 +146,8 @@ const RULES: &[Rule] = &[
         names: "catch_unwind",
         only_in: &["contain", "log/writer", "transport/executor"],
     },
-    // Two modules may read the cluster secret: the handshake for its HMAC key, and `grpc` to refuse an empty one.
+    // Two modules may read the cluster secret: the handshake for its HMAC key, and `grpc` to refuse
+    // an empty one.
     Rule {
         invariant: "The cluster secret is never sent",
         roots: &[CLUSTER],
@@ -154,14 +174,25 @@ fn names_appear_only_where_the_invariants_allow() {
     for rule in RULES {
         let mut unused = rule.only_in.to_vec();
         for (file, text) in rule.roots.iter().copied().flat_map(sources) {
-            for name in rule.names.split(' ').filter(|name| contains_name(&text, name)) {
+            for name in rule
+                .names
+                .split(' ')
+                .filter(|name| contains_name(&text, name))
+            {
                 unused.retain(|module| !is_within(&file, module));
                 if !rule.only_in.iter().any(|module| is_within(&file, module)) {
-                    wrong.push(format!("{} ...: but {file}.rs names {name}", rule.invariant));
+                    wrong.push(format!(
+                        "{} ...: but {file}.rs names {name}",
+                        rule.invariant
+                    ));
                 }
             }
         }
-        wrong.extend(unused.iter().map(|module| format!("outdated rule: {module} names none of {}", rule.names)));
+        wrong.extend(
+            unused
+                .iter()
+                .map(|module| format!("outdated rule: {module} names none of {}", rule.names)),
+        );
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
 }
@@ -169,8 +200,14 @@ fn names_appear_only_where_the_invariants_allow() {
 #[test]
 fn the_table_says_what_checks_each_invariant() {
     let readme = std::fs::read_to_string(broker().join("changing.md")).expect("the page is there");
-    let (_, table) = readme.split_once("| invariant | checked by |\n|---|---|\n").expect("it has the table");
-    let checked: Vec<&str> = RULES.iter().map(|rule| rule.invariant).chain(TESTED_IN_PARENT).collect();
+    let (_, table) = readme
+        .split_once("| invariant | checked by |\n|---|---|\n")
+        .expect("it has the table");
+    let checked: Vec<&str> = RULES
+        .iter()
+        .map(|rule| rule.invariant)
+        .chain(TESTED_IN_PARENT)
+        .collect();
     for invariant in &checked {
         assert!(table.contains(invariant), "not in changing.md: {invariant}");
     }
@@ -178,13 +215,19 @@ fn the_table_says_what_checks_each_invariant() {
         let (invariant, checks) = row.split_once(" | ").expect("a row has two cells");
         let has_rule = checked.iter().any(|start| invariant.starts_with(start));
         assert_eq!(checks.starts_with("tidy"), has_rule, "{invariant}");
-        assert!(has_rule || checks.contains(": `"), "no suite is named for: {invariant}");
+        assert!(
+            has_rule || checks.contains(": `"),
+            "no suite is named for: {invariant}"
+        );
     }
 }
 
 #[test]
 fn names_are_found_as_whole_words() {
-    assert!(contains_name("offline::OfflineStore::new(store)", "OfflineStore::new"));
+    assert!(contains_name(
+        "offline::OfflineStore::new(store)",
+        "OfflineStore::new"
+    ));
     assert!(contains_name("secret.expose()", ".expose"));
     assert!(!contains_name("operand random", "rand"));
 }

@@ -1,5 +1,5 @@
-//! The small files next to the log in a node's data directory. Each is replaced atomically, and synced before it is
-//! used.
+//! The small files next to the log in a node's data directory. Each is replaced atomically, and
+//! synced before it is used.
 
 use std::path::{Path, PathBuf};
 
@@ -16,9 +16,11 @@ pub const DIRECTORY: &str = "directory";
 
 /// The file with the cluster's reply to this node's join request.
 pub const JOINED: &str = "joined";
-/// The file with the number of nodes in the cluster. It shows that the directory has had a store with data.
+/// The file with the number of nodes in the cluster. It shows that the directory has had a store
+/// with data.
 pub const CLUSTER_SIZE: &str = "cluster-size";
-/// The file with the cluster's format version. A build that does not support it touches nothing in the directory.
+/// The file with the cluster's format version. A build that does not support it touches nothing in
+/// the directory.
 pub const FORMAT: &str = "format";
 /// The file that reserves space, to be freed when the disk is full.
 pub const RESERVE: &str = "reserve";
@@ -31,7 +33,8 @@ pub const RECOVERED: &str = "recovered";
 pub const DAMAGE: &str = "damage";
 /// The same for a log that has turned out to lack what it once had.
 pub const OUTDATED: &str = "outdated";
-/// The file with which an operator orders the same. It may name a log in [`SET_ASIDE`] that is to be put back.
+/// The file with which an operator orders the same. It may name a log in [`SET_ASIDE`] that is to
+/// be put back.
 pub const REBUILD: &str = "rebuild";
 /// The directory with the logs that were replaced.
 pub const SET_ASIDE: &str = "set-aside";
@@ -40,8 +43,9 @@ pub const REPLACED: &str = "replaced";
 
 /// Returns an incarnation greater than all earlier ones, after syncing it to disk.
 ///
-/// It is at least the wall-clock time, so that incarnations keep increasing after a node has lost its disk. If a wrong
-/// clock prevents that, the node learns of the higher one from its cluster, stores it, and starts again.
+/// It is at least the wall-clock time, so that incarnations keep increasing after a node has lost
+/// its disk. If a wrong clock prevents that, the node learns of the higher one from its cluster,
+/// stores it, and starts again.
 pub fn next_incarnation(path: &Path) -> anyhow::Result<u64> {
     let next = stored_number(path)?.saturating_add(1).max(crate::wall_ms());
     store_number(path, next)?;
@@ -62,9 +66,10 @@ pub fn first_incarnation(path: &Path, is_empty: bool, incarnation: u64) -> anyho
 /// Reads a number from a file; 0 if the file does not exist.
 pub fn stored_number(path: &Path) -> anyhow::Result<u64> {
     match std::fs::read_to_string(path) {
-        Ok(text) => {
-            text.trim().parse::<u64>().with_context(|| format!("{} does not hold a number: {text:?}", path.display()))
-        }
+        Ok(text) => text
+            .trim()
+            .parse::<u64>()
+            .with_context(|| format!("{} does not hold a number: {text:?}", path.display())),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(0),
         Err(error) => Err(error).with_context(|| format!("{} cannot be read", path.display())),
     }
@@ -75,7 +80,9 @@ pub fn stored_number(path: &Path) -> anyhow::Result<u64> {
 /// # Errors
 /// If the file cannot be read, which says nothing about its content.
 pub fn is_garbled(path: &Path) -> anyhow::Result<bool> {
-    let Err(error) = stored_number(path) else { return Ok(false) };
+    let Err(error) = stored_number(path) else {
+        return Ok(false);
+    };
     match error.downcast_ref::<std::io::Error>() {
         Some(cause) if cause.kind() != std::io::ErrorKind::InvalidData => Err(error),
         _ => Ok(true),
@@ -86,19 +93,21 @@ pub fn store_number(path: &Path, number: u64) -> anyhow::Result<()> {
     store_text(path, &number.to_string())
 }
 
-/// Reads a file written by [`store_json`]; `None` if it does not exist. `what` names the expected content in errors.
+/// Reads a file written by [`store_json`]; `None` if it does not exist. `what` names the expected
+/// content in errors.
 pub fn stored_json<T: DeserializeOwned>(path: &Path, what: &str) -> anyhow::Result<Option<T>> {
     match std::fs::read_to_string(path) {
-        Ok(text) => {
-            serde_json::from_str(&text).map(Some).with_context(|| format!("{} does not hold {what}", path.display()))
-        }
+        Ok(text) => serde_json::from_str(&text)
+            .map(Some)
+            .with_context(|| format!("{} does not hold {what}", path.display())),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error).with_context(|| format!("{} cannot be read", path.display())),
     }
 }
 
 pub fn store_json(path: &Path, value: &impl Serialize) -> anyhow::Result<()> {
-    let text = serde_json::to_string_pretty(value).with_context(|| format!("{} cannot hold it", path.display()))?;
+    let text = serde_json::to_string_pretty(value)
+        .with_context(|| format!("{} cannot hold it", path.display()))?;
     store_text(path, &text)
 }
 
@@ -129,7 +138,8 @@ pub fn remove(path: &Path) -> anyhow::Result<()> {
 }
 
 fn sync_parent(path: &Path) -> std::io::Result<()> {
-    path.parent().map_or(Ok(()), |parent| std::fs::File::open(parent)?.sync_all())
+    path.parent()
+        .map_or(Ok(()), |parent| std::fs::File::open(parent)?.sync_all())
 }
 
 #[cfg(test)]
@@ -142,7 +152,12 @@ mod tests {
         assert!(is_garbled(dir.path()).is_err());
         let file = dir.path().join("number");
         assert!(!is_garbled(&file)?);
-        for (content, expected) in [(&b"17"[..], false), (b"", true), (b"1x", true), (b"\xff", true)] {
+        for (content, expected) in [
+            (&b"17"[..], false),
+            (b"", true),
+            (b"1x", true),
+            (b"\xff", true),
+        ] {
             std::fs::write(&file, content)?;
             assert_eq!(is_garbled(&file)?, expected, "{content:?}");
         }

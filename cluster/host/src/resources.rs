@@ -30,7 +30,9 @@ pub fn resident_bytes() -> Option<u64> {
 pub fn descriptors() -> (u64, u64) {
     let open = fs::read_dir("/proc/self/fd").map_or(0, |open| open.count() as u64);
     let limits = fs::read_to_string("/proc/self/limits").unwrap_or_default();
-    let line = limits.lines().find_map(|line| line.strip_prefix("Max open files"));
+    let line = limits
+        .lines()
+        .find_map(|line| line.strip_prefix("Max open files"));
     let most = line.and_then(|line| line.split_whitespace().next()?.parse().ok());
     // Do not count the descriptor that was opened to list `/proc/self/fd`.
     (open.saturating_sub(1), most.unwrap_or(open))
@@ -39,7 +41,10 @@ pub fn descriptors() -> (u64, u64) {
 /// The operating system's name, such as `Linux`.
 pub fn system() -> String {
     let name = fs::read_to_string("/proc/sys/kernel/ostype");
-    name.map_or_else(|_| std::env::consts::OS.to_owned(), |name| name.trim().to_owned())
+    name.map_or_else(
+        |_| std::env::consts::OS.to_owned(),
+        |name| name.trim().to_owned(),
+    )
 }
 
 /// Whether a socket for all IPv6 addresses takes no IPv4.
@@ -61,10 +66,18 @@ pub struct Load {
 pub fn load() -> Load {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let status = read("/proc/self/status");
-    let threads = status.lines().find_map(|line| line.strip_prefix("Threads:"));
+    let threads = status
+        .lines()
+        .find_map(|line| line.strip_prefix("Threads:"));
     let average = read("/proc/loadavg");
-    let runnable = average.split_whitespace().nth(3).and_then(|part| part.split('/').next());
-    let number = |text: Option<&str>| text.and_then(|text| text.trim().parse::<u64>().ok()).unwrap_or(0);
+    let runnable = average
+        .split_whitespace()
+        .nth(3)
+        .and_then(|part| part.split('/').next());
+    let number = |text: Option<&str>| {
+        text.and_then(|text| text.trim().parse::<u64>().ok())
+            .unwrap_or(0)
+    };
     Load {
         threads: number(threads),
         threads_max: number(Some(&read("/proc/sys/kernel/threads-max"))),
@@ -72,11 +85,13 @@ pub fn load() -> Load {
     }
 }
 
-/// Memory available to this process: the machine's, or the limit of its control group if that is lower.
+/// Memory available to this process: the machine's, or the limit of its control group if that is
+/// lower.
 pub fn memory_bytes() -> Option<u64> {
     let machine = kilobytes(&fs::read_to_string("/proc/meminfo").ok()?, "MemTotal:")?;
     let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    let limits = limit_files(&groups).filter_map(|file| fs::read_to_string(file).ok()?.trim().parse().ok());
+    let limits =
+        limit_files(&groups).filter_map(|file| fs::read_to_string(file).ok()?.trim().parse().ok());
     Some(limits.fold(machine, u64::min))
 }
 
@@ -101,12 +116,14 @@ pub fn is_in_memory(path: &Path) -> bool {
 /// Bytes that this process has caused to be written to disks since its start.
 pub fn written_bytes() -> Option<u64> {
     let io = fs::read_to_string("/proc/self/io").ok()?;
-    let line = io.lines().find_map(|line| line.strip_prefix("write_bytes:"))?;
+    let line = io
+        .lines()
+        .find_map(|line| line.strip_prefix("write_bytes:"))?;
     line.trim().parse().ok()
 }
 
-/// The files with the memory limits of these control groups and of their ancestors, in versions 1 and 2. A container may
-/// see its own group as the root, so some of them need not exist.
+/// The files with the memory limits of these control groups and of their ancestors, in versions 1
+/// and 2. A container may see its own group as the root, so some of them need not exist.
 fn limit_files(groups: &str) -> impl Iterator<Item = PathBuf> {
     let of_line = groups.lines().filter_map(|line| {
         let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
@@ -128,7 +145,12 @@ fn limit_files(groups: &str) -> impl Iterator<Item = PathBuf> {
 
 fn kilobytes(text: &str, name: &str) -> Option<u64> {
     let line = text.lines().find_map(|line| line.strip_prefix(name))?;
-    line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()?.checked_mul(1_024)
+    line.trim()
+        .strip_suffix("kB")?
+        .trim()
+        .parse::<u64>()
+        .ok()?
+        .checked_mul(1_024)
 }
 
 #[cfg(test)]
@@ -137,15 +159,28 @@ mod tests {
 
     #[test]
     fn memory_limits_are_looked_for_in_both_versions_of_control_groups() {
-        let (one, two) =
-            (["memory/a/memory.limit_in_bytes", "memory/memory.limit_in_bytes"], ["b/memory.max", "memory.max"]);
+        let (one, two) = (
+            [
+                "memory/a/memory.limit_in_bytes",
+                "memory/memory.limit_in_bytes",
+            ],
+            ["b/memory.max", "memory.max"],
+        );
         for (groups, files) in [
-            ("9:memory:/a\n3:cpu,cpuacct:/c\n1:name=systemd:/c\n", one.to_vec()),
+            (
+                "9:memory:/a\n3:cpu,cpuacct:/c\n1:name=systemd:/c\n",
+                one.to_vec(),
+            ),
             ("0::/b\n", two.to_vec()),
             ("9:cpu,memory:/a\n0::/b\n", [one, two].concat()),
         ] {
-            let expected = files.iter().map(|file| Path::new("/sys/fs/cgroup").join(file));
-            assert_eq!(Vec::from_iter(limit_files(groups)), Vec::from_iter(expected));
+            let expected = files
+                .iter()
+                .map(|file| Path::new("/sys/fs/cgroup").join(file));
+            assert_eq!(
+                Vec::from_iter(limit_files(groups)),
+                Vec::from_iter(expected)
+            );
         }
     }
 }

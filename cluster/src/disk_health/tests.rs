@@ -35,13 +35,20 @@ impl Nodes {
                 began_ms: None,
             });
         }
-        Self { all, now_ms: 0, reports: 0 }
+        Self {
+            all,
+            now_ms: 0,
+            reports: 0,
+        }
     }
 
     fn step(&mut self) {
         self.now_ms += 1;
         for node in &mut self.all {
-            if node.began_ms.is_some_and(|began_ms| self.now_ms - began_ms >= node.latency_ms) {
+            if node
+                .began_ms
+                .is_some_and(|began_ms| self.now_ms - began_ms >= node.latency_ms)
+            {
                 node.times.end(true, self.now_ms);
                 node.began_ms = None;
             }
@@ -64,7 +71,13 @@ impl Nodes {
 
         let node = &mut self.all[id];
         let sample = node.times.take_sample(self.now_ms);
-        let actions = node.health.tick(sample, Cluster { size, reachable: &reachable });
+        let actions = node.health.tick(
+            sample,
+            Cluster {
+                size,
+                reachable: &reachable,
+            },
+        );
         if actions.probe {
             node.times.begin(0, self.now_ms);
             node.began_ms = Some(self.now_ms);
@@ -79,10 +92,15 @@ impl Nodes {
 
     /// The sick nodes, as the last node sees them.
     fn sick(&self) -> Vec<NodeId> {
-        self.all[self.all.len() - 1].health.sick_nodes().into_keys().collect()
+        self.all[self.all.len() - 1]
+            .health
+            .sick_nodes()
+            .into_keys()
+            .collect()
     }
 
-    /// Returns how long it takes until the sick nodes change, or `None` if they do not within ten minutes.
+    /// Returns how long it takes until the sick nodes change, or `None` if they do not within ten
+    /// minutes.
     fn time_until_change_ms(&mut self) -> Option<u64> {
         let before = self.sick();
         (1..600_000).find(|_| {
@@ -113,7 +131,11 @@ fn a_disk_is_sick_only_if_it_is_far_slower_than_those_of_a_majority() {
         let mut nodes = Nodes::busy(latencies_ms);
         for _ in 0..60_000 {
             nodes.step();
-            assert!(nodes.sick().iter().all(|node| expected.contains(node)), "{latencies_ms:?} at {}", nodes.now_ms);
+            assert!(
+                nodes.sick().iter().all(|node| expected.contains(node)),
+                "{latencies_ms:?} at {}",
+                nodes.now_ms
+            );
         }
         assert_eq!(nodes.sick(), expected, "{latencies_ms:?}");
     }
@@ -171,7 +193,11 @@ fn a_hung_disk_stays_sick_while_a_peer_is_away_and_its_verdict_ends_with_its_nod
     assert_eq!(nodes.time_until_change_ms(), None);
 
     nodes.all[0].is_up = false;
-    assert!(nodes.time_until_change_ms().is_some_and(|took_ms| took_ms <= TICK_MS));
+    assert!(
+        nodes
+            .time_until_change_ms()
+            .is_some_and(|took_ms| took_ms <= TICK_MS)
+    );
 }
 
 #[test]

@@ -1,7 +1,8 @@
 //! Collects the times of the log writer's writes between two ticks of the disk's health.
 
-/// The bytes that even a small cloud volume writes in a millisecond: 31 MiB/s. A write's time does not count as far as
-/// its size explains it, so that one large message does not look like a hung disk.
+/// The bytes that even a small cloud volume writes in a millisecond: 31 MiB/s. A write's time does
+/// not count as far as its size explains it, so that one large message does not look like a hung
+/// disk.
 const BYTES_PER_MS: u64 = 32 << 10;
 
 /// The writes of one tick. All times are in milliseconds, less what the size of the write explains.
@@ -15,7 +16,8 @@ pub struct Sample {
     pub running_ms: Option<u64>,
 }
 
-/// The times of the writes since the last [`Sample`]. The caller passes in the time, from one monotonic clock.
+/// The times of the writes since the last [`Sample`]. The caller passes in the time, from one
+/// monotonic clock.
 #[derive(Debug, Default)]
 pub struct WriteTimes {
     quickest_ms: Option<u64>,
@@ -31,7 +33,8 @@ impl WriteTimes {
         self.due_ms = Some(now_ms + bytes as u64 / BYTES_PER_MS);
     }
 
-    /// Records that the running write has ended. A write without a sync does not show how quick the disk is.
+    /// Records that the running write has ended. A write without a sync does not show how quick the
+    /// disk is.
     pub fn end(&mut self, was_synced: bool, now_ms: u64) {
         let due_ms = self.due_ms.take().expect("a write ends after it has begun");
         if was_synced {

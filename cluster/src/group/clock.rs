@@ -1,22 +1,26 @@
 //! A group's time: the timestamps of its entries, by which its deadlines are measured.
 //!
-//! It never goes back, and it advances no faster than real time while anything depends on it. Three clocks are involved:
+//! It never goes back, and it advances no faster than real time while anything depends on it. Three
+//! clocks are involved:
 //!
 //! ```text
 //! the node's clock ── + offset ──▶ the agreed time ── - lag ──▶ the group's time
 //! never jumps                      of a majority of nodes
 //! ```
 //!
-//! - **Usually the lag is 0.** A new leader then takes the agreed time, so the time without a leader counts.
-//! - **While the nodes agree on no time,** a leader cannot know how much has passed since the last entry. It continues from
-//!   that entry's timestamp, by elapsed time.
-//! - **When they agree again,** the group's time does not jump, because the deadlines that were set meanwhile would come
-//!   early. The difference becomes the lag. The group's owner records it in the log for the next leader, and
-//!   [ends it](Clock::end_lag) when the machine has nothing that a jump would harm.
-//! - **If the agreed time itself jumps forward,** that is a lag too. An idle group has not recorded it, so the nodes remember
-//!   the [`Correction`], and a leader adds it to the lag of a group whose last entry is older.
-//! - **If the group's time is ahead,** it runs one part in [`SLEW_DIVISOR`] slower until the agreed time has caught up. So
-//!   deadlines still expire after a clock was a year ahead, or was set back.
+//! - **Usually the lag is 0.** A new leader then takes the agreed time, so the time without a
+//!   leader counts.
+//! - **While the nodes agree on no time,** a leader cannot know how much has passed since the last
+//!   entry. It continues from that entry's timestamp, by elapsed time.
+//! - **When they agree again,** the group's time does not jump, because the deadlines that were set
+//!   meanwhile would come early. The difference becomes the lag. The group's owner records it in
+//!   the log for the next leader, and [ends it](Clock::end_lag) when the machine has nothing that a
+//!   jump would harm.
+//! - **If the agreed time itself jumps forward,** that is a lag too. An idle group has not recorded
+//!   it, so the nodes remember the [`Correction`], and a leader adds it to the lag of a group whose
+//!   last entry is older.
+//! - **If the group's time is ahead,** it runs one part in [`SLEW_DIVISOR`] slower until the agreed
+//!   time has caught up. So deadlines still expire after a clock was a year ahead, or was set back.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
@@ -38,7 +42,8 @@ pub enum ClockOffset {
     },
 }
 
-/// A node's [`ClockOffset`], for all its groups. Clones share the state. The default is an agreed offset of 0.
+/// A node's [`ClockOffset`], for all its groups. Clones share the state. The default is an agreed
+/// offset of 0.
 #[derive(Clone, Debug, Default)]
 pub struct SharedClockOffset(Arc<Shared>);
 
@@ -54,21 +59,35 @@ struct Shared {
 impl SharedClockOffset {
     /// The offset of a node that has not compared its clock with any other yet.
     pub fn disputed() -> Self {
-        Self(Arc::new(Shared { is_disputed: AtomicBool::new(true), ..Shared::default() }))
+        Self(Arc::new(Shared {
+            is_disputed: AtomicBool::new(true),
+            ..Shared::default()
+        }))
     }
 
     /// The present offset.
     pub fn get(&self) -> ClockOffset {
-        // The flag is read first and written last, so that a disputed offset is never taken for an agreed one.
+        // The flag is read first and written last, so that a disputed offset is never taken for an
+        // agreed one.
         let is_disputed = self.0.is_disputed.load(Ordering::Acquire);
         let offset_ms = self.0.offset_ms.load(Ordering::Acquire);
-        if is_disputed { ClockOffset::Disputed { earliest_ms: offset_ms } } else { ClockOffset::Agreed(offset_ms) }
+        if is_disputed {
+            ClockOffset::Disputed {
+                earliest_ms: offset_ms,
+            }
+        } else {
+            ClockOffset::Agreed(offset_ms)
+        }
     }
 
-    /// The latest correction of the agreed time. Read after [`SharedClockOffset::get`], it is as recent as that offset.
+    /// The latest correction of the agreed time. Read after [`SharedClockOffset::get`], it is as
+    /// recent as that offset.
     pub fn correction(&self) -> Correction {
         let at_ms = self.0.corrected_at_ms.load(Ordering::Acquire);
-        Correction { at_ms, by_ms: self.0.corrected_by_ms.load(Ordering::Relaxed) }
+        Correction {
+            at_ms,
+            by_ms: self.0.corrected_by_ms.load(Ordering::Relaxed),
+        }
     }
 
     /// What this node tells its peers.
@@ -77,19 +96,31 @@ impl SharedClockOffset {
             ClockOffset::Agreed(offset_ms) => Some(offset_ms),
             ClockOffset::Disputed { .. } => None,
         };
-        ClockOpinion { agreed_offset_ms, correction: Some(self.correction()) }
+        ClockOpinion {
+            agreed_offset_ms,
+            correction: Some(self.correction()),
+        }
     }
 
-    /// Changes the correction. It must be set before the offset that has caused it. Calls must not overlap.
+    /// Changes the correction. It must be set before the offset that has caused it. Calls must not
+    /// overlap.
     pub fn set_correction(&self, correction: Correction) {
-        self.0.corrected_by_ms.store(correction.by_ms, Ordering::Relaxed);
-        self.0.corrected_at_ms.store(correction.at_ms, Ordering::Release);
+        self.0
+            .corrected_by_ms
+            .store(correction.by_ms, Ordering::Relaxed);
+        self.0
+            .corrected_at_ms
+            .store(correction.at_ms, Ordering::Release);
     }
 
     /// Converts an agreed time of the past to what the corrected clocks would have shown then.
     pub fn corrected_ms(&self, time_ms: u64) -> u64 {
         let Correction { at_ms, by_ms } = self.correction();
-        if time_ms >= at_ms { time_ms } else { time_ms.saturating_add(by_ms).min(at_ms) }
+        if time_ms >= at_ms {
+            time_ms
+        } else {
+            time_ms.saturating_add(by_ms).min(at_ms)
+        }
     }
 
     /// Changes the offset. Only an agreed offset replaces an agreed one. Calls must not overlap.
@@ -113,7 +144,8 @@ pub(super) struct Clock {
     /// The node's clock at the last reading, in milliseconds.
     #[prost(uint64, tag = 1)]
     at_ms: u64,
-    /// The part of the group's time that slewing has yet to remove, in units of 1/[`SLEW_DIVISOR`] ms.
+    /// The part of the group's time that slewing has yet to remove, in units of 1/[`SLEW_DIVISOR`]
+    /// ms.
     #[prost(uint64, tag = 2)]
     ahead: u64,
     /// What the group adds to the node's clock: the agreed offset minus the lag.
@@ -122,21 +154,34 @@ pub(super) struct Clock {
 }
 
 impl Clock {
-    /// The clock of a new leader, whose node's clock shows `now_ms`. The last entry has the timestamp `stamp_ms`, or there is
-    /// none if that is 0. `lag_ms` is the lag that the log has recorded for it.
-    pub(super) fn start(now_ms: u64, offset: ClockOffset, stamp_ms: u64, lag_ms: Option<u64>) -> Self {
+    /// The clock of a new leader, whose node's clock shows `now_ms`. The last entry has the
+    /// timestamp `stamp_ms`, or there is none if that is 0. `lag_ms` is the lag that the log has
+    /// recorded for it.
+    pub(super) fn start(
+        now_ms: u64,
+        offset: ClockOffset,
+        stamp_ms: u64,
+        lag_ms: Option<u64>,
+    ) -> Self {
         let to_stamp_ms = stamp_ms.cast_signed().saturating_sub(now_ms.cast_signed());
         let shift_ms = match (offset, lag_ms) {
-            (ClockOffset::Agreed(offset_ms), Some(lag_ms)) => offset_ms.saturating_sub_unsigned(lag_ms),
+            (ClockOffset::Agreed(offset_ms), Some(lag_ms)) => {
+                offset_ms.saturating_sub_unsigned(lag_ms)
+            }
             // A new group can catch up as long as it is empty, but it would stay ahead for long.
             (ClockOffset::Disputed { earliest_ms }, _) if stamp_ms == 0 => earliest_ms,
             (ClockOffset::Disputed { .. }, _) | (ClockOffset::Agreed(_), None) => to_stamp_ms,
         };
         let ahead_ms = to_stamp_ms.saturating_sub(shift_ms).max(0).unsigned_abs();
-        Self { at_ms: now_ms, ahead: ahead_ms.saturating_mul(SLEW_DIVISOR), shift_ms }
+        Self {
+            at_ms: now_ms,
+            ahead: ahead_ms.saturating_mul(SLEW_DIVISOR),
+            shift_ms,
+        }
     }
 
-    /// Returns this clock, advanced to the node's time `now_ms`. No change of `offset` makes it jump.
+    /// Returns this clock, advanced to the node's time `now_ms`. No change of `offset` makes it
+    /// jump.
     pub(super) fn at(mut self, now_ms: u64, offset: ClockOffset) -> Self {
         match now_ms.checked_sub(self.at_ms) {
             Some(passed_ms) => self.ahead = self.ahead.saturating_sub(passed_ms),
@@ -153,22 +198,32 @@ impl Clock {
     }
 
     fn add_ahead(&mut self, time_ms: u64) {
-        self.ahead = self.ahead.saturating_add(time_ms.saturating_mul(SLEW_DIVISOR));
+        self.ahead = self
+            .ahead
+            .saturating_add(time_ms.saturating_mul(SLEW_DIVISOR));
     }
 
     /// How far the group follows behind the agreed time; `None` while there is none.
     pub(super) fn lag_ms(self, offset: ClockOffset) -> Option<u64> {
         match offset {
-            ClockOffset::Agreed(offset_ms) => Some(offset_ms.saturating_sub(self.shift_ms).max(0).unsigned_abs()),
+            ClockOffset::Agreed(offset_ms) => Some(
+                offset_ms
+                    .saturating_sub(self.shift_ms)
+                    .max(0)
+                    .unsigned_abs(),
+            ),
             ClockOffset::Disputed { .. } => None,
         }
     }
 
-    /// Returns this clock after a jump to the agreed time, if there is one and the group is behind it.
+    /// Returns this clock after a jump to the agreed time, if there is one and the group is behind
+    /// it.
     pub(super) fn end_lag(mut self, offset: ClockOffset) -> Self {
         let lag_ms = self.lag_ms(offset).unwrap_or(0);
         self.shift_ms = self.shift_ms.saturating_add_unsigned(lag_ms);
-        self.ahead = self.ahead.saturating_sub(lag_ms.saturating_mul(SLEW_DIVISOR));
+        self.ahead = self
+            .ahead
+            .saturating_sub(lag_ms.saturating_mul(SLEW_DIVISOR));
         self
     }
 
@@ -186,13 +241,18 @@ impl Clock {
     pub(super) fn local_time_ms(self, time_ms: u64) -> u64 {
         let wait = time_ms.saturating_sub(self.time_ms());
         let slewed = wait.saturating_mul(SLEW_DIVISOR).div_ceil(SLEW_DIVISOR - 1);
-        // The group's time runs slow only while it is ahead. So it reaches `time_ms` no later than the time that it follows.
+        // The group's time runs slow only while it is ahead. So it reaches `time_ms` no later than
+        // the time that it follows.
         let unslewed_ms = time_ms.saturating_sub_signed(self.shift_ms);
-        self.at_ms.saturating_add(slewed).min(unslewed_ms.max(self.at_ms))
+        self.at_ms
+            .saturating_add(slewed)
+            .min(unslewed_ms.max(self.at_ms))
     }
 
     /// The group's time.
     pub(super) fn time_ms(self) -> u64 {
-        self.at_ms.saturating_add(self.ahead_ms()).saturating_add_signed(self.shift_ms)
+        self.at_ms
+            .saturating_add(self.ahead_ms())
+            .saturating_add_signed(self.shift_ms)
     }
 }

@@ -1,7 +1,7 @@
 //! The wire format of Raft messages, with entry payloads stored out of line.
 //!
-//! raft-rs copies entries at every step. So it only gets a placeholder with the payload's length; the payload itself
-//! stays in one buffer from the peer link to the log.
+//! raft-rs copies entries at every step. So it only gets a placeholder with the payload's length;
+//! the payload itself stays in one buffer from the peer link to the log.
 //!
 //! ```text
 //! envelope = head_len:u32 head payload*      little-endian
@@ -11,14 +11,16 @@
 //!
 //! The fence is the sender's recovery epoch, or 0 if its group had no forced recovery.
 //!
-//! The payloads follow in the order of their entries. Entries of other types, and those without a payload, are inline
-//! in the head. An empty head, which no Raft message has, is followed by a log report (see [`super::log_loss`]):
+//! The payloads follow in the order of their entries. Entries of other types, and those without a
+//! payload, are inline in the head. An empty head, which no Raft message has, is followed by a log
+//! report (see [`super::log_loss`]):
 //!
 //! ```text
 //! report = from:u64 incarnation:u64 last_index:u64 applied:u64 may_have_lost_log:u8 [is_pair:u8]
 //! ```
 //!
-//! The `is_pair` byte is 1, and is present only if the sender and the receiver are the group's only voters.
+//! The `is_pair` byte is 1, and is present only if the sender and the receiver are the group's only
+//! voters.
 //!
 //! A `head_len` of 0xffff_ffff is followed by a [`RepairMessage`].
 
@@ -40,14 +42,21 @@ pub(super) struct EntryId {
 
 impl EntryId {
     pub(super) fn of(entry: &Entry) -> Self {
-        Self { index: entry.index, term: entry.term }
+        Self {
+            index: entry.index,
+            term: entry.term,
+        }
     }
 }
 
 /// The placeholder that raft-rs gets instead of the payload.
 pub(super) fn placeholder(payload: &[u8]) -> Vec<u8> {
     let len = u32::try_from(payload.len()).expect("a proposal is shorter than 4 GiB");
-    if len == 0 { Vec::new() } else { len.to_le_bytes().to_vec() }
+    if len == 0 {
+        Vec::new()
+    } else {
+        len.to_le_bytes().to_vec()
+    }
 }
 
 /// The payload length in the entry's placeholder; `None` if the entry has no placeholder.
@@ -80,7 +89,12 @@ const PAIR_REPORT_LEN: usize = REPORT_LEN + 1;
 pub(super) fn encode_report(report: &LogReport) -> Bytes {
     let mut out = BytesMut::with_capacity(4 + PAIR_REPORT_LEN);
     out.put_u32_le(0);
-    for number in [report.from, report.incarnation, report.last_index, report.applied] {
+    for number in [
+        report.from,
+        report.incarnation,
+        report.last_index,
+        report.applied,
+    ] {
         out.put_u64_le(number);
     }
     out.put_u8(report.may_have_lost_log.into());
@@ -122,7 +136,8 @@ pub(super) fn decode_repair(bytes: &Bytes) -> Option<RepairMessage> {
 /// The length in bytes of the fence: the sender's recovery epoch, which precedes the Raft message.
 const FENCE_LEN: usize = 8;
 
-/// A decoded message, with its sender's recovery epoch and its entries' payloads, which are slices of the envelope.
+/// A decoded message, with its sender's recovery epoch and its entries' payloads, which are slices
+/// of the envelope.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Decoded {
     pub(super) message: Message,
@@ -131,7 +146,8 @@ pub(super) struct Decoded {
     pub(super) recovery_epoch: u64,
 }
 
-/// Encodes `message` with the sender's `recovery_epoch`. `payload` looks up the payload for each placeholder.
+/// Encodes `message` with the sender's `recovery_epoch`. `payload` looks up the payload for each
+/// placeholder.
 pub(super) fn encode<E>(
     message: &Message,
     recovery_epoch: u64,
@@ -144,25 +160,40 @@ pub(super) fn encode<E>(
         .map(|entry| payload(EntryId::of(entry)))
         .collect::<Result<_, E>>()?;
     let head_len = FENCE_LEN + message.encoded_len();
-    let mut out = BytesMut::with_capacity(4 + head_len + payloads.iter().map(Bytes::len).sum::<usize>());
+    let mut out =
+        BytesMut::with_capacity(4 + head_len + payloads.iter().map(Bytes::len).sum::<usize>());
     out.put_u32_le(u32::try_from(head_len).expect("a message without its payloads is short"));
     out.put_u64_le(recovery_epoch);
-    message.encode(&mut out).expect("a BytesMut grows as needed");
+    message
+        .encode(&mut out)
+        .expect("a BytesMut grows as needed");
     for payload in payloads {
         out.put_slice(&payload);
     }
     Ok(out.freeze())
 }
 
-/// Whether an envelope has one of the messages that a leader and its followers exchange while all is well.
+/// Whether an envelope has one of the messages that a leader and its followers exchange while all
+/// is well.
 pub fn is_routine(mut bytes: &[u8]) -> bool {
     use MessageType::{
-        MsgAppend, MsgAppendResponse, MsgHeartbeat, MsgHeartbeatResponse, MsgReadIndex, MsgReadIndexResp,
+        MsgAppend, MsgAppendResponse, MsgHeartbeat, MsgHeartbeatResponse, MsgReadIndex,
+        MsgReadIndexResp,
     };
     /// The key of a message's first field, which is its type.
     const TYPE_KEY: u8 = 1 << 3;
-    let routine = [MsgAppend, MsgAppendResponse, MsgHeartbeat, MsgHeartbeatResponse, MsgReadIndex, MsgReadIndexResp];
-    let head = bytes.try_get_u32_le().ok().and_then(|head_len| bytes.get(FENCE_LEN..head_len as usize));
+    let routine = [
+        MsgAppend,
+        MsgAppendResponse,
+        MsgHeartbeat,
+        MsgHeartbeatResponse,
+        MsgReadIndex,
+        MsgReadIndexResp,
+    ];
+    let head = bytes
+        .try_get_u32_le()
+        .ok()
+        .and_then(|head_len| bytes.get(FENCE_LEN..head_len as usize));
     matches!(head, Some(&[TYPE_KEY, kind, ..]) if routine.map(|known| known as u8).contains(&kind))
 }
 
@@ -184,17 +215,25 @@ pub(super) fn decode(mut bytes: Bytes) -> Option<Decoded> {
     for entry in &message.entries {
         let normal = entry.get_entry_type() == EntryType::EntryNormal;
         match placeholder_len(entry) {
-            Some(len) if len > 0 && len <= bytes.len() => payloads.push((EntryId::of(entry), bytes.split_to(len))),
+            Some(len) if len > 0 && len <= bytes.len() => {
+                payloads.push((EntryId::of(entry), bytes.split_to(len)))
+            }
             None if entry.data.is_empty() || !normal => {}
             Some(_) | None => return None,
         }
     }
-    bytes.is_empty().then_some(Decoded { message, payloads, recovery_epoch })
+    bytes.is_empty().then_some(Decoded {
+        message,
+        payloads,
+        recovery_epoch,
+    })
 }
 
 /// Where an encoded Raft message has the payloads that its entries give to the state machine.
 pub fn proposals(message: &Bytes) -> impl Iterator<Item = Range<usize>> {
-    let payloads = decode(message.clone()).map(|decoded| decoded.payloads).unwrap_or_default();
+    let payloads = decode(message.clone())
+        .map(|decoded| decoded.payloads)
+        .unwrap_or_default();
     let mut end = message.len() - payloads.iter().map(|(_, data)| data.len()).sum::<usize>();
     payloads.into_iter().filter_map(move |(_, data)| {
         end += data.len();
@@ -209,14 +248,26 @@ mod tests {
     use super::*;
 
     fn entry(index: u64, kind: EntryType, data: &[u8]) -> Entry {
-        let mut entry = Entry { index, term: 3, data: data.to_vec(), ..Entry::default() };
+        let mut entry = Entry {
+            index,
+            term: 3,
+            data: data.to_vec(),
+            ..Entry::default()
+        };
         entry.set_entry_type(kind);
         entry
     }
 
     fn message() -> (Message, Vec<(EntryId, Bytes)>) {
-        let payloads = [(4, Bytes::from_static(b"four")), (7, Bytes::from(vec![7; 70_000]))];
-        let mut message = Message { from: 1, to: 2, ..Message::default() };
+        let payloads = [
+            (4, Bytes::from_static(b"four")),
+            (7, Bytes::from(vec![7; 70_000])),
+        ];
+        let mut message = Message {
+            from: 1,
+            to: 2,
+            ..Message::default()
+        };
         message.set_msg_type(MessageType::MsgAppend);
         message.entries = vec![
             entry(4, EntryType::EntryNormal, &placeholder(&payloads[0].1)),
@@ -230,18 +281,33 @@ mod tests {
 
     fn encoded() -> Bytes {
         let (message, payloads) = message();
-        let find =
-            |entry_id| Ok::<_, Infallible>(payloads.iter().find(|(at, _)| *at == entry_id).expect("named").1.clone());
+        let find = |entry_id| {
+            Ok::<_, Infallible>(
+                payloads
+                    .iter()
+                    .find(|(at, _)| *at == entry_id)
+                    .expect("named")
+                    .1
+                    .clone(),
+            )
+        };
         encode(&message, 7, find).expect("every payload is found")
     }
 
     #[test]
     fn payloads_travel_beside_the_message() {
         let (message, payloads) = message();
-        let decoded = Decoded { message, payloads, recovery_epoch: 7 };
+        let decoded = Decoded {
+            message,
+            payloads,
+            recovery_epoch: 7,
+        };
         assert_eq!(decode(encoded()), Some(decoded));
         let end = encoded().len();
-        assert_eq!(proposals(&encoded()).last(), Some(end - 70_000 + crate::group::ENTRY_HEADER_LEN..end));
+        assert_eq!(
+            proposals(&encoded()).last(),
+            Some(end - 70_000 + crate::group::ENTRY_HEADER_LEN..end)
+        );
     }
 
     #[test]
@@ -253,8 +319,12 @@ mod tests {
         let longer = [&whole[..], b"x"].concat();
         assert_eq!(decode(longer.into()), None);
         for data in [&b"abc"[..], b"\0\0\0\0", b"abcde"] {
-            let message = Message { entries: vec![entry(1, EntryType::EntryNormal, data)], ..Message::default() };
-            let bytes = encode(&message, 0, |_| Ok::<_, Infallible>(Bytes::new())).expect("nothing is looked up");
+            let message = Message {
+                entries: vec![entry(1, EntryType::EntryNormal, data)],
+                ..Message::default()
+            };
+            let bytes = encode(&message, 0, |_| Ok::<_, Infallible>(Bytes::new()))
+                .expect("nothing is looked up");
             assert_eq!(decode(bytes), None, "an entry that names {data:?}");
         }
     }

@@ -1,8 +1,9 @@
-//! A leader finds out that it still leads, without any write: Raft's ReadIndex (Ongaro's thesis, section 6.4).
+//! A leader finds out that it still leads, without any write: Raft's ReadIndex (Ongaro's thesis,
+//! section 6.4).
 //!
-//! It asks the voters in numbered rounds, and those that are in its term answer. Once a majority has answered, no later
-//! leader had been elected when the round began. raft-rs does this with heartbeats, but their answers wait for the
-//! followers' disks, and they pace the appends.
+//! It asks the voters in numbered rounds, and those that are in its term answer. Once a majority
+//! has answered, no later leader had been elected when the round began. raft-rs does this with
+//! heartbeats, but their answers wait for the followers' disks, and they pace the appends.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +15,8 @@ use crate::machine::Machine;
 
 #[derive(Default)]
 pub(super) struct Confirmations {
-    /// The latest round. The count goes on across terms, so an answer never counts for a later term.
+    /// The latest round. The count goes on across terms, so an answer never counts for a later
+    /// term.
     pub(super) round: u64,
     /// The latest round that each peer has answered.
     answered: BTreeMap<NodeId, u64>,
@@ -22,8 +24,8 @@ pub(super) struct Confirmations {
 }
 
 impl<M: Machine> GroupCore<M> {
-    /// On a leader: begins a round and returns its number. A round can get lost, but a later one also stands for it.
-    /// [`GroupCore::poll`] must follow.
+    /// On a leader: begins a round and returns its number. A round can get lost, but a later one
+    /// also stands for it. [`GroupCore::poll`] must follow.
     pub fn confirm_leadership(&mut self) -> u64 {
         self.confirmations.round += 1;
         for voter in self.members.clone() {
@@ -36,9 +38,13 @@ impl<M: Machine> GroupCore<M> {
 
     /// Whether a majority of the voters has answered this round of the present term.
     pub fn is_confirmed(&self, round: u64) -> bool {
-        assert!(round <= self.confirmations.round, "only a round that has begun can be confirmed");
-        let has_answered =
-            |voter: &&NodeId| **voter == self.node || self.confirmations.answered.get(voter) >= Some(&round);
+        assert!(
+            round <= self.confirmations.round,
+            "only a round that has begun can be confirmed"
+        );
+        let has_answered = |voter: &&NodeId| {
+            **voter == self.node || self.confirmations.answered.get(voter) >= Some(&round)
+        };
         2 * self.members.iter().filter(has_answered).count() > self.members.len()
     }
 
@@ -49,8 +55,11 @@ impl<M: Machine> GroupCore<M> {
         }
         if message.get_msg_type() == MessageType::MsgReadIndex {
             self.push_confirmation(MessageType::MsgReadIndexResp, message.from, message.index);
-        } else if message.index <= self.confirmations.round && self.members.contains(&message.from) {
-            self.confirmations.answered.insert(message.from, message.index);
+        } else if message.index <= self.confirmations.round && self.members.contains(&message.from)
+        {
+            self.confirmations
+                .answered
+                .insert(message.from, message.index);
         }
     }
 
@@ -66,7 +75,12 @@ impl<M: Machine> GroupCore<M> {
         });
     }
 
-    pub(super) fn send_confirmations(&mut self, out: &mut Vec<Effect<M::Effect>>) -> Result<(), Error> {
-        std::mem::take(&mut self.confirmations.unsent).into_iter().try_for_each(|message| self.send(message, out))
+    pub(super) fn send_confirmations(
+        &mut self,
+        out: &mut Vec<Effect<M::Effect>>,
+    ) -> Result<(), Error> {
+        std::mem::take(&mut self.confirmations.unsent)
+            .into_iter()
+            .try_for_each(|message| self.send(message, out))
     }
 }

@@ -2,14 +2,16 @@
 //!
 //! Two things take space only to save work, and must not cause a disk alarm:
 //!
-//! - [Spare entries](super::spare) let a member catch up from the log. Those of all groups together have a share of the
-//!   space above the alarm's limit. The share shrinks to nothing as the disk approaches that limit.
-//! - A replica keeps its old log while it [stages](super::staging) a snapshot. If the two do not fit, it
-//!   [discards](super::discard) the old log.
+//! - [Spare entries](super::spare) let a member catch up from the log. Those of all groups together
+//!   have a share of the space above the alarm's limit. The share shrinks to nothing as the disk
+//!   approaches that limit.
+//! - A replica keeps its old log while it [stages](super::staging) a snapshot. If the two do not
+//!   fit, it [discards](super::discard) the old log.
 //!
 //! The store looks at the same measurements, and frees its garbage sooner when the alarm is near.
 //!
-//! This module measures nothing itself: the node reports its free space with [`DiskSpace::measured`].
+//! This module measures nothing itself: the node reports its free space with
+//! [`DiskSpace::measured`].
 
 use std::collections::BTreeMap;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
@@ -18,14 +20,15 @@ use std::time::Duration;
 use crate::GroupId;
 use crate::metrics::METRICS;
 
-/// Spare entries may take one part in this many of the space that is left above the alarm's limit. So when they have to
-/// go, twice their size is still free, which covers the writes that arrive until the store has freed them.
+/// Spare entries may take one part in this many of the space that is left above the alarm's limit.
+/// So when they have to go, twice their size is still free, which covers the writes that arrive
+/// until the store has freed them.
 const SPARE_PART: u64 = 2;
-/// A snapshot fits beside the old log if it needs one part in this many of the space above the alarm's limit. A node
-/// receives two snapshots at a time.
+/// A snapshot fits beside the old log if it needs one part in this many of the space above the
+/// alarm's limit. A node receives two snapshots at a time.
 const SNAPSHOT_PART: u64 = 2;
-/// One measurement asks at most this many groups to give way. Each may have to be woken, and the sweep too keeps no more
-/// woken replicas at work.
+/// One measurement asks at most this many groups to give way. Each may have to be woken, and the
+/// sweep too keeps no more woken replicas at work.
 const ASKED_MAX: usize = 256;
 
 /// A measurement of the disk, in bytes.
@@ -85,26 +88,36 @@ impl Default for DiskSpace {
 }
 
 impl DiskSpace {
-    /// How often a node measures a disk that is short of space. The store deletes its empty files at the same interval.
+    /// How often a node measures a disk that is short of space. The store deletes its empty files
+    /// at the same interval.
     pub const INTERVAL: Duration = Duration::from_millis(100);
 
-    /// `patience` is how long the store can take to free what was removed. Transfers wait that long for space.
+    /// `patience` is how long the store can take to free what was removed. Transfers wait that long
+    /// for space.
     pub fn with_patience(patience: Duration) -> Self {
         let state = State {
-            free: FreeSpace { above_alarm: u64::MAX, usable: u64::MAX },
+            free: FreeSpace {
+                above_alarm: u64::MAX,
+                usable: u64::MAX,
+            },
             claims: BTreeMap::new(),
             spare_bytes: 0,
             pauses: 0,
         };
         let pauses_max = patience.div_duration_f32(Self::INTERVAL) as u32;
-        Self { state: Mutex::new(state), has_changed: Condvar::new(), pauses_max }
+        Self {
+            state: Mutex::new(state),
+            has_changed: Condvar::new(),
+            pauses_max,
+        }
     }
 
-    /// Records a measurement. Returns the groups that must get [`Event::RemoveSpareEntries`](super::Event::RemoveSpareEntries), so that the
-    /// remaining spare entries fit their share.
+    /// Records a measurement. Returns the groups that must get
+    /// [`Event::RemoveSpareEntries`](super::Event::RemoveSpareEntries), so that the remaining spare
+    /// entries fit their share.
     ///
-    /// The claims of these groups are dropped, and each group renews what it still keeps. So a group that cannot answer
-    /// is not asked again in place of the others.
+    /// The claims of these groups are dropped, and each group renews what it still keeps. So a
+    /// group that cannot answer is not asked again in place of the others.
     pub fn measured(&self, free: FreeSpace) -> Vec<GroupId> {
         let mut state = self.state();
         state.free = free;
@@ -115,7 +128,11 @@ impl DiskSpace {
         if state.spare_bytes <= share {
             return Vec::new();
         }
-        let mut claims: Vec<(GroupId, Claim)> = state.claims.iter().map(|(group, claim)| (*group, *claim)).collect();
+        let mut claims: Vec<(GroupId, Claim)> = state
+            .claims
+            .iter()
+            .map(|(group, claim)| (*group, *claim))
+            .collect();
         claims.sort_by_key(|(_, claim)| (claim.is_in_use, std::cmp::Reverse(claim.bytes)));
         let mut asked = Vec::new();
         for (group, _) in claims {
@@ -128,7 +145,8 @@ impl DiskSpace {
         asked
     }
 
-    /// Whether this many bytes of something optional fit into the share of the spare entries, beside those.
+    /// Whether this many bytes of something optional fit into the share of the spare entries,
+    /// beside those.
     pub fn can_spare(&self, bytes: u64) -> bool {
         let state = self.state();
         state.spare_bytes.saturating_add(bytes) <= state.free.above_alarm / SPARE_PART
@@ -178,7 +196,10 @@ impl DiskSpace {
     /// Blocks until `bytes` fit above the alarm's limit, for at most [`DiskSpace::INTERVAL`].
     pub(super) fn pause(&self, bytes: u64) {
         let is_short = |state: &mut State| state.free.above_alarm.min(state.free.usable) < bytes;
-        drop(self.has_changed.wait_timeout_while(self.state(), Self::INTERVAL, is_short));
+        drop(
+            self.has_changed
+                .wait_timeout_while(self.state(), Self::INTERVAL, is_short),
+        );
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -203,28 +224,59 @@ mod tests {
     use super::*;
 
     fn free(above_alarm: u64) -> FreeSpace {
-        FreeSpace { above_alarm, usable: above_alarm + 50 }
+        FreeSpace {
+            above_alarm,
+            usable: above_alarm + 50,
+        }
     }
 
     #[test]
     fn the_largest_claims_give_way_first_and_those_in_use_last() {
         let space = DiskSpace::default();
-        space.claim(1, Claim { bytes: 10, is_in_use: false });
-        space.claim(2, Claim { bytes: 30, is_in_use: false });
-        space.claim(3, Claim { bytes: 60, is_in_use: true });
+        space.claim(
+            1,
+            Claim {
+                bytes: 10,
+                is_in_use: false,
+            },
+        );
+        space.claim(
+            2,
+            Claim {
+                bytes: 30,
+                is_in_use: false,
+            },
+        );
+        space.claim(
+            3,
+            Claim {
+                bytes: 60,
+                is_in_use: true,
+            },
+        );
         assert_eq!(space.measured(free(200)), [0; 0]);
         assert!(!space.can_spare(1));
         assert_eq!(space.measured(free(198)), [2]);
         assert!(space.can_spare(29));
         assert_eq!(space.measured(free(0)), [1, 3]);
-        assert_eq!(space.measured(free(0)), [0; 0], "no group has renewed its claim");
+        assert_eq!(
+            space.measured(free(0)),
+            [0; 0],
+            "no group has renewed its claim"
+        );
     }
 
     #[test]
     fn many_groups_are_asked_in_several_steps() {
         let space = DiskSpace::default();
         for group in 0..=ASKED_MAX as u64 {
-            space.claim(group, Claim { bytes: 1, is_in_use: false });
+            space.claim(
+                group,
+                Claim {
+                    bytes: 1,
+                    is_in_use: false,
+                },
+            );
         }
         assert_eq!(space.measured(free(0)).len(), ASKED_MAX);
         assert_eq!(space.measured(free(0)).len(), 1);
@@ -237,12 +289,22 @@ mod tests {
         let answers = [40, 30, 30, 30, 30].map(|bytes| space.admit(bytes, true));
         assert_eq!(
             answers,
-            [Admission::Granted, Admission::Wait, Admission::Wait, Admission::Granted, Admission::Refused]
+            [
+                Admission::Granted,
+                Admission::Wait,
+                Admission::Wait,
+                Admission::Granted,
+                Admission::Refused
+            ]
         );
 
         space.measured(free(40));
         let answers = [40, 30].map(|bytes| space.admit(bytes, true));
-        assert_eq!(answers, [Admission::Granted, Admission::Wait], "a new shortage is waited for again");
+        assert_eq!(
+            answers,
+            [Admission::Granted, Admission::Wait],
+            "a new shortage is waited for again"
+        );
         assert_eq!(space.admit(30, false), Admission::Granted);
     }
 }

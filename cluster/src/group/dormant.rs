@@ -1,10 +1,11 @@
 //! A dormant replica: what is left of a settled one without raft-rs and without its machine.
 //!
-//! To Raft, a dormant replica is one that is paused. It keeps its term, its vote and, within one incarnation of its node,
-//! its leadership, so waking it needs no election and no disk. Its owner tells it which peers it can no longer vouch for.
+//! To Raft, a dormant replica is one that is paused. It keeps its term, its vote and, within one
+//! incarnation of its node, its leadership, so waking it needs no election and no disk. Its owner
+//! tells it which peers it can no longer vouch for.
 //!
-//! Dormant replicas compare their [`Digest`]s instead of exchanging heartbeats. That decides who is woken, never what is
-//! committed.
+//! Dormant replicas compare their [`Digest`]s instead of exchanging heartbeats. That decides who is
+//! woken, never what is committed.
 
 use std::sync::Arc;
 
@@ -30,7 +31,8 @@ const WOKEN_DELAY_TICKS: u64 = 2;
 pub struct DormantGroup {
     /// The voters, ascending. There are no learners.
     members: Box<[NodeId]>,
-    /// One bit for each of `members`: whether it is known to have the same log. This replica's is set.
+    /// One bit for each of `members`: whether it is known to have the same log. This replica's is
+    /// set.
     level: u64,
     leader: NodeId,
     recovery_epoch: u64,
@@ -40,7 +42,8 @@ pub struct DormantGroup {
     rest: Box<[u8]>,
 }
 
-/// What is only needed to wake or to describe the replica. It is encoded because most numbers are small.
+/// What is only needed to wake or to describe the replica. It is encoded because most numbers are
+/// small.
 #[derive(prost::Message)]
 struct Rest {
     #[prost(message, required, tag = 1)]
@@ -96,7 +99,10 @@ impl DormantGroup {
     }
 
     fn bit(&self, node: NodeId) -> u64 {
-        self.members.iter().position(|member| *member == node).map_or(0, |at| 1 << at)
+        self.members
+            .iter()
+            .position(|member| *member == node)
+            .map_or(0, |at| 1 << at)
     }
 
     /// Whether this member is known to have the same log.
@@ -104,7 +110,8 @@ impl DormantGroup {
         self.level & self.bit(member) != 0
     }
 
-    /// Forgets what is known of a peer, because it may have restarted or messages may have been lost.
+    /// Forgets what is known of a peer, because it may have restarted or messages may have been
+    /// lost.
     pub fn doubt(&mut self, peer: NodeId) {
         self.level &= !self.bit(peer);
         self.depose(peer);
@@ -119,8 +126,20 @@ impl DormantGroup {
 
     /// The digest of this replica, which is on `node`.
     pub fn digest(&self, node: NodeId, group: GroupId) -> Digest {
-        let Self { recovery_epoch, term, last_index: applied, .. } = *self;
-        Digest { group, recovery_epoch, term, applied, leads: self.leader == node, has_messages: false }
+        let Self {
+            recovery_epoch,
+            term,
+            last_index: applied,
+            ..
+        } = *self;
+        Digest {
+            group,
+            recovery_epoch,
+            term,
+            applied,
+            leads: self.leader == node,
+            has_messages: false,
+        }
     }
 
     /// Takes note of a peer's digest. Returns whether this replica is behind, and has to be woken.
@@ -143,17 +162,29 @@ impl DormantGroup {
     }
 
     /// The timestamp and the payload of an entry, if that is intact.
-    pub(super) fn read(&self, store: &dyn LogStore, group: GroupId, index: u64) -> Option<(u64, Bytes)> {
-        let entry = store.entry(group, self.rest().state.generation, index).ok()??;
+    pub(super) fn read(
+        &self,
+        store: &dyn LogStore,
+        group: GroupId,
+        index: u64,
+    ) -> Option<(u64, Bytes)> {
+        let entry = store
+            .entry(group, self.rest().state.generation, index)
+            .ok()??;
         let content = Content::of(&entry.data).filter(|content| content.holes.is_empty())?;
         Some((content.time_ms, entry.data.slice_ref(content.payload)))
     }
 
-    /// The status of this replica, which is on `node`, and how many entries it has read from the disk.
+    /// The status of this replica, which is on `node`, and how many entries it has read from the
+    /// disk.
     pub fn status(&self, node: NodeId) -> (Status, u64) {
         let Rest { state, reads, .. } = self.rest();
         let status = Status {
-            role: if self.leader == node { Role::Leader } else { Role::Follower },
+            role: if self.leader == node {
+                Role::Leader
+            } else {
+                Role::Follower
+            },
             leader: self.leader(),
             term: self.term,
             last_index: self.last_index,
@@ -169,10 +200,13 @@ impl DormantGroup {
 }
 
 impl<M: Machine> GroupCore<M> {
-    /// Whether the replica could fall dormant: nothing is in flight or damaged, and its whole log is applied.
+    /// Whether the replica could fall dormant: nothing is in flight or damaged, and its whole log
+    /// is applied.
     pub fn is_settled(&self) -> bool {
         let (raft, log) = (&self.raw.raft, &self.raw.raft.raft_log);
-        [log.committed, log.persisted, log.applied, self.applied].iter().all(|index| *index == log.last_index())
+        [log.committed, log.persisted, log.applied, self.applied]
+            .iter()
+            .all(|index| *index == log.last_index())
             && (self.role == Role::Leader || raft.state == StateRole::Follower)
             && self.members.contains(&self.node)
             && self.learners.is_empty()
@@ -186,7 +220,10 @@ impl<M: Machine> GroupCore<M> {
     /// The write that lets a restarted node find this replica settled, if one is needed.
     pub(super) fn store_commit(&mut self) -> Option<Write> {
         let state = &self.raw.store().state;
-        std::mem::take(&mut self.has_unstored_commit).then(|| Write::State { group: self.group, state: state.clone() })
+        std::mem::take(&mut self.has_unstored_commit).then(|| Write::State {
+            group: self.group,
+            state: state.clone(),
+        })
     }
 
     /// Takes a [settled](GroupCore::is_settled) replica apart.
@@ -197,13 +234,19 @@ impl<M: Machine> GroupCore<M> {
     fn take_apart(self, is_new: bool) -> (DormantGroup, M) {
         assert!(self.is_settled(), "only a settled replica falls dormant");
         let (raft, leads) = (&self.raw.raft, self.role == Role::Leader);
-        let matched = |member: &NodeId| raft.prs().get(*member).map_or(0, |progress| progress.matched);
+        let matched = |member: &NodeId| {
+            raft.prs()
+                .get(*member)
+                .map_or(0, |progress| progress.matched)
+        };
         let is_level = |member: &NodeId| match self.leader() {
             _ if *member == self.node => true,
             // A leader does not wait until a sick follower knows the commit index.
             _ if leads && self.is_sick(*member) => false,
             _ if leads => self.has_caught_up(*member) && matched(member) == self.applied,
-            Some(leader) => !self.is_down(*member) && (*member == leader || self.level_index >= self.applied),
+            Some(leader) => {
+                !self.is_down(*member) && (*member == leader || self.level_index >= self.applied)
+            }
             None => false,
         };
         let has_lag = self.machine.stamp().lag_ms != Some(0);
@@ -219,12 +262,19 @@ impl<M: Machine> GroupCore<M> {
             round: self.confirmations.round,
             nonce: self.peers.nonce - (self.options.incarnation << 20),
             reads: self.cache().reads,
-            clock: self.clock.filter(|clock| !clock.is_agreed_time(self.options.clock_offset.get()) || has_lag),
+            clock: self
+                .clock
+                .filter(|clock| !clock.is_agreed_time(self.options.clock_offset.get()) || has_lag),
             matched: self.members.iter().filter(|_| leads).map(matched).collect(),
         };
         let dormant = DormantGroup {
             members: self.members[..].into(),
-            level: self.members.iter().zip(0..).map(|(member, at)| u64::from(is_level(member)) << at).sum(),
+            level: self
+                .members
+                .iter()
+                .zip(0..)
+                .map(|(member, at)| u64::from(is_level(member)) << at)
+                .sum(),
             leader: raft.leader_id,
             recovery_epoch: self.recovery_epoch(),
             term: raft.term,
@@ -234,7 +284,8 @@ impl<M: Machine> GroupCore<M> {
         (dormant, self.machine)
     }
 
-    /// Wakes a dormant replica. `machine` is the one that it fell dormant with. Reads nothing from the store.
+    /// Wakes a dormant replica. `machine` is the one that it fell dormant with. Reads nothing from
+    /// the store.
     pub(super) fn resume(
         (node, group, store): (NodeId, GroupId, Arc<dyn LogStore>),
         is_up: impl Fn(&NodeId) -> bool,
@@ -245,25 +296,45 @@ impl<M: Machine> GroupCore<M> {
     ) -> Result<Self, Error> {
         let (rest, last_index) = (dormant.rest(), dormant.last_index);
         if rest.is_new {
-            let writes = vec![Write::State { group, state: rest.state.clone() }];
-            out.push(Effect::Write { writes, sync: true, number: None });
+            let writes = vec![Write::State {
+                group,
+                state: rest.state.clone(),
+            }];
+            out.push(Effect::Write {
+                writes,
+                sync: true,
+                number: None,
+            });
         }
         let mut view = LogView::new(store, group, rest.state, last_index, &options);
         view.reads_total = rest.reads;
         let mut core = Self::new(node, group, view, last_index, machine, options)?;
         if core.members != *dormant.members || !core.learners.is_empty() {
             (core.members, core.learners) = (dormant.members.to_vec(), Vec::new());
-            core.set_members(&ConfState { voters: core.members.clone(), ..ConfState::default() });
+            core.set_members(&ConfState {
+                voters: core.members.clone(),
+                ..ConfState::default()
+            });
         }
         (core.last_change_index, core.held_by_all) = (rest.last_change_index, rest.held_by_all);
         (core.last_time_ms, core.version) = (rest.last_time_ms, rest.version as u16);
-        (core.log_bytes_since_snapshot, core.snapshot_bytes) = (rest.log_bytes_since_snapshot, rest.snapshot_bytes);
+        (core.log_bytes_since_snapshot, core.snapshot_bytes) =
+            (rest.log_bytes_since_snapshot, rest.snapshot_bytes);
         (core.confirmations.round, core.peers.nonce) = (rest.round, core.peers.nonce + rest.nonce);
-        core.unreachable = core.members.iter().copied().filter(|member| !is_up(member)).collect();
+        core.unreachable = core
+            .members
+            .iter()
+            .copied()
+            .filter(|member| !is_up(member))
+            .collect();
         core.restart_election_timer();
         core.election_in_ticks += WOKEN_DELAY_TICKS;
         core.raw.raft.leader_id = dormant.leader().filter(is_up).unwrap_or(raft::INVALID_ID);
-        if dormant.members.iter().all(|member| dormant.is_level(*member)) {
+        if dormant
+            .members
+            .iter()
+            .all(|member| dormant.is_level(*member))
+        {
             core.level_index = last_index;
         }
         if dormant.leader == node {
@@ -273,28 +344,39 @@ impl<M: Machine> GroupCore<M> {
         Ok(core)
     }
 
-    /// Goes on as the leader of the same term. raft-rs would append an entry, which only a new term needs.
+    /// Goes on as the leader of the same term. raft-rs would append an entry, which only a new term
+    /// needs.
     fn resume_leading(&mut self, dormant: &DormantGroup, matched: &[u64]) {
         let raft = &mut self.raw.raft;
         assert_eq!(raft.vote, self.node, "a leader has voted for itself");
         raft.state = StateRole::Leader;
         for (member, matched) in dormant.members.iter().zip(matched) {
-            let progress = raft.mut_prs().get_mut(*member).expect("each member has a progress");
+            let progress = raft
+                .mut_prs()
+                .get_mut(*member)
+                .expect("each member has a progress");
             progress.matched = *matched;
             if dormant.is_level(*member) {
-                (progress.matched, progress.committed_index) = (dormant.last_index, dormant.last_index);
+                (progress.matched, progress.committed_index) =
+                    (dormant.last_index, dormant.last_index);
                 progress.become_replicate();
             }
         }
-        (self.role, self.reported_role) = (Role::Leader, Some((Role::Leader, dormant.term, self.node)));
+        (self.role, self.reported_role) =
+            (Role::Leader, Some((Role::Leader, dormant.term, self.node)));
         self.active_ticks = 0;
-        for member in dormant.members.iter().filter(|member| !dormant.is_level(**member)) {
+        for member in dormant
+            .members
+            .iter()
+            .filter(|member| !dormant.is_level(**member))
+        {
             self.probe_peer(*member);
         }
     }
 
-    /// Answers the digest of a dormant peer, unless this replica's log says nothing. If the peer is ahead, this replica looks
-    /// for its leader, which may be dormant too. [`GroupCore::poll`] must follow.
+    /// Answers the digest of a dormant peer, unless this replica's log says nothing. If the peer is
+    /// ahead, this replica looks for its leader, which may be dormant too. [`GroupCore::poll`] must
+    /// follow.
     pub fn compare(&mut self, peer: NodeId, digest: &Digest) -> Option<Digest> {
         let own = Digest {
             group: self.group,
@@ -306,20 +388,26 @@ impl<M: Machine> GroupCore<M> {
         };
         match self.leader() {
             _ if self.may_have_lost_log() || self.is_repairing() => return None,
-            // A replica that has missed its own promotion cannot campaign, and one that has missed the peer's may ask only
-            // nodes that have left. The report wakes the peer.
-            _ if rank(&own) < rank(digest) && ![self.node, peer].iter().all(|node| self.members.contains(node)) => {
+            // A replica that has missed its own promotion cannot campaign, and one that has missed
+            // the peer's may ask only nodes that have left. The report wakes the peer.
+            _ if rank(&own) < rank(digest)
+                && ![self.node, peer]
+                    .iter()
+                    .all(|node| self.members.contains(node)) =>
+            {
                 self.report_log_to(peer);
             }
-            Some(leader) if rank(&own) < rank(digest) && leader == self.node => self.probe_peer(peer),
+            Some(leader) if rank(&own) < rank(digest) && leader == self.node => {
+                self.probe_peer(peer)
+            }
             Some(_) if rank(&own) < rank(digest) => self.forget_leader(),
             Some(_) | None => {}
         }
         Some(own)
     }
 
-    /// Opens a replica and applies its log, without writing or sending anything. Returns it as a dormant one if it is settled
-    /// and passes `is_idle`.
+    /// Opens a replica and applies its log, without writing or sending anything. Returns it as a
+    /// dormant one if it is settled and passes `is_idle`.
     pub(super) fn load(
         (node, group, store): (NodeId, GroupId, Arc<dyn LogStore>),
         members: &[NodeId],
@@ -328,11 +416,16 @@ impl<M: Machine> GroupCore<M> {
         is_idle: impl FnOnce(&mut Self) -> bool,
     ) -> Option<(DormantGroup, M)> {
         let (stored, mut effects) = (store.state(group).ok()?, Vec::new());
-        // The index of a deep backlog takes long to restore, and its actor's start can wait for that.
-        if stored.as_ref().is_some_and(|state| state.snapshot_chunks > 1) {
+        // The index of a deep backlog takes long to restore, and its actor's start can wait for
+        // that.
+        if stored
+            .as_ref()
+            .is_some_and(|state| state.snapshot_chunks > 1)
+        {
             return None;
         }
-        let mut core = Self::open(node, group, members, store, machine, options, &mut effects).ok()?;
+        let mut core =
+            Self::open(node, group, members, store, machine, options, &mut effects).ok()?;
         core.poll(&mut effects).ok()?;
         let is_needless = |write: &Write| match write {
             Write::State { state, .. } => stored.as_ref().is_none_or(|stored| stored == state),
@@ -342,6 +435,7 @@ impl<M: Machine> GroupCore<M> {
             Effect::Write { writes, .. } => writes.iter().all(is_needless),
             other => matches!(other, Effect::Role { .. } | Effect::Members),
         });
-        (is_unchanged && core.is_settled() && is_idle(&mut core)).then(|| core.take_apart(stored.is_none()))
+        (is_unchanged && core.is_settled() && is_idle(&mut core))
+            .then(|| core.take_apart(stored.is_none()))
     }
 }

@@ -1,13 +1,15 @@
-//! When a replica without a leader campaigns: the members take turns, and back off while elections fail.
+//! When a replica without a leader campaigns: the members take turns, and back off while elections
+//! fail.
 
 use super::{GroupCore, sickness};
 use crate::NodeId;
 use crate::machine::Machine;
 
-/// How many ticks the other members of a new group wait, so that the preferred leader campaigns first.
+/// How many ticks the other members of a new group wait, so that the preferred leader campaigns
+/// first.
 const FIRST_ELECTION_DELAY_TICKS: u64 = 5;
-/// How many times the election backoff may double while elections keep failing. With three members it reaches at most
-/// 11 s, and half of that on average.
+/// How many times the election backoff may double while elections keep failing. With three members
+/// it reaches at most 11 s, and half of that on average.
 const ELECTION_PAUSE_DOUBLINGS_MAX: u32 = 4;
 
 impl<M: Machine> GroupCore<M> {
@@ -21,15 +23,19 @@ impl<M: Machine> GroupCore<M> {
 
     /// Schedules the next election with randomised exponential backoff.
     ///
-    /// On a busy machine, votes can take longer than the first delay. Without backoff, thousands of groups would
-    /// campaign again before their votes arrive, and the load would keep all votes late forever.
+    /// On a busy machine, votes can take longer than the first delay. Without backoff, thousands of
+    /// groups would campaign again before their votes arrive, and the load would keep all votes
+    /// late forever.
     pub(super) fn pause_elections(&mut self) {
         self.election_in_ticks = self.next_random() % self.election_pause_max();
         self.elections_without_result += 1;
     }
 
     pub(super) fn election_pause_max(&self) -> u64 {
-        self.first_election_pause_max() << self.elections_without_result.min(ELECTION_PAUSE_DOUBLINGS_MAX)
+        self.first_election_pause_max()
+            << self
+                .elections_without_result
+                .min(ELECTION_PAUSE_DOUBLINGS_MAX)
     }
 
     fn first_election_pause_max(&self) -> u64 {
@@ -54,18 +60,24 @@ impl<M: Machine> GroupCore<M> {
     /// Staggers the members' first campaigns by their rank, so that split votes are rare.
     pub(super) fn restart_election_timer(&mut self) {
         self.elections_without_result = 0;
-        let before_this = self.members.iter().take_while(|member| **member != self.node);
-        let rank = before_this.filter(|member| !self.is_down(**member) && !self.is_sick(**member)).count();
+        let before_this = self
+            .members
+            .iter()
+            .take_while(|member| **member != self.node);
+        let rank = before_this
+            .filter(|member| !self.is_down(**member) && !self.is_sick(**member))
+            .count();
         self.election_in_ticks = rank as u64;
         if self.campaigns_last() {
             self.election_in_ticks += sickness::CAMPAIGN_DELAY_TICKS;
         }
     }
 
-    /// In a new group, delays this replica's campaign so that the preferred leader `to` goes first, if it is reachable
-    /// and healthy.
+    /// In a new group, delays this replica's campaign so that the preferred leader `to` goes first,
+    /// if it is reachable and healthy.
     ///
-    /// The members open their replicas at different times, and a replica that opens late misses earlier vote requests.
+    /// The members open their replicas at different times, and a replica that opens late misses
+    /// earlier vote requests.
     pub fn let_campaign_first(&mut self, to: NodeId) {
         if self.raw.raft.term == 0 && !self.is_down(to) && !self.is_sick(to) {
             self.election_in_ticks += FIRST_ELECTION_DELAY_TICKS;

@@ -1,6 +1,7 @@
 //! When a leader sends heartbeats.
 
-/// A leader's heartbeat timer: fires on every tick while any follower answers, otherwise with exponential backoff.
+/// A leader's heartbeat timer: fires on every tick while any follower answers, otherwise with
+/// exponential backoff.
 #[derive(Debug, Default)]
 pub(super) struct Heartbeats {
     in_ticks: u32,

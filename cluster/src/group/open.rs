@@ -8,14 +8,17 @@ use raft::RawNode;
 use super::compaction::restore;
 use super::repair::{Peers, Repair};
 use super::storage::LogView;
-use super::{ACTIVE_TICKS, ELECTION_TICKS, Effect, Error, GroupCore, Heartbeats, Options, Role, log_loss, staging};
+use super::{
+    ACTIVE_TICKS, ELECTION_TICKS, Effect, Error, GroupCore, Heartbeats, Options, Role, log_loss,
+    staging,
+};
 use crate::log::{LogStore, ReplicaState, Write};
 use crate::machine::Machine;
 use crate::{GroupId, NodeId};
 
 impl<M: Machine> GroupCore<M> {
-    /// Opens the stored replica, or creates one with `members`, the group's initial voters. If those are unknown,
-    /// `members` is empty and the replica learns them from its leader.
+    /// Opens the stored replica, or creates one with `members`, the group's initial voters. If
+    /// those are unknown, `members` is empty and the replica learns them from its leader.
     ///
     /// A new replica's first state is among the first effects of [`GroupCore::poll`].
     pub fn open(
@@ -31,8 +34,9 @@ impl<M: Machine> GroupCore<M> {
             Some(state) if !state.removed => state,
             known => {
                 let state = match known {
-                    // The tombstone predates a forced recovery, which voids its restrictions on this replica's votes.
-                    // To be safe, the replica only votes once it has caught up.
+                    // The tombstone predates a forced recovery, which voids its restrictions on
+                    // this replica's votes. To be safe, the replica only votes once it has caught
+                    // up.
                     Some(state) if state.recovery_epoch < options.recovery_epoch => ReplicaState {
                         term: state.term,
                         vote: state.vote,
@@ -44,16 +48,21 @@ impl<M: Machine> GroupCore<M> {
                     },
                     Some(state) => ReplicaState {
                         removed: false,
-                        // The initial voters may have left, so a replica with log loss must not bootstrap with them.
-                        voters: if state.may_have_lost_log { Vec::new() } else { members.to_vec() },
+                        // The initial voters may have left, so a replica with log loss must not
+                        // bootstrap with them.
+                        voters: if state.may_have_lost_log {
+                            Vec::new()
+                        } else {
+                            members.to_vec()
+                        },
                         placement_epoch: options.placement_epoch,
                         recovery_epoch: options.recovery_epoch.max(state.recovery_epoch),
                         ..state
                     },
                     None => ReplicaState {
                         voters: members.to_vec(),
-                        // A sole voter has no peer to catch up from, unless it learns of one during the bootstrap
-                        // delay.
+                        // A sole voter has no peer to catch up from, unless it learns of one during
+                        // the bootstrap delay.
                         may_have_lost_log: options.may_have_lost_log
                             && (members != [node] || options.bootstrap_after_ticks > 0),
                         placement_epoch: options.placement_epoch,
@@ -62,15 +71,19 @@ impl<M: Machine> GroupCore<M> {
                     },
                 };
                 out.push(Effect::Write {
-                    writes: vec![Write::State { group, state: state.clone() }],
+                    writes: vec![Write::State {
+                        group,
+                        state: state.clone(),
+                    }],
                     sync: true,
                     number: None,
                 });
                 state
             }
         };
-        // Drop snapshots that an earlier incarnation staged but never installed. Those of this incarnation must stay: a
-        // replica can be opened, or opened again after a panic, while a snapshot for it arrives.
+        // Drop snapshots that an earlier incarnation staged but never installed. Those of this
+        // incarnation must stay: a replica can be opened, or opened again after a panic, while a
+        // snapshot for it arrives.
         let first_staged = staging::first_generation(options.incarnation);
         let staged = store.generations(group)?.into_iter();
         let left_over: Vec<Write> = staged
@@ -78,7 +91,11 @@ impl<M: Machine> GroupCore<M> {
             .map(|generation| Write::DropGeneration { group, generation })
             .collect();
         if !left_over.is_empty() {
-            out.push(Effect::Write { writes: left_over, sync: false, number: None });
+            out.push(Effect::Write {
+                writes: left_over,
+                sync: false,
+                number: None,
+            });
         }
         let restored = match restore(&*store, group, &state, &mut machine, &options.versions) {
             Err(Error::Log(error)) if error.repairable_by().is_some() => {
@@ -90,10 +107,20 @@ impl<M: Machine> GroupCore<M> {
         let repair = Repair::at_open(&state, restored.is_none());
         let applied = restored.map_or(0, |_| state.snapshot_index);
         let (snapshot_bytes, stamp) = restored.unwrap_or_default();
-        let (last_index, freed) = (LogView::find_last_index(&*store, group, &state)?, state.freed.clone());
+        let (last_index, freed) = (
+            LogView::find_last_index(&*store, group, &state)?,
+            state.freed.clone(),
+        );
         let view = LogView::new(store, group, state, last_index, &options);
         let core = Self::new(node, group, view, applied, machine, options)?;
-        Ok(Self { last_time_ms: stamp.time_ms, version: stamp.version, snapshot_bytes, freed, repair, ..core })
+        Ok(Self {
+            last_time_ms: stamp.time_ms,
+            version: stamp.version,
+            snapshot_bytes,
+            freed,
+            repair,
+            ..core
+        })
     }
 
     /// A follower without a leader, whose machine has applied the entries up to `applied`.
@@ -167,12 +194,22 @@ impl<M: Machine> GroupCore<M> {
         Ok(core)
     }
 
-    /// Forgets all of Raft's state that was not handed to the writer, as a restart would. The machine stays, and must
-    /// be the stored snapshot. The log must not be read until the writer has caught up.
+    /// Forgets all of Raft's state that was not handed to the writer, as a restart would. The
+    /// machine stays, and must be the stored snapshot. The log must not be read until the writer
+    /// has caught up.
     pub(super) fn restart_raft(&mut self, last_index: u64) -> Result<(), Error> {
         let view = self.raw.store();
-        assert_eq!(self.applied, view.state.snapshot_index, "raft-rs starts from the stored snapshot");
-        let view = LogView::new(view.store().clone(), self.group, view.state.clone(), last_index, &self.options);
+        assert_eq!(
+            self.applied, view.state.snapshot_index,
+            "raft-rs starts from the stored snapshot"
+        );
+        let view = LogView::new(
+            view.store().clone(),
+            self.group,
+            view.state.clone(),
+            last_index,
+            &self.options,
+        );
         self.raw = raw_node(self.node, self.group, view, self.applied, &self.options)?;
         self.messages_after_write.clear();
         self.writes_in_flight.clear();

@@ -5,9 +5,9 @@
 //!              ─▶ it reads the unverified entries, and asks its peers for those that fail ─▶ it returns as a follower
 //! ```
 //!
-//! The replica keeps its term, its vote and the rest of its log. A repair needs no leader and no majority: peers answer
-//! whatever their role, also during their own repair. What is left to verify is persisted, so a restart continues it.
-//! The first of these that applies becomes of an entry:
+//! The replica keeps its term, its vote and the rest of its log. A repair needs no leader and no
+//! majority: peers answer whatever their role, also during their own repair. What is left to verify
+//! is persisted, so a restart continues it. The first of these that applies becomes of an entry:
 //!
 //! | | |
 //! |---|---|
@@ -20,7 +20,8 @@
 //! | every replica has answered that it has no copy | it is lost: see [`GroupCore::lost_entries`] and [`Machine::apply_lost`] |
 //!
 //! Until then the replica waits. An entry that fails with an error of the device is never given up.
-//! The approach is that of "Protocol-Aware Recovery for Consensus-Based Storage" (Alagappan et al., FAST 2018).
+//! The approach is that of "Protocol-Aware Recovery for Consensus-Based Storage" (Alagappan et al.,
+//! FAST 2018).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -46,7 +47,8 @@ mod peers;
 
 /// The number of a repair's writes. It cannot collide with `Ready` numbers, which count from 1.
 const WRITTEN: u64 = u64::MAX - 1;
-/// The payload of the internal entry that takes the place of one that was lost before it was applied.
+/// The payload of the internal entry that takes the place of one that was lost before it was
+/// applied.
 pub(super) const LOST: &[u8] = &[2];
 /// Damage often spans neighbours, so this many entries after a damaged one are verified too.
 const NEIGHBOURS: u64 = 64;
@@ -57,7 +59,8 @@ const READ_BYTES_MIN: usize = 4 << 10;
 const VERIFIED_MAX: usize = 1 << 14;
 /// After this many ticks without progress, the replica reads again and asks again.
 const RETRY_TICKS: u64 = 10;
-/// For this many ticks without progress, a replica leaves it to another to ask for a shared body that both lack.
+/// For this many ticks without progress, a replica leaves it to another to ask for a shared body
+/// that both lack.
 const SHARED_TICKS: u64 = 3 * RETRY_TICKS;
 /// After each this many ticks without progress, the replica logs what it waits for.
 const COMPLAINT_TICKS: u64 = 300;
@@ -81,7 +84,8 @@ pub(super) struct Repair {
     reservation: Reservation,
 }
 
-/// What a node's repairs know about shared bodies. One read verifies, and one answer repairs, all groups that hold a body.
+/// What a node's repairs know about shared bodies. One read verifies, and one answer repairs, all
+/// groups that hold a body.
 #[derive(Debug, Default)]
 pub struct RepairedBodies {
     asked: Mutex<BTreeSet<BodyKey>>,
@@ -93,10 +97,15 @@ pub struct RepairedBodies {
 struct Reservation(Arc<RepairedBodies>, Vec<BodyKey>);
 
 impl Reservation {
-    /// Takes those of `bodies` that no other repair has. Returns whether there was any, or `bodies` is empty.
+    /// Takes those of `bodies` that no other repair has. Returns whether there was any, or `bodies`
+    /// is empty.
     fn take(&mut self, bodies: Vec<BodyKey>) -> bool {
-        let (mut asked, before) = (self.0.asked.lock().unwrap_or_else(PoisonError::into_inner), self.1.len());
-        self.1.extend(bodies.iter().filter(|body| asked.insert(**body)));
+        let (mut asked, before) = (
+            self.0.asked.lock().unwrap_or_else(PoisonError::into_inner),
+            self.1.len(),
+        );
+        self.1
+            .extend(bodies.iter().filter(|body| asked.insert(**body)));
         bodies.is_empty() || self.1.len() > before
     }
 }
@@ -140,7 +149,12 @@ struct Download {
 impl Repair {
     /// The repair that a replica needs when it is opened, if any.
     pub(super) fn at_open(state: &ReplicaState, lacks_machine: bool) -> Option<Box<Self>> {
-        (lacks_machine || state.unverified_end > 0).then(|| Box::new(Self { lacks_machine, ..Self::default() }))
+        (lacks_machine || state.unverified_end > 0).then(|| {
+            Box::new(Self {
+                lacks_machine,
+                ..Self::default()
+            })
+        })
     }
 
     pub(super) fn persisted(&mut self, number: u64) {
@@ -149,7 +163,14 @@ impl Repair {
 
     fn download_from(&mut self, from: NodeId) {
         if self.download.is_none() {
-            (self.download, self.has_asked) = (Some(Download { from, offer: 0, chunks: Vec::new() }), false);
+            (self.download, self.has_asked) = (
+                Some(Download {
+                    from,
+                    offer: 0,
+                    chunks: Vec::new(),
+                }),
+                false,
+            );
         }
     }
 }
@@ -160,26 +181,39 @@ impl<M: Machine> GroupCore<M> {
         self.repair.is_some()
     }
 
-    /// Tells a repair which nodes can have a replica, from a source that is up to date. Without that, it gives nothing
-    /// up as lost: the members that the log names may be old.
+    /// Tells a repair which nodes can have a replica, from a source that is up to date. Without
+    /// that, it gives nothing up as lost: the members that the log names may be old.
     pub fn set_holders(&mut self, holders: Vec<NodeId>) {
         if let Some(repair) = &mut self.repair {
             repair.holders = Some(holders);
         }
     }
 
-    /// The live entries of which no whole copy is left, ascending. A leader must make the machine forget what is lost.
+    /// The live entries of which no whole copy is left, ascending. A leader must make the machine
+    /// forget what is lost.
     pub fn lost_entries(&self) -> impl Iterator<Item = u64> {
-        self.raw.store().state.lost.iter().copied().filter(|index| self.machine.is_live(*index))
+        self.raw
+            .store()
+            .state
+            .lost
+            .iter()
+            .copied()
+            .filter(|index| self.machine.is_live(*index))
     }
 
     /// Leaves Raft, as a crash would, or widens the repair that is in progress.
-    pub(super) fn begin_repair(&mut self, error: &log::Error, out: &mut Vec<Effect<M::Effect>>) -> Result<(), Error> {
+    pub(super) fn begin_repair(
+        &mut self,
+        error: &log::Error,
+        out: &mut Vec<Effect<M::Effect>>,
+    ) -> Result<(), Error> {
         let last_index = self.raw.store().stored_last();
         let suspects = match *error {
             // Entries seldom go missing alone, and the others can be anywhere.
             log::Error::Missing { .. } => 1..last_index + 1,
-            log::Error::Corrupt { index, .. } | log::Error::Unreadable { index, .. } => index..index + 1,
+            log::Error::Corrupt { index, .. } | log::Error::Unreadable { index, .. } => {
+                index..index + 1
+            }
             _ => 0..0,
         };
         self.suspect(suspects);
@@ -200,18 +234,24 @@ impl<M: Machine> GroupCore<M> {
         if needs_all {
             self.raw.mut_store().state.verifies_again_at = 0;
         }
-        self.repair = Some(Box::new(Repair { needs_all, is_writing: true, ..Repair::default() }));
+        self.repair = Some(Box::new(Repair {
+            needs_all,
+            is_writing: true,
+            ..Repair::default()
+        }));
         self.write_repaired(writes, out);
         Ok(())
     }
 
-    /// Fails if a repair has passed over missing entries, and the log that could free them is applied up to `applied`.
+    /// Fails if a repair has passed over missing entries, and the log that could free them is
+    /// applied up to `applied`.
     pub(super) fn check_passed_over(&self, applied: u64) -> Result<(), log::Error> {
         let view = self.raw.store();
         match view.state.verifies_again_at.min(view.stored_last()) {
-            index @ 1.. if index <= applied => {
-                Err(log::Error::Missing { group: self.group, index: view.state.compacted_index })
-            }
+            index @ 1.. if index <= applied => Err(log::Error::Missing {
+                group: self.group,
+                index: view.state.compacted_index,
+            }),
             _ => Ok(()),
         }
     }
@@ -221,25 +261,40 @@ impl<M: Machine> GroupCore<M> {
         let end = entries.end.min(self.raw.store().stored_last() + 1);
         let state = &mut self.raw.mut_store().state;
         if entries.start < end {
-            let start = if state.unverified_end > 0 { state.unverified_start } else { u64::MAX };
-            (state.unverified_start, state.unverified_end) = (start.min(entries.start), state.unverified_end.max(end));
+            let start = if state.unverified_end > 0 {
+                state.unverified_start
+            } else {
+                u64::MAX
+            };
+            (state.unverified_start, state.unverified_end) =
+                (start.min(entries.start), state.unverified_end.max(end));
         }
     }
 
     fn write_repaired(&self, mut writes: Vec<Write>, out: &mut Vec<Effect<M::Effect>>) {
-        writes.push(Write::State { group: self.group, state: self.raw.store().state.clone() });
-        out.push(Effect::Write { writes, sync: true, number: Some(WRITTEN) });
+        writes.push(Write::State {
+            group: self.group,
+            state: self.raw.store().state.clone(),
+        });
+        out.push(Effect::Write {
+            writes,
+            sync: true,
+            number: Some(WRITTEN),
+        });
     }
 
     pub(super) fn tick_repair(&mut self) {
-        let Some(repair) = &mut self.repair else { return };
+        let Some(repair) = &mut self.repair else {
+            return;
+        };
         repair.ticks += 1;
         if repair.ticks.is_multiple_of(COMPLAINT_TICKS) {
             tracing::error!(
                 group = self.group,
                 entries = ?repair.wanted.keys(),
                 lacks_snapshot = repair.lacks_machine,
-                "no running node has what this replica cannot read: start the other nodes, or see the guide on recovery"
+                "no running node has what this replica cannot read: start the other nodes, or see \
+                 the guide on recovery"
             );
             repair.download = None;
             self.peers.answers.clear();
@@ -259,9 +314,14 @@ impl<M: Machine> GroupCore<M> {
             return Ok(());
         }
         self.answer_requests(out)?;
-        let Some(mut repair) = self.repair.take() else { return Ok(()) };
+        let Some(mut repair) = self.repair.take() else {
+            return Ok(());
+        };
         if !repair.lacks_machine && self.raw.store().state.unverified_end == 0 {
-            tracing::info!(group = self.group, "the replica has verified its log, and returns to its group");
+            tracing::info!(
+                group = self.group,
+                "the replica has verified its log, and returns to its group"
+            );
             self.forget_answers();
             return self.restart_raft(self.raw.store().stored_last());
         }
@@ -273,16 +333,36 @@ impl<M: Machine> GroupCore<M> {
             };
         if has_advanced {
             repair.wanted.clear();
-            (repair.is_writing, repair.has_asked, repair.ticks, repair.download) = (true, false, 0, None);
+            (
+                repair.is_writing,
+                repair.has_asked,
+                repair.ticks,
+                repair.download,
+            ) = (true, false, 0, None);
             self.write_repaired(writes, out);
         } else if !std::mem::replace(&mut repair.has_asked, true) {
-            // The last reservation has lasted until now, when the bodies that it brought are written.
+            // The last reservation has lasted until now, when the bodies that it brought are
+            // written.
             repair.reservation = Reservation(self.options.repaired_bodies.clone(), Vec::new());
-            let Repair { wanted, reservation, ticks, .. } = &mut *repair;
-            let asked =
-                wanted.keys().filter(|index| reservation.take(self.lacking_bodies(**index)) || *ticks >= SHARED_TICKS);
-            let entries = asked.map(|&index| LogPosition { index, term: self.term_at(index) }).collect();
-            let mut request = RepairRequest { entries, ..RepairRequest::default() };
+            let Repair {
+                wanted,
+                reservation,
+                ticks,
+                ..
+            } = &mut *repair;
+            let asked = wanted.keys().filter(|index| {
+                reservation.take(self.lacking_bodies(**index)) || *ticks >= SHARED_TICKS
+            });
+            let entries = asked
+                .map(|&index| LogPosition {
+                    index,
+                    term: self.term_at(index),
+                })
+                .collect();
+            let mut request = RepairRequest {
+                entries,
+                ..RepairRequest::default()
+            };
             if let Some(download) = &repair.download {
                 (request.snapshot_from, request.offer) = (download.from, download.offer);
                 request.chunk = download.chunks.len() as u32;
@@ -293,11 +373,21 @@ impl<M: Machine> GroupCore<M> {
         Ok(())
     }
 
-    /// The shared bodies of the entry at `index` that the store lacks; none if the rest of the entry cannot be read either.
+    /// The shared bodies of the entry at `index` that the store lacks; none if the rest of the
+    /// entry cannot be read either.
     fn lacking_bodies(&self, index: u64) -> Vec<BodyKey> {
         let (store, generation) = (self.raw.store().store(), self.raw.store().state.generation);
-        let references = store.stripped_entry(self.group, generation, index).ok().flatten().map(|it| it.references);
-        references.into_iter().flatten().map(|reference| reference.key).filter(|key| !store.has_body(key)).collect()
+        let references = store
+            .stripped_entry(self.group, generation, index)
+            .ok()
+            .flatten()
+            .map(|it| it.references);
+        references
+            .into_iter()
+            .flatten()
+            .map(|reference| reference.key)
+            .filter(|key| !store.has_body(key))
+            .collect()
     }
 
     fn term_at(&self, index: u64) -> u64 {
@@ -307,8 +397,16 @@ impl<M: Machine> GroupCore<M> {
     /// Reads an entry, without its shared bodies if another repair has just read all of them.
     fn read_unverified(&self, index: u64) -> Result<Option<LogEntry>, log::Error> {
         let (store, generation) = (self.raw.store().store(), self.raw.store().state.generation);
-        let Some(stripped) = store.stripped_entry(self.group, generation, index)? else { return Ok(None) };
-        let verified = || self.options.repaired_bodies.verified.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(stripped) = store.stripped_entry(self.group, generation, index)? else {
+            return Ok(None);
+        };
+        let verified = || {
+            self.options
+                .repaired_bodies
+                .verified
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+        };
         let keys = || stripped.references.iter().map(|reference| reference.key);
         if keys().all(|key| store.has_body(&key) && verified().contains(&key)) {
             return Ok(Some(stripped.entry));
@@ -321,12 +419,19 @@ impl<M: Machine> GroupCore<M> {
         Ok(whole)
     }
 
-    /// Reads the next unverified entries, and notes those that fail. The unverified range then begins with the first.
-    fn verify(&mut self, repair: &mut Repair, out: &mut Vec<Effect<M::Effect>>) -> Result<(), Error> {
+    /// Reads the next unverified entries, and notes those that fail. The unverified range then
+    /// begins with the first.
+    fn verify(
+        &mut self,
+        repair: &mut Repair,
+        out: &mut Vec<Effect<M::Effect>>,
+    ) -> Result<(), Error> {
         let state = &self.raw.store().state;
         let (start, compacted) = (state.unverified_start, state.compacted_index);
         let live = self.machine.live();
-        let compacted_live = live.iter().map(|range| range.start..range.end.min(compacted + 1));
+        let compacted_live = live
+            .iter()
+            .map(|range| range.start..range.end.min(compacted + 1));
         let needed = compacted_live.chain(std::iter::once(compacted + 1..u64::MAX));
         let (mut next, mut bytes) = (start, 0);
         for index in needed.flat_map(|range| range.start.max(start)..range.end) {
@@ -362,23 +467,33 @@ impl<M: Machine> GroupCore<M> {
         Ok(())
     }
 
-    /// Removes what is stored in `ranges`, which compaction has passed. A store that has forgotten writes may have forgotten
-    /// such a removal, and no later one would cover it.
+    /// Removes what is stored in `ranges`, which compaction has passed. A store that has forgotten
+    /// writes may have forgotten such a removal, and no later one would cover it.
     fn remove_again(&self, mut ranges: Vec<Range<u64>>, out: &mut Vec<Effect<M::Effect>>) {
         let store = self.raw.store().store();
         let generation = self.raw.store().state.generation;
-        // Most ranges are empty, and removing a wide one would slow down the store's reads for nothing.
+        // Most ranges are empty, and removing a wide one would slow down the store's reads for
+        // nothing.
         ranges.retain(|range| {
             let first = store.stripped_entries(self.group, generation, range.clone(), 0);
             !first.is_ok_and(|entries| entries.is_empty())
         });
         if !ranges.is_empty() {
-            let writes = vec![Write::Remove { group: self.group, generation, ranges }];
-            out.push(Effect::Write { writes, sync: false, number: None });
+            let writes = vec![Write::Remove {
+                group: self.group,
+                generation,
+                ranges,
+            }];
+            out.push(Effect::Write {
+                writes,
+                sync: false,
+                number: None,
+            });
         }
     }
 
-    /// Repairs the wanted entries in their order, as far as the peers' answers allow. Returns whether it has advanced.
+    /// Repairs the wanted entries in their order, as far as the peers' answers allow. Returns
+    /// whether it has advanced.
     fn repair_entries(
         &mut self,
         repair: &mut Repair,
@@ -392,10 +507,16 @@ impl<M: Machine> GroupCore<M> {
         let mut has_advanced = repair.wanted.is_empty();
         let mut is_blocked = false;
         // Damage that was reported since the last step can lie before the wanted entries.
-        let is_at_start = repair.wanted.keys().next() == Some(&self.raw.store().state.unverified_start);
+        let is_at_start =
+            repair.wanted.keys().next() == Some(&self.raw.store().state.unverified_start);
         for (index, fault) in repair.wanted.clone() {
             let term = self.term_at(index);
-            let put = |entry| Write::Append { group, generation, entries: vec![entry], stored_last: index };
+            let put = |entry| Write::Append {
+                group,
+                generation,
+                entries: vec![entry],
+                stored_last: index,
+            };
             match self.cure(repair, index, fault, is_blocked) {
                 Some(Cure::Copy(entry)) => {
                     assert_eq!(
@@ -403,7 +524,8 @@ impl<M: Machine> GroupCore<M> {
                         (index, term),
                         "index and term identify an entry in all logs"
                     );
-                    self.raw.mut_store().state.has_given_up |= entry.data.get(ENTRY_HEADER_LEN..) == Some(LOST);
+                    self.raw.mut_store().state.has_given_up |=
+                        entry.data.get(ENTRY_HEADER_LEN..) == Some(LOST);
                     if partial::is_partial(&entry) {
                         self.raw.mut_store().state.has_given_up = true;
                         if index <= self.applied {
@@ -425,14 +547,27 @@ impl<M: Machine> GroupCore<M> {
                     break;
                 }
                 Some(Cure::Truncate) => {
-                    tracing::warn!(group, index, "the log is truncated at a damaged entry that was not committed");
+                    tracing::warn!(
+                        group,
+                        index,
+                        "the log is truncated at a damaged entry that was not committed"
+                    );
                     return self.truncate_after(index - 1, writes).map(|()| true);
                 }
                 Some(Cure::MarkLost) => {
-                    tracing::error!(group, index, "no replica has this entry: the group goes on without it");
+                    tracing::error!(
+                        group,
+                        index,
+                        "no replica has this entry: the group goes on without it"
+                    );
                     self.raw.mut_store().state.has_given_up = true;
                     let data = [&[0; ENTRY_HEADER_LEN], LOST].concat().into();
-                    writes.push(put(LogEntry { index, term, kind: EntryType::EntryNormal as u8, data }));
+                    writes.push(put(LogEntry {
+                        index,
+                        term,
+                        kind: EntryType::EntryNormal as u8,
+                        data,
+                    }));
                 }
                 Some(Cure::PassOver) | None => {
                     is_blocked = true;
@@ -447,50 +582,86 @@ impl<M: Machine> GroupCore<M> {
         Ok(has_advanced)
     }
 
-    /// What becomes of a wanted entry. `None` if the replica must wait. Behind an entry that `is_blocked`, only a copy helps.
+    /// What becomes of a wanted entry. `None` if the replica must wait. Behind an entry that
+    /// `is_blocked`, only a copy helps.
     fn cure(&self, repair: &Repair, index: u64, fault: Fault, is_blocked: bool) -> Option<Cure> {
         let term = self.term_at(index);
         let first_peer = self.peers.first_with_remains(index, term);
-        let without_copy = |fault| self.cure_without_copy(repair, index, fault).filter(|_| !is_blocked);
-        let is_lost = |cure: &Option<Cure>| matches!(cure, Some(Cure::Remove { is_lost: true } | Cure::MarkLost));
-        // Reading its own remains again is only worth it if they can complete a peer's, or are all that is left.
-        let own = if first_peer.is_some() || is_lost(&without_copy(fault)) { self.remains(index) } else { Ok(None) };
+        let without_copy = |fault| {
+            self.cure_without_copy(repair, index, fault)
+                .filter(|_| !is_blocked)
+        };
+        let is_lost = |cure: &Option<Cure>| {
+            matches!(cure, Some(Cure::Remove { is_lost: true } | Cure::MarkLost))
+        };
+        // Reading its own remains again is only worth it if they can complete a peer's, or are all
+        // that is left.
+        let own = if first_peer.is_some() || is_lost(&without_copy(fault)) {
+            self.remains(index)
+        } else {
+            Ok(None)
+        };
         let cure = without_copy(if own.is_ok() { fault } else { Fault::Device });
         let own = own.ok().flatten().filter(|own| own.entry.term == term);
-        let maker = first_peer.into_iter().chain(own.is_some().then_some(self.node)).min();
+        let maker = first_peer
+            .into_iter()
+            .chain(own.is_some().then_some(self.node))
+            .min();
         let is_needed = index > self.applied || self.machine.is_live(index);
         match self.peers.copy_of(index, term, own) {
-            Some(Remains { entry, holes }) if !is_needed && (!holes.is_empty() || partial::is_partial(&entry)) => cure,
+            Some(Remains { entry, holes })
+                if !is_needed && (!holes.is_empty() || partial::is_partial(&entry)) =>
+            {
+                cure
+            }
             Some(Remains { entry, holes }) if holes.is_empty() => {
                 // That peer may have applied the whole entry, which this replica no longer can.
-                let ahead = self.peers.find(|_, log| index > self.applied && log.applied >= index);
+                let ahead = self
+                    .peers
+                    .find(|_, log| index > self.applied && log.applied >= index);
                 match ahead.filter(|_| partial::is_partial(&entry)) {
                     Some(peer) => (!is_blocked).then_some(Cure::Snapshot(peer)),
                     None => Some(Cure::Copy(entry)),
                 }
             }
             Some(remains) if is_lost(&cure) => match partial::of(&remains) {
-                Some(entry) => (index <= self.applied || maker == Some(self.node)).then_some(Cure::Copy(entry)),
+                Some(entry) => {
+                    (index <= self.applied || maker == Some(self.node)).then_some(Cure::Copy(entry))
+                }
                 None => cure,
             },
             _ => cure,
         }
     }
 
-    /// What the peers' answers allow for an entry that none of them has sent. `None` if the replica must wait.
+    /// What the peers' answers allow for an entry that none of them has sent. `None` if the replica
+    /// must wait.
     fn cure_without_copy(&self, repair: &Repair, index: u64, fault: Fault) -> Option<Cure> {
         let lacks = |answer: &RepairAnswer| answer.absent.contains(&index);
         let is_lost = fault != Fault::Device && self.do_all_holders(repair, lacks);
         if index <= self.applied {
-            let is_freed = self.peers.answers.values().any(|answer| answer.freed.contains(&index));
+            let is_freed = self
+                .peers
+                .answers
+                .values()
+                .any(|answer| answer.freed.contains(&index));
             if is_lost || is_freed || !self.machine.is_live(index) {
-                return Some(Cure::Remove { is_lost: is_lost && !is_freed });
+                return Some(Cure::Remove {
+                    is_lost: is_lost && !is_freed,
+                });
             }
-            // Before a restart, the replica may have applied more of its log, and removed the entry itself.
+            // Before a restart, the replica may have applied more of its log, and removed the entry
+            // itself.
             let may_be_freed = fault == Fault::Missing && !repair.needs_all && self.in_flight() > 0;
-            let reachable = self.members.iter().filter(|member| !self.unreachable.contains(member));
+            let reachable = self
+                .members
+                .iter()
+                .filter(|member| !self.unreachable.contains(member));
             (may_be_freed && self.do_all(reachable, lacks)).then_some(Cure::PassOver)
-        } else if let Some(peer) = self.peers.find(|answer, log| log.applied >= index && lacks(answer)) {
+        } else if let Some(peer) = self
+            .peers
+            .find(|answer, log| log.applied >= index && lacks(answer))
+        {
             Some(Cure::Snapshot(peer))
         } else if fault != Fault::Device && self.is_uncommitted(index) {
             Some(Cure::Truncate)
@@ -500,22 +671,34 @@ impl<M: Machine> GroupCore<M> {
     }
 
     /// Whether each of the other `nodes` has given an answer that passes `test`.
-    fn do_all<'a>(&self, mut nodes: impl Iterator<Item = &'a NodeId>, test: impl Fn(&RepairAnswer) -> bool) -> bool {
+    fn do_all<'a>(
+        &self,
+        mut nodes: impl Iterator<Item = &'a NodeId>,
+        test: impl Fn(&RepairAnswer) -> bool,
+    ) -> bool {
         nodes.all(|node| *node == self.node || self.peers.answers.get(node).is_some_and(&test))
     }
 
     fn do_all_holders(&self, repair: &Repair, test: impl Fn(&RepairAnswer) -> bool) -> bool {
-        repair.holders.as_ref().is_some_and(|holders| self.do_all(holders.iter(), test))
+        repair
+            .holders
+            .as_ref()
+            .is_some_and(|holders| self.do_all(holders.iter(), test))
     }
 
     /// Goes on without an entry that is applied.
     fn give_up(&mut self, index: u64, writes: &mut Vec<Write>) {
         self.note_loss(index, writes);
         let (generation, entry) = (self.raw.store().state.generation, index..index + 1);
-        writes.push(Write::Remove { group: self.group, generation, ranges: vec![entry] });
+        writes.push(Write::Remove {
+            group: self.group,
+            generation,
+            ranges: vec![entry],
+        });
     }
 
-    /// Records that an applied entry is lost, wholly or in part. No follower must get it in an append.
+    /// Records that an applied entry is lost, wholly or in part. No follower must get it in an
+    /// append.
     fn note_loss(&mut self, index: u64, writes: &mut Vec<Write>) {
         self.compact_to(index, writes);
         let state = &mut self.raw.mut_store().state;
@@ -526,29 +709,46 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// Whether the answers prove that this log's entry at `index` is not committed: a later leader has replaced it, or
-    /// nobody can read it and too few voters ever had it.
+    /// Whether the answers prove that this log's entry at `index` is not committed: a later leader
+    /// has replaced it, or nobody can read it and too few voters ever had it.
     fn is_uncommitted(&self, index: u64) -> bool {
         let (view, term) = (self.raw.store(), self.term_at(index));
-        let is_without =
-            |log: &LogSummary| log.applied < index && (log.last_index < index || terms::at(&log.terms, index) != term);
+        let is_without = |log: &LogSummary| {
+            log.applied < index && (log.last_index < index || terms::at(&log.terms, index) != term)
+        };
         let last_term = self.term_at(view.stored_last());
         let is_later = |log: &LogSummary| end_of(log).0 > last_term && !log.lacks_machine;
-        let is_same = |voters: &[NodeId]| BTreeSet::from_iter(voters) == BTreeSet::from_iter(&self.members);
+        let is_same =
+            |voters: &[NodeId]| BTreeSet::from_iter(voters) == BTreeSet::from_iter(&self.members);
         let never_had = |log: &LogSummary| is_without(log) && log.is_whole && is_same(&log.voters);
-        let logs = self.members.iter().filter_map(|member| self.peers.answers.get(member)?.log.as_ref());
-        let is_minority = 2 * logs.filter(|log| never_had(log)).count() >= self.members.len().max(1)
+        let logs = self
+            .members
+            .iter()
+            .filter_map(|member| self.peers.answers.get(member)?.log.as_ref());
+        let is_minority = 2 * logs.filter(|log| never_had(log)).count()
+            >= self.members.len().max(1)
             && self.do_all(self.members.iter(), |answer| answer.absent.contains(&index));
         index > view.state.commit
-            && (is_minority || self.peers.find(|_, log| is_without(log) && is_later(log)).is_some())
+            && (is_minority
+                || self
+                    .peers
+                    .find(|_, log| is_without(log) && is_later(log))
+                    .is_some())
     }
 
     /// Makes the log end at `last_index`.
     fn truncate_after(&mut self, last_index: u64, writes: &mut Vec<Write>) -> Result<(), Error> {
-        assert!(last_index >= self.applied, "an applied entry is never truncated");
+        assert!(
+            last_index >= self.applied,
+            "an applied entry is never truncated"
+        );
         let rest = last_index + 1..self.raw.store().stored_last() + 1;
         let state = &mut self.raw.mut_store().state;
-        writes.push(Write::Remove { group: self.group, generation: state.generation, ranges: vec![rest] });
+        writes.push(Write::Remove {
+            group: self.group,
+            generation: state.generation,
+            ranges: vec![rest],
+        });
         state.terms.retain(|start| start.index <= last_index);
         state.unverified_end = state.unverified_end.min(last_index + 1);
         self.forget_answers();
@@ -557,34 +757,58 @@ impl<M: Machine> GroupCore<M> {
 
     /// Whether a peer's machine and log can take the place of the compacted part of this log.
     fn is_usable(&self, log: &LogSummary) -> bool {
-        let ReplicaState { compacted_index, compacted_term, .. } = self.raw.store().state;
-        let matches = log.last_index >= compacted_index && terms::at(&log.terms, compacted_index) == compacted_term;
-        !log.lacks_machine && log.applied >= self.applied && (log.applied >= compacted_index || matches)
+        let ReplicaState {
+            compacted_index,
+            compacted_term,
+            ..
+        } = self.raw.store().state;
+        let matches = log.last_index >= compacted_index
+            && terms::at(&log.terms, compacted_index) == compacted_term;
+        !log.lacks_machine
+            && log.applied >= self.applied
+            && (log.applied >= compacted_index || matches)
     }
 
-    /// Looks for a peer whose snapshot replaces the damaged one. If there is none, the replica with the longest log
-    /// applies the entries that it still has to an empty machine. Returns whether it has done that.
+    /// Looks for a peer whose snapshot replaces the damaged one. If there is none, the replica with
+    /// the longest log applies the entries that it still has to an empty machine. Returns whether
+    /// it has done that.
     fn find_snapshot(
         &mut self,
         repair: &mut Repair,
         writes: &mut Vec<Write>,
         out: &mut Vec<Effect<M::Effect>>,
     ) -> Result<bool, Error> {
-        let (state, last_index) = (self.raw.store().state.clone(), self.raw.store().stored_last());
+        let (state, last_index) = (
+            self.raw.store().state.clone(),
+            self.raw.store().stored_last(),
+        );
         let own = ((self.term_at(last_index), last_index), self.node);
         let defers = |log: &LogSummary, peer| !log.lacks_machine || (end_of(log), peer) < own;
         if let Some(peer) = self.peers.find(|_, log| self.is_usable(log)) {
             repair.download_from(peer);
             return Ok(false);
         }
-        if !self.do_all_holders(repair, |answer| answer.log.as_ref().is_some_and(|log| defers(log, answer.from))) {
+        if !self.do_all_holders(repair, |answer| {
+            answer
+                .log
+                .as_ref()
+                .is_some_and(|log| defers(log, answer.from))
+        }) {
             return Ok(false);
         }
         let store = self.raw.store().store().clone();
         let mut next = 1;
-        tracing::error!(group = self.group, "no replica has the snapshot: it is rebuilt from the stored entries");
+        tracing::error!(
+            group = self.group,
+            "no replica has the snapshot: it is rebuilt from the stored entries"
+        );
         while next <= state.snapshot_index {
-            let entry = match store.entries(self.group, state.generation, next..state.snapshot_index + 1, 0) {
+            let entry = match store.entries(
+                self.group,
+                state.generation,
+                next..state.snapshot_index + 1,
+                0,
+            ) {
                 Ok(mut entries) => entries.pop().ok_or(state.snapshot_index),
                 Err(log::Error::Corrupt { index, .. }) => Err(index),
                 Err(error) => return Err(Error::Log(log::Error::Io(error.to_string()))),
@@ -593,7 +817,12 @@ impl<M: Machine> GroupCore<M> {
                 self.machine.apply_lost(state.snapshot_index);
             }
             next = 1 + match entry {
-                Ok(entry) => replay_entry(self.group, &entry, &mut self.machine, &self.options.versions)?,
+                Ok(entry) => replay_entry(
+                    self.group,
+                    &entry,
+                    &mut self.machine,
+                    &self.options.versions,
+                )?,
                 Err(index) => index,
             };
         }
@@ -607,18 +836,29 @@ impl<M: Machine> GroupCore<M> {
         self.adopt(log, repair, writes, out).map(|()| true)
     }
 
-    /// Takes the next chunk from the answers. Returns whether the snapshot was complete, and is installed.
+    /// Takes the next chunk from the answers. Returns whether the snapshot was complete, and is
+    /// installed.
     fn continue_download(
         &mut self,
         repair: &mut Repair,
         writes: &mut Vec<Write>,
         out: &mut Vec<Effect<M::Effect>>,
     ) -> Result<bool, Error> {
-        if let Some(given_up) = repair.download.take_if(|download| self.unreachable.contains(&download.from)) {
+        if let Some(given_up) = repair
+            .download
+            .take_if(|download| self.unreachable.contains(&download.from))
+        {
             self.peers.answers.remove(&given_up.from);
         }
-        let Some(download) = &mut repair.download else { return Ok(false) };
-        let Some(chunk) = self.peers.answers.get_mut(&download.from).and_then(|answer| answer.chunk.take()) else {
+        let Some(download) = &mut repair.download else {
+            return Ok(false);
+        };
+        let Some(chunk) = self
+            .peers
+            .answers
+            .get_mut(&download.from)
+            .and_then(|answer| answer.chunk.take())
+        else {
             return Ok(false);
         };
         if chunk.number == 0 && chunk.offer != download.offer {
@@ -633,15 +873,24 @@ impl<M: Machine> GroupCore<M> {
             repair.ticks = 0;
             return Ok(false);
         };
-        let Some(download) = repair.download.take().filter(|_| self.is_usable(&log)) else { return Ok(false) };
+        let Some(download) = repair.download.take().filter(|_| self.is_usable(&log)) else {
+            return Ok(false);
+        };
         if log.applied > 0 {
-            load(self.group, log.applied, &download.chunks, &mut self.machine, &self.options.versions)?;
+            load(
+                self.group,
+                log.applied,
+                &download.chunks,
+                &mut self.machine,
+                &self.options.versions,
+            )?;
         }
         self.adopt(log, repair, writes, out).map(|()| true)
     }
 
-    /// Stores the machine, which has applied the log that `log` describes, as this replica's snapshot. Keeps the
-    /// entries that are still needed, and marks those that may be missing as unverified.
+    /// Stores the machine, which has applied the log that `log` describes, as this replica's
+    /// snapshot. Keeps the entries that are still needed, and marks those that may be missing as
+    /// unverified.
     fn adopt(
         &mut self,
         log: LogSummary,
@@ -649,22 +898,41 @@ impl<M: Machine> GroupCore<M> {
         writes: &mut Vec<Write>,
         out: &mut Vec<Effect<M::Effect>>,
     ) -> Result<(), Error> {
-        let (old, old_last) = (self.raw.store().state.clone(), self.raw.store().stored_last());
+        let (old, old_last) = (
+            self.raw.store().state.clone(),
+            self.raw.store().stored_last(),
+        );
         let (index, term) = (log.applied, terms::at(&log.terms, log.applied));
-        assert!(index >= self.applied, "a repair never undoes applied entries");
+        assert!(
+            index >= self.applied,
+            "a repair never undoes applied entries"
+        );
         let joint = index.max(old.compacted_index);
         let keeps_tail = joint <= old_last && self.term_at(joint) == terms::at(&log.terms, joint);
         let ranges = gaps(1..index.min(old_last) + 1, &self.machine.live());
-        writes.push(Write::Remove { group: self.group, generation: old.generation, ranges });
+        writes.push(Write::Remove {
+            group: self.group,
+            generation: old.generation,
+            ranges,
+        });
         let theirs = log.terms.into_iter().filter(|start| start.index <= joint);
         let state = &mut self.raw.mut_store().state;
-        state.terms = theirs.chain(old.terms.into_iter().filter(|start| start.index > joint)).collect();
-        (state.compacted_index, state.compacted_term, state.retained_bytes) = (index, term, 0);
+        state.terms = theirs
+            .chain(old.terms.into_iter().filter(|start| start.index > joint))
+            .collect();
+        (
+            state.compacted_index,
+            state.compacted_term,
+            state.retained_bytes,
+        ) = (index, term, 0);
         if state.term < term {
             (state.term, state.vote) = (term, raft::INVALID_ID);
         }
         let stamp = self.machine.stamp();
-        (self.last_time_ms, self.version) = (self.last_time_ms.max(stamp.time_ms), self.version.max(stamp.version));
+        (self.last_time_ms, self.version) = (
+            self.last_time_ms.max(stamp.time_ms),
+            self.version.max(stamp.version),
+        );
         (self.applied, self.members, self.learners) = (index, log.voters, log.learners);
         self.freed.clear();
         self.store_snapshot(0, writes);
@@ -676,7 +944,8 @@ impl<M: Machine> GroupCore<M> {
     }
 }
 
-/// The term and the index of a log's last entry. The greater pair belongs to the more up-to-date log.
+/// The term and the index of a log's last entry. The greater pair belongs to the more up-to-date
+/// log.
 fn end_of(log: &LogSummary) -> (u64, u64) {
     (terms::at(&log.terms, log.last_index), log.last_index)
 }

@@ -1,6 +1,7 @@
 //! The IO shell of a group: performs a [`GroupCore`]'s effects on the writer and the transport.
 //!
-//! One actor owns it, feeds it events, and handles the remaining effects: those of the machine, and role changes.
+//! One actor owns it, feeds it events, and handles the remaining effects: those of the machine, and
+//! role changes.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -10,7 +11,8 @@ use bytes::Bytes;
 use warren_proto::transport::{BodyPosition, BodyReference};
 
 use super::{
-    DormantGroup, Effect, Error, Event, GroupCore, Options, ProposeError, Reconfiguration, Role, Status, TargetMembers,
+    DormantGroup, Effect, Error, Event, GroupCore, Options, ProposeError, Reconfiguration, Role,
+    Status, TargetMembers,
 };
 use crate::log::bodies::Reference;
 use crate::log::reader::SubmitRead;
@@ -51,8 +53,9 @@ pub struct Io {
 }
 
 impl Io {
-    /// Opens a replica and applies its log, without writing or sending anything. Returns it as a dormant one if it is settled
-    /// and passes `is_idle`, which may set its clock. Waits for the disk.
+    /// Opens a replica and applies its log, without writing or sending anything. Returns it as a
+    /// dormant one if it is settled and passes `is_idle`, which may set its clock. Waits for the
+    /// disk.
     pub fn load<M: Machine>(
         &self,
         (group, members): (GroupId, &[NodeId]),
@@ -60,11 +63,23 @@ impl Io {
         options: Options,
         is_idle: impl FnOnce(&mut GroupCore<M>) -> bool,
     ) -> Option<(DormantGroup, M)> {
-        GroupCore::load((self.node, group, self.store.clone()), members, machine, self.complete(options), is_idle)
+        GroupCore::load(
+            (self.node, group, self.store.clone()),
+            members,
+            machine,
+            self.complete(options),
+            is_idle,
+        )
     }
 
-    /// The timestamp and the payload of a dormant replica's entry, if that is intact. Waits for the disk.
-    pub fn read_dormant(&self, group: GroupId, dormant: &DormantGroup, index: u64) -> Option<(u64, Bytes)> {
+    /// The timestamp and the payload of a dormant replica's entry, if that is intact. Waits for the
+    /// disk.
+    pub fn read_dormant(
+        &self,
+        group: GroupId,
+        dormant: &DormantGroup,
+        index: u64,
+    ) -> Option<(u64, Bytes)> {
         dormant.read(&*self.store, group, index)
     }
 
@@ -94,8 +109,8 @@ impl Persisted for Listener {
     }
 }
 
-/// Sends a group's acknowledgements from the writer's thread, and then notifies [`Events`]. So the leader need not wait
-/// until this follower's actor is scheduled.
+/// Sends a group's acknowledgements from the writer's thread, and then notifies [`Events`]. So the
+/// leader need not wait until this follower's actor is scheduled.
 struct AckSender {
     messages: Vec<(NodeId, Envelope)>,
     transport: Arc<dyn Transport>,
@@ -113,7 +128,11 @@ impl Persisted for AckSender {
 }
 
 fn envelope(group: GroupId, message: Bytes) -> Envelope {
-    Envelope { port: Port::RAFT, to: group, payload: message }
+    Envelope {
+        port: Port::RAFT,
+        to: group,
+        payload: message,
+    }
 }
 
 /// An effect that the actor has to handle.
@@ -150,18 +169,43 @@ pub struct GroupShell<M: Machine> {
 
 impl<M: Machine> GroupShell<M> {
     /// Opens the replica: as stored, or new with `members` as its voters.
-    pub fn open(io: Io, group: GroupId, members: &[NodeId], machine: M, options: Options) -> Result<Self, Error> {
+    pub fn open(
+        io: Io,
+        group: GroupId,
+        members: &[NodeId],
+        machine: M,
+        options: Options,
+    ) -> Result<Self, Error> {
         let mut effects = Vec::new();
-        let core =
-            GroupCore::open(io.node, group, members, io.store.clone(), machine, io.complete(options), &mut effects)?;
+        let core = GroupCore::open(
+            io.node,
+            group,
+            members,
+            io.store.clone(),
+            machine,
+            io.complete(options),
+            &mut effects,
+        )?;
         Ok(Self::new(io, group, core, effects))
     }
 
-    /// Wakes a dormant replica, without waiting for the disk. It knows which members are unreachable.
-    pub fn resume(io: Io, group: GroupId, dormant: &DormantGroup, machine: M, options: Options) -> Result<Self, Error> {
+    /// Wakes a dormant replica, without waiting for the disk. It knows which members are
+    /// unreachable.
+    pub fn resume(
+        io: Io,
+        group: GroupId,
+        dormant: &DormantGroup,
+        machine: M,
+        options: Options,
+    ) -> Result<Self, Error> {
         let mut effects = Vec::new();
         let peers = io.transport.peers();
-        let is_up = |node: &NodeId| *node == io.node || peers.iter().any(|(peer, state)| peer == node && state.is_up());
+        let is_up = |node: &NodeId| {
+            *node == io.node
+                || peers
+                    .iter()
+                    .any(|(peer, state)| peer == node && state.is_up())
+        };
         let core = GroupCore::resume(
             (io.node, group, io.store.clone()),
             is_up,
@@ -175,15 +219,28 @@ impl<M: Machine> GroupShell<M> {
 
     fn new(io: Io, group: GroupId, core: GroupCore<M>, effects: Vec<Effect<M::Effect>>) -> Self {
         let listener = Arc::new(Listener(io.events.clone()));
-        Self { group, core, io, listener, effects, timed: None, commit_latency: Duration::ZERO }
+        Self {
+            group,
+            core,
+            io,
+            listener,
+            effects,
+            timed: None,
+            commit_latency: Duration::ZERO,
+        }
     }
 
-    /// Writes the commit index, so that the replica is settled after a restart too. If a power cut undoes that, the replica
-    /// learns the index from a leader.
+    /// Writes the commit index, so that the replica is settled after a restart too. If a power cut
+    /// undoes that, the replica learns the index from a leader.
     pub fn store_commit(&mut self) {
         if let Some(write) = self.core.store_commit() {
-            // Fails only if the writer has stopped. It has then reported why, and the node is shutting down.
-            let _ = self.io.writer.submit(Request { writes: vec![write], sync: false, done: None });
+            // Fails only if the writer has stopped. It has then reported why, and the node is
+            // shutting down.
+            let _ = self.io.writer.submit(Request {
+                writes: vec![write],
+                sync: false,
+                done: None,
+            });
         }
     }
 
@@ -201,7 +258,10 @@ impl<M: Machine> GroupShell<M> {
     pub fn status(&self) -> Status {
         let commit_latency = self.commit_latency;
         let status = self.core.status();
-        Status { commit_latency, ..status }
+        Status {
+            commit_latency,
+            ..status
+        }
     }
 
     /// Mutable access to the replica's Raft state and machine.
@@ -209,23 +269,33 @@ impl<M: Machine> GroupShell<M> {
         &mut self.core
     }
 
-    /// Tells the core which members are unreachable, including those that never connected to this process.
-    /// [`GroupShell::poll`] must follow.
+    /// Tells the core which members are unreachable, including those that never connected to this
+    /// process. [`GroupShell::poll`] must follow.
     pub fn detect_unreachable_members(&mut self) {
         let peers = self.io.transport.peers();
-        let up = |member: NodeId| peers.iter().any(|(node, state)| *node == member && state.is_up());
+        let up = |member: NodeId| {
+            peers
+                .iter()
+                .any(|(node, state)| *node == member && state.is_up())
+        };
         let members = self.core.members().iter().chain(self.core.learners());
-        let absent = members.copied().filter(|member| *member != self.io.node && !up(*member));
+        let absent = members
+            .copied()
+            .filter(|member| *member != self.io.node && !up(*member));
         for member in absent.collect::<Vec<_>>() {
             self.core.handle(Event::PeerDown(member));
         }
     }
 
-    /// Takes the next step towards the members in `goal`, like [`GroupCore::reconfigure`]. Only adds nodes that are
-    /// reachable and among `ready`. [`GroupShell::poll`] must follow.
+    /// Takes the next step towards the members in `goal`, like [`GroupCore::reconfigure`]. Only
+    /// adds nodes that are reachable and among `ready`. [`GroupShell::poll`] must follow.
     pub fn reconfigure(&mut self, goal: &TargetMembers<'_>, ready: &[NodeId]) -> Reconfiguration {
         let peers = self.io.transport.peers();
-        let is_up = |node: NodeId| peers.iter().any(|(peer, state)| *peer == node && state.is_up());
+        let is_up = |node: NodeId| {
+            peers
+                .iter()
+                .any(|(peer, state)| *peer == node && state.is_up())
+        };
         let may_join = |node: NodeId| ready.contains(&node) && is_up(node);
         self.core.reconfigure(goal, &may_join)
     }
@@ -235,7 +305,8 @@ impl<M: Machine> GroupShell<M> {
         self.core.handle(event);
     }
 
-    /// Proposes one entry whose payload is the concatenation of `parts`. `now_ms` is this node's clock.
+    /// Proposes one entry whose payload is the concatenation of `parts`. `now_ms` is this node's
+    /// clock.
     pub fn propose(&mut self, parts: &[Bytes], now_ms: u64) -> Result<(), ProposeError> {
         let time_ms = self.core.next_meta(now_ms).time_ms;
         self.propose_at(parts, time_ms)
@@ -254,30 +325,50 @@ impl<M: Machine> GroupShell<M> {
     pub fn drop_group(&mut self) {
         self.core.options.disk_space.forget(self.group);
         let writes = vec![Write::DropGroup { group: self.group }];
-        // Fails only if the writer has stopped. It has then reported why, and the node is shutting down.
-        let _ = self.io.writer.submit(Request { writes, sync: false, done: None });
+        // Fails only if the writer has stopped. It has then reported why, and the node is shutting
+        // down.
+        let _ = self.io.writer.submit(Request {
+            writes,
+            sync: false,
+            done: None,
+        });
     }
 
-    /// Replaces this removed replica with a tombstone, and notifies `listener` when that is persisted. The shell must
-    /// not be used afterwards.
+    /// Replaces this removed replica with a tombstone, and notifies `listener` when that is
+    /// persisted. The shell must not be used afterwards.
     pub fn retire(&mut self, listener: Arc<dyn Persisted>) {
         self.core.options.disk_space.forget(self.group);
         let writes = self.core.retire();
-        let done = Done { listener, group: self.group, number: 0 };
-        // Fails only if the writer has stopped. It has then reported why, and the node is shutting down.
-        let _ = self.io.writer.submit(Request { writes, sync: true, done: Some(done) });
+        let done = Done {
+            listener,
+            group: self.group,
+            number: 0,
+        };
+        // Fails only if the writer has stopped. It has then reported why, and the node is shutting
+        // down.
+        let _ = self.io.writer.submit(Request {
+            writes,
+            sync: true,
+            done: Some(done),
+        });
     }
 
-    /// Empties the replica, when [`GroupCore::must_discard_log`] says so. The shell must not be used afterwards: the owner
-    /// opens the replica again once its writes are done.
+    /// Empties the replica, when [`GroupCore::must_discard_log`] says so. The shell must not be
+    /// used afterwards: the owner opens the replica again once its writes are done.
     pub fn discard_log(&mut self) {
         let writes = self.core.discard_log();
         METRICS.discarded_logs.inc();
-        // Fails only if the writer has stopped. It has then reported why, and the node is shutting down.
-        let _ = self.io.writer.submit(Request { writes, sync: true, done: None });
+        // Fails only if the writer has stopped. It has then reported why, and the node is shutting
+        // down.
+        let _ = self.io.writer.submit(Request {
+            writes,
+            sync: true,
+            done: None,
+        });
     }
 
-    /// Starts the next read, if one is due. This or [`GroupShell::poll`] must follow [`GroupCore::fetch`].
+    /// Starts the next read, if one is due. This or [`GroupShell::poll`] must follow
+    /// [`GroupCore::fetch`].
     pub fn start_read(&mut self) {
         if let Some(read) = self.core.next_read() {
             self.io.reader.submit_read(read);
@@ -289,7 +380,14 @@ impl<M: Machine> GroupShell<M> {
         let was_repairing = self.core.is_repairing();
         // The members that an old log names may have been replaced.
         if was_repairing || (self.core.offer.is_some() && self.core.peers.is_survey_due()) {
-            self.core.set_other_nodes(self.io.transport.peers().into_iter().map(|(node, _)| node).collect());
+            self.core.set_other_nodes(
+                self.io
+                    .transport
+                    .peers()
+                    .into_iter()
+                    .map(|(node, _)| node)
+                    .collect(),
+            );
         }
         self.core.poll(&mut self.effects)?;
         if !was_repairing && self.core.is_repairing() {
@@ -310,8 +408,14 @@ impl<M: Machine> GroupShell<M> {
                     // Ignore a failed send, because Raft retransmits lost messages.
                     let _ = self.io.transport.send(to, envelope(self.group, message));
                 }
-                Effect::SendStored { to, message } => once_stored.push((to, envelope(self.group, message))),
-                Effect::Write { writes, sync, number } => {
+                Effect::SendStored { to, message } => {
+                    once_stored.push((to, envelope(self.group, message)))
+                }
+                Effect::Write {
+                    writes,
+                    sync,
+                    number,
+                } => {
                     let messages = std::mem::take(&mut once_stored);
                     let done = number.map(|number| Done {
                         listener: if messages.is_empty() {
@@ -326,7 +430,8 @@ impl<M: Machine> GroupShell<M> {
                         group: self.group,
                         number,
                     });
-                    // Fails only if the writer has stopped. It has then reported why, and the node is shutting down.
+                    // Fails only if the writer has stopped. It has then reported why, and the node
+                    // is shutting down.
                     let _ = self.io.writer.submit(Request { writes, sync, done });
                 }
                 Effect::Machine(effect) => out.push(Output::Machine(effect)),
@@ -336,19 +441,26 @@ impl<M: Machine> GroupShell<M> {
                     out.push(Output::Members);
                 }
                 Effect::Role { role, term, leader } => {
-                    // Stop measuring the commit latency: another leader may have replaced the timed entry.
+                    // Stop measuring the commit latency: another leader may have replaced the timed
+                    // entry.
                     self.timed = None;
                     if role == Role::Leader {
                         METRICS.elections.inc();
                     }
                     out.push(Output::Role { role, term, leader });
                 }
-                Effect::SendSnapshot { to, message, state, live } => {
+                Effect::SendSnapshot {
+                    to,
+                    message,
+                    state,
+                    live,
+                } => {
                     let events = self.io.events.clone();
                     let group = self.group;
                     let (store, generation) = (self.io.store.clone(), state.generation);
                     let chunks = Box::new(parts(store.clone(), group, *state, live));
-                    let bodies = Box::new(move |wanted: &[_]| bodies(&*store, group, generation, wanted));
+                    let bodies =
+                        Box::new(move |wanted: &[_]| bodies(&*store, group, generation, wanted));
                     let done = Box::new(move |result: Result<(), transport::SnapshotError>| {
                         if let Err(error) = &result {
                             tracing::debug!(group, to, %error, "snapshot not sent");
@@ -358,9 +470,24 @@ impl<M: Machine> GroupShell<M> {
                         {
                             events.report(group, Event::Damaged(error.clone().into()));
                         }
-                        events.report(group, Event::SnapshotSent { to, ok: result.is_ok() });
+                        events.report(
+                            group,
+                            Event::SnapshotSent {
+                                to,
+                                ok: result.is_ok(),
+                            },
+                        );
                     });
-                    self.io.transport.send_snapshot(to, OutgoingSnapshot { group, message, chunks, bodies, done });
+                    self.io.transport.send_snapshot(
+                        to,
+                        OutgoingSnapshot {
+                            group,
+                            message,
+                            chunks,
+                            bodies,
+                            done,
+                        },
+                    );
                 }
             }
         }
@@ -375,7 +502,8 @@ impl<M: Machine> GroupShell<M> {
 
 /// The stored snapshot's chunks, then the live entries in parts of bounded size.
 ///
-/// An entry that was removed in the meantime is skipped: the log after the snapshot frees it on the receiver too.
+/// An entry that was removed in the meantime is skipped: the log after the snapshot frees it on the
+/// receiver too.
 fn parts(
     store: Arc<dyn LogStore>,
     group: GroupId,
@@ -401,9 +529,15 @@ fn parts(
             match store.stripped_entry(group, generation, index) {
                 Ok(Some(stripped)) => {
                     bytes += stripped.len();
-                    let encode = |Reference { offset, key }| BodyReference { offset, key: key.to_vec().into() };
+                    let encode = |Reference { offset, key }| BodyReference {
+                        offset,
+                        key: key.to_vec().into(),
+                    };
                     let references = stripped.references.into_iter().map(encode).collect();
-                    part.push(transport::LogEntry { references, ..stripped.entry.into() });
+                    part.push(transport::LogEntry {
+                        references,
+                        ..stripped.entry.into()
+                    });
                 }
                 Ok(None) => {}
                 Err(error) => return Some(Err(error.into())),
@@ -411,7 +545,11 @@ fn parts(
         }
         (!part.is_empty()).then(|| Ok(SnapshotPart::Entries(part)))
     });
-    let end = std::iter::once_with(move || check_generation(&*end_store, group, generation).err().map(Err));
+    let end = std::iter::once_with(move || {
+        check_generation(&*end_store, group, generation)
+            .err()
+            .map(Err)
+    });
     chunks.chain(entries).chain(end.flatten())
 }
 
@@ -426,16 +564,28 @@ fn bodies(
     for of_entry in wanted.chunk_by(|one, other| one.index == other.index) {
         let entry = store.entry(group, generation, of_entry[0].index)?;
         for BodyPosition { offset, len, .. } in of_entry {
-            let body = entry.as_ref().map(|entry| entry.data.get(*offset as usize..*offset as usize + *len as usize));
+            let body = entry.as_ref().map(|entry| {
+                entry
+                    .data
+                    .get(*offset as usize..*offset as usize + *len as usize)
+            });
             // Copied: a slice would keep the whole entry in memory.
-            bodies.push(Bytes::copy_from_slice(body.unwrap_or(Some(&[])).ok_or("a wanted body is outside its entry")?));
+            bodies.push(Bytes::copy_from_slice(
+                body.unwrap_or(Some(&[]))
+                    .ok_or("a wanted body is outside its entry")?,
+            ));
         }
     }
     check_generation(store, group, generation).map(|()| bodies)
 }
 
-/// Fails if a snapshot's generation was dropped during the transfer: its missing entries would be mistaken for freed ones.
-fn check_generation(store: &dyn LogStore, group: GroupId, generation: u32) -> Result<(), transport::BoxError> {
+/// Fails if a snapshot's generation was dropped during the transfer: its missing entries would be
+/// mistaken for freed ones.
+fn check_generation(
+    store: &dyn LogStore,
+    group: GroupId,
+    generation: u32,
+) -> Result<(), transport::BoxError> {
     match store.state(group)? {
         Some(state) if state.generation == generation && !state.removed => Ok(()),
         _ => Err("this replica has since installed a snapshot from a peer, or was removed".into()),

@@ -1,15 +1,18 @@
 //! What a group does about members whose disks are [sick](crate::disk_health).
 //!
-//! A leader applies an entry, and so confirms it, only after its own disk has synced it. A follower's disk matters only
-//! if no majority is quicker. So a sick replica gives way, provided that the others can elect a healthy leader without it:
+//! A leader applies an entry, and so confirms it, only after its own disk has synced it. A
+//! follower's disk matters only if no majority is quicker. So a sick replica gives way, provided
+//! that the others can elect a healthy leader without it:
 //!
-//! 1. The replica's owner transfers the leadership, as it does for maintenance. That needs no write of the leader.
+//! 1. The replica's owner transfers the leadership, as it does for maintenance. That needs no write
+//!    of the leader.
 //! 2. If the replica still leads after [`HANDOVER_TICKS`], it steps down, and tells its followers.
-//! 3. If its followers hear nothing of it for as long, they elect without it. A hung disk may have blocked its thread.
+//! 3. If its followers hear nothing of it for as long, they elect without it. A hung disk may have
+//!    blocked its thread.
 //! 4. It lets the others campaign first.
 //!
-//! All of this only changes when replicas campaign and which messages get lost, and Raft is safe with any choice of both.
-//! No replica is barred from leading: it may be the only one that can.
+//! All of this only changes when replicas campaign and which messages get lost, and Raft is safe
+//! with any choice of both. No replica is barred from leading: it may be the only one that can.
 
 use raft::StateRole;
 use raft::eraftpb::{Message, MessageType};
@@ -38,14 +41,16 @@ impl<M: Machine> GroupCore<M> {
         self.sick.nodes.contains(&node)
     }
 
-    /// Whether this replica leads with a sick disk, and the other voters are able to elect a healthy leader without it.
+    /// Whether this replica leads with a sick disk, and the other voters are able to elect a
+    /// healthy leader without it.
     pub fn must_give_way(&self) -> bool {
         if !self.is_sick(self.node) || self.raw.raft.state != StateRole::Leader {
             return false;
         }
         // A healthy voter that lags would lose the election, and needs this leader to catch up.
         let is_successor = |voter: &NodeId| !self.is_sick(*voter) && self.has_caught_up(*voter);
-        self.members.iter().any(is_successor) && self.can_elect_without(self.node, |voter| self.has_whole_log(voter))
+        self.members.iter().any(is_successor)
+            && self.can_elect_without(self.node, |voter| self.has_whole_log(voter))
     }
 
     /// Handles [`Event::SickNodes`](super::Event::SickNodes).
@@ -55,7 +60,8 @@ impl<M: Machine> GroupCore<M> {
         }
         let before = std::mem::replace(&mut self.sick.nodes, nodes);
 
-        // A leader has not waited for a sick follower, which may therefore lack entries or the commit index.
+        // A leader has not waited for a sick follower, which may therefore lack entries or the
+        // commit index.
         for node in &before {
             if *node != self.node && !self.is_sick(*node) {
                 self.probe_peer(*node);
@@ -73,14 +79,16 @@ impl<M: Machine> GroupCore<M> {
         self.is_sick(self.node) && self.can_elect_without(self.node, |_| true)
     }
 
-    /// Whether the reachable voters other than `left_out` that pass `can_vote` are a majority, and one of them is healthy.
+    /// Whether the reachable voters other than `left_out` that pass `can_vote` are a majority, and
+    /// one of them is healthy.
     fn can_elect_without(&self, left_out: NodeId, can_vote: impl Fn(NodeId) -> bool) -> bool {
         let mut voters = self.members.clone();
         voters.retain(|voter| *voter != left_out && !self.is_down(*voter) && can_vote(*voter));
         2 * voters.len() > self.members.len() && voters.iter().any(|voter| !self.is_sick(*voter))
     }
 
-    /// Makes a leader step down that should have given way for [`HANDOVER_TICKS`]. Called at each tick of a leader.
+    /// Makes a leader step down that should have given way for [`HANDOVER_TICKS`]. Called at each
+    /// tick of a leader.
     pub(super) fn step_down_if_overdue(&mut self) {
         if !self.must_give_way() {
             self.sick.overdue_ticks = 0;
@@ -91,7 +99,10 @@ impl<M: Machine> GroupCore<M> {
             return;
         }
 
-        tracing::debug!(group = self.group, "a sick leader steps down without a transfer");
+        tracing::debug!(
+            group = self.group,
+            "a sick leader steps down without a transfer"
+        );
         self.sick.overdue_ticks = 0;
         // The term and the vote stay as they are, so there is nothing to write.
         let term = self.raw.raft.term;
@@ -100,7 +111,8 @@ impl<M: Machine> GroupCore<M> {
         self.announces_step_down = true;
     }
 
-    /// Starts the timeout after which a follower forgets a sick leader that is silent, unless one is running.
+    /// Starts the timeout after which a follower forgets a sick leader that is silent, unless one
+    /// is running.
     pub(super) fn watch_sick_leader(&mut self) {
         let Some(leader) = self.leader() else {
             return;
@@ -110,8 +122,9 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// Whether this replica drops an append, as a full mailbox would. The entries that wait for a sick disk are in memory,
-    /// and would otherwise raise the memory alarm, which blocks the publishers of the whole cluster.
+    /// Whether this replica drops an append, as a full mailbox would. The entries that wait for a
+    /// sick disk are in memory, and would otherwise raise the memory alarm, which blocks the
+    /// publishers of the whole cluster.
     pub(super) fn sheds(&self, message: &Message) -> bool {
         self.is_sick(self.node)
             && message.get_msg_type() == MessageType::MsgAppend

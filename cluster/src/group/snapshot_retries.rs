@@ -1,15 +1,16 @@
 //! When a leader offers a snapshot again whose transfer has failed.
 //!
-//! Each offer makes the leader list its live entries, and may make it write a new snapshot. A member with a full disk
-//! refuses all offers, for days if nobody adds space. So the leader backs off, and its own clients do not pay for that.
+//! Each offer makes the leader list its live entries, and may make it write a new snapshot. A
+//! member with a full disk refuses all offers, for days if nobody adds space. So the leader backs
+//! off, and its own clients do not pay for that.
 
 use std::collections::BTreeMap;
 
 use super::ELECTION_TICKS;
 use crate::NodeId;
 
-/// For one election timeout, offers are repeated at each tick. A receiver that is only busy, or is making room, has
-/// usually finished by then.
+/// For one election timeout, offers are repeated at each tick. A receiver that is only busy, or is
+/// making room, has usually finished by then.
 const PROMPT_RETRIES: u32 = ELECTION_TICKS as u32;
 /// The longest pause between two offers. It is the most that a member waits after it has got room.
 const PAUSE_TICKS_MAX: u32 = 5 * ELECTION_TICKS as u32;
@@ -31,14 +32,20 @@ struct Backoff {
 impl SnapshotRetries {
     /// Whether `member` may be offered a snapshot now.
     pub(super) fn is_due(&self, member: NodeId) -> bool {
-        self.members.get(&member).is_none_or(|backoff| backoff.pause_ticks == 0)
+        self.members
+            .get(&member)
+            .is_none_or(|backoff| backoff.pause_ticks == 0)
     }
 
-    /// Starts a pause. It grows by one tick with each failure, so it stays short beside the time that the member has waited.
+    /// Starts a pause. It grows by one tick with each failure, so it stays short beside the time
+    /// that the member has waited.
     pub(super) fn failed(&mut self, member: NodeId) {
         let backoff = self.members.entry(member).or_default();
         backoff.failures = backoff.failures.saturating_add(1);
-        backoff.pause_ticks = backoff.failures.saturating_sub(PROMPT_RETRIES).min(PAUSE_TICKS_MAX);
+        backoff.pause_ticks = backoff
+            .failures
+            .saturating_sub(PROMPT_RETRIES)
+            .min(PAUSE_TICKS_MAX);
     }
 
     /// Forgets a member's failures, because a transfer has succeeded or the member has returned.

@@ -1,12 +1,13 @@
-//! Spare entries: those that are applied and no longer live, and that [compaction](super::compaction) keeps so that a member
-//! can catch up from the log.
+//! Spare entries: those that are applied and no longer live, and that
+//! [compaction](super::compaction) keeps so that a member can catch up from the log.
 //!
-//! They only save work, because the member can get a snapshot instead. So each replica, whatever its role, reports their
-//! size to its node's [`DiskSpace`](super::DiskSpace), and removes them when the node asks it to give way. That needs no
-//! leader and no new entry.
+//! They only save work, because the member can get a snapshot instead. So each replica, whatever
+//! its role, reports their size to its node's [`DiskSpace`](super::DiskSpace), and removes them
+//! when the node asks it to give way. That needs no leader and no new entry.
 //!
-//! The size is an estimate, because nobody keeps the sizes of single entries. A wrong estimate changes which group gives way
-//! first and how early. It cannot keep a large log on a disk that nears its alarm: see [`HIDDEN_PART`].
+//! The size is an estimate, because nobody keeps the sizes of single entries. A wrong estimate
+//! changes which group gives way first and how early. It cannot keep a large log on a disk that
+//! nears its alarm: see [`HIDDEN_PART`].
 
 use raft::StateRole;
 
@@ -16,15 +17,17 @@ use crate::NodeId;
 use crate::log::Write;
 use crate::machine::Machine;
 
-/// At least one part in this many of a log counts as spare, even if the live messages could explain all of it. A log that
-/// is in truth all spare then gives way while an eighth of its size is left above the alarm's limit.
+/// At least one part in this many of a log counts as spare, even if the live messages could explain
+/// all of it. A log that is in truth all spare then gives way while an eighth of its size is left
+/// above the alarm's limit.
 const HIDDEN_PART: u64 = 16;
 /// Giving way must free more than the snapshot that it writes, by at least one block of a disk.
 const GAIN_BYTES_MIN: u64 = 4 << 10;
-/// A claim is renewed when it has changed by one part in this many, so that a busy group seldom takes the node's lock.
+/// A claim is renewed when it has changed by one part in this many, so that a busy group seldom
+/// takes the node's lock.
 const CHANGE_PART: u64 = 8;
-/// A reachable member that has not advanced during this many requests to give way is treated as absent. Requests are at
-/// least a tick apart, so it has had the time of an election timeout.
+/// A reachable member that has not advanced during this many requests to give way is treated as
+/// absent. Requests are at least a tick apart, so it has had the time of an election timeout.
 const STALLED_REQUESTS_MAX: u32 = super::ELECTION_TICKS as u32;
 
 /// A replica's account of its spare entries.
@@ -37,7 +40,8 @@ pub(super) struct Spare {
     checked_at: (u64, u64),
     /// The next poll must give way.
     is_asked: bool,
-    /// The index for which the slowest member has last kept the log, and during how many requests it has stayed there.
+    /// The index for which the slowest member has last kept the log, and during how many requests
+    /// it has stayed there.
     stalled_index: u64,
     stalled_requests: u32,
 }
@@ -81,10 +85,14 @@ impl<M: Machine> GroupCore<M> {
         let bytes = self.spare_part_of(self.uncompacted_bytes());
         let mut claim = Claim::default();
         if bytes > self.snapshot_bytes + GAIN_BYTES_MIN {
-            claim = Claim { bytes, is_in_use: self.is_member_catching_up() };
+            claim = Claim {
+                bytes,
+                is_in_use: self.is_member_catching_up(),
+            };
         }
         let is_known = self.spare.claim.is_some_and(|known| {
-            known.is_in_use == claim.is_in_use && known.bytes.abs_diff(claim.bytes) <= known.bytes / CHANGE_PART
+            known.is_in_use == claim.is_in_use
+                && known.bytes.abs_diff(claim.bytes) <= known.bytes / CHANGE_PART
         });
         if !is_known {
             self.spare.claim = Some(claim);
@@ -101,22 +109,34 @@ impl<M: Machine> GroupCore<M> {
         let mut writes = Vec::new();
         self.remove_freed(&mut writes, out);
         if index > self.raw.store().state.compacted_index {
-            tracing::debug!(group = self.group, index, "the replica removes spare entries, because space is short");
+            tracing::debug!(
+                group = self.group,
+                index,
+                "the replica removes spare entries, because space is short"
+            );
             if self.applied > self.raw.store().state.snapshot_index {
                 self.store_snapshot(0, &mut writes);
             }
             self.compact_to(index, &mut writes);
-            writes.push(Write::State { group: self.group, state: self.raw.store().state.clone() });
+            writes.push(Write::State {
+                group: self.group,
+                state: self.raw.store().state.clone(),
+            });
         }
         if !writes.is_empty() {
-            out.push(Effect::Write { writes, sync: false, number: None });
+            out.push(Effect::Write {
+                writes,
+                sync: false,
+                number: None,
+            });
         }
     }
 
-    /// The index up to which giving way compacts the log. A leader keeps the last entries for the members that follow it
-    /// closely, which would otherwise need a snapshot each time.
+    /// The index up to which giving way compacts the log. A leader keeps the last entries for the
+    /// members that follow it closely, which would otherwise need a snapshot each time.
     fn index_to_give_way_to(&mut self) -> u64 {
-        // raft-rs must not find entries compacted that it does not know to be persisted and applied.
+        // raft-rs must not find entries compacted that it does not know to be persisted and
+        // applied.
         let log = &self.raw.raft.raft_log;
         let mut index = self.applied.min(log.applied).min(log.persisted);
         let settled_index = index;
@@ -125,8 +145,11 @@ impl<M: Machine> GroupCore<M> {
         let has_stalled = self.spare.stalled_requests >= STALLED_REQUESTS_MAX;
         for (peer, held) in self.reachable_members_on_log() {
             // The transport ends a snapshot's transfer if that stalls.
-            let is_stalled = has_stalled && held == self.spare.stalled_index && !self.is_receiving_snapshot(peer, held);
-            let is_close = self.spare_part_of(self.log_bytes_after(held)) <= self.options.snapshot_log_bytes;
+            let is_stalled = has_stalled
+                && held == self.spare.stalled_index
+                && !self.is_receiving_snapshot(peer, held);
+            let is_close =
+                self.spare_part_of(self.log_bytes_after(held)) <= self.options.snapshot_log_bytes;
             if is_close && !is_stalled {
                 index = index.min(held);
             }
@@ -140,39 +163,60 @@ impl<M: Machine> GroupCore<M> {
         index
     }
 
-    /// On a leader: the other members that are reachable and need no further snapshot, each with the index after which it
-    /// needs the log.
+    /// On a leader: the other members that are reachable and need no further snapshot, each with
+    /// the index after which it needs the log.
     fn reachable_members_on_log(&self) -> Vec<(NodeId, u64)> {
         let raft = &self.raw.raft;
         if raft.state != StateRole::Leader {
             return Vec::new();
         }
-        let reachable = raft.prs().iter().filter(|(peer, _)| **peer != self.node && !self.is_down(**peer));
-        reachable.filter_map(|(peer, progress)| Some((*peer, self.held_by(*peer, progress)?))).collect()
+        let reachable = raft
+            .prs()
+            .iter()
+            .filter(|(peer, _)| **peer != self.node && !self.is_down(**peer));
+        reachable
+            .filter_map(|(peer, progress)| Some((*peer, self.held_by(*peer, progress)?)))
+            .collect()
     }
 
-    /// Whether `peer` needs the log after `held` because a snapshot at that index is on its way to it.
+    /// Whether `peer` needs the log after `held` because a snapshot at that index is on its way to
+    /// it.
     fn is_receiving_snapshot(&self, peer: NodeId, held: u64) -> bool {
-        let matched = self.raw.raft.prs().get(peer).map_or(0, |progress| progress.matched);
+        let matched = self
+            .raw
+            .raft
+            .prs()
+            .get(peer)
+            .map_or(0, |progress| progress.matched);
         matched < held && self.snapshots_in_flight.contains_key(&peer)
     }
 
     fn is_member_catching_up(&self) -> bool {
         let snapshot_index = self.raw.store().state.snapshot_index;
         let members = self.reachable_members_on_log();
-        members.into_iter().any(|(peer, held)| held < snapshot_index || self.is_receiving_snapshot(peer, held))
+        members
+            .into_iter()
+            .any(|(peer, held)| held < snapshot_index || self.is_receiving_snapshot(peer, held))
     }
 
     /// The size of the applied entries after `index`, if all uncompacted entries are of one size.
     fn log_bytes_after(&self, index: u64) -> u64 {
-        let entries = self.applied.saturating_sub(self.raw.store().state.compacted_index).max(1);
+        let entries = self
+            .applied
+            .saturating_sub(self.raw.store().state.compacted_index)
+            .max(1);
         self.uncompacted_bytes() / entries * self.applied.saturating_sub(index).min(entries)
     }
 
     /// How much of the last `log_bytes` of the applied log is spare.
     fn spare_part_of(&self, log_bytes: u64) -> u64 {
-        let uncompacted_live_bytes = self.machine.live_bytes().saturating_sub(self.spare.compacted_live.bytes);
-        log_bytes.saturating_sub(uncompacted_live_bytes).max(log_bytes / HIDDEN_PART)
+        let uncompacted_live_bytes = self
+            .machine
+            .live_bytes()
+            .saturating_sub(self.spare.compacted_live.bytes);
+        log_bytes
+            .saturating_sub(uncompacted_live_bytes)
+            .max(log_bytes / HIDDEN_PART)
     }
 
     /// Counts the live entries in the compacted part of the log, if that part has changed.
@@ -188,6 +232,10 @@ impl<M: Machine> GroupCore<M> {
             entries += range.end.min(index + 1).saturating_sub(range.start);
         }
         let bytes = self.machine.live_bytes() / all_entries.max(1) * entries;
-        self.spare.compacted_live = CompactedLive { index, entries, bytes };
+        self.spare.compacted_live = CompactedLive {
+            index,
+            entries,
+            bytes,
+        };
     }
 }

@@ -1,5 +1,5 @@
-//! Access to stored replicas that are not running: those of earlier incarnations, and those that were removed from
-//! their groups.
+//! Access to stored replicas that are not running: those of earlier incarnations, and those that
+//! were removed from their groups.
 
 use std::sync::Arc;
 
@@ -20,18 +20,29 @@ impl Io {
         Ok(self.store.state(group)?.is_some())
     }
 
-    /// The stored state of the group's replica. `None` if the store has no replica of the group, or only a tombstone.
+    /// The stored state of the group's replica. `None` if the store has no replica of the group, or
+    /// only a tombstone.
     pub fn stored(&self, group: GroupId) -> Result<Option<ReplicaState>, Error> {
         Ok(self.store.state(group)?.filter(|state| !state.removed))
     }
 
-    /// The group's voters, according to the log of the stored replica with this state. Reads the entries after its snapshot.
-    pub fn stored_voters(&self, group: GroupId, state: &ReplicaState) -> Result<Vec<NodeId>, Error> {
+    /// The group's voters, according to the log of the stored replica with this state. Reads the
+    /// entries after its snapshot.
+    pub fn stored_voters(
+        &self,
+        group: GroupId,
+        state: &ReplicaState,
+    ) -> Result<Vec<NodeId>, Error> {
         super::salvage::stored_voters(&*self.store, group, state)
     }
 
-    /// Fails if the group has a stored snapshot from which `machine` cannot be restored. Changes nothing in the store.
-    pub fn check_snapshot(&self, group: GroupId, mut machine: impl Machine) -> Result<(), super::Error> {
+    /// Fails if the group has a stored snapshot from which `machine` cannot be restored. Changes
+    /// nothing in the store.
+    pub fn check_snapshot(
+        &self,
+        group: GroupId,
+        mut machine: impl Machine,
+    ) -> Result<(), super::Error> {
         if let Some(state) = self.stored(group)? {
             super::compaction::restore(&*self.store, group, &state, &mut machine, &self.versions)?;
         }
@@ -49,24 +60,48 @@ impl Io {
     }
 
     fn delete(&self, write: Write) {
-        // Fails only if the writer has stopped. It has then reported why, and the node is shutting down.
-        let _ = self.writer.submit(Request { writes: vec![write], sync: false, done: None });
+        // Fails only if the writer has stopped. It has then reported why, and the node is shutting
+        // down.
+        let _ = self.writer.submit(Request {
+            writes: vec![write],
+            sync: false,
+            done: None,
+        });
     }
 
-    /// Notifies `listener`, with `number`, once all writes submitted for the group so far are written.
+    /// Notifies `listener`, with `number`, once all writes submitted for the group so far are
+    /// written.
     pub fn after_writes(&self, group: GroupId, number: u64, listener: Arc<dyn Persisted>) {
-        let done = Done { listener, group, number };
-        // Fails only if the writer has stopped. It has then reported why, and the node is shutting down.
-        let _ = self.writer.submit(Request { writes: Vec::new(), sync: false, done: Some(done) });
+        let done = Done {
+            listener,
+            group,
+            number,
+        };
+        // Fails only if the writer has stopped. It has then reported why, and the node is shutting
+        // down.
+        let _ = self.writer.submit(Request {
+            writes: Vec::new(),
+            sync: false,
+            done: Some(done),
+        });
     }
 
-    /// Replaces a removed replica, which must not be running, with a tombstone. Notifies `listener` when that is
-    /// persisted, even if there was nothing to delete.
+    /// Replaces a removed replica, which must not be running, with a tombstone. Notifies `listener`
+    /// when that is persisted, even if there was nothing to delete.
     pub fn retire_stored(&self, group: GroupId, listener: Arc<dyn Persisted>) -> Result<(), Error> {
         let writes = super::members::retire(&*self.store, group)?;
-        let done = Done { listener, group, number: 0 };
-        // Fails only if the writer has stopped. It has then reported why, and the node is shutting down.
-        let _ = self.writer.submit(Request { sync: !writes.is_empty(), writes, done: Some(done) });
+        let done = Done {
+            listener,
+            group,
+            number: 0,
+        };
+        // Fails only if the writer has stopped. It has then reported why, and the node is shutting
+        // down.
+        let _ = self.writer.submit(Request {
+            sync: !writes.is_empty(),
+            writes,
+            done: Some(done),
+        });
         Ok(())
     }
 }

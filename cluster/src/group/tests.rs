@@ -49,7 +49,10 @@ fn followers_elect_at_once_when_the_leaders_node_is_gone() {
     world.event(3, Event::PeerDown(1));
     world.event(2, Event::PeerDown(1));
     world.settle();
-    let leads = world.cores().filter(|core| core.role() == Role::Leader).count();
+    let leads = world
+        .cores()
+        .filter(|core| core.role() == Role::Leader)
+        .count();
     assert_eq!(leads, 1, "one of the two that are left leads");
     assert!(world.propose(4));
     world.heal();
@@ -74,8 +77,14 @@ fn a_candidate_without_answers_asks_ever_less_often_until_there_is_news() {
     asks(None, 400);
     let later = asks(None, 1_000);
     assert!(first > 4, "it asked only {first} times at first");
-    assert!((5..40).contains(&later), "it asked {later} times in 1,000 ticks");
-    assert!(asks(Some(Event::PeerLinkReset(2)), 7) > 0, "it waits though a peer can hear it");
+    assert!(
+        (5..40).contains(&later),
+        "it asked {later} times in 1,000 ticks"
+    );
+    assert!(
+        asks(Some(Event::PeerLinkReset(2)), 7) > 0,
+        "it waits though a peer can hear it"
+    );
 }
 
 #[test]
@@ -90,8 +99,14 @@ fn an_idle_group_needs_no_ticks() {
             world.event(node, Event::Tick);
         }
     }
-    assert!(world.agreed(), "all were told that the last entry is committed");
-    assert!(world.cores().all(|core| !core.is_active()), "somebody still wants ticks");
+    assert!(
+        world.agreed(),
+        "all were told that the last entry is committed"
+    );
+    assert!(
+        world.cores().all(|core| !core.is_active()),
+        "somebody still wants ticks"
+    );
 }
 
 #[test]
@@ -108,7 +123,12 @@ fn a_leader_ticks_until_its_followers_know_what_is_committed() {
         world.settle();
     }
     assert!(!world.agreed(), "the third cannot know yet");
-    assert!(world.replicas[&1].core.as_ref().is_some_and(GroupCore::is_active));
+    assert!(
+        world.replicas[&1]
+            .core
+            .as_ref()
+            .is_some_and(GroupCore::is_active)
+    );
     world.event(1, Event::Tick);
     world.settle();
     assert!(world.agreed(), "the next heartbeat tells it");
@@ -130,8 +150,19 @@ fn a_replica_that_was_away_long_gets_a_snapshot_with_the_live_entries() {
     }
     world.heal();
     let third = world.replicas[&3].core.as_ref().expect("it is open");
-    assert!(third.status().snapshot_index > 0, "it caught up without a snapshot: the log was not compacted");
-    assert!(world.replicas[&3].store.state(GROUP).expect("healthy").expect("a state").generation > 0);
+    assert!(
+        third.status().snapshot_index > 0,
+        "it caught up without a snapshot: the log was not compacted"
+    );
+    assert!(
+        world.replicas[&3]
+            .store
+            .state(GROUP)
+            .expect("healthy")
+            .expect("a state")
+            .generation
+            > 0
+    );
     world.check();
 }
 
@@ -172,8 +203,13 @@ fn entries_needed_by_a_snapshot_in_flight_are_kept() {
         world.event(1, Event::Tick);
     }
     // The transfer lasts for several snapshot intervals.
-    let away = world.packets.iter().position(|packet| matches!(packet.2, Packet::Snapshot { .. }));
-    let transfer = world.packets.remove(away.expect("a snapshot is on its way"));
+    let away = world
+        .packets
+        .iter()
+        .position(|packet| matches!(packet.2, Packet::Snapshot { .. }));
+    let transfer = world
+        .packets
+        .remove(away.expect("a snapshot is on its way"));
     for _ in 0..150 {
         assert!(world.propose(value));
         value += 2;
@@ -211,7 +247,9 @@ fn a_peer_link_reset_does_not_mark_a_dead_peer_as_reachable() {
     world.event(1, Event::PeerLinkReset(3));
     assert!(world.propose(2));
     let appends = world.packets.iter().filter(|(_, to, packet)| {
-        let Packet::Raft(message) = packet else { return false };
+        let Packet::Raft(message) = packet else {
+            return false;
+        };
         let message = codec::decode(message.clone()).expect("well-formed").message;
         *to == 3 && message.get_msg_type() == MessageType::MsgAppend
     });
@@ -249,7 +287,10 @@ fn a_late_message_does_not_reinstate_a_dead_leader() {
         }
         world.settle();
     }
-    assert!(world.cores().any(|core| core.role() == Role::Leader), "nobody stands");
+    assert!(
+        world.cores().any(|core| core.role() == Role::Leader),
+        "nobody stands"
+    );
 }
 
 #[test]
@@ -274,13 +315,20 @@ fn a_follower_learns_from_a_candidate_that_its_leader_is_stale() {
     assert_eq!(third(&world), Some(1), "it believes what it hears");
     for _ in 0..200 {
         for node in [2, 3] {
-            if world.replicas[&node].core.as_ref().is_some_and(GroupCore::is_active) {
+            if world.replicas[&node]
+                .core
+                .as_ref()
+                .is_some_and(GroupCore::is_active)
+            {
                 world.event(node, Event::Tick);
             }
         }
         world.settle();
     }
-    assert!(third(&world).is_some_and(|leader| leader != 1), "it still believes it");
+    assert!(
+        third(&world).is_some_and(|leader| leader != 1),
+        "it still believes it"
+    );
 }
 
 #[test]
@@ -295,32 +343,43 @@ fn data_staged_for_an_ended_incarnation_is_discarded() {
         number: 0,
         data: Bytes::from_static(b"half of it"),
     };
-    world.replicas[&2].store.write(&[chunk], true).expect("a healthy store");
+    world.replicas[&2]
+        .store
+        .write(&[chunk], true)
+        .expect("a healthy store");
     world.crash(2);
-    // An incarnation is a time in milliseconds, and counts its generations from that time in seconds.
+    // An incarnation is a time in milliseconds, and counts its generations from that time in
+    // seconds.
     world.runs = 78_000;
     world.open(2);
     world.settle();
     assert_eq!(world.replicas[&2].store.generations(GROUP), Ok(vec![0]));
 }
 
-/// Arbitrary messages from a peer. The numbers are mostly small, so that they match real indexes and terms.
+/// Arbitrary messages from a peer. The numbers are mostly small, so that they match real indexes
+/// and terms.
 fn any_message() -> impl Strategy<Value = Message> {
     let number = || prop_oneof![0u64..12, Just(u64::MAX), Just(u64::MAX / 4)];
-    let entry = (0u64..12, 0u64..6, -1i32..4, 0usize..4).prop_map(|(index, term, kind, len)| Entry {
-        index,
-        term,
-        entry_type: kind,
-        data: vec![0; len + len % 2],
-        ..Entry::default()
-    });
+    let entry =
+        (0u64..12, 0u64..6, -1i32..4, 0usize..4).prop_map(|(index, term, kind, len)| Entry {
+            index,
+            term,
+            entry_type: kind,
+            data: vec![0; len + len % 2],
+            ..Entry::default()
+        });
     let members = (
         proptest::collection::vec(0u64..5, 0..4),
         proptest::collection::vec(0u64..5, 0..2),
         proptest::collection::vec(0u64..5, 0..2),
     );
     let head = (-1i32..20, number(), number(), number(), number(), number());
-    let rest = (number(), any::<bool>(), proptest::collection::vec(entry, 0..3), any::<bool>());
+    let rest = (
+        number(),
+        any::<bool>(),
+        proptest::collection::vec(entry, 0..3),
+        any::<bool>(),
+    );
     (head, rest, number(), number(), members).prop_map(|(head, rest, index, term, members)| {
         let mut message = Message {
             from: 2,
@@ -355,7 +414,10 @@ fn any_message() -> impl Strategy<Value = Message> {
 /// Handles the events, which may cause an error but must not panic.
 fn survives(world: &mut World, events: Vec<Event>) {
     for event in events {
-        let core = world.replicas.get_mut(&1).and_then(|replica| replica.core.as_mut());
+        let core = world
+            .replicas
+            .get_mut(&1)
+            .and_then(|replica| replica.core.as_mut());
         let core = core.expect("it is open");
         core.handle(event);
         let mut effects = Vec::new();

@@ -14,16 +14,18 @@ use crate::{GroupId, NodeId};
 /// The limits and settings of one group.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The size limit for one append to a follower, in bytes. A single entry that exceeds it is still sent.
+    /// The size limit for one append to a follower, in bytes. A single entry that exceeds it is
+    /// still sent.
     pub append_bytes_max: u64,
     /// The maximum number of appends in flight to one follower.
     pub appends_in_flight_max: usize,
     /// The limit for uncommitted proposals, in bytes. Beyond it, new proposals are refused.
     pub uncommitted_bytes_max: u64,
-    /// The size limit for a leader's cache of applied entries, in bytes. A follower's is a sixteenth of it. What is read
-    /// ahead has the same limit again.
+    /// The size limit for a leader's cache of applied entries, in bytes. A follower's is a
+    /// sixteenth of it. What is read ahead has the same limit again.
     pub cache_bytes_max: usize,
-    /// The total cache size of all groups that share this counter. While it is high, each group caches less.
+    /// The total cache size of all groups that share this counter. While it is high, each group
+    /// caches less.
     pub caches_size: Arc<CachesSize>,
     /// The free space of the disk, which all groups of a node share.
     pub disk_space: Arc<super::DiskSpace>,
@@ -31,10 +33,11 @@ pub struct Options {
     pub repaired_bodies: Arc<super::RepairedBodies>,
     /// How many bytes the log may grow before the group takes a snapshot and compacts the log.
     pub snapshot_log_bytes: u64,
-    /// How long entries that are no longer needed may stay in a log that does not grow. The replica's owner keeps the
-    /// time: see [`super::GroupCore::reclaim`].
+    /// How long entries that are no longer needed may stay in a log that does not grow. The
+    /// replica's owner keeps the time: see [`super::GroupCore::reclaim`].
     pub reclaim_after_ms: u64,
-    /// Whether followers are told of each commit at once, rather than with the next append or heartbeat.
+    /// Whether followers are told of each commit at once, rather than with the next append or
+    /// heartbeat.
     pub eager_commit: bool,
     /// Whether every replica performs the machine's effects, not only the leader.
     pub effects_everywhere: bool,
@@ -42,13 +45,14 @@ pub struct Options {
     pub incarnation: u64,
     /// Whether a replica without stored state may have existed before, on a disk that was lost.
     pub may_have_lost_log: bool,
-    /// How many ticks an empty replica in the log-loss state waits before it bootstraps, even if its peers are empty
-    /// too. Other nodes may still report that the group exists: see [`super::GroupCore::await_existing_group`].
+    /// How many ticks an empty replica in the log-loss state waits before it bootstraps, even if
+    /// its peers are empty too. Other nodes may still report that the group exists: see
+    /// [`super::GroupCore::await_existing_group`].
     pub bootstrap_after_ticks: u64,
     /// The placement epoch to store if the replica is new: see [`ReplicaState::placement_epoch`].
     pub placement_epoch: u64,
-    /// The earliest placement epoch that can have added this replica. Additions with an older epoch were for an earlier
-    /// replica on this node, and do not end the log-loss state.
+    /// The earliest placement epoch that can have added this replica. Additions with an older epoch
+    /// were for an earlier replica on this node, and do not end the log-loss state.
     pub added_since_epoch: u64,
     /// The recovery epoch to store if the replica is new: see [`ReplicaState::recovery_epoch`].
     pub recovery_epoch: u64,
@@ -56,7 +60,8 @@ pub struct Options {
     pub versions: Versions,
     /// How far the cluster's time is ahead of this node's clock.
     pub clock_offset: SharedClockOffset,
-    /// The indexes of entries to skip, because the machine cannot apply them. Every replica must get the same list.
+    /// The indexes of entries to skip, because the machine cannot apply them. Every replica must
+    /// get the same list.
     pub skipped_entries: Vec<u64>,
     /// For tests: the machine panics when it applies an entry that contains these bytes.
     pub panics_on: Option<Bytes>,
@@ -96,7 +101,9 @@ impl Default for Options {
 /// If `payload` contains the bytes `panics_on`.
 pub fn panic_if_told(panics_on: Option<&[u8]>, payload: &[u8]) {
     if let Some(bytes) = panics_on {
-        let found = payload.windows(bytes.len().max(1)).any(|window| window == bytes);
+        let found = payload
+            .windows(bytes.len().max(1))
+            .any(|window| window == bytes);
         assert!(!found, "a test has asked for this panic");
     }
 }
@@ -131,7 +138,8 @@ pub enum Event {
     PeerLinkReset(NodeId),
     /// These nodes of the cluster have a [sick](crate::disk_health) disk, and no others.
     SickNodes(Vec<NodeId>),
-    /// Start an election now, unless this node is sick. Sent to the preferred leader of a new group.
+    /// Start an election now, unless this node is sick. Sent to the preferred leader of a new
+    /// group.
     Campaign,
     /// A peer's snapshot is completely staged under `generation`.
     SnapshotStaged {
@@ -155,7 +163,8 @@ pub enum Event {
     },
     /// Hand leadership to a voter. See [`super::GroupCore::transfer_leadership`].
     TransferLeader(NodeId),
-    /// A read of this replica's records has failed. The next poll returns the error, unless the replica can repair it.
+    /// A read of this replica's records has failed. The next poll returns the error, unless the
+    /// replica can repair it.
     Damaged(Box<crate::log::Error>),
 }
 
@@ -169,21 +178,23 @@ pub enum Effect<E> {
         /// The encoded Raft message, opaque to the transport.
         message: Bytes,
     },
-    /// A Raft message that is sent once the next [`Effect::Write`] is persisted, because it acknowledges that write.
+    /// A Raft message that is sent once the next [`Effect::Write`] is persisted, because it
+    /// acknowledges that write.
     SendStored {
         /// The node to send the message to.
         to: NodeId,
         /// The encoded Raft message, opaque to the transport.
         message: Bytes,
     },
-    /// Work for the writer. `number` comes back as [`Event::Persisted`] when this write and all earlier ones are
-    /// stored.
+    /// Work for the writer. `number` comes back as [`Event::Persisted`] when this write and all
+    /// earlier ones are stored.
     Write {
         /// The changes to the store, which are written atomically.
         writes: Vec<Write>,
         /// Whether the writes must be synced to disk before they are reported as persisted.
         sync: bool,
-        /// The number that [`Event::Persisted`] reports for this write; `None` if no such event is needed.
+        /// The number that [`Event::Persisted`] reports for this write; `None` if no such event is
+        /// needed.
         number: Option<u64>,
     },
     /// An effect of an applied entry.
@@ -225,7 +236,8 @@ pub enum ProposeError {
     Full,
 }
 
-/// A fatal error of a replica. The node must stop, and replace its store after [`Error::is_damage`].
+/// A fatal error of a replica. The node must stop, and replace its store after
+/// [`Error::is_damage`].
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The store has failed or is corrupt.
@@ -254,8 +266,8 @@ pub enum Error {
     },
     /// An entry has a version that this node does not support.
     #[error(
-        "group {group}: the entry at {index} is of version {version}; this node supports versions up to {supported}: \
-         start the newer release, which the cluster runs"
+        "group {group}: the entry at {index} is of version {version}; this node supports versions \
+         up to {supported}: start the newer release, which the cluster runs"
     )]
     Version {
         /// The group whose replica has failed.
@@ -283,17 +295,28 @@ impl Error {
         match self {
             Self::Log(error) => error.is_damage(),
             Self::Lost { .. } => true,
-            // A snapshot with the right checksum that the machine rejects would be rejected from any other node too.
+            // A snapshot with the right checksum that the machine rejects would be rejected from
+            // any other node too.
             Self::Raft { .. } | Self::Version { .. } | Self::Restore { .. } => false,
         }
     }
 }
 
 /// Checks that this node supports the version of the entry or snapshot at `index`.
-pub fn check_version(group: GroupId, index: u64, version: u16, versions: &Versions) -> Result<(), Error> {
+pub fn check_version(
+    group: GroupId,
+    index: u64,
+    version: u16,
+    versions: &Versions,
+) -> Result<(), Error> {
     let supported = versions.supported();
     if version > supported {
-        return Err(Error::Version { group, index, version, supported });
+        return Err(Error::Version {
+            group,
+            index,
+            version,
+            supported,
+        });
     }
     Ok(())
 }

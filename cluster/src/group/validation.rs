@@ -1,13 +1,13 @@
-//! Validates messages from peers. raft-rs trusts its caller, and panics on messages that no correct peer sends, so
-//! those are filtered out first.
+//! Validates messages from peers. raft-rs trusts its caller, and panics on messages that no correct
+//! peer sends, so those are filtered out first.
 
 use std::collections::BTreeSet;
 
 use raft::eraftpb::{ConfState, Entry, Message, MessageType};
 use raft::{RaftLog, StateRole, Storage};
 
-/// The limit for indexes and terms in a peer's message. Real values never come close, and the limit keeps arithmetic on
-/// them from overflowing.
+/// The limit for indexes and terms in a peer's message. Real values never come close, and the limit
+/// keeps arithmetic on them from overflowing.
 const NUMBER_MAX: u64 = u64::MAX / 4;
 
 /// Whether the message is of a type that peers exchange, complete and self-consistent.
@@ -36,8 +36,14 @@ pub(super) fn is_well_formed(message: &Message) -> bool {
         | Kind::MsgSnapStatus
         | Kind::MsgCheckQuorum => false,
     };
-    let numbers =
-        [message.term, message.index, message.log_term, message.commit, message.commit_term, message.reject_hint];
+    let numbers = [
+        message.term,
+        message.index,
+        message.log_term,
+        message.commit,
+        message.commit_term,
+        message.reject_hint,
+    ];
     exchanged
         && message.from != message.to
         && numbers.iter().all(|number| *number <= NUMBER_MAX)
@@ -49,7 +55,8 @@ pub(super) fn is_well_formed(message: &Message) -> bool {
         && (kind != Kind::MsgSnapshot || announces(message))
 }
 
-/// Whether the entries directly follow the message's previous index, without gaps and with non-decreasing terms.
+/// Whether the entries directly follow the message's previous index, without gaps and with
+/// non-decreasing terms.
 fn follows(message: &Message) -> bool {
     let mut least = message.log_term.max(1);
     let next = |(entry, index): (&Entry, u64)| {
@@ -82,13 +89,18 @@ fn is_plain(members: &ConfState) -> bool {
 }
 
 /// Whether a well-formed message is consistent with this replica's log.
-pub(super) fn is_plausible<S: Storage>(message: &Message, term: u64, role: StateRole, log: &RaftLog<S>) -> bool {
+pub(super) fn is_plausible<S: Storage>(
+    message: &Message,
+    term: u64,
+    role: StateRole,
+    log: &RaftLog<S>,
+) -> bool {
     let last = log.last_index();
     match message.get_msg_type() {
         // A leader has all committed entries, and terms in its log never decrease.
-        MessageType::MsgAppend if message.term >= term && message.index >= log.committed => {
-            log.term(log.committed).is_ok_and(|least| message.log_term >= least)
-        }
+        MessageType::MsgAppend if message.term >= term && message.index >= log.committed => log
+            .term(log.committed)
+            .is_ok_and(|least| message.log_term >= least),
         // A follower cannot acknowledge entries beyond the end of its leader's log.
         MessageType::MsgAppendResponse if message.term == term && role == StateRole::Leader => {
             message.commit <= last && (message.reject || message.index <= last)

@@ -1,12 +1,17 @@
 //! Table tests: each line has an event and the effects that it must produce.
 //!
-//! Times are in ms: `unreachable_after_ms` is 1,000, `disconnected_after_ms` 500, `own_pause_ms` 250. The time between
-//! two lines passes in ticks of 50 ms, or in a single tick before a `pause`.
+//! Times are in ms: `unreachable_after_ms` is 1,000, `disconnected_after_ms` 500,
+//! `own_pause_ms` 250. The time between two lines passes in ticks of 50 ms, or in a single tick
+//! before a `pause`.
 
 use super::*;
 
 fn check(table: &str) {
-    let options = Options { unreachable_after_ms: 1_000, disconnected_after_ms: 500, own_pause_ms: 250 };
+    let options = Options {
+        unreachable_after_ms: 1_000,
+        disconnected_after_ms: 500,
+        own_pause_ms: 250,
+    };
     let mut liveness = Liveness::new(options);
     let mut ticked_ms = 0;
     for line in table.lines().map(str::trim).filter(|line| !line.is_empty()) {
@@ -26,19 +31,36 @@ fn check(table: &str) {
         match words[1] {
             "tick" | "pause" => {}
             "opened" => {
-                liveness.step(now_ms, Event::Opened { node: number(2), incarnation: number(3) }, &mut out);
+                liveness.step(
+                    now_ms,
+                    Event::Opened {
+                        node: number(2),
+                        incarnation: number(3),
+                    },
+                    &mut out,
+                );
             }
             "closed" => {
-                let event = Event::Closed { node: number(2), incarnation: number(3) };
+                let event = Event::Closed {
+                    node: number(2),
+                    incarnation: number(3),
+                };
                 liveness.step(now_ms, event, &mut out);
             }
             "ended" => {
-                let event = Event::Ended { node: number(2), incarnation: number(3) };
+                let event = Event::Ended {
+                    node: number(2),
+                    incarnation: number(3),
+                };
                 liveness.step(now_ms, event, &mut out);
             }
             "refused" => liveness.step(now_ms, Event::Refused { node: number(2) }, &mut out),
             "heard" => {
-                let event = Event::Heard { node: number(2), incarnation: number(3), at_ms: now_ms };
+                let event = Event::Heard {
+                    node: number(2),
+                    incarnation: number(3),
+                    at_ms: now_ms,
+                };
                 liveness.step(now_ms, event, &mut out);
             }
             other => panic!("no such event: {other}"),
@@ -46,11 +68,15 @@ fn check(table: &str) {
         let said: Vec<String> = out
             .iter()
             .map(|effect| match effect {
-                Effect::Changed(node, PeerState::Up { incarnation }) => format!("{node} up {incarnation}"),
+                Effect::Changed(node, PeerState::Up { incarnation }) => {
+                    format!("{node} up {incarnation}")
+                }
                 Effect::Changed(node, PeerState::Unreachable { incarnation }) => {
                     format!("{node} unreachable {incarnation}")
                 }
-                Effect::Changed(node, PeerState::Dead { incarnation }) => format!("{node} dead {incarnation}"),
+                Effect::Changed(node, PeerState::Dead { incarnation }) => {
+                    format!("{node} dead {incarnation}")
+                }
                 Effect::Replaced(node) => format!("{node} replaced"),
             })
             .collect();
@@ -201,14 +227,33 @@ fn peers_are_told_apart() {
 
 #[test]
 fn a_stale_incarnation_is_not_admitted() {
-    let mut liveness =
-        Liveness::new(Options { unreachable_after_ms: 1_000, disconnected_after_ms: 500, own_pause_ms: 250 });
+    let mut liveness = Liveness::new(Options {
+        unreachable_after_ms: 1_000,
+        disconnected_after_ms: 500,
+        own_pause_ms: 250,
+    });
     assert_eq!(liveness.admit(2, 1), Ok(()));
-    liveness.step(0, Event::Opened { node: 2, incarnation: 7 }, &mut Vec::new());
-    assert_eq!(liveness.admit(2, 6), Err(Stale { claimed: 6, seen: 7 }));
+    liveness.step(
+        0,
+        Event::Opened {
+            node: 2,
+            incarnation: 7,
+        },
+        &mut Vec::new(),
+    );
+    assert_eq!(
+        liveness.admit(2, 6),
+        Err(Stale {
+            claimed: 6,
+            seen: 7
+        })
+    );
     assert_eq!(liveness.admit(2, 7), Ok(()));
     assert_eq!(liveness.admit(2, 8), Ok(()));
-    assert_eq!(liveness.states().collect::<Vec<_>>(), [(2, PeerState::Up { incarnation: 7 })]);
+    assert_eq!(
+        liveness.states().collect::<Vec<_>>(),
+        [(2, PeerState::Up { incarnation: 7 })]
+    );
 }
 
 #[test]

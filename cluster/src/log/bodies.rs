@@ -1,12 +1,16 @@
-//! Decides when a store writes and deletes shared bodies: large parts that the entries of several groups have in common.
+//! Decides when a store writes and deletes shared bodies: large parts that the entries of several
+//! groups have in common.
 //!
-//! A store keeps such a body in a record of its own, and a [`Reference`] in each entry that holds it. It joins them when
-//! it reads an entry, and only a snapshot transfers them apart. A damaged body is damage of each holder.
+//! A store keeps such a body in a record of its own, and a [`Reference`] in each entry that holds
+//! it. It joins them when it reads an entry, and only a snapshot transfers them apart. A damaged
+//! body is damage of each holder.
 //!
 //! Invariants:
-//! - After each atomic write, a body is stored if and only if an entry holds it. So no crash can part the two. Only the
-//!   entries of a snapshot that is still being staged, and those that await a repair, can lack their bodies.
-//! - A new holder writes a body again if a read has found it damaged. So the repair of one holder repairs all of them.
+//! - After each atomic write, a body is stored if and only if an entry holds it. So no crash can
+//!   part the two. Only the entries of a snapshot that is still being staged, and those that await
+//!   a repair, can lack their bodies.
+//! - A new holder writes a body again if a read has found it damaged. So the repair of one holder
+//!   repairs all of them.
 //! - No decision needs a read from the disk, for which all groups' writes would wait.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,17 +24,19 @@ use super::remains::Remains;
 use super::{LogEntry, Write};
 use crate::GroupId;
 
-/// A shorter body stays in its entries, because reading a record of its own costs at least a block of the disk.
+/// A shorter body stays in its entries, because reading a record of its own costs at least a block
+/// of the disk.
 pub const BODY_LEN_MIN: usize = 4 << 10;
 
-/// Reports the *bodies* in an entry's data, ascending and without overlap: the ranges that are not needed to make sense of
-/// the rest. A body has a name if other entries may have it too.
+/// Reports the *bodies* in an entry's data, ascending and without overlap: the ranges that are not
+/// needed to make sense of the rest. A body has a name if other entries may have it too.
 pub type FindBodies = fn(GroupId, &LogEntry, &mut dyn FnMut(Range<usize>, Option<BodyName>));
 
 /// An entry's group, generation and index.
 pub type Holder = (GroupId, u32, u64);
 
-/// A body's name, CRC-32 and length. The latter two keep bodies apart if a fault has given them the same name.
+/// A body's name, CRC-32 and length. The latter two keep bodies apart if a fault has given them the
+/// same name.
 pub type BodyKey = [u8; size_of::<BodyName>() + 2 * size_of::<u32>()];
 
 /// What a stored entry has in place of a body.
@@ -73,7 +79,8 @@ pub struct Plan {
     pub changes: Vec<Change>,
 }
 
-/// Which of a store's entries hold which bodies. Takes about 30 bytes for each reference, and 100 for each body.
+/// Which of a store's entries hold which bodies. Takes about 30 bytes for each reference, and 100
+/// for each body.
 #[derive(Debug, Default)]
 pub struct Holders {
     /// By group and generation. None is empty.
@@ -104,11 +111,19 @@ impl Holders {
 
     /// See [`super::LogStore::shared_bytes`].
     pub fn shared_bytes(&self, group: GroupId, generation: u32) -> u64 {
-        self.logs.get(&(group, generation)).map_or(0, |held| held.bytes)
+        self.logs
+            .get(&(group, generation))
+            .map_or(0, |held| held.bytes)
     }
 
-    /// Takes note of `writes`. Without `find`, new entries stay whole. `has_body` is [`super::LogStore::has_body`].
-    pub fn plan(&mut self, writes: &[Write], find: Option<FindBodies>, has_body: impl Fn(&BodyKey) -> bool) -> Plan {
+    /// Takes note of `writes`. Without `find`, new entries stay whole. `has_body` is
+    /// [`super::LogStore::has_body`].
+    pub fn plan(
+        &mut self,
+        writes: &[Write],
+        find: Option<FindBodies>,
+        has_body: impl Fn(&BodyKey) -> bool,
+    ) -> Plan {
         let (mut plan, mut supplied) = (Plan::default(), BTreeSet::new());
         let mut supply = |key: BodyKey, (data, holes), is_held: bool, changes: &mut Vec<Change>| {
             if supplied.insert(key) && !(is_held && has_body(&key)) {
@@ -120,25 +135,43 @@ impl Holders {
             self.release_removed(write, &mut plan.changes);
             let changes = &mut plan.changes;
             match write {
-                Write::Append { group, generation, entries, .. } => {
+                Write::Append {
+                    group,
+                    generation,
+                    entries,
+                    ..
+                } => {
                     for entry in entries {
                         let holder = (*group, *generation, entry.index);
-                        let references = find.map_or_else(Vec::new, |find| references(*group, entry, find));
+                        let references =
+                            find.map_or_else(Vec::new, |find| references(*group, entry, find));
                         for reference @ &Reference { key, .. } in &references {
                             let body = (entry.data.slice(reference.range()), Vec::new());
                             supply(key, body, self.counts.contains_key(&key), changes);
-                            changes.extend(self.insert(holder, key).then_some(Change::PutHolder(holder, key)));
+                            changes.extend(
+                                self.insert(holder, key)
+                                    .then_some(Change::PutHolder(holder, key)),
+                            );
                         }
                         plan.references.push(references);
                     }
                 }
-                Write::AppendStripped { group, generation, stripped } => {
+                Write::AppendStripped {
+                    group,
+                    generation,
+                    stripped,
+                } => {
                     let holder = (*group, *generation, stripped.entry.index);
                     for &Reference { key, .. } in &stripped.references {
-                        changes.extend(self.insert(holder, key).then_some(Change::PutHolder(holder, key)));
+                        changes.extend(
+                            self.insert(holder, key)
+                                .then_some(Change::PutHolder(holder, key)),
+                        );
                     }
                 }
-                Write::Body { key, data, holes, .. } if self.counts.contains_key(key) => {
+                Write::Body {
+                    key, data, holes, ..
+                } if self.counts.contains_key(key) => {
                     supply(*key, (data.clone(), holes.clone()), true, changes)
                 }
                 _ => {}
@@ -159,19 +192,35 @@ impl Holders {
     /// Forgets the holders that `write` removes or replaces.
     fn release_removed(&mut self, write: &Write, changes: &mut Vec<Change>) {
         match write {
-            Write::Append { group, generation, entries, stored_last } => {
+            Write::Append {
+                group,
+                generation,
+                entries,
+                stored_last,
+            } => {
                 if let (Some(first), Some(last)) = (entries.first(), entries.last()) {
-                    self.release((*group, *generation), first.index..=last.index.max(*stored_last), changes);
+                    self.release(
+                        (*group, *generation),
+                        first.index..=last.index.max(*stored_last),
+                        changes,
+                    );
                 }
             }
-            Write::Remove { group, generation, ranges } => {
+            Write::Remove {
+                group,
+                generation,
+                ranges,
+            } => {
                 for range in ranges.iter().filter(|range| !range.is_empty()) {
                     self.release((*group, *generation), range.start..=range.end - 1, changes);
                 }
             }
-            Write::DropGeneration { group, generation } => self.release((*group, *generation), 0..=u64::MAX, changes),
+            Write::DropGeneration { group, generation } => {
+                self.release((*group, *generation), 0..=u64::MAX, changes)
+            }
             Write::DropGroup { group } => {
-                while let Some((&log, _)) = self.logs.range((*group, 0)..=(*group, u32::MAX)).next() {
+                while let Some((&log, _)) = self.logs.range((*group, 0)..=(*group, u32::MAX)).next()
+                {
                     self.release(log, 0..=u64::MAX, changes);
                 }
             }
@@ -184,12 +233,28 @@ impl Holders {
         }
     }
 
-    fn release(&mut self, log: (GroupId, u32), indexes: RangeInclusive<u64>, changes: &mut Vec<Change>) {
-        let Some(held) = self.logs.get_mut(&log) else { return };
+    fn release(
+        &mut self,
+        log: (GroupId, u32),
+        indexes: RangeInclusive<u64>,
+        changes: &mut Vec<Change>,
+    ) {
+        let Some(held) = self.logs.get_mut(&log) else {
+            return;
+        };
         let start = (*indexes.start(), Arc::new([0; size_of::<BodyKey>()]));
         let is_released = |(index, _): &&(u64, _)| indexes.contains(index);
-        while let Some((index, key)) = held.bodies.range(&start..).next().filter(is_released).cloned() {
-            *self.counts.get_mut(&key).expect("a body with a holder is counted") -= 1;
+        while let Some((index, key)) = held
+            .bodies
+            .range(&start..)
+            .next()
+            .filter(is_released)
+            .cloned()
+        {
+            *self
+                .counts
+                .get_mut(&key)
+                .expect("a body with a holder is counted") -= 1;
             changes.push(Change::DeleteHolder((log.0, log.1, index), *key));
             held.bytes -= body_len(&key) as u64;
             held.bodies.remove(&(index, key));
@@ -214,7 +279,10 @@ impl Reference {
 
 impl From<LogEntry> for Stripped {
     fn from(entry: LogEntry) -> Self {
-        Self { entry, references: Vec::new() }
+        Self {
+            entry,
+            references: Vec::new(),
+        }
     }
 }
 
@@ -230,18 +298,29 @@ impl Stripped {
         self.entry.data.len() + size_of_val(&self.references[..])
     }
 
-    /// Puts the bodies back. `read` appends a body to its second argument, or nothing if it is missing or corrupt: zeros
-    /// then take its place, as a hole. `None` if the references do not fit the data.
-    pub fn join<E>(self, mut read: impl FnMut(&BodyKey, &mut Vec<u8>) -> Result<(), E>) -> Result<Option<Remains>, E> {
+    /// Puts the bodies back. `read` appends a body to its second argument, or nothing if it is
+    /// missing or corrupt: zeros then take its place, as a hole. `None` if the references do not
+    /// fit the data.
+    pub fn join<E>(
+        self,
+        mut read: impl FnMut(&BodyKey, &mut Vec<u8>) -> Result<(), E>,
+    ) -> Result<Option<Remains>, E> {
         let Self { entry, references } = self;
         if references.is_empty() {
-            return Ok(Some(Remains { entry, holes: Vec::new() }));
+            return Ok(Some(Remains {
+                entry,
+                holes: Vec::new(),
+            }));
         }
         let (mut rest, mut holes) = (&entry.data[..], Vec::new());
         let mut data = Vec::with_capacity(rest.len() + shared_len(&references));
         for reference in references {
             let body = reference.range();
-            let Some(before) = body.start.checked_sub(data.len()).and_then(|len| rest.split_off(..len)) else {
+            let Some(before) = body
+                .start
+                .checked_sub(data.len())
+                .and_then(|len| rest.split_off(..len))
+            else {
                 return Ok(None);
             };
             data.put_slice(before);
@@ -252,7 +331,13 @@ impl Stripped {
             }
         }
         data.put_slice(rest);
-        Ok(Some(Remains { entry: LogEntry { data: data.into(), ..entry }, holes }))
+        Ok(Some(Remains {
+            entry: LogEntry {
+                data: data.into(),
+                ..entry
+            },
+            holes,
+        }))
     }
 }
 
@@ -274,8 +359,10 @@ fn references(group: GroupId, entry: &LogEntry, find: FindBodies) -> Vec<Referen
     if (BODY_LEN_MIN..=u32::MAX as usize).contains(&entry.data.len()) {
         find(group, entry, &mut |range, name| {
             let name = name.filter(|_| range.len() >= BODY_LEN_MIN);
-            references
-                .extend(name.map(|name| Reference { offset: range.start as u32, key: key(&name, &entry.data[range]) }));
+            references.extend(name.map(|name| Reference {
+                offset: range.start as u32,
+                key: key(&name, &entry.data[range]),
+            }));
         });
     }
     references
@@ -283,12 +370,20 @@ fn references(group: GroupId, entry: &LogEntry, find: FindBodies) -> Vec<Referen
 
 /// The length of the bodies together, in bytes.
 pub fn shared_len(references: &[Reference]) -> usize {
-    references.iter().map(|reference| reference.range().len()).sum()
+    references
+        .iter()
+        .map(|reference| reference.range().len())
+        .sum()
 }
 
 /// The pieces of an entry's `data` before, between and after its bodies.
 pub fn strip<'a>(data: &'a [u8], references: &[Reference]) -> Vec<&'a [u8]> {
     let mut start = 0;
-    let bodies = references.iter().map(Reference::range).chain(std::iter::once(data.len()..data.len()));
-    bodies.map(|body| &data[std::mem::replace(&mut start, body.end)..body.start]).collect()
+    let bodies = references
+        .iter()
+        .map(Reference::range)
+        .chain(std::iter::once(data.len()..data.len()));
+    bodies
+        .map(|body| &data[std::mem::replace(&mut start, body.end)..body.start])
+        .collect()
 }

@@ -1,6 +1,8 @@
-//! The threads that read entries from the disk for all groups of a node, so that no actor's thread waits for it.
+//! The threads that read entries from the disk for all groups of a node, so that no actor's thread
+//! waits for it.
 //!
-//! Reads are served in the order of their arrival. The queue has no bound of its own: a replica has one read at a time.
+//! Reads are served in the order of their arrival. The queue has no bound of its own: a replica has
+//! one read at a time.
 
 use std::ops::Range;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, mpsc};
@@ -10,10 +12,11 @@ use super::{Error, LogEntry, LogStore};
 use crate::GroupId;
 use crate::metrics::METRICS;
 
-/// A read takes no further entry after this time, which is what a sync may take too. So on a slow disk, neither its first
-/// entry nor another group waits for much that is only read ahead.
+/// A read takes no further entry after this time, which is what a sync may take too. So on a slow
+/// disk, neither its first entry nor another group waits for much that is only read ahead.
 const READ_TIME_MAX: Duration = Duration::from_millis(10);
-/// A read ends at a gap of this many removed entries. Looking them up costs about as much as starting another read.
+/// A read ends at a gap of this many removed entries. Looking them up costs about as much as
+/// starting another read.
 const GAP_MAX: u64 = 64;
 
 /// A request for one entry, and for some of those after it.
@@ -26,13 +29,14 @@ pub struct Read {
     pub(crate) entries_max: usize,
     /// The entry that reaches this size is the last one.
     pub(crate) bytes_max: usize,
-    /// The entries, ascending, or the error of the first index. Only the replica that has made the request shares this, so
-    /// no later one can get an outdated result.
+    /// The entries, ascending, or the error of the first index. Only the replica that has made the
+    /// request shares this, so no later one can get an outdated result.
     pub(crate) result: Arc<OnceLock<Result<Vec<LogEntry>, Error>>>,
 }
 
 impl Read {
-    /// Reads the first entry, and further ones while `has_time` says so. The group must then get `Event::Fetched`.
+    /// Reads the first entry, and further ones while `has_time` says so. The group must then get
+    /// `Event::Fetched`.
     pub fn perform(&self, store: &dyn LogStore, mut has_time: impl FnMut() -> bool) {
         self.result.get_or_init(|| {
             let entry = |index| store.entry(self.group, self.generation, index);
@@ -73,12 +77,22 @@ pub struct Reader(mpsc::Sender<(Read, Instant)>);
 
 impl Reader {
     /// Starts the threads. They do not keep the store open.
-    pub fn start(store: Arc<dyn LogStore>, threads: usize, listener: Arc<dyn Fetched>) -> Result<Self, Error> {
+    pub fn start(
+        store: Arc<dyn LogStore>,
+        threads: usize,
+        listener: Arc<dyn Fetched>,
+    ) -> Result<Self, Error> {
         let (reads_tx, reads_rx) = mpsc::channel::<(Read, Instant)>();
         let reads_rx = Arc::new(Mutex::new(reads_rx));
         for _ in 0..threads {
-            let (store, reads_rx, listener) = (Arc::downgrade(&store), reads_rx.clone(), listener.clone());
-            let next = move || reads_rx.lock().unwrap_or_else(PoisonError::into_inner).recv();
+            let (store, reads_rx, listener) =
+                (Arc::downgrade(&store), reads_rx.clone(), listener.clone());
+            let next = move || {
+                reads_rx
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .recv()
+            };
             let run = move || {
                 while let Ok((read, submitted)) = next()
                     && let Some(store) = store.upgrade()
@@ -89,7 +103,9 @@ impl Reader {
                     listener.fetched(read.group);
                 }
             };
-            let spawned = std::thread::Builder::new().name("log-reader".into()).spawn(run);
+            let spawned = std::thread::Builder::new()
+                .name("log-reader".into())
+                .spawn(run);
             spawned.map_err(|error| Error::Io(format!("no thread for the log reader: {error}")))?;
         }
         Ok(Self(reads_tx))

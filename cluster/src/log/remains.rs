@@ -1,11 +1,13 @@
-//! What is left of a damaged entry, and the outline that confines the damage to the bodies that it has hit.
+//! What is left of a damaged entry, and the outline that confines the damage to the bodies that it
+//! has hit.
 //!
 //! ```text
 //! outline = (len:varint byte*len body_len:varint)*
 //! ```
 //!
-//! An entry's *outline* is its data without its [bodies](FindBodies). A store keeps spare copies of it, because one damaged
-//! header would hide all that follows. No search for the next header is safe: a body can look like one.
+//! An entry's *outline* is its data without its [bodies](FindBodies). A store keeps spare copies of
+//! it, because one damaged header would hide all that follows. No search for the next header is
+//! safe: a body can look like one.
 
 use std::ops::Range;
 
@@ -20,11 +22,13 @@ use crate::GroupId;
 pub struct Remains {
     /// The entry, with its whole length.
     pub entry: LogEntry,
-    /// The ranges of its data that may be wrong. After [`Remains::restore`], only the bodies in them.
+    /// The ranges of its data that may be wrong. After [`Remains::restore`], only the bodies in
+    /// them.
     pub holes: Vec<Range<usize>>,
 }
 
-/// The outline of an entry, for which the bytes of its bodies do not matter. Without `find`, all its data is one body.
+/// The outline of an entry, for which the bytes of its bodies do not matter. Without `find`, all
+/// its data is one body.
 pub fn outline(group: GroupId, entry: &LogEntry, find: Option<FindBodies>) -> Vec<u8> {
     let (mut outline, mut done, len) = (Vec::new(), 0, entry.data.len());
     let mut add = |body: Range<usize>, _| {
@@ -47,12 +51,15 @@ impl Remains {
         self.holes.is_empty().then_some(self.entry)
     }
 
-    /// Puts the entry's [`outline`] back, and shrinks each hole to the bodies in it. `None` if the outline does not fit.
+    /// Puts the entry's [`outline`] back, and shrinks each hole to the bodies in it. `None` if the
+    /// outline does not fit.
     pub fn restore(mut self, mut outline: &[u8]) -> Option<Self> {
         let (mut data, mut bodies, mut done) = (self.entry.data.to_vec(), Vec::new(), 0_usize);
         while !outline.is_empty() {
             let len = decode_varint(&mut outline).ok()? as usize;
-            data.get_mut(done..)?.get_mut(..len)?.copy_from_slice(outline.split_off(..len)?);
+            data.get_mut(done..)?
+                .get_mut(..len)?
+                .copy_from_slice(outline.split_off(..len)?);
             let start = done + len;
             done = start.checked_add(decode_varint(&mut outline).ok()? as usize)?;
             bodies.extend((start < done).then_some(start..done));
@@ -71,9 +78,16 @@ impl Remains {
         let len = self.entry.data.len();
         if other.entry.data.len() == len {
             let (mut data, mut holes) = (self.entry.data.to_vec(), Vec::new());
-            for hole in self.holes.iter().map(|hole| hole.start.min(len)..hole.end.min(len)) {
+            for hole in self
+                .holes
+                .iter()
+                .map(|hole| hole.start.min(len)..hole.end.min(len))
+            {
                 data[hole.clone()].copy_from_slice(&other.entry.data[hole.clone()]);
-                let overlaps = other.holes.iter().map(|theirs| hole.start.max(theirs.start)..hole.end.min(theirs.end));
+                let overlaps = other
+                    .holes
+                    .iter()
+                    .map(|theirs| hole.start.max(theirs.start)..hole.end.min(theirs.end));
                 holes.extend(overlaps.filter(|overlap| !overlap.is_empty()));
             }
             (self.entry.data, self.holes) = (data.into(), holes);

@@ -34,27 +34,50 @@ pub(crate) fn run(make: Make<'_>) {
 /// A deterministic test entry.
 pub(crate) fn entry(index: u64, term: u64, len: usize) -> LogEntry {
     let seed = index.wrapping_mul(31).wrapping_add(term);
-    let data = (0..len as u64).map(|at| (seed + at) as u8).collect::<Vec<_>>();
-    LogEntry { index, term, kind: (term % 3) as u8, data: data.into() }
+    let data = (0..len as u64)
+        .map(|at| (seed + at) as u8)
+        .collect::<Vec<_>>();
+    LogEntry {
+        index,
+        term,
+        kind: (term % 3) as u8,
+        data: data.into(),
+    }
 }
 
 /// The length of the bodies of [`holder`].
 pub(crate) const BODY_LEN: usize = BODY_LEN_MIN;
 const HOLDER_KIND: u8 = 200;
 
-/// A test entry with a shared body for each of `fillers`, and a byte of its own before and after each.
+/// A test entry with a shared body for each of `fillers`, and a byte of its own before and after
+/// each.
 pub(crate) fn holder(index: u64, term: u64, fillers: &[u8]) -> LogEntry {
-    let parts = fillers.iter().map(|filler| [&[index as u8][..], &[*filler; BODY_LEN], &[term as u8]].concat());
-    LogEntry { index, term, kind: HOLDER_KIND, data: parts.collect::<Vec<_>>().concat().into() }
+    let parts = fillers
+        .iter()
+        .map(|filler| [&[index as u8][..], &[*filler; BODY_LEN], &[term as u8]].concat());
+    LogEntry {
+        index,
+        term,
+        kind: HOLDER_KIND,
+        data: parts.collect::<Vec<_>>().concat().into(),
+    }
 }
 
-/// Finds the bodies of [`holder`], which all get the same name, as after a fault. Other entries have an unnamed body of
-/// 990 bytes after every 10.
-pub(crate) fn find_bodies(_: GroupId, entry: &LogEntry, found: &mut dyn FnMut(Range<usize>, Option<BodyName>)) {
+/// Finds the bodies of [`holder`], which all get the same name, as after a fault. Other entries
+/// have an unnamed body of 990 bytes after every 10.
+pub(crate) fn find_bodies(
+    _: GroupId,
+    entry: &LogEntry,
+    found: &mut dyn FnMut(Range<usize>, Option<BodyName>),
+) {
     let (len, name) = (entry.data.len(), Some([0; size_of::<BodyName>()]));
     match entry.kind {
-        HOLDER_KIND => (1..len).step_by(BODY_LEN + 2).for_each(|start| found(start..start + BODY_LEN, name)),
-        _ => (10..len).step_by(1_000).for_each(|start| found(start..len.min(start + 990), None)),
+        HOLDER_KIND => (1..len)
+            .step_by(BODY_LEN + 2)
+            .for_each(|start| found(start..start + BODY_LEN, name)),
+        _ => (10..len)
+            .step_by(1_000)
+            .for_each(|start| found(start..len.min(start + 990), None)),
     }
 }
 
@@ -65,21 +88,39 @@ pub(crate) fn entries(range: Range<u64>, term: u64) -> Vec<LogEntry> {
 
 /// An append of [`entries`] to generation 1.
 pub(crate) fn append(group: GroupId, range: Range<u64>, term: u64, stored_last: u64) -> Write {
-    Write::Append { group, generation: 1, entries: entries(range, term), stored_last }
+    Write::Append {
+        group,
+        generation: 1,
+        entries: entries(range, term),
+        stored_last,
+    }
 }
 
 /// A removal of one range.
 pub(crate) fn remove(group: GroupId, generation: u32, range: Range<u64>) -> Write {
-    Write::Remove { group, generation, ranges: std::iter::once(range).collect() }
+    Write::Remove {
+        group,
+        generation,
+        ranges: std::iter::once(range).collect(),
+    }
 }
 
 /// A test state with the given commit index.
 pub(crate) fn state(commit: u64) -> ReplicaState {
-    ReplicaState { term: 7, vote: 2, commit, voters: vec![1, 2, 3], generation: 1, ..ReplicaState::default() }
+    ReplicaState {
+        term: 7,
+        vote: 2,
+        commit,
+        voters: vec![1, 2, 3],
+        generation: 1,
+        ..ReplicaState::default()
+    }
 }
 
 fn indexes(store: &dyn LogStore, group: GroupId, generation: u32) -> Vec<u64> {
-    let all = store.entries(group, generation, 0..u64::MAX, usize::MAX).expect("a readable store");
+    let all = store
+        .entries(group, generation, 0..u64::MAX, usize::MAX)
+        .expect("a readable store");
     all.iter().map(|entry| entry.index).collect()
 }
 
@@ -102,8 +143,16 @@ fn empty(store: &dyn LogStore) {
 fn round_trip(store: &dyn LogStore) {
     let log = vec![entry(1, 1, 0), entry(2, 1, 1), entry(3, 2, 100_000)];
     let writes = [
-        Write::Append { group: 5, generation: 1, entries: log.clone(), stored_last: 0 },
-        Write::State { group: 5, state: state(3) },
+        Write::Append {
+            group: 5,
+            generation: 1,
+            entries: log.clone(),
+            stored_last: 0,
+        },
+        Write::State {
+            group: 5,
+            state: state(3),
+        },
     ];
     store.write(&writes, true).expect("a writable store");
     assert_eq!(store.groups(), Ok(vec![5]));
@@ -111,10 +160,24 @@ fn round_trip(store: &dyn LogStore) {
     assert_eq!(store.last_index(5, 1), Ok(Some(3)));
     assert_eq!(store.entries(5, 1, 1..4, usize::MAX), Ok(log.clone()));
     assert_eq!(store.entry(5, 1, 3), Ok(Some(log[2].clone())));
-    write(store, &[Write::State { group: 5, state: state(4) }]);
+    write(
+        store,
+        &[Write::State {
+            group: 5,
+            state: state(4),
+        }],
+    );
     assert_eq!(store.state(5), Ok(Some(state(4))));
     // An empty append does nothing, whatever its `stored_last`.
-    write(store, &[Write::Append { group: 5, generation: 1, entries: vec![], stored_last: 3 }]);
+    write(
+        store,
+        &[Write::Append {
+            group: 5,
+            generation: 1,
+            entries: vec![],
+            stored_last: 3,
+        }],
+    );
     assert_eq!(indexes(store, 5, 1), [1, 2, 3]);
 }
 
@@ -127,7 +190,10 @@ fn conflicting_tail(store: &dyn LogStore) {
     assert_eq!(store.last_index(1, 1), Ok(Some(5)));
     // Overwrite entries repeatedly, then remove them: no old version may reappear.
     for term in 3..9 {
-        write(store, &[append(1, 4..8, term, if term == 3 { 5 } else { 7 })]);
+        write(
+            store,
+            &[append(1, 4..8, term, if term == 3 { 5 } else { 7 })],
+        );
     }
     assert_eq!(store.entry(1, 1, 7), Ok(Some(entry(7, 8, 20))));
     write(store, &[remove(1, 1, 1..8)]);
@@ -139,15 +205,38 @@ fn conflicting_tail(store: &dyn LogStore) {
 
 fn removal(store: &dyn LogStore) {
     write(store, &[append(1, 1..21, 1, 0)]);
-    #[expect(clippy::reversed_empty_ranges, reason = "an empty range is what is tried")]
+    #[expect(
+        clippy::reversed_empty_ranges,
+        reason = "an empty range is what is tried"
+    )]
     let ranges = vec![1..5, 7..8, 9..9, 12..10, 30..40, 18..19];
-    write(store, &[Write::Remove { group: 1, generation: 1, ranges }]);
-    assert_eq!(indexes(store, 1, 1), [5, 6, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 19, 20]);
+    write(
+        store,
+        &[Write::Remove {
+            group: 1,
+            generation: 1,
+            ranges,
+        }],
+    );
+    assert_eq!(
+        indexes(store, 1, 1),
+        [5, 6, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 19, 20]
+    );
     assert_eq!(store.entry(1, 1, 7), Ok(None));
     assert_eq!(store.entry(1, 1, 8), Ok(Some(entry(8, 1, 20))));
     // Removal is idempotent.
-    write(store, &[Write::Remove { group: 1, generation: 1, ranges: vec![1..6, 7..8] }]);
-    assert_eq!(store.entries(1, 1, 0..9, usize::MAX), Ok(vec![entry(6, 1, 20), entry(8, 1, 20)]));
+    write(
+        store,
+        &[Write::Remove {
+            group: 1,
+            generation: 1,
+            ranges: vec![1..6, 7..8],
+        }],
+    );
+    assert_eq!(
+        store.entries(1, 1, 0..9, usize::MAX),
+        Ok(vec![entry(6, 1, 20), entry(8, 1, 20)])
+    );
     assert_eq!(store.last_index(1, 1), Ok(Some(20)));
     write(store, &[remove(1, 1, 20..21)]);
     assert_eq!(store.last_index(1, 1), Ok(Some(19)));
@@ -157,7 +246,14 @@ fn removal_of_wide_ranges(store: &dyn LogStore) {
     for start in (1..10_001).step_by(1000) {
         write(store, &[append(1, start..start + 1000, 1, start - 1)]);
     }
-    write(store, &[Write::Remove { group: 1, generation: 1, ranges: vec![1..5000, 5001..9999] }]);
+    write(
+        store,
+        &[Write::Remove {
+            group: 1,
+            generation: 1,
+            ranges: vec![1..5000, 5001..9999],
+        }],
+    );
     assert_eq!(indexes(store, 1, 1), [5000, 9999, 10_000]);
     assert_eq!(store.entry(1, 1, 4999), Ok(None));
     assert_eq!(store.entry(1, 1, 5000), Ok(Some(entry(5000, 1, 20))));
@@ -171,7 +267,9 @@ fn removal_of_wide_ranges(store: &dyn LogStore) {
 fn reads_are_bounded(store: &dyn LogStore) {
     write(store, &[append(1, 1..11, 1, 0)]);
     let read = |range: Range<u64>, bytes_max| {
-        let found = store.entries(1, 1, range, bytes_max).expect("a readable store");
+        let found = store
+            .entries(1, 1, range, bytes_max)
+            .expect("a readable store");
         found.iter().map(|entry| entry.index).collect::<Vec<_>>()
     };
     assert_eq!(read(3..6, usize::MAX), [3, 4, 5]);
@@ -187,13 +285,25 @@ fn reads_are_bounded(store: &dyn LogStore) {
 fn groups_are_apart(store: &dyn LogStore) {
     let groups = [1, 2, 255, 256, 1 << 32, u64::MAX];
     for group in groups {
-        write(store, &[append(group, 1..4, group, 0), Write::State { group, state: state(group) }]);
+        write(
+            store,
+            &[
+                append(group, 1..4, group, 0),
+                Write::State {
+                    group,
+                    state: state(group),
+                },
+            ],
+        );
     }
     assert_eq!(store.groups(), Ok(groups.to_vec()));
     write(store, &[append(256, 4..5, 1, 3)]);
     for group in groups {
         assert_eq!(store.state(group), Ok(Some(state(group))));
-        assert_eq!(store.last_index(group, 1), Ok(Some(if group == 256 { 4 } else { 3 })));
+        assert_eq!(
+            store.last_index(group, 1),
+            Ok(Some(if group == 256 { 4 } else { 3 }))
+        );
         assert_eq!(store.entry(group, 1, 2), Ok(Some(entry(2, group, 20))));
     }
     assert_eq!(store.last_index(3, 1), Ok(None));
@@ -207,18 +317,48 @@ fn snapshots(store: &dyn LogStore) {
         number,
         data: Bytes::from_static(text.as_bytes()),
     };
-    write(store, &[chunk(10, 0, "old"), chunk(10, 1, "older"), chunk(20, 0, "new"), chunk(20, 1, "")]);
-    assert_eq!(store.snapshot_chunk(1, 1, 10, 1), Ok(Some(Bytes::from_static(b"older"))));
-    write(store, &[Write::RemoveSnapshot { group: 1, generation: 1, snapshot_index: 10 }, chunk(20, 1, "other")]);
+    write(
+        store,
+        &[
+            chunk(10, 0, "old"),
+            chunk(10, 1, "older"),
+            chunk(20, 0, "new"),
+            chunk(20, 1, ""),
+        ],
+    );
+    assert_eq!(
+        store.snapshot_chunk(1, 1, 10, 1),
+        Ok(Some(Bytes::from_static(b"older")))
+    );
+    write(
+        store,
+        &[
+            Write::RemoveSnapshot {
+                group: 1,
+                generation: 1,
+                snapshot_index: 10,
+            },
+            chunk(20, 1, "other"),
+        ],
+    );
     assert_eq!(store.snapshot_chunk(1, 1, 10, 0), Ok(None));
     assert_eq!(store.snapshot_chunk(1, 1, 10, 1), Ok(None));
-    assert_eq!(store.snapshot_chunk(1, 1, 20, 0), Ok(Some(Bytes::from_static(b"new"))));
-    assert_eq!(store.snapshot_chunk(1, 1, 20, 1), Ok(Some(Bytes::from_static(b"other"))));
+    assert_eq!(
+        store.snapshot_chunk(1, 1, 20, 0),
+        Ok(Some(Bytes::from_static(b"new")))
+    );
+    assert_eq!(
+        store.snapshot_chunk(1, 1, 20, 1),
+        Ok(Some(Bytes::from_static(b"other")))
+    );
     assert_eq!(store.snapshot_chunk(1, 2, 20, 0), Ok(None));
     assert_eq!(store.snapshot_chunk(1, 1, 20, 2), Ok(None));
     // The same snapshot may be stored again after it was removed.
     write(store, &[chunk(10, 0, "again")]);
-    assert_eq!(store.snapshot_chunk(1, 1, 10, 0), Ok(Some(Bytes::from_static(b"again"))));
+    assert_eq!(
+        store.snapshot_chunk(1, 1, 10, 0),
+        Ok(Some(Bytes::from_static(b"again")))
+    );
     assert_eq!(store.snapshot_chunk(1, 1, 10, 1), Ok(None));
 }
 
@@ -236,7 +376,16 @@ fn generations(store: &dyn LogStore) {
         number: 0,
         data: Bytes::from_static(b"state"),
     };
-    write(store, &[append(1, 1..11, 1, 0), Write::State { group: 1, state: state(1) }]);
+    write(
+        store,
+        &[
+            append(1, 1..11, 1, 0),
+            Write::State {
+                group: 1,
+                state: state(1),
+            },
+        ],
+    );
     assert_eq!(store.generations(1), Ok(vec![1]));
     assert_eq!(store.generations(0), Ok(vec![]));
     assert_eq!(store.generations(2), Ok(vec![]));
@@ -245,7 +394,13 @@ fn generations(store: &dyn LogStore) {
     assert_eq!(store.generations(1), Ok(vec![1, 2]));
     assert_eq!(indexes(store, 1, 2), [3, 4, 8, 9]);
     assert_eq!(indexes(store, 1, 1), (1..11).collect::<Vec<_>>());
-    write(store, &[Write::DropGeneration { group: 1, generation: 2 }]);
+    write(
+        store,
+        &[Write::DropGeneration {
+            group: 1,
+            generation: 2,
+        }],
+    );
     assert_eq!(indexes(store, 1, 2), [0; 0]);
     assert_eq!(store.snapshot_chunk(1, 2, 50, 0), Ok(None));
     assert_eq!(store.generations(1), Ok(vec![1]));
@@ -258,11 +413,26 @@ fn generations(store: &dyn LogStore) {
     };
     write(store, &[staged(8, 0), chunk, elsewhere]);
     assert_eq!(store.generations(u64::MAX), Ok(vec![u32::MAX]));
-    write(store, &[Write::DropGeneration { group: 1, generation: 1 }, Write::State { group: 1, state: state(9) }]);
+    write(
+        store,
+        &[
+            Write::DropGeneration {
+                group: 1,
+                generation: 1,
+            },
+            Write::State {
+                group: 1,
+                state: state(9),
+            },
+        ],
+    );
     assert_eq!(indexes(store, 1, 1), [0; 0]);
     assert_eq!(indexes(store, 1, 2), [8, 9]);
     assert_eq!(store.state(1), Ok(Some(state(9))));
-    assert_eq!(store.snapshot_chunk(1, 2, 50, 0), Ok(Some(Bytes::from_static(b"state"))));
+    assert_eq!(
+        store.snapshot_chunk(1, 2, 50, 0),
+        Ok(Some(Bytes::from_static(b"state")))
+    );
     write(store, &[remove(1, 2, 8..9)]);
     assert_eq!(indexes(store, 1, 2), [9]);
 }
@@ -270,8 +440,24 @@ fn generations(store: &dyn LogStore) {
 fn drops_reach_no_further(store: &dyn LogStore) {
     let groups = [6, 7, 8, u64::MAX];
     for group in groups {
-        let chunk = Write::SnapshotChunk { group, generation: 1, snapshot_index: 2, number: 0, data: Bytes::new() };
-        write(store, &[append(group, 1..4, 1, 0), Write::State { group, state: state(1) }, chunk]);
+        let chunk = Write::SnapshotChunk {
+            group,
+            generation: 1,
+            snapshot_index: 2,
+            number: 0,
+            data: Bytes::new(),
+        };
+        write(
+            store,
+            &[
+                append(group, 1..4, 1, 0),
+                Write::State {
+                    group,
+                    state: state(1),
+                },
+                chunk,
+            ],
+        );
     }
     for (dropped, left) in [(7, vec![6, 8, u64::MAX]), (u64::MAX, vec![6, 8])] {
         write(store, &[Write::DropGroup { group: dropped }]);
@@ -293,10 +479,19 @@ fn order_within_a_list(store: &dyn LogStore) {
             append(1, 1..6, 1, 0),
             remove(1, 1, 1..3),
             append(1, 3..5, 2, 5),
-            Write::State { group: 1, state: state(1) },
-            Write::State { group: 1, state: state(2) },
+            Write::State {
+                group: 1,
+                state: state(1),
+            },
+            Write::State {
+                group: 1,
+                state: state(2),
+            },
             append(2, 1..3, 1, 0),
-            Write::State { group: 2, state: state(1) },
+            Write::State {
+                group: 2,
+                state: state(1),
+            },
             Write::DropGroup { group: 2 },
         ],
     );
@@ -306,7 +501,8 @@ fn order_within_a_list(store: &dyn LogStore) {
     assert_eq!(store.last_index(2, 1), Ok(None));
 }
 
-/// Randomly appends to, truncates, compacts and drops logs, and compares the store with a model after every write.
+/// Randomly appends to, truncates, compacts and drops logs, and compares the store with a model
+/// after every write.
 fn against_model(make: Make<'_>) {
     use proptest::prelude::*;
     use proptest::test_runner::{Config, TestRunner};
@@ -314,9 +510,18 @@ fn against_model(make: Make<'_>) {
 
     #[derive(Clone, Debug)]
     enum Step {
-        Append { first_back: u64, count: u64, slack: u64 },
-        Remove { from: u64, len: u64 },
-        Drop { group: bool },
+        Append {
+            first_back: u64,
+            count: u64,
+            slack: u64,
+        },
+        Remove {
+            from: u64,
+            len: u64,
+        },
+        Drop {
+            group: bool,
+        },
     }
     let step = prop_oneof![
         5 => (0..6_u64, 1..30_u64, 0..3_u64).prop_map(|(first_back, count, slack)| Step::Append { first_back, count, slack }),
@@ -324,7 +529,11 @@ fn against_model(make: Make<'_>) {
         1 => any::<bool>().prop_map(|group| Step::Drop { group }),
     ];
     let steps = prop::collection::vec((1..4_u64, 1..3_u32, step), 1..60);
-    let config = Config { cases: 24, failure_persistence: None, ..Config::default() };
+    let config = Config {
+        cases: 24,
+        failure_persistence: None,
+        ..Config::default()
+    };
     let outcome = TestRunner::new(config).run(&steps, |steps| {
         let store = make();
         let mut model: BTreeMap<(GroupId, u32), BTreeMap<u64, LogEntry>> = BTreeMap::new();
@@ -334,7 +543,11 @@ fn against_model(make: Make<'_>) {
             let log = model.entry((group, generation)).or_default();
             let last = lasts.entry((group, generation)).or_default();
             match step {
-                Step::Append { first_back, count, slack } => {
+                Step::Append {
+                    first_back,
+                    count,
+                    slack,
+                } => {
                     let first = (*last + 1).saturating_sub(first_back).max(1);
                     let new = (first..first + count).map(|index| match index % 16 {
                         1 => holder(index, number as u64, &[number as u8 % 7, index as u8 % 3]),
@@ -345,7 +558,15 @@ fn against_model(make: Make<'_>) {
                     log.split_off(&first);
                     log.extend(new.iter().map(|entry| (entry.index, entry.clone())));
                     *last = first + count - 1;
-                    write(&*store, &[Write::Append { group, generation, entries: new, stored_last }]);
+                    write(
+                        &*store,
+                        &[Write::Append {
+                            group,
+                            generation,
+                            entries: new,
+                            stored_last,
+                        }],
+                    );
                 }
                 Step::Remove { from, len } => {
                     log.retain(|index, _| !(from..from + len).contains(index));
@@ -363,10 +584,14 @@ fn against_model(make: Make<'_>) {
                 }
             }
             for ((group, generation), log) in &model {
-                let found = store.entries(*group, *generation, 0..u64::MAX, usize::MAX).expect("a readable store");
+                let found = store
+                    .entries(*group, *generation, 0..u64::MAX, usize::MAX)
+                    .expect("a readable store");
                 prop_assert_eq!(&found, &log.values().cloned().collect::<Vec<_>>());
                 prop_assert_eq!(
-                    store.last_index(*group, *generation).expect("a readable store"),
+                    store
+                        .last_index(*group, *generation)
+                        .expect("a readable store"),
                     log.last_key_value().map(|(index, _)| *index)
                 );
             }

@@ -1,4 +1,5 @@
-//! Tests with valid, invalid and changing credential files. The tests generate their own certificates.
+//! Tests with valid, invalid and changing credential files. The tests generate their own
+//! certificates.
 
 use std::process::Command;
 
@@ -24,14 +25,20 @@ impl Authority {
     pub(crate) fn new(name: &str) -> Self {
         let dir = std::env::temp_dir().join(format!("warren-tls-{}-{name}", std::process::id()));
         std::fs::create_dir_all(&dir).expect("a directory");
-        let authority = Self { _guard: Guard(dir.clone()), dir };
+        let authority = Self {
+            _guard: Guard(dir.clone()),
+            dir,
+        };
         authority.make("ca", "");
         authority
     }
 
     /// Issues a certificate for `127.0.0.1`, overwriting any earlier files of that name.
     pub(crate) fn issue(&self, name: &str) -> Settings {
-        self.make(name, "-CA ca.pem -CAkey ca.key -addext subjectAltName=IP:127.0.0.1");
+        self.make(
+            name,
+            "-CA ca.pem -CAkey ca.key -addext subjectAltName=IP:127.0.0.1",
+        );
         Settings {
             cert_file: Some(self.dir.join(format!("{name}.pem"))),
             key_file: Some(self.dir.join(format!("{name}.key"))),
@@ -41,10 +48,18 @@ impl Authority {
     }
 
     fn make(&self, name: &str, more: &str) {
-        let line =
-            format!("req -x509 -newkey ed25519 -nodes -subj /CN={name} -keyout {name}.key -out {name}.pem {more}");
-        let output = Command::new("openssl").args(line.split_whitespace()).current_dir(&self.dir).output();
-        assert!(output.as_ref().is_ok_and(|output| output.status.success()), "{output:?}");
+        let line = format!(
+            "req -x509 -newkey ed25519 -nodes -subj /CN={name} -keyout {name}.key -out {name}.pem \
+             {more}"
+        );
+        let output = Command::new("openssl")
+            .args(line.split_whitespace())
+            .current_dir(&self.dir)
+            .output();
+        assert!(
+            output.as_ref().is_ok_and(|output| output.status.success()),
+            "{output:?}"
+        );
     }
 }
 
@@ -55,19 +70,85 @@ fn errors_name_the_invalid_file() {
     authority.issue("b");
     let file = |name: &str| Some(authority.dir.join(name));
     std::fs::write(authority.dir.join("empty"), "nothing to see\n").expect("written");
-    std::fs::File::create(authority.dir.join("huge")).and_then(|file| file.set_len(FILE_LEN_MAX + 1)).expect("written");
-    let (crl_check, crl_paths) = (warren_proto::tls::CrlCheck::BestEffort, vec![authority.dir.join("empty")]);
+    std::fs::File::create(authority.dir.join("huge"))
+        .and_then(|file| file.set_len(FILE_LEN_MAX + 1))
+        .expect("written");
+    let (crl_check, crl_paths) = (
+        warren_proto::tls::CrlCheck::BestEffort,
+        vec![authority.dir.join("empty")],
+    );
     for (settings, expected) in [
-        (Settings { cert_file: file("nothing"), ..good.clone() }, "nothing cannot be read: No such file"),
-        (Settings { cert_file: file("empty"), ..good.clone() }, "empty holds no certificate in PEM"),
-        (Settings { cert_file: file("huge"), ..good.clone() }, "huge is longer than"),
-        (Settings { key_file: file("empty"), ..good.clone() }, "empty holds no private key in PEM"),
-        (Settings { key_file: file("b.key"), ..good.clone() }, "b.key is not the key of the certificate in "),
-        (Settings { ca_file: file("empty"), ..good.clone() }, "empty holds no certificate in PEM"),
-        (Settings { ca_file: None, ..good.clone() }, "a.pem is given without the authorities"),
-        (Settings { dh_file: file("empty"), ..good.clone() }, "empty holds no DH parameters"),
-        (Settings { crl_check, crl_paths, ..good.clone() }, "empty holds no revocation list"),
-        (Settings { ciphers: vec!["ROT13".into(), "TLS_ROT13".into()], ..good }, "none of the ciphers"),
+        (
+            Settings {
+                cert_file: file("nothing"),
+                ..good.clone()
+            },
+            "nothing cannot be read: No such file",
+        ),
+        (
+            Settings {
+                cert_file: file("empty"),
+                ..good.clone()
+            },
+            "empty holds no certificate in PEM",
+        ),
+        (
+            Settings {
+                cert_file: file("huge"),
+                ..good.clone()
+            },
+            "huge is longer than",
+        ),
+        (
+            Settings {
+                key_file: file("empty"),
+                ..good.clone()
+            },
+            "empty holds no private key in PEM",
+        ),
+        (
+            Settings {
+                key_file: file("b.key"),
+                ..good.clone()
+            },
+            "b.key is not the key of the certificate in ",
+        ),
+        (
+            Settings {
+                ca_file: file("empty"),
+                ..good.clone()
+            },
+            "empty holds no certificate in PEM",
+        ),
+        (
+            Settings {
+                ca_file: None,
+                ..good.clone()
+            },
+            "a.pem is given without the authorities",
+        ),
+        (
+            Settings {
+                dh_file: file("empty"),
+                ..good.clone()
+            },
+            "empty holds no DH parameters",
+        ),
+        (
+            Settings {
+                crl_check,
+                crl_paths,
+                ..good.clone()
+            },
+            "empty holds no revocation list",
+        ),
+        (
+            Settings {
+                ciphers: vec!["ROT13".into(), "TLS_ROT13".into()],
+                ..good
+            },
+            "none of the ciphers",
+        ),
     ] {
         let error = Credentials::read(settings).expect_err(expected).to_string();
         assert!(error.contains(expected), "{error}");
@@ -87,7 +168,8 @@ fn changed_files_are_reloaded_if_valid() {
     let second = credentials.certificate();
     assert_ne!(first, second);
 
-    // The certificate was replaced, but not yet its key: the old pair stays in use, and the error is reported once.
+    // The certificate was replaced, but not yet its key: the old pair stays in use, and the error
+    // is reported once.
     authority.issue("b");
     std::fs::copy(authority.dir.join("b.pem"), authority.dir.join("a.pem")).expect("copied");
     assert!(credentials.reload().is_err());

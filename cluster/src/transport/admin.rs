@@ -1,8 +1,8 @@
-//! The operator's calls: one JSON document in, rows of JSON out. Binary items of any size may follow the call, and may
-//! be among the rows.
+//! The operator's calls: one JSON document in, rows of JSON out. Binary items of any size may
+//! follow the call, and may be among the rows.
 //!
-//! The tool authenticates with the cluster secret like a node, and uses the node id 0. The documents are opaque to this
-//! layer.
+//! The tool authenticates with the cluster secret like a node, and uses the node id 0. The
+//! documents are opaque to this layer.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -45,7 +45,8 @@ pub trait AdminHandler: Send + Sync + 'static {
     fn call(&self, call: String, answer: AdminAnswer);
 }
 
-/// The answer to one call. If it is dropped without `finish` or `fail`, the call ends with an error.
+/// The answer to one call. If it is dropped without `finish` or `fail`, the call ends with an
+/// error.
 #[derive(Debug)]
 pub struct AdminAnswer {
     rows: mpsc::Sender<admin_response::Kind>,
@@ -68,11 +69,18 @@ pub struct AdminError {
 impl AdminError {
     /// A refusal.
     pub fn new(status: impl Into<u32>, text: impl Into<String>) -> Self {
-        Self { status: status.into(), text: text.into(), is_broken: false }
+        Self {
+            status: status.into(),
+            text: text.into(),
+            is_broken: false,
+        }
     }
 
     fn broken(cause: &str) -> Self {
-        Self { is_broken: true, ..Self::new(EX_UNAVAILABLE, format!("the node's answer broke: {cause}")) }
+        Self {
+            is_broken: true,
+            ..Self::new(EX_UNAVAILABLE, format!("the node's answer broke: {cause}"))
+        }
     }
 }
 
@@ -103,19 +111,25 @@ impl AdminAnswer {
             return Err(AdminRowError::TooLong);
         }
         let row = admin_response::Kind::Row(row);
-        self.rows.blocking_send(row).map_err(|_| AdminRowError::Gone)
+        self.rows
+            .blocking_send(row)
+            .map_err(|_| AdminRowError::Gone)
     }
 
     /// Sends a binary item. Waits while the tool reads slowly.
     pub async fn send_data(&self, data: Bytes) -> Result<(), AdminRowError> {
         for piece in pieces(data) {
             let piece = admin_response::Kind::Data(piece);
-            self.rows.send(piece).await.map_err(|_| AdminRowError::Gone)?;
+            self.rows
+                .send(piece)
+                .await
+                .map_err(|_| AdminRowError::Gone)?;
         }
         Ok(())
     }
 
-    /// Receives the tool's next binary item; `None` if the tool has disconnected, or the item is too long.
+    /// Receives the tool's next binary item; `None` if the tool has disconnected, or the item is
+    /// too long.
     pub async fn receive_data(&mut self) -> Option<Bytes> {
         let mut data = Vec::new();
         while data.len() <= PAYLOAD_LEN_MAX {
@@ -155,19 +169,26 @@ pub(super) async fn serve(
     mut requests: Streaming<wire::AdminRequest>,
     responses: mpsc::Sender<Result<wire::AdminResponse, Status>>,
 ) {
-    if handshake::accept(&shared, Purpose::Admin, &meter, &mut requests, &responses).await.is_none() {
+    if handshake::accept(&shared, Purpose::Admin, &meter, &mut requests, &responses)
+        .await
+        .is_none()
+    {
         return;
     }
     let limit = Duration::from_millis(shared.options.handshake_ms);
     let call = match tokio::time::timeout(limit, requests.message()).await {
-        Ok(Ok(Some(wire::AdminRequest { kind: Some(admin_request::Kind::Call(call)) }))) => call,
+        Ok(Ok(Some(wire::AdminRequest {
+            kind: Some(admin_request::Kind::Call(call)),
+        }))) => call,
         _ => {
-            let _gone = responses.send(Err(Status::invalid_argument("no call came"))).await;
+            let _gone = responses
+                .send(Err(Status::invalid_argument("no call came")))
+                .await;
             return;
         }
     };
-    // Hold the permit until the tool has received the whole answer, because a stopping node waits for these permits to
-    // let admin calls finish.
+    // Hold the permit until the tool has received the whole answer, because a stopping node waits
+    // for these permits to let admin calls finish.
     let permit = Arc::clone(&shared.admin_calls).try_acquire_owned();
     let error = match &permit {
         Ok(_) => {
@@ -177,13 +198,23 @@ pub(super) async fn serve(
                 never = pass_pieces(&mut requests, pieces_tx) => match never {},
             }
         }
-        Err(_) => Some(AdminError::new(EX_TEMPFAIL, "too many operator's calls are under way")),
+        Err(_) => Some(AdminError::new(
+            EX_TEMPFAIL,
+            "too many operator's calls are under way",
+        )),
     };
     let last = match error {
-        Some(AdminError { status, text, .. }) => admin_response::Kind::Error(wire::AdminError { status, text }),
+        Some(AdminError { status, text, .. }) => {
+            admin_response::Kind::Error(wire::AdminError { status, text })
+        }
         None => admin_response::Kind::Done(true),
     };
-    if responses.send(Ok(wire::AdminResponse { kind: Some(last) })).await.is_ok() && permit.is_ok() {
+    if responses
+        .send(Ok(wire::AdminResponse { kind: Some(last) }))
+        .await
+        .is_ok()
+        && permit.is_ok()
+    {
         // The tool closes the stream once it has read the whole answer.
         let _late = tokio::time::timeout(HANG_UP, responses.closed()).await;
     }
@@ -210,7 +241,14 @@ async fn answer(
 ) -> Option<AdminError> {
     let (rows_tx, mut rows_rx) = mpsc::channel(ROWS_MAX);
     let (end_tx, end_rx) = oneshot::channel();
-    shared.admin().call(call, AdminAnswer { rows: rows_tx, pieces, end: end_tx });
+    shared.admin().call(
+        call,
+        AdminAnswer {
+            rows: rows_tx,
+            pieces,
+            end: end_tx,
+        },
+    );
     loop {
         let row = tokio::select! {
             row = rows_rx.recv() => row,
@@ -254,7 +292,8 @@ impl AdminRows {
         }
     }
 
-    /// Returns the next row, or `None` once the answer is complete. No rows follow an error. Skips binary items.
+    /// Returns the next row, or `None` once the answer is complete. No rows follow an error. Skips
+    /// binary items.
     pub async fn next(&mut self) -> Option<Result<String, AdminError>> {
         loop {
             match self.next_item().await? {
@@ -272,7 +311,9 @@ impl AdminRows {
         }
         let mut data = Vec::new();
         let mut response = self.responses.message().await;
-        while let Ok(Some(wire::AdminResponse { kind: Some(admin_response::Kind::Data(piece)) })) = &response
+        while let Ok(Some(wire::AdminResponse {
+            kind: Some(admin_response::Kind::Data(piece)),
+        })) = &response
             && data.len() <= PAYLOAD_LEN_MAX
         {
             data.extend_from_slice(&piece.bytes);
@@ -282,13 +323,17 @@ impl AdminRows {
             response = self.responses.message().await;
         }
         let error = match response {
-            Ok(Some(wire::AdminResponse { kind: Some(admin_response::Kind::Row(row)) })) => {
+            Ok(Some(wire::AdminResponse {
+                kind: Some(admin_response::Kind::Row(row)),
+            })) => {
                 return Some(Ok(AdminItem::Row(row)));
             }
-            Ok(Some(wire::AdminResponse { kind: Some(admin_response::Kind::Done(_)) })) => None,
-            Ok(Some(wire::AdminResponse { kind: Some(admin_response::Kind::Error(error)) })) => {
-                Some(AdminError::new(error.status, error.text))
-            }
+            Ok(Some(wire::AdminResponse {
+                kind: Some(admin_response::Kind::Done(_)),
+            })) => None,
+            Ok(Some(wire::AdminResponse {
+                kind: Some(admin_response::Kind::Error(error)),
+            })) => Some(AdminError::new(error.status, error.text)),
             Ok(_) => Some(AdminError::broken("it ended early")),
             Err(status) => Some(AdminError::broken(status.message())),
         };
@@ -306,8 +351,8 @@ impl AdminRows {
     }
 }
 
-/// Calls a node as an operator's tool. `address` is the `host:port` that the node's peers connect to. `tls` is required
-/// if the cluster's peer links use TLS.
+/// Calls a node as an operator's tool. `address` is the `host:port` that the node's peers connect
+/// to. `tls` is required if the cluster's peer links use TLS.
 pub async fn admin_call(
     address: &str,
     cluster: &str,
@@ -327,24 +372,43 @@ pub async fn admin_call(
         let mut client = client(channel.map_err(Failure::from)?);
         let caller = Caller::tool(cluster, secret);
         let (requests_tx, requests_rx) = mpsc::channel(2);
-        let _room = requests_tx.send(handshake::first_message::<wire::AdminRequest>(&caller)).await;
-        let mut responses = client.admin(ReceiverStream::new(requests_rx)).await?.into_inner();
+        let _room = requests_tx
+            .send(handshake::first_message::<wire::AdminRequest>(&caller))
+            .await;
+        let mut responses = client
+            .admin(ReceiverStream::new(requests_rx))
+            .await?
+            .into_inner();
         handshake::call(caller, &requests_tx, &mut responses, |_| Ok(())).await?;
-        let call = wire::AdminRequest { kind: Some(admin_request::Kind::Call(call)) };
+        let call = wire::AdminRequest {
+            kind: Some(admin_request::Kind::Call(call)),
+        };
         let _gone = requests_tx.send(call).await;
-        Ok::<_, HandshakeError>(AdminRows { responses, requests: requests_tx, ended: false })
+        Ok::<_, HandshakeError>(AdminRows {
+            responses,
+            requests: requests_tx,
+            ended: false,
+        })
     };
     match tokio::time::timeout(HANDSHAKE, opening).await {
         Ok(Ok(rows)) => Ok(rows),
-        Ok(Err(HandshakeError::Refused(refusal))) => Err(AdminError::new(EX_NOPERM, refusal.to_string())),
+        Ok(Err(HandshakeError::Refused(refusal))) => {
+            Err(AdminError::new(EX_NOPERM, refusal.to_string()))
+        }
         Ok(Err(HandshakeError::Forgotten(reason))) => Err(AdminError::new(EX_NOPERM, reason)),
-        Ok(Err(HandshakeError::Stopped(_))) => Err(AdminError::new(EX_UNAVAILABLE, "the node is stopped")),
+        Ok(Err(HandshakeError::Stopped(_))) => {
+            Err(AdminError::new(EX_UNAVAILABLE, "the node is stopped"))
+        }
         Ok(Err(HandshakeError::Failed(failure))) if failure.is_refusal() => {
             Err(AdminError::new(EX_NOPERM, failure.text))
         }
-        Ok(Err(HandshakeError::Failed(failure))) => {
-            Err(AdminError::new(EX_UNAVAILABLE, format!("cannot reach a node at {address}: {}", failure.text)))
-        }
-        Err(_elapsed) => Err(AdminError::new(EX_UNAVAILABLE, format!("the node at {address} does not answer"))),
+        Ok(Err(HandshakeError::Failed(failure))) => Err(AdminError::new(
+            EX_UNAVAILABLE,
+            format!("cannot reach a node at {address}: {}", failure.text),
+        )),
+        Err(_elapsed) => Err(AdminError::new(
+            EX_UNAVAILABLE,
+            format!("the node at {address} does not answer"),
+        )),
     }
 }

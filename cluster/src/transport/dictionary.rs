@@ -1,9 +1,11 @@
-//! The shared fragments that a stream has carried lately, so that a repeated one is sent as a reference.
+//! The shared fragments that a stream has carried lately, so that a repeated one is sent as a
+//! reference.
 //!
-//! Each end of a stream has a dictionary, which begins and ends with the stream. Both see the same batches in the same
-//! order and evict the oldest fragment first, so they stay equal without any acknowledgement. The sender compares the
-//! bytes before it omits them, so nothing depends on the quality of the keys. A heartbeat, which is an empty batch,
-//! clears the dictionaries: an idle link holds no memory.
+//! Each end of a stream has a dictionary, which begins and ends with the stream. Both see the same
+//! batches in the same order and evict the oldest fragment first, so they stay equal without any
+//! acknowledgement. The sender compares the bytes before it omits them, so nothing depends on the
+//! quality of the keys. A heartbeat, which is an empty batch, clears the dictionaries: an idle link
+//! holds no memory.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::BuildHasher as _;
@@ -14,9 +16,11 @@ use warren_proto::transport as wire;
 
 use super::send_queue::BATCH_LEN;
 
-/// The shortest part that is shared. For less than a page, the lookup and two more fragments outweigh the saving.
+/// The shortest part that is shared. For less than a page, the lookup and two more fragments
+/// outweigh the saving.
 pub(super) const SHARED_LEN_MIN: usize = 4 << 10;
-/// The size limit for a dictionary: a quarter of the smallest send queue. It is part of the protocol.
+/// The size limit for a dictionary: a quarter of the smallest send queue. It is part of the
+/// protocol.
 pub(super) const BYTES_MAX: usize = 8 << 20;
 
 #[derive(Default, PartialEq)]
@@ -45,7 +49,8 @@ impl Dictionary {
         }
     }
 
-    /// The receiver's step: replaces the references with their fragments. An error says what the peer did wrong.
+    /// The receiver's step: replaces the references with their fragments. An error says what the
+    /// peer did wrong.
     pub(super) fn expand(&mut self, batch: &mut [wire::Envelope]) -> Result<(), &'static str> {
         let mut room = BATCH_LEN;
         for piece in self.begin(batch) {
@@ -55,13 +60,18 @@ impl Dictionary {
                 (None, true) => return Err("it referred to an unknown fragment"),
                 (Some(_), false) => return Err("it sent two fragments with one key"),
             }
-            room = room.checked_sub(piece.payload.len()).ok_or("its shared fragments exceed the size of a batch")?;
+            room = room
+                .checked_sub(piece.payload.len())
+                .ok_or("its shared fragments exceed the size of a batch")?;
         }
         Ok(())
     }
 
     /// Returns the batch's shared fragments. If the batch is a heartbeat, clears the dictionary.
-    fn begin<'a>(&mut self, batch: &'a mut [wire::Envelope]) -> impl Iterator<Item = &'a mut wire::Envelope> + use<'a> {
+    fn begin<'a>(
+        &mut self,
+        batch: &'a mut [wire::Envelope],
+    ) -> impl Iterator<Item = &'a mut wire::Envelope> + use<'a> {
         if batch.is_empty() {
             *self = Self::default();
         }
@@ -71,12 +81,16 @@ impl Dictionary {
     fn insert(&mut self, piece: &wire::Envelope) {
         self.bytes += piece.payload.len().max(SHARED_LEN_MIN);
         while self.bytes > BYTES_MAX
-            && let Some(oldest) = self.order.pop_front().and_then(|key| self.fragments.remove(&key))
+            && let Some(oldest) = self
+                .order
+                .pop_front()
+                .and_then(|key| self.fragments.remove(&key))
         {
             self.bytes -= oldest.len().max(SHARED_LEN_MIN);
         }
         // A slice would keep its whole buffer allocated.
-        self.fragments.insert(piece.key, Bytes::copy_from_slice(&piece.payload));
+        self.fragments
+            .insert(piece.key, Bytes::copy_from_slice(&piece.payload));
         self.order.push_back(piece.key);
     }
 }
@@ -88,7 +102,11 @@ mod tests {
     use super::*;
 
     fn shared(byte: u8, len: usize) -> wire::Envelope {
-        wire::Envelope { payload: vec![byte; len].into(), is_shared: true, ..wire::Envelope::default() }
+        wire::Envelope {
+            payload: vec![byte; len].into(),
+            is_shared: true,
+            ..wire::Envelope::default()
+        }
     }
 
     proptest! {
@@ -116,9 +134,13 @@ mod tests {
 
     #[test]
     fn bad_references_are_refused() {
-        let expand = |lens: [usize; 2]| Dictionary::default().expand(&mut lens.map(|len| shared(1, len)));
+        let expand =
+            |lens: [usize; 2]| Dictionary::default().expand(&mut lens.map(|len| shared(1, len)));
         assert_eq!(expand([BATCH_LEN / 2, 0]), Ok(()));
-        assert_eq!(expand([BATCH_LEN / 2 + 1, 0]), Err("its shared fragments exceed the size of a batch"));
+        assert_eq!(
+            expand([BATCH_LEN / 2 + 1, 0]),
+            Err("its shared fragments exceed the size of a batch")
+        );
         assert_eq!(expand([0, 1]), Err("it referred to an unknown fragment"));
         assert_eq!(expand([1, 1]), Err("it sent two fragments with one key"));
     }

@@ -1,7 +1,9 @@
-//! Runs the tasks of an outgoing stream [inline](crate::inline), so that a sender's own thread writes to the socket.
+//! Runs the tasks of an outgoing stream [inline](crate::inline), so that a sender's own thread
+//! writes to the socket.
 //!
-//! Each is also a task of a runtime with threads of its own, which poll it whenever the thread that wakes it takes no job.
-//! So under load, the outgoing streams are encoded and encrypted beside the incoming ones.
+//! Each is also a task of a runtime with threads of its own, which poll it whenever the thread that
+//! wakes it takes no job. So under load, the outgoing streams are encoded and encrypted beside the
+//! incoming ones.
 
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -22,7 +24,12 @@ pub(super) struct InlineExecutor(pub(super) Handle);
 impl hyper::rt::Executor<BoxFuture<'static, ()>> for InlineExecutor {
     fn execute(&self, future: BoxFuture<'static, ()>) {
         let (future, runtime) = (Mutex::new(Some(future)), self.0.clone());
-        let owner = Owner(Arc::new(Task { future, runtime, is_due: AtomicBool::new(true), owner: AtomicWaker::new() }));
+        let owner = Owner(Arc::new(Task {
+            future,
+            runtime,
+            is_due: AtomicBool::new(true),
+            owner: AtomicWaker::new(),
+        }));
         self.0.spawn(poll_fn(move |context| owner.poll(context)));
     }
 }
@@ -40,10 +47,15 @@ struct Task {
 impl Task {
     /// Polls the future if that is due. Returns whether it has ended.
     fn poll(self: &Arc<Self>, future: &mut Option<BoxFuture<'static, ()>>) -> bool {
-        if let Some(running) = future.as_mut().filter(|_| self.is_due.swap(false, Ordering::SeqCst)) {
+        if let Some(running) = future
+            .as_mut()
+            .filter(|_| self.is_due.swap(false, Ordering::SeqCst))
+        {
             let (_context, waker) = (self.runtime.enter(), Waker::from(self.clone()));
             // As in the runtime, a panic ends only its task.
-            let polled = catch_unwind(AssertUnwindSafe(|| running.as_mut().poll(&mut Context::from_waker(&waker))));
+            let polled = catch_unwind(AssertUnwindSafe(|| {
+                running.as_mut().poll(&mut Context::from_waker(&waker))
+            }));
             future.take_if(|_| !matches!(polled, Ok(Poll::Pending)));
         }
         future.is_none()
@@ -61,24 +73,34 @@ impl Wake for Task {
 
 impl Job for Task {
     fn run(self: Arc<Self>, _: Thread) {
-        if self.future.try_lock().map_or(true, |mut future| self.poll(&mut future)) {
+        if self
+            .future
+            .try_lock()
+            .map_or(true, |mut future| self.poll(&mut future))
+        {
             self.owner.wake();
         }
     }
 
-    /// Only the stream's task wakes that of its connection. A slow job between them would hold up the whole link.
+    /// Only the stream's task wakes that of its connection. A slow job between them would hold up
+    /// the whole link.
     fn is_continued(&self) -> bool {
         true
     }
 }
 
-/// The task in the runtime. The future ends with it, although wakers refer to the future for longer.
+/// The task in the runtime. The future ends with it, although wakers refer to the future for
+/// longer.
 struct Owner(Arc<Task>);
 
 impl Owner {
     fn poll(&self, context: &Context<'_>) -> Poll<()> {
         self.0.owner.register(context.waker());
-        if self.0.poll(&mut locked(&self.0.future)) { Poll::Ready(()) } else { Poll::Pending }
+        if self.0.poll(&mut locked(&self.0.future)) {
+            Poll::Ready(())
+        } else {
+            Poll::Pending
+        }
     }
 }
 

@@ -1,8 +1,9 @@
-//! The transport over gRPC: one thread that owns all peer links, the server that the peers call, and the clock.
+//! The transport over gRPC: one thread that owns all peer links, the server that the peers call,
+//! and the clock.
 //!
-//! It has a single-threaded runtime of its own, so that no slow actor delays failure detection, and so that one thread
-//! passes envelopes and changes of peers to the inbox. Snapshots' sources and sinks run elsewhere, and so do the
-//! outgoing streams: see `executor.rs`.
+//! It has a single-threaded runtime of its own, so that no slow actor delays failure detection, and
+//! so that one thread passes envelopes and changes of peers to the inbox. Snapshots' sources and
+//! sinks run elsewhere, and so do the outgoing streams: see `executor.rs`.
 
 use std::collections::{BTreeMap, HashMap};
 use std::error::Error as _;
@@ -26,28 +27,30 @@ use super::handshake::{Authenticated, PeerRegistry, Refusal};
 use super::listener::{Clock, Meter, accept};
 use super::send_queue::Queue;
 use super::{
-    AdminHandler, Envelope, Error, Identity, Inbox, Options, OutgoingSnapshot, Peer, PeerLinkStats, PeerState,
-    SendError, Transport, peer_link, snapshot,
+    AdminHandler, Envelope, Error, Identity, Inbox, Options, OutgoingSnapshot, Peer, PeerLinkStats,
+    PeerState, SendError, Transport, peer_link, snapshot,
 };
 use crate::NodeId;
 use crate::inline::{self, Thread};
 use crate::liveness::{self, Effect, Event, Liveness, Stale};
 
-/// The size limit for a gRPC message. It leaves room for a peer link's batch, a part of a snapshot or an operator's
-/// document.
+/// The size limit for a gRPC message. It leaves room for a peer link's batch, a part of a snapshot
+/// or an operator's document.
 pub(super) const MESSAGE_LEN_MAX: usize = 4 << 20;
-/// The HTTP/2 flow control window. It limits the bytes in flight: once they have left the send queue, an express
-/// envelope can no longer overtake them.
+/// The HTTP/2 flow control window. It limits the bytes in flight: once they have left the send
+/// queue, an express envelope can no longer overtake them.
 const STREAM_WINDOW: u32 = 2 << 20;
 const CONNECTION_WINDOW: u32 = 16 << 20;
 const FRAME_LEN: u32 = 256 << 10;
 const STREAMS_MAX: u32 = 64;
-/// The limit for concurrent incoming snapshots is `snapshots_max` times the number of peers. At least this many peers
-/// are assumed.
+/// The limit for concurrent incoming snapshots is `snapshots_max` times the number of peers. At
+/// least this many peers are assumed.
 const SNAPSHOT_PEERS_MIN: usize = 8;
-/// The size of the blocking thread pool, which runs snapshot sources, snapshot sinks and DNS lookups.
+/// The size of the blocking thread pool, which runs snapshot sources, snapshot sinks and DNS
+/// lookups.
 const BLOCKING_THREADS_MAX: usize = 32;
-/// The outgoing streams get one thread for each this many cores. On a small machine, more would only wake each other.
+/// The outgoing streams get one thread for each this many cores. On a small machine, more would
+/// only wake each other.
 const CORES_PER_SENDER: usize = 8;
 /// How long a shutdown waits for sinks that block.
 const SHUTDOWN: Duration = Duration::from_secs(2);
@@ -55,7 +58,8 @@ const SHUTDOWN: Duration = Duration::from_secs(2);
 const REFUSAL_LOG_INTERVAL_MS: u64 = 60_000;
 const RECENT_REFUSALS_MAX: usize = 256;
 
-/// A transport that has bound its port and queues envelopes, but does not accept or open connections yet.
+/// A transport that has bound its port and queues envelopes, but does not accept or open
+/// connections yet.
 pub struct Bound {
     transport: Arc<GrpcTransport>,
     address: SocketAddr,
@@ -85,7 +89,8 @@ pub(super) struct Shared {
     /// The callbacks for the transport's tasks. Set before the first task runs.
     handlers: OnceLock<(Arc<dyn Inbox>, Arc<dyn AdminHandler>)>,
     links: ArcSwap<BTreeMap<NodeId, Arc<PeerLink>>>,
-    /// Permanently removed nodes, each with the highest data directory id that the removal applies to.
+    /// Permanently removed nodes, each with the highest data directory id that the removal applies
+    /// to.
     forgotten: ArcSwap<BTreeMap<NodeId, u64>>,
     pub(super) clock: Clock,
     pub(super) runtime: tokio::runtime::Handle,
@@ -124,7 +129,11 @@ pub(super) struct IncomingStream {
 
 impl IncomingStream {
     pub(super) fn new(incarnation: u64, meter: Arc<Meter>) -> Self {
-        Self { incarnation, meter, superseded: Arc::new(Notify::new()) }
+        Self {
+            incarnation,
+            meter,
+            superseded: Arc::new(Notify::new()),
+        }
     }
 
     pub(super) async fn superseded(&self) {
@@ -140,7 +149,11 @@ impl PeerLink {
     fn new(peer: Peer, options: &Options) -> Arc<Self> {
         Arc::new(Self {
             peer,
-            queue: Queue::new(options.queue_bytes_max, options.queue_len_max, options.shared_parts),
+            queue: Queue::new(
+                options.queue_bytes_max,
+                options.queue_len_max,
+                options.shared_parts,
+            ),
             reconnect_now: Notify::new(),
             gone: watch::Sender::new(false),
             incoming_stream: Mutex::default(),
@@ -154,12 +167,16 @@ impl PeerLink {
         Ok(endpoint(&self.peer.address)?)
     }
 
-    /// Registers the peer's new stream. Returns true if it supersedes an open stream, or if the same incarnation had an
-    /// earlier one: envelopes that the peer sent while that stream was breaking may be lost.
+    /// Registers the peer's new stream. Returns true if it supersedes an open stream, or if the
+    /// same incarnation had an earlier one: envelopes that the peer sent while that stream was
+    /// breaking may be lost.
     pub(super) fn register_incoming(&self, incoming_stream: IncomingStream) -> bool {
         let incarnation = incoming_stream.incarnation;
         let open = self.replace_incoming(Some(incoming_stream));
-        self.incoming_incarnation.swap(incarnation, Ordering::Relaxed) == incarnation || open
+        self.incoming_incarnation
+            .swap(incarnation, Ordering::Relaxed)
+            == incarnation
+            || open
     }
 
     /// Replaces the incoming stream. Returns whether there was one.
@@ -172,13 +189,17 @@ impl PeerLink {
     }
 
     pub(super) fn is_current_incoming(&self, incoming_stream: &IncomingStream) -> bool {
-        locked(&self.incoming_stream).as_ref().is_some_and(|current| current.is(incoming_stream))
+        locked(&self.incoming_stream)
+            .as_ref()
+            .is_some_and(|current| current.is(incoming_stream))
     }
 
     /// Removes the stream, unless a newer one has superseded it. Returns whether it was removed.
     pub(super) fn remove_incoming(&self, incoming_stream: &IncomingStream) -> bool {
         let mut current = locked(&self.incoming_stream);
-        let is = current.as_ref().is_some_and(|current| current.is(incoming_stream));
+        let is = current
+            .as_ref()
+            .is_some_and(|current| current.is(incoming_stream));
         if is {
             *current = None;
         }
@@ -187,7 +208,8 @@ impl PeerLink {
 }
 
 impl GrpcTransport {
-    /// Calls [`GrpcTransport::bind`] and then [`Bound::open`]. For an inbox that can be built without the transport.
+    /// Calls [`GrpcTransport::bind`] and then [`Bound::open`]. For an inbox that can be built
+    /// without the transport.
     pub fn start(
         identity: Identity,
         listen: SocketAddr,
@@ -200,13 +222,21 @@ impl GrpcTransport {
     }
 
     /// Binds the listening socket. Envelopes for peers are queued until [`Bound::open`].
-    pub fn bind(identity: Identity, listen: SocketAddr, peers: Vec<Peer>, options: Options) -> Result<Bound, Error> {
+    pub fn bind(
+        identity: Identity,
+        listen: SocketAddr,
+        peers: Vec<Peer>,
+        options: Options,
+    ) -> Result<Bound, Error> {
         check(&identity, &peers)?;
         let bound = TcpListener::bind(listen).and_then(|listener| {
             listener.set_nonblocking(true)?;
             Ok((listener.local_addr()?, listener))
         });
-        let (address, listener) = bound.map_err(|source| Error::Listen { address: listen, source })?;
+        let (address, listener) = bound.map_err(|source| Error::Listen {
+            address: listen,
+            source,
+        })?;
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .max_blocking_threads(BLOCKING_THREADS_MAX)
@@ -215,7 +245,11 @@ impl GrpcTransport {
             .map_err(Error::Thread)?;
         let senders = tokio::runtime::Builder::new_multi_thread()
             .enable_all()
-            .worker_threads(std::thread::available_parallelism().map_or(1, usize::from).div_ceil(CORES_PER_SENDER))
+            .worker_threads(
+                std::thread::available_parallelism()
+                    .map_or(1, usize::from)
+                    .div_ceil(CORES_PER_SENDER),
+            )
             .thread_name("warren-send")
             .build()
             .map_err(Error::Thread)?;
@@ -223,7 +257,9 @@ impl GrpcTransport {
             let _context = runtime.enter();
             Clock::start()
         };
-        let links = peers.into_iter().map(|peer| (peer.node, PeerLink::new(peer, &options)));
+        let links = peers
+            .into_iter()
+            .map(|peer| (peer.node, PeerLink::new(peer, &options)));
         let links: BTreeMap<NodeId, Arc<PeerLink>> = links.collect();
         let liveness = Liveness::new(liveness::Options {
             unreachable_after_ms: options.unreachable_after_ms,
@@ -240,7 +276,9 @@ impl GrpcTransport {
             recent_refusals: Mutex::default(),
             snapshots_out: Semaphore::new(options.snapshots_max),
             snapshots_waiting: AtomicUsize::new(0),
-            snapshots_in: Arc::new(Semaphore::new(options.snapshots_max * links.len().max(SNAPSHOT_PEERS_MIN))),
+            snapshots_in: Arc::new(Semaphore::new(
+                options.snapshots_max * links.len().max(SNAPSHOT_PEERS_MIN),
+            )),
             admin_calls: Arc::new(Semaphore::new(options.admin_calls_max)),
             links: ArcSwap::from_pointee(links),
             forgotten: ArcSwap::default(),
@@ -253,7 +291,8 @@ impl GrpcTransport {
             .name("warren-peers".to_owned())
             .spawn(move || {
                 if open_rx.recv().is_err() {
-                    // The transport was dropped before it was opened, because the node could not start.
+                    // The transport was dropped before it was opened, because the node could not
+                    // start.
                     return;
                 }
                 runtime.block_on(run(owned, listener, stop_rx));
@@ -261,7 +300,13 @@ impl GrpcTransport {
                 senders.shutdown_timeout(SHUTDOWN);
             })
             .map_err(Error::Thread)?;
-        Ok(Bound { transport: Arc::new(Self { shared }), address, open: open_tx, stop: stop_tx, thread })
+        Ok(Bound {
+            transport: Arc::new(Self { shared }),
+            address,
+            open: open_tx,
+            stop: stop_tx,
+            thread,
+        })
     }
 
     /// The traffic counters of each peer link.
@@ -289,8 +334,9 @@ impl GrpcTransport {
     pub fn refusals(&self) -> Vec<String> {
         let now_ms = self.shared.clock.now_ms();
         let recent_refusals = locked(&self.shared.recent_refusals);
-        let recent =
-            recent_refusals.iter().filter(|(_, at_ms)| now_ms.saturating_sub(**at_ms) < REFUSAL_LOG_INTERVAL_MS);
+        let recent = recent_refusals
+            .iter()
+            .filter(|(_, at_ms)| now_ms.saturating_sub(**at_ms) < REFUSAL_LOG_INTERVAL_MS);
         recent.map(|(text, _)| text.clone()).collect()
     }
 }
@@ -310,7 +356,9 @@ impl Transport for GrpcTransport {
     fn set_peers(&self, peers: Vec<Peer>) {
         let shared = Arc::clone(&self.shared);
         // This calls the inbox, so it must run on the transport's thread.
-        self.shared.runtime.spawn(async move { shared.set_peers(peers) });
+        self.shared
+            .runtime
+            .spawn(async move { shared.set_peers(peers) });
     }
 
     fn set_forgotten(&self, forgotten: BTreeMap<NodeId, u64>) {
@@ -328,14 +376,22 @@ impl Bound {
         Arc::clone(&self.transport)
     }
 
-    /// Starts to accept connections and to connect to peers, on the transport's thread. The inbox may be called before
-    /// this returns.
+    /// Starts to accept connections and to connect to peers, on the transport's thread. The inbox
+    /// may be called before this returns.
     pub fn open(self, inbox: Arc<dyn Inbox>, admin: Arc<dyn AdminHandler>) -> Handle {
         let is_first = self.transport.shared.handlers.set((inbox, admin)).is_ok();
-        assert!(is_first, "a transport is opened once, because that consumes it");
+        assert!(
+            is_first,
+            "a transport is opened once, because that consumes it"
+        );
         // Cannot fail: the thread waits for this signal as long as `self` exists.
         let _sent = self.open.send(());
-        Handle { transport: self.transport, address: self.address, stop: Some(self.stop), thread: Some(self.thread) }
+        Handle {
+            transport: self.transport,
+            address: self.address,
+            stop: Some(self.stop),
+            thread: Some(self.thread),
+        }
     }
 }
 
@@ -350,8 +406,8 @@ impl Handle {
         self.address
     }
 
-    /// Closes all peer links and the listener. Once this returns, the inbox gets no more calls. Waits up to two seconds
-    /// for a blocked sink. The inbox must not call this.
+    /// Closes all peer links and the listener. Once this returns, the inbox gets no more calls.
+    /// Waits up to two seconds for a blocked sink. The inbox must not call this.
     pub fn shutdown(mut self) {
         self.stop_and_join();
     }
@@ -378,7 +434,9 @@ impl Drop for Handle {
 impl Shared {
     /// The latest incarnation of a peer that has authenticated; 0 if none has.
     pub(super) fn latest_incarnation(&self, node: NodeId) -> u64 {
-        locked(&self.liveness).state(node).map_or(0, PeerState::incarnation)
+        locked(&self.liveness)
+            .state(node)
+            .map_or(0, PeerState::incarnation)
     }
 
     fn handlers(&self) -> &(Arc<dyn Inbox>, Arc<dyn AdminHandler>) {
@@ -413,7 +471,9 @@ impl Shared {
             links.insert(link.peer.node, link);
         }
         let is_same = |link: &Arc<PeerLink>, other: &BTreeMap<NodeId, Arc<PeerLink>>| {
-            other.get(&link.peer.node).is_some_and(|other| Arc::ptr_eq(other, link))
+            other
+                .get(&link.peer.node)
+                .is_some_and(|other| Arc::ptr_eq(other, link))
         };
         self.links.store(Arc::new(links.clone()));
         for link in known.values().filter(|link| !is_same(link, &links)) {
@@ -425,7 +485,8 @@ impl Shared {
             if !links.contains_key(&node)
                 && let Some(PeerState::Up { incarnation }) = locked(&self.liveness).forget(node)
             {
-                self.inbox().peer_changed(node, PeerState::Unreachable { incarnation });
+                self.inbox()
+                    .peer_changed(node, PeerState::Unreachable { incarnation });
             }
             self.inbox().peer_link_reset(node);
         }
@@ -435,7 +496,8 @@ impl Shared {
         }
     }
 
-    /// Refuses a node of another cluster, and one that was permanently removed and still has its old data directory.
+    /// Refuses a node of another cluster, and one that was permanently removed and still has its
+    /// old data directory.
     pub(super) fn check_callee(&self, proven: &Authenticated) -> Result<(), Refusal> {
         if self.identity.membership.is_foreign(&proven.introduction) {
             return Err(Refusal::Foreign(proven.name.clone()));
@@ -446,7 +508,8 @@ impl Shared {
         Ok(())
     }
 
-    /// Passes the event to the liveness tracker and performs its effects. Only the transport's thread calls this.
+    /// Passes the event to the liveness tracker and performs its effects. Only the transport's
+    /// thread calls this.
     pub(super) fn step(&self, event: Event) {
         let mut effects = Vec::new();
         locked(&self.liveness).step(self.clock.now_ms(), event, &mut effects);
@@ -456,8 +519,12 @@ impl Shared {
                     let name = self.name_of(node).unwrap_or_default();
                     match state {
                         PeerState::Up { .. } => tracing::info!(peer = name, "a peer is up"),
-                        PeerState::Unreachable { .. } => tracing::info!(peer = name, "a peer does not answer"),
-                        PeerState::Dead { .. } => tracing::info!(peer = name, "a peer's process has ended"),
+                        PeerState::Unreachable { .. } => {
+                            tracing::info!(peer = name, "a peer does not answer")
+                        }
+                        PeerState::Dead { .. } => {
+                            tracing::info!(peer = name, "a peer's process has ended")
+                        }
                     }
                     self.inbox().peer_changed(node, state);
                 }
@@ -472,15 +539,20 @@ impl Shared {
         }
     }
 
-    /// Logs that a node was refused or has refused this one, unless the same text was logged recently.
+    /// Logs that a node was refused or has refused this one, unless the same text was logged
+    /// recently.
     pub(super) fn log_refusal(&self, text: String) {
         let now_ms = self.clock.now_ms();
         let mut recent_refusals = locked(&self.recent_refusals);
-        if recent_refusals.get(&text).is_some_and(|at_ms| now_ms.saturating_sub(*at_ms) < REFUSAL_LOG_INTERVAL_MS) {
+        if recent_refusals
+            .get(&text)
+            .is_some_and(|at_ms| now_ms.saturating_sub(*at_ms) < REFUSAL_LOG_INTERVAL_MS)
+        {
             return;
         }
         if recent_refusals.len() >= RECENT_REFUSALS_MAX {
-            recent_refusals.retain(|_, at_ms| now_ms.saturating_sub(*at_ms) < REFUSAL_LOG_INTERVAL_MS);
+            recent_refusals
+                .retain(|_, at_ms| now_ms.saturating_sub(*at_ms) < REFUSAL_LOG_INTERVAL_MS);
         }
         if recent_refusals.len() < RECENT_REFUSALS_MAX {
             tracing::warn!("{text}");
@@ -489,7 +561,10 @@ impl Shared {
     }
 
     /// Opens a new connection.
-    pub(super) async fn connect(&self, to: Endpoint) -> Result<TransportClient<tonic::transport::Channel>, Failure> {
+    pub(super) async fn connect(
+        &self,
+        to: Endpoint,
+    ) -> Result<TransportClient<tonic::transport::Channel>, Failure> {
         let unreachable_after = Duration::from_millis(self.options.unreachable_after_ms.max(1));
         let endpoint = to
             .http2_keep_alive_interval(unreachable_after)
@@ -511,7 +586,9 @@ impl PeerRegistry for Shared {
 
     fn is_forgotten(&self, node: NodeId, data_dir_id: u64) -> bool {
         let forgotten = self.forgotten.load();
-        forgotten.get(&node).is_some_and(|last| data_dir_id <= *last)
+        forgotten
+            .get(&node)
+            .is_some_and(|last| data_dir_id <= *last)
     }
 
     fn admit(&self, node: NodeId, incarnation: u64) -> Result<(), Stale> {
@@ -542,14 +619,22 @@ impl Failure {
 impl From<tonic::transport::Error> for Failure {
     fn from(error: tonic::transport::Error) -> Self {
         let (io, root) = root(&error);
-        Self { text: root, code: None, io }
+        Self {
+            text: root,
+            code: None,
+            io,
+        }
     }
 }
 
 impl From<Status> for Failure {
     fn from(status: Status) -> Self {
         let io = status.source().and_then(|source| root(source).0);
-        Self { text: status.message().to_owned(), code: Some(status.code()), io }
+        Self {
+            text: status.message().to_owned(),
+            code: Some(status.code()),
+            io,
+        }
     }
 }
 
@@ -574,8 +659,12 @@ pub(super) fn endpoint(address: &str) -> Result<Endpoint, tonic::transport::Erro
         .initial_connection_window_size(CONNECTION_WINDOW))
 }
 
-pub(super) fn client(channel: tonic::transport::Channel) -> TransportClient<tonic::transport::Channel> {
-    TransportClient::new(channel).max_decoding_message_size(MESSAGE_LEN_MAX).max_encoding_message_size(MESSAGE_LEN_MAX)
+pub(super) fn client(
+    channel: tonic::transport::Channel,
+) -> TransportClient<tonic::transport::Channel> {
+    TransportClient::new(channel)
+        .max_decoding_message_size(MESSAGE_LEN_MAX)
+        .max_encoding_message_size(MESSAGE_LEN_MAX)
 }
 
 pub(super) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -590,7 +679,8 @@ fn check(identity: &Identity, peers: &[Peer]) -> Result<(), Error> {
     let mut nodes = vec![(identity.node, identity.name.as_str())];
     for peer in peers {
         let parts = peer.address.rsplit_once(':');
-        let fits = parts.is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok());
+        let fits =
+            parts.is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok());
         if !fits || endpoint(&peer.address).is_err() {
             return Err(Error::Address(peer.name.clone(), peer.address.clone()));
         }
@@ -600,7 +690,10 @@ fn check(identity: &Identity, peers: &[Peer]) -> Result<(), Error> {
         if *node == 0 {
             return Err(Error::NoId((*name).to_owned()));
         }
-        if let Some((_, other)) = nodes[..at].iter().find(|(id, other)| id == node || other == name) {
+        if let Some((_, other)) = nodes[..at]
+            .iter()
+            .find(|(id, other)| id == node || other == name)
+        {
             return Err(Error::Duplicate((*other).to_owned(), (*name).to_owned()));
         }
     }
@@ -620,10 +713,17 @@ async fn run(shared: Arc<Shared>, listener: TcpListener, stop_rx: oneshot::Recei
     }
     tokio::spawn(watch(Arc::clone(&shared)));
     tokio::spawn(inline::serve(Thread::Io));
-    let incoming = accept(listener, shared.clock, shared.options.handshake_ms, shared.options.tls.clone());
-    let service = TransportServer::new(GrpcService { shared: Arc::clone(&shared) })
-        .max_decoding_message_size(MESSAGE_LEN_MAX)
-        .max_encoding_message_size(MESSAGE_LEN_MAX);
+    let incoming = accept(
+        listener,
+        shared.clock,
+        shared.options.handshake_ms,
+        shared.options.tls.clone(),
+    );
+    let service = TransportServer::new(GrpcService {
+        shared: Arc::clone(&shared),
+    })
+    .max_decoding_message_size(MESSAGE_LEN_MAX)
+    .max_encoding_message_size(MESSAGE_LEN_MAX);
     let unreachable_after = Duration::from_millis(shared.options.unreachable_after_ms.max(1));
     let server = Server::builder()
         .initial_stream_window_size(STREAM_WINDOW)
@@ -643,16 +743,20 @@ async fn run(shared: Arc<Shared>, listener: TcpListener, stop_rx: oneshot::Recei
     }
 }
 
-/// Waits for the stop signal, then briefly for admin calls in progress, so that operators still get their answers.
+/// Waits for the stop signal, then briefly for admin calls in progress, so that operators still get
+/// their answers.
 async fn stop(shared: &Shared, stop_rx: oneshot::Receiver<()>) {
     let _stopped = stop_rx.await;
     let all = u32::try_from(shared.options.admin_calls_max).unwrap_or(u32::MAX);
     let _late = tokio::time::timeout(SHUTDOWN, shared.admin_calls.acquire_many(all)).await;
 }
 
-/// Periodically tells the liveness tracker when each peer last sent bytes, and ticks it. Has idle streams send heartbeats.
+/// Periodically tells the liveness tracker when each peer last sent bytes, and ticks it. Has idle
+/// streams send heartbeats.
 async fn watch(shared: Arc<Shared>) {
-    let period_ms = (shared.options.unreachable_after_ms / 20).min(shared.options.ping_ms / 2).max(1);
+    let period_ms = (shared.options.unreachable_after_ms / 20)
+        .min(shared.options.ping_ms / 2)
+        .max(1);
     let period = Duration::from_millis(period_ms);
     let mut ticks = tokio::time::interval(period);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -660,9 +764,15 @@ async fn watch(shared: Arc<Shared>) {
         ticks.tick().await;
         for (node, link) in &*shared.links.load_full() {
             link.queue.ping_after(shared.options.ping_ms / period_ms);
-            let heard = locked(&link.incoming_stream).as_ref().map(|at| (at.incarnation, at.meter.heard_ms()));
+            let heard = locked(&link.incoming_stream)
+                .as_ref()
+                .map(|at| (at.incarnation, at.meter.heard_ms()));
             if let Some((incarnation, at_ms)) = heard {
-                shared.step(Event::Heard { node: *node, incarnation, at_ms });
+                shared.step(Event::Heard {
+                    node: *node,
+                    incarnation,
+                    at_ms,
+                });
             }
         }
         shared.step(Event::Tick);
@@ -686,7 +796,12 @@ impl Service for GrpcService {
     ) -> Result<Response<Self::PeerLinkStream>, Status> {
         let (tx, rx) = mpsc::channel(2);
         let meter = meter(&request)?;
-        tokio::spawn(peer_link::serve(Arc::clone(&self.shared), meter, request.into_inner(), tx));
+        tokio::spawn(peer_link::serve(
+            Arc::clone(&self.shared),
+            meter,
+            request.into_inner(),
+            tx,
+        ));
         Ok(Response::new(ReceiverStream::new(rx)))
     }
 
@@ -696,7 +811,12 @@ impl Service for GrpcService {
     ) -> Result<Response<Self::SnapshotStream>, Status> {
         let (tx, rx) = mpsc::channel(2);
         let meter = meter(&request)?;
-        tokio::spawn(snapshot::serve(Arc::clone(&self.shared), meter, request.into_inner(), tx));
+        tokio::spawn(snapshot::serve(
+            Arc::clone(&self.shared),
+            meter,
+            request.into_inner(),
+            tx,
+        ));
         Ok(Response::new(ReceiverStream::new(rx)))
     }
 
@@ -706,12 +826,19 @@ impl Service for GrpcService {
     ) -> Result<Response<Self::AdminStream>, Status> {
         let (tx, rx) = mpsc::channel(2);
         let meter = meter(&request)?;
-        tokio::spawn(super::admin::serve(Arc::clone(&self.shared), meter, request.into_inner(), tx));
+        tokio::spawn(super::admin::serve(
+            Arc::clone(&self.shared),
+            meter,
+            request.into_inner(),
+            tx,
+        ));
         Ok(Response::new(ReceiverStream::new(rx)))
     }
 }
 
 fn meter<T>(request: &Request<T>) -> Result<Arc<Meter>, Status> {
     let meter = request.extensions().get::<Arc<Meter>>();
-    meter.cloned().ok_or_else(|| Status::internal("a connection without its meter"))
+    meter
+        .cloned()
+        .ok_or_else(|| Status::internal("a connection without its meter"))
 }

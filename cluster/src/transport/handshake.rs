@@ -1,10 +1,11 @@
 //! The handshake that opens every stream, without IO. The format is in `transport.proto`.
 //!
-//! Before anything else is sent, both ends prove that they know the secret, the caller first. Each proof covers both
-//! hellos with their challenges, the sender's role and the stream's purpose.
+//! Before anything else is sent, both ends prove that they know the secret, the caller first. Each
+//! proof covers both hellos with their challenges, the sender's role and the stream's purpose.
 //!
-//! Each hello offers a range of [format versions](crate::version), and the ranges must overlap. A node offers other nodes
-//! nothing below its cluster's version, and offers tools all that it supports.
+//! Each hello offers a range of [format versions](crate::version), and the ranges must overlap. A
+//! node offers other nodes nothing below its cluster's version, and offers tools all that it
+//! supports.
 
 use bytes::Bytes;
 use hmac::{Hmac, Mac as _};
@@ -71,28 +72,40 @@ impl Signed {
         Self { hello, bytes }
     }
 
-    /// Decodes the other end's hello. `sender` is its name for error messages, as far as it is known.
+    /// Decodes the other end's hello. `sender` is its name for error messages, as far as it is
+    /// known.
     fn decode(bytes: Bytes, sender: &str) -> Result<Self, Refusal> {
         match Hello::decode(bytes.clone()) {
             Ok(hello) => Ok(Self { hello, bytes }),
-            Err(_) => Err(Refusal::Malformed(sender.to_owned(), "its hello does not decode")),
+            Err(_) => Err(Refusal::Malformed(
+                sender.to_owned(),
+                "its hello does not decode",
+            )),
         }
     }
 }
 
-/// Why one end refuses the other. The first field is the other end's name, as claimed or as expected.
+/// Why one end refuses the other. The first field is the other end's name, as claimed or as
+/// expected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Refusal {
     #[error("{0:?} broke the handshake: {1}")]
     Malformed(String, &'static str),
-    #[error("{0:?} is of an older release: it supports formats up to version {1}, and version {2} is needed")]
+    #[error(
+        "{0:?} is of an older release: it supports formats up to version {1}, and version {2} is \
+         needed"
+    )]
     TooOld(String, u32, u32),
-    #[error("{0:?} is of a newer release: it needs formats of version {1}, and this one supports up to version {2}")]
+    #[error(
+        "{0:?} is of a newer release: it needs formats of version {1}, and this one supports up to \
+         version {2}"
+    )]
     TooNew(String, u32, u32),
     #[error("{0:?} belongs to the cluster {1:?}, not {2:?}")]
     Cluster(String, String, String),
     #[error(
-        "{0:?} is not part of the cluster any more: it was forgotten, and may join again with an empty data directory"
+        "{0:?} is not part of the cluster any more: it was forgotten, and may join again with an \
+         empty data directory"
     )]
     Forgotten(String),
     #[error(
@@ -103,7 +116,8 @@ pub(super) enum Refusal {
     #[error("{0:?} has taken part in a later forced recovery")]
     Ahead(String),
     #[error(
-        "{0:?} has the data of another cluster of the same name: one of the two nodes has a foreign data directory"
+        "{0:?} has the data of another cluster of the same name: one of the two nodes has a \
+         foreign data directory"
     )]
     Foreign(String),
     #[error("{0:?} (id {1}) is not part of the cluster: a new node has to join it")]
@@ -170,9 +184,16 @@ impl Caller {
         }
     }
 
-    /// Tells the called node its latest incarnation that this node has met. That node may have forgotten it.
+    /// Tells the called node its latest incarnation that this node has met. That node may have
+    /// forgotten it.
     pub(super) fn having_met(self, your_incarnation: u64) -> Self {
-        Self { ours: Signed::new(Hello { your_incarnation, ..self.ours.hello }), ..self }
+        Self {
+            ours: Signed::new(Hello {
+                your_incarnation,
+                ..self.ours.hello
+            }),
+            ..self
+        }
     }
 
     /// Starts the handshake of an operator's tool, which may call any node of the cluster.
@@ -187,7 +208,12 @@ impl Caller {
             challenge: challenge(),
             ..Hello::default()
         };
-        Self { secret, purpose: Purpose::Admin, ours: Signed::new(hello), called: None }
+        Self {
+            secret,
+            purpose: Purpose::Admin,
+            ours: Signed::new(hello),
+            called: None,
+        }
     }
 
     /// The encoded hello, which is the first message to send.
@@ -203,10 +229,26 @@ impl Caller {
         if let Some((name, node)) = &self.called
             && (*name != theirs.hello.name || *node != theirs.hello.node)
         {
-            return Err(Refusal::Other(name.clone(), theirs.hello.name, theirs.hello.node));
+            return Err(Refusal::Other(
+                name.clone(),
+                theirs.hello.name,
+                theirs.hello.node,
+            ));
         }
-        let proof = prove(&self.secret, Role::Caller, self.purpose, &self.ours, &theirs);
-        Ok((ProvenCaller { caller: self, theirs }, proof))
+        let proof = prove(
+            &self.secret,
+            Role::Caller,
+            self.purpose,
+            &self.ours,
+            &theirs,
+        );
+        Ok((
+            ProvenCaller {
+                caller: self,
+                theirs,
+            },
+            proof,
+        ))
     }
 }
 
@@ -214,7 +256,14 @@ impl ProvenCaller {
     /// Verifies the callee's proof.
     pub(super) fn proof(self, proof: &[u8]) -> Result<Authenticated, Refusal> {
         let Self { caller, theirs } = self;
-        if !verify(&caller.secret, Role::Callee, caller.purpose, &caller.ours, &theirs, proof) {
+        if !verify(
+            &caller.secret,
+            Role::Callee,
+            caller.purpose,
+            &caller.ours,
+            &theirs,
+            proof,
+        ) {
             return Err(Refusal::Secret(theirs.hello.name));
         }
         Ok(proven(theirs.hello))
@@ -226,8 +275,8 @@ impl ProvenCaller {
 pub(super) struct Callee {
     secret: Secret,
     purpose: Purpose,
-    /// Why the caller will be refused. The refusal is deferred until the caller has authenticated, so that this node
-    /// still learns the caller's view of the cluster.
+    /// Why the caller will be refused. The refusal is deferred until the caller has authenticated,
+    /// so that this node still learns the caller's view of the cluster.
     refused: Option<Refusal>,
     ours: Signed,
     theirs: Signed,
@@ -261,14 +310,22 @@ impl Callee {
         if !tool {
             let named = || caller.name.clone();
             if caller.node == identity.node {
-                return Err(Refusal::Duplicate(named(), caller.node, identity.name.clone()));
+                return Err(Refusal::Duplicate(
+                    named(),
+                    caller.node,
+                    identity.name.clone(),
+                ));
             }
             let name = book.name_of(caller.node);
             match name {
-                _ if book.is_forgotten(caller.node, caller.data_dir_id) => refused = Some(Refusal::Forgotten(named())),
+                _ if book.is_forgotten(caller.node, caller.data_dir_id) => {
+                    refused = Some(Refusal::Forgotten(named()))
+                }
                 None if caller.node == 0 => return Err(Refusal::Unknown(named(), caller.node)),
                 None => refused = Some(Refusal::Unknown(named(), caller.node)),
-                Some(name) if name != caller.name => return Err(Refusal::Duplicate(named(), caller.node, name)),
+                Some(name) if name != caller.name => {
+                    return Err(Refusal::Duplicate(named(), caller.node, name));
+                }
                 Some(_) => {}
             }
             if let Err(stale) = book.admit(caller.node, caller.incarnation) {
@@ -276,7 +333,13 @@ impl Callee {
             }
         }
         let answer = ours.bytes.clone();
-        let callee = Self { secret: identity.secret.clone(), purpose, refused, ours, theirs };
+        let callee = Self {
+            secret: identity.secret.clone(),
+            purpose,
+            refused,
+            ours,
+            theirs,
+        };
         Ok((callee, answer))
     }
 
@@ -285,10 +348,16 @@ impl Callee {
         &self.theirs.hello.name
     }
 
-    /// Verifies the caller's proof. Does not check whether a newer incarnation of the caller has appeared since its
-    /// hello; the code that uses the stream must do that.
+    /// Verifies the caller's proof. Does not check whether a newer incarnation of the caller has
+    /// appeared since its hello; the code that uses the stream must do that.
     pub(super) fn proof(self, proof: &[u8]) -> Result<HandshakeDecision, Refusal> {
-        let Self { secret, purpose, refused, ours, theirs } = self;
+        let Self {
+            secret,
+            purpose,
+            refused,
+            ours,
+            theirs,
+        } = self;
         if !verify(&secret, Role::Caller, purpose, &theirs, &ours, proof) {
             return Err(Refusal::Secret(theirs.hello.name));
         }
@@ -304,7 +373,12 @@ impl Callee {
 fn hello(identity: &Identity, to: NodeId, challenge: Bytes) -> Hello {
     let view = identity.membership.view();
     Hello {
-        version_min: if to == 0 { FIRST } else { identity.versions.agreed() }.into(),
+        version_min: if to == 0 {
+            FIRST
+        } else {
+            identity.versions.agreed()
+        }
+        .into(),
         version_max: identity.versions.supported().into(),
         cluster: identity.cluster.clone(),
         name: identity.name.clone(),
@@ -360,37 +434,78 @@ fn proven(hello: Hello) -> Authenticated {
 }
 
 fn check(theirs: &Hello, ours: &Hello) -> Result<(), Refusal> {
-    let texts = [&theirs.name, &theirs.cluster, &theirs.cluster_id, &theirs.address];
+    let texts = [
+        &theirs.name,
+        &theirs.cluster,
+        &theirs.cluster_id,
+        &theirs.address,
+    ];
     if texts.iter().any(|text| text.len() > NAME_LEN_MAX) {
-        return Err(Refusal::Malformed(theirs.name.chars().take(32).collect(), "a name is too long"));
+        return Err(Refusal::Malformed(
+            theirs.name.chars().take(32).collect(),
+            "a name is too long",
+        ));
     }
     if theirs.version_max < ours.version_min {
-        return Err(Refusal::TooOld(theirs.name.clone(), theirs.version_max, ours.version_min));
+        return Err(Refusal::TooOld(
+            theirs.name.clone(),
+            theirs.version_max,
+            ours.version_min,
+        ));
     }
     if theirs.version_min > ours.version_max {
-        return Err(Refusal::TooNew(theirs.name.clone(), theirs.version_min, ours.version_max));
+        return Err(Refusal::TooNew(
+            theirs.name.clone(),
+            theirs.version_min,
+            ours.version_max,
+        ));
     }
     if theirs.cluster != ours.cluster {
-        return Err(Refusal::Cluster(theirs.name.clone(), theirs.cluster.clone(), ours.cluster.clone()));
+        return Err(Refusal::Cluster(
+            theirs.name.clone(),
+            theirs.cluster.clone(),
+            ours.cluster.clone(),
+        ));
     }
     if theirs.challenge.len() != CHALLENGE_LEN {
-        return Err(Refusal::Malformed(theirs.name.clone(), "a challenge of the wrong length"));
+        return Err(Refusal::Malformed(
+            theirs.name.clone(),
+            "a challenge of the wrong length",
+        ));
     }
     Ok(())
 }
 
 fn prove(secret: &Secret, role: Role, purpose: Purpose, caller: &Signed, callee: &Signed) -> Bytes {
-    let proof = mac(secret, role, purpose, caller, callee).finalize().into_bytes();
+    let proof = mac(secret, role, purpose, caller, callee)
+        .finalize()
+        .into_bytes();
     Bytes::copy_from_slice(&proof)
 }
 
 /// Verifies a proof in constant time.
-fn verify(secret: &Secret, role: Role, purpose: Purpose, caller: &Signed, callee: &Signed, proof: &[u8]) -> bool {
-    mac(secret, role, purpose, caller, callee).verify_slice(proof).is_ok()
+fn verify(
+    secret: &Secret,
+    role: Role,
+    purpose: Purpose,
+    caller: &Signed,
+    callee: &Signed,
+    proof: &[u8],
+) -> bool {
+    mac(secret, role, purpose, caller, callee)
+        .verify_slice(proof)
+        .is_ok()
 }
 
-fn mac(secret: &Secret, role: Role, purpose: Purpose, caller: &Signed, callee: &Signed) -> Hmac<Sha256> {
-    let mut mac = Hmac::<Sha256>::new_from_slice(secret.expose()).expect("HMAC takes a key of any length");
+fn mac(
+    secret: &Secret,
+    role: Role,
+    purpose: Purpose,
+    caller: &Signed,
+    callee: &Signed,
+) -> Hmac<Sha256> {
+    let mut mac =
+        Hmac::<Sha256>::new_from_slice(secret.expose()).expect("HMAC takes a key of any length");
     text(&mut mac, role.text().as_bytes());
     text(&mut mac, purpose.text().as_bytes());
     text(&mut mac, &caller.bytes);

@@ -1,7 +1,9 @@
-//! Accepts connections, limits them until they have authenticated, and tracks their activity for liveness.
+//! Accepts connections, limits them until they have authenticated, and tracks their activity for
+//! liveness.
 //!
 //! A connection must finish a handshake within [`super::Options::handshake_ms`], and may send
-//! [`UNAUTHENTICATED_LEN_MAX`] bytes until then. At most [`UNAUTHENTICATED_MAX`] such connections are open at a time.
+//! [`UNAUTHENTICATED_LEN_MAX`] bytes until then. At most [`UNAUTHENTICATED_MAX`] such connections
+//! are open at a time.
 
 use std::io;
 use std::pin::Pin;
@@ -101,39 +103,67 @@ pub(super) fn accept(
     tls: Option<Credentials>,
 ) -> impl Stream<Item = io::Result<Accepted>> {
     let unproven = Admission::new(UNAUTHENTICATED_MAX);
-    let sockets = futures_util::stream::unfold((listener, unproven), move |(listener, unproven)| async move {
-        loop {
-            let (stream, peer) = match listener.accept().await {
-                Ok(accepted) => accepted,
-                Err(error) => {
-                    tracing::warn!(%error, "cannot accept a connection of another node");
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
+    let sockets = futures_util::stream::unfold(
+        (listener, unproven),
+        move |(listener, unproven)| async move {
+            loop {
+                let (stream, peer) = match listener.accept().await {
+                    Ok(accepted) => accepted,
+                    Err(error) => {
+                        tracing::warn!(%error, "cannot accept a connection of another node");
+                        tokio::time::sleep(ACCEPT_PAUSE).await;
+                        continue;
+                    }
+                };
+                let (ticket, eviction) = unproven.admit(peer.ip()).await;
+                if stream.set_nodelay(true).is_err() {
+                    // The connection is closed already.
                     continue;
                 }
-            };
-            let (ticket, eviction) = unproven.admit(peer.ip()).await;
-            if stream.set_nodelay(true).is_err() {
-                // The connection is closed already.
-                continue;
+                let meter = Arc::new(Meter {
+                    clock,
+                    heard_ms: AtomicU64::new(clock.now_ms()),
+                    proven: AtomicBool::new(false),
+                });
+                let deadline = Box::pin(tokio::time::sleep(Duration::from_millis(handshake_ms)));
+                let unproven_yet = Some(Unauthenticated {
+                    deadline,
+                    read: 0,
+                    eviction,
+                    _ticket: ticket,
+                });
+                return Some((
+                    Metered {
+                        stream,
+                        meter,
+                        unproven: unproven_yet,
+                    },
+                    (listener, unproven),
+                ));
             }
-            let meter =
-                Arc::new(Meter { clock, heard_ms: AtomicU64::new(clock.now_ms()), proven: AtomicBool::new(false) });
-            let deadline = Box::pin(tokio::time::sleep(Duration::from_millis(handshake_ms)));
-            let unproven_yet = Some(Unauthenticated { deadline, read: 0, eviction, _ticket: ticket });
-            return Some((Metered { stream, meter, unproven: unproven_yet }, (listener, unproven)));
-        }
-    });
+        },
+    );
     // The admission limits the number of handshakes, and `Metered` their time.
-    let handshakes = sockets.map(move |socket| tokio::spawn(secure(socket, tls.clone()))).buffer_unordered(usize::MAX);
+    let handshakes = sockets
+        .map(move |socket| tokio::spawn(secure(socket, tls.clone())))
+        .buffer_unordered(usize::MAX);
     handshakes.filter_map(|ended| std::future::ready(ended.ok().flatten().map(Ok)))
 }
 
 /// Performs the TLS handshake if there are credentials.
 async fn secure(socket: Metered, tls: Option<Credentials>) -> Option<Accepted> {
     let meter = Arc::clone(&socket.meter);
-    let Some(tls) = tls else { return Some(Accepted { stream: Box::new(socket), meter }) };
+    let Some(tls) = tls else {
+        return Some(Accepted {
+            stream: Box::new(socket),
+            meter,
+        });
+    };
     let log = |error: &io::Error| tracing::debug!(%error, "a TLS handshake on the port for other nodes failed");
-    Some(Accepted { stream: Box::new(tls.accept(socket).await.inspect_err(log).ok()?), meter })
+    Some(Accepted {
+        stream: Box::new(tls.accept(socket).await.inspect_err(log).ok()?),
+        meter,
+    })
 }
 
 impl Metered {
@@ -146,10 +176,16 @@ impl Metered {
             return Ok(());
         }
         if unproven.read > UNAUTHENTICATED_LEN_MAX {
-            return Err(io::Error::other("the caller sent too much before it authenticated"));
+            return Err(io::Error::other(
+                "the caller sent too much before it authenticated",
+            ));
         }
-        if unproven.eviction.is_terminated() || Pin::new(&mut unproven.eviction).poll(context).is_ready() {
-            return Err(io::Error::other("the caller was evicted before it authenticated"));
+        if unproven.eviction.is_terminated()
+            || Pin::new(&mut unproven.eviction).poll(context).is_ready()
+        {
+            return Err(io::Error::other(
+                "the caller was evicted before it authenticated",
+            ));
         }
         if unproven.deadline.as_mut().poll(context).is_ready() {
             return Err(io::Error::from(io::ErrorKind::TimedOut));
@@ -172,7 +208,9 @@ impl AsyncRead for Metered {
         let polled = Pin::new(&mut this.stream).poll_read(context, buffer);
         let read = (buffer.filled().len() - before) as u64;
         if read > 0 {
-            this.meter.heard_ms.store(this.meter.clock.now_ms(), Ordering::Relaxed);
+            this.meter
+                .heard_ms
+                .store(this.meter.clock.now_ms(), Ordering::Relaxed);
             if let Some(unproven) = &mut this.unproven {
                 unproven.read += read;
             }
@@ -182,7 +220,11 @@ impl AsyncRead for Metered {
 }
 
 impl AsyncWrite for Metered {
-    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         // Check the handshake limits on writes too, or a caller could escape them by not reading.
         self.check_handshake_limits(context)?;
         Pin::new(&mut self.stream).poll_write(context, bytes)
@@ -221,7 +263,11 @@ impl AsyncRead for Accepted {
 }
 
 impl AsyncWrite for Accepted {
-    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.stream).poll_write(context, bytes)
     }
 

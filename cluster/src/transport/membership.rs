@@ -1,8 +1,9 @@
 //! The views of the cluster that nodes exchange in the handshake.
 //!
-//! Two nodes with the same cluster name and secret need not belong to the same cluster. One may have lost its disk and
-//! know of no cluster, may have bootstrapped a second cluster, or may have been left out of a forced recovery. So each
-//! end sends its view and compares it with the other's. Fields that one end does not know yet are not compared.
+//! Two nodes with the same cluster name and secret need not belong to the same cluster. One may
+//! have lost its disk and know of no cluster, may have bootstrapped a second cluster, or may have
+//! been left out of a forced recovery. So each end sends its view and compares it with the other's.
+//! Fields that one end does not know yet are not compared.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,15 +17,16 @@ use crate::NodeId;
 pub struct MembershipView {
     /// The id with which the cluster was bootstrapped. Empty if the node knows of no cluster.
     pub cluster_id: String,
-    /// If the node has restarted with data but without a cluster id: the ids of the data directories of the peers that
-    /// it had met before. Only these can tell it which cluster its data belong to.
+    /// If the node has restarted with data but without a cluster id: the ids of the data
+    /// directories of the peers that it had met before. Only these can tell it which cluster its
+    /// data belong to.
     pub first_peers: Vec<u64>,
     /// The epoch of the cluster's latest forced recovery; 0 if there was none.
     pub recovery_epoch: u64,
     /// The cluster's nodes, as far as this node knows.
     pub nodes: BTreeSet<NodeId>,
-    /// The node has applied everything that was committed before it started, so a node that is missing from `nodes` is
-    /// not a member.
+    /// The node has applied everything that was committed before it started, so a node that is
+    /// missing from `nodes` is not a member.
     pub is_up_to_date: bool,
 }
 
@@ -35,8 +37,8 @@ pub enum Relation {
     Same,
     /// The other node is in a different cluster with the same name.
     OtherCluster,
-    /// The other node has an older recovery epoch: it was left out of a forced recovery, or was not told that it is a
-    /// survivor.
+    /// The other node has an older recovery epoch: it was left out of a forced recovery, or was not
+    /// told that it is a survivor.
     OlderEpoch,
     /// The other node has a newer recovery epoch: this node has missed a forced recovery.
     NewerEpoch,
@@ -51,7 +53,8 @@ impl MembershipView {
 
     /// Compares another node's cluster id and recovery epoch with this view.
     pub fn relation_to(&self, met: &Introduction) -> Relation {
-        let may_be_ours = self.first_peers.is_empty() || self.first_peers.contains(&met.data_dir_id);
+        let may_be_ours =
+            self.first_peers.is_empty() || self.first_peers.contains(&met.data_dir_id);
         if met.cluster_id.is_empty() || (self.cluster_id.is_empty() && may_be_ours) {
             return Relation::Same;
         }
@@ -76,9 +79,9 @@ impl Membership {
         self.0.load_full()
     }
 
-    /// Whether the other node's store belongs to another cluster. Nothing else that such a node says counts, and nothing
-    /// may pass between the two. A node without data learns its cluster while its peer links are open, so this can
-    /// become true after the handshake.
+    /// Whether the other node's store belongs to another cluster. Nothing else that such a node
+    /// says counts, and nothing may pass between the two. A node without data learns its cluster
+    /// while its peer links are open, so this can become true after the handshake.
     pub fn is_foreign(&self, met: &Introduction) -> bool {
         self.0.load().relation_to(met) == Relation::OtherCluster
     }
@@ -102,14 +105,16 @@ pub struct Introduction {
     pub name: String,
     /// Where peers reach the reporting node, as `host:port`; empty if not reported.
     pub address: String,
-    /// Identifies the reporting node's data directory: the first incarnation that used it. 0 if not reported.
+    /// Identifies the reporting node's data directory: the first incarnation that used it. 0 if not
+    /// reported.
     pub data_dir_id: u64,
     /// The id of the reporting node's cluster; empty if it knows of no cluster.
     pub cluster_id: String,
-    /// The epoch of the latest forced recovery of the reporting node's cluster; 0 if there was none, `None` if not
-    /// reported.
+    /// The epoch of the latest forced recovery of the reporting node's cluster; 0 if there was
+    /// none, `None` if not reported.
     pub recovery_epoch: Option<u64>,
-    /// Whether the reporting node lists this node as a member of its cluster; `None` if not reported.
+    /// Whether the reporting node lists this node as a member of its cluster; `None` if not
+    /// reported.
     pub lists_us: Option<bool>,
     /// The reporting node's clock at the handshake, in milliseconds since 1970; 0 if not reported.
     pub time_ms: u64,
@@ -134,7 +139,11 @@ mod tests {
     }
 
     fn met(cluster_id: &str, recovery_epoch: Option<u64>) -> Introduction {
-        Introduction { cluster_id: cluster_id.to_owned(), recovery_epoch, ..Introduction::default() }
+        Introduction {
+            cluster_id: cluster_id.to_owned(),
+            recovery_epoch,
+            ..Introduction::default()
+        }
     }
 
     #[test]
@@ -152,17 +161,35 @@ mod tests {
             assert_eq!(own.relation_to(&theirs), side, "{theirs:?}");
         }
         assert_eq!(view("", 0).relation_to(&met("id", Some(7))), Relation::Same);
-        let restarted = MembershipView { first_peers: vec![5], ..view("", 0) };
-        assert_eq!(restarted.relation_to(&met("id", None)), Relation::OtherCluster);
-        assert_eq!(restarted.relation_to(&Introduction { data_dir_id: 5, ..met("id", None) }), Relation::Same);
+        let restarted = MembershipView {
+            first_peers: vec![5],
+            ..view("", 0)
+        };
+        assert_eq!(
+            restarted.relation_to(&met("id", None)),
+            Relation::OtherCluster
+        );
+        assert_eq!(
+            restarted.relation_to(&Introduction {
+                data_dir_id: 5,
+                ..met("id", None)
+            }),
+            Relation::Same
+        );
     }
 
     #[test]
     fn only_an_up_to_date_view_denies_membership() {
         let own = view("id", 0);
         assert_eq!((own.lists(1), own.lists(3)), (Some(true), None));
-        let current = MembershipView { is_up_to_date: true, ..own };
-        assert_eq!((current.lists(1), current.lists(3)), (Some(true), Some(false)));
+        let current = MembershipView {
+            is_up_to_date: true,
+            ..own
+        };
+        assert_eq!(
+            (current.lists(1), current.lists(3)),
+            (Some(true), Some(false))
+        );
         assert_eq!(MembershipView::default().lists(1), None);
     }
 }

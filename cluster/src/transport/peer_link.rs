@@ -1,4 +1,5 @@
-//! The two streams of a peer link: the outgoing one, which this node keeps open, and the incoming one from the peer.
+//! The two streams of a peer link: the outgoing one, which this node keeps open, and the incoming
+//! one from the peer.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -15,7 +16,9 @@ use super::Introduction;
 use super::dictionary::Dictionary;
 use super::executor::InlineExecutor;
 use super::grpc::{Failure, IncomingStream, PeerLink, Shared};
-use super::handshake::{self, Authenticated, Caller, HandshakeError, PeerRegistry as _, Purpose, Refusal};
+use super::handshake::{
+    self, Authenticated, Caller, HandshakeError, PeerRegistry as _, Purpose, Refusal,
+};
 use super::listener::Meter;
 use super::send_queue::{Batch, Reassembler, StreamToken};
 use crate::liveness::Event;
@@ -47,21 +50,31 @@ async fn keep_open(shared: &Arc<Shared>, link: &Arc<PeerLink>) {
                 }
             }
             Err(HandshakeError::Refused(refusal)) => {
-                shared.log_refusal(format!("node {:?} refuses a peer: {refusal}", shared.identity.name));
+                shared.log_refusal(format!(
+                    "node {:?} refuses a peer: {refusal}",
+                    shared.identity.name
+                ));
             }
             Err(HandshakeError::Forgotten(reason)) => {
                 shared.log_refusal(reason.clone());
                 shared.inbox().forgotten(reason);
             }
-            Err(HandshakeError::Stopped(incarnation)) => shared.step(Event::Ended { node, incarnation }),
+            Err(HandshakeError::Stopped(incarnation)) => {
+                shared.step(Event::Ended { node, incarnation })
+            }
             Err(HandshakeError::Failed(failure)) if failure.is_refusal() => {
                 let (name, text) = (&link.peer.name, failure.text);
-                shared.log_refusal(format!("node {:?} was refused by {name:?}: {text}", shared.identity.name));
+                shared.log_refusal(format!(
+                    "node {:?} was refused by {name:?}: {text}",
+                    shared.identity.name
+                ));
             }
             Err(HandshakeError::Failed(failure)) if failure.is_tls_error() => {
                 let (name, text) = (&link.peer.name, failure.text);
-                shared
-                    .log_refusal(format!("node {:?} has no TLS connection to {name:?}: {text}", shared.identity.name));
+                shared.log_refusal(format!(
+                    "node {:?} has no TLS connection to {name:?}: {text}",
+                    shared.identity.name
+                ));
             }
             Err(HandshakeError::Failed(failure)) => {
                 tracing::debug!(peer = %link.peer.name, reason = %failure.text, "no peer link");
@@ -70,7 +83,11 @@ async fn keep_open(shared: &Arc<Shared>, link: &Arc<PeerLink>) {
                 }
             }
         }
-        let pause = backoff.next(shared.options.backoff_min_ms, shared.options.backoff_max_ms, rand::random());
+        let pause = backoff.next(
+            shared.options.backoff_min_ms,
+            shared.options.backoff_max_ms,
+            rand::random(),
+        );
         tokio::select! {
             () = tokio::time::sleep(pause) => {}
             () = link.reconnect_now.notified() => {}
@@ -88,14 +105,31 @@ async fn open(shared: &Arc<Shared>, link: &Arc<PeerLink>) -> Result<Opened, Hand
     let limit = Duration::from_millis(shared.options.handshake_ms);
     let opening = async {
         // A socket belongs to the runtime that opens it.
-        let (endpoint, owned) = (link.endpoint()?.executor(InlineExecutor(shared.senders.clone())), Arc::clone(shared));
-        let connected = shared.senders.spawn(async move { timeout(limit, owned.connect(endpoint)).await });
-        let mut client = connected.await.ok().and_then(Result::ok).ok_or_else(too_slow)??;
-        let caller = Caller::node(&shared.identity, Purpose::PeerLink, &link.peer.name, link.peer.node);
+        let (endpoint, owned) = (
+            link.endpoint()?
+                .executor(InlineExecutor(shared.senders.clone())),
+            Arc::clone(shared),
+        );
+        let connected = shared
+            .senders
+            .spawn(async move { timeout(limit, owned.connect(endpoint)).await });
+        let mut client = connected
+            .await
+            .ok()
+            .and_then(Result::ok)
+            .ok_or_else(too_slow)??;
+        let caller = Caller::node(
+            &shared.identity,
+            Purpose::PeerLink,
+            &link.peer.name,
+            link.peer.node,
+        );
         let caller = caller.having_met(shared.latest_incarnation(link.peer.node));
         let (opening_tx, opening_rx) = mpsc::channel(2);
         let (token_tx, token_rx) = oneshot::channel();
-        let _room = opening_tx.send(handshake::first_message::<wire::PeerLinkRequest>(&caller)).await;
+        let _room = opening_tx
+            .send(handshake::first_message::<wire::PeerLinkRequest>(&caller))
+            .await;
         let requests = outgoing(Arc::clone(shared), Arc::clone(link), opening_rx, token_rx);
         let mut responses = client.peer_link(requests).await?.into_inner();
         let admit = |proven: &Authenticated| {
@@ -106,18 +140,32 @@ async fn open(shared: &Arc<Shared>, link: &Arc<PeerLink>) -> Result<Opened, Hand
             stale.map_err(|stale| Refusal::Stale(proven.name.clone(), stale))
         };
         let proven = handshake::call(caller, &opening_tx, &mut responses, admit).await?;
-        Ok(Opened { proven, responses, token_tx })
+        Ok(Opened {
+            proven,
+            responses,
+            token_tx,
+        })
     };
-    timeout(limit, opening).await.map_err(|_elapsed| too_slow())?
+    timeout(limit, opening)
+        .await
+        .map_err(|_elapsed| too_slow())?
 }
 
 fn too_slow() -> HandshakeError {
-    HandshakeError::Failed(Failure { text: "the handshake took too long".to_owned(), code: None, io: None })
+    HandshakeError::Failed(Failure {
+        text: "the handshake took too long".to_owned(),
+        code: None,
+        io: None,
+    })
 }
 
 /// Opens the send queue for the stream, and waits until the stream breaks.
 async fn hold(shared: &Arc<Shared>, link: &PeerLink, opened: Opened) {
-    let Opened { proven, mut responses, token_tx } = opened;
+    let Opened {
+        proven,
+        mut responses,
+        token_tx,
+    } = opened;
     let (node, incarnation) = (proven.node, proven.incarnation);
     shared.step(Event::Opened { node, incarnation });
     let token = link.queue.open();
@@ -125,7 +173,8 @@ async fn hold(shared: &Arc<Shared>, link: &PeerLink, opened: Opened) {
     shared.inbox().peer_link_writable(node);
     tokio::select! {
         () = token.ended() => {}
-        // The callee sends nothing after the handshake, so a message also counts as the end of the stream.
+        // The callee sends nothing after the handshake, so a message also counts as the end of the
+        // stream.
         response = responses.message() => if let Err(status) = response {
             tracing::info!(peer = %link.peer.name, reason = status.message(), "the peer link broke");
         },
@@ -146,7 +195,8 @@ struct OutgoingStream {
     dictionary: Dictionary,
 }
 
-/// The caller's requests: first its handshake messages, then batches from the send queue. Ends when the queue is reset.
+/// The caller's requests: first its handshake messages, then batches from the send queue. Ends when
+/// the queue is reset.
 fn outgoing(
     shared: Arc<Shared>,
     link: Arc<PeerLink>,
@@ -171,13 +221,24 @@ fn outgoing(
         if let Some(token_rx) = outgoing.token_rx.take() {
             (outgoing.token, outgoing.callee) = token_rx.await.ok()?;
         }
-        let Batch { mut envelopes, writable } = outgoing.link.queue.take(&outgoing.token).await?;
+        let Batch {
+            mut envelopes,
+            writable,
+        } = outgoing.link.queue.take(&outgoing.token).await?;
         if writable {
-            outgoing.shared.inbox().peer_link_writable(outgoing.link.peer.node);
+            outgoing
+                .shared
+                .inbox()
+                .peer_link_writable(outgoing.link.peer.node);
         }
         yield_if_shared(&envelopes).await;
         outgoing.dictionary.compress(&mut envelopes);
-        if outgoing.shared.identity.membership.is_foreign(&outgoing.callee) {
+        if outgoing
+            .shared
+            .identity
+            .membership
+            .is_foreign(&outgoing.callee)
+        {
             return None;
         }
         let batch = peer_link_request::Kind::Envelopes(wire::Envelopes { envelopes });
@@ -185,8 +246,8 @@ fn outgoing(
     })
 }
 
-/// References take time to process but hardly any room in the socket, so without this a stream could keep the thread from
-/// the other links and from the failure detector.
+/// References take time to process but hardly any room in the socket, so without this a stream
+/// could keep the thread from the other links and from the failure detector.
 async fn yield_if_shared(batch: &[wire::Envelope]) {
     if batch.iter().any(|piece| piece.is_shared) {
         tokio::task::yield_now().await;
@@ -200,14 +261,26 @@ pub(super) async fn serve(
     mut requests: Streaming<wire::PeerLinkRequest>,
     responses: mpsc::Sender<Result<wire::PeerLinkResponse, Status>>,
 ) {
-    let Some(proven) = handshake::accept(&shared, Purpose::PeerLink, &meter, &mut requests, &responses).await else {
+    let Some(proven) = handshake::accept(
+        &shared,
+        Purpose::PeerLink,
+        &meter,
+        &mut requests,
+        &responses,
+    )
+    .await
+    else {
         return;
     };
     let (node, incarnation) = (proven.node, proven.incarnation);
-    let Some(link) = shared.peer_link(node) else { return };
+    let Some(link) = shared.peer_link(node) else {
+        return;
+    };
     if let Err(stale) = shared.admit(node, incarnation) {
         // A newer incarnation connected during this handshake.
-        let _gone = responses.send(Err(Status::permission_denied(stale.to_string()))).await;
+        let _gone = responses
+            .send(Err(Status::permission_denied(stale.to_string())))
+            .await;
         return;
     }
     shared.step(Event::Opened { node, incarnation });
@@ -224,13 +297,19 @@ pub(super) async fn serve(
             request = requests.message() => request,
         };
         match request {
-            _ if shared.identity.membership.is_foreign(&proven.introduction) => break "it is from another cluster",
-            Ok(Some(wire::PeerLinkRequest { kind: Some(peer_link_request::Kind::Envelopes(mut batch)) })) => {
+            _ if shared.identity.membership.is_foreign(&proven.introduction) => {
+                break "it is from another cluster";
+            }
+            Ok(Some(wire::PeerLinkRequest {
+                kind: Some(peer_link_request::Kind::Envelopes(mut batch)),
+            })) => {
                 yield_if_shared(&batch.envelopes).await;
                 if let Err(reason) = dictionary.expand(&mut batch.envelopes) {
                     break reason;
                 }
-                if let Err(reason) = deliver(&shared, &link, &incoming_stream, &mut reassembler, batch) {
+                if let Err(reason) =
+                    deliver(&shared, &link, &incoming_stream, &mut reassembler, batch)
+                {
                     break reason;
                 }
             }
@@ -259,11 +338,14 @@ fn deliver(
         return Err("a newer stream took its place");
     }
     for piece in batch.envelopes {
-        let Some(envelope) = reassembler.join(piece).map_err(|_| "a long payload arrived in inconsistent fragments")?
+        let Some(envelope) = reassembler
+            .join(piece)
+            .map_err(|_| "a long payload arrived in inconsistent fragments")?
         else {
             continue;
         };
-        // Count before delivering, so that the counters include every envelope that the inbox has seen.
+        // Count before delivering, so that the counters include every envelope that the inbox has
+        // seen.
         link.received.fetch_add(1, Ordering::Relaxed);
         let len = envelope.payload.len() as u64;
         link.received_bytes.fetch_add(len, Ordering::Relaxed);
@@ -294,7 +376,9 @@ mod tests {
     #[test]
     fn the_reconnect_backoff_doubles_up_to_its_maximum() {
         let mut backoff = Backoff::default();
-        let longest: Vec<u128> = (0..7).map(|_| backoff.next(20, 500, 0).as_millis()).collect();
+        let longest: Vec<u128> = (0..7)
+            .map(|_| backoff.next(20, 500, 0).as_millis())
+            .collect();
         assert_eq!(longest, [10, 20, 40, 80, 160, 250, 250]);
         let mut backoff = Backoff { tries: 40 };
         for random in [0, 1, 250, 251, u32::MAX] {

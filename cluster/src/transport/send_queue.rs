@@ -1,13 +1,15 @@
 //! The send queue of one peer link: a bounded queue between all senders and one stream.
 //!
-//! One stream at a time drains the queue, using a [`StreamToken`]. A reset invalidates the token and drops all queued
-//! envelopes.
+//! One stream at a time drains the queue, using a [`StreamToken`]. A reset invalidates the token
+//! and drops all queued envelopes.
 //!
-//! The queue has two lanes, so that a quiet group does not wait behind the megabytes of a busy one. A short envelope
-//! takes the express lane if its [`Flow`] may overtake everything in the bulk lane. Each batch has all of the express
-//! lane and then some of the bulk lane, so every flow stays in order and neither lane starves.
+//! The queue has two lanes, so that a quiet group does not wait behind the megabytes of a busy one.
+//! A short envelope takes the express lane if its [`Flow`] may overtake everything in the bulk
+//! lane. Each batch has all of the express lane and then some of the bulk lane, so every flow stays
+//! in order and neither lane starves.
 //!
-//! In the bulk lane, the [`SharedParts`] of a payload are fragments of their own, for the [dictionary](super::dictionary).
+//! In the bulk lane, the [`SharedParts`] of a payload are fragments of their own, for the
+//! [dictionary](super::dictionary).
 
 use std::collections::VecDeque;
 use std::collections::hash_map::Entry;
@@ -26,10 +28,11 @@ use super::{Envelope, PAYLOAD_LEN_MAX, Port, SendError, SharedParts};
 use crate::metrics::METRICS;
 use crate::{GroupId, inline};
 
-/// The payload bytes that one batch takes from the bulk lane. Longer payloads are fragmented. An express envelope may
-/// have to wait for a whole batch.
+/// The payload bytes that one batch takes from the bulk lane. Longer payloads are fragmented. An
+/// express envelope may have to wait for a whole batch.
 pub(super) const BATCH_LEN: usize = 256 << 10;
-/// Up to this many queued bytes, a sender writes them to the socket itself. Copying more takes longer than a wake-up.
+/// Up to this many queued bytes, a sender writes them to the socket itself. Copying more takes
+/// longer than a wake-up.
 const INLINE_BYTES_MAX: usize = 32 << 10;
 /// The maximum number of envelopes in one batch.
 const BATCH_COUNT_MAX: usize = 4_096;
@@ -40,11 +43,13 @@ const CLOSED_LEN_MAX: usize = 1_024;
 const OVERHEAD: usize = 64;
 /// The longest payload that can take the express lane.
 const EXPRESS_LEN_MAX: usize = 16 << 10;
-/// The size limit for the express lane, including the overhead. Further envelopes take the bulk lane. It applies to Raft
-/// messages and to the others separately, so that clients cannot push votes and heartbeats out of the lane.
+/// The size limit for the express lane, including the overhead. Further envelopes take the bulk
+/// lane. It applies to Raft messages and to the others separately, so that clients cannot push
+/// votes and heartbeats out of the lane.
 const EXPRESS_BYTES_MAX: usize = 128 << 10;
-/// Long envelopes for sessions are refused while such envelopes take one part in this many of the queue's size limit.
-/// Their deliveries can wait in the log, where they take no memory and leave room for replication.
+/// Long envelopes for sessions are refused while such envelopes take one part in this many of the
+/// queue's size limit. Their deliveries can wait in the log, where they take no memory and leave
+/// room for replication.
 const DELIVERIES_DIVISOR: usize = 4;
 
 /// Envelopes that must arrive in order.
@@ -71,10 +76,11 @@ impl Flow {
         }
     }
 
-    /// Whether an envelope of this flow may arrive before one of the flow `earlier` that was sent before it.
+    /// Whether an envelope of this flow may arrive before one of the flow `earlier` that was sent
+    /// before it.
     ///
-    /// Control messages only overtake Raft messages: a metadata entry that deletes a queue must not arrive before that
-    /// queue's last replies, nor a session's end before its last batches.
+    /// Control messages only overtake Raft messages: a metadata entry that deletes a queue must not
+    /// arrive before that queue's last replies, nor a session's end before its last batches.
     pub fn may_overtake(self, earlier: Self) -> bool {
         self != earlier && (self != Self::Control || earlier.is_raft())
     }
@@ -108,7 +114,8 @@ impl StreamToken {
 #[derive(Default)]
 struct State {
     express: Vec<Envelope>,
-    /// The size of the express lane in bytes, including the overhead: of its Raft messages, and of the others.
+    /// The size of the express lane in bytes, including the overhead: of its Raft messages, and of
+    /// the others.
     express_bytes: (usize, usize),
     /// The envelopes of the bulk lane, each with its shared parts.
     bulk: VecDeque<(Envelope, Vec<Range<usize>>)>,
@@ -123,14 +130,16 @@ struct State {
     /// The size of the queued envelopes in bytes, including their overhead.
     bytes: usize,
     token: StreamToken,
-    /// Wakes the stream while it waits for a batch. Every sender does, since the thread of the first may be held up.
+    /// Wakes the stream while it waits for a batch. Every sender does, since the thread of the
+    /// first may be held up.
     stream: Option<Waker>,
     /// The calls of [`Queue::ping_after`] since the last batch.
     idle_ticks: u64,
     /// Whether the stream gets a batch even if that is empty.
     must_ping: bool,
     open: bool,
-    /// A send was refused as full, and no batch has reported since then that the queue is writable again.
+    /// A send was refused as full, and no batch has reported since then that the queue is writable
+    /// again.
     refusing: bool,
     counters: Counters,
 }
@@ -155,28 +164,43 @@ pub(super) struct Batch {
 
 impl Queue {
     pub(super) fn new(bytes_max: usize, len_max: usize, shared_parts: SharedParts) -> Self {
-        Self { bytes_max, len_max, shared_parts, state: Mutex::default() }
+        Self {
+            bytes_max,
+            len_max,
+            shared_parts,
+            state: Mutex::default(),
+        }
     }
 
-    /// Queues the envelope, or returns it in the error. An empty queue also accepts one that exceeds its size limit.
+    /// Queues the envelope, or returns it in the error. An empty queue also accepts one that
+    /// exceeds its size limit.
     pub(super) fn push(&self, envelope: Envelope) -> Result<(), SendError> {
         if envelope.payload.len() > PAYLOAD_LEN_MAX {
             return Err(SendError::TooLong(envelope));
         }
         let len = envelope.payload.len() + OVERHEAD;
-        let mut shared = if len > SHARED_LEN_MIN { (self.shared_parts)(&envelope) } else { Vec::new() };
+        let mut shared = if len > SHARED_LEN_MIN {
+            (self.shared_parts)(&envelope)
+        } else {
+            Vec::new()
+        };
         // A longer part would evict its own beginning.
         shared.retain(|part| (SHARED_LEN_MIN..=dictionary::BYTES_MAX).contains(&part.len()));
         let mut state = self.lock();
         let (bytes_max, len_max) = if state.open {
             (self.bytes_max, self.len_max)
         } else {
-            (CLOSED_BYTES_MAX.min(self.bytes_max), CLOSED_LEN_MAX.min(self.len_max))
+            (
+                CLOSED_BYTES_MAX.min(self.bytes_max),
+                CLOSED_LEN_MAX.min(self.len_max),
+            )
         };
         let empty = state.len() == 0;
         let deliveries_are_full =
             delivery_bytes(&envelope) > 0 && state.delivery_bytes >= bytes_max / DELIVERIES_DIVISOR;
-        if !empty && (state.bytes + len > bytes_max || state.len() >= len_max || deliveries_are_full) {
+        if !empty
+            && (state.bytes + len > bytes_max || state.len() >= len_max || deliveries_are_full)
+        {
             state.refusing = true;
             state.counters.refused += 1;
             METRICS.peer_link_full.inc_by(state.open.into());
@@ -190,7 +214,8 @@ impl Queue {
         Ok(())
     }
 
-    /// Must be called at regular ticks. After `ticks` of them without a batch, the stream gets one as a heartbeat.
+    /// Must be called at regular ticks. After `ticks` of them without a batch, the stream gets one
+    /// as a heartbeat.
     pub(super) fn ping_after(&self, ticks: u64) {
         let mut state = self.lock();
         state.idle_ticks += 1;
@@ -217,11 +242,15 @@ impl Queue {
         current
     }
 
-    /// Marks the peer link as down and invalidates the current [`StreamToken`], so that its stream stops draining the
-    /// queue. Drops all queued envelopes, because they must not be sent after earlier ones were lost.
+    /// Marks the peer link as down and invalidates the current [`StreamToken`], so that its stream
+    /// stops draining the queue. Drops all queued envelopes, because they must not be sent after
+    /// earlier ones were lost.
     pub(super) fn reset(&self) {
         let mut state = self.lock();
-        let next = StreamToken { number: state.token.number + 1, ..StreamToken::default() };
+        let next = StreamToken {
+            number: state.token.number + 1,
+            ..StreamToken::default()
+        };
         let token = std::mem::replace(&mut state.token, next);
         state.open = false;
         state.express.clear();
@@ -237,8 +266,8 @@ impl Queue {
         token.ended.notify_one();
     }
 
-    /// Takes up to about [`BATCH_LEN`] bytes of envelopes. Waits while the queue is empty. Returns `None` if the token
-    /// is stale.
+    /// Takes up to about [`BATCH_LEN`] bytes of envelopes. Waits while the queue is empty. Returns
+    /// `None` if the token is stale.
     pub(super) async fn take(&self, token: &StreamToken) -> Option<Batch> {
         poll_fn(|context| self.poll_take(token, context.waker())).await
     }
@@ -261,7 +290,10 @@ impl Queue {
         if writable {
             state.refusing = false;
         }
-        Poll::Ready(Some(Batch { envelopes, writable }))
+        Poll::Ready(Some(Batch {
+            envelopes,
+            writable,
+        }))
     }
 
     pub(super) fn counters(&self) -> Counters {
@@ -275,7 +307,8 @@ impl Queue {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        // Poisoning can be ignored: no code panics while it holds the lock and the state is inconsistent.
+        // Poisoning can be ignored: no code panics while it holds the lock and the state is
+        // inconsistent.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -308,7 +341,9 @@ impl State {
     fn may_overtake_bulk(&self, flow: Flow) -> bool {
         match flow {
             Flow::Control => self.bulk_raft_len == self.bulk.len(),
-            Flow::Raft(_) | Flow::Queue(_) | Flow::Session(_) => !self.bulk_flows.contains_key(&flow),
+            Flow::Raft(_) | Flow::Queue(_) | Flow::Session(_) => {
+                !self.bulk_flows.contains_key(&flow)
+            }
         }
     }
 
@@ -317,21 +352,31 @@ impl State {
         let mut envelopes = Vec::with_capacity(self.len().min(BATCH_COUNT_MAX));
         for Envelope { port, to, payload } in self.express.drain(..) {
             self.counters.count_sent(payload.len());
-            envelopes.push(wire::Envelope { port: port.0, to, payload, ..wire::Envelope::default() });
+            envelopes.push(wire::Envelope {
+                port: port.0,
+                to,
+                payload,
+                ..wire::Envelope::default()
+            });
         }
         let (raft_bytes, other_bytes) = std::mem::take(&mut self.express_bytes);
         self.bytes -= raft_bytes + other_bytes;
         let mut room = BATCH_LEN;
         while room > 0 && envelopes.len() < BATCH_COUNT_MAX {
             let from = self.front_sent;
-            let Some((front, shared)) = self.bulk.front() else { break };
+            let Some((front, shared)) = self.bulk.front() else {
+                break;
+            };
             let (port, to, len) = (front.port, front.to, front.payload.len());
-            let (end, is_shared) = match shared.get(shared.partition_point(|part| part.end <= from)) {
+            let (end, is_shared) = match shared.get(shared.partition_point(|part| part.end <= from))
+            {
                 Some(part) if part.contains(&from) => (part.end, true),
                 Some(part) if part.start > from => (part.start, false),
                 Some(_) | None => (len, false),
             };
-            let piece = front.payload.slice(from..end.min(len).min(from + BATCH_LEN));
+            let piece = front
+                .payload
+                .slice(from..end.min(len).min(from + BATCH_LEN));
             if piece.len() > room {
                 break;
             }
@@ -341,14 +386,23 @@ impl State {
             if rest == 0 {
                 self.pop_bulk();
             }
-            envelopes.push(wire::Envelope { port: port.0, to, payload: piece, rest: rest as u64, is_shared, key: 0 });
+            envelopes.push(wire::Envelope {
+                port: port.0,
+                to,
+                payload: piece,
+                rest: rest as u64,
+                is_shared,
+                key: 0,
+            });
         }
         envelopes
     }
 
     /// Removes the bulk lane's first envelope, after its last fragment was taken.
     fn pop_bulk(&mut self) {
-        let Some((sent, _)) = self.bulk.pop_front() else { return };
+        let Some((sent, _)) = self.bulk.pop_front() else {
+            return;
+        };
         self.front_sent = 0;
         self.bytes -= sent.payload.len() + OVERHEAD;
         self.counters.count_sent(sent.payload.len());
@@ -400,25 +454,46 @@ pub(super) struct InvalidFragment;
 impl Reassembler {
     /// Adds a fragment. Returns the envelope once it is complete.
     ///
-    /// The envelope's payload is always a copy. A slice would keep the whole receive buffer allocated for as long as a log
-    /// entry is cached, and the stream would need a new buffer for the next batch, which costs more than the copy.
-    pub(super) fn join(&mut self, piece: wire::Envelope) -> Result<Option<Envelope>, InvalidFragment> {
-        let wire::Envelope { port, to, payload, rest, .. } = piece;
+    /// The envelope's payload is always a copy. A slice would keep the whole receive buffer
+    /// allocated for as long as a log entry is cached, and the stream would need a new buffer for
+    /// the next batch, which costs more than the copy.
+    pub(super) fn join(
+        &mut self,
+        piece: wire::Envelope,
+    ) -> Result<Option<Envelope>, InvalidFragment> {
+        let wire::Envelope {
+            port,
+            to,
+            payload,
+            rest,
+            ..
+        } = piece;
         // Express envelopes of other flows can arrive between two fragments.
         let flow = Flow::of(Port(port), to);
-        let is_other_flow = |partial: &PartialEnvelope| Flow::of(Port(partial.port), partial.to) != flow;
+        let is_other_flow =
+            |partial: &PartialEnvelope| Flow::of(Port(partial.port), partial.to) != flow;
         if rest == 0 && self.partial.as_ref().is_none_or(is_other_flow) {
-            return Ok(Some(Envelope { port: Port(port), to, payload: Bytes::copy_from_slice(&payload) }));
+            return Ok(Some(Envelope {
+                port: Port(port),
+                to,
+                payload: Bytes::copy_from_slice(&payload),
+            }));
         }
         let Some(partial) = &mut self.partial else {
             let total = total_len(payload.len(), rest).ok_or(InvalidFragment)?;
-            let mut partial = PartialEnvelope { port, to, payload: Vec::with_capacity(total), rest };
+            let mut partial = PartialEnvelope {
+                port,
+                to,
+                payload: Vec::with_capacity(total),
+                rest,
+            };
             partial.payload.extend_from_slice(&payload);
             self.partial = Some(partial);
             return Ok(None);
         };
-        let fits =
-            partial.port == port && partial.to == to && partial.rest.checked_sub(payload.len() as u64) == Some(rest);
+        let fits = partial.port == port
+            && partial.to == to
+            && partial.rest.checked_sub(payload.len() as u64) == Some(rest);
         if !fits || payload.is_empty() {
             return Err(InvalidFragment);
         }
@@ -427,15 +502,25 @@ impl Reassembler {
         if rest > 0 {
             return Ok(None);
         }
-        let payload = self.partial.take().map_or_else(Bytes::new, |partial| Bytes::from(partial.payload));
-        Ok(Some(Envelope { port: Port(port), to, payload }))
+        let payload = self
+            .partial
+            .take()
+            .map_or_else(Bytes::new, |partial| Bytes::from(partial.payload));
+        Ok(Some(Envelope {
+            port: Port(port),
+            to,
+            payload,
+        }))
     }
 }
 
-/// The total length of a payload whose first fragment has `len` bytes. `None` if that fragment is empty or the total
-/// exceeds [`PAYLOAD_LEN_MAX`].
+/// The total length of a payload whose first fragment has `len` bytes. `None` if that fragment is
+/// empty or the total exceeds [`PAYLOAD_LEN_MAX`].
 pub(super) fn total_len(len: usize, rest: u64) -> Option<usize> {
-    usize::try_from(rest).ok()?.checked_add(len).filter(|total| *total <= PAYLOAD_LEN_MAX && len > 0)
+    usize::try_from(rest)
+        .ok()?
+        .checked_add(len)
+        .filter(|total| *total <= PAYLOAD_LEN_MAX && len > 0)
 }
 
 #[cfg(test)]

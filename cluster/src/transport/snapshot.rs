@@ -1,7 +1,9 @@
-//! Transfers snapshots between nodes. Each transfer has its own connection, and sends one part at a time, in fragments
-//! of about 1 MiB. Entries come without their shared bodies, and the receiver then asks for those that it lacks.
+//! Transfers snapshots between nodes. Each transfer has its own connection, and sends one part at a
+//! time, in fragments of about 1 MiB. Entries come without their shared bodies, and the receiver
+//! then asks for those that it lacks.
 //!
-//! Sources and sinks run on threads that may block. A buffer of two messages connects each of them to its stream.
+//! Sources and sinks run on threads that may block. A buffer of two messages connects each of them
+//! to its stream.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,7 +22,8 @@ use super::handshake::{self, Authenticated, Caller, HandshakeError, Purpose};
 use super::listener::Meter;
 use super::send_queue::total_len;
 use super::{
-    BoxError, Inbox, OutgoingSnapshot, PAYLOAD_LEN_MAX, ReadBodies, SnapshotError, SnapshotOffer, SnapshotPart,
+    BoxError, Inbox, OutgoingSnapshot, PAYLOAD_LEN_MAX, ReadBodies, SnapshotError, SnapshotOffer,
+    SnapshotPart,
 };
 use crate::NodeId;
 
@@ -57,7 +60,13 @@ impl Drop for Done {
 
 /// Spawns a task that waits for a transfer permit and then sends the snapshot.
 pub(super) fn send(shared: &Arc<Shared>, to: NodeId, snapshot: OutgoingSnapshot) {
-    let OutgoingSnapshot { group, message, chunks, bodies, done } = snapshot;
+    let OutgoingSnapshot {
+        group,
+        message,
+        chunks,
+        bodies,
+        done,
+    } = snapshot;
     let done = Done(Some(done));
     if shared.peer_link(to).is_none() {
         return done.report(Err(SnapshotError::NoPeer));
@@ -69,7 +78,11 @@ pub(super) fn send(shared: &Arc<Shared>, to: NodeId, snapshot: OutgoingSnapshot)
     }
     let owned = Arc::clone(shared);
     shared.runtime.spawn(async move {
-        let source = Source { header: wire::SnapshotHeader { group, message }, chunks, bodies };
+        let source = Source {
+            header: wire::SnapshotHeader { group, message },
+            chunks,
+            bodies,
+        };
         let outcome = match (owned.snapshots_out.acquire().await, owned.peer_link(to)) {
             (Ok(_permit), Some(link)) => transfer(&owned, &link, source).await,
             (Err(_), _) => Err(SnapshotError::ShutDown),
@@ -83,15 +96,29 @@ pub(super) fn send(shared: &Arc<Shared>, to: NodeId, snapshot: OutgoingSnapshot)
     });
 }
 
-async fn transfer(shared: &Arc<Shared>, link: &PeerLink, source: Source) -> Result<(), SnapshotError> {
+async fn transfer(
+    shared: &Arc<Shared>,
+    link: &PeerLink,
+    source: Source,
+) -> Result<(), SnapshotError> {
     let name = link.peer.name.clone();
     let limit = Duration::from_millis(shared.options.handshake_ms);
     let (requests_tx, requests_rx) = mpsc::channel(2);
     let opening = async {
         let mut client = shared.connect(link.endpoint()?).await?;
-        let caller = Caller::node(&shared.identity, Purpose::Snapshot, &link.peer.name, link.peer.node);
-        let _room = requests_tx.send(handshake::first_message::<wire::SnapshotRequest>(&caller)).await;
-        let mut responses = client.snapshot(ReceiverStream::new(requests_rx)).await?.into_inner();
+        let caller = Caller::node(
+            &shared.identity,
+            Purpose::Snapshot,
+            &link.peer.name,
+            link.peer.node,
+        );
+        let _room = requests_tx
+            .send(handshake::first_message::<wire::SnapshotRequest>(&caller))
+            .await;
+        let mut responses = client
+            .snapshot(ReceiverStream::new(requests_rx))
+            .await?
+            .into_inner();
         let admit = |proven: &Authenticated| shared.check_callee(proven);
         handshake::call(caller, &requests_tx, &mut responses, admit).await?;
         Ok::<_, HandshakeError>(responses)
@@ -99,19 +126,33 @@ async fn transfer(shared: &Arc<Shared>, link: &PeerLink, source: Source) -> Resu
     let mut responses = match tokio::time::timeout(limit, opening).await {
         Ok(Ok(responses)) => responses,
         Ok(Err(HandshakeError::Refused(refusal))) => {
-            return Err(SnapshotError::Refused(name, format!("it was refused itself: {refusal}")));
+            return Err(SnapshotError::Refused(
+                name,
+                format!("it was refused itself: {refusal}"),
+            ));
         }
-        Ok(Err(HandshakeError::Forgotten(reason))) => return Err(SnapshotError::Refused(name, reason)),
-        Ok(Err(HandshakeError::Stopped(_))) => return Err(SnapshotError::Refused(name, "it is stopped".to_owned())),
+        Ok(Err(HandshakeError::Forgotten(reason))) => {
+            return Err(SnapshotError::Refused(name, reason));
+        }
+        Ok(Err(HandshakeError::Stopped(_))) => {
+            return Err(SnapshotError::Refused(name, "it is stopped".to_owned()));
+        }
         Ok(Err(HandshakeError::Failed(failure))) => return Err(failed(name, failure)),
-        Err(_elapsed) => return Err(SnapshotError::Broken(name, "the handshake took too long".to_owned())),
+        Err(_elapsed) => {
+            return Err(SnapshotError::Broken(
+                name,
+                "the handshake took too long".to_owned(),
+            ));
+        }
     };
     let moved = Arc::new(AtomicU64::new(0));
     let counter = Arc::clone(&moved);
-    // The stream stays open until the source's outcome is known here, or the peer's complaint could overtake it.
+    // The stream stays open until the source's outcome is known here, or the peer's complaint could
+    // overtake it.
     let mut open = Some(requests_tx.clone());
     let (wanted_tx, wanted_rx) = mpsc::channel(1);
-    let mut source = tokio::task::spawn_blocking(move || feed(source, wanted_rx, &requests_tx, &counter));
+    let mut source =
+        tokio::task::spawn_blocking(move || feed(source, wanted_rx, &requests_tx, &counter));
     let stall = Duration::from_millis(shared.options.snapshot_stall_ms);
     loop {
         let before = moved.load(Ordering::Relaxed);
@@ -150,20 +191,28 @@ fn failed(name: String, failure: Failure) -> SnapshotError {
     }
 }
 
-/// Encodes and sends the parts, and then the wanted bodies, on a thread that may block. Returns `Ok` early if the stream
-/// has closed, because `transfer` reports that error.
+/// Encodes and sends the parts, and then the wanted bodies, on a thread that may block. Returns
+/// `Ok` early if the stream has closed, because `transfer` reports that error.
 fn feed(
-    Source { header, chunks, bodies }: Source,
+    Source {
+        header,
+        chunks,
+        bodies,
+    }: Source,
     mut wanted: mpsc::Receiver<wire::WantedBodies>,
     requests: &mpsc::Sender<wire::SnapshotRequest>,
     moved: &AtomicU64,
 ) -> Result<(), SnapshotError> {
     let push = |kind| {
         moved.fetch_add(1, Ordering::Relaxed);
-        requests.blocking_send(wire::SnapshotRequest { kind: Some(kind) }).is_ok()
+        requests
+            .blocking_send(wire::SnapshotRequest { kind: Some(kind) })
+            .is_ok()
     };
     if header.message.len() > FRAGMENT_LEN {
-        return Err(SnapshotError::Source("the message that announces it is too long".into()));
+        return Err(SnapshotError::Source(
+            "the message that announces it is too long".into(),
+        ));
     }
     if !push(snapshot_request::Kind::Header(header)) {
         return Ok(());
@@ -176,7 +225,10 @@ fn feed(
         let (mut encoded, mut is_open) = (Bytes::from(part.encode_to_vec()), true);
         while is_open && !encoded.is_empty() {
             let data = encoded.split_to(encoded.len().min(FRAGMENT_LEN));
-            is_open = push(snapshot_request::Kind::Fragment(wire::Fragment { data, rest: encoded.len() as u64 }));
+            is_open = push(snapshot_request::Kind::Fragment(wire::Fragment {
+                data,
+                rest: encoded.len() as u64,
+            }));
         }
         Ok(is_open)
     };
@@ -211,17 +263,29 @@ pub(super) async fn serve(
     mut requests: Streaming<wire::SnapshotRequest>,
     responses: Responses,
 ) {
-    let Some(proven) = handshake::accept(&shared, Purpose::Snapshot, &meter, &mut requests, &responses).await else {
+    let Some(proven) = handshake::accept(
+        &shared,
+        Purpose::Snapshot,
+        &meter,
+        &mut requests,
+        &responses,
+    )
+    .await
+    else {
         return;
     };
     let installed = match Arc::clone(&shared.snapshots_in).try_acquire_owned() {
         Ok(_permit) => receive(&shared, proven.node, &mut requests, responses.clone()).await,
-        Err(_) => Err(Status::resource_exhausted("too many snapshots are under way")),
+        Err(_) => Err(Status::resource_exhausted(
+            "too many snapshots are under way",
+        )),
     };
     if let Err(status) = &installed {
         tracing::info!(peer = %proven.name, reason = status.message(), "a snapshot was not installed");
     }
-    let response = installed.map(|()| wire::SnapshotResponse { kind: Some(snapshot_response::Kind::Installed(true)) });
+    let response = installed.map(|()| wire::SnapshotResponse {
+        kind: Some(snapshot_response::Kind::Installed(true)),
+    });
     // Fails only if the peer has disconnected.
     let _gone = responses.send(response).await;
 }
@@ -240,19 +304,29 @@ async fn receive(
 ) -> Result<(), Status> {
     let stall = Duration::from_millis(shared.options.snapshot_stall_ms);
     let Some(snapshot_request::Kind::Header(header)) = next(requests, stall).await? else {
-        return Err(Status::invalid_argument("a snapshot begins with its header"));
+        return Err(Status::invalid_argument(
+            "a snapshot begins with its header",
+        ));
     };
-    let offer = SnapshotOffer { group: header.group, message: header.message };
+    let offer = SnapshotOffer {
+        group: header.group,
+        message: header.message,
+    };
     let inbox = Arc::clone(shared.inbox());
     let (steps_tx, steps_rx) = mpsc::channel(2);
-    let sink = tokio::task::spawn_blocking(move || drain(inbox.as_ref(), from, offer, steps_rx, &responses));
+    let sink = tokio::task::spawn_blocking(move || {
+        drain(inbox.as_ref(), from, offer, steps_rx, &responses)
+    });
     let passed = tokio::select! {
         passed = pass(requests, &steps_tx, stall) => passed,
         () = steps_tx.closed() => Ok(()),
     };
-    // Close the channel to the sink's thread. If the sink still waits for something, that thread drops it unfinished.
+    // Close the channel to the sink's thread. If the sink still waits for something, that thread
+    // drops it unfinished.
     drop(steps_tx);
-    let sunk = sink.await.map_err(|_| Status::failed_precondition("its sink panicked"))?;
+    let sunk = sink
+        .await
+        .map_err(|_| Status::failed_precondition("its sink panicked"))?;
     match (sunk, passed) {
         (Ok(true), _) => Ok(()),
         (Err(error), _) => Err(Status::failed_precondition(error.to_string())),
@@ -278,11 +352,13 @@ async fn pass(
             None => return Err(Status::aborted("it ended early")),
         };
         let wire::Fragment { data, rest } = fragment;
-        let invalid_fragment = || Status::invalid_argument("a part arrived in inconsistent fragments");
+        let invalid_fragment =
+            || Status::invalid_argument("a part arrived in inconsistent fragments");
         let part = match begun.take() {
             None if rest == 0 => data,
             None => {
-                let mut part = Vec::with_capacity(total_len(data.len(), rest).ok_or_else(invalid_fragment)?);
+                let mut part =
+                    Vec::with_capacity(total_len(data.len(), rest).ok_or_else(invalid_fragment)?);
                 part.extend_from_slice(&data);
                 begun = Some((part, rest));
                 continue;
@@ -316,8 +392,8 @@ async fn next(
     }
 }
 
-/// Passes the received parts to the inbox's sink, on a thread that may block. Returns `Ok(false)` if the transfer ended
-/// early and the sink was dropped.
+/// Passes the received parts to the inbox's sink, on a thread that may block. Returns `Ok(false)`
+/// if the transfer ended early and the sink was dropped.
 fn drain(
     inbox: &dyn Inbox,
     from: NodeId,
@@ -349,7 +425,9 @@ fn drain(
             if bodies.is_empty() {
                 return sink.finish(seen).map(|()| true);
             }
-            let kind = Some(snapshot_response::Kind::Wanted(wire::WantedBodies { bodies }));
+            let kind = Some(snapshot_response::Kind::Wanted(wire::WantedBodies {
+                bodies,
+            }));
             // Fails only if the peer has disconnected, which also ends the steps.
             let _gone = responses.blocking_send(Ok(wire::SnapshotResponse { kind }));
         }

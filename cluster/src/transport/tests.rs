@@ -1,4 +1,5 @@
-//! Tests of complete transports over loopback. A node that must be killed or suspended runs in a child process.
+//! Tests of complete transports over loopback. A node that must be killed or suspended runs in a
+//! child process.
 
 use std::io::Read as _;
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
@@ -54,15 +55,24 @@ struct Recorder {
 
 impl Recorder {
     fn note(&self, seen: Seen) {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner).push(seen);
+        self.seen
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .push(seen);
         self.changed.notify_all();
     }
 
     /// Waits until the recorded events satisfy the condition, and returns them.
     fn wait(&self, what: &str, holds: impl Fn(&[Seen]) -> bool) -> Vec<Seen> {
         let seen = self.seen.lock().expect("no panic");
-        let (seen, timeout) = self.changed.wait_timeout_while(seen, DEADLINE, |seen| !holds(seen)).expect("no panic");
-        assert!(!timeout.timed_out(), "waited in vain for {what}; seen: {seen:?}");
+        let (seen, timeout) = self
+            .changed
+            .wait_timeout_while(seen, DEADLINE, |seen| !holds(seen))
+            .expect("no panic");
+        assert!(
+            !timeout.timed_out(),
+            "waited in vain for {what}; seen: {seen:?}"
+        );
         seen.clone()
     }
 
@@ -72,7 +82,9 @@ impl Recorder {
 
     fn envelopes(&self) -> usize {
         let seen = self.seen.lock().expect("no panic");
-        seen.iter().filter(|seen| matches!(seen, Seen::Envelope(..))).count()
+        seen.iter()
+            .filter(|seen| matches!(seen, Seen::Envelope(..)))
+            .count()
     }
 }
 
@@ -100,11 +112,16 @@ impl Inbox for RecorderInbox {
         self.0.note(Seen::Forgotten(reason));
     }
 
-    fn snapshot_begin(&self, from: NodeId, offer: SnapshotOffer) -> Result<Box<dyn SnapshotSink>, Refused> {
+    fn snapshot_begin(
+        &self,
+        from: NodeId,
+        offer: SnapshotOffer,
+    ) -> Result<Box<dyn SnapshotSink>, Refused> {
         if offer.message == "unwanted" {
             return Err(Refused("not wanted here".to_owned()));
         }
-        self.0.note(Seen::SinkEvent(SinkEvent::Begun(from, offer.group)));
+        self.0
+            .note(Seen::SinkEvent(SinkEvent::Begun(from, offer.group)));
         Ok(Box::new(snapshots::RecorderSink::new(Arc::clone(&self.0))))
     }
 }
@@ -116,12 +133,16 @@ impl AdminHandler for TestAdminHandler {
         std::thread::spawn(move || match call.as_str() {
             "count" => {
                 for row in 0..1_000 {
-                    answer.blocking_row(row.to_string()).expect("the tool reads");
+                    answer
+                        .blocking_row(row.to_string())
+                        .expect("the tool reads");
                 }
                 answer.finish();
             }
             "fail" => {
-                answer.blocking_row("one".to_owned()).expect("the tool reads");
+                answer
+                    .blocking_row("one".to_owned())
+                    .expect("the tool reads");
                 answer.fail(64, "no such verb");
             }
             _ => drop(answer),
@@ -146,11 +167,15 @@ fn identity(node: NodeId, incarnation: u64, secret: &str) -> Identity {
 }
 
 fn peer(node: NodeId, address: SocketAddr) -> Peer {
-    Peer { node, name: format!("n{node}"), address: address.to_string() }
+    Peer {
+        node,
+        name: format!("n{node}"),
+        address: address.to_string(),
+    }
 }
 
-/// Returns an unused address. Its port is below the ephemeral range and depends on the process id, so that concurrent
-/// test processes rarely collide.
+/// Returns an unused address. Its port is below the ephemeral range and depends on the process id,
+/// so that concurrent test processes rarely collide.
 fn free() -> SocketAddr {
     static NEXT: LazyLock<AtomicU16> = LazyLock::new(|| {
         let process = u16::try_from(std::process::id() % 100).expect("below 100");
@@ -165,22 +190,45 @@ fn free() -> SocketAddr {
     }
 }
 
-fn start(identity: Identity, listen: SocketAddr, peers: Vec<Peer>, options: Options) -> (Handle, Arc<Recorder>) {
-    let recorder = Arc::new(Recorder { poison_len: 13, ..Recorder::default() });
+fn start(
+    identity: Identity,
+    listen: SocketAddr,
+    peers: Vec<Peer>,
+    options: Options,
+) -> (Handle, Arc<Recorder>) {
+    let recorder = Arc::new(Recorder {
+        poison_len: 13,
+        ..Recorder::default()
+    });
     let inbox = Arc::new(RecorderInbox(Arc::clone(&recorder)));
-    let handle =
-        GrpcTransport::start(identity, listen, peers, options, inbox, Arc::new(TestAdminHandler)).expect("started");
+    let handle = GrpcTransport::start(
+        identity,
+        listen,
+        peers,
+        options,
+        inbox,
+        Arc::new(TestAdminHandler),
+    )
+    .expect("started");
     (handle, recorder)
 }
 
 fn patient() -> Options {
-    Options { unreachable_after_ms: NEVER_MS, ..Options::default() }
+    Options {
+        unreachable_after_ms: NEVER_MS,
+        ..Options::default()
+    }
 }
 
 /// Two connected nodes, n1 and n2, both with incarnation 1.
 fn pair(options: Options) -> [(Handle, Arc<Recorder>, SocketAddr); 2] {
     let (at1, at2) = (free(), free());
-    let (h1, r1) = start(identity(1, 1, "s"), at1, vec![peer(2, at2)], options.clone());
+    let (h1, r1) = start(
+        identity(1, 1, "s"),
+        at1,
+        vec![peer(2, at2)],
+        options.clone(),
+    );
     let (h2, r2) = start(identity(2, 1, "s"), at2, vec![peer(1, at1)], options);
     r1.wait_for(&Seen::Writable(2));
     r2.wait_for(&Seen::Writable(1));
@@ -188,8 +236,14 @@ fn pair(options: Options) -> [(Handle, Arc<Recorder>, SocketAddr); 2] {
 }
 
 fn envelope(to: u64, len: usize) -> Envelope {
-    let payload: Vec<u8> = (0..len).map(|at| u8::try_from((at as u64 * 31 + to) % 251).unwrap_or(0)).collect();
-    Envelope { port: Port::NODE, to, payload: Bytes::from(payload) }
+    let payload: Vec<u8> = (0..len)
+        .map(|at| u8::try_from((at as u64 * 31 + to) % 251).unwrap_or(0))
+        .collect();
+    Envelope {
+        port: Port::NODE,
+        to,
+        payload: Bytes::from(payload),
+    }
 }
 
 fn up(node: NodeId, incarnation: u64) -> Seen {
@@ -208,22 +262,44 @@ fn dead(node: NodeId, incarnation: u64) -> Seen {
 fn envelopes_arrive_in_order_both_ways() {
     let [(h1, r1, _), (h2, r2, _)] = pair(patient());
     let lens = [0, 1, 100, 70_000, 3 << 20, 5, 1 << 20, 1_000];
-    let sent: Vec<Envelope> = (0..2_000).map(|to| envelope(to, lens[to as usize % 500 % lens.len()] / 50)).collect();
-    let sent: Vec<Envelope> = sent.into_iter().chain((0..8).map(|at| envelope(at, lens[at as usize]))).collect();
+    let sent: Vec<Envelope> = (0..2_000)
+        .map(|to| envelope(to, lens[to as usize % 500 % lens.len()] / 50))
+        .collect();
+    let sent: Vec<Envelope> = sent
+        .into_iter()
+        .chain((0..8).map(|at| envelope(at, lens[at as usize])))
+        .collect();
     for envelope in &sent {
         h1.transport().send(2, envelope.clone()).expect("room");
         h2.transport().send(1, envelope.clone()).expect("room");
     }
     for (recorder, from) in [(&r1, 2), (&r2, 1)] {
         let is_envelope = |seen: &&Seen| matches!(seen, Seen::Envelope(..));
-        let seen = recorder.wait("all envelopes", |seen| seen.iter().filter(is_envelope).count() == sent.len());
-        let arrived: Vec<Seen> = seen.into_iter().filter(|seen| matches!(seen, Seen::Envelope(..))).collect();
-        let due: Vec<Seen> = sent.iter().map(|envelope| Seen::Envelope(from, envelope.clone())).collect();
-        assert!(arrived == due, "envelopes were changed or shuffled on the way");
+        let seen = recorder.wait("all envelopes", |seen| {
+            seen.iter().filter(is_envelope).count() == sent.len()
+        });
+        let arrived: Vec<Seen> = seen
+            .into_iter()
+            .filter(|seen| matches!(seen, Seen::Envelope(..)))
+            .collect();
+        let due: Vec<Seen> = sent
+            .iter()
+            .map(|envelope| Seen::Envelope(from, envelope.clone()))
+            .collect();
+        assert!(
+            arrived == due,
+            "envelopes were changed or shuffled on the way"
+        );
     }
-    assert_eq!(h1.transport().peers(), [(2, PeerState::Up { incarnation: 1 })]);
+    assert_eq!(
+        h1.transport().peers(),
+        [(2, PeerState::Up { incarnation: 1 })]
+    );
     let stats = h1.transport().stats();
-    assert_eq!((stats[0].sent, stats[0].received, stats[0].resets), (2_008, 2_008, 0));
+    assert_eq!(
+        (stats[0].sent, stats[0].received, stats[0].resets),
+        (2_008, 2_008, 0)
+    );
 }
 
 #[test]
@@ -234,7 +310,9 @@ fn what_is_sent_before_the_peer_link_opens_arrives() {
         h1.transport().send(2, envelope(to, 10)).expect("little");
     }
     let (_h2, r2) = start(identity(2, 1, "s"), at2, vec![peer(1, at1)], patient());
-    let seen = r2.wait("100 envelopes", |seen| seen.contains(&Seen::Envelope(1, envelope(99, 10))));
+    let seen = r2.wait("100 envelopes", |seen| {
+        seen.contains(&Seen::Envelope(1, envelope(99, 10)))
+    });
     assert!(seen.contains(&Seen::Envelope(1, envelope(0, 10))));
 }
 
@@ -246,11 +324,22 @@ fn a_restarted_peer_is_a_new_incarnation() {
     h1.transport().send(2, envelope(1, 10)).expect("little"); // For the dead incarnation: never delivered.
     let (h2, r2) = start(identity(2, 5, "s"), at2, vec![peer(1, at1)], patient());
     let seen = r1.wait_for(&up(2, 5));
-    r1.wait("a peer link to the new run", |seen| seen.iter().filter(|seen| **seen == Seen::Writable(2)).count() == 2);
-    let peers: Vec<&Seen> = seen.iter().filter(|seen| matches!(seen, Seen::Peer(..))).collect();
+    r1.wait("a peer link to the new run", |seen| {
+        seen.iter()
+            .filter(|seen| **seen == Seen::Writable(2))
+            .count()
+            == 2
+    });
+    let peers: Vec<&Seen> = seen
+        .iter()
+        .filter(|seen| matches!(seen, Seen::Peer(..)))
+        .collect();
     assert_eq!(peers, [&up(2, 1), &dead(2, 1), &up(2, 5)]);
     let position = |due: &Seen| seen.iter().rposition(|seen| seen == due).expect("seen");
-    assert!(position(&dead(2, 1)) < position(&Seen::Reset(2)) && position(&Seen::Reset(2)) < position(&up(2, 5)));
+    assert!(
+        position(&dead(2, 1)) < position(&Seen::Reset(2))
+            && position(&Seen::Reset(2)) < position(&up(2, 5))
+    );
     h1.transport().send(2, envelope(2, 10)).expect("room");
     h2.transport().send(1, envelope(3, 10)).expect("room");
     r2.wait_for(&Seen::Envelope(1, envelope(2, 10)));
@@ -270,21 +359,36 @@ fn a_stale_incarnation_is_refused() {
     wait_refusal(&old, text);
     old.transport().send(1, envelope(1, 1)).expect("little");
     assert_eq!((r1.envelopes(), r_old.envelopes()), (0, 0));
-    assert_eq!(h1.transport().peers(), [(2, PeerState::Up { incarnation: 9 })]);
+    assert_eq!(
+        h1.transport().peers(),
+        [(2, PeerState::Up { incarnation: 9 })]
+    );
 }
 
 /// Waits until the node reports a refusal that contains `text`.
 fn wait_refusal(handle: &Handle, text: &str) {
     let start = Instant::now();
-    while !handle.transport().refusals().iter().any(|refusal| refusal.contains(text)) {
-        assert!(start.elapsed() < DEADLINE, "waited in vain for {text}: {:?}", handle.transport().refusals());
+    while !handle
+        .transport()
+        .refusals()
+        .iter()
+        .any(|refusal| refusal.contains(text))
+    {
+        assert!(
+            start.elapsed() < DEADLINE,
+            "waited in vain for {text}: {:?}",
+            handle.transport().refusals()
+        );
         std::thread::yield_now();
     }
 }
 
 #[test]
 fn a_full_queue_hands_back_and_tells_when_there_is_room() {
-    let options = Options { queue_bytes_max: 8 << 20, ..patient() };
+    let options = Options {
+        queue_bytes_max: 8 << 20,
+        ..patient()
+    };
     let [(h1, r1, _), (_h2, r2, _)] = pair(options);
     let held = r2.gate.lock().expect("no panic");
     let mut sent = 0;
@@ -297,29 +401,55 @@ fn a_full_queue_hands_back_and_tells_when_there_is_room() {
     };
     assert!(matches!(back, SendError::Full(_)));
     assert_eq!(back.into_envelope(), envelope(sent, 100_000));
-    let before = r1.seen.lock().expect("no panic").iter().filter(|seen| **seen == Seen::Writable(2)).count();
+    let before = r1
+        .seen
+        .lock()
+        .expect("no panic")
+        .iter()
+        .filter(|seen| **seen == Seen::Writable(2))
+        .count();
     drop(held);
-    r1.wait("room", |seen| seen.iter().filter(|seen| **seen == Seen::Writable(2)).count() > before);
-    h1.transport().send(2, envelope(sent, 100_000)).expect("room again");
-    r2.wait("all of them", |seen| seen.last() == Some(&Seen::Envelope(1, envelope(sent, 100_000))));
+    r1.wait("room", |seen| {
+        seen.iter()
+            .filter(|seen| **seen == Seen::Writable(2))
+            .count()
+            > before
+    });
+    h1.transport()
+        .send(2, envelope(sent, 100_000))
+        .expect("room again");
+    r2.wait("all of them", |seen| {
+        seen.last() == Some(&Seen::Envelope(1, envelope(sent, 100_000)))
+    });
     assert_eq!(r2.envelopes() as u64, sent + 1);
 }
 
 #[test]
 fn unknown_peers_and_payloads_too_long_are_handed_back() {
     let (handle, _) = start(identity(1, 1, "s"), free(), Vec::new(), patient());
-    let error = handle.transport().send(9, envelope(1, 10)).expect_err("no such peer");
+    let error = handle
+        .transport()
+        .send(9, envelope(1, 10))
+        .expect_err("no such peer");
     assert!(matches!(error, SendError::NoPeer(_)));
     let [(h1, ..), _other] = pair(patient());
-    let long = Envelope { port: Port::RAFT, to: 1, payload: Bytes::from(vec![0; PAYLOAD_LEN_MAX + 1]) };
-    assert!(matches!(h1.transport().send(2, long), Err(SendError::TooLong(_))));
+    let long = Envelope {
+        port: Port::RAFT,
+        to: 1,
+        payload: Bytes::from(vec![0; PAYLOAD_LEN_MAX + 1]),
+    };
+    assert!(matches!(
+        h1.transport().send(2, long),
+        Err(SendError::TooLong(_))
+    ));
 }
 
 /// Node n2, with incarnation 1 and the peer n1, in a child process.
 struct Process(Child);
 
 impl Process {
-    /// The environment variable with the child's listen address and its peer's address. Only set in the child process.
+    /// The environment variable with the child's listen address and its peer's address. Only set in
+    /// the child process.
     const ADDRESSES: &str = "WARREN_TEST_NODE";
     /// The test that the child process runs. Its first line must call [`Process::run_if_child`].
     const ENTRY: &str = "transport::tests::a_killed_process_is_dead_without_having_been_silent";
@@ -334,14 +464,20 @@ impl Process {
         Self(child.expect("a child"))
     }
 
-    /// In the child process, runs the node until the parent test ends and returns true. Otherwise returns false.
+    /// In the child process, runs the node until the parent test ends and returns true. Otherwise
+    /// returns false.
     fn run_if_child() -> bool {
         let Ok(addresses) = std::env::var(Self::ADDRESSES) else {
             return false;
         };
         let (listen, at1) = addresses.split_once(' ').expect("two addresses");
         let peers = vec![peer(1, at1.parse().expect("an address"))];
-        let (handle, recorder) = start(identity(2, 1, "s"), listen.parse().expect("an address"), peers, patient());
+        let (handle, recorder) = start(
+            identity(2, 1, "s"),
+            listen.parse().expect("an address"),
+            peers,
+            patient(),
+        );
         // The envelope tells the test that the stream from this node is open, too.
         recorder.wait_for(&Seen::Writable(1));
         handle.transport().send(1, envelope(7, 10)).expect("room");
@@ -380,7 +516,10 @@ fn a_killed_process_is_dead_without_having_been_silent() {
 #[test]
 fn a_suspended_process_is_unreachable_until_it_resumes() {
     let (at1, at2) = (free(), free());
-    let options = Options { unreachable_after_ms: 400, ..Options::default() };
+    let options = Options {
+        unreachable_after_ms: 400,
+        ..Options::default()
+    };
     let (_h1, r1) = start(identity(1, 1, "s"), at1, vec![peer(2, at2)], options);
     let process = Process::start(at2, at1);
     r1.wait_for(&Seen::Writable(2));
@@ -390,7 +529,11 @@ fn a_suspended_process_is_unreachable_until_it_resumes() {
     let frozen_at = seen.len();
     // Keep-alive pings time out too, so both streams are closed.
     r1.wait("both streams to break", |seen| {
-        seen[frozen_at..].iter().filter(|seen| **seen == Seen::Reset(2)).count() == 2
+        seen[frozen_at..]
+            .iter()
+            .filter(|seen| **seen == Seen::Reset(2))
+            .count()
+            == 2
     });
     process.signal(Signal::CONT);
     r1.wait("the peer to be up again", |seen| {
@@ -413,15 +556,28 @@ fn adding_and_removing_a_peer_leaves_other_peer_links_open() {
     h1.transport().set_forgotten(BTreeMap::from([(3, 1)]));
     h1.transport().set_peers(vec![peer(2, at2)]);
     r1.wait_for(&silent(3, 1));
-    r3.wait("it is told", |seen| seen.iter().any(|seen| matches!(seen, Seen::Forgotten(_))));
-    assert!(matches!(h1.transport().send(3, envelope(8, 10)), Err(SendError::NoPeer(_))));
+    r3.wait("it is told", |seen| {
+        seen.iter().any(|seen| matches!(seen, Seen::Forgotten(_)))
+    });
+    assert!(matches!(
+        h1.transport().send(3, envelope(8, 10)),
+        Err(SendError::NoPeer(_))
+    ));
     h1.transport().send(2, envelope(9, 10)).expect("room");
     let seen = r2.wait_for(&Seen::Envelope(1, envelope(9, 10)));
-    assert_eq!(seen.iter().filter(|seen| **seen == Seen::Writable(1)).count(), 1);
+    assert_eq!(
+        seen.iter()
+            .filter(|seen| **seen == Seen::Writable(1))
+            .count(),
+        1
+    );
     assert!(!seen.iter().any(|seen| matches!(seen, Seen::Forgotten(_))));
     // With a new data directory, n3 counts as a new node.
     let at3 = free();
-    let anew = Identity { data_dir_id: 2, ..identity(3, 2, "s") };
+    let anew = Identity {
+        data_dir_id: 2,
+        ..identity(3, 2, "s")
+    };
     h1.transport().set_peers(vec![peer(2, at2), peer(3, at3)]);
     let (_h3, r3) = start(anew, at3, vec![peer(1, at1)], patient());
     r3.wait_for(&Seen::Writable(1));
@@ -439,5 +595,7 @@ fn an_unauthenticated_node_cannot_report_a_removal() {
         assert!(Instant::now() < until, "nothing was refused");
         std::thread::yield_now();
     }
-    r2.wait("no word of it", |seen| !seen.iter().any(|seen| matches!(seen, Seen::Forgotten(_))));
+    r2.wait("no word of it", |seen| {
+        !seen.iter().any(|seen| matches!(seen, Seen::Forgotten(_)))
+    });
 }

@@ -19,12 +19,12 @@ use super::{DamagedStore, RocksStore, keys, lock};
 
 /// A shorter entry stays in RocksDB, where its place would take a good part of its length.
 const BLOB_LEN_MIN: usize = 512;
-/// So do all entries of a write in which the longer ones have less than a block of the disk together. RocksDB's
-/// compactions rewrite them, but such writes add little.
+/// So do all entries of a write in which the longer ones have less than a block of the disk
+/// together. RocksDB's compactions rewrite them, but such writes add little.
 const BLOBS_LEN_MIN: usize = bodies::BODY_LEN_MIN;
 
-/// The entries that a batch removes. The upkeep thread is notified only after the write, or it could compact before the
-/// tombstones exist.
+/// The entries that a batch removes. The upkeep thread is notified only after the write, or it
+/// could compact before the tombstones exist.
 #[derive(Default)]
 pub(super) struct Removals {
     pub(super) has_single_deletes: bool,
@@ -57,55 +57,129 @@ impl Batch<'_, '_> {
     pub(super) fn fill(&mut self, writes: &[Write]) -> io::Result<()> {
         let store = self.store;
         let plan = lock(&store.holders).plan(writes, store.find_bodies, |key| store.has_body(key));
-        plan.changes.iter().try_for_each(|change| self.change(change))?;
+        plan.changes
+            .iter()
+            .try_for_each(|change| self.change(change))?;
         let (uses_file, mut references) = (uses_file(writes, &plan), plan.references.iter());
         for write in writes {
             match write {
-                Write::Append { group, generation, entries, stored_last } => {
-                    let (Some(first), Some(last)) = (entries.first(), entries.last()) else { continue };
-                    // A single delete cancels only one put, so a key must be deleted before it is written again.
-                    self.remove(*group, *generation, first.index..stored_last.saturating_add(1));
+                Write::Append {
+                    group,
+                    generation,
+                    entries,
+                    stored_last,
+                } => {
+                    let (Some(first), Some(last)) = (entries.first(), entries.last()) else {
+                        continue;
+                    };
+                    // A single delete cancels only one put, so a key must be deleted before it is
+                    // written again.
+                    self.remove(
+                        *group,
+                        *generation,
+                        first.index..stored_last.saturating_add(1),
+                    );
                     self.release(*group, *generation..=*generation, first.index..=last.index);
-                    for ((entry, index), references) in entries.iter().zip(first.index..).zip(&mut references) {
-                        assert_eq!(entry.index, index, "entries of group {group} ascend without gaps");
+                    for ((entry, index), references) in
+                        entries.iter().zip(first.index..).zip(&mut references)
+                    {
+                        assert_eq!(
+                            entry.index, index,
+                            "entries of group {group} ascend without gaps"
+                        );
                         let pieces = bodies::strip(&entry.data, references);
                         let outline = || outline(*group, entry, store.find_bodies);
                         let key = keys::entry(*group, *generation, index);
-                        self.put_entry(key, entry, references, &pieces, uses_file.then_some(&outline))?;
+                        self.put_entry(
+                            key,
+                            entry,
+                            references,
+                            &pieces,
+                            uses_file.then_some(&outline),
+                        )?;
                     }
                 }
-                Write::AppendStripped { group, generation, stripped } => {
-                    let (entry, key) = (&stripped.entry, keys::entry(*group, *generation, stripped.entry.index));
+                Write::AppendStripped {
+                    group,
+                    generation,
+                    stripped,
+                } => {
+                    let (entry, key) = (
+                        &stripped.entry,
+                        keys::entry(*group, *generation, stripped.entry.index),
+                    );
                     let outline = || {
                         let Ok(with_zeros) = stripped.clone().join(|_, _| Ok::<_, Infallible>(()));
-                        with_zeros.map_or_else(Vec::new, |whole| outline(*group, &whole.entry, store.find_bodies))
+                        with_zeros.map_or_else(Vec::new, |whole| {
+                            outline(*group, &whole.entry, store.find_bodies)
+                        })
                     };
-                    self.put_entry(key, entry, &stripped.references, &[&entry.data], uses_file.then_some(&outline))?;
+                    self.put_entry(
+                        key,
+                        entry,
+                        &stripped.references,
+                        &[&entry.data],
+                        uses_file.then_some(&outline),
+                    )?;
                 }
-                Write::Remains { group, generation, remains } => {
+                Write::Remains {
+                    group,
+                    generation,
+                    remains,
+                } => {
                     let (entry, header) = (&remains.entry, keys::entry_header(&remains.entry, &[]));
-                    let spare = [header.clone(), outline(*group, entry, store.find_bodies)].concat();
+                    let spare =
+                        [header.clone(), outline(*group, entry, store.find_bodies)].concat();
                     let holes = Vec::from_iter(
-                        remains.holes.iter().map(|hole| header.len() + hole.start..header.len() + hole.end),
+                        remains
+                            .holes
+                            .iter()
+                            .map(|hole| header.len() + hole.start..header.len() + hole.end),
                     );
                     let key = Key::Entry(keys::entry(*group, *generation, entry.index));
-                    self.commit.put_in_file(key, &[&header, &entry.data], &spare, &holes)?;
+                    self.commit
+                        .put_in_file(key, &[&header, &entry.data], &spare, &holes)?;
                 }
                 Write::Body { .. } => {}
                 Write::State { group, state } => {
-                    // No other node can tell how this one has voted, so the state goes into two files.
+                    // No other node can tell how this one has voted, so the state goes into two
+                    // files.
                     let (key, state) = (keys::state(*group), state.encode_to_vec());
-                    self.commit.batch.put_cf(store.replicas(), key, keys::encode_record(&key, &[&state]));
+                    self.commit.batch.put_cf(
+                        store.replicas(),
+                        key,
+                        keys::encode_record(&key, &[&state]),
+                    );
                     self.put_inline(&keys::copy(&key), &[&state]);
                 }
-                Write::Remove { group, generation, ranges } => {
-                    ranges.iter().for_each(|range| self.remove(*group, *generation, range.clone()));
+                Write::Remove {
+                    group,
+                    generation,
+                    ranges,
+                } => {
+                    ranges
+                        .iter()
+                        .for_each(|range| self.remove(*group, *generation, range.clone()));
                 }
-                Write::SnapshotChunk { group, generation, snapshot_index, number, data } => {
+                Write::SnapshotChunk {
+                    group,
+                    generation,
+                    snapshot_index,
+                    number,
+                    data,
+                } => {
                     let key = keys::chunk(*group, *generation, *snapshot_index, *number);
-                    self.commit.batch.put_cf(store.replicas(), &key, keys::encode_record(&key, &[data]));
+                    self.commit.batch.put_cf(
+                        store.replicas(),
+                        &key,
+                        keys::encode_record(&key, &[data]),
+                    );
                 }
-                Write::RemoveSnapshot { group, generation, snapshot_index } => {
+                Write::RemoveSnapshot {
+                    group,
+                    generation,
+                    snapshot_index,
+                } => {
                     self.remove_chunks(keys::snapshot_chunks(*group, *generation, *snapshot_index));
                 }
                 Write::DropGeneration { group, generation } => {
@@ -117,8 +191,12 @@ impl Batch<'_, '_> {
                     self.release(*group, 0..=u32::MAX, 0..=u64::MAX);
                     self.remove_all(keys::group_entries(*group));
                     self.remove_chunks(keys::group_chunks(*group));
-                    self.commit.batch.delete_cf(store.replicas(), keys::state(*group));
-                    self.commit.batch.delete_cf(store.entries(), keys::copy(&keys::state(*group)));
+                    self.commit
+                        .batch
+                        .delete_cf(store.replicas(), keys::state(*group));
+                    self.commit
+                        .batch
+                        .delete_cf(store.entries(), keys::copy(&keys::state(*group)));
                 }
             }
         }
@@ -131,8 +209,12 @@ impl Batch<'_, '_> {
                 self.put_large(Key::Body(Box::new(*key)), &[body], Some(Vec::new))?;
             }
             Change::PutBody(key, body, holes) => {
-                self.commit.put_in_file(Key::Body(Box::new(*key)), &[body], &[], holes)?;
-                self.store.disk.places().note_damage(Key::Body(Box::new(*key)));
+                self.commit
+                    .put_in_file(Key::Body(Box::new(*key)), &[body], &[], holes)?;
+                self.store
+                    .disk
+                    .places()
+                    .note_damage(Key::Body(Box::new(*key)));
             }
             Change::PutHolder(holder, key) => self.put_inline(&keys::holder(*holder, key), &[]),
             Change::DeleteBody(key) => {
@@ -145,7 +227,8 @@ impl Batch<'_, '_> {
         Ok(())
     }
 
-    /// `pieces` is the entry's data without the bodies in `references`. Without `outline`, it is not put into a blob file.
+    /// `pieces` is the entry's data without the bodies in `references`. Without `outline`, it is
+    /// not put into a blob file.
     fn put_entry(
         &mut self,
         key: keys::EntryKey,
@@ -167,7 +250,12 @@ impl Batch<'_, '_> {
         Ok(())
     }
 
-    fn put_large(&mut self, key: Key, payload: &[&[u8]], spare: Option<impl Fn() -> Vec<u8>>) -> io::Result<()> {
+    fn put_large(
+        &mut self,
+        key: Key,
+        payload: &[&[u8]],
+        spare: Option<impl Fn() -> Vec<u8>>,
+    ) -> io::Result<()> {
         match (self.place_in_source(&key, payload), spare) {
             (Some(place), _) => self.commit.put_place(key, place),
             (None, Some(spare)) => self.commit.put_in_file(key, payload, &spare(), &[])?,
@@ -176,27 +264,47 @@ impl Batch<'_, '_> {
         Ok(())
     }
 
-    /// The place here of the same record in the store that is being copied. `None` also without hard links.
+    /// The place here of the same record in the store that is being copied. `None` also without
+    /// hard links.
     fn place_in_source(&mut self, key: &Key, payload: &[&[u8]]) -> Option<Place> {
         let source = &mut *lock(&self.store.source);
-        let (path, place) = source.store.upgrade()?.find_record(&key.encode(), payload)?;
-        let file = source.links.get(&place.file).copied().or_else(|| self.commit.link(&path).ok())?;
+        let (path, place) = source
+            .store
+            .upgrade()?
+            .find_record(&key.encode(), payload)?;
+        let file = source
+            .links
+            .get(&place.file)
+            .copied()
+            .or_else(|| self.commit.link(&path).ok())?;
         source.links.insert(place.file, file);
         Some(Place { file, ..place })
     }
 
     fn put_inline(&mut self, key: &[u8], payload: &[&[u8]]) {
-        self.commit.batch.put_cf(self.store.entries(), key, keys::encode_record(key, payload));
+        self.commit
+            .batch
+            .put_cf(self.store.entries(), key, keys::encode_record(key, payload));
     }
 
     fn delete(&mut self, key: &[u8]) {
-        self.commit.batch.single_delete_cf(self.store.entries(), key);
+        self.commit
+            .batch
+            .single_delete_cf(self.store.entries(), key);
         self.removals.has_single_deletes = true;
     }
 
-    fn release(&mut self, group: GroupId, generations: RangeInclusive<u32>, indexes: RangeInclusive<u64>) {
+    fn release(
+        &mut self,
+        group: GroupId,
+        generations: RangeInclusive<u32>,
+        indexes: RangeInclusive<u64>,
+    ) {
         let first = Key::Entry(keys::entry(group, *generations.start(), *indexes.start()));
-        self.commit.release(&first, &Key::Entry(keys::entry(group, *generations.end(), *indexes.end())));
+        self.commit.release(
+            &first,
+            &Key::Entry(keys::entry(group, *generations.end(), *indexes.end())),
+        );
     }
 
     fn remove(&mut self, group: GroupId, generation: u32, range: Range<u64>) {
@@ -212,15 +320,19 @@ impl Batch<'_, '_> {
         }
     }
 
-    /// Removes entries with a range tombstone. Only for wide ranges: each tombstone slows down all reads, and frees no
-    /// disk space, until upkeep has compacted it away.
+    /// Removes entries with a range tombstone. Only for wide ranges: each tombstone slows down all
+    /// reads, and frees no disk space, until upkeep has compacted it away.
     fn remove_all(&mut self, bounds: Range<Vec<u8>>) {
-        self.commit.batch.delete_range_cf(self.store.entries(), &bounds.start, &bounds.end);
+        self.commit
+            .batch
+            .delete_range_cf(self.store.entries(), &bounds.start, &bounds.end);
         self.removals.ranges.push(bounds);
     }
 
     fn remove_chunks(&mut self, chunks: Range<Vec<u8>>) {
-        self.commit.batch.delete_range_cf(self.store.replicas(), chunks.start, chunks.end);
+        self.commit
+            .batch
+            .delete_range_cf(self.store.replicas(), chunks.start, chunks.end);
     }
 }
 
@@ -231,11 +343,18 @@ fn uses_file(writes: &[Write], plan: &Plan) -> bool {
         match write {
             Write::Append { entries, .. } => {
                 let entries = entries.iter().zip(&mut references);
-                lens.extend(entries.map(|(entry, references)| entry.data.len() - bodies::shared_len(references)));
+                lens.extend(
+                    entries.map(|(entry, references)| {
+                        entry.data.len() - bodies::shared_len(references)
+                    }),
+                );
             }
             Write::AppendStripped { stripped, .. } => lens.push(stripped.entry.data.len()),
             _ => {}
         }
     }
-    lens.into_iter().filter(|len| *len >= BLOB_LEN_MIN).sum::<usize>() >= BLOBS_LEN_MIN
+    lens.into_iter()
+        .filter(|len| *len >= BLOB_LEN_MIN)
+        .sum::<usize>()
+        >= BLOBS_LEN_MIN
 }

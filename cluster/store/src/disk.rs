@@ -1,4 +1,5 @@
-//! RocksDB and the blob files together, which the store and its upkeep change through one [`Commit`] at a time.
+//! RocksDB and the blob files together, which the store and its upkeep change through one
+//! [`Commit`] at a time.
 
 use std::fs::{self, File};
 use std::io;
@@ -14,7 +15,8 @@ use super::journal::{Journal, Prepared};
 use super::places::{Key, Places};
 use super::{entries, keys, lock, replicas, shows_damage};
 
-/// How many records are removed from or looked up in [`Places`] at a time, while readers and the writer may wait.
+/// How many records are removed from or looked up in [`Places`] at a time, while readers and the
+/// writer may wait.
 pub(super) const RECORDS_PER_LOCK: usize = 4_096;
 
 pub(super) struct Disk {
@@ -40,15 +42,26 @@ pub(super) struct Commit<'a> {
 impl Disk {
     pub(super) fn new(directory: &Path, db: DB, file_len: u64) -> Self {
         let (places, journal, failed) = Default::default();
-        Self { db, files: Files::new(directory), file_len, places, journal, failed }
+        Self {
+            db,
+            files: Files::new(directory),
+            file_len,
+            places,
+            journal,
+            failed,
+        }
     }
 
     pub(super) fn places(&self) -> MutexGuard<'_, Places> {
         lock(&self.places)
     }
 
-    /// Calls `act` between two commits, unless one has failed. [`Disk::places`] then agrees with RocksDB.
-    pub(super) fn between_commits<T>(&self, act: impl FnOnce(&mut Journal) -> io::Result<T>) -> Result<T, Error> {
+    /// Calls `act` between two commits, unless one has failed. [`Disk::places`] then agrees with
+    /// RocksDB.
+    pub(super) fn between_commits<T>(
+        &self,
+        act: impl FnOnce(&mut Journal) -> io::Result<T>,
+    ) -> Result<T, Error> {
         let mut journal = lock(&self.journal);
         match (self.failed.get(), &mut *journal) {
             (Some(error), _) => Err(error.clone()),
@@ -57,16 +70,30 @@ impl Disk {
         }
     }
 
-    /// Writes what `fill` puts into a commit. One with records in a blob file is synced even without `sync`.
-    pub(super) fn commit(&self, sync: bool, fill: impl FnOnce(&mut Commit<'_>) -> io::Result<()>) -> Result<(), Error> {
+    /// Writes what `fill` puts into a commit. One with records in a blob file is synced even
+    /// without `sync`.
+    pub(super) fn commit(
+        &self,
+        sync: bool,
+        fill: impl FnOnce(&mut Commit<'_>) -> io::Result<()>,
+    ) -> Result<(), Error> {
         self.between_commits(|journal| {
-            let mut commit = Commit { batch: WriteBatch::default(), disk: self, journal, records: None };
+            let mut commit = Commit {
+                batch: WriteBatch::default(),
+                disk: self,
+                journal,
+                records: None,
+            };
             fill(&mut commit)?;
-            let Commit { mut batch, records, .. } = commit;
+            let Commit {
+                mut batch, records, ..
+            } = commit;
             let prepared = journal.prepare(&self.db, &mut batch, records, sync)?;
             let mut options = WriteOptions::default();
             options.set_sync(prepared == Prepared::NeedsLogSync);
-            self.db.write_opt(batch, &options).map_err(io::Error::other)?;
+            self.db
+                .write_opt(batch, &options)
+                .map_err(io::Error::other)?;
             if prepared != Prepared::Unsynced {
                 journal.synced();
             }
@@ -86,11 +113,15 @@ impl Disk {
 
     /// Makes all commits so far durable in RocksDB itself, while further ones go on.
     pub(super) fn sync_log(&self) -> Result<(), Error> {
-        self.db.flush_wal(true).map_err(|error| self.fail(io::Error::other(error)))
+        self.db
+            .flush_wal(true)
+            .map_err(|error| self.fail(io::Error::other(error)))
     }
 
     fn fail(&self, error: io::Error) -> Error {
-        self.failed.get_or_init(|| write_error(&self.files.directory, error)).clone()
+        self.failed
+            .get_or_init(|| write_error(&self.files.directory, error))
+            .clone()
     }
 }
 
@@ -114,43 +145,65 @@ impl Commit<'_> {
         spare: &[u8],
         holes: &[Range<usize>],
     ) -> io::Result<()> {
-        let records = self.records.take().map_or_else(|| self.journal.appender(&self.disk.files), Ok)?;
-        let place = self.records.insert(records).append(&key.encode(), pieces, spare, holes)?;
+        let records = self
+            .records
+            .take()
+            .map_or_else(|| self.journal.appender(&self.disk.files), Ok)?;
+        let place = self
+            .records
+            .insert(records)
+            .append(&key.encode(), pieces, spare, holes)?;
         self.put_place(key, place);
         Ok(())
     }
 
-    /// Stores a record's place: under its key for readers, and in a list that a start reads without the small entries.
+    /// Stores a record's place: under its key for readers, and in a list that a start reads without
+    /// the small entries.
     pub(super) fn put_place(&mut self, key: Key, place: Place) {
         let (db, encoded) = (&self.disk.db, key.encode());
-        for (family, key) in [(replicas(db), keys::place(&encoded)), (entries(db), encoded)] {
-            self.batch.put_cf(family, &key, keys::encode_record(&key, &[&place.encode()]));
+        for (family, key) in [
+            (replicas(db), keys::place(&encoded)),
+            (entries(db), encoded),
+        ] {
+            self.batch
+                .put_cf(family, &key, keys::encode_record(&key, &[&place.encode()]));
         }
         self.disk.places().insert(key, place);
     }
 
-    /// Gives a record that upkeep has copied its new place, unless it was removed or replaced meanwhile.
+    /// Gives a record that upkeep has copied its new place, unless it was removed or replaced
+    /// meanwhile.
     pub(super) fn relocate(&mut self, key: Key, from: Place, to: Place) {
         if self.disk.places().get(&key) == Some(from) {
-            // A single delete cancels only one put, so a key must be deleted before it is written again.
-            self.batch.single_delete_cf(entries(&self.disk.db), key.encode());
-            self.batch.single_delete_cf(replicas(&self.disk.db), keys::place(&key.encode()));
+            // A single delete cancels only one put, so a key must be deleted before it is written
+            // again.
+            self.batch
+                .single_delete_cf(entries(&self.disk.db), key.encode());
+            self.batch
+                .single_delete_cf(replicas(&self.disk.db), keys::place(&key.encode()));
             self.put_place(key, to);
         }
     }
 
-    /// Takes the records from `first` to `last` off the list of places. The caller deletes their keys.
+    /// Takes the records from `first` to `last` off the list of places. The caller deletes their
+    /// keys.
     pub(super) fn release(&mut self, first: &Key, last: &Key) {
         let (family, mut count) = (replicas(&self.disk.db), 0);
-        while let removed @ [_, ..] = &{ self.disk.places().remove(first, last, RECORDS_PER_LOCK) }[..] {
+        while let removed @ [_, ..] =
+            &{ self.disk.places().remove(first, last, RECORDS_PER_LOCK) }[..]
+        {
             if count < REMOVED_SINGLY_MAX {
-                removed.iter().for_each(|key| self.batch.single_delete_cf(family, keys::place(&key.encode())));
+                removed.iter().for_each(|key| {
+                    self.batch
+                        .single_delete_cf(family, keys::place(&key.encode()))
+                });
             }
             count += removed.len() as u64;
         }
         if count > REMOVED_SINGLY_MAX {
             let end = [keys::place(&last.encode()), vec![0]].concat();
-            self.batch.delete_range_cf(family, keys::place(&first.encode()), end);
+            self.batch
+                .delete_range_cf(family, keys::place(&first.encode()), end);
         }
     }
 

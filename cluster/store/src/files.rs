@@ -1,4 +1,5 @@
-//! The blob files, which hold large entries and shared bodies. They are append-only, and RocksDB has each record's [`Place`].
+//! The blob files, which hold large entries and shared bodies. They are append-only, and RocksDB
+//! has each record's [`Place`].
 //!
 //! ```text
 //! file   = record*                                    little-endian
@@ -7,11 +8,12 @@
 //! guard  = crc:u32 block_crc:u32* spare
 //! ```
 //!
-//! The writer appends to the files with even numbers, which are also its [journal](crate::journal). Upkeep and rebuilds
-//! make those with odd numbers.
+//! The writer appends to the files with even numbers, which are also its [journal](crate::journal).
+//! Upkeep and rebuilds make those with odd numbers.
 //!
-//! A *guard* tells what is left of a damaged payload: it has a checksum for each block, and a spare copy of the bytes that
-//! are needed to make sense of the rest. There is one at each end, so a run of damage leaves a guard if it leaves a block.
+//! A *guard* tells what is left of a damaged payload: it has a checksum for each block, and a spare
+//! copy of the bytes that are needed to make sense of the rest. There is one at each end, so a run
+//! of damage leaves a guard if it leaves a block.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs::{self, File};
@@ -37,8 +39,9 @@ const BLOCK_LEN: usize = 1 << 10;
 /// The unit in which a device fails to read.
 pub(super) const PAGE_LEN: u32 = 4 << 10;
 const GUARD_LEN_LEN: usize = 4;
-/// The writer's latest files stay open and in the page cache. Older ones are read much later or never: they would
-/// displace other data, and touching a page for the first time is expensive on a virtual machine.
+/// The writer's latest files stay open and in the page cache. Older ones are read much later or
+/// never: they would displace other data, and touching a page for the first time is expensive on a
+/// virtual machine.
 const RECENT_FILES: usize = 8;
 
 /// Where a record's value lies.
@@ -54,12 +57,18 @@ impl Place {
     pub(super) const LEN: usize = 12;
 
     pub(super) fn encode(self) -> Vec<u8> {
-        [self.file, self.offset, self.len].map(u32::to_le_bytes).concat()
+        [self.file, self.offset, self.len]
+            .map(u32::to_le_bytes)
+            .concat()
     }
 
     pub(super) fn decode(mut payload: &[u8]) -> Option<Self> {
         let is_place = payload.len() == Self::LEN;
-        is_place.then(|| Self { file: payload.get_u32_le(), offset: payload.get_u32_le(), len: payload.get_u32_le() })
+        is_place.then(|| Self {
+            file: payload.get_u32_le(),
+            offset: payload.get_u32_le(),
+            len: payload.get_u32_le(),
+        })
     }
 }
 
@@ -72,7 +81,11 @@ pub(super) struct Files {
 
 impl Files {
     pub(super) fn new(directory: &Path) -> Self {
-        Self { directory: directory.to_path_buf(), recent: Mutex::default(), deletions: AtomicU64::new(0) }
+        Self {
+            directory: directory.to_path_buf(),
+            recent: Mutex::default(),
+            deletions: AtomicU64::new(0),
+        }
     }
 
     pub(super) fn path(&self, number: u32) -> PathBuf {
@@ -84,7 +97,12 @@ impl Files {
         let mut lens = BTreeMap::new();
         for file in fs::read_dir(&self.directory)? {
             let file = file?;
-            let number = |name: &str| name.strip_prefix(PREFIX)?.strip_suffix(SUFFIX)?.parse().ok();
+            let number = |name: &str| {
+                name.strip_prefix(PREFIX)?
+                    .strip_suffix(SUFFIX)?
+                    .parse()
+                    .ok()
+            };
             if let Some(number) = file.file_name().to_str().and_then(number) {
                 lens.insert(number, file.metadata()?.len());
             }
@@ -99,7 +117,12 @@ impl Files {
     /// Opens the writer's next file, which exists and is empty.
     pub(super) fn open_next(&self, number: u32) -> io::Result<Arc<File>> {
         let (path, mut options) = (self.path(number), File::options());
-        let named = |error: io::Error| io::Error::new(error.kind(), format!("cannot open {}: {error}", path.display()));
+        let named = |error: io::Error| {
+            io::Error::new(
+                error.kind(),
+                format!("cannot open {}: {error}", path.display()),
+            )
+        };
         let file = Arc::new(options.read(true).append(true).open(&path).map_err(named)?);
         let mut recent = lock(&self.recent);
         recent.push_back((number, file.clone()));
@@ -111,9 +134,13 @@ impl Files {
         Ok(file)
     }
 
-    /// Reads a value. What lies beyond the file's end reads as zeros. Unless it `may_wait`, a read that needs the disk fails.
+    /// Reads a value. What lies beyond the file's end reads as zeros. Unless it `may_wait`, a read
+    /// that needs the disk fails.
     pub(super) fn read(&self, place: Place, may_wait: bool) -> io::Result<Vec<u8>> {
-        let recent = lock(&self.recent).iter().find(|(number, _)| *number == place.file).map(|(_, file)| file.clone());
+        let recent = lock(&self.recent)
+            .iter()
+            .find(|(number, _)| *number == place.file)
+            .map(|(_, file)| file.clone());
         let file = match recent {
             Some(file) => file,
             None if may_wait => File::open(self.path(place.file))?.into(),
@@ -122,7 +149,11 @@ impl Files {
         let (mut value, offset) = (vec![0; place.len as usize], u64::from(place.offset));
         if !may_wait {
             let len = read_cached(&file, &mut value, offset)?;
-            return if len == value.len() { Ok(value) } else { Err(io::ErrorKind::WouldBlock.into()) };
+            return if len == value.len() {
+                Ok(value)
+            } else {
+                Err(io::ErrorKind::WouldBlock.into())
+            };
         }
         match file.read_exact_at(&mut value, offset) {
             Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => Err(error),
@@ -137,7 +168,17 @@ impl Files {
             && offset < end
         {
             let len = (PAGE_LEN - offset % PAGE_LEN).min(end - offset);
-            value.extend(self.read(Place { offset, len, ..place }, true).unwrap_or_else(|_| vec![0; len as usize]));
+            value.extend(
+                self.read(
+                    Place {
+                        offset,
+                        len,
+                        ..place
+                    },
+                    true,
+                )
+                .unwrap_or_else(|_| vec![0; len as usize]),
+            );
         }
         value
     }
@@ -168,11 +209,16 @@ impl<W: Write> Appender<W> {
 
     /// For the file with this number, which has `len` bytes.
     pub(super) fn new(file: W, number: u32, len: u32) -> Self {
-        Self { out: io::BufWriter::with_capacity(Self::BUFFER_LEN, file), number, len }
+        Self {
+            out: io::BufWriter::with_capacity(Self::BUFFER_LEN, file),
+            number,
+            len,
+        }
     }
 
-    /// Appends a record whose payload consists of `pieces`, with `spare` in its guards. If the payload has `holes`, the
-    /// record and the blocks in those get wrong checksums, as if they had been damaged here.
+    /// Appends a record whose payload consists of `pieces`, with `spare` in its guards. If the
+    /// payload has `holes`, the record and the blocks in those get wrong checksums, as if they had
+    /// been damaged here.
     pub(super) fn append(
         &mut self,
         key: &[u8],
@@ -181,12 +227,18 @@ impl<W: Write> Appender<W> {
         holes: &[Range<usize>],
     ) -> io::Result<Place> {
         let mut block_crcs = block_crcs(key, pieces);
-        for block in
-            BTreeSet::from_iter(holes.iter().flat_map(|hole| hole.start / BLOCK_LEN..hole.end.div_ceil(BLOCK_LEN)))
-        {
+        for block in BTreeSet::from_iter(
+            holes
+                .iter()
+                .flat_map(|hole| hole.start / BLOCK_LEN..hole.end.div_ceil(BLOCK_LEN)),
+        ) {
             block_crcs[block * CRC_LEN] ^= u8::MAX;
         }
-        let guard = [&keys::checksum(key, [&block_crcs[..], spare]).to_le_bytes(), &block_crcs[..], spare];
+        let guard = [
+            &keys::checksum(key, [&block_crcs[..], spare]).to_le_bytes(),
+            &block_crcs[..],
+            spare,
+        ];
         let guard_len = (keys::total_len(&guard) as u32).to_le_bytes();
         let pieces = [&[&guard_len[..]], &guard[..], pieces, &guard, &[&guard_len]].concat();
         let (crc, parity) = keys::seal(key, &pieces);
@@ -196,30 +248,48 @@ impl<W: Write> Appender<W> {
 
     /// Appends a record whose whole value consists of `pieces`.
     pub(super) fn append_value(&mut self, key: &[u8], pieces: &[&[u8]]) -> io::Result<Place> {
-        let (offset, len) = (self.len as usize + HEADER_LEN + key.len(), keys::total_len(pieces));
+        let (offset, len) = (
+            self.len as usize + HEADER_LEN + key.len(),
+            keys::total_len(pieces),
+        );
         self.len = u32::try_from(offset + len).map_err(|_| io::ErrorKind::FileTooLarge)?;
-        for piece in [&[key.len() as u8][..], &(len as u32).to_le_bytes(), key].iter().chain(pieces) {
+        for piece in [&[key.len() as u8][..], &(len as u32).to_le_bytes(), key]
+            .iter()
+            .chain(pieces)
+        {
             self.out.write_all(piece)?;
         }
-        Ok(Place { file: self.number, offset: offset as u32, len: len as u32 })
+        Ok(Place {
+            file: self.number,
+            offset: offset as u32,
+            len: len as u32,
+        })
     }
 
     /// Writes what is buffered, and returns the file.
     pub(super) fn finish(self) -> io::Result<W> {
-        self.out.into_inner().map_err(io::IntoInnerError::into_error)
+        self.out
+            .into_inner()
+            .map_err(io::IntoInnerError::into_error)
     }
 }
 
-/// The key and the value of the record with this header, which are at the start of `rest` if its lengths are possible.
+/// The key and the value of the record with this header, which are at the start of `rest` if its
+/// lengths are possible.
 pub(super) fn record(header: [u8; HEADER_LEN], mut rest: &[u8]) -> Option<(&[u8], &[u8])> {
     let [key_len, len @ ..] = header;
-    Some((rest.split_off(..key_len as usize)?, rest.split_off(..u32::from_le_bytes(len) as usize)?))
+    Some((
+        rest.split_off(..key_len as usize)?,
+        rest.split_off(..u32::from_le_bytes(len) as usize)?,
+    ))
 }
 
-/// A value's first guard, its payload and its second guard, by the length at its start or at its end. Verifies nothing.
+/// A value's first guard, its payload and its second guard, by the length at its start or at its
+/// end. Verifies nothing.
 fn split(value: &[u8], is_by_end: bool) -> Option<[&[u8]; 3]> {
     let data = value.get(CRC_LEN..)?;
-    let (first_len, rest) = data[..parity::data_len(data.len())?].split_first_chunk::<GUARD_LEN_LEN>()?;
+    let (first_len, rest) =
+        data[..parity::data_len(data.len())?].split_first_chunk::<GUARD_LEN_LEN>()?;
     let (mut rest, last_len) = rest.split_last_chunk()?;
     let len = u32::from_le_bytes(*if is_by_end { last_len } else { first_len }) as usize;
     let first = rest.split_off(..len)?;
@@ -246,10 +316,17 @@ pub(super) fn inspect(key: &[u8], value: &Bytes) -> Option<Inspected> {
     [false, true].into_iter().find_map(|is_by_end| {
         let [first, payload, second] = split(value, is_by_end)?;
         let mut guard = if is_by_end { second } else { first };
-        guard.try_get_u32_le().ok().filter(|crc| *crc == keys::checksum(key, [guard]))?;
+        guard
+            .try_get_u32_le()
+            .ok()
+            .filter(|crc| *crc == keys::checksum(key, [guard]))?;
         let actual = block_crcs(key, &[payload]);
-        let blocks = actual.chunks(CRC_LEN).zip(guard.split_off(..actual.len())?.chunks(CRC_LEN));
-        let damage = blocks.flat_map(|(actual, stored)| [u8::from(actual != stored); BLOCK_LEN]).take(payload.len());
+        let blocks = actual
+            .chunks(CRC_LEN)
+            .zip(guard.split_off(..actual.len())?.chunks(CRC_LEN));
+        let damage = blocks
+            .flat_map(|(actual, stored)| [u8::from(actual != stored); BLOCK_LEN])
+            .take(payload.len());
         Some(Inspected {
             payload: value.slice_ref(payload),
             damage: damage.collect(),
@@ -258,13 +335,16 @@ pub(super) fn inspect(key: &[u8], value: &Bytes) -> Option<Inspected> {
     })
 }
 
-/// Each checksum also depends on the key and on the block's number, so it fails for a block in the wrong place.
+/// Each checksum also depends on the key and on the block's number, so it fails for a block in the
+/// wrong place.
 fn block_crcs(key: &[u8], pieces: &[&[u8]]) -> Vec<u8> {
     let (seed, len) = (crc32fast::hash(key), keys::total_len(pieces));
     let (mut crcs, mut done) = (Vec::with_capacity(len.div_ceil(BLOCK_LEN) * CRC_LEN), 0);
     let mut crc = crc32fast::Hasher::new_with_initial(seed);
     for mut piece in pieces.iter().copied() {
-        while let Some(part @ [_, ..]) = piece.split_off(..piece.len().min(BLOCK_LEN - done % BLOCK_LEN)) {
+        while let Some(part @ [_, ..]) =
+            piece.split_off(..piece.len().min(BLOCK_LEN - done % BLOCK_LEN))
+        {
             crc.update(part);
             done += part.len();
             if done % BLOCK_LEN == 0 || done == len {

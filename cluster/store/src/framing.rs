@@ -22,7 +22,11 @@ pub(super) struct Record<'a> {
 /// The offset of the record that follows one that ends at `end`.
 pub(super) fn start_after(end: usize) -> usize {
     let next_block = block_end(end);
-    if next_block - end < HEADER_LEN { next_block } else { end }
+    if next_block - end < HEADER_LEN {
+        next_block
+    } else {
+        end
+    }
 }
 
 /// The end of the block that has the byte at `offset`.
@@ -38,11 +42,17 @@ pub(super) fn intact_record(file: &[u8], start: usize) -> Option<Record<'_>> {
     let len = usize::from(u16::from_le_bytes(*len));
     let kind_and_data = rest.get(..=len)?;
 
-    let actual = crc32c::crc32c(kind_and_data).rotate_right(15).wrapping_add(CRC_MASK);
+    let actual = crc32c::crc32c(kind_and_data)
+        .rotate_right(15)
+        .wrapping_add(CRC_MASK);
     if actual != u32::from_le_bytes(*crc) {
         return None;
     }
-    Some(Record { kind: kind_and_data[0], data: &kind_and_data[1..], end: start + HEADER_LEN + len })
+    Some(Record {
+        kind: kind_and_data[0],
+        data: &kind_and_data[1..],
+        end: start + HEADER_LEN + len,
+    })
 }
 
 /// The length of the intact records with which `file` begins.

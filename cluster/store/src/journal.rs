@@ -6,17 +6,17 @@
 //! if that is full:    its batch ─▶ RocksDB ─▶ sync of the write-ahead log; the ring begins again
 //! ```
 //!
-//! The *ring* is a file that is overwritten in place. Its sync needs no change of the file system's own data, which saves
-//! requests to the disk.
+//! The *ring* is a file that is overwritten in place. Its sync needs no change of the file system's
+//! own data, which saves requests to the disk.
 //!
-//! A *journal* is a record with copies of all batches since the last sync. [Recovery](crate::recovery) replays those that
-//! RocksDB lacks. Its key is the store's id, by which it is also found behind damage, and its payload is
-//! `first_number:u64 (len:u32 batch)*`.
+//! A *journal* is a record with copies of all batches since the last sync.
+//! [Recovery](crate::recovery) replays those that RocksDB lacks. Its key is the store's id, by
+//! which it is also found behind damage, and its payload is `first_number:u64 (len:u32 batch)*`.
 //!
 //! Invariants, on which recovery relies:
 //! - Each batch has a [`Mark`] with the next number.
-//! - A write that is reported as synced is in a synced journal or in the synced part of the write-ahead log, as are all
-//!   writes before it.
+//! - A write that is reported as synced is in a synced journal or in the synced part of the
+//!   write-ahead log, as are all writes before it.
 //! - RocksDB only gets the place of a record that is synced.
 //! - A journal in the ring is only overwritten after a later sync of the write-ahead log.
 
@@ -34,8 +34,8 @@ use super::files::{Appender, Files};
 use super::mark::{Mark, StoreId};
 use super::{entries, keys, replicas};
 
-/// The name of the file with the number of the last synced write: `number:u64 complement:u64`, little-endian.
-/// The file itself is never synced, so it can lag after a power cut.
+/// The name of the file with the number of the last synced write: `number:u64 complement:u64`,
+/// little-endian. The file itself is never synced, so it can lag after a power cut.
 pub(super) const SYNCED: &str = "SYNCED";
 /// The name of the ring, which has records as a blob file does.
 pub(super) const RING: &str = "JOURNAL";
@@ -56,7 +56,8 @@ pub(super) struct Journal {
     created_end: u32,
     /// The odd number that the next file of upkeep or of a rebuild gets.
     next_odd: u32,
-    /// The batches since the last sync, as a journal has them. `None` if the next sync is to be of the write-ahead log.
+    /// The batches since the last sync, as a journal has them. `None` if the next sync is to be of
+    /// the write-ahead log.
     unsynced: Option<Vec<u8>>,
     synced_file: File,
     ring: File,
@@ -77,21 +78,35 @@ pub(super) enum Prepared {
 }
 
 impl Journal {
-    /// Goes on after the write with the mark `last`, in files with numbers above `file_max`, and with a ring of `ring_len`
-    /// bytes. A new store has no last write.
-    pub(super) fn open(files: &Files, last: Option<Mark>, file_max: u32, ring_len: u64) -> io::Result<Self> {
+    /// Goes on after the write with the mark `last`, in files with numbers above `file_max`, and
+    /// with a ring of `ring_len` bytes. A new store has no last write.
+    pub(super) fn open(
+        files: &Files,
+        last: Option<Mark>,
+        file_max: u32,
+        ring_len: u64,
+    ) -> io::Result<Self> {
         let synced_file = open_for_overwriting(&files.directory.join(SYNCED))?;
         let ring = open_for_overwriting(&files.directory.join(RING))?;
         files.sync_directory()?;
 
-        let last = last.unwrap_or_else(|| Mark { store_id: random_store_id(), ..Mark::default() });
+        let last = last.unwrap_or_else(|| Mark {
+            store_id: random_store_id(),
+            ..Mark::default()
+        });
         let file = next_file_after(file_max.max(last.file));
         Ok(Self {
-            next: Mark { number: last.number + 1, file, offset: 0, ..last },
+            next: Mark {
+                number: last.number + 1,
+                file,
+                offset: 0,
+                ..last
+            },
             file: None,
             created_end: file,
             next_odd: file + 1,
-            // What recovery has replayed must be synced in the write-ahead log before the ring is overwritten.
+            // What recovery has replayed must be synced in the write-ahead log before the ring is
+            // overwritten.
             unsynced: None,
             synced_file,
             ring,
@@ -127,7 +142,8 @@ impl Journal {
                 File::create_new(files.path(new))?;
             }
             files.sync_directory()?;
-            // This write syncs the write-ahead log too, which bounds the files that a start has to replay.
+            // This write syncs the write-ahead log too, which bounds the files that a start has to
+            // replay.
             self.unsynced = None;
         }
 
@@ -139,7 +155,8 @@ impl Journal {
         Ok(Appender::new(file, number, self.next.offset))
     }
 
-    /// Marks `batch` as the next write, and syncs its `records`. A write with records is synced even without `sync`.
+    /// Marks `batch` as the next write, and syncs its `records`. A write with records is synced
+    /// even without `sync`.
     pub(super) fn prepare(
         &mut self,
         db: &DB,
@@ -171,7 +188,12 @@ impl Journal {
     fn sync_blob_file(&mut self, mut records: Appender<Arc<File>>) -> io::Result<Prepared> {
         let mut prepared = Prepared::NeedsLogSync;
         if let Some(unsynced) = &self.unsynced {
-            append(&mut records, &self.next.store_id, self.next.synced + 1, unsynced)?;
+            append(
+                &mut records,
+                &self.next.store_id,
+                self.next.synced + 1,
+                unsynced,
+            )?;
             prepared = Prepared::Journaled;
         }
         self.next.offset = records.len;
@@ -182,7 +204,9 @@ impl Journal {
         let metadata = file.metadata()?;
         if metadata.nlink() == 0 || metadata.len() != u64::from(self.next.offset) {
             let number = self.next.file;
-            return Err(io::Error::other(format!("something else has changed or deleted blob file {number}")));
+            return Err(io::Error::other(format!(
+                "something else has changed or deleted blob file {number}"
+            )));
         }
         Ok(prepared)
     }
@@ -193,7 +217,12 @@ impl Journal {
             && unsynced.len() <= RING_JOURNAL_LEN_MAX
         {
             let mut record = Appender::new(Vec::new(), 0, 0);
-            append(&mut record, &self.next.store_id, self.next.synced + 1, unsynced)?;
+            append(
+                &mut record,
+                &self.next.store_id,
+                self.next.synced + 1,
+                unsynced,
+            )?;
             let record = record.finish()?;
 
             let end = self.ring_offset + record.len() as u64;
@@ -227,9 +256,15 @@ impl Journal {
 
 /// The number in the `content` of the file [`SYNCED`]; 0 if that is not intact.
 pub(super) fn decode_synced(content: &[u8]) -> u64 {
-    let ([number, complement, ..], _) = content.as_chunks() else { return 0 };
+    let ([number, complement, ..], _) = content.as_chunks() else {
+        return 0;
+    };
     let number = u64::from_le_bytes(*number);
-    if u64::from_le_bytes(*complement) == !number { number } else { 0 }
+    if u64::from_le_bytes(*complement) == !number {
+        number
+    } else {
+        0
+    }
 }
 
 /// The first number above `file` that a file with journals can have.
@@ -239,7 +274,9 @@ pub(super) fn next_file_after(file: u32) -> u32 {
 
 /// Adds `batch` to the `batches` of a journal.
 pub(super) fn put_batch(batches: &mut Vec<u8>, batch: &[u8]) {
-    batches.put_u32_le(u32::try_from(batch.len()).expect("RocksDB's batches are far shorter than 4 GiB"));
+    batches.put_u32_le(
+        u32::try_from(batch.len()).expect("RocksDB's batches are far shorter than 4 GiB"),
+    );
     batches.put_slice(batch);
 }
 
@@ -256,7 +293,11 @@ pub(super) fn append(
 }
 
 fn open_for_overwriting(path: &Path) -> io::Result<File> {
-    File::options().write(true).create(true).truncate(false).open(path)
+    File::options()
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .open(path)
 }
 
 fn random_store_id() -> StoreId {

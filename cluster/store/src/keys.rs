@@ -19,12 +19,14 @@
 //! place = file:u32 offset:u32 len:u32
 //! ```
 //!
-//! A place names a record in a [blob file](crate::files), and a [mark](crate::mark) describes the last write.
-//! An entry's data lacks the [shared bodies](warren_cluster::log::bodies) that it refers to. Each reference is also a key
-//! with tag 05, so that a starting node finds them without reading the entries.
+//! A place names a record in a [blob file](crate::files), and a [mark](crate::mark) describes the
+//! last write. An entry's data lacks the [shared bodies](warren_cluster::log::bodies) that it
+//! refers to. Each reference is also a key with tag 05, so that a starting node finds them without
+//! reading the entries.
 //!
-//! Integers in values are little-endian. The CRC-32 covers the key and the rest of the value, so it detects a value
-//! under the wrong key as well as a flipped bit. Every value ends with [parity](crate::parity).
+//! Integers in values are little-endian. The CRC-32 covers the key and the rest of the value, so it
+//! detects a value under the wrong key as well as a flipped bit. Every value ends with
+//! [parity](crate::parity).
 
 use std::ops::Range;
 
@@ -113,7 +115,8 @@ pub(crate) fn state(group: GroupId) -> [u8; 9] {
     key
 }
 
-/// The key under which the entries' family has a copy of the state with this key. It sorts after all entries.
+/// The key under which the entries' family has a copy of the state with this key. It sorts after
+/// all entries.
 pub(crate) fn copy(key: &[u8]) -> Vec<u8> {
     [&AFTER_ENTRIES, key].concat()
 }
@@ -128,7 +131,13 @@ pub(crate) fn body(key: &BodyKey) -> Vec<u8> {
 }
 
 pub(crate) fn holder((group, generation, index): Holder, key: &BodyKey) -> Vec<u8> {
-    [&AFTER_ENTRIES[..], &[TAG_HOLDER], &entry(group, generation, index), key].concat()
+    [
+        &AFTER_ENTRIES[..],
+        &[TAG_HOLDER],
+        &entry(group, generation, index),
+        key,
+    ]
+    .concat()
 }
 
 /// The key range of all holders. They are the last keys of their family.
@@ -138,8 +147,13 @@ pub(crate) fn holders() -> Range<Vec<u8>> {
 
 /// Undoes [`holder`].
 pub(crate) fn split_holder(key: &[u8]) -> Option<(Holder, BodyKey)> {
-    let (mut entry, body) = key.get(AFTER_ENTRIES.len() + 1..)?.split_at_checked(ENTRY_KEY_LEN)?;
-    Some(((entry.get_u64(), entry.get_u32(), entry.get_u64()), body.try_into().ok()?))
+    let (mut entry, body) = key
+        .get(AFTER_ENTRIES.len() + 1..)?
+        .split_at_checked(ENTRY_KEY_LEN)?;
+    Some((
+        (entry.get_u64(), entry.get_u32(), entry.get_u64()),
+        body.try_into().ok()?,
+    ))
 }
 
 /// The key of the second copy of the place that the entries' family has under `key`.
@@ -157,9 +171,14 @@ pub(crate) fn states() -> Range<Vec<u8>> {
     vec![TAG_STATE]..vec![TAG_STATE + 1]
 }
 
-/// Extracts the group id from the key of a stored replica state or its copy; `None` for any other key.
+/// Extracts the group id from the key of a stored replica state or its copy; `None` for any other
+/// key.
 pub(crate) fn state_group(key: &[u8]) -> Option<GroupId> {
-    let key: &[u8; 9] = key.strip_prefix(&AFTER_ENTRIES).unwrap_or(key).try_into().ok()?;
+    let key: &[u8; 9] = key
+        .strip_prefix(&AFTER_ENTRIES)
+        .unwrap_or(key)
+        .try_into()
+        .ok()?;
     (key[0] == TAG_STATE).then(|| (&key[1..]).get_u64())
 }
 
@@ -171,7 +190,11 @@ pub(crate) fn chunk(group: GroupId, generation: u32, snapshot_index: u64, number
 }
 
 /// The key range of a snapshot's chunks.
-pub(crate) fn snapshot_chunks(group: GroupId, generation: u32, snapshot_index: u64) -> Range<Vec<u8>> {
+pub(crate) fn snapshot_chunks(
+    group: GroupId,
+    generation: u32,
+    snapshot_index: u64,
+) -> Range<Vec<u8>> {
     let mut start = generation_prefix(&[TAG_CHUNK], group, generation);
     start.put_u64(snapshot_index);
     start.clone()..successor(start)
@@ -198,8 +221,8 @@ fn generation_prefix(tag: &[u8], group: GroupId, generation: u32) -> Vec<u8> {
     prefix
 }
 
-/// The smallest key above all keys that start with `prefix`. If the prefix is all 0xff, no such key exists, and the
-/// result is a key above all those that this module builds.
+/// The smallest key above all keys that start with `prefix`. If the prefix is all 0xff, no such key
+/// exists, and the result is a key above all those that this module builds.
 fn successor(mut prefix: Vec<u8>) -> Vec<u8> {
     let len = prefix.len();
     while let Some(last) = prefix.pop() {
@@ -237,11 +260,30 @@ pub(crate) fn entry_header(entry: &LogEntry, references: &[Reference]) -> Vec<u8
 pub(crate) fn split_entry(index: u64, payload: &Bytes) -> Option<Stripped> {
     let mut rest = &payload[..];
     let mut header = rest.split_off(..ENTRY_HEADER_LEN)?;
-    let (term, kind, count) = (header.get_u64_le(), header.get_u8(), header.get_u32_le() as usize);
-    let references = rest.split_off(..count.checked_mul(REFERENCE_LEN)?)?.chunks(REFERENCE_LEN);
-    let reference = |mut bytes: &[u8]| Some(Reference { offset: bytes.get_u32_le(), key: bytes.try_into().ok()? });
-    let entry = LogEntry { index, term, kind, data: payload.slice_ref(rest) };
-    Some(Stripped { entry, references: references.map(reference).collect::<Option<_>>()? })
+    let (term, kind, count) = (
+        header.get_u64_le(),
+        header.get_u8(),
+        header.get_u32_le() as usize,
+    );
+    let references = rest
+        .split_off(..count.checked_mul(REFERENCE_LEN)?)?
+        .chunks(REFERENCE_LEN);
+    let reference = |mut bytes: &[u8]| {
+        Some(Reference {
+            offset: bytes.get_u32_le(),
+            key: bytes.try_into().ok()?,
+        })
+    };
+    let entry = LogEntry {
+        index,
+        term,
+        kind,
+        data: payload.slice_ref(rest),
+    };
+    Some(Stripped {
+        entry,
+        references: references.map(reference).collect::<Option<_>>()?,
+    })
 }
 
 /// Encodes the value whose payload consists of `pieces`.
@@ -253,13 +295,17 @@ pub(crate) fn encode_record(key: &[u8], pieces: &[&[u8]]) -> Vec<u8> {
 /// The checksum and the parity of that value.
 pub(crate) fn seal(key: &[u8], pieces: &[&[u8]]) -> ([u8; CRC_LEN], Vec<u8>) {
     let parity = parity::of(pieces);
-    (checksum(key, pieces.iter().copied().chain([&parity[..]])).to_le_bytes(), parity)
+    (
+        checksum(key, pieces.iter().copied().chain([&parity[..]])).to_le_bytes(),
+        parity,
+    )
 }
 
 /// Returns what lies between a value's checksum and its parity, or `None` if the value is corrupt.
 pub(crate) fn decode_record<'a>(key: &[u8], value: &'a [u8]) -> Option<&'a [u8]> {
     let (mut crc, rest) = value.split_at_checked(CRC_LEN)?;
-    rest.get(..parity::data_len(rest.len())?).filter(|_| crc.get_u32_le() == checksum(key, [rest]))
+    rest.get(..parity::data_len(rest.len())?)
+        .filter(|_| crc.get_u32_le() == checksum(key, [rest]))
 }
 
 /// Whether a value is intact, or its parity can make it so.

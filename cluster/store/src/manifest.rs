@@ -1,8 +1,8 @@
 //! Finds a manifest that has lost its end.
 //!
-//! RocksDB takes that for a write that a power cut has torn, and deletes the files that the lost records had added. So a
-//! file of ours says how long the manifest was when it was last known to be synced. If that file is old or invalid, the
-//! check is only weaker.
+//! RocksDB takes that for a write that a power cut has torn, and deletes the files that the lost
+//! records had added. So a file of ours says how long the manifest was when it was last known to be
+//! synced. If that file is old or invalid, the check is only weaker.
 
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
@@ -12,7 +12,8 @@ use super::Error;
 use super::framing::{BLOCK_LEN, intact_len};
 use super::recovery::Unreadable;
 
-/// The name of our file in the store's directory. It holds a line with the manifest's name and length, twice.
+/// The name of our file in the store's directory. It holds a line with the manifest's name and
+/// length, twice.
 const LENGTH_SYNCED: &str = "LENGTH-SYNCED";
 /// The name of RocksDB's file with the manifest's name.
 pub(super) const CURRENT: &str = "CURRENT";
@@ -50,7 +51,9 @@ fn try_record(directory: &Path) -> io::Result<()> {
 /// Whether the manifest's intact records end before the recorded length.
 pub(super) fn is_cut(directory: &Path, unreadable: Unreadable) -> Result<bool, Error> {
     let recorded = unreadable.read(&directory.join(LENGTH_SYNCED))?;
-    let Some((name, synced_len)) = decode_length(&recorded) else { return Ok(false) };
+    let Some((name, synced_len)) = decode_length(&recorded) else {
+        return Ok(false);
+    };
     let current = unreadable.read(&directory.join(CURRENT))?;
     if current.trim_ascii() != name.as_bytes() {
         return Ok(false);

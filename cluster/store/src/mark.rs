@@ -1,4 +1,5 @@
-//! What each write says about itself. [Recovery](crate::recovery) orders the writes by that, wherever it finds them.
+//! What each write says about itself. [Recovery](crate::recovery) orders the writes by that,
+//! wherever it finds them.
 
 use bytes::{Buf as _, BufMut as _};
 
@@ -7,7 +8,8 @@ use super::keys;
 /// Random, so that no client can put a mark or a journal into a message.
 pub(super) type StoreId = [u8; 16];
 
-/// Each batch puts its mark into both column families, so each family's tables tell how far they reach.
+/// Each batch puts its mark into both column families, so each family's tables tell how far they
+/// reach.
 ///
 /// The default is the mark before the first write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -28,7 +30,10 @@ impl Mark {
 
     /// The value that both families store, with its checksum.
     pub(super) fn encode(&self) -> Vec<u8> {
-        assert!(self.synced < self.number, "a write is not synced before it begins");
+        assert!(
+            self.synced < self.number,
+            "a write is not synced before it begins"
+        );
         let mut payload = Vec::with_capacity(Self::LEN);
         payload.put_slice(&self.store_id);
         payload.put_u64_le(self.number);
@@ -46,7 +51,13 @@ impl Mark {
         let synced = rest.try_get_u64_le().ok()?;
         let offset = rest.try_get_u32_le().ok()?;
         let file = rest.try_get_u32_le().ok()?;
-        (synced < number).then_some(Self { store_id, number, synced, file, offset })
+        (synced < number).then_some(Self {
+            store_id,
+            number,
+            synced,
+            file,
+            offset,
+        })
     }
 }
 
@@ -55,5 +66,9 @@ impl Mark {
 pub(super) fn last_synced_in(bytes: &[u8], store_id: &StoreId) -> u64 {
     let values = bytes.windows(keys::value_len(Mark::LEN));
     let of_this_store = values.filter(|value| value[keys::CRC_LEN..].starts_with(store_id));
-    of_this_store.filter_map(Mark::decode).map(|mark| mark.synced).max().unwrap_or(0)
+    of_this_store
+        .filter_map(Mark::decode)
+        .map(|mark| mark.synced)
+        .max()
+        .unwrap_or(0)
 }

@@ -6,8 +6,8 @@
 //!                    ─▶ load what is kept in memory ─▶ sync a first write
 //! ```
 //!
-//! A store that is refused stays as it was, so another build, or a rebuild, finds all that was there.
-//! [Recovery](crate::recovery) says why no synced write is lost.
+//! A store that is refused stays as it was, so another build, or a rebuild, finds all that was
+//! there. [Recovery](crate::recovery) says why no synced write is lost.
 
 use std::fs::{self, File, TryLockError};
 use std::io;
@@ -31,14 +31,21 @@ use super::view::TABLE_SUFFIX;
 use super::{FORMAT, RING_PART, RocksStore, Sizes, database_options, families, keys, lock};
 
 impl RocksStore {
-    pub(super) fn open_without_upkeep(path: &Path, identity: &Identity, sizes: Sizes) -> Result<Self, Error> {
+    pub(super) fn open_without_upkeep(
+        path: &Path,
+        identity: &Identity,
+        sizes: Sizes,
+    ) -> Result<Self, Error> {
         let directory = lock_directory(path)?;
         let files = Files::new(path);
         let recovery = check(&files, identity)?;
-        recovery.prepare(&files).map_err(|error| write_error(path, error))?;
+        recovery
+            .prepare(&files)
+            .map_err(|error| write_error(path, error))?;
 
         let options = database_options(supports_direct_io(path), true);
-        let db = DB::open_cf_descriptors(&options, path, families(sizes)).map_err(|error| open_error(path, &error))?;
+        let db = DB::open_cf_descriptors(&options, path, families(sizes))
+            .map_err(|error| open_error(path, &error))?;
         let mut store = Self::new(path, db, sizes);
         store._directory = Some(directory);
 
@@ -50,12 +57,18 @@ impl RocksStore {
         Ok(store)
     }
 
-    /// Gives RocksDB the writes that it lacks, and checks the result. Returns the last write, unless the store is new.
+    /// Gives RocksDB the writes that it lacks, and checks the result. Returns the last write,
+    /// unless the store is new.
     fn replay(&self, recovery: &Recovery) -> Result<Option<Mark>, Error> {
         let db = &self.disk.db;
-        recovery.replay(db).map_err(|error| write_error(self.path(), io::Error::other(error)))?;
+        recovery
+            .replay(db)
+            .map_err(|error| write_error(self.path(), io::Error::other(error)))?;
         if !recovery.is_reached_by(db)? {
-            return Err(damaged(self.path(), "a part of its write-ahead log or a table is missing"));
+            return Err(damaged(
+                self.path(),
+                "a part of its write-ahead log or a table is missing",
+            ));
         }
 
         match recovery.state {
@@ -78,7 +91,8 @@ impl RocksStore {
         Ok(true)
     }
 
-    /// Reads what the store keeps in memory: the holders of shared bodies, the places of records, and the highest group.
+    /// Reads what the store keeps in memory: the holders of shared bodies, the places of records,
+    /// and the highest group.
     fn load(&self) -> Result<(), Error> {
         self.read_list(self.entries(), keys::holders(), |key, _| {
             let (holder, body) = keys::split_holder(key)?;
@@ -91,7 +105,12 @@ impl RocksStore {
             self.disk.places().insert(key, place);
             Some(())
         })?;
-        for (file, len) in self.disk.files.list().map_err(|error| write_error(self.path(), error))? {
+        for (file, len) in self
+            .disk
+            .files
+            .list()
+            .map_err(|error| write_error(self.path(), error))?
+        {
             self.disk.places().complete(file, len);
         }
 
@@ -101,11 +120,24 @@ impl RocksStore {
         Ok(())
     }
 
-    /// Makes the write after `last`. It syncs the write-ahead log, and with that all that was replayed.
+    /// Makes the write after `last`. It syncs the write-ahead log, and with that all that was
+    /// replayed.
     fn begin_writing(&self, last: Option<Mark>, identity: &Identity) -> Result<(), Error> {
-        let file_max = self.disk.places().files.keys().next_back().copied().unwrap_or(0);
-        let journal = Journal::open(&self.disk.files, last, file_max, self.disk.file_len / RING_PART)
-            .map_err(|error| write_error(self.path(), error))?;
+        let file_max = self
+            .disk
+            .places()
+            .files
+            .keys()
+            .next_back()
+            .copied()
+            .unwrap_or(0);
+        let journal = Journal::open(
+            &self.disk.files,
+            last,
+            file_max,
+            self.disk.file_len / RING_PART,
+        )
+        .map_err(|error| write_error(self.path(), error))?;
         *lock(&self.disk.journal) = Some(journal);
 
         self.disk.commit(true, |commit| {
@@ -127,7 +159,12 @@ fn check(files: &Files, identity: &Identity) -> Result<Recovery, Error> {
     let has_families = has_database && has_both_families(path)?;
     let mut tables = Tables::NONE;
     if has_families {
-        tables = Tables::read(path, path, database_options(false, false), Unreadable::Fails)?;
+        tables = Tables::read(
+            path,
+            path,
+            database_options(false, false),
+            Unreadable::Fails,
+        )?;
     }
     let recovery = Recovery::of(files, tables, Unreadable::Fails)?;
 
@@ -139,16 +176,22 @@ fn check(files: &Files, identity: &Identity) -> Result<Recovery, Error> {
     match recovery.state {
         State::New => Ok(recovery),
         State::Incomplete(loss) => Err(damaged(path, loss)),
-        State::Complete { .. } if stored_identity.is_none() => Err(damaged(path, "its identity is missing")),
-        State::Complete { .. } if !has_families => Err(damaged(path, "its manifest lacks a column family")),
-        State::Complete { .. } if !recovery.can_replay_in_place() => {
-            Err(damaged(path, "its write-ahead log is incomplete, and a table is corrupt"))
+        State::Complete { .. } if stored_identity.is_none() => {
+            Err(damaged(path, "its identity is missing"))
         }
+        State::Complete { .. } if !has_families => {
+            Err(damaged(path, "its manifest lacks a column family"))
+        }
+        State::Complete { .. } if !recovery.can_replay_in_place() => Err(damaged(
+            path,
+            "its write-ahead log is incomplete, and a table is corrupt",
+        )),
         State::Complete { .. } => Ok(recovery),
     }
 }
 
-/// Fails unless `stored`, the value with the identity of the store in `path`, names this format and `expected`.
+/// Fails unless `stored`, the value with the identity of the store in `path`, names this format and
+/// `expected`.
 pub(super) fn check_identity(path: &Path, stored: &[u8], expected: &Identity) -> Result<(), Error> {
     let corrupt = || damaged(path, "its identity is corrupt");
     let mut record = keys::decode_record(&keys::IDENTITY, stored).ok_or_else(corrupt)?;
@@ -156,14 +199,22 @@ pub(super) fn check_identity(path: &Path, stored: &[u8], expected: &Identity) ->
     // In every format, the identity begins with the format's number.
     let format = record.try_get_u32_le().map_err(|_| corrupt())?;
     if format != FORMAT {
-        return Err(Error::Format { path: path.into(), found: format, supported: FORMAT });
+        return Err(Error::Format {
+            path: path.into(),
+            found: format,
+            supported: FORMAT,
+        });
     }
 
     let cluster = take_name(&mut record).ok_or_else(corrupt)?;
     let node = take_name(&mut record).ok_or_else(corrupt)?;
     let found = Identity { cluster, node };
     if found != *expected {
-        return Err(Error::WrongIdentity { path: path.into(), found, expected: expected.clone() });
+        return Err(Error::WrongIdentity {
+            path: path.into(),
+            found,
+            expected: expected.clone(),
+        });
     }
     Ok(())
 }
@@ -184,8 +235,8 @@ fn take_name(rest: &mut &[u8]) -> Option<String> {
     String::from_utf8(name.to_vec()).ok()
 }
 
-/// Creates the directory if necessary. RocksDB's own lock would come too late: the checks before it must not see another
-/// process change the files.
+/// Creates the directory if necessary. RocksDB's own lock would come too late: the checks before it
+/// must not see another process change the files.
 fn lock_directory(path: &Path) -> Result<File, Error> {
     fs::create_dir_all(path).map_err(|error| unusable(path, &error))?;
     let directory = File::open(path).map_err(|error| unusable(path, &error))?;
@@ -202,7 +253,10 @@ fn check_directory(path: &Path) -> Result<bool, Error> {
     let has_current = names.iter().any(|name| name == CURRENT);
     if let Some(name) = names.iter().find(|name| holds_data(name)) {
         if !has_current {
-            return Err(damaged(path, format!("it holds {name} but no file {CURRENT}")));
+            return Err(damaged(
+                path,
+                format!("it holds {name} but no file {CURRENT}"),
+            ));
         }
         return Ok(true);
     }
@@ -218,46 +272,72 @@ fn check_directory(path: &Path) -> Result<bool, Error> {
 }
 
 fn file_names(directory: &Path) -> io::Result<Vec<String>> {
-    fs::read_dir(directory)?.map(|file| Ok(file?.file_name().to_string_lossy().into_owned())).collect()
+    fs::read_dir(directory)?
+        .map(|file| Ok(file?.file_name().to_string_lossy().into_owned()))
+        .collect()
 }
 
 fn holds_data(name: &str) -> bool {
-    [TABLE_SUFFIX, LOG_SUFFIX, files::SUFFIX, journal::SYNCED, journal::RING].iter().any(|end| name.ends_with(end))
+    [
+        TABLE_SUFFIX,
+        LOG_SUFFIX,
+        files::SUFFIX,
+        journal::SYNCED,
+        journal::RING,
+    ]
+    .iter()
+    .any(|end| name.ends_with(end))
 }
 
 /// Whether a file is left from an interrupted first open, or is the file system's own `lost+found`.
 fn is_harmless(name: &str) -> bool {
     [CURRENT, "LOCK", "LOG", "IDENTITY", "lost+found"].contains(&name)
-        || ["LOG.old.", manifest::PREFIX, "OPTIONS-"].iter().any(|prefix| name.starts_with(prefix))
+        || ["LOG.old.", manifest::PREFIX, "OPTIONS-"]
+            .iter()
+            .any(|prefix| name.starts_with(prefix))
         || name.ends_with(".dbtmp")
 }
 
 /// Fails if the database has another family than the store's two.
 fn has_both_families(path: &Path) -> Result<bool, Error> {
-    let families = DB::list_cf(&Options::default(), path).map_err(|error| open_error(path, &error))?;
-    match families.iter().find(|family| ![keys::REPLICAS, keys::ENTRIES].contains(&family.as_str())) {
+    let families =
+        DB::list_cf(&Options::default(), path).map_err(|error| open_error(path, &error))?;
+    match families
+        .iter()
+        .find(|family| ![keys::REPLICAS, keys::ENTRIES].contains(&family.as_str()))
+    {
         Some(family) => Err(foreign(path, format!("a database with a family {family}"))),
         None => Ok(families.len() == 2),
     }
 }
 
 pub(super) fn damaged(path: &Path, reason: impl std::fmt::Display) -> Error {
-    Error::Damaged { path: path.into(), reason: reason.to_string() }
+    Error::Damaged {
+        path: path.into(),
+        reason: reason.to_string(),
+    }
 }
 
 fn foreign(path: &Path, reason: impl Into<String>) -> Error {
-    Error::Foreign { path: path.into(), reason: reason.into() }
+    Error::Foreign {
+        path: path.into(),
+        reason: reason.into(),
+    }
 }
 
 pub(super) fn unusable(path: &Path, error: &io::Error) -> Error {
-    Error::Unusable { path: path.into(), reason: error.to_string() }
+    Error::Unusable {
+        path: path.into(),
+        reason: error.to_string(),
+    }
 }
 
-/// Whether a failed read shows that a file is corrupt or gone. An error of the device says nothing about the data, even
-/// where RocksDB reports it as corruption.
+/// Whether a failed read shows that a file is corrupt or gone. An error of the device says nothing
+/// about the data, even where RocksDB reports it as corruption.
 pub(super) fn shows_damage(error: &rocksdb::Error) -> bool {
     let text = error.as_ref();
-    text.contains("No such file") || (error.kind() == ErrorKind::Corruption && !text.contains("IO error"))
+    text.contains("No such file")
+        || (error.kind() == ErrorKind::Corruption && !text.contains("IO error"))
 }
 
 /// What it means that RocksDB does not open the store in `path`.
@@ -269,7 +349,11 @@ pub(super) fn open_error(path: &Path, error: &rocksdb::Error) -> Error {
         Error::NoSpace { path, reason }
     } else if says(&["While lock file", "lock hold by current process"]) {
         Error::Locked { path }
-    } else if says(&["Permission denied", "Read-only file system", "Operation not permitted"]) {
+    } else if says(&[
+        "Permission denied",
+        "Read-only file system",
+        "Operation not permitted",
+    ]) {
         Error::Unusable { path, reason }
     } else if says(&["IO error"]) && !shows_damage(error) {
         Error::Io(reason)

@@ -1,4 +1,5 @@
-//! Which records lie in which blob file, so that neither a removal nor the choice of a file to free needs a read.
+//! Which records lie in which blob file, so that neither a removal nor the choice of a file to free
+//! needs a read.
 //!
 //! This takes about 70 bytes for each record, and is read from RocksDB at a start.
 
@@ -33,7 +34,11 @@ impl Key {
     }
 
     fn record_len(&self, place: Place) -> u64 {
-        let key_len = if matches!(self, Self::Entry(_)) { keys::ENTRY_KEY_LEN } else { keys::BODY_KEY_LEN };
+        let key_len = if matches!(self, Self::Entry(_)) {
+            keys::ENTRY_KEY_LEN
+        } else {
+            keys::BODY_KEY_LEN
+        };
         (HEADER_LEN + key_len) as u64 + u64::from(place.len)
     }
 }
@@ -74,7 +79,11 @@ impl Places {
 
     /// Removes up to `count` records of a range, and returns their keys.
     pub(super) fn remove(&mut self, first: &Key, last: &Key, count: usize) -> Vec<Key> {
-        let removed: Vec<_> = self.records.extract_if(first..=last, |_, _| true).take(count).collect();
+        let removed: Vec<_> = self
+            .records
+            .extract_if(first..=last, |_, _| true)
+            .take(count)
+            .collect();
         for (key, place) in &removed {
             self.damaged.remove(key);
             self.release(key, *place);
@@ -83,7 +92,10 @@ impl Places {
     }
 
     fn release(&mut self, key: &Key, place: Place) {
-        let usage = self.files.get_mut(&place.file).expect("a file with a record has a usage");
+        let usage = self
+            .files
+            .get_mut(&place.file)
+            .expect("a file with a record has a usage");
         usage.live -= key.record_len(place);
         self.has_empty_file |= usage.live == 0 && usage.len.is_some();
     }
@@ -100,7 +112,8 @@ impl Places {
     }
 
     pub(super) fn note_damage(&mut self, key: Key) {
-        self.damaged.extend(self.records.contains_key(&key).then_some(key));
+        self.damaged
+            .extend(self.records.contains_key(&key).then_some(key));
     }
 
     /// The records from `start` on, in the order of their keys.

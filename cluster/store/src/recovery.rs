@@ -1,8 +1,9 @@
 //! Finds out which writes a store has after a crash or damage, and gives RocksDB exactly those.
 //!
-//! Each write has a [`Mark`] with its number, and can lie in three places: in the [`tables`], in the write-ahead log
-//! ([`wal`]), and in [`journals`]. Recovery reads all three itself. RocksDB's own replay is not trusted: it can skip writes
-//! in the middle of its log and go on with later ones, and an open for writing then destroys the evidence.
+//! Each write has a [`Mark`] with its number, and can lie in three places: in the [`tables`], in
+//! the write-ahead log ([`wal`]), and in [`journals`]. Recovery reads all three itself. RocksDB's
+//! own replay is not trusted: it can skip writes in the middle of its log and go on with later
+//! ones, and an open for writing then destroys the evidence.
 //!
 //! ```text
 //!   1 ........ flushed ............ kept ................. last ... dropped
@@ -19,21 +20,27 @@
 //! | complete | `last` is at least the last write that is known to be synced | replays, and drops the rest as a torn tail |
 //! | incomplete | a synced write is nowhere, or nobody can tell: a [`Loss`] | changes nothing, and reports damage |
 //!
-//! A [`DamagedStore`](crate::DamagedStore) reads an incomplete store, with the writes behind its gaps too. A missing write
-//! may have held any group's vote or entries, so none of its replicas votes until it has caught up.
+//! A [`DamagedStore`](crate::DamagedStore) reads an incomplete store, with the writes behind its
+//! gaps too. A missing write may have held any group's vote or entries, so none of its replicas
+//! votes until it has caught up.
 //!
 //! # Why a start loses no synced write
 //!
-//! 1. The store that results has the writes 1 to `last`, each once and in order: every number is checked.
-//! 2. A crash harms only what is not synced, and the [journal's invariants](crate::journal) put every synced write into
-//!    a synced place. So after a crash `last` is at least the last synced write.
-//! 3. Damage can remove a synced write. But each later write's mark says that it was synced, as does the file `SYNCED`,
-//!    and a write that one family has flushed was synced too. So the store is found incomplete. The one exception is
-//!    damage to the very last sync before a power cut, which nothing can tell from a sync that did not end.
-//! 4. A start can itself be interrupted. It first makes each write that it will replay durable in a journal, and only
-//!    then cuts the write-ahead log back to `kept`. So the next start finds the same writes.
-//! 5. The numbers of dropped writes are used again. A start removes those writes from the write-ahead log and from the
-//!    blob files before that, so they can never fill a later gap. The ring has none: its readable journals are replayed.
+//! 1. The store that results has the writes 1 to `last`, each once and in order: every number is
+//!    checked.
+//! 2. A crash harms only what is not synced, and the [journal's invariants](crate::journal) put
+//!    every synced write into a synced place. So after a crash `last` is at least the last synced
+//!    write.
+//! 3. Damage can remove a synced write. But each later write's mark says that it was synced, as
+//!    does the file `SYNCED`, and a write that one family has flushed was synced too. So the store
+//!    is found incomplete. The one exception is damage to the very last sync before a power cut,
+//!    which nothing can tell from a sync that did not end.
+//! 4. A start can itself be interrupted. It first makes each write that it will replay durable in a
+//!    journal, and only then cuts the write-ahead log back to `kept`. So the next start finds the
+//!    same writes.
+//! 5. The numbers of dropped writes are used again. A start removes those writes from the
+//!    write-ahead log and from the blob files before that, so they can never fill a later gap. The
+//!    ring has none: its readable journals are replayed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -142,7 +149,11 @@ impl Recovery {
             // The first write, which is synced, has no records.
             synced = synced.max(1);
         }
-        let mut writes = Writes { synced, is_flushed_assumed: !tables.are_known(), ..Writes::default() };
+        let mut writes = Writes {
+            synced,
+            is_flushed_assumed: !tables.are_known(),
+            ..Writes::default()
+        };
 
         let state = match store_id(&tables, &wal, &ring) {
             Some(store_id) => {
@@ -160,22 +171,32 @@ impl Recovery {
             None => writes.state(),
         };
 
-        let intact = wal.batches.iter().filter(|batch| batch.condition == Condition::Intact);
-        let identity = match intact.rev().find_map(|batch| logged::identity_in(&batch.bytes)) {
+        let intact = wal
+            .batches
+            .iter()
+            .filter(|batch| batch.condition == Condition::Intact);
+        let identity = match intact
+            .rev()
+            .find_map(|batch| logged::identity_in(&batch.bytes))
+        {
             Some(value) => Ok(Some(value.to_vec())),
             None => tables.identity,
         };
-        Ok(Self { state, identity, writes })
+        Ok(Self {
+            state,
+            identity,
+            writes,
+        })
     }
 
-    /// Whether the writes can be replayed into the store itself. If it is only assumed how far a family's tables reach,
-    /// that family could get a write twice.
+    /// Whether the writes can be replayed into the store itself. If it is only assumed how far a
+    /// family's tables reach, that family could get a write twice.
     pub(super) fn can_replay_in_place(&self) -> bool {
         !self.writes.is_flushed_assumed || self.writes.to_replay().next().is_none()
     }
 
-    /// Leaves RocksDB a write-ahead log that has been checked, and the rest in durable journals. This comes before an open
-    /// for writing.
+    /// Leaves RocksDB a write-ahead log that has been checked, and the rest in durable journals.
+    /// This comes before an open for writing.
     pub(super) fn prepare(&self, files: &Files) -> io::Result<()> {
         let last = match self.state {
             State::New => return Ok(()),
@@ -205,12 +226,21 @@ impl Recovery {
             tracing::warn!(
                 kept,
                 last,
-                "the write-ahead log is unreadable after write `kept`; the store has all up to `last`"
+                "the write-ahead log is unreadable after write `kept`; the store has all up to \
+                 `last`"
             );
             wal::cut(&files.directory, position)?;
         }
-        for torn in self.writes.torn.iter().filter(|torn| torn.number > last.number) {
-            tracing::warn!(write = torn.number, "the last write is unreadable in part, and is dropped as a torn tail");
+        for torn in self
+            .writes
+            .torn
+            .iter()
+            .filter(|torn| torn.number > last.number)
+        {
+            tracing::warn!(
+                write = torn.number,
+                "the last write is unreadable in part, and is dropped as a torn tail"
+            );
             let file = File::options().write(true).open(files.path(torn.file))?;
             file.set_len(torn.offset.into())?;
             file.sync_data()?;
@@ -218,7 +248,8 @@ impl Recovery {
         Ok(())
     }
 
-    /// Puts all writes that are to be replayed into a journal in a new blob file, which upkeep deletes later.
+    /// Puts all writes that are to be replayed into a journal in a new blob file, which upkeep
+    /// deletes later.
     fn write_journal(&self, files: &Files, last: Mark) -> io::Result<()> {
         let mut batches = Vec::new();
         for copy in self.writes.to_replay() {
@@ -228,9 +259,14 @@ impl Recovery {
         let number = journal::next_file_after(file_max.max(last.file));
 
         let mut out = Appender::new(File::create_new(files.path(number))?, number, 0);
-        let written = journal::append(&mut out, &last.store_id, self.writes.kept.number + 1, &batches)
-            .and_then(|()| out.finish())
-            .and_then(|file| file.sync_data());
+        let written = journal::append(
+            &mut out,
+            &last.store_id,
+            self.writes.kept.number + 1,
+            &batches,
+        )
+        .and_then(|()| out.finish())
+        .and_then(|file| file.sync_data());
         if written.is_err() {
             // A start that waits for room tries again and again.
             let _ = fs::remove_file(files.path(number));
@@ -239,31 +275,43 @@ impl Recovery {
         files.sync_directory()
     }
 
-    /// Gives `db`, which was opened after [`Recovery::prepare`], the writes that it lacks. The caller must sync its log.
+    /// Gives `db`, which was opened after [`Recovery::prepare`], the writes that it lacks. The
+    /// caller must sync its log.
     pub(super) fn replay(&self, db: &DB) -> Result<(), rocksdb::Error> {
         assert!(self.can_replay_in_place(), "a family gets no write twice");
         let mut number = self.writes.kept.number;
         for copy in self.writes.to_replay() {
             number += 1;
-            assert_eq!(copy.write.mark.number, number, "writes are replayed without a gap");
+            assert_eq!(
+                copy.write.mark.number, number,
+                "writes are replayed without a gap"
+            );
             db.write(copy.write.unflushed_part(db, &self.writes.flushed))?;
         }
         Ok(())
     }
 
-    /// Whether both families of `db` end with the write that they should after [`Recovery::replay`].
+    /// Whether both families of `db` end with the write that they should after
+    /// [`Recovery::replay`].
     pub(super) fn is_reached_by(&self, db: &DB) -> Result<bool, Error> {
         let expected = match self.state {
             State::New => LastWrite::None,
             State::Complete { last } => LastWrite::Known(last),
             State::Incomplete(_) => return Ok(false),
         };
-        let found = [LastWrite::of_replicas(db, Unreadable::Fails)?, LastWrite::of_entries(db, Unreadable::Fails)?];
+        let found = [
+            LastWrite::of_replicas(db, Unreadable::Fails)?,
+            LastWrite::of_entries(db, Unreadable::Fails)?,
+        ];
         // A mark in a damaged table does not count.
-        Ok(found.contains(&expected) && found.iter().all(|last| [expected, LastWrite::Unknown].contains(last)))
+        Ok(found.contains(&expected)
+            && found
+                .iter()
+                .all(|last| [expected, LastWrite::Unknown].contains(last)))
     }
 
-    /// Gives `db`, which has only the tables, all that is left of the other writes. That stays in its memory.
+    /// Gives `db`, which has only the tables, all that is left of the other writes. That stays in
+    /// its memory.
     pub(super) fn salvage_into(&self, db: &DB) -> Result<(), rocksdb::Error> {
         let end = match self.state {
             State::New => return Ok(()),
@@ -276,7 +324,9 @@ impl Recovery {
         for (&number, WriteCopy { write, source }) in self.writes.copies.range(..=end) {
             let batch = match source {
                 Source::Journal(_) | Source::Wal => write.unflushed_part(db, &self.writes.flushed),
-                Source::DamagedWal if number <= self.writes.synced => write.verified_part(db, &self.writes.flushed),
+                Source::DamagedWal if number <= self.writes.synced => {
+                    write.verified_part(db, &self.writes.flushed)
+                }
                 // A power cut has torn this write, and nobody relies on it.
                 Source::DamagedWal => continue,
             };
@@ -287,10 +337,12 @@ impl Recovery {
 }
 
 impl Writes {
-    /// Finds out how far RocksDB gets on its own, and collects the writes of `wal`. Returns whether it is certain that no
-    /// write is missing between the tables and the first of those that the numbers would not show.
+    /// Finds out how far RocksDB gets on its own, and collects the writes of `wal`. Returns whether
+    /// it is certain that no write is missing between the tables and the first of those that the
+    /// numbers would not show.
     fn add_wal(&mut self, tables: &Tables, wal: &Wal, store_id: &StoreId) -> bool {
-        // Besides writes, the log has corrections of single values. They have no mark, and are made again if they are lost.
+        // Besides writes, the log has corrections of single values. They have no mark, and are made
+        // again if they are lost.
         let mut found = Vec::new();
         for batch in &wal.batches {
             if let Some(write) = LoggedWrite::decode(&batch.bytes)
@@ -300,18 +352,26 @@ impl Writes {
             }
         }
 
-        // RocksDB keeps a file of its log until both families have flushed it. So if the log's beginning is whole, a family
-        // whose mark is damaged has at least the writes before the log's first, or all of them if the log is empty.
+        // RocksDB keeps a file of its log until both families have flushed it. So if the log's
+        // beginning is whole, a family whose mark is damaged has at least the writes before the
+        // log's first, or all of them if the log is empty.
         let (assumed, is_beginning_whole) = match found.first() {
-            Some((batch, first)) => {
-                (Mark { number: first.mark.number - 1, ..first.mark }, wal.is_whole_through(batch.start))
-            }
+            Some((batch, first)) => (
+                Mark {
+                    number: first.mark.number - 1,
+                    ..first.mark
+                },
+                wal.is_whole_through(batch.start),
+            ),
             None => match tables.replicas.mark().or_else(|| tables.entries.mark()) {
                 Some(other) => (other, wal.first_break.is_none()),
                 None => (Mark::default(), false),
             },
         };
-        self.flushed = Flushed { replicas: tables.replicas.mark_or(assumed), entries: tables.entries.mark_or(assumed) };
+        self.flushed = Flushed {
+            replicas: tables.replicas.mark_or(assumed),
+            entries: tables.entries.mark_or(assumed),
+        };
         self.kept = self.flushed.in_both();
         self.cut = wal.first_break;
         // RocksDB syncs its log before it flushes a family.
@@ -319,14 +379,22 @@ impl Writes {
 
         for (batch, write) in found {
             if self.cut.is_none_or(|cut| batch.start < cut) {
-                assert_eq!(batch.condition, Condition::Intact, "the log is intact before its first break");
+                assert_eq!(
+                    batch.condition,
+                    Condition::Intact,
+                    "the log is intact before its first break"
+                );
                 if write.mark.number == self.kept.number + 1 {
                     self.kept = write.mark;
                 } else if write.mark.number > self.kept.number {
                     self.cut = Some(batch.start);
                 }
             }
-            let source = if batch.condition == Condition::Damaged { Source::DamagedWal } else { Source::Wal };
+            let source = if batch.condition == Condition::Damaged {
+                Source::DamagedWal
+            } else {
+                Source::Wal
+            };
             self.add(write, source);
         }
         for file in &wal.broken_files {
@@ -351,11 +419,20 @@ impl Writes {
 
         let mut without_records = Vec::new();
         // Only the files with even numbers are the writer's.
-        for (&number, _) in blob_files.range(self.kept.file..).filter(|(number, _)| *number % 2 == 0) {
+        for (&number, _) in blob_files
+            .range(self.kept.file..)
+            .filter(|(number, _)| *number % 2 == 0)
+        {
             let path = files.path(number);
             let file = unreadable.read(&path)?;
-            let start = if number == self.kept.file { file.len().min(self.kept.offset as usize) } else { 0 };
-            self.synced = self.synced.max(mark::last_synced_in(&file[start..], store_id));
+            let start = if number == self.kept.file {
+                file.len().min(self.kept.offset as usize)
+            } else {
+                0
+            };
+            self.synced = self
+                .synced
+                .max(mark::last_synced_in(&file[start..], store_id));
             for journal in journals::find(&file, start, store_id) {
                 if journal.lacks_records {
                     without_records.push((journal, path.clone()));
@@ -365,7 +442,8 @@ impl Writes {
             }
         }
 
-        // Only now is it known what was synced. In a synced write, an unreadable record is damage, which its replica repairs.
+        // Only now is it known what was synced. In a synced write, an unreadable record is damage,
+        // which its replica repairs.
         for (journal, path) in without_records {
             if journal.last().number <= self.synced {
                 self.add_journal(journal, &path);
@@ -384,11 +462,13 @@ impl Writes {
         }
     }
 
-    /// Adds a copy of a write. It replaces one from the write-ahead log, because a journal outlasts the cut of that log.
+    /// Adds a copy of a write. It replaces one from the write-ahead log, because a journal outlasts
+    /// the cut of that log.
     fn add(&mut self, write: LoggedWrite, source: Source) {
         self.synced = self.synced.max(write.mark.synced);
         if write.mark.number > self.flushed.in_both().number {
-            self.copies.insert(write.mark.number, WriteCopy { write, source });
+            self.copies
+                .insert(write.mark.number, WriteCopy { write, source });
         }
     }
 
@@ -399,24 +479,37 @@ impl Writes {
     }
 
     fn state(&self) -> State {
-        let last = self.to_replay().last().map_or(self.kept, |copy| copy.write.mark);
+        let last = self
+            .to_replay()
+            .last()
+            .map_or(self.kept, |copy| copy.write.mark);
         if last.number < self.synced {
-            State::Incomplete(Loss::Gap { missing: last.number + 1, synced: self.synced })
+            State::Incomplete(Loss::Gap {
+                missing: last.number + 1,
+                synced: self.synced,
+            })
         } else if last.number == 0 {
             State::New
         } else {
-            assert!(last.number >= self.flushed.in_either(), "both families can reach the last write");
+            assert!(
+                last.number >= self.flushed.in_either(),
+                "both families can reach the last write"
+            );
             State::Complete { last }
         }
     }
 }
 
-/// The store's id, from a place at which no client's message can lie. `None` if no write of the store is left.
+/// The store's id, from a place at which no client's message can lie. `None` if no write of the
+/// store is left.
 fn store_id(tables: &Tables, wal: &Wal, ring: &[u8]) -> Option<StoreId> {
     if let Some(store_id) = tables.store_id() {
         return Some(store_id);
     }
-    let mut intact = wal.batches.iter().filter(|batch| batch.condition == Condition::Intact);
+    let mut intact = wal
+        .batches
+        .iter()
+        .filter(|batch| batch.condition == Condition::Intact);
     match intact.find_map(|batch| LoggedWrite::decode(&batch.bytes)) {
         Some(write) => Some(write.mark.store_id),
         None => journals::store_id_in(ring),
@@ -427,10 +520,15 @@ impl fmt::Display for Loss {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Gap { missing, synced } => {
-                write!(out, "its write-ahead log lacks write {missing}, but write {synced} was synced")
+                write!(
+                    out,
+                    "its write-ahead log lacks write {missing}, but write {synced} was synced"
+                )
             }
             Self::NoLog => out.write_str("its write-ahead log is missing"),
-            Self::UnknownStart => out.write_str("the record of the last write in its tables is corrupt"),
+            Self::UnknownStart => {
+                out.write_str("the record of the last write in its tables is corrupt")
+            }
         }
     }
 }
@@ -446,7 +544,10 @@ impl Unreadable {
             io::ErrorKind::NotFound => Ok(Vec::new()),
             io::ErrorKind::PermissionDenied => Err(unusable(path.parent().unwrap_or(path), &error)),
             _ if self == Self::IsDamaged => Ok(readable_pages(path).unwrap_or_default()),
-            _ => Err(Error::Io(format!("cannot read {}: {error}", path.display()))),
+            _ => Err(Error::Io(format!(
+                "cannot read {}: {error}",
+                path.display()
+            ))),
         }
     }
 }
@@ -455,7 +556,10 @@ fn readable_pages(path: &Path) -> io::Result<Vec<u8>> {
     let file = File::open(path)?;
     let mut content = vec![0; file.metadata()?.len() as usize];
     for (number, page) in (0..).zip(content.chunks_mut(PAGE_LEN as usize)) {
-        if file.read_exact_at(page, number * u64::from(PAGE_LEN)).is_err() {
+        if file
+            .read_exact_at(page, number * u64::from(PAGE_LEN))
+            .is_err()
+        {
             page.fill(0);
         }
     }

@@ -1,4 +1,5 @@
-//! Finds records in tables without RocksDB, which refuses a whole file if its footer or index is damaged.
+//! Finds records in tables without RocksDB, which refuses a whole file if its footer or index is
+//! damaged.
 //!
 //! Removed records are found too, so a scan only supplies a record that is known to be needed.
 //!
@@ -34,7 +35,8 @@ struct Location {
     value: Range<usize>,
 }
 
-/// The keys of a table, each with the place of its value, up to the first record that makes no sense.
+/// The keys of a table, each with the place of its value, up to the first record that makes no
+/// sense.
 struct Records<'a> {
     table: &'a [u8],
     rest: &'a [u8],
@@ -51,9 +53,20 @@ impl Scan {
         for path in tables_oldest_first(directory) {
             let Ok(bytes) = fs::read(&path) else { continue };
             let table = Arc::<Path>::from(path);
-            for (key, value) in (Records { table: &bytes, rest: &bytes, key: Vec::new(), in_block: 0 }) {
+            for (key, value) in (Records {
+                table: &bytes,
+                rest: &bytes,
+                key: Vec::new(),
+                in_block: 0,
+            }) {
                 if keys::is_intact_or_correctable(&key, &bytes[value.clone()]) {
-                    locations.insert(key, Location { table: table.clone(), value });
+                    locations.insert(
+                        key,
+                        Location {
+                            table: table.clone(),
+                            value,
+                        },
+                    );
                 }
             }
         }
@@ -64,14 +77,20 @@ impl Scan {
         let location = self.0.get(key)?;
         let mut value = vec![0; location.value.len()];
         let table = File::open(&location.table).ok()?;
-        table.read_exact_at(&mut value, location.value.start as u64).ok()?;
+        table
+            .read_exact_at(&mut value, location.value.start as u64)
+            .ok()?;
         Some(value)
     }
 }
 
 fn tables_oldest_first(directory: &Path) -> BTreeSet<PathBuf> {
-    let Ok(files) = fs::read_dir(directory) else { return BTreeSet::new() };
-    let tables = files.flatten().filter(|file| file.file_name().to_string_lossy().ends_with(TABLE_SUFFIX));
+    let Ok(files) = fs::read_dir(directory) else {
+        return BTreeSet::new();
+    };
+    let tables = files
+        .flatten()
+        .filter(|file| file.file_name().to_string_lossy().ends_with(TABLE_SUFFIX));
     tables.map(|file| file.path()).collect()
 }
 
@@ -88,19 +107,27 @@ impl Iterator for Records<'_> {
         // No record begins as the first restart does, because no key is empty.
         if self.rest.starts_with(&[0; RESTART_LEN]) {
             let restarts = self.in_block.div_ceil(RESTART_INTERVAL);
-            self.rest.split_off(..restarts * RESTART_LEN + BLOCK_TRAILER_LEN)?;
+            self.rest
+                .split_off(..restarts * RESTART_LEN + BLOCK_TRAILER_LEN)?;
             self.in_block = 0;
         }
 
         let shared_len = self.take_len()?;
         let rest_len = self.take_len()?;
         let value_len = self.take_len()?;
-        self.key = [self.key.get(..shared_len)?, self.rest.split_off(..rest_len)?].concat();
+        self.key = [
+            self.key.get(..shared_len)?,
+            self.rest.split_off(..rest_len)?,
+        ]
+        .concat();
         let value_start = self.table.len() - self.rest.len();
         self.rest.split_off(..value_len)?;
         self.in_block += 1;
 
         let key_len = self.key.len().checked_sub(KEY_SUFFIX_LEN)?;
-        Some((self.key[..key_len].to_vec(), value_start..value_start + value_len))
+        Some((
+            self.key[..key_len].to_vec(),
+            value_start..value_start + value_len,
+        ))
     }
 }

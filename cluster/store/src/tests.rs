@@ -34,7 +34,10 @@ impl Directory {
     }
 
     pub(super) fn open_with(&self, sizes: Sizes) -> Result<RocksStore, Error> {
-        Ok(RocksStore::open_without_upkeep(&self.0, &identity("rabbits", "a"), sizes)?.sharing(suite::find_bodies))
+        Ok(
+            RocksStore::open_without_upkeep(&self.0, &identity("rabbits", "a"), sizes)?
+                .sharing(suite::find_bodies),
+        )
     }
 
     fn open_damaged(&self) -> DamagedStore {
@@ -54,14 +57,21 @@ impl Drop for Directory {
 }
 
 fn identity(cluster: &str, node: &str) -> Identity {
-    Identity { cluster: cluster.into(), node: node.into() }
+    Identity {
+        cluster: cluster.into(),
+        node: node.into(),
+    }
 }
 
 fn refusal(directory: &Directory) -> Error {
-    directory.open().map(|_| ()).expect_err("the directory must be refused")
+    directory
+        .open()
+        .map(|_| ())
+        .expect_err("the directory must be refused")
 }
 
-/// Copies the store's files as they are now, which is what a restart would find if this process were killed.
+/// Copies the store's files as they are now, which is what a restart would find if this process
+/// were killed.
 fn killed(directory: &Directory) -> Directory {
     let copy = Directory::new();
     for file in std::fs::read_dir(&directory.0).expect("a readable directory") {
@@ -74,10 +84,17 @@ fn killed(directory: &Directory) -> Directory {
 
 /// The names of the write-ahead logs that are not empty, oldest first.
 fn logs(directory: &Directory) -> Vec<String> {
-    let files = std::fs::read_dir(&directory.0).expect("a readable directory").flatten();
+    let files = std::fs::read_dir(&directory.0)
+        .expect("a readable directory")
+        .flatten();
     let files = files.filter(|file| file.metadata().is_ok_and(|metadata| metadata.len() > 0));
-    let names: BTreeSet<_> = files.map(|file| file.file_name().to_string_lossy().into_owned()).collect();
-    names.into_iter().filter(|name| name.ends_with(".log")).collect()
+    let names: BTreeSet<_> = files
+        .map(|file| file.file_name().to_string_lossy().into_owned())
+        .collect();
+    names
+        .into_iter()
+        .filter(|name| name.ends_with(".log"))
+        .collect()
 }
 
 #[test]
@@ -94,17 +111,28 @@ fn passes_the_store_contract_suite() {
 #[test]
 fn an_entry_of_an_old_file_is_not_read_from_memory() -> Result<(), Error> {
     let directory = Directory::new();
-    let store = directory.open_with(Sizes { file: 1, ..Sizes::MAX })?;
+    let store = directory.open_with(Sizes {
+        file: 1,
+        ..Sizes::MAX
+    })?;
     (1..=10).try_for_each(|index| store.write(&[append_one(1, entry(index, 1, 5_000))], false))?;
     assert_eq!(store.entry(1, 1, 1)?, Some(entry(1, 1, 5_000)));
     assert_eq!(store.entry_from_memory(1, 1, 1), Poll::Pending);
     // Not every file system can read without waiting.
-    assert!([Poll::Pending, Poll::Ready(store.entry(1, 1, 10))].contains(&store.entry_from_memory(1, 1, 10)));
+    assert!(
+        [Poll::Pending, Poll::Ready(store.entry(1, 1, 10))]
+            .contains(&store.entry_from_memory(1, 1, 10))
+    );
     Ok(())
 }
 
 pub(super) fn append_one(group: GroupId, entry: LogEntry) -> Write {
-    Write::Append { group, generation: 1, stored_last: entry.index - 1, entries: vec![entry] }
+    Write::Append {
+        group,
+        generation: 1,
+        stored_last: entry.index - 1,
+        entries: vec![entry],
+    }
 }
 
 /// A store with a way of its own to write.
@@ -128,13 +156,30 @@ impl<W: Wrapper> LogStore for Wrapped<W> {
     fn last_index(&self, group: GroupId, generation: u32) -> Result<Option<u64>, Error> {
         self.0.store().last_index(group, generation)
     }
-    fn entries(&self, group: GroupId, gen_: u32, range: Range<u64>, max: usize) -> Result<Vec<LogEntry>, Error> {
+    fn entries(
+        &self,
+        group: GroupId,
+        gen_: u32,
+        range: Range<u64>,
+        max: usize,
+    ) -> Result<Vec<LogEntry>, Error> {
         LogStore::entries(self.0.store(), group, gen_, range, max)
     }
-    fn entry(&self, group: GroupId, generation: u32, index: u64) -> Result<Option<LogEntry>, Error> {
+    fn entry(
+        &self,
+        group: GroupId,
+        generation: u32,
+        index: u64,
+    ) -> Result<Option<LogEntry>, Error> {
         self.0.store().entry(group, generation, index)
     }
-    fn snapshot_chunk(&self, group: GroupId, generation: u32, at: u64, n: u32) -> Result<Option<Bytes>, Error> {
+    fn snapshot_chunk(
+        &self,
+        group: GroupId,
+        generation: u32,
+        at: u64,
+        n: u32,
+    ) -> Result<Option<Bytes>, Error> {
         self.0.store().snapshot_chunk(group, generation, at, n)
     }
     fn write(&self, writes: &[Write], sync: bool) -> Result<(), Error> {
@@ -168,7 +213,12 @@ fn passes_the_store_contract_suite_when_memory_is_flushed_and_files_are_copied_a
     let directories = RefCell::new(Vec::new());
     suite::run(&|| {
         let directory = Directory::new();
-        let store = directory.open_with(Sizes { file: 8 << 10, ..Sizes::MAX }).expect("a new store");
+        let store = directory
+            .open_with(Sizes {
+                file: 8 << 10,
+                ..Sizes::MAX
+            })
+            .expect("a new store");
         directories.borrow_mut().push(directory);
         Box::new(Wrapped(Flushing(store)))
     });
@@ -178,19 +228,38 @@ fn passes_the_store_contract_suite_when_memory_is_flushed_and_files_are_copied_a
 fn every_write_survives_a_killed_process() {
     let directory = Directory::new();
     let store = directory.open().expect("a new store");
-    store.write(&[append(1, 1..101, 1, 0), Write::State { group: 1, state: state(90) }], true).expect("a write");
-    store.write(&[append(1, 90..96, 2, 100)], true).expect("a write");
+    store
+        .write(
+            &[
+                append(1, 1..101, 1, 0),
+                Write::State {
+                    group: 1,
+                    state: state(90),
+                },
+            ],
+            true,
+        )
+        .expect("a write");
+    store
+        .write(&[append(1, 90..96, 2, 100)], true)
+        .expect("a write");
     store.write(&[remove(1, 1, 1..50)], false).expect("a write");
     let copy = killed(&directory);
     let reopened = copy.open().expect("the killed process's store");
     let mut expected = entries(50..90, 1);
     expected.extend(entries(90..96, 2));
-    assert_eq!(LogStore::entries(&reopened, 1, 1, 0..u64::MAX, usize::MAX), Ok(expected.clone()));
+    assert_eq!(
+        LogStore::entries(&reopened, 1, 1, 0..u64::MAX, usize::MAX),
+        Ok(expected.clone())
+    );
     assert_eq!(reopened.state(1), Ok(Some(state(90))));
     // The entries also survive a clean shutdown.
     drop(reopened);
     let again = copy.open().expect("the closed store");
-    assert_eq!(LogStore::entries(&again, 1, 1, 0..u64::MAX, usize::MAX), Ok(expected));
+    assert_eq!(
+        LogStore::entries(&again, 1, 1, 0..u64::MAX, usize::MAX),
+        Ok(expected)
+    );
     assert_eq!(again.groups(), Ok(vec![1]));
 }
 
@@ -205,14 +274,22 @@ fn last_index_after_cutting_the_tail(is_synced: bool) -> Result<Option<u64>, Err
     let directory = Directory::new();
     let store = directory.open().expect("a new store");
     for index in 1..=20 {
-        store.write(&[append(1, index..index + 1, 1, index - 1)], index < 20 || is_synced).expect("a write");
+        store
+            .write(
+                &[append(1, index..index + 1, 1, index - 1)],
+                index < 20 || is_synced,
+            )
+            .expect("a write");
     }
     let copy = killed(&directory);
     copy.file(journal::RING, b"");
     let path = copy.0.join(logs(&copy).pop().expect("a write-ahead log"));
     let bytes = std::fs::read(&path).expect("a readable file");
     std::fs::write(&path, &bytes[..bytes.len() - 10]).expect("a writable file");
-    assert_eq!(copy.open_damaged().entry(1, 1, 19), Ok(Some(entry(19, 1, 20))));
+    assert_eq!(
+        copy.open_damaged().entry(1, 1, 19),
+        Ok(Some(entry(19, 1, 20)))
+    );
     copy.open()?.last_index(1, 1)
 }
 
@@ -221,17 +298,25 @@ fn a_missing_cut_or_garbled_write_ahead_log_is_damage_unless_the_ring_makes_up_f
     let directory = Directory::new();
     let store = directory.open().expect("a new store");
     for index in 1..=3 {
-        let state = Write::State { group: 1, state: state(index) };
+        let state = Write::State {
+            group: 1,
+            state: state(index),
+        };
         // A flush of one family starts a new file. The old one stays, for the entries.
         store.disk.db.flush_cf(store.replicas()).expect("a flush");
-        store.write(&[append(1, index..index + 1, 1, index - 1), state], true).expect("a write");
+        store
+            .write(&[append(1, index..index + 1, 1, index - 1), state], true)
+            .expect("a write");
     }
     let logs = logs(&directory);
     assert!(logs.len() >= 3, "{logs:?}");
-    for (name, how) in logs.iter().flat_map(|name| ["missing", "cut", "zeros", "length", "type"].map(|how| (name, how)))
+    for (name, how) in logs
+        .iter()
+        .flat_map(|name| ["missing", "cut", "zeros", "length", "type"].map(|how| (name, how)))
     {
         let copy = killed(&directory);
-        // All but the first log begin with a record that describes the one before, and holds no write.
+        // All but the first log begin with a record that describes the one before, and holds no
+        // write.
         let first_write = if *name == logs[0] { 0 } else { 31 };
         match how {
             "missing" => std::fs::remove_file(copy.0.join(name)).expect("a writable directory"),
@@ -241,18 +326,24 @@ fn a_missing_cut_or_garbled_write_ahead_log_is_damage_unless_the_ring_makes_up_f
             _ => damage(&copy, name, |bytes| bytes[first_write + 6] ^= 4),
         }
         let with_ring = killed(&copy);
-        match with_ring
-            .open()
-            .and_then(|store| Ok((LogStore::entries(&store, 1, 1, 1..4, usize::MAX)?, store.state(1)?)))
-        {
+        match with_ring.open().and_then(|store| {
+            Ok((
+                LogStore::entries(&store, 1, 1, 1..4, usize::MAX)?,
+                store.state(1)?,
+            ))
+        }) {
             Ok(found) => assert_eq!(found, (entries(1..4, 1), Some(state(3))), "{name}: {how}"),
             Err(error) => assert!(error.is_damage(), "{name}: {how}: {error}"),
         }
         copy.file(journal::RING, b"");
         assert!(refusal(&copy).is_damage(), "{name}: {how}");
-        assert!(refusal(&copy).is_damage(), "the first attempt has hidden the damage");
+        assert!(
+            refusal(&copy).is_damage(),
+            "the first attempt has hidden the damage"
+        );
         let left = copy.open_damaged();
-        let kept = (1..=3).filter(|index| left.entry(1, 1, *index) == Ok(Some(entry(*index, 1, 20))));
+        let kept =
+            (1..=3).filter(|index| left.entry(1, 1, *index) == Ok(Some(entry(*index, 1, 20))));
         assert!(left.has_forgotten() && kept.count() >= 2, "{name}: {how}");
     }
 }
@@ -268,7 +359,10 @@ fn the_tail_of_an_earlier_log_counts_until_both_families_are_flushed() -> Result
         let copy = killed(&directory);
         damage(&copy, &first, |bytes| bytes.truncate(bytes.len() - 1));
         let has_forgotten = copy.open_damaged().has_forgotten();
-        assert_eq!(copy.open().err().map(|error| error.is_damage()), has_forgotten.then_some(true));
+        assert_eq!(
+            copy.open().err().map(|error| error.is_damage()),
+            has_forgotten.then_some(true)
+        );
         has_forgotten
     };
     store.disk.db.flush_cf(store.replicas()).expect("a flush");
@@ -283,24 +377,43 @@ fn the_tail_of_an_earlier_log_counts_until_both_families_are_flushed() -> Result
 #[test]
 fn a_write_costs_one_sync_and_a_large_entry_is_written_once() -> Result<(), Error> {
     let directory = Directory::new();
-    let store = directory.open_with(Sizes { file: 100_000, ..Sizes::MAX })?;
+    let store = directory.open_with(Sizes {
+        file: 100_000,
+        ..Sizes::MAX
+    })?;
     SYNCS.set(0);
     for index in 1..=60 {
-        store.write(&[append_one(1, entry(index, 1, if index % 2 == 0 { 20 } else { 50_000 }))], true)?;
+        store.write(
+            &[append_one(
+                1,
+                entry(index, 1, if index % 2 == 0 { 20 } else { 50_000 }),
+            )],
+            true,
+        )?;
     }
     // Every eighth file costs a sync of the directory, and one of the write-ahead log.
     assert_eq!(SYNCS.get(), 60 + 2 * 2);
-    let files = std::fs::read_dir(&directory.0).expect("a readable directory").flatten();
+    let files = std::fs::read_dir(&directory.0)
+        .expect("a readable directory")
+        .flatten();
     let files = files.filter(|file| file.path().extension().is_some());
-    assert!(files.map(|file| file.metadata().expect("it exists").len()).sum::<u64>() < 30 * 55_000);
+    assert!(
+        files
+            .map(|file| file.metadata().expect("it exists").len())
+            .sum::<u64>()
+            < 30 * 55_000
+    );
     Ok(())
 }
 
-/// A store with 20 synced entries of this size, as after a power cut in which the file `SYNCED` has lost everything.
+/// A store with 20 synced entries of this size, as after a power cut in which the file `SYNCED` has
+/// lost everything.
 fn after_power_cut(len: usize) -> Directory {
     let directory = Directory::new();
     let store = directory.open().expect("a new store");
-    (1..=20).try_for_each(|index| store.write(&[append_one(1, entry(index, 1, len))], true)).expect("a write");
+    (1..=20)
+        .try_for_each(|index| store.write(&[append_one(1, entry(index, 1, len))], true))
+        .expect("a write");
     let copy = killed(&directory);
     copy.file(journal::SYNCED, b"");
     copy
@@ -314,32 +427,66 @@ fn zeros_are_a_torn_tail_unless_a_later_write_says_that_they_were_synced() {
         damage(&directory, journal::RING, change);
         directory.open()?.last_index(1, 1)
     };
-    assert_eq!(last_index(|bytes| bytes.iter_mut().rev().take(300).for_each(|byte| *byte = 0)), Ok(Some(19)));
     assert_eq!(
-        last_index(|bytes| bytes.iter_mut().rev().skip(1_000).take(100).for_each(|byte| *byte = 0)),
+        last_index(|bytes| bytes.iter_mut().rev().take(300).for_each(|byte| *byte = 0)),
         Ok(Some(19))
     );
-    let error = last_index(|bytes| bytes.iter_mut().rev().skip(5_000).take(100).for_each(|byte| *byte = 0));
+    assert_eq!(
+        last_index(|bytes| bytes
+            .iter_mut()
+            .rev()
+            .skip(1_000)
+            .take(100)
+            .for_each(|byte| *byte = 0)),
+        Ok(Some(19))
+    );
+    let error = last_index(|bytes| {
+        bytes
+            .iter_mut()
+            .rev()
+            .skip(5_000)
+            .take(100)
+            .for_each(|byte| *byte = 0)
+    });
     assert!(error.as_ref().is_err_and(Error::is_damage), "{error:?}");
 }
 
 #[test]
 fn the_ring_has_what_the_write_ahead_log_has_not_synced_and_does_not_grow() -> Result<(), Error> {
-    let (directory, sizes) = (Directory::new(), Sizes { file: 400_000, ..Sizes::MAX });
+    let (directory, sizes) = (
+        Directory::new(),
+        Sizes {
+            file: 400_000,
+            ..Sizes::MAX
+        },
+    );
     let store = directory.open_with(sizes)?;
-    let len = |name: &str| std::fs::metadata(directory.0.join(name)).expect("it exists").len() as usize;
-    let (log, mut synced_len, mut laps) = (logs(&directory).pop().expect("a store has a log"), 0, 0);
+    let len = |name: &str| {
+        std::fs::metadata(directory.0.join(name))
+            .expect("it exists")
+            .len() as usize
+    };
+    let (log, mut synced_len, mut laps) =
+        (logs(&directory).pop().expect("a store has a log"), 0, 0);
     for index in 1..=150 {
         let ring = std::fs::read(directory.0.join(journal::RING)).expect("it exists");
         let entry_len = if index % 7 == 0 { 5_000 } else { 1_000 };
         store.write(&[append_one(1, entry(index, 1, entry_len))], true)?;
-        if entry_len == 1_000 && std::fs::read(directory.0.join(journal::RING)).is_ok_and(|now| now == ring) {
+        if entry_len == 1_000
+            && std::fs::read(directory.0.join(journal::RING)).is_ok_and(|now| now == ring)
+        {
             (synced_len, laps) = (len(&log), laps + 1);
         }
         if laps > 0 && index % 5 == 0 {
             let copy = killed(&directory);
-            copy.file(&log, &std::fs::read(directory.0.join(&log)).expect("it exists")[..synced_len]);
-            assert_eq!(LogStore::entries(&copy.open_with(sizes)?, 1, 1, 0..151, usize::MAX)?.len() as u64, index);
+            copy.file(
+                &log,
+                &std::fs::read(directory.0.join(&log)).expect("it exists")[..synced_len],
+            );
+            assert_eq!(
+                LogStore::entries(&copy.open_with(sizes)?, 1, 1, 0..151, usize::MAX)?.len() as u64,
+                index
+            );
         }
     }
     assert!(laps > 1 && len(journal::RING) <= 50_000, "{laps} laps");
@@ -369,8 +516,17 @@ fn no_write_succeeds_in_a_file_that_was_cut_or_deleted() -> Result<(), Error> {
         let store = directory.open()?;
         store.write(&[append_one(1, entry(1, 1, 5_000))], true)?;
         let path = store.disk.files.path(2);
-        if is_deleted { std::fs::remove_file(path) } else { std::fs::write(path, []) }.expect("it exists");
-        assert!(store.write(&[append_one(1, entry(2, 1, 5_000))], true).is_err());
+        if is_deleted {
+            std::fs::remove_file(path)
+        } else {
+            std::fs::write(path, [])
+        }
+        .expect("it exists");
+        assert!(
+            store
+                .write(&[append_one(1, entry(2, 1, 5_000))], true)
+                .is_err()
+        );
     }
     Ok(())
 }
@@ -382,17 +538,51 @@ fn the_journal_has_what_the_write_ahead_log_has_lost() -> Result<(), Error> {
         damage(&directory, ".log", |bytes| bytes.truncate(bytes.len() / 3));
         damage(&directory, ".blob", change);
         let left = directory.open_damaged().entry(1, 1, 19);
-        assert!(left == Ok(Some(entry(19, 1, 50_000))) || left.is_err_and(|error| error.is_damage()));
-        directory.open().map(|store| (store.last_index(1, 1), store.entry(1, 1, 19).map(drop)))
+        assert!(
+            left == Ok(Some(entry(19, 1, 50_000))) || left.is_err_and(|error| error.is_damage())
+        );
+        directory
+            .open()
+            .map(|store| (store.last_index(1, 1), store.entry(1, 1, 19).map(drop)))
     };
     assert_eq!(open(|_| {})?, (Ok(Some(20)), Ok(())));
-    for change in [|bytes: &mut Vec<u8>| flip_back(bytes, 100), |bytes: &mut Vec<u8>| flip_back(bytes, 9_000)] {
-        assert_eq!(open(change)?, (Ok(Some(20)), Ok(())), "parity corrects the last journal and the last entry");
+    for change in [
+        |bytes: &mut Vec<u8>| flip_back(bytes, 100),
+        |bytes: &mut Vec<u8>| flip_back(bytes, 9_000),
+    ] {
+        assert_eq!(
+            open(change)?,
+            (Ok(Some(20)), Ok(())),
+            "parity corrects the last journal and the last entry"
+        );
     }
-    let torn = open(|bytes| bytes.iter_mut().rev().skip(9_000).take(4_096).for_each(|byte| *byte = 0))?;
+    let torn = open(|bytes| {
+        bytes
+            .iter_mut()
+            .rev()
+            .skip(9_000)
+            .take(4_096)
+            .for_each(|byte| *byte = 0)
+    })?;
     assert_eq!(torn, (Ok(Some(19)), Ok(())));
-    let damaged = open(|bytes| bytes.iter_mut().rev().skip(70_000).take(4_096).for_each(|byte| *byte = 0))?;
-    assert_eq!(damaged, (Ok(Some(20)), Err(Error::Corrupt { group: 1, index: 19 })));
+    let damaged = open(|bytes| {
+        bytes
+            .iter_mut()
+            .rev()
+            .skip(70_000)
+            .take(4_096)
+            .for_each(|byte| *byte = 0)
+    })?;
+    assert_eq!(
+        damaged,
+        (
+            Ok(Some(20)),
+            Err(Error::Corrupt {
+                group: 1,
+                index: 19
+            })
+        )
+    );
     Ok(())
 }
 
@@ -402,22 +592,38 @@ fn damage_among_the_journaled_records_hides_no_later_write() -> Result<(), Error
     damage(&original, ".log", |bytes| bytes.truncate(bytes.len() / 4));
     let file = std::fs::read(original.0.join("bodies-000002.blob")).expect("the first file");
     let next = |at: &usize| {
-        let (key, value) = files::record(*file[*at..].first_chunk()?, &file[at + files::HEADER_LEN..])?;
+        let (key, value) =
+            files::record(*file[*at..].first_chunk()?, &file[at + files::HEADER_LEN..])?;
         Some(at + files::HEADER_LEN + key.len() + value.len())
     };
     let starts = Vec::from_iter(std::iter::successors(Some(0), next));
     // From the end: the file's length, then each write's journal and its entry.
-    let [entry_15, journal_15, journal_19] = [13, 12, 4].map(|from_end| starts[starts.len() - from_end]);
-    for at in [0, 1, 4, 9].into_iter().flat_map(|byte| [entry_15 + byte, journal_15 + byte]) {
+    let [entry_15, journal_15, journal_19] =
+        [13, 12, 4].map(|from_end| starts[starts.len() - from_end]);
+    for at in [0, 1, 4, 9]
+        .into_iter()
+        .flat_map(|byte| [entry_15 + byte, journal_15 + byte])
+    {
         let directory = killed(&original);
         damage(&directory, ".blob", |bytes| bytes[at] ^= 4);
-        assert_eq!(LogStore::entries(&directory.open()?, 1, 1, 1..21, usize::MAX)?.len(), 20, "byte {at}");
+        assert_eq!(
+            LogStore::entries(&directory.open()?, 1, 1, 1..21, usize::MAX)?.len(),
+            20,
+            "byte {at}"
+        );
     }
     let directory = killed(&original);
     damage(&directory, ".blob", |bytes| bytes[entry_15..][..20].fill(0));
-    assert_eq!(LogStore::entries(&directory.open()?, 1, 1, 1..21, usize::MAX)?.len(), 20);
+    assert_eq!(
+        LogStore::entries(&directory.open()?, 1, 1, 1..21, usize::MAX)?.len(),
+        20
+    );
 
-    damage(&original, ".blob", |bytes| [journal_15, journal_19].iter().for_each(|at| bytes[*at..][..200].fill(0)));
+    damage(&original, ".blob", |bytes| {
+        [journal_15, journal_19]
+            .iter()
+            .for_each(|at| bytes[*at..][..200].fill(0))
+    });
     assert!(refusal(&original).is_damage());
     let left = LogStore::entries(&original.open_damaged(), 1, 1, 1..21, usize::MAX)?;
     assert_eq!(
@@ -431,9 +637,15 @@ fn damage_among_the_journaled_records_hides_no_later_write() -> Result<(), Error
 fn a_run_of_damage_anywhere_in_a_record_costs_only_the_bodies_in_its_blocks() -> Result<(), Error> {
     const RUN_LEN: usize = 2_048;
     let (original, whole) = (Directory::new(), entry(1, 1, 12_000));
-    original.open()?.write(&[append_one(1, whole.clone())], true)?;
+    original
+        .open()?
+        .write(&[append_one(1, whole.clone())], true)?;
     let store = original.open()?;
-    let Place { file, offset, len } = store.disk.places().get(&Key::Entry(keys::entry(1, 1, 1))).expect("a place");
+    let Place { file, offset, len } = store
+        .disk
+        .places()
+        .get(&Key::Entry(keys::entry(1, 1, 1)))
+        .expect("a place");
     let path = store.disk.files.path(file);
     let intact = std::fs::read(&path).expect("a readable file");
     let (start, end) = (offset as usize, (offset + len) as usize);
@@ -441,11 +653,18 @@ fn a_run_of_damage_anywhere_in_a_record_costs_only_the_bodies_in_its_blocks() ->
         let mut bytes = intact.clone();
         bytes[run_end.saturating_sub(RUN_LEN).max(start)..run_end.min(end)].fill(0xa5);
         std::fs::write(&path, bytes).expect("a writable file");
-        let Remains { entry, holes } =
-            store.remains(1, 1, 1)?.unwrap_or_else(|| panic!("nothing is left at {run_end}"));
-        assert!(holes.iter().map(Range::len).sum::<usize>() <= RUN_LEN + (1 << 10), "{holes:?}");
+        let Remains { entry, holes } = store
+            .remains(1, 1, 1)?
+            .unwrap_or_else(|| panic!("nothing is left at {run_end}"));
+        assert!(
+            holes.iter().map(Range::len).sum::<usize>() <= RUN_LEN + (1 << 10),
+            "{holes:?}"
+        );
         let is_lost = |at: usize| at % 1_000 >= 10 && holes.iter().any(|hole| hole.contains(&at));
-        assert!((0..whole.data.len()).all(|at| is_lost(at) || entry.data[at] == whole.data[at]), "at {run_end}");
+        assert!(
+            (0..whole.data.len()).all(|at| is_lost(at) || entry.data[at] == whole.data[at]),
+            "at {run_end}"
+        );
         assert_eq!((entry.term, entry.kind), (whole.term, whole.kind));
     }
     Ok(())
@@ -456,30 +675,70 @@ fn the_remains_of_two_damaged_copies_make_a_whole_entry() -> Result<(), Error> {
     for whole in [entry(1, 1, 20_000), suite::holder(1, 1, &[1, 2, 3, 4])] {
         let remains = |change: fn(&mut Vec<u8>)| {
             let directory = Directory::new();
-            directory
-                .open()?
-                .write(&[append_one(1, whole.clone()), Write::State { group: 1, state: state(0) }], true)?;
+            directory.open()?.write(
+                &[
+                    append_one(1, whole.clone()),
+                    Write::State {
+                        group: 1,
+                        state: state(0),
+                    },
+                ],
+                true,
+            )?;
             damage(&directory, ".blob", change);
             let (remains, rebuilt) = (directory.open()?.remains(1, 1, 1)?, Directory::new());
             let new = rebuilt.open()?;
-            warren_cluster::group::salvage::copy(&directory.open_damaged(), &new, false, &|_, _| true)?;
-            assert_eq!(new.entry(1, 1, 1), Err(Error::Corrupt { group: 1, index: 1 }));
+            warren_cluster::group::salvage::copy(
+                &directory.open_damaged(),
+                &new,
+                false,
+                &|_, _| true,
+            )?;
+            assert_eq!(
+                new.entry(1, 1, 1),
+                Err(Error::Corrupt { group: 1, index: 1 })
+            );
             let remains = remains.expect("most of it is intact");
             assert!(
-                new.remains(1, 1, 1)?.is_some_and(|kept| kept.holes == remains.holes),
+                new.remains(1, 1, 1)?
+                    .is_some_and(|kept| kept.holes == remains.holes),
                 "a rebuild keeps what is intact"
             );
             drop(new);
-            damage(&rebuilt, ".blob", |bytes| bytes.iter_mut().take(3_000).skip(2_000).for_each(|byte| *byte = 7));
-            let lost_bytes =
-                rebuilt.open()?.remains(1, 1, 1)?.map(|kept| kept.holes.iter().map(Range::len).sum::<usize>());
-            assert!(lost_bytes.is_some_and(|bytes| bytes <= 6 << 10), "also after more damage: {lost_bytes:?}");
+            damage(&rebuilt, ".blob", |bytes| {
+                bytes
+                    .iter_mut()
+                    .take(3_000)
+                    .skip(2_000)
+                    .for_each(|byte| *byte = 7)
+            });
+            let lost_bytes = rebuilt
+                .open()?
+                .remains(1, 1, 1)?
+                .map(|kept| kept.holes.iter().map(Range::len).sum::<usize>());
+            assert!(
+                lost_bytes.is_some_and(|bytes| bytes <= 6 << 10),
+                "also after more damage: {lost_bytes:?}"
+            );
             Ok::<_, Error>(remains)
         };
         let one = remains(|bytes| bytes[5_000..5_900].fill(0))?;
-        assert!(one.holes.iter().map(Range::len).sum::<usize>() <= 2 << 10, "{:?}", one.holes);
-        assert_eq!(one.clone().merge(remains(|bytes| bytes[5_100..5_950].fill(9))?).whole(), None);
-        assert!(one.merge(remains(|bytes| bytes[7_200..8_100].fill(0))?).whole() == Some(whole));
+        assert!(
+            one.holes.iter().map(Range::len).sum::<usize>() <= 2 << 10,
+            "{:?}",
+            one.holes
+        );
+        assert_eq!(
+            one.clone()
+                .merge(remains(|bytes| bytes[5_100..5_950].fill(9))?)
+                .whole(),
+            None
+        );
+        assert!(
+            one.merge(remains(|bytes| bytes[7_200..8_100].fill(0))?)
+                .whole()
+                == Some(whole)
+        );
     }
     Ok(())
 }
@@ -489,15 +748,43 @@ fn a_copy_of_a_store_shares_its_blob_files() -> Result<(), Error> {
     use std::os::unix::fs::MetadataExt as _;
 
     let (old, directory) = (Directory::new(), Directory::new());
-    let entries = [entry(1, 1, 50_000), suite::holder(2, 1, &[1, 2]), entry(3, 1, 20)];
-    let state = Write::State { group: 1, state: state(0) };
-    old.open()?.write(&[&entries.clone().map(|entry| append_one(1, entry))[..], &[state]].concat(), true)?;
+    let entries = [
+        entry(1, 1, 50_000),
+        suite::holder(2, 1, &[1, 2]),
+        entry(3, 1, 20),
+    ];
+    let state = Write::State {
+        group: 1,
+        state: state(0),
+    };
+    old.open()?.write(
+        &[
+            &entries.clone().map(|entry| append_one(1, entry))[..],
+            &[state],
+        ]
+        .concat(),
+        true,
+    )?;
     old.open()?;
     let (left, new) = (Arc::new(old.open_damaged()), directory.open()?);
     new.share_files_of(&left);
     warren_cluster::group::salvage::copy(&*left, &new, false, &|_, _| true)?;
-    let links = |file: &u32| std::fs::metadata(new.disk.files.path(*file)).expect("it exists").nlink();
-    assert_eq!(Vec::from_iter(new.disk.files.list().expect("a directory").keys().map(links)), [2]);
+    let links = |file: &u32| {
+        std::fs::metadata(new.disk.files.path(*file))
+            .expect("it exists")
+            .nlink()
+    };
+    assert_eq!(
+        Vec::from_iter(
+            new.disk
+                .files
+                .list()
+                .expect("a directory")
+                .keys()
+                .map(links)
+        ),
+        [2]
+    );
     drop((left, old, new));
     assert!(LogStore::entries(&directory.open()?, 1, 1, 0..9, usize::MAX)? == entries);
     Ok(())
@@ -507,35 +794,76 @@ fn a_copy_of_a_store_shares_its_blob_files() -> Result<(), Error> {
 fn a_corrupt_entry_is_named() {
     let directory = Directory::new();
     let store = directory.open().expect("a new store");
-    store.write(&[append(4, 1..11, 1, 0), Write::State { group: 4, state: state(1) }], true).expect("a write");
+    store
+        .write(
+            &[
+                append(4, 1..11, 1, 0),
+                Write::State {
+                    group: 4,
+                    state: state(1),
+                },
+            ],
+            true,
+        )
+        .expect("a write");
     let garble = |family: &ColumnFamily, key: &[u8]| {
-        let mut value = store.disk.db.get_cf(family, key).expect("a readable store").expect("a stored value");
+        let mut value = store
+            .disk
+            .db
+            .get_cf(family, key)
+            .expect("a readable store")
+            .expect("a stored value");
         value.reverse();
-        store.disk.db.put_cf(family, key, value).expect("a writable store");
+        store
+            .disk
+            .db
+            .put_cf(family, key, value)
+            .expect("a writable store");
     };
     garble(store.entries(), &keys::entry(4, 1, 7));
     let corrupt = Error::Corrupt { group: 4, index: 7 };
     assert_eq!(corrupt.to_string(), "entry 7 of group 4 is corrupt");
     assert_eq!(store.entry(4, 1, 7), Err(corrupt.clone()));
-    assert_eq!(LogStore::entries(&store, 4, 1, 1..11, usize::MAX), Err(corrupt));
-    assert_eq!(LogStore::entries(&store, 4, 1, 1..7, usize::MAX), Ok(entries(1..7, 1)));
+    assert_eq!(
+        LogStore::entries(&store, 4, 1, 1..11, usize::MAX),
+        Err(corrupt)
+    );
+    assert_eq!(
+        LogStore::entries(&store, 4, 1, 1..7, usize::MAX),
+        Ok(entries(1..7, 1))
+    );
     assert_eq!(store.entry(4, 1, 8), Ok(Some(entry(8, 1, 20))));
 
     garble(store.replicas(), &keys::state(4));
-    assert_eq!(store.state(4).expect_err("a corrupt state").to_string(), "the replica state of group 4 is corrupt");
-    let chunk =
-        Write::SnapshotChunk { group: 4, generation: 1, snapshot_index: 9, number: 2, data: Bytes::from_static(b"x") };
+    assert_eq!(
+        store.state(4).expect_err("a corrupt state").to_string(),
+        "the replica state of group 4 is corrupt"
+    );
+    let chunk = Write::SnapshotChunk {
+        group: 4,
+        generation: 1,
+        snapshot_index: 9,
+        number: 2,
+        data: Bytes::from_static(b"x"),
+    };
     store.write(&[chunk], true).expect("a write");
     garble(store.replicas(), &keys::chunk(4, 1, 9, 2));
-    let error = store.snapshot_chunk(4, 1, 9, 2).expect_err("a corrupt chunk");
-    assert_eq!(error.to_string(), "the chunk 2 of the snapshot at 9 of group 4 is corrupt");
+    let error = store
+        .snapshot_chunk(4, 1, 9, 2)
+        .expect_err("a corrupt chunk");
+    assert_eq!(
+        error.to_string(),
+        "the chunk 2 of the snapshot at 9 of group 4 is corrupt"
+    );
 }
 
 #[test]
 fn a_corrupt_file_is_named() {
     let directory = Directory::new();
     let store = directory.open().expect("a new store");
-    store.write(&[append(1, 1..2001, 1, 0)], true).expect("a write");
+    store
+        .write(&[append(1, 1..2001, 1, 0)], true)
+        .expect("a write");
     store.disk.db.flush_cf(store.entries()).expect("a flush");
     drop(store);
     let table = std::fs::read_dir(&directory.0)
@@ -545,14 +873,24 @@ fn a_corrupt_file_is_named() {
         .expect("the flushed table");
     let mut bytes = std::fs::read(&table).expect("a readable file");
     let data = entry(100, 1, 20).data;
-    let at = bytes.windows(data.len()).position(|stored| stored == data).expect("the entry is in the table");
+    let at = bytes
+        .windows(data.len())
+        .position(|stored| stored == data)
+        .expect("the entry is in the table");
     bytes[at] ^= 1;
     std::fs::write(&table, bytes).expect("a writable file");
     let store = directory.open().expect("a store that opens");
     let error = LogStore::entries(&store, 1, 1, 1..2001, usize::MAX).expect_err("a corrupt block");
-    let name = table.file_name().expect("a file's name").to_string_lossy().into_owned();
+    let name = table
+        .file_name()
+        .expect("a file's name")
+        .to_string_lossy()
+        .into_owned();
     assert!(matches!(&error, Error::Damaged { .. }), "{error}");
-    assert!(error.to_string().contains(&name) && error.to_string().contains("damaged"), "{error}");
+    assert!(
+        error.to_string().contains(&name) && error.to_string().contains("damaged"),
+        "{error}"
+    );
     drop(store);
     let left = directory.open_damaged();
     assert!(!left.has_forgotten());
@@ -560,34 +898,61 @@ fn a_corrupt_file_is_named() {
     drop(left);
     damage(&directory, ".sst", |bytes| bytes.truncate(bytes.len() - 1));
     let left = directory.open_damaged();
-    assert!((1..2001).all(|index| left.entry(1, 1, index) == Ok(Some(entry(index, 1, 20)))), "without its footer");
+    assert!(
+        (1..2001).all(|index| left.entry(1, 1, index) == Ok(Some(entry(index, 1, 20)))),
+        "without its footer"
+    );
 }
 
 #[test]
 fn a_cut_manifest_costs_no_file_and_a_cut_blob_file_no_intact_entry() {
     let directory = Directory::new();
     let entries: Vec<_> = (1..=3).map(|index| entry(index, 1, 2_000)).collect();
-    let append = Write::Append { group: 1, generation: 1, entries: entries.clone(), stored_last: 0 };
-    directory.open().and_then(|store| store.write(&[append], true)).expect("a write");
+    let append = Write::Append {
+        group: 1,
+        generation: 1,
+        entries: entries.clone(),
+        stored_last: 0,
+    };
+    directory
+        .open()
+        .and_then(|store| store.write(&[append], true))
+        .expect("a write");
     drop(directory.open().expect("it flushes its write-ahead log"));
     let find = |part: &str| {
-        let mut files = std::fs::read_dir(&directory.0).expect("a readable directory").flatten();
-        files.find(|file| file.file_name().to_string_lossy().contains(part)).expect("the file is there").path()
+        let mut files = std::fs::read_dir(&directory.0)
+            .expect("a readable directory")
+            .flatten();
+        files
+            .find(|file| file.file_name().to_string_lossy().contains(part))
+            .expect("the file is there")
+            .path()
     };
     let cut = |path: PathBuf| {
         let bytes = std::fs::read(&path).expect("a readable file");
         std::fs::write(&path, &bytes[..bytes.len() - 10]).expect("a writable file");
     };
     damage(&directory, ".blob", |bytes| bytes.truncate(5_000));
-    let read = directory.open().map(|store| (store.entry(1, 1, 2), store.entry(1, 1, 3)));
-    assert_eq!(read, Ok((Ok(entries.get(1).cloned()), Err(Error::Corrupt { group: 1, index: 3 }))));
+    let read = directory
+        .open()
+        .map(|store| (store.entry(1, 1, 2), store.entry(1, 1, 3)));
+    assert_eq!(
+        read,
+        Ok((
+            Ok(entries.get(1).cloned()),
+            Err(Error::Corrupt { group: 1, index: 3 })
+        ))
+    );
     cut(find("MANIFEST-"));
     assert!(refusal(&directory).is_damage() && find(".sst").exists());
 }
 
 /// Applies `change` to each file whose name has `part`.
 fn damage(directory: &Directory, part: &str, change: impl Fn(&mut Vec<u8>)) {
-    for file in std::fs::read_dir(&directory.0).expect("a readable directory").flatten() {
+    for file in std::fs::read_dir(&directory.0)
+        .expect("a readable directory")
+        .flatten()
+    {
         let mut bytes = std::fs::read(file.path()).expect("a readable file");
         if file.file_name().to_string_lossy().contains(part) && !bytes.is_empty() {
             change(&mut bytes);
@@ -600,30 +965,51 @@ fn damage(directory: &Directory, part: &str, change: impl Fn(&mut Vec<u8>)) {
 fn a_flipped_bit_in_any_file_and_a_lost_manifest_cost_no_entry() {
     let directory = Directory::new();
     let store = directory.open().expect("a new store");
-    let entries: Vec<_> = (1..=8).map(|index| entry(index, 1, if index % 2 == 0 { 20 } else { 5_000 })).collect();
+    let entries: Vec<_> = (1..=8)
+        .map(|index| entry(index, 1, if index % 2 == 0 { 20 } else { 5_000 }))
+        .collect();
     let flip: fn(&mut Vec<u8>) = |bytes| bytes[3_000] ^= 1;
     let check = |count: usize| {
         let cut: fn(&mut Vec<u8>) = |bytes| bytes.truncate(10);
         let flip_small: fn(&mut Vec<u8>) = |bytes| {
             let small = [2, 6].map(|index| entry(index, 1, 20).data);
-            let at = bytes.windows(20).position(|data| small.iter().any(|small| small == data));
+            let at = bytes
+                .windows(20)
+                .position(|data| small.iter().any(|small| small == data));
             at.into_iter().for_each(|at| bytes[at] ^= 1);
         };
-        for (part, change) in
-            [(".log", flip_small), (".blob", flip), ("MANIFEST", cut), ("MANIFEST", |bytes| bytes[9] ^= 1)]
-        {
+        for (part, change) in [
+            (".log", flip_small),
+            (".blob", flip),
+            ("MANIFEST", cut),
+            ("MANIFEST", |bytes| bytes[9] ^= 1),
+        ] {
             let (copy, new) = (killed(&directory), Directory::new());
             damage(&copy, part, change);
             let (left, new) = (copy.open_damaged(), new.open().expect("a new store"));
             warren_cluster::group::salvage::copy(&left, &new, left.has_forgotten(), &|_, _| true)
                 .expect("a working disk");
-            assert!(LogStore::entries(&new, 1, 1, 0..9, usize::MAX).as_deref() == Ok(&entries[..count]), "{part}");
+            assert!(
+                LogStore::entries(&new, 1, 1, 0..9, usize::MAX).as_deref() == Ok(&entries[..count]),
+                "{part}"
+            );
         }
     };
     for entry in &entries {
-        let append = Write::Append { group: 1, generation: 1, entries: vec![entry.clone()], stored_last: 0 };
-        let state = ReplicaState { generation: 1, commit: entry.index - 1, ..ReplicaState::default() };
-        store.write(&[append, Write::State { group: 1, state }], true).expect("a write");
+        let append = Write::Append {
+            group: 1,
+            generation: 1,
+            entries: vec![entry.clone()],
+            stored_last: 0,
+        };
+        let state = ReplicaState {
+            generation: 1,
+            commit: entry.index - 1,
+            ..ReplicaState::default()
+        };
+        store
+            .write(&[append, Write::State { group: 1, state }], true)
+            .expect("a write");
         if entry.index == 4 {
             check(4);
             flush(&store);
@@ -637,9 +1023,16 @@ fn a_flipped_bit_in_any_file_and_a_lost_manifest_cost_no_entry() {
     assert_eq!(store.entry(1, 1, 1), Ok(entries.first().cloned()));
     store.upkeep.collect().expect("a working disk");
     let key = keys::entry(1, 1, 1);
-    let place = store.disk.places().get(&Key::Entry(key)).expect("the entry is large");
+    let place = store
+        .disk
+        .places()
+        .get(&Key::Entry(key))
+        .expect("the entry is large");
     let value = store.disk.files.read(place, true).expect("a working disk");
-    assert!(keys::decode_record(&key, &value).is_some(), "the entry is written anew");
+    assert!(
+        keys::decode_record(&key, &value).is_some(),
+        "the entry is written anew"
+    );
 }
 
 #[test]
@@ -648,13 +1041,24 @@ fn another_owner_is_refused() {
     drop(directory.open().expect("a new store"));
     drop(directory.open().expect("the same owner"));
     for other in [identity("rabbits", "b"), identity("hares", "a")] {
-        let error = RocksStore::open(&directory.0, &other).map(|_| ()).expect_err("another owner");
+        let error = RocksStore::open(&directory.0, &other)
+            .map(|_| ())
+            .expect_err("another owner");
         let expected = other.clone();
         assert_eq!(
             error,
-            Error::WrongIdentity { path: directory.0.clone(), found: identity("rabbits", "a"), expected }
+            Error::WrongIdentity {
+                path: directory.0.clone(),
+                found: identity("rabbits", "a"),
+                expected
+            }
         );
-        assert!(error.to_string().contains(r#"belongs to node "a" of cluster "rabbits""#), "{error}");
+        assert!(
+            error
+                .to_string()
+                .contains(r#"belongs to node "a" of cluster "rabbits""#),
+            "{error}"
+        );
     }
 }
 
@@ -662,7 +1066,12 @@ fn another_owner_is_refused() {
 fn an_open_store_is_refused() {
     let directory = Directory::new();
     let store = directory.open().expect("a new store");
-    assert_eq!(refusal(&directory), Error::Locked { path: directory.0.clone() });
+    assert_eq!(
+        refusal(&directory),
+        Error::Locked {
+            path: directory.0.clone()
+        }
+    );
     drop(store);
     drop(directory.open().expect("the lock goes with the store"));
 }
@@ -674,10 +1083,26 @@ fn a_later_format_is_refused() {
     let mut record = encode_identity(&identity("rabbits", "a"));
     record[0] = 99;
     record.extend_from_slice(b"something new");
-    store.disk.db.put(keys::IDENTITY, keys::encode_record(&keys::IDENTITY, &[&record])).expect("a write");
+    store
+        .disk
+        .db
+        .put(
+            keys::IDENTITY,
+            keys::encode_record(&keys::IDENTITY, &[&record]),
+        )
+        .expect("a write");
     drop(store);
-    let expected = Error::Format { path: directory.0.clone(), found: 99, supported: FORMAT };
-    assert_eq!(DamagedStore::open(&directory.0, &identity("rabbits", "a"), false).err().as_ref(), Some(&expected));
+    let expected = Error::Format {
+        path: directory.0.clone(),
+        found: 99,
+        supported: FORMAT,
+    };
+    assert_eq!(
+        DamagedStore::open(&directory.0, &identity("rabbits", "a"), false)
+            .err()
+            .as_ref(),
+        Some(&expected)
+    );
     assert_eq!(refusal(&directory), expected);
 }
 
@@ -685,9 +1110,15 @@ fn a_later_format_is_refused() {
 fn a_corrupt_identity_is_refused() {
     let directory = Directory::new();
     let store = directory.open().expect("a new store");
-    store.disk.db.put(keys::IDENTITY, b"nonsense").expect("a write");
+    store
+        .disk
+        .db
+        .put(keys::IDENTITY, b"nonsense")
+        .expect("a write");
     drop(store);
-    assert!(matches!(refusal(&directory), Error::Damaged { reason, .. } if reason == "its identity is corrupt"));
+    assert!(
+        matches!(refusal(&directory), Error::Damaged { reason, .. } if reason == "its identity is corrupt")
+    );
 }
 
 #[test]
@@ -695,8 +1126,20 @@ fn a_directory_that_is_not_a_store_is_refused() {
     let directory = Directory::new();
     directory.file("notes.txt", b"mine");
     let error = refusal(&directory);
-    assert_eq!(error, Error::Foreign { path: directory.0.clone(), reason: "it holds notes.txt".into() });
-    assert_eq!(std::fs::read_dir(&directory.0).expect("a readable directory").count(), 1, "it is left as it was");
+    assert_eq!(
+        error,
+        Error::Foreign {
+            path: directory.0.clone(),
+            reason: "it holds notes.txt".into()
+        }
+    );
+    assert_eq!(
+        std::fs::read_dir(&directory.0)
+            .expect("a readable directory")
+            .count(),
+        1,
+        "it is left as it was"
+    );
 
     let directory = Directory::new();
     let mut options = Options::default();
@@ -704,12 +1147,16 @@ fn a_directory_that_is_not_a_store_is_refused() {
     let other = DB::open(&options, &directory.0).expect("a new database");
     other.put(b"a", b"b").expect("a write");
     drop(other);
-    assert!(matches!(refusal(&directory), Error::Foreign { reason, .. } if reason.contains("without Warren's mark")));
+    assert!(
+        matches!(refusal(&directory), Error::Foreign { reason, .. } if reason.contains("without Warren's mark"))
+    );
 
     let directory = Directory::new();
     options.create_missing_column_families(true);
     drop(DB::open_cf(&options, &directory.0, ["default", "photos"]).expect("a new database"));
-    assert!(matches!(refusal(&directory), Error::Foreign { reason, .. } if reason.contains("photos")));
+    assert!(
+        matches!(refusal(&directory), Error::Foreign { reason, .. } if reason.contains("photos"))
+    );
 }
 
 #[test]
@@ -727,7 +1174,9 @@ fn a_first_opening_that_was_cut_short_is_finished() {
 fn a_store_without_its_manifest_is_damaged() {
     let directory = Directory::new();
     let store = directory.open().expect("a new store");
-    store.write(&[append(1, 1..10, 1, 0)], true).expect("a write");
+    store
+        .write(&[append(1, 1..10, 1, 0)], true)
+        .expect("a write");
     drop(store);
     std::fs::remove_file(directory.0.join("CURRENT")).expect("a writable directory");
     assert!(matches!(refusal(&directory), Error::Damaged { .. }));
@@ -741,10 +1190,17 @@ fn an_unusable_directory_is_named() {
     let directory = Directory::new();
     directory.file("file", b"");
     let path = directory.0.join("file/below");
-    let error = RocksStore::open(&path, &identity("rabbits", "a")).map(|_| ()).expect_err("a file is in the way");
-    assert!(matches!(&error, Error::Unusable { path: named, .. } if *named == path), "{error}");
+    let error = RocksStore::open(&path, &identity("rabbits", "a"))
+        .map(|_| ())
+        .expect_err("a file is in the way");
+    assert!(
+        matches!(&error, Error::Unusable { path: named, .. } if *named == path),
+        "{error}"
+    );
     // Not writable, even for root.
-    let error = RocksStore::open("/proc/self/warren", &identity("rabbits", "a")).map(|_| ()).expect_err("no directory");
+    let error = RocksStore::open("/proc/self/warren", &identity("rabbits", "a"))
+        .map(|_| ())
+        .expect_err("no directory");
     assert!(matches!(error, Error::Unusable { .. }), "{error}");
 }
 
@@ -763,11 +1219,23 @@ fn the_direct_io_probe_leaves_no_file() {
 fn opening_a_new_group_reads_no_snapshot_of_another() {
     let directory = Directory::new();
     let store = directory.open().expect("a new store");
-    let chunk =
-        Write::SnapshotChunk { group: 1, generation: 0, snapshot_index: 1, number: 0, data: vec![0; MIB].into() };
-    let state = Write::State { group: 1, state: ReplicaState::default() };
+    let chunk = Write::SnapshotChunk {
+        group: 1,
+        generation: 0,
+        snapshot_index: 1,
+        number: 0,
+        data: vec![0; MIB].into(),
+    };
+    let state = Write::State {
+        group: 1,
+        state: ReplicaState::default(),
+    };
     store.write(&[state, chunk], true).expect("a working disk");
-    store.disk.db.flush_cf(store.replicas()).expect("a working disk");
+    store
+        .disk
+        .db
+        .flush_cf(store.replicas())
+        .expect("a working disk");
 
     set_perf_stats(PerfStatsLevel::EnableCount);
     let mut reads = PerfContext::default();
@@ -776,5 +1244,8 @@ fn opening_a_new_group_reads_no_snapshot_of_another() {
     assert_eq!(store.generations(2), Ok(Vec::new()));
     assert!(reads.metric(PerfMetric::BlockReadByte) < BLOCK as u64);
     store.snapshot_chunk(1, 0, 1, 0).expect("a working disk");
-    assert!(reads.metric(PerfMetric::BlockReadByte) >= MIB as u64, "reads are counted");
+    assert!(
+        reads.metric(PerfMetric::BlockReadByte) >= MIB as u64,
+        "reads are counted"
+    );
 }

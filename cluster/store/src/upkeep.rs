@@ -1,19 +1,22 @@
-//! Reclaims disk space in steps, each of which needs room for one file or one of RocksDB's compactions.
+//! Reclaims disk space in steps, each of which needs room for one file or one of RocksDB's
+//! compactions.
 //!
-//! A background thread deletes a blob file as soon as it has no records left, and [collects](collect) the garbage in the
-//! others. RocksDB's compactions are driven by write volume, and draining a queue writes very little: only small
-//! tombstones, which stay in the memtable. So every [`PERIOD`], the thread also:
+//! A background thread deletes a blob file as soon as it has no records left, and
+//! [collects](collect) the garbage in the others. RocksDB's compactions are driven by write volume,
+//! and draining a queue writes very little: only small tombstones, which stay in the memtable. So
+//! every [`PERIOD`], the thread also:
 //!
 //! - flushes tombstones, if there is enough data on disk for them to matter;
 //! - compacts the ranges that range tombstones cover;
 //! - compacts the replicas' column family, where old snapshots accumulate, if its size has doubled.
 //!
-//! The cost of each step is proportional to the data written or removed since it last ran. A slow sweep is followed by a
-//! longer pause. While little is written, as during a disk alarm, sweeps come every [`QUIET_PERIOD`].
+//! The cost of each step is proportional to the data written or removed since it last ran. A slow
+//! sweep is followed by a longer pause. While little is written, as during a disk alarm, sweeps
+//! come every [`QUIET_PERIOD`].
 //!
-//! Garbage must not raise the disk alarm. A node that catches up with many queues makes it quickly: it removes their old
-//! entries queue by queue, from files that all of them share. So near the alarm, each removal wakes the thread, and busy
-//! groups wait while it collects: see [`Pressure`].
+//! Garbage must not raise the disk alarm. A node that catches up with many queues makes it quickly:
+//! it removes their old entries queue by queue, from files that all of them share. So near the
+//! alarm, each removal wakes the thread, and busy groups wait while it collects: see [`Pressure`].
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -31,7 +34,8 @@ use super::{Error, entries, lock, number, replicas};
 
 mod collect;
 
-/// The time between two sweeps of a busy store, and so about the longest that removed entries keep their space.
+/// The time between two sweeps of a busy store, and so about the longest that removed entries keep
+/// their space.
 pub const PERIOD: Duration = Duration::from_secs(10);
 const QUIET_PERIOD: Duration = Duration::from_secs(2);
 /// After a sweep of upkeep, the thread pauses for at least this many times the sweep's duration.
@@ -39,15 +43,18 @@ const PAUSE_FACTOR: u32 = 10;
 /// Empty files are deleted at most this often, because that takes a sync.
 const DELETION_PERIOD: Duration = Duration::from_millis(100);
 const MIB: u64 = 1 << 20;
-/// In a busy store, fewer bytes than this are not worth reclaiming: RocksDB's own flushes soon do that.
+/// In a busy store, fewer bytes than this are not worth reclaiming: RocksDB's own flushes soon do
+/// that.
 const RECLAIM_BYTES_MIN: u64 = 64 * MIB;
-/// The same for a quiet store, which is one that took fewer bytes than this in the last [`QUIET_PERIOD`].
+/// The same for a quiet store, which is one that took fewer bytes than this in the last
+/// [`QUIET_PERIOD`].
 const QUIET_BYTES: u64 = 4 * MIB;
-/// With less than this left above the disk alarm's limit, a busy store can reach the limit within one [`QUIET_PERIOD`]: the
-/// log takes about 500 MB/s.
+/// With less than this left above the disk alarm's limit, a busy store can reach the limit within
+/// one [`QUIET_PERIOD`]: the log takes about 500 MB/s.
 const NEAR_ALARM_BYTES: u64 = 1_024 * MIB;
 const REPLICAS_SLACK: u64 = 32 * MIB;
-/// If more ranges than this await compaction, they are replaced with one range that covers all entries.
+/// If more ranges than this await compaction, they are replaced with one range that covers all
+/// entries.
 const RANGES_MAX: usize = 64;
 
 /// The handle of the upkeep thread.
@@ -87,18 +94,25 @@ impl Upkeep {
             is_behind: AtomicBool::new(false),
             removed: AtomicBool::new(true),
             written: AtomicU64::new(0),
-            replicas_size: AtomicU64::new(number(&disk.db, replicas(&disk.db), "rocksdb.total-sst-files-size")),
+            replicas_size: AtomicU64::new(number(
+                &disk.db,
+                replicas(&disk.db),
+                "rocksdb.total-sst-files-size",
+            )),
             tasks: Mutex::default(),
             wake: Condvar::new(),
             disk,
         };
-        Self { shared: Arc::new(shared), thread: None }
+        Self {
+            shared: Arc::new(shared),
+            thread: None,
+        }
     }
 
     pub(super) fn start(&mut self) -> Result<(), Error> {
         if self.shared.holds_range_tombstones() {
-            // The last process exited before it compacted its range tombstones. Their ranges are not recorded, so
-            // compact everything.
+            // The last process exited before it compacted its range tombstones. Their ranges are
+            // not recorded, so compact everything.
             lock(&self.shared.tasks).ranges.push(everything());
         }
         let shared = self.shared.clone();
@@ -115,18 +129,23 @@ impl Upkeep {
         self.shared.disk_space.get_or_init(|| disk_space);
     }
 
-    /// Whether large writes should wait, because they would raise the disk alarm before the garbage is freed.
+    /// Whether large writes should wait, because they would raise the disk alarm before the garbage
+    /// is freed.
     pub(super) fn is_behind(&self) -> bool {
         self.shared.is_behind.load(Ordering::Relaxed)
     }
 
     /// Records a write of about `bytes`, after it was made.
     pub(super) fn wrote(&self, bytes: usize, removals: Removals) {
-        self.shared.written.fetch_add(bytes as u64, Ordering::Relaxed);
-        self.shared.removed.fetch_or(removals.has_single_deletes, Ordering::Relaxed);
+        self.shared
+            .written
+            .fetch_add(bytes as u64, Ordering::Relaxed);
+        self.shared
+            .removed
+            .fetch_or(removals.has_single_deletes, Ordering::Relaxed);
         let has_empty_file = self.shared.disk.places().has_empty_file;
-        let has_garbage =
-            has_empty_file || (removals.has_single_deletes && self.shared.above_alarm_bytes() < NEAR_ALARM_BYTES);
+        let has_garbage = has_empty_file
+            || (removals.has_single_deletes && self.shared.above_alarm_bytes() < NEAR_ALARM_BYTES);
         let mut tasks = lock(&self.shared.tasks);
         tasks.ranges.extend(removals.ranges);
         if tasks.ranges.len() > RANGES_MAX {
@@ -141,7 +160,9 @@ impl Upkeep {
     #[cfg(test)]
     pub(super) fn sweep(&self) -> Result<(), Error> {
         self.collect()?;
-        self.shared.sweep(QUIET_BYTES).map_err(|error| Error::Io(error.to_string()))
+        self.shared
+            .sweep(QUIET_BYTES)
+            .map_err(|error| Error::Io(error.to_string()))
     }
 
     /// The same for the blob files alone.
@@ -169,7 +190,11 @@ impl Drop for Upkeep {
 
 fn run(shared: &Shared) {
     let (mut collector, mut is_quiet, mut rest) = (Collector::default(), false, None);
-    let (mut period_end, mut next_sweep, mut live) = (Instant::now() + QUIET_PERIOD, Instant::now() + PERIOD, 0_u64);
+    let (mut period_end, mut next_sweep, mut live) = (
+        Instant::now() + QUIET_PERIOD,
+        Instant::now() + PERIOD,
+        0_u64,
+    );
     let until = |time: Instant| time.saturating_duration_since(Instant::now());
     while shared.wait(rest.unwrap_or(DELETION_PERIOD), false)
         && (rest.is_some() || shared.wait(until(period_end), true))
@@ -181,8 +206,13 @@ fn run(shared: &Shared) {
             // A backlog that is being drained frees whole files soon.
             is_quiet = written + live_before.saturating_sub(live) < QUIET_BYTES;
             if written < QUIET_BYTES || start >= next_sweep {
-                if let Err(error) = shared.sweep(if written < QUIET_BYTES { QUIET_BYTES } else { RECLAIM_BYTES_MIN }) {
-                    // Not fatal: it only means that space is not reclaimed. A broken disk fails the next write.
+                if let Err(error) = shared.sweep(if written < QUIET_BYTES {
+                    QUIET_BYTES
+                } else {
+                    RECLAIM_BYTES_MIN
+                }) {
+                    // Not fatal: it only means that space is not reclaimed. A broken disk fails the
+                    // next write.
                     tracing::warn!(%error, "the log's upkeep failed");
                 }
                 next_sweep = Instant::now() + PERIOD.max(start.elapsed() * PAUSE_FACTOR);
@@ -192,23 +222,42 @@ fn run(shared: &Shared) {
         let start = Instant::now();
         // An error here is that of a failed write, which the writer reports.
         let pressure = Pressure::of(&shared.disk, shared.above_alarm_bytes());
-        let has_more = collector.step(&shared.disk, is_quiet, pressure).unwrap_or(false);
+        let has_more = collector
+            .step(&shared.disk, is_quiet, pressure)
+            .unwrap_or(false);
         let is_behind = has_more && pressure == Pressure::Urgent;
         shared.is_behind.store(is_behind, Ordering::Relaxed);
-        // Beside clients that keep the store busy, collection takes at most half of the disk's time.
-        rest = has_more.then(|| if is_quiet || is_behind { Duration::ZERO } else { start.elapsed() });
+        // Beside clients that keep the store busy, collection takes at most half of the disk's
+        // time.
+        rest = has_more.then(|| {
+            if is_quiet || is_behind {
+                Duration::ZERO
+            } else {
+                start.elapsed()
+            }
+        });
     }
 }
 
 impl Shared {
     fn above_alarm_bytes(&self) -> u64 {
-        self.disk_space.get().map_or(u64::MAX, |disk_space| disk_space.above_alarm_bytes())
+        self.disk_space
+            .get()
+            .map_or(u64::MAX, |disk_space| disk_space.above_alarm_bytes())
     }
 
-    /// Waits for `time`, or for new garbage if it `is_wakeful`. Returns false if the thread is to stop.
+    /// Waits for `time`, or for new garbage if it `is_wakeful`. Returns false if the thread is to
+    /// stop.
     fn wait(&self, time: Duration, is_wakeful: bool) -> bool {
-        let waits = |tasks: &mut Tasks| !(tasks.stop || is_wakeful && std::mem::take(&mut tasks.has_garbage));
-        !self.wake.wait_timeout_while(lock(&self.tasks), time, waits).unwrap_or_else(PoisonError::into_inner).0.stop
+        let waits = |tasks: &mut Tasks| {
+            !(tasks.stop || is_wakeful && std::mem::take(&mut tasks.has_garbage))
+        };
+        !self
+            .wake
+            .wait_timeout_while(lock(&self.tasks), time, waits)
+            .unwrap_or_else(PoisonError::into_inner)
+            .0
+            .stop
     }
 
     /// Reclaims RocksDB's space, where at least `bytes_min` bytes may come back.
@@ -233,7 +282,8 @@ impl Shared {
         Ok(())
     }
 
-    /// Flushes both families, because a file of the write-ahead log is only deleted when neither needs it.
+    /// Flushes both families, because a file of the write-ahead log is only deleted when neither
+    /// needs it.
     fn flush(&self) -> Result<(), rocksdb::Error> {
         self.disk.db.flush_cf(entries(&self.disk.db))?;
         self.disk.db.flush_cf(replicas(&self.disk.db))
@@ -247,7 +297,12 @@ impl Shared {
         let family = entries(&self.disk.db);
         self.flush()?;
         for range in ranges {
-            self.disk.db.compact_range_cf_opt(family, Some(range.start), Some(range.end), &non_exclusive_compaction());
+            self.disk.db.compact_range_cf_opt(
+                family,
+                Some(range.start),
+                Some(range.end),
+                &non_exclusive_compaction(),
+            );
         }
         Ok(())
     }
@@ -259,14 +314,26 @@ impl Shared {
         if size() < 2 * before + REPLICAS_SLACK {
             return;
         }
-        self.disk.db.compact_range_cf_opt(family, None::<&[u8]>, None::<&[u8]>, &non_exclusive_compaction());
+        self.disk.db.compact_range_cf_opt(
+            family,
+            None::<&[u8]>,
+            None::<&[u8]>,
+            &non_exclusive_compaction(),
+        );
         self.replicas_size.store(size(), Ordering::Relaxed);
     }
 
     fn holds_range_tombstones(&self) -> bool {
-        let properties = self.disk.db.property_value_cf(entries(&self.disk.db), "rocksdb.aggregated-table-properties");
-        let Ok(Some(properties)) = properties else { return true };
-        let count = properties.split(';').find_map(|property| property.trim().strip_prefix("# range deletions="));
+        let properties = self.disk.db.property_value_cf(
+            entries(&self.disk.db),
+            "rocksdb.aggregated-table-properties",
+        );
+        let Ok(Some(properties)) = properties else {
+            return true;
+        };
+        let count = properties
+            .split(';')
+            .find_map(|property| property.trim().strip_prefix("# range deletions="));
         count.is_none_or(|count| count.trim() != "0")
     }
 

@@ -1,4 +1,5 @@
-//! A temporary directory in which RocksDB opens the tables of a damaged store. The store itself is not changed.
+//! A temporary directory in which RocksDB opens the tables of a damaged store. The store itself is
+//! not changed.
 //!
 //! A view has no write-ahead log, so no damage there can keep RocksDB from opening the tables.
 
@@ -11,10 +12,12 @@ use super::manifest::{self, CURRENT};
 use super::{BLOCK_CACHE, database_options, family_options, keys};
 
 pub(super) const TABLE_SUFFIX: &str = ".sst";
-/// Far more than a write-ahead log and its journals hold, so a view never flushes, and needs no room for that.
+/// Far more than a write-ahead log and its journals hold, so a view never flushes, and needs no
+/// room for that.
 const MEMTABLE_BYTES: usize = 1 << 30;
 
-/// The directory, which is deleted on drop. It has links to the store's tables, and a manifest of its own.
+/// The directory, which is deleted on drop. It has links to the store's tables, and a manifest of
+/// its own.
 pub(super) struct View {
     path: PathBuf,
     pub(super) trust: Trust,
@@ -25,7 +28,8 @@ pub(super) struct View {
 /// How much of the store's own bookkeeping a view relies on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Trust {
-    /// The manifest is intact, and each table that it names can be opened. So no flushed write is missing without a trace.
+    /// The manifest is intact, and each table that it names can be opened. So no flushed write is
+    /// missing without a trace.
     Whole,
     /// The manifest is intact, but tables may be missing or cannot be opened.
     Manifest,
@@ -39,7 +43,11 @@ impl View {
         // A process that was killed may have left one.
         let _ = fs::remove_dir_all(&path);
         fs::create_dir(&path)?;
-        let mut view = Self { path, trust, table_count: 0 };
+        let mut view = Self {
+            path,
+            trust,
+            table_count: 0,
+        };
 
         for file in fs::read_dir(std::path::absolute(store)?)? {
             let file = file?;
@@ -47,7 +55,9 @@ impl View {
             if name.ends_with(TABLE_SUFFIX) {
                 std::os::unix::fs::symlink(file.path(), view.path.join(name))?;
                 view.table_count += 1;
-            } else if trust != Trust::Tables && (name == CURRENT || name.starts_with(manifest::PREFIX)) {
+            } else if trust != Trust::Tables
+                && (name == CURRENT || name.starts_with(manifest::PREFIX))
+            {
                 fs::copy(file.path(), view.path.join(name))?;
             }
         }

@@ -1,7 +1,8 @@
-//! Broadcasts: messages that a session sends to several queues, and names so that a node can keep them once.
+//! Broadcasts: messages that a session sends to several queues, and names so that a node can keep
+//! them once.
 //!
-//! Every batch still has the whole message, and a state machine sees an ordinary publish. So nothing depends on a node
-//! knowing the name.
+//! Every batch still has the whole message, and a state machine sees an ordinary publish. So
+//! nothing depends on a node knowing the name.
 
 use std::ops::Range;
 
@@ -11,10 +12,12 @@ use super::{BatchWriter, COMMAND_HEADER_LEN, KIND_BROADCAST, Publish, SessionId,
 use crate::buffer::Append;
 use crate::machine::BodyName;
 
-/// A payload that is kept outside its batch can take a disk block of its own, so sharing must save at least that.
+/// A payload that is kept outside its batch can take a disk block of its own, so sharing must save
+/// at least that.
 const SAVED_BYTES_MIN: usize = 4_096;
 
-/// Names a publish payload: payloads with equal ids have equal bytes, in all queues and on all nodes.
+/// Names a publish payload: payloads with equal ids have equal bytes, in all queues and on all
+/// nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct PayloadId {
     session: SessionId,
@@ -35,7 +38,17 @@ pub struct Part {
 impl PayloadId {
     /// The id as bytes. The names of a session's broadcasts sort in the order of their numbers.
     pub fn name(&self) -> BodyName {
-        let Self { session: SessionId { node, incarnation, id }, broadcast, ttl_ms, is_repeat } = *self;
+        let Self {
+            session:
+                SessionId {
+                    node,
+                    incarnation,
+                    id,
+                },
+            broadcast,
+            ttl_ms,
+            is_repeat,
+        } = *self;
         let numbers = [node, incarnation, id, broadcast, ttl_ms.unwrap_or(0)].map(u64::to_be_bytes);
         let mut name = [0; size_of::<BodyName>()];
         let (head, flags) = name.split_at_mut(size_of_val(&numbers));
@@ -54,8 +67,8 @@ impl Publish<'_> {
 }
 
 impl BatchWriter {
-    /// Like [`BatchWriter::publish`], for a copy of the session's broadcast with this number. The copies of a broadcast
-    /// may only differ in `ttl_ms` and `is_repeat`.
+    /// Like [`BatchWriter::publish`], for a copy of the session's broadcast with this number. The
+    /// copies of a broadcast may only differ in `ttl_ms` and `is_repeat`.
     pub fn broadcast(&mut self, number: u64, message: &Publish<'_>) {
         let len = size_of_val(&number) + message.payload_len();
         self.bytes.reserve(COMMAND_HEADER_LEN + len);
@@ -65,17 +78,31 @@ impl BatchWriter {
     }
 }
 
-/// Finds each message in a log entry's payload, in order, as a part of its own. Ignores what cannot be decoded.
+/// Finds each message in a log entry's payload, in order, as a part of its own. Ignores what cannot
+/// be decoded.
 pub fn messages(entry: &[u8]) -> impl Iterator<Item = Part> {
     batches(entry).flatten().flat_map(move |batch| {
-        batch.spans().filter_map(move |Span { command, message, broadcast }| {
-            let range = message?..command.end;
-            let id = broadcast.and_then(|broadcast| {
-                let Stored { ttl_ms, is_repeat, .. } = Stored::decode(&entry[range.clone()]).ok()?;
-                Some(PayloadId { session: batch.session, broadcast, ttl_ms, is_repeat })
-            });
-            Some(Part { range, id })
-        })
+        batch.spans().filter_map(
+            move |Span {
+                      command,
+                      message,
+                      broadcast,
+                  }| {
+                let range = message?..command.end;
+                let id = broadcast.and_then(|broadcast| {
+                    let Stored {
+                        ttl_ms, is_repeat, ..
+                    } = Stored::decode(&entry[range.clone()]).ok()?;
+                    Some(PayloadId {
+                        session: batch.session,
+                        broadcast,
+                        ttl_ms,
+                        is_repeat,
+                    })
+                });
+                Some(Part { range, id })
+            },
+        )
     })
 }
 
@@ -84,7 +111,9 @@ pub fn parts(entry: &[u8]) -> Vec<Part> {
     let mut parts: Vec<Part> = Vec::new();
     for message in messages(entry) {
         match parts.last_mut() {
-            Some(run) if run.id.is_none() && message.id.is_none() => run.range.end = message.range.end,
+            Some(run) if run.id.is_none() && message.id.is_none() => {
+                run.range.end = message.range.end
+            }
             _ => parts.push(message),
         }
     }

@@ -1,11 +1,13 @@
-//! Chunks: deliveries that hold consecutive messages of a stream, in the entries of the stream protocol.
+//! Chunks: deliveries that hold consecutive messages of a stream, in the entries of the stream
+//! protocol.
 
 use bytes::{Buf as _, BufMut as _};
 
 /// What precedes the entries in a chunk's payload.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ChunkHead {
-    /// The offset of the first message. It is below the consumer's start if that lies within a sub-entry.
+    /// The offset of the first message. It is below the consumer's start if that lies within a
+    /// sub-entry.
     pub first: u64,
     /// The number of messages, which have consecutive offsets.
     pub messages: u32,
@@ -13,7 +15,8 @@ pub struct ChunkHead {
     pub entries: u16,
     /// When the stream got the first message, in milliseconds since 1970.
     pub time_ms: u64,
-    /// The offset at which the stream's last bundle or single message began when the chunk was read.
+    /// The offset at which the stream's last bundle or single message began when the chunk was
+    /// read.
     pub last: u64,
 }
 

@@ -17,22 +17,25 @@ pub struct Delivery {
     pub consumer: u32,
     /// The number of this delivery to the consumer, counted from 1 without gaps; 0 for a basic.get.
     pub delivery_id: u64,
-    /// The message's sequence number in its queue, by which settlements refer to it. In a stream, the message's offset;
-    /// for a chunk, that of the first message that the consumer has asked for.
+    /// The message's sequence number in its queue, by which settlements refer to it. In a stream,
+    /// the message's offset; for a chunk, that of the first message that the consumer has asked
+    /// for.
     pub seq: u64,
-    /// For a basic.get, the sequence number of the command that this answers. For a stream, the offset at which the
-    /// consumer's previous delivery left off, so that the session can detect a missed delivery. Otherwise 0.
+    /// For a basic.get, the sequence number of the command that this answers. For a stream, the
+    /// offset at which the consumer's previous delivery left off, so that the session can detect a
+    /// missed delivery. Otherwise 0.
     pub get_seq: u64,
     /// Whether the message was delivered before.
     pub redelivered: bool,
-    /// Whether the leader sends this before the delivery is committed. A session that accepts it must send a receipt: see
-    /// [`Command::EarlyReceipts`](super::Command::EarlyReceipts).
+    /// Whether the leader sends this before the delivery is committed. A session that accepts it
+    /// must send a receipt: see [`Command::EarlyReceipts`](super::Command::EarlyReceipts).
     pub is_early: bool,
     /// How often the message was delivered before.
     pub acquired: u32,
     /// How many earlier deliveries of the message failed.
     pub failed: u32,
-    /// The publish payload; [`Stored::decode`](super::Stored::decode) reads it. Or a [chunk](super::ChunkHead).
+    /// The publish payload; [`Stored::decode`](super::Stored::decode) reads it. Or a
+    /// [chunk](super::ChunkHead).
     pub payload: Bytes,
 }
 
@@ -41,14 +44,16 @@ pub struct Delivery {
 pub struct Events {
     /// The queue's group.
     pub group: u64,
-    /// The recovery epoch of the leader that sends this. Terms can only be compared within one epoch.
+    /// The recovery epoch of the leader that sends this. Terms can only be compared within one
+    /// epoch.
     pub recovery_epoch: u64,
     /// The term of the leader that sends this.
     pub term: u64,
-    /// The queue has applied all of the session's commands up to this sequence number. The publishes among them are
-    /// confirmed, except for those in `refused`.
+    /// The queue has applied all of the session's commands up to this sequence number. The
+    /// publishes among them are confirmed, except for those in `refused`.
     pub applied: u64,
-    /// The session's credit: how many bytes of batches it may have sent beyond `applied`. 0 leaves it as it is.
+    /// The session's credit: how many bytes of batches it may have sent beyond `applied`. 0 leaves
+    /// it as it is.
     pub credit: u32,
     /// The sequence numbers of publishes that the queue did not accept.
     pub refused: Vec<NumberRange>,
@@ -85,7 +90,11 @@ impl Events {
             out.put_u64_le(delivery.delivery_id);
             out.put_u64_le(delivery.seq);
             out.put_u64_le(delivery.get_seq);
-            let redelivered = if delivery.redelivered { FLAG_REDELIVERED } else { 0 };
+            let redelivered = if delivery.redelivered {
+                FLAG_REDELIVERED
+            } else {
+                0
+            };
             out.put_u8(redelivered | if delivery.is_early { FLAG_EARLY } else { 0 });
             out.put_u32_le(delivery.acquired);
             out.put_u32_le(delivery.failed);
@@ -94,7 +103,8 @@ impl Events {
         }
     }
 
-    /// Decodes what [`Events::encode`] wrote. The payloads of deliveries are slices of `bytes`, not copies.
+    /// Decodes what [`Events::encode`] wrote. The payloads of deliveries are slices of `bytes`, not
+    /// copies.
     pub fn decode(bytes: &Bytes) -> Result<Self> {
         let mut rest: &[u8] = bytes;
         let mut events = Self {
@@ -111,7 +121,8 @@ impl Events {
         for _ in 0..take_u32(&mut rest, "reply count")? {
             let seq = take_u64(&mut rest, "reply number")?;
             let len = take_u32(&mut rest, "reply length")? as usize;
-            let reply = queue::Reply::decode(take(&mut rest, len, "reply")?).map_err(|_| Error::Invalid("reply"))?;
+            let reply = queue::Reply::decode(take(&mut rest, len, "reply")?)
+                .map_err(|_| Error::Invalid("reply"))?;
             events.replies.push((seq, reply));
         }
         for _ in 0..take_u32(&mut rest, "delivery count")? {
@@ -136,6 +147,10 @@ impl Events {
                 payload,
             });
         }
-        if rest.is_empty() { Ok(events) } else { Err(Error::Invalid("end of events")) }
+        if rest.is_empty() {
+            Ok(events)
+        } else {
+            Err(Error::Invalid("end of events"))
+        }
     }
 }

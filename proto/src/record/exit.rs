@@ -1,6 +1,8 @@
-//! The closed list of reasons for which a message leaves a queue. `deploy/guide/messages.md` has it for users.
+//! The closed list of reasons for which a message leaves a queue. `deploy/guide/messages.md` has it
+//! for users.
 
-/// Why a message has left its queue. A client or an operator has asked for each reason but the last.
+/// Why a message has left its queue. A client or an operator has asked for each reason but the
+/// last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Exit {
@@ -8,9 +10,11 @@ pub enum Exit {
     Acknowledged,
     /// A consumer has rejected it without requeue, and the queue had no dead-letter exchange.
     Rejected,
-    /// Its time to live has passed, and the queue had no dead-letter exchange. In a stream: retention by age.
+    /// Its time to live has passed, and the queue had no dead-letter exchange. In a stream:
+    /// retention by age.
     Expired,
-    /// The queue exceeded a length limit, and had no dead-letter exchange. In a stream: retention by size.
+    /// The queue exceeded a length limit, and had no dead-letter exchange. In a stream: retention
+    /// by size.
     MaxLen,
     /// It exceeded the delivery limit, and the queue had no dead-letter exchange.
     DeliveryLimit,

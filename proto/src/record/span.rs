@@ -1,10 +1,11 @@
-//! Finds the commands and their messages in a log entry without decoding them, and what is left of a damaged entry.
+//! Finds the commands and their messages in a log entry without decoding them, and what is left of
+//! a damaged entry.
 
 use std::ops::Range;
 
 use super::{
-    Batch, COMMAND_HEADER_LEN, KIND_APPEND, KIND_BROADCAST, KIND_CALL, KIND_PUBLISH, KIND_RESTORE, batches, take_long,
-    take_u8, take_u64,
+    Batch, COMMAND_HEADER_LEN, KIND_APPEND, KIND_BROADCAST, KIND_CALL, KIND_PUBLISH, KIND_RESTORE,
+    batches, take_long, take_u8, take_u64,
 };
 
 /// Where a command lies in its entry's payload.
@@ -22,8 +23,13 @@ impl<'a> Batch<'a> {
         let (mut rest, end) = (self.encoded, self.offset + self.encoded.len());
         std::iter::from_fn(move || {
             let start = end - rest.len();
-            let (kind, mut payload) = (take_u8(&mut rest, "command kind").ok()?, take_long(&mut rest, "command").ok()?);
-            let broadcast = (kind == KIND_BROADCAST).then(|| take_u64(&mut payload, "broadcast").ok()).flatten();
+            let (kind, mut payload) = (
+                take_u8(&mut rest, "command kind").ok()?,
+                take_long(&mut rest, "command").ok()?,
+            );
+            let broadcast = (kind == KIND_BROADCAST)
+                .then(|| take_u64(&mut payload, "broadcast").ok())
+                .flatten();
             let has_message = match kind {
                 KIND_RESTORE | KIND_APPEND | KIND_CALL => {
                     take_long(&mut payload, "request").is_ok() && !payload.is_empty()
@@ -31,28 +37,60 @@ impl<'a> Batch<'a> {
                 _ => kind == KIND_PUBLISH || broadcast.is_some(),
             };
             let command = start..end - rest.len();
-            Some(Span { message: has_message.then(|| command.end - payload.len()), command, broadcast })
+            Some(Span {
+                message: has_message.then(|| command.end - payload.len()),
+                command,
+                broadcast,
+            })
         })
     }
 }
 
 /// Whether `range` has a byte in one of the `holes`.
 pub fn is_in_hole(holes: &[Range<usize>], range: Range<usize>) -> bool {
-    holes.iter().any(|hole| hole.start < range.end && range.start < hole.end)
+    holes
+        .iter()
+        .any(|hole| hole.start < range.end && range.start < hole.end)
 }
 
-/// Passes each command of a log entry's payload to `take`, as a batch of its own, unless its message has a byte in one of
-/// the `holes`. A call is then passed without its message, so that its other effects are not lost with that.
-pub fn for_intact_commands(payload: &[u8], holes: &[Range<usize>], mut take: impl FnMut(Batch<'_>)) {
+/// Passes each command of a log entry's payload to `take`, as a batch of its own, unless its
+/// message has a byte in one of the `holes`. A call is then passed without its message, so that its
+/// other effects are not lost with that.
+pub fn for_intact_commands(
+    payload: &[u8],
+    holes: &[Range<usize>],
+    mut take: impl FnMut(Batch<'_>),
+) {
     for batch in batches(payload).flatten() {
-        for (Span { command, message, .. }, nth) in batch.spans().zip(0..u64::from(batch.count)) {
+        for (
+            Span {
+                command, message, ..
+            },
+            nth,
+        ) in batch.spans().zip(0..u64::from(batch.count))
+        {
             let (first_seq, offset) = (batch.first_seq.wrapping_add(nth), command.start);
-            let mut take = |encoded: &[u8]| take(Batch { first_seq, count: 1, offset, encoded, ..batch });
+            let mut take = |encoded: &[u8]| {
+                take(Batch {
+                    first_seq,
+                    count: 1,
+                    offset,
+                    encoded,
+                    ..batch
+                })
+            };
             match message.filter(|message| is_in_hole(holes, *message..command.end)) {
                 None => take(&payload[command]),
                 Some(message) if payload[offset] == KIND_CALL => {
                     let request = &payload[offset + COMMAND_HEADER_LEN..message];
-                    take(&[&[KIND_CALL][..], &(request.len() as u32).to_le_bytes(), request].concat());
+                    take(
+                        &[
+                            &[KIND_CALL][..],
+                            &(request.len() as u32).to_le_bytes(),
+                            request,
+                        ]
+                        .concat(),
+                    );
                 }
                 Some(_) => {}
             }
@@ -68,7 +106,14 @@ mod tests {
     #[test]
     fn a_hole_costs_only_the_messages_in_it() {
         let batch = |first_seq| {
-            let mut batch = BatchWriter::new(SessionId { node: 1, incarnation: 1, id: 1 }, first_seq);
+            let mut batch = BatchWriter::new(
+                SessionId {
+                    node: 1,
+                    incarnation: 1,
+                    id: 1,
+                },
+                first_seq,
+            );
             (0..3).for_each(|_| batch.publish(&Publish::default()));
             batch.finish()
         };

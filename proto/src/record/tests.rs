@@ -2,13 +2,21 @@ use proptest::prelude::*;
 
 use super::*;
 
-const SESSION: SessionId = SessionId { node: 7, incarnation: 3, id: 9 };
+const SESSION: SessionId = SessionId {
+    node: 7,
+    incarnation: 3,
+    id: 9,
+};
 
 fn message(body: &[Bytes]) -> Publish<'_> {
     Publish {
         persistent: true,
         priority: Some(4),
-        origin: Some(Origin { group: 3, id: 2, floor: 1 }),
+        origin: Some(Origin {
+            group: 3,
+            id: 2,
+            floor: 1,
+        }),
         is_moved: true,
         is_repeat: true,
         format: Format::Amqp091,
@@ -32,17 +40,42 @@ fn a_publish_is_found_by_its_offset() {
     second.settle(Outcome::Reject, &[NumberRange { first: 5, len: 3 }]);
     let entry = [first.finish(), second.finish()].concat();
 
-    let decoded: Vec<_> = batches(&entry).collect::<Result<_>>().expect("both batches decode");
-    assert_eq!(decoded.iter().map(|b| (b.first_seq, b.count)).collect::<Vec<_>>(), [(11, 1), (12, 2)]);
-    let commands: Vec<_> = decoded[1].commands().collect::<Result<_>>().expect("its commands decode");
-    let Command::Publish { offset, payload } = commands[0] else { panic!("not a publish: {commands:?}") };
-    assert_eq!(&entry[offset as usize..offset as usize + payload.len()], payload);
+    let decoded: Vec<_> = batches(&entry)
+        .collect::<Result<_>>()
+        .expect("both batches decode");
+    assert_eq!(
+        decoded
+            .iter()
+            .map(|b| (b.first_seq, b.count))
+            .collect::<Vec<_>>(),
+        [(11, 1), (12, 2)]
+    );
+    let commands: Vec<_> = decoded[1]
+        .commands()
+        .collect::<Result<_>>()
+        .expect("its commands decode");
+    let Command::Publish { offset, payload } = commands[0] else {
+        panic!("not a publish: {commands:?}")
+    };
+    assert_eq!(
+        &entry[offset as usize..offset as usize + payload.len()],
+        payload
+    );
     let stored = Stored::decode(payload).expect("the payload decodes");
-    assert_eq!((stored.exchange, stored.routing_key), (&b"logs"[..], &b"kern.critical"[..]));
-    assert_eq!((stored.body, stored.ttl_ms, stored.priority), (&b"hello world"[..], Some(60_000), Some(4)));
+    assert_eq!(
+        (stored.exchange, stored.routing_key),
+        (&b"logs"[..], &b"kern.critical"[..])
+    );
+    assert_eq!(
+        (stored.body, stored.ttl_ms, stored.priority),
+        (&b"hello world"[..], Some(60_000), Some(4))
+    );
     assert_eq!(
         commands[1],
-        Command::Settle { outcome: Outcome::Reject, ranges: vec![NumberRange { first: 5, len: 3 }] }
+        Command::Settle {
+            outcome: Outcome::Reject,
+            ranges: vec![NumberRange { first: 5, len: 3 }]
+        }
     );
 }
 
@@ -52,11 +85,15 @@ fn a_publish_payload_has_a_fixed_encoding() {
     let mut payload = BytesMut::new();
     message(&body).encode(&mut payload);
     let numbers = [60_000_u64, 3, 2, 1].map(u64::to_le_bytes).concat();
-    let rest = b"\x02\0\0\0\x01k\x02\0\0\0\x10\x01\x04logs\x0dkern.critical\x05\0\0\0\x90\0\x01x\x02body";
+    let rest =
+        b"\x02\0\0\0\x01k\x02\0\0\0\x10\x01\x04logs\x0dkern.critical\x05\0\0\0\x90\0\x01x\x02body";
     assert_eq!(payload, [&[0, 255, 4][..], &numbers, rest].concat());
     assert_eq!(payload.len(), message(&body).payload_len());
     let stored = Stored::decode(&payload).expect("the payload decodes");
-    assert_eq!((stored.with_body(&body), stored.body), (message(&body), &b"body"[..]));
+    assert_eq!(
+        (stored.with_body(&body), stored.body),
+        (message(&body), &b"body"[..])
+    );
 }
 
 #[test]
@@ -74,9 +111,19 @@ fn consecutive_numbers_extend_the_last_range() {
     }
     assert_eq!(
         ranges,
-        [NumberRange { first: 1, len: 3 }, NumberRange { first: 7, len: 2 }, NumberRange { first: 10, len: 1 }]
+        [
+            NumberRange { first: 1, len: 3 },
+            NumberRange { first: 7, len: 2 },
+            NumberRange { first: 10, len: 1 }
+        ]
     );
-    assert_eq!(ranges.iter().flat_map(|range| range.numbers()).collect::<Vec<_>>(), [1, 2, 3, 7, 8, 10]);
+    assert_eq!(
+        ranges
+            .iter()
+            .flat_map(|range| range.numbers())
+            .collect::<Vec<_>>(),
+        [1, 2, 3, 7, 8, 10]
+    );
 }
 
 #[test]
@@ -144,17 +191,26 @@ fn a_short_batch_does_not_keep_a_large_buffer() {
     let mut batch = BatchWriter::with_capacity(SESSION, 1, 64 << 10);
     batch.publish(&message(&[]));
     let finished = batch.finish().try_into_mut().expect("the only reference");
-    assert!(finished.capacity() <= writer::BATCH_CAPACITY_MIN, "{}", finished.capacity());
+    assert!(
+        finished.capacity() <= writer::BATCH_CAPACITY_MIN,
+        "{}",
+        finished.capacity()
+    );
 }
 
 #[test]
 fn a_broadcast_is_read_as_a_publish() {
     let body = [Bytes::from(vec![7; 1_024])];
     let (message, mut batch) = (message(&body), BatchWriter::new(SessionId::SYSTEM, 1));
-    assert_eq!([1, 2, 5].map(|queues| message.is_worth_sharing(queues)), [false, false, true]);
+    assert_eq!(
+        [1, 2, 5].map(|queues| message.is_worth_sharing(queues)),
+        [false, false, true]
+    );
     batch.broadcast(1, &message);
     batch.publish(&message);
     let batch = batch.finish();
-    let payloads: Vec<_> = publishes(&batch).map(|(offset, len)| &batch[offset as usize..][..len as usize]).collect();
+    let payloads: Vec<_> = publishes(&batch)
+        .map(|(offset, len)| &batch[offset as usize..][..len as usize])
+        .collect();
     assert_eq!((payloads[0], peek(&batch).1), (payloads[1], 2));
 }

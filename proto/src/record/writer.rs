@@ -4,12 +4,13 @@ use bytes::{Bytes, BytesMut};
 use prost::Message as _;
 
 use super::{
-    BATCH_HEADER_LEN, COMMAND_HEADER_LEN, Command, KIND_APPEND, KIND_ATTACH, KIND_CALL, KIND_CANCEL,
-    KIND_CHANGE_BACKUP, KIND_CLOCK_LAG, KIND_CONFIGURE, KIND_DELETE, KIND_EARLY_RECEIPTS, KIND_END_HANDOVER,
-    KIND_ENTRIES_LOST, KIND_FENCED, KIND_GET, KIND_GRANT, KIND_LEASE, KIND_MESSAGES_LOST, KIND_MODIFY, KIND_NODE_DOWN,
-    KIND_NODE_UNREACHABLE, KIND_PARTS_LOST, KIND_PUBLISH, KIND_PURGE, KIND_READ, KIND_REMOVE_DEAD_LETTERS,
-    KIND_REPLIES_RECEIVED, KIND_RESTORE, KIND_ROOM, KIND_SESSION_DOWN, KIND_SETTLE, KIND_STAT, KIND_TICK, KIND_WRITTEN,
-    NumberRange, Outcome, Publish, SessionId,
+    BATCH_HEADER_LEN, COMMAND_HEADER_LEN, Command, KIND_APPEND, KIND_ATTACH, KIND_CALL,
+    KIND_CANCEL, KIND_CHANGE_BACKUP, KIND_CLOCK_LAG, KIND_CONFIGURE, KIND_DELETE,
+    KIND_EARLY_RECEIPTS, KIND_END_HANDOVER, KIND_ENTRIES_LOST, KIND_FENCED, KIND_GET, KIND_GRANT,
+    KIND_LEASE, KIND_MESSAGES_LOST, KIND_MODIFY, KIND_NODE_DOWN, KIND_NODE_UNREACHABLE,
+    KIND_PARTS_LOST, KIND_PUBLISH, KIND_PURGE, KIND_READ, KIND_REMOVE_DEAD_LETTERS,
+    KIND_REPLIES_RECEIVED, KIND_RESTORE, KIND_ROOM, KIND_SESSION_DOWN, KIND_SETTLE, KIND_STAT,
+    KIND_TICK, KIND_WRITTEN, NumberRange, Outcome, Publish, SessionId,
 };
 use crate::buffer::Append;
 use crate::queue;
@@ -36,7 +37,12 @@ impl BatchWriter {
     pub fn with_capacity(session: SessionId, first_seq: u64, capacity: usize) -> Self {
         let mut bytes = BytesMut::with_capacity(capacity.max(BATCH_CAPACITY_MIN));
         bytes.resize(BATCH_HEADER_LEN, 0);
-        Self { session, first_seq, count: 0, bytes }
+        Self {
+            session,
+            first_seq,
+            count: 0,
+            bytes,
+        }
     }
 
     /// Returns the same batch with another session as its sender.
@@ -70,7 +76,8 @@ impl BatchWriter {
     ///
     /// # Panics
     ///
-    /// If the exchange or the routing key is longer than 255 bytes, which AMQP short strings cannot be.
+    /// If the exchange or the routing key is longer than 255 bytes, which AMQP short strings cannot
+    /// be.
     pub fn publish(&mut self, message: &Publish<'_>) {
         let len = message.payload_len();
         self.bytes.reserve(COMMAND_HEADER_LEN + len);
@@ -107,9 +114,15 @@ impl BatchWriter {
     /// On `Publish` and `Settle`, which have methods of their own.
     pub fn push(&mut self, command: &Command<'_>) {
         match command {
-            Command::Restore { payload, state, .. } => self.described(KIND_RESTORE, &state.encode_to_vec(), payload),
-            Command::Append { payload, append, .. } => self.described(KIND_APPEND, &append.encode_to_vec(), payload),
-            Command::Call { payload, request, .. } => self.described(KIND_CALL, request, payload),
+            Command::Restore { payload, state, .. } => {
+                self.described(KIND_RESTORE, &state.encode_to_vec(), payload)
+            }
+            Command::Append {
+                payload, append, ..
+            } => self.described(KIND_APPEND, &append.encode_to_vec(), payload),
+            Command::Call {
+                payload, request, ..
+            } => self.described(KIND_CALL, request, payload),
             Command::Room(size) => {
                 self.header(KIND_ROOM, 4);
                 self.bytes.put_u32_le(*size);
@@ -133,19 +146,39 @@ impl BatchWriter {
             Command::ClockLag(lag) => self.message(KIND_CLOCK_LAG, lag),
             Command::EndHandover => self.header(KIND_END_HANDOVER, 0),
             Command::Tick => self.header(KIND_TICK, 0),
-            Command::RemoveDeadLetters(exit, ranges) => self.ranges(KIND_REMOVE_DEAD_LETTERS, &[*exit as u8], ranges),
+            Command::RemoveDeadLetters(exit, ranges) => {
+                self.ranges(KIND_REMOVE_DEAD_LETTERS, &[*exit as u8], ranges)
+            }
             Command::EntriesLost(ranges) => self.ranges(KIND_ENTRIES_LOST, &[], ranges),
-            Command::PartsLost(index, holes) => self.ranges(KIND_PARTS_LOST, &index.to_le_bytes(), holes),
+            Command::PartsLost(index, holes) => {
+                self.ranges(KIND_PARTS_LOST, &index.to_le_bytes(), holes)
+            }
             Command::Configure(configure) => self.message(KIND_CONFIGURE, configure),
             Command::SessionDown(session) => self.message(
                 KIND_SESSION_DOWN,
-                &queue::SessionDown { node: session.node, incarnation: session.incarnation, id: session.id },
+                &queue::SessionDown {
+                    node: session.node,
+                    incarnation: session.incarnation,
+                    id: session.id,
+                },
             ),
             Command::NodeDown { node, incarnation } => {
-                self.message(KIND_NODE_DOWN, &queue::NodeDown { node: *node, incarnation: *incarnation });
+                self.message(
+                    KIND_NODE_DOWN,
+                    &queue::NodeDown {
+                        node: *node,
+                        incarnation: *incarnation,
+                    },
+                );
             }
             Command::NodeUnreachable { node, incarnation } => {
-                self.message(KIND_NODE_UNREACHABLE, &queue::NodeUnreachable { node: *node, incarnation: *incarnation });
+                self.message(
+                    KIND_NODE_UNREACHABLE,
+                    &queue::NodeUnreachable {
+                        node: *node,
+                        incarnation: *incarnation,
+                    },
+                );
             }
             Command::Publish { .. } | Command::Settle { .. } => {
                 unreachable!("messages and settlements are pushed by their own methods")
@@ -155,7 +188,8 @@ impl BatchWriter {
 
     /// Completes the header and returns the encoded batch.
     pub fn finish(mut self) -> Bytes {
-        // Use `BufMut` only for the header, which is a slice of fixed length. Appending with it is slow: see `buffer`.
+        // Use `BufMut` only for the header, which is a slice of fixed length. Appending with it is
+        // slow: see `buffer`.
         use bytes::BufMut as _;
 
         let len = (self.bytes.len() - BATCH_HEADER_LEN) as u32;
@@ -176,12 +210,16 @@ impl BatchWriter {
     pub(super) fn header(&mut self, kind: u8, len: usize) {
         self.count += 1;
         self.bytes.put_u8(kind);
-        self.bytes.put_u32_le(u32::try_from(len).expect("a command is bounded by the message size limit"));
+        self.bytes.put_u32_le(
+            u32::try_from(len).expect("a command is bounded by the message size limit"),
+        );
     }
 
     fn message<M: prost::Message>(&mut self, kind: u8, message: &M) {
         self.header(kind, message.encoded_len());
-        message.encode(&mut self.bytes).expect("a BytesMut grows as needed");
+        message
+            .encode(&mut self.bytes)
+            .expect("a BytesMut grows as needed");
     }
 }
 

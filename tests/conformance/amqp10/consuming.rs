@@ -18,9 +18,15 @@ fn credit_counts_deliveries_and_a_flow_replaces_it() {
             client.settle(&delivery, of!(accepted));
         }
         // Settling gives no credit, and neither does a flow that crossed the deliveries.
-        client.flow(of!(flow: handle = link, delivery_count = 10u32, link_credit = 1u32, echo = true));
-        let flow = client.expect(of!(flow: handle = link, delivery_count = 12u32, link_credit = 0u32));
-        assert!(kind == "stream" || flow["available"] == 4u32.into(), "{flow:?}");
+        client.flow(
+            of!(flow: handle = link, delivery_count = 10u32, link_credit = 1u32, echo = true),
+        );
+        let flow =
+            client.expect(of!(flow: handle = link, delivery_count = 12u32, link_credit = 0u32));
+        assert!(
+            kind == "stream" || flow["available"] == 4u32.into(),
+            "{flow:?}"
+        );
         client.flow(of!(flow: handle = link, delivery_count = 10u32, link_credit = 3u32));
         client.receive(link).body.has(binary("3"));
         assert!(client.grant(link, 0).is_empty(), "{kind}");
@@ -59,11 +65,13 @@ fn a_delivery_has_the_publishers_header_and_annotations() {
         let queue = stage.queue(kind);
         let (sender, link) = (client.sender(&queue), client.receiver(&queue));
         let header = of!(header: durable = true, priority = 7u8, ttl = 600_000u32);
-        let given = annotations(map! { symbol("x-mine") => Uuid(7), symbol("x-exchange") => "forged" });
+        let given =
+            annotations(map! { symbol("x-mine") => Uuid(7), symbol("x-exchange") => "forged" });
         let next_hop = described(0x71u64, map! { symbol("x-hop") => 1 });
         client.publish(sender, &[header.clone(), next_hop, given, data("")]);
         let got = client.take(link);
-        got.transfer.has(of!(transfer: delivery_id = 0u32, message_format = 0u32, settled = false));
+        got.transfer
+            .has(of!(transfer: delivery_id = 0u32, message_format = 0u32, settled = false));
         assert!(matches!(&got.transfer["delivery_tag"], Value::Binary(tag) if tag.len() == 4));
         got.header.has(header);
         assert_eq!(got.history(), (true, 0));
@@ -71,7 +79,10 @@ fn a_delivery_has_the_publishers_header_and_annotations() {
         symbol("x-routing-key") => name(&queue) };
         assert_eq!(got.annotations, expected);
         client.publish(sender, &[data("")]);
-        client.take(link).header.has(of!(header: durable = false, priority = Null, ttl = Null));
+        client
+            .take(link)
+            .header
+            .has(of!(header: durable = false, priority = Null, ttl = Null));
     }
 }
 
@@ -128,7 +139,11 @@ fn a_detach_returns_what_waits_for_the_clients_window() {
         client.detach(link);
         client.window = 9;
         let link = client.receiver(&queue);
-        let back = if mode == 1 && differs("amqp10-unsent") { "" } else { "12" };
+        let back = if mode == 1 && differs("amqp10-unsent") {
+            ""
+        } else {
+            "12"
+        };
         assert_eq!(texts(&client.drain(link, 9)).concat(), back, "{mode}");
     }
 }
@@ -140,7 +155,12 @@ fn only_failed_deliveries_count_against_the_delivery_limit() {
     client.fill(&queue, &["job"]);
     let (link, dead) = (client.receiver(&queue), client.receiver(&dead));
     let (mut got, failed) = (client.take(link), of!(modified: delivery_failed = true));
-    let outcomes = [(of!(released), 0), (of!(modified), 0), (failed.clone(), 1), (of!(released), 1)];
+    let outcomes = [
+        (of!(released), 0),
+        (of!(modified), 0),
+        (failed.clone(), 1),
+        (of!(released), 1),
+    ];
     for (acquired, (outcome, failures)) in (1i64..).zip(outcomes) {
         client.settle(&got, outcome);
         got = client.take(link);
@@ -159,25 +179,43 @@ fn a_rejected_or_undeliverable_message_is_dead_lettered() {
     for kind in KINDS {
         let (mut stage, mut client) = begin();
         let (queue, dead) = stage.mortal(kind, Table::default());
-        let (sender, link, dead) = (client.sender(&queue), client.receiver(&queue), client.receiver(&dead));
+        let (sender, link, dead) = (
+            client.sender(&queue),
+            client.receiver(&queue),
+            client.receiver(&dead),
+        );
         for (outcome, failures) in [
             (of!(rejected), 1),
             (of!(modified: undeliverable_here = true), 0),
-            (of!(modified: undeliverable_here = true, delivery_failed = true), 1),
+            (
+                of!(modified: undeliverable_here = true, delivery_failed = true),
+                1,
+            ),
         ] {
             client.publish(sender, &[of!(header: ttl = 600_000u32), data("")]);
             let got = client.take(link);
             client.settle(&got, outcome);
             let got = client.take(dead);
-            got.header.has(of!(header: ttl = Null, first_acquirer = false));
-            assert!(kind == "classic" || got.history().1 == failures, "{failures}: {got:?}");
-            for (key, value) in [("reason", "rejected"), ("queue", name(&queue)), ("exchange", "")] {
+            got.header
+                .has(of!(header: ttl = Null, first_acquirer = false));
+            assert!(
+                kind == "classic" || got.history().1 == failures,
+                "{failures}: {got:?}"
+            );
+            for (key, value) in [
+                ("reason", "rejected"),
+                ("queue", name(&queue)),
+                ("exchange", ""),
+            ] {
                 got.annotations[&format!("x-first-death-{key}")].has(value);
                 got.annotations[&format!("x-last-death-{key}")].has(value);
             }
             let deaths = &got.annotations["x-opt-deaths"];
             let time = &deaths.items()[0]["first-time"];
-            assert!(matches!(time, Timestamp(ms) if (now_ms() - ms).abs() < 60_000), "{time:?}");
+            assert!(
+                matches!(time, Timestamp(ms) if (now_ms() - ms).abs() < 60_000),
+                "{time:?}"
+            );
             deaths.has(Array(vec![map! {
                 symbol("queue") => name(&queue), symbol("reason") => symbol("rejected"), symbol("count") => 1u64,
                 symbol("first-time") => time, symbol("last-time") => time, symbol("ttl") => 600_000u32,
@@ -194,16 +232,33 @@ fn modified_annotations_stay_with_the_message_and_route_its_dead_letter() {
     let mut binding = bind(name(&dead), name(&exchange), "");
     binding.arguments = Table::from([("x-match", "all-with-x"), ("x-opt-b", "last")]);
     stage.old.call(1, &binding);
-    let queue = stage.queue_with("q", "quorum", Table::from([("x-dead-letter-exchange", name(&exchange))]));
-    let (sender, link, dead) = (client.sender(&queue), client.receiver(&queue), client.receiver(&dead));
+    let queue = stage.queue_with(
+        "q",
+        "quorum",
+        Table::from([("x-dead-letter-exchange", name(&exchange))]),
+    );
+    let (sender, link, dead) = (
+        client.sender(&queue),
+        client.receiver(&queue),
+        client.receiver(&dead),
+    );
     let (a, b) = (&symbol("x-opt-a"), &symbol("x-opt-b"));
     client.publish(sender, &[annotations(map! { a => 0 }), data("")]);
     let got = client.take(link);
-    client.settle(&got, of!(modified: message_annotations = map! { a => "new", b => 2i64 }));
+    client.settle(
+        &got,
+        of!(modified: message_annotations = map! { a => "new", b => 2i64 }),
+    );
     let got = client.take(link);
     got.annotations.has(map! { a => "new", b => 2i64 });
-    client.settle(&got, of!(modified: undeliverable_here = true, message_annotations = map! { b => "last" }));
-    client.take(dead).annotations.has(map! { a => "new", b => "last" });
+    client.settle(
+        &got,
+        of!(modified: undeliverable_here = true, message_annotations = map! { b => "last" }),
+    );
+    client
+        .take(dead)
+        .annotations
+        .has(map! { a => "new", b => "last" });
 }
 
 #[test]
@@ -234,7 +289,10 @@ fn a_range_settles_deliveries_of_several_links_and_skips_the_settled() {
     client.settle(&got[2], of!(accepted));
     client.send(of!(disposition: role = true, first = 1u32, last = 4u32, settled = false, state = of!(released)));
     client.expect(of!(disposition: role = false, first = 1u32, last = 4u32, settled = true));
-    assert_eq!(texts(&[0, 1, 1].map(|at| client.take(links[at]))), ["3", "1", "2"]);
+    assert_eq!(
+        texts(&[0, 1, 1].map(|at| client.take(links[at]))),
+        ["3", "1", "2"]
+    );
     assert!(links.iter().all(|link| client.drain(*link, 9).is_empty()));
 }
 
@@ -246,8 +304,14 @@ fn a_bad_outcome_ends_the_session_and_a_missing_one_releases() {
     let reserved = of!(modified: message_annotations = map! { symbol("reserved") => 1 });
     for (outcome, condition) in [
         (Null, "invalid-field"),
-        (of!(received: section_number = 0u32, section_offset = 0u64), "invalid-field"),
-        (reserved, ours_or_stock("amqp10-bad-input", "invalid-field", "internal-error")),
+        (
+            of!(received: section_number = 0u32, section_offset = 0u64),
+            "invalid-field",
+        ),
+        (
+            reserved,
+            ours_or_stock("amqp10-bad-input", "invalid-field", "internal-error"),
+        ),
     ] {
         let link = client.receiver(&queue);
         let got = client.take(link);
@@ -267,7 +331,11 @@ fn unsettled_deliveries_go_back_and_count_as_failed_unless_the_link_is_detached(
     let queue = stage.queue("quorum");
     client.fill(&queue, &["job"]);
     let mut history = (true, 0);
-    for (last, failures) in [(of!(detach: handle = 0u32, closed = true), 0), (of!(end), 1), (of!(close), 2)] {
+    for (last, failures) in [
+        (of!(detach: handle = 0u32, closed = true), 0),
+        (of!(end), 1),
+        (of!(close), 2),
+    ] {
         let mut client = connect(0);
         let link = client.receiver(&queue);
         assert_eq!(client.take(link).history(), history);
@@ -292,14 +360,21 @@ fn the_link_with_the_highest_priority_is_served_while_it_has_credit() {
             link
         });
         client.fill(&queue, &["1", "2", "3"]);
-        assert_eq!(texts(&[high, high, low].map(|link| client.receive(link))), ["1", "2", "3"]);
+        assert_eq!(
+            texts(&[high, high, low].map(|link| client.receive(link))),
+            ["1", "2", "3"]
+        );
     }
 }
 
 #[test]
 fn a_single_active_consumer_is_told_whether_it_is_active() {
     let (mut stage, mut client) = begin();
-    let queue = stage.queue_with("q", "quorum", Table::from([("x-single-active-consumer", true)]));
+    let queue = stage.queue_with(
+        "q",
+        "quorum",
+        Table::from([("x-single-active-consumer", true)]),
+    );
     let state = |is_active: bool| map! { symbol("rabbitmq:active") => is_active };
     let [first, second] = [true, false].map(|is_active| {
         let link = client.receiver(&queue);
@@ -323,7 +398,9 @@ fn a_delivery_that_times_out_is_released_and_its_link_stays() {
     let properties = map! { symbol("rabbitmq:consumer-timeout") => 200u32 };
     let (slow, _) = client.attach(from(&queue).with(of!(attach: properties = properties)));
     let late = client.take(slow);
-    client.expect(of!(disposition: role = false, first = late.id, settled = false, state = of!(released)));
+    client.expect(
+        of!(disposition: role = false, first = late.id, settled = false, state = of!(released)),
+    );
     let other = client.receiver(&queue);
     let again = client.take(other);
     assert_eq!(again.history(), (false, 0));

@@ -9,14 +9,20 @@ use crate::case::{consume, exchange};
 const UUID: u128 = 0x0123_4567_89ab_cdef_0123_4567_89ab_cdef;
 const URN: &str = "urn:uuid:01234567-89ab-cdef-0123-456789abcdef";
 
-/// Bare messages with each kind of body and a footer, which no encoder would write in the same way again.
+/// Bare messages with each kind of body and a footer, which no encoder would write in the same way
+/// again.
 fn bare_messages() -> [Vec<u8>; 3] {
     let properties = of!(properties: message_id = 1u64, subject = "s", absolute_expiry_time = Timestamp(1 << 42));
-    let unsorted = Raw(b"\xc1\x15\x06\xa1\x01z\x73\0\0\0x\xa1\x01a\x74\0\0\0\x01\xa1\x01m\x43".into());
+    let unsorted =
+        Raw(b"\xc1\x15\x06\xa1\x01z\x73\0\0\0x\xa1\x01a\x74\0\0\0\x01\xa1\x01m\x43".into());
     let head = encode(&[properties, application(unsorted)]);
     let sequence = described(0x76u64, List(vec![Null, Array(vec![1.5.into()])]));
     let footer = described(0x78u64, map! { symbol("x-signature") => binary("signed") });
-    let bodies = [vec![data("a"), data(""), data("b")], vec![sequence; 2], vec![amqp_value(map! { 1 => Uuid(UUID) })]];
+    let bodies = [
+        vec![data("a"), data(""), data("b")],
+        vec![sequence; 2],
+        vec![amqp_value(map! { 1 => Uuid(UUID) })],
+    ];
     bodies.map(|body| [head.clone(), encode(&body), footer.bytes()].concat())
 }
 
@@ -51,10 +57,21 @@ fn the_bare_message_passes_delays_and_histories_byte_for_byte() {
     let (mut stage, mut client) = begin();
     let (delayed, queue) = (stage.case.exchange("delayed"), stage.queue("quorum"));
     let arguments = Table::from([("x-delayed-type", "fanout")]);
-    stage.old.call(1, &ExchangeDeclare { arguments, ..exchange(&delayed, "x-delayed-message") });
+    stage.old.call(
+        1,
+        &ExchangeDeclare {
+            arguments,
+            ..exchange(&delayed, "x-delayed-message")
+        },
+    );
     stage.old.call(1, &bind(name(&queue), &delayed, ""));
     let (began, delay) = (now_ms(), annotations(map! { symbol("x-delay") => 100 }));
-    passes(&mut client, &format!("/exchanges/{delayed}"), &delay, &queue);
+    passes(
+        &mut client,
+        &format!("/exchanges/{delayed}"),
+        &delay,
+        &queue,
+    );
     assert!(now_ms() - began >= 295);
 
     let (history, late) = (stage.exchange("x-recent-history"), stage.queue("classic"));
@@ -62,7 +79,10 @@ fn the_bare_message_passes_delays_and_histories_byte_for_byte() {
     passes(&mut client, &history, &of!(header), &queue);
     stage.old.call(1, &bind(name(&late), name(&history), ""));
     let link = client.receiver(&late);
-    assert_eq!([link; 3].map(|link| client.take(link).bare), bare_messages());
+    assert_eq!(
+        [link; 3].map(|link| client.take(link).bare),
+        bare_messages()
+    );
 }
 
 /// A queue that messages enter with one protocol and leave with the other.
@@ -76,12 +96,18 @@ impl Bridge {
     fn new() -> Self {
         let (mut stage, client) = begin();
         let queue = stage.queue("classic");
-        Self { client, stage, queue }
+        Self {
+            client,
+            stage,
+            queue,
+        }
     }
 
     #[track_caller]
     fn up(&mut self, properties: &Properties, body: &[u8]) -> Delivery {
-        self.stage.old.publish(1, "", name(&self.queue), properties, body);
+        self.stage
+            .old
+            .publish(1, "", name(&self.queue), properties, body);
         let link = self.client.receiver(&self.queue);
         self.client.take(link)
     }
@@ -92,7 +118,11 @@ impl Bridge {
         self.client.publish(link, sections);
         let content = self.stage.get(&self.queue);
         let mut properties = content.properties();
-        properties.headers.get_or_insert_default().0.sort_by_key(|header| header.0.clone());
+        properties
+            .headers
+            .get_or_insert_default()
+            .0
+            .sort_by_key(|header| header.0.clone());
         (properties, content.body)
     }
 }
@@ -100,7 +130,11 @@ impl Bridge {
 #[test]
 fn properties_convert_in_both_directions() {
     let (mut bridge, (user, _)) = (Bridge::new(), amqp::credentials());
-    let headers = [("CC", Old::Array(vec!["cc".into()])), ("plain", 1.into()), ("x-extra", 2.into())];
+    let headers = [
+        ("CC", Old::Array(vec!["cc".into()])),
+        ("plain", 1.into()),
+        ("x-extra", 2.into()),
+    ];
     let old = Properties {
         content_type: Some("text/plain".into()),
         content_encoding: Some("gzip".into()),
@@ -123,30 +157,56 @@ fn properties_convert_in_both_directions() {
         creation_time = Timestamp(1_700_000_000_000), group_id = "shop");
     let got = bridge.up(&old, b"body");
     got.header.has(&header);
-    assert_eq!((&got.properties, &got.application), (&properties, &map! { "plain" => 1 }));
+    assert_eq!(
+        (&got.properties, &got.application),
+        (&properties, &map! { "plain" => 1 })
+    );
     let expected = map! {
         symbol("x-basic-type") => "order", symbol("x-cc") => List(vec!["cc".into()]), symbol("x-extra") => 2,
         symbol("x-exchange") => "", symbol("x-routing-key") => name(&bridge.queue),
     };
     assert_eq!((&got.annotations, &got.body), (&expected, &binary("body")));
-    let properties = properties.with(of!(properties: to = "lost", subject = "lost", group_sequence = 1u32));
-    let message = [header, annotations(expected), properties, application(got.application), data("bo"), data("dy")];
+    let properties =
+        properties.with(of!(properties: to = "lost", subject = "lost", group_sequence = 1u32));
+    let message = [
+        header,
+        annotations(expected),
+        properties,
+        application(got.application),
+        data("bo"),
+        data("dy"),
+    ];
     assert_eq!(bridge.down(&message), (old, b"body".into()));
     let empty = bridge.up(&Properties::default(), b"");
-    assert_eq!((empty.header["durable"].is_true(), empty.body), (false, binary("")));
+    assert_eq!(
+        (empty.header["durable"].is_true(), empty.body),
+        (false, binary(""))
+    );
 }
 
 #[test]
 fn what_does_not_fit_a_short_string_becomes_a_header_or_is_left_out() {
     let (mut bridge, long) = (Bridge::new(), "x".repeat(256));
-    let (got, _) = bridge.down(&[of!(properties: message_id = 42u64, reply_to = "elsewhere"), data("")]);
-    assert_eq!((got.message_id, got.reply_to), (Some("42".into()), Some("elsewhere".into())));
+    let (got, _) = bridge.down(&[
+        of!(properties: message_id = 42u64, reply_to = "elsewhere"),
+        data(""),
+    ]);
+    assert_eq!(
+        (got.message_id, got.reply_to),
+        (Some("42".into()), Some("elsewhere".into()))
+    );
     assert_eq!(got.delivery_mode, None);
     let properties = of!(properties: message_id = binary([255]), correlation_id = &long, reply_to = &long,
         group_id = &long);
     let (got, _) = bridge.down(&[properties, application(map! { &long => 1 }), data("")]);
-    assert_eq!([got.message_id, got.correlation_id, got.reply_to, got.app_id], [const { None }; 4]);
-    let headers = [("x-correlation-id", long.as_str().into()), ("x-message-id", Old::Bytes(vec![255]))];
+    assert_eq!(
+        [got.message_id, got.correlation_id, got.reply_to, got.app_id],
+        [const { None }; 4]
+    );
+    let headers = [
+        ("x-correlation-id", long.as_str().into()),
+        ("x-message-id", Old::Bytes(vec![255])),
+    ];
     assert_eq!(got.headers, Some(headers.into()));
 }
 
@@ -173,14 +233,30 @@ fn values_convert_in_both_directions() {
         (Old::Array(vec![1.into()]), List(vec![1.into()])),
         (Table::from([("k", 1)]).into(), map! { symbol("k") => 1 }),
     ];
-    for (old, new) in both.iter().chain(&[(Old::Bytes(vec![1]), binary([1])), (Old::UpperI64(5), 5i64.into())]) {
+    for (old, new) in both.iter().chain(&[
+        (Old::Bytes(vec![1]), binary([1])),
+        (Old::UpperI64(5), 5i64.into()),
+    ]) {
         let headers = Some(Table::from([("v", old.clone()), ("x-v", old.clone())]));
-        let got = bridge.up(&Properties { headers, ..Properties::default() }, b"");
+        let got = bridge.up(
+            &Properties {
+                headers,
+                ..Properties::default()
+            },
+            b"",
+        );
         got.annotations["x-v"].has(new);
-        got.application["v"].has(if matches!(new, List(_) | Value::Map(_)) { &Null } else { new });
+        got.application["v"].has(if matches!(new, List(_) | Value::Map(_)) {
+            &Null
+        } else {
+            new
+        });
     }
-    let down =
-        [(Old::I64(5), 5u64.into()), ("s".into(), symbol("s")), (Old::Array(vec![1.into()]), Array(vec![1.into()]))];
+    let down = [
+        (Old::I64(5), 5u64.into()),
+        ("s".into(), symbol("s")),
+        (Old::Array(vec![1.into()]), Array(vec![1.into()])),
+    ];
     for (old, new) in both.into_iter().chain(down) {
         let (got, _) = bridge.down(&[annotations(map! { symbol("x-v") => new }), data("")]);
         assert_eq!(got.headers, Some(Table::from([("x-v", old)])));
@@ -198,19 +274,37 @@ fn a_value_that_the_other_protocol_lacks_is_left_out() {
     let (got, _) = bridge.down(&[long, application(lacking), data("")]);
     assert_eq!(got.content_type, None);
     assert_eq!(got.headers, Some(Table::from([("kept", 1)])));
-    let headers = Some(Table::from([("decimal", Old::Decimal(1, 15)), ("kept", 1.into())]));
-    let got = bridge.up(&Properties { headers, ..Properties::default() }, b"");
+    let headers = Some(Table::from([
+        ("decimal", Old::Decimal(1, 15)),
+        ("kept", 1.into()),
+    ]));
+    let got = bridge.up(
+        &Properties {
+            headers,
+            ..Properties::default()
+        },
+        b"",
+    );
     assert_eq!(got.application, map! { "kept" => 1 });
 }
 
 #[test]
 fn a_body_that_is_not_data_crosses_encoded() {
     let mut bridge = Bridge::new();
-    for section in [&b"\x00\x53\x77\xa1\x02hi"[..], b"\x00\x53\x76\xc0\x02\x01\x41"] {
+    for section in [
+        &b"\x00\x53\x77\xa1\x02hi"[..],
+        b"\x00\x53\x76\xc0\x02\x01\x41",
+    ] {
         let (properties, body) = bridge.down(&[Raw(section.into())]);
-        assert_eq!((properties.kind.as_deref(), &body[..]), (Some("amqp-1.0"), section));
+        assert_eq!(
+            (properties.kind.as_deref(), &body[..]),
+            (Some("amqp-1.0"), section)
+        );
         let got = bridge.up(&properties, &body);
-        assert_eq!(described(u64::from(section[2]), got.body), Value::take(&mut &body[..]));
+        assert_eq!(
+            described(u64::from(section[2]), got.body),
+            Value::take(&mut &body[..])
+        );
     }
 }
 
@@ -221,17 +315,31 @@ fn deaths_are_shown_in_the_consumers_protocol() {
     let sender = client.sender(&queue);
     client.publish(sender, &[of!(header: ttl = 1u32), data("")]);
     let headers = stage.get(&dead).properties().headers.unwrap_or_default();
-    let Some(Old::Array(deaths)) = headers.get("x-death") else { panic!("{headers:?}") };
-    let [Old::Table(death)] = &deaths[..] else { panic!("{deaths:?}") };
+    let Some(Old::Array(deaths)) = headers.get("x-death") else {
+        panic!("{headers:?}")
+    };
+    let [Old::Table(death)] = &deaths[..] else {
+        panic!("{deaths:?}")
+    };
     assert_eq!(death.get("reason"), Some(&"expired".into()));
     assert_eq!(death.get("original-expiration"), Some(&"1".into()));
     assert_eq!(headers.get("x-opt-deaths"), None);
 
     let expiration = Some("1".into());
-    stage.old.publish(1, "", name(&queue), &Properties { expiration, ..Properties::default() }, b"");
+    stage.old.publish(
+        1,
+        "",
+        name(&queue),
+        &Properties {
+            expiration,
+            ..Properties::default()
+        },
+        b"",
+    );
     let link = client.receiver(&dead);
     let got = client.take(link).annotations;
-    got["x-opt-deaths"].items()[0].has(map! { symbol("reason") => symbol("expired"), symbol("ttl") => 1u32 });
+    got["x-opt-deaths"].items()[0]
+        .has(map! { symbol("reason") => symbol("expired"), symbol("ttl") => 1u32 });
     got["x-death"].has(Null);
 }
 
@@ -239,9 +347,13 @@ fn deaths_are_shown_in_the_consumers_protocol() {
 fn replies(client: &mut Client) -> (u32, String) {
     let source = of!(source: dynamic = true, expiry_policy = symbol("link-detach"),
         capabilities = Array(vec![symbol("rabbitmq:volatile-queue")]));
-    let (link, answer) = client.attach(from(Null).with(of!(attach: source = source, snd_settle_mode = 1u8)));
+    let (link, answer) =
+        client.attach(from(Null).with(of!(attach: source = source, snd_settle_mode = 1u8)));
     let address = answer["source"]["address"].text();
-    assert!(address.starts_with("/queues/amq.rabbitmq.reply-to."), "{address}");
+    assert!(
+        address.starts_with("/queues/amq.rabbitmq.reply-to."),
+        "{address}"
+    );
     (link, address.into())
 }
 
@@ -276,18 +388,40 @@ fn requests_and_direct_replies_cross_protocols() {
     let request = of!(properties: message_id = Uuid(UUID), to = &queue, reply_to = address);
     client.publish(anonymous, &[request, data("ping")]);
     let request = stage.get(&queue).properties();
-    let mut properties = Properties { correlation_id: request.message_id, ..Properties::default() };
-    stage.old.publish(1, "", &request.reply_to.unwrap_or_default(), &properties, b"pong");
+    let mut properties = Properties {
+        correlation_id: request.message_id,
+        ..Properties::default()
+    };
+    stage.old.publish(
+        1,
+        "",
+        &request.reply_to.unwrap_or_default(),
+        &properties,
+        b"pong",
+    );
     let got = client.receive(link);
-    assert_eq!((&got.properties["correlation_id"], got.body.text()), (&Uuid(UUID), "pong"));
+    assert_eq!(
+        (&got.properties["correlation_id"], got.body.text()),
+        (&Uuid(UUID), "pong")
+    );
 
-    stage.old.call(1, &BasicConsume { no_ack: true, ..consume("amq.rabbitmq.reply-to", "") });
+    stage.old.call(
+        1,
+        &BasicConsume {
+            no_ack: true,
+            ..consume("amq.rabbitmq.reply-to", "")
+        },
+    );
     properties.reply_to = Some("amq.rabbitmq.reply-to".into());
     stage.old.publish(1, "", name(&queue), &properties, b"ping");
     let link = client.receiver(&queue);
     let request = client.take(link).properties;
-    let reply = of!(properties: to = &request["reply_to"], correlation_id = &request["correlation_id"]);
+    let reply =
+        of!(properties: to = &request["reply_to"], correlation_id = &request["correlation_id"]);
     client.publish(anonymous, &[reply, data("pong")]);
     let got = stage.old.delivery(1).content;
-    assert_eq!((got.properties().correlation_id, got.text()), (Some(URN.into()), "pong".into()));
+    assert_eq!(
+        (got.properties().correlation_id, got.text()),
+        (Some(URN.into()), "pong".into())
+    );
 }

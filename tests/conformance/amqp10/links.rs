@@ -10,18 +10,26 @@ use crate::case::{delete, durable, exchange, exclusive, passive};
 fn the_brokers_attach_says_what_is_in_force() {
     let (mut stage, mut client) = begin();
     let queue = stage.queue("classic");
-    let (link, answer) = client.attach(to(&queue).with(of!(attach: name = "mine", snd_settle_mode = 0u8)));
+    let (link, answer) =
+        client.attach(to(&queue).with(of!(attach: name = "mine", snd_settle_mode = 0u8)));
     answer.has(of!(attach: name = "mine", snd_settle_mode = 0u8, rcv_settle_mode = 0u8, source = of!(source),
         target = of!(target: address = &queue), max_message_size = 16u64 << 20));
     client.expect(of!(flow: handle = link, delivery_count = FIRST, link_credit = 170u32));
     let filter = map! { symbol("unknown") => described(symbol("unknown"), 1) };
     let source = of!(source: address = &queue, filter = filter);
     for (asked, given) in [(0u8, 0u8), (1, 1), (2, 0)] {
-        let (_, answer) = client.attach(from(Null).with(of!(attach: snd_settle_mode = asked, source = &source)));
-        answer.has(of!(attach: snd_settle_mode = given, initial_delivery_count = 0u32, source = of!(source:
-            address = &queue, default_outcome = of!(released), distribution_mode = symbol("move"))));
+        let (_, answer) =
+            client.attach(from(Null).with(of!(attach: snd_settle_mode = asked, source = &source)));
+        answer.has(
+            of!(attach: snd_settle_mode = given, initial_delivery_count = 0u32, source = of!(source:
+            address = &queue, default_outcome = of!(released), distribution_mode = symbol("move"))),
+        );
         answer["source"]["filter"]["unknown"].has(Null);
-        assert!(answer["source"]["outcomes"].items().contains(&symbol("amqp:accepted:list")));
+        assert!(
+            answer["source"]["outcomes"]
+                .items()
+                .contains(&symbol("amqp:accepted:list"))
+        );
     }
 }
 
@@ -29,7 +37,9 @@ fn the_brokers_attach_says_what_is_in_force() {
 fn addresses_are_percent_encoded_in_targets_and_in_messages() {
     let (mut stage, mut client) = begin();
     let exchange = stage.exchange("direct");
-    let plain = stage.case.bound(&mut stage.old, 1, "a/ü b", name(&exchange), "k/+");
+    let plain = stage
+        .case
+        .bound(&mut stage.old, 1, "a/ü b", name(&exchange), "k/+");
     stage.old.call(1, &bind(&plain, name(&exchange), ""));
     let queue = format!("/queues/{}.a%2F%c3%BC%20b", stage.case.prefix());
     let (anonymous, receiver) = (client.sender(Null), client.receiver(&queue));
@@ -52,7 +62,10 @@ fn a_bad_address_is_refused() {
     let mut client = connect(0);
     let bad = "bare /queue/q /topic/t /amq/queue/q /queues/a/b /queues/%zz /queues/%4 /queues/ü /exchanges/ \
         /exchanges//key /exchanges/amq.default/key /exchanges/amq.direct/a/b";
-    for attach in bad.split(' ').flat_map(|address| [to(address), from(address)]) {
+    for attach in bad
+        .split(' ')
+        .flat_map(|address| [to(address), from(address)])
+    {
         refused(&mut client, attach).has_error("invalid-field", "Attach refused");
     }
     for attach in [to("/queues/"), from("/exchanges/amq.direct")] {
@@ -71,19 +84,37 @@ fn what_is_missing_locked_or_internal_is_refused() {
     let (Stage { mut old, case }, mut client) = begin();
     let (locked, inner) = (case.queue("locked"), case.exchange("inner"));
     old.call(1, &exclusive(&locked));
-    old.call(1, &ExchangeDeclare { internal: true, ..exchange(&inner, "fanout") });
+    old.call(
+        1,
+        &ExchangeDeclare {
+            internal: true,
+            ..exchange(&inner, "fanout")
+        },
+    );
     for attach in [to("/queues/missing"), from("/queues/missing")] {
         refused(&mut client, attach).has_error("not-found", "no queue 'missing' in vhost '/'");
     }
-    refused(&mut client, to("/exchanges/missing")).has_error("not-found", "no exchange 'missing' in vhost '/'");
-    let text = format!("cannot obtain exclusive access to locked {}", in_queue(&locked));
+    refused(&mut client, to("/exchanges/missing"))
+        .has_error("not-found", "no exchange 'missing' in vhost '/'");
+    let text = format!(
+        "cannot obtain exclusive access to locked {}",
+        in_queue(&locked)
+    );
     refused(&mut client, from(format!("/queues/{locked}"))).has_error("resource-locked", &text);
     client.fill(&format!("/queues/{locked}"), &["anybody may publish"]);
     let text = format!("forbidden to publish to internal {}", in_exchange(&inner));
     refused(&mut client, to(format!("/exchanges/{inner}"))).has_error("unauthorized-access", &text);
     let link = client.sender(Null);
-    client.post(link, &[of!(properties: to = format!("/exchanges/{inner}")), data("")]);
-    client.detached(link).has_error("unauthorized-access", "publish to internal");
+    client.post(
+        link,
+        &[
+            of!(properties: to = format!("/exchanges/{inner}")),
+            data(""),
+        ],
+    );
+    client
+        .detached(link)
+        .has_error("unauthorized-access", "publish to internal");
 }
 
 #[test]
@@ -92,11 +123,31 @@ fn what_is_not_implemented_is_refused() {
     let queue = stage.queue("classic");
     let outcomes = of!(source: address = &queue, outcomes = Array(vec![symbol("amqp:other:list")]));
     for (attach, fields, text) in [
-        (to(Null), of!(attach: target = of!(coordinator)), "Transactions not supported"),
-        (to(&queue), of!(attach: unsettled = map! { binary("t") => Null }), "Link recovery not supported"),
-        (from(&queue), of!(attach: incomplete_unsettled = true), "Link recovery not supported"),
-        (to(&queue), of!(attach: rcv_settle_mode = 1u8), "rcv-settle-mode second not supported"),
-        (from(Null), of!(attach: source = outcomes), "Outcomes not supported"),
+        (
+            to(Null),
+            of!(attach: target = of!(coordinator)),
+            "Transactions not supported",
+        ),
+        (
+            to(&queue),
+            of!(attach: unsettled = map! { binary("t") => Null }),
+            "Link recovery not supported",
+        ),
+        (
+            from(&queue),
+            of!(attach: incomplete_unsettled = true),
+            "Link recovery not supported",
+        ),
+        (
+            to(&queue),
+            of!(attach: rcv_settle_mode = 1u8),
+            "rcv-settle-mode second not supported",
+        ),
+        (
+            from(Null),
+            of!(attach: source = outcomes),
+            "Outcomes not supported",
+        ),
     ] {
         refused(&mut client, attach.with(fields)).has_error("not-implemented", text);
     }
@@ -111,8 +162,12 @@ fn a_missing_permission_ends_the_session() {
     old.channel();
     old.call(1, &durable("q"));
     old.call(1, &durable("mine"));
-    ctl(&format!("set_permissions -p {user} {user} ^mine '^(amq.topic|mine)' '^(amq.topic|mine)'"));
-    ctl(&format!("set_topic_permissions -p {user} {user} amq.topic ^open ^open"));
+    ctl(&format!(
+        "set_permissions -p {user} {user} ^mine '^(amq.topic|mine)' '^(amq.topic|mine)'"
+    ));
+    ctl(&format!(
+        "set_topic_permissions -p {user} {user} amq.topic ^open ^open"
+    ));
     let mut client = Client::connect(&account.login(0));
     let check = |client: &mut Client, what: &str| {
         let text = format!("{what} in vhost '{user}' refused for user '{user}'");
@@ -121,18 +176,29 @@ fn a_missing_permission_ends_the_session() {
     for (attach, what) in [
         (from("/queues/q"), "read access to queue 'q'"),
         (to("/queues/q"), "write access to exchange 'amq.default'"),
-        (to("/exchanges/amq.direct"), "write access to exchange 'amq.direct'"),
+        (
+            to("/exchanges/amq.direct"),
+            "write access to exchange 'amq.direct'",
+        ),
     ] {
         client.send_attach(attach);
         check(&mut client, what);
     }
     for (address, what) in [
-        ("/exchanges/amq.direct", "write access to exchange 'amq.direct'"),
-        ("/exchanges/amq.topic/shut", "access to topic 'shut' in exchange 'amq.topic'"),
+        (
+            "/exchanges/amq.direct",
+            "write access to exchange 'amq.direct'",
+        ),
+        (
+            "/exchanges/amq.topic/shut",
+            "access to topic 'shut' in exchange 'amq.topic'",
+        ),
     ] {
         let link = client.sender(Null);
         let open = of!(properties: to = "/exchanges/amq.topic/open");
-        client.try_publish(link, &[open, data("")]).has(of!(released));
+        client
+            .try_publish(link, &[open, data("")])
+            .has(of!(released));
         client.post(link, &[of!(properties: to = address), data("")]);
         check(&mut client, what);
     }
@@ -144,15 +210,51 @@ fn a_missing_permission_ends_the_session() {
         ("GET /queues/q", Null, "access to queue 'q'"),
         ("PUT /queues/q", map! {}, "configure access to queue 'q'"),
         ("DELETE /queues/q", Null, "configure access to queue 'q'"),
-        ("DELETE /queues/q/messages", Null, "read access to queue 'q'"),
-        ("PUT /exchanges/x", map! {}, "configure access to exchange 'x'"),
-        ("DELETE /exchanges/x", Null, "configure access to exchange 'x'"),
-        ("PUT /queues/mine2", naming("x-dead-letter-exchange"), "write access to exchange 'x'"),
-        ("PUT /exchanges/mine", naming("alternate-exchange"), "write access to exchange 'x'"),
-        ("POST /bindings", binding("amq.topic", "q"), "write access to queue 'q'"),
-        ("POST /bindings", binding("amq.direct", "mine"), "read access to exchange 'amq.direct'"),
-        ("POST /bindings", binding("amq.topic", "mine"), "topic 'shut' in exchange 'amq.topic'"),
-        ("GET /bindings?src=amq.topic&dstq=q&key=open", Null, "write access to queue 'q'"),
+        (
+            "DELETE /queues/q/messages",
+            Null,
+            "read access to queue 'q'",
+        ),
+        (
+            "PUT /exchanges/x",
+            map! {},
+            "configure access to exchange 'x'",
+        ),
+        (
+            "DELETE /exchanges/x",
+            Null,
+            "configure access to exchange 'x'",
+        ),
+        (
+            "PUT /queues/mine2",
+            naming("x-dead-letter-exchange"),
+            "write access to exchange 'x'",
+        ),
+        (
+            "PUT /exchanges/mine",
+            naming("alternate-exchange"),
+            "write access to exchange 'x'",
+        ),
+        (
+            "POST /bindings",
+            binding("amq.topic", "q"),
+            "write access to queue 'q'",
+        ),
+        (
+            "POST /bindings",
+            binding("amq.direct", "mine"),
+            "read access to exchange 'amq.direct'",
+        ),
+        (
+            "POST /bindings",
+            binding("amq.topic", "mine"),
+            "topic 'shut' in exchange 'amq.topic'",
+        ),
+        (
+            "GET /bindings?src=amq.topic&dstq=q&key=open",
+            Null,
+            "write access to queue 'q'",
+        ),
     ] {
         Management::attach(&mut client).send(request, body);
         check(&mut client, what);
@@ -170,7 +272,9 @@ fn deleting_a_queue_detaches_its_links() {
         publisher.publish(sender, &[data("")]);
         let held = consumer.take(receiver);
         stage.old.call(1, &delete(name(&queue)));
-        consumer.detached(receiver).has_error("resource-deleted", "");
+        consumer
+            .detached(receiver)
+            .has_error("resource-deleted", "");
         publisher.detached(sender).has_error("resource-deleted", "");
         consumer.settle(&held, of!(accepted));
         consumer.sender(Null);
@@ -183,16 +287,30 @@ fn a_dynamic_queue_is_exclusive_and_ends_with_its_link() {
         expiry_policy = symbol("link-detach"));
     for (attach, terminus) in [
         (from(Null).with(of!(attach: source = &temporary)), "source"),
-        (to(Null).with(of!(attach: target = of!(target).with(temporary))), "target"),
+        (
+            to(Null).with(of!(attach: target = of!(target).with(temporary))),
+            "target",
+        ),
     ] {
         let (mut stage, mut client) = begin();
         let (link, answer) = client.attach(attach);
-        let (queue, properties) = (answer[terminus]["address"].text(), &answer[terminus]["dynamic_node_properties"]);
+        let (queue, properties) = (
+            answer[terminus]["address"].text(),
+            &answer[terminus]["dynamic_node_properties"],
+        );
         assert!(queue.starts_with("/queues/amq.dyn-"), "{queue}");
-        assert_eq!(queue.contains("tests-link"), differs("amqp10-dynamic-names"), "{queue}");
+        assert_eq!(
+            queue.contains("tests-link"),
+            differs("amqp10-dynamic-names"),
+            "{queue}"
+        );
         answer[terminus]["dynamic"].has(true);
-        let forms = [0x2bu64.into(), symbol("amqp:delete-on-close:list")].map(|it| described(it, List(Vec::new())));
-        assert!(forms.contains(&properties["lifetime-policy"]), "{properties:?}");
+        let forms = [0x2bu64.into(), symbol("amqp:delete-on-close:list")]
+            .map(|it| described(it, List(Vec::new())));
+        assert!(
+            forms.contains(&properties["lifetime-policy"]),
+            "{properties:?}"
+        );
         assert_eq!(properties["supported-dist-modes"].items(), [symbol("move")]);
         let (sender, receiver) = match terminus {
             "source" => (client.sender(queue), link),

@@ -26,17 +26,26 @@ impl<'a> Management<'a> {
         });
         let (sender, receiver) = (links[turn], links[1 - turn]);
         client.expect(of!(flow: handle = sender, link_credit = given(8)));
-        Self { client, sender, receiver, requests: 0 }
+        Self {
+            client,
+            sender,
+            receiver,
+            requests: 0,
+        }
     }
 
     /// Sends a request, which is a method and a path.
     pub(super) fn send(&mut self, request: &str, body: Value) {
         let (method, path) = request.split_once(' ').expect("a method and a path");
         self.requests += 1;
-        self.client.flow(of!(flow: handle = self.receiver, link_credit = 9u32));
+        self.client
+            .flow(of!(flow: handle = self.receiver, link_credit = 9u32));
         let properties = of!(properties: message_id = self.requests, to = path, subject = method, reply_to = "$me");
         let message = encode(&[properties, amqp_value(body)]);
-        self.client.deliver(of!(transfer: handle = self.sender, settled = true), &message);
+        self.client.deliver(
+            of!(transfer: handle = self.sender, settled = true),
+            &message,
+        );
     }
 
     /// Returns the body of the response, which must have this status.
@@ -44,7 +53,12 @@ impl<'a> Management<'a> {
     fn ask(&mut self, request: &str, body: Value, status: u16) -> Value {
         self.send(request, body);
         let got = self.client.receive(self.receiver);
-        assert_eq!(got.properties["subject"], status.to_string().into(), "{request}: {:?}", got.body);
+        assert_eq!(
+            got.properties["subject"],
+            status.to_string().into(),
+            "{request}: {:?}",
+            got.body
+        );
         got.properties["correlation_id"].has(self.requests);
         got.application.has(map! { "http:response" => "1.1" });
         got.transfer["settled"].has(true);
@@ -63,7 +77,10 @@ fn a_queue_is_declared_inspected_purged_and_deleted() {
     for kind in KINDS {
         let (stage, mut client) = begin();
         let mut node = Management::attach(&mut client);
-        let (plain, queue) = (stage.case.queue("a/b"), format!("/queues/{}.a%2Fb", stage.case.prefix()));
+        let (plain, queue) = (
+            stage.case.queue("a/b"),
+            format!("/queues/{}.a%2Fb", stage.case.prefix()),
+        );
         let [put, get, delete] = ["PUT", "GET", "DELETE"].map(|method| format!("{method} {queue}"));
         let arguments = map! { "x-queue-type" => kind, "x-max-length" => 9i64 };
         for status in [201, 200] {
@@ -73,14 +90,20 @@ fn a_queue_is_declared_inspected_purged_and_deleted() {
                 "type" => kind, "arguments" => &arguments, "message_count" => 0u64, "consumer_count" => 0u32,
             });
             let own = &node.client.open["properties"]["node"];
-            let Array(replicas) = &got["replicas"] else { panic!("{got:?}") };
-            assert!(replicas.contains(own) && replicas.contains(&got["leader"]), "{got:?}");
+            let Array(replicas) = &got["replicas"] else {
+                panic!("{got:?}")
+            };
+            assert!(
+                replicas.contains(own) && replicas.contains(&got["leader"]),
+                "{got:?}"
+            );
         }
         let other = map! { "arguments" => map! { "x-queue-type" => kind } };
         node.refuses(&put, other, 409, "inequivalent arg 'x-max-length'");
         node.client.fill(&queue, &["1", "2"]);
         let link = node.client.receiver(&queue);
-        node.ask(&get, Null, 200).has(map! { "message_count" => 2u64, "consumer_count" => 1u32 });
+        node.ask(&get, Null, 200)
+            .has(map! { "message_count" => 2u64, "consumer_count" => 1u32 });
         node.client.detach(link);
         node.ask(&format!("{delete}/messages"), Null, 200)["message_count"].has(2u64);
 
@@ -99,9 +122,17 @@ fn only_a_queue_that_a_client_has_declared_has_its_type_as_an_argument() {
     let source = of!(source: dynamic = true, capabilities = Array(vec![symbol("temporary-queue")]));
     let (_, answer) = client.attach(of!(attach: role = true, source = source));
     let mut node = Management::attach(&mut client);
-    let dynamic = node.ask(&format!("GET {}", answer["source"]["address"].text()), Null, 200);
+    let dynamic = node.ask(
+        &format!("GET {}", answer["source"]["address"].text()),
+        Null,
+        200,
+    );
     assert_eq!(dynamic["arguments"], map! {});
-    let declared = node.ask(&format!("PUT /queues/{}", stage.case.queue("plain")), map! {}, 201);
+    let declared = node.ask(
+        &format!("PUT /queues/{}", stage.case.queue("plain")),
+        map! {},
+        201,
+    );
     assert_eq!(declared["arguments"], map! { "x-queue-type" => "classic" });
 }
 
@@ -109,16 +140,30 @@ fn only_a_queue_that_a_client_has_declared_has_its_type_as_an_argument() {
 fn exchanges_and_bindings_are_declared_listed_and_deleted() {
     let (mut stage, mut client) = begin();
     let mut node = Management::attach(&mut client);
-    let (source, next, queue) = (stage.case.exchange("source"), stage.exchange("fanout"), stage.queue("classic"));
+    let (source, next, queue) = (
+        stage.case.exchange("source"),
+        stage.exchange("fanout"),
+        stage.queue("classic"),
+    );
     stage.old.call(1, &bind(name(&queue), name(&next), ""));
     let put = format!("PUT /exchanges/{source}");
     node.ask(&put, map! {}, 204);
-    node.ask(&put, map! { "type" => "direct", "durable" => true, "internal" => false }, 204);
-    node.refuses(&put, map! { "type" => "topic" }, 409, "inequivalent arg 'type'");
+    node.ask(
+        &put,
+        map! { "type" => "direct", "durable" => true, "internal" => false },
+        204,
+    );
+    node.refuses(
+        &put,
+        map! { "type" => "topic" },
+        409,
+        "inequivalent arg 'type'",
+    );
     let link = node.client.sender(format!("/exchanges/{source}/a%3Bb"));
-    for (field, short, target) in
-        [("destination_queue", "dstq", name(&queue)), ("destination_exchange", "dste", name(&next))]
-    {
+    for (field, short, target) in [
+        ("destination_queue", "dstq", name(&queue)),
+        ("destination_exchange", "dste", name(&next)),
+    ] {
         let binding = |arguments: Value| {
             map! { "source" => &source, field => target, "binding_key" => "a;b", "arguments" => arguments }
         };
@@ -128,13 +173,19 @@ fn exchanges_and_bindings_are_declared_listed_and_deleted() {
         node.client.publish(link, &[data("")]);
         assert_eq!(node.ask(&list, Null, 200).items().len(), 2);
         for _ in 0..2 {
-            node.ask(&format!("DELETE /bindings/src={source};{short}={target};key=a%3Bb;args="), Null, 204);
+            node.ask(
+                &format!("DELETE /bindings/src={source};{short}={target};key=a%3Bb;args="),
+                Null,
+                204,
+            );
         }
         let left = node.ask(&list, Null, 200).items()[0].clone();
         left.has(binding(map! { "n" => 1 }));
         node.ask(&format!("DELETE {}", left["location"].text()), Null, 204);
         node.ask(&list, Null, 200).has(List(Vec::new()));
-        node.client.try_publish(link, &[data("")]).has(of!(released));
+        node.client
+            .try_publish(link, &[data("")])
+            .has(of!(released));
     }
     for _ in 0..2 {
         node.ask(&format!("DELETE /exchanges/{source}"), Null, 204);
@@ -146,7 +197,9 @@ fn exchanges_and_bindings_are_declared_listed_and_deleted() {
 fn a_request_does_not_overtake_a_large_message_for_many_queues() {
     let (mut stage, mut client) = begin();
     let exchange = stage.exchange("fanout");
-    let queues = Vec::from_iter((0..4).map(|at| stage.queue_with(&at.to_string(), "classic", Table::default())));
+    let queues = Vec::from_iter(
+        (0..4).map(|at| stage.queue_with(&at.to_string(), "classic", Table::default())),
+    );
     for queue in &queues {
         stage.old.call(1, &bind(name(queue), name(&exchange), ""));
     }
@@ -161,7 +214,9 @@ fn a_request_does_not_overtake_a_large_message_for_many_queues() {
         node.client.post(link, &[data([0; 100_000])]);
     }
     node.send(&format!("DELETE {}/messages", queues[3]), Null);
-    let last = (0..node.requests).map(|_| node.client.receive(node.receiver)).last();
+    let last = (0..node.requests)
+        .map(|_| node.client.receive(node.receiver))
+        .last();
     last.expect("an answer").body["message_count"].has(30u64);
 }
 
@@ -178,20 +233,80 @@ fn a_refusal_has_a_status_and_a_text() {
     };
     let default = "operation not permitted on the default exchange";
     for (request, body, status, text) in [
-        ("PUT /queues/", map! {}, 400, "declare queue with empty name not allowed"),
-        ("PUT /queues/a%0Ab", map! {}, 400, "line feed and carriage return"),
-        ("PUT /queues/amq.q", map! {}, 403, "starts with reserved prefix 'amq.'"),
+        (
+            "PUT /queues/",
+            map! {},
+            400,
+            "declare queue with empty name not allowed",
+        ),
+        (
+            "PUT /queues/a%0Ab",
+            map! {},
+            400,
+            "line feed and carriage return",
+        ),
+        (
+            "PUT /queues/amq.q",
+            map! {},
+            403,
+            "starts with reserved prefix 'amq.'",
+        ),
         ("PUT /queues/missing", unknown(), 400, "bad queue property"),
-        ("PUT /queues/missing", negative, 409, "invalid arg 'x-message-ttl'"),
-        (&format!("PUT /queues/{locked}"), map! {}, 400, "exclusive access"),
-        (&format!("DELETE /queues/{locked}"), Null, 400, "exclusive access"),
-        (&format!("DELETE {stream}/messages"), Null, 400, "purge not supported"),
+        (
+            "PUT /queues/missing",
+            negative,
+            409,
+            "invalid arg 'x-message-ttl'",
+        ),
+        (
+            &format!("PUT /queues/{locked}"),
+            map! {},
+            400,
+            "exclusive access",
+        ),
+        (
+            &format!("DELETE /queues/{locked}"),
+            Null,
+            400,
+            "exclusive access",
+        ),
+        (
+            &format!("DELETE {stream}/messages"),
+            Null,
+            400,
+            "purge not supported",
+        ),
         ("PUT /exchanges/", map! {}, 403, default),
-        ("PUT /exchanges/amq.x", map! {}, 403, "reserved prefix 'amq.'"),
-        ("DELETE /exchanges/amq.direct", Null, 403, "reserved prefix 'amq.'"),
-        ("PUT /exchanges/missing", map! { "type" => "x" }, 400, "exchange type 'x'"),
-        ("PUT /exchanges/missing", unknown(), 400, "bad exchange property"),
-        ("POST /bindings", binding("amq.direct"), 400, "no queue 'missing'"),
+        (
+            "PUT /exchanges/amq.x",
+            map! {},
+            403,
+            "reserved prefix 'amq.'",
+        ),
+        (
+            "DELETE /exchanges/amq.direct",
+            Null,
+            403,
+            "reserved prefix 'amq.'",
+        ),
+        (
+            "PUT /exchanges/missing",
+            map! { "type" => "x" },
+            400,
+            "exchange type 'x'",
+        ),
+        (
+            "PUT /exchanges/missing",
+            unknown(),
+            400,
+            "bad exchange property",
+        ),
+        (
+            "POST /bindings",
+            binding("amq.direct"),
+            400,
+            "no queue 'missing'",
+        ),
         ("POST /bindings", binding(""), 403, default),
         ("GET /bindings?src=&dstq=q&key=q", Null, 403, default),
         ("POST /bindings", unknown(), 400, "bad binding field"),
@@ -212,7 +327,10 @@ fn a_refusal_has_a_status_and_a_text() {
 #[test]
 fn a_queue_beyond_the_vhosts_limit_is_forbidden() {
     let account = Account::new(&Case::new());
-    ctl(&format!(r#"set_vhost_limits -p {} '{{"max-queues":1}}'"#, account.name));
+    ctl(&format!(
+        r#"set_vhost_limits -p {} '{{"max-queues":1}}'"#,
+        account.name
+    ));
     let mut client = Client::connect(&account.login(0));
     let mut node = Management::attach(&mut client);
     node.ask("PUT /queues/one", map! { "exclusive" => true }, 201)["exclusive"].has(true);

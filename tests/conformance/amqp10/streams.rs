@@ -21,7 +21,8 @@ fn attach(client: &mut Client, stream: &str, filters: &[(Value, Value)]) -> (u32
     client.attach(from(Null).with(of!(attach: source = source)))
 }
 
-/// Asserts that the filters are in force, and pass the messages whose bodies are the characters of `expected`.
+/// Asserts that the filters are in force, and pass the messages whose bodies are the characters of
+/// `expected`.
 #[track_caller]
 fn check(client: &mut Client, stream: &str, filters: &[(Value, Value)], expected: &str) {
     let (link, answer) = attach(client, stream, filters);
@@ -71,7 +72,10 @@ fn filters_choose_messages_and_the_others_cost_no_credit() {
         let value = annotations(map! { symbol("x-stream-filter-value") => subject });
         let properties = of!(properties: subject = subject, group_id = "fruit");
         let numbered = application(map! { "n" => number });
-        client.publish(sender, &[value, properties, numbered, data(number.to_string())]);
+        client.publish(
+            sender,
+            &[value, properties, numbered, data(number.to_string())],
+        );
     }
     let old = amqp::wire::Properties {
         app_id: Some("old".into()),
@@ -85,18 +89,39 @@ fn filters_choose_messages_and_the_others_cost_no_credit() {
     let subject = |text: &str| filter(PROPERTIES, map! { symbol("subject") => text });
     let unfiltered = filter("rabbitmq:stream-match-unfiltered", true);
     for (mut filters, expected) in [
-        (vec![filter(VALUES, List(vec!["apple".into(), "&grape".into()]))], "02"),
+        (
+            vec![filter(VALUES, List(vec!["apple".into(), "&grape".into()]))],
+            "02",
+        ),
         (vec![filter(VALUES, "apricot"), unfiltered], "13"),
         (vec![subject("apple")], "0"),
         (vec![subject("&p:ap")], "01"),
         (vec![subject("&s:e")], "02"),
         (vec![subject("&&grape")], "2"),
-        (vec![subject("&p:ap"), filter(APPLICATION, map! { "n" => 1 })], "1"),
-        (vec![filter(PROPERTIES, map! { symbol("group-id") => "old" })], "3"),
+        (
+            vec![subject("&p:ap"), filter(APPLICATION, map! { "n" => 1 })],
+            "1",
+        ),
+        (
+            vec![filter(PROPERTIES, map! { symbol("group-id") => "old" })],
+            "3",
+        ),
         (vec![filter(APPLICATION, map! { "n" => Null })], "012"),
-        (vec![filter(APPLICATION, map! { "n" => 1, "colour" => "red" })], ""),
-        (vec![(symbol("any"), described(0x174u64, map! { "colour" => "red" }))], "3"),
-        (vec![sql("n + 1 > 1 AND p.subject LIKE 'ap%' OR h.priority = 9")], "13"),
+        (
+            vec![filter(APPLICATION, map! { "n" => 1, "colour" => "red" })],
+            "",
+        ),
+        (
+            vec![(
+                symbol("any"),
+                described(0x174u64, map! { "colour" => "red" }),
+            )],
+            "3",
+        ),
+        (
+            vec![sql("n + 1 > 1 AND p.subject LIKE 'ap%' OR h.priority = 9")],
+            "13",
+        ),
         (vec![sql("NOT n IN (0, 1)")], "2"),
     ] {
         filters.push(filter(OFFSET, "first"));
@@ -116,6 +141,9 @@ fn a_filter_that_is_not_in_force_is_left_out_of_the_attach() {
         sql("n = "),
     ] {
         let (_, answer) = attach(&mut client, &stream, &[bad, filter(OFFSET, "first")]);
-        assert_eq!(answer["source"]["filter"], Value::map(vec![filter(OFFSET, "first")]));
+        assert_eq!(
+            answer["source"]["filter"],
+            Value::map(vec![filter(OFFSET, "first")])
+        );
     }
 }

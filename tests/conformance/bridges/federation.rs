@@ -1,4 +1,5 @@
-//! Federation of exchanges and queues. The virtual host `down` runs the links, and takes messages from `up`.
+//! Federation of exchanges and queues. The virtual host `down` runs the links, and takes messages
+//! from `up`.
 
 use super::*;
 
@@ -20,25 +21,41 @@ impl Vhost {
 
     #[track_caller]
     fn stop_federating(&self) {
-        api("DELETE", &format!("/policies/{}/federate", self.name), &Json::Null);
+        api(
+            "DELETE",
+            &format!("/policies/{}/federate", self.name),
+            &Json::Null,
+        );
         self.await_no_row(LINKS, &json!({}));
     }
 
     /// The name of the upstream queue of this virtual host's exchange `fed`.
     fn upstream_queue(&self, upstream_exchange: &str) -> String {
-        format!("federation: {upstream_exchange} -> {}:{}:fed", self.cluster_name(), self.name)
+        format!(
+            "federation: {upstream_exchange} -> {}:{}:fed",
+            self.cluster_name(),
+            self.name
+        )
     }
 
     /// Waits until the links of exactly these upstreams run.
     #[track_caller]
     fn await_links(&self, upstreams: &[&str]) {
-        await_rows(&format!("/{LINKS}/{}", self.name), &upstreams.join(" "), |rows| {
-            let runs = |name: &&str| rows.iter().any(|row| has(row, &json!({"upstream": name, "status": "running"})));
-            (rows.len() == upstreams.len() && upstreams.iter().all(runs)).then_some(())
-        });
+        await_rows(
+            &format!("/{LINKS}/{}", self.name),
+            &upstreams.join(" "),
+            |rows| {
+                let runs = |name: &&str| {
+                    rows.iter()
+                        .any(|row| has(row, &json!({"upstream": name, "status": "running"})))
+                };
+                (rows.len() == upstreams.len() && upstreams.iter().all(runs)).then_some(())
+            },
+        );
     }
 
-    /// Waits until the exchange `fed` is bound to another exchange with this key, and returns the binding.
+    /// Waits until the exchange `fed` is bound to another exchange with this key, and returns the
+    /// binding.
     #[track_caller]
     fn await_bound(&self, key: &str) -> Json {
         self.await_row("bindings", &link_binding(key))
@@ -54,7 +71,11 @@ fn an_exchange_link_has_rabbitmqs_names_and_headers_and_follows_the_bindings() {
     let (mut up, mut down) = (Vhost::new(), Vhost::new());
     down.call(&exchange("fed", "topic"));
     down.bound("first", "fed", "early.*");
-    down.upstream("u", &up.remote(), json!({"message-ttl": 60_000, "queue-type": "quorum"}));
+    down.upstream(
+        "u",
+        &up.remote(),
+        json!({"message-ttl": 60_000, "queue-type": "quorum"}),
+    );
     down.federate("federation-upstream", "u");
     let link = json!({
         "status": "running", "type": "exchange", "upstream": "u", "exchange": "fed", "upstream_exchange": "fed",
@@ -65,28 +86,47 @@ fn an_exchange_link_has_rabbitmqs_names_and_headers_and_follows_the_bindings() {
     assert!(link["warning"].is_string(), "{link}");
     let (queue, cluster) = (down.upstream_queue("fed"), down.cluster_name());
     let arguments = json!({"x-internal-purpose": "federation", "x-queue-type": "quorum", "x-message-ttl": 60_000});
-    up.await_row("queues", &json!({"name": queue, "durable": true, "arguments": arguments}));
-    up.await_row("exchanges", &json!({"name": "fed", "type": "topic", "durable": true}));
+    up.await_row(
+        "queues",
+        &json!({"name": queue, "durable": true, "arguments": arguments}),
+    );
+    up.await_row(
+        "exchanges",
+        &json!({"name": "fed", "type": "topic", "durable": true}),
+    );
     let arguments = json!({
         "x-max-hops": 1, "x-downstream-name": cluster, "x-downstream-vhost": down.name,
         "x-internal-purpose": "federation",
     });
     let internal = json!({"name": format!("{queue} B"), "type": UPSTREAM_TYPE, "internal": true, "auto_delete": true});
     assert_eq!(up.await_row("exchanges", &internal)["arguments"], arguments);
-    let from =
-        json!({"cluster-name": cluster, "vhost": down.name, "exchange": format!("{}:fed B", down.name), "hops": 1});
-    assert_eq!(up.await_bound("early.*")["arguments"], json!({"x-bound-from": [from]}));
+    let from = json!({"cluster-name": cluster, "vhost": down.name, "exchange": format!("{}:fed B", down.name), "hops": 1});
+    assert_eq!(
+        up.await_bound("early.*")["arguments"],
+        json!({"x-bound-from": [from]})
+    );
 
-    let properties = Properties { user_id: Some("guest".into()), ..Properties::persistent() };
+    let properties = Properties {
+        user_id: Some("guest".into()),
+        ..Properties::persistent()
+    };
     up.publish("fed", "unbound", &properties, "unbound");
     up.publish("fed", "early.1", &properties, "early");
     let moved = down.take("first", 1).remove(0);
     assert_eq!((&*moved.exchange, &*moved.routing_key), ("fed", "early.1"));
     assert_eq!(moved.content.properties().user_id, None);
     let hops = entries(&moved, "x-received-from");
-    let expected = [("uri", &*up.shown()), ("exchange", "fed"), ("cluster-name", &cluster), ("vhost", &up.name)];
+    let expected = [
+        ("uri", &*up.shown()),
+        ("exchange", "fed"),
+        ("cluster-name", &cluster),
+        ("vhost", &up.name),
+    ];
     assert_texts(&hops[0], &expected);
-    assert_eq!((hops.len(), hops[0].get("redelivered")), (1, Some(&false.into())));
+    assert_eq!(
+        (hops.len(), hops[0].get("redelivered")),
+        (1, Some(&false.into()))
+    );
 
     // The upstream binding stays until the last local one with its key is gone.
     down.bound("second", "fed", "early.*");
@@ -118,16 +158,29 @@ fn editing_an_upstream_or_restarting_its_link_keeps_the_waiting_messages() {
     up.await_bound("stale");
     down.upstream("u", "amqp://guest:hunter2@127.0.0.1:1", json!({}));
     let failed = down.await_row(LINKS, &json!({"status": "error"}));
-    assert!(failed["error"].is_string() && !failed.to_string().contains("hunter2"), "{failed}");
-    up.await_row("queues", &json!({"name": down.upstream_queue("fed"), "consumers": 0}));
+    assert!(
+        failed["error"].is_string() && !failed.to_string().contains("hunter2"),
+        "{failed}"
+    );
+    up.await_row(
+        "queues",
+        &json!({"name": down.upstream_queue("fed"), "consumers": 0}),
+    );
     down.call(&unbind("q", "fed", "stale"));
-    let properties = Properties { user_id: Some("guest".into()), ..Properties::persistent() };
+    let properties = Properties {
+        user_id: Some("guest".into()),
+        ..Properties::persistent()
+    };
     up.publish("fed", "key", &properties, "waited");
     down.upstream("u", &up.local(), json!({"trust-user-id": true}));
-    assert_eq!(down.take("q", 1)[0].content.properties().user_id, properties.user_id);
+    assert_eq!(
+        down.take("q", 1)[0].content.properties().user_id,
+        properties.user_id
+    );
     up.await_no_row("bindings", &link_binding("stale"));
 
-    // Each start binds the other internal exchange before it deletes the old one, so no message is missed.
+    // Each start binds the other internal exchange before it deletes the old one, so no message is
+    // missed.
     let link = down.await_row(LINKS, &json!({"status": "running", "id": failed["id"]}));
     let old = up.await_bound("key")["destination"].clone();
     ctl(&format!("restart_federation_link {}", link["id"]));
@@ -147,7 +200,10 @@ fn editing_an_upstream_or_restarting_its_link_keeps_the_waiting_messages() {
 fn sets_and_patterns_choose_upstreams_and_a_removed_link_cleans_up_unless_told_not_to() {
     let (mut one, two, mut down) = (Vhost::new(), Vhost::new(), Vhost::new());
     down.call(&exchange("fed", "fanout"));
-    down.call(&ExchangeDeclare { internal: true, ..exchange("fed.internal", "fanout") });
+    down.call(&ExchangeDeclare {
+        internal: true,
+        ..exchange("fed.internal", "fanout")
+    });
     down.bound("q", "fed", "");
     down.upstream("one", &one.remote(), json!({"exchange": "overridden"}));
     let set = json!([{"upstream": "one", "exchange": "other"}, {"upstream": "two"}]);
@@ -157,7 +213,11 @@ fn sets_and_patterns_choose_upstreams_and_a_removed_link_cleans_up_unless_told_n
     one.await_row("bindings", &json!({"source": "other"}));
     one.publish("other", "key", &Properties::persistent(), "renamed");
     assert_eq!(down.take("q", 1)[0].exchange, "fed");
-    down.upstream("two", &two.local(), json!({"resource-cleanup-mode": "never"}));
+    down.upstream(
+        "two",
+        &two.local(),
+        json!({"resource-cleanup-mode": "never"}),
+    );
     down.await_links(&["one", "two"]);
 
     down.federate("federation-upstream-pattern", "^t");
@@ -165,14 +225,25 @@ fn sets_and_patterns_choose_upstreams_and_a_removed_link_cleans_up_unless_told_n
     one.await_no_row("queues", &json!({}));
     down.upstream("three", &one.remote(), json!({}));
     down.await_links(&["two", "three"]);
-    api("DELETE", &down.parameter("federation-upstream", "three"), &Json::Null);
+    api(
+        "DELETE",
+        &down.parameter("federation-upstream", "three"),
+        &Json::Null,
+    );
     one.await_no_row("queues", &json!({}));
     down.upstream("three", &one.remote(), json!({}));
     down.await_links(&["two", "three"]);
-    api("DELETE", &format!("/exchanges/{}/fed", down.name), &Json::Null);
+    api(
+        "DELETE",
+        &format!("/exchanges/{}/fed", down.name),
+        &Json::Null,
+    );
     down.await_links(&[]);
     one.await_no_row("queues", &json!({}));
-    two.await_row("queues", &json!({"name": down.upstream_queue("fed"), "consumers": 0}));
+    two.await_row(
+        "queues",
+        &json!({"name": down.upstream_queue("fed"), "consumers": 0}),
+    );
 }
 
 #[test]
@@ -196,7 +267,10 @@ fn messages_and_bindings_travel_as_far_as_max_hops() {
     chain[0].await_no_row("bindings", &link_binding("last"));
 
     chain[0].publish("fed", "all", &Properties::persistent(), "too far");
-    assert_eq!(entries(&chain[2].take("q", 1)[0], "x-received-from").len(), 2);
+    assert_eq!(
+        entries(&chain[2].take("q", 1)[0], "x-received-from").len(),
+        2
+    );
     chain[1].publish("fed", "last", &Properties::persistent(), "near enough");
     assert_eq!(texts(&chain[3].take("q", 1)), ["near enough"]);
 }
@@ -206,7 +280,12 @@ fn a_queue_link_pulls_only_for_a_waiting_consumer_and_says_where_a_message_was()
     let (mut up, mut down) = (Vhost::new(), Vhost::new());
     up.bound("fed", "amq.direct", "key");
     let copies = Value::Array(vec!["elsewhere".into()]);
-    up.publish("amq.direct", "key", &with_headers(Table::from([("CC", copies.clone())])), "one");
+    up.publish(
+        "amq.direct",
+        "key",
+        &with_headers(Table::from([("CC", copies.clone())])),
+        "one",
+    );
     down.call(&durable("fed"));
     down.call(&durable("elsewhere"));
     down.upstream("u", &up.remote(), json!({}));
@@ -224,21 +303,36 @@ fn a_queue_link_pulls_only_for_a_waiting_consumer_and_says_where_a_message_was()
     down.client.send(down.channel, &ack(moved.tag));
     assert_eq!((&*moved.exchange, &*moved.routing_key), ("", "fed"));
     let all = headers(&moved);
-    assert_texts(&all, &[("x-original-exchange", "amq.direct"), ("x-original-routing-key", "key")]);
-    assert_eq!((all.get("CC"), all.get("x-original-cc")), (None, Some(&copies)));
+    assert_texts(
+        &all,
+        &[
+            ("x-original-exchange", "amq.direct"),
+            ("x-original-routing-key", "key"),
+        ],
+    );
+    assert_eq!(
+        (all.get("CC"), all.get("x-original-cc")),
+        (None, Some(&copies))
+    );
     let hops = entries(&moved, "x-received-from");
     assert_texts(&hops[0], &[("uri", &up.shown()), ("queue", "fed")]);
     assert!(hops[0].get("visit-count").is_some(), "{hops:?}");
     down.await_ready("elsewhere", 0);
 
     // The upstream's own consumers go first.
-    up.await_row("consumers", &json!({"consumer_tag": "federation-link-u", "arguments": {"x-priority": -1}}));
+    up.await_row(
+        "consumers",
+        &json!({"consumer_tag": "federation-link-u", "arguments": {"x-priority": -1}}),
+    );
     let channel = up.client.channel();
     up.client.call(channel, &consume("fed", "own"));
     up.fill("fed", 5);
     let own: Vec<Delivery> = (0..5).map(|_| up.client.delivery(channel)).collect();
     assert_eq!(texts(&own), numbers(5));
-    down.call(&BasicCancel { consumer_tag: "worker".into(), nowait: false });
+    down.call(&BasicCancel {
+        consumer_tag: "worker".into(),
+        nowait: false,
+    });
     up.await_no_row("consumers", &json!({"consumer_tag": "federation-link-u"}));
     down.stop_federating();
     up.await_row("queues", &json!({"name": "fed", "messages": 5}));
@@ -260,7 +354,10 @@ fn queues_that_federate_each_other_move_messages_only_to_where_the_consumer_is()
     two.call(&consume("fed", "slow"));
     for body in numbers(40) {
         let moved = two.client.delivery(two.channel);
-        assert_eq!((moved.text(), entries(&moved, "x-received-from").len()), (body, 1));
+        assert_eq!(
+            (moved.text(), entries(&moved, "x-received-from").len()),
+            (body, 1)
+        );
         two.client.send(two.channel, &ack(moved.tag));
     }
     one.await_row(LINKS, &json!({"forwarded": 0}));
@@ -271,7 +368,10 @@ fn a_full_subscriber_holds_up_no_other_and_gets_its_messages_later() {
     let (mut up, mut down) = (Vhost::new(), Vhost::new());
     down.call(&exchange("fed", "fanout"));
     down.bound("healthy", "fed", "");
-    let limit = Table::from([("x-max-length", Value::I64(15)), ("x-overflow", "reject-publish".into())]);
+    let limit = Table::from([
+        ("x-max-length", Value::I64(15)),
+        ("x-overflow", "reject-publish".into()),
+    ]);
     down.call(&with("away", "classic", limit));
     down.call(&bind("away", "fed", ""));
     down.upstream("u", &up.remote(), json!({"prefetch-count": 4}));
@@ -299,7 +399,10 @@ fn a_queue_link_leaves_at_the_upstream_what_its_consumers_cannot_take() {
     down.call(&prefetch(3));
     down.call(&consume("fed", "slow"));
     let held = [(); 3].map(|()| down.client.delivery(down.channel));
-    up.await_row("queues", &json!({"name": "fed", "messages": 17, "consumers": 0}));
+    up.await_row(
+        "queues",
+        &json!({"name": "fed", "messages": 17, "consumers": 0}),
+    );
     down.client.send(down.channel, &ack(held[0].tag));
     assert_eq!(down.client.delivery(down.channel).text(), "3");
     assert!(up.take("fed", 16).iter().all(|left| !left.redelivered));
@@ -310,10 +413,18 @@ fn a_moved_message_is_dead_lettered_with_the_key_that_it_had_at_its_source() {
     let (mut up, mut down) = (Vhost::new(), Vhost::new());
     down.upstream("u", &up.remote(), json!({}));
     // If that key leads nowhere, the one that consumers see is used.
-    for (queue, key, bound) in [("fed", "one", "one"), ("shovelled", "two", "two"), ("other", "three", "other")] {
+    for (queue, key, bound) in [
+        ("fed", "one", "one"),
+        ("shovelled", "two", "two"),
+        ("other", "three", "other"),
+    ] {
         up.bound(queue, "amq.direct", key);
         up.publish("amq.direct", key, &Properties::persistent(), key);
-        down.call(&with(queue, "quorum", Table::from([("x-dead-letter-exchange", "amq.topic")])));
+        down.call(&with(
+            queue,
+            "quorum",
+            Table::from([("x-dead-letter-exchange", "amq.topic")]),
+        ));
         down.bound("dead", "amq.topic", bound);
         let shovel = json!({"src-uri": up.remote(), "src-queue": queue, "dest-uri": down.local(), "dest-queue": queue});
         match queue {
@@ -323,7 +434,13 @@ fn a_moved_message_is_dead_lettered_with_the_key_that_it_had_at_its_source() {
         down.call(&consume(queue, queue));
         let moved = down.client.delivery(down.channel);
         assert_eq!((&*moved.exchange, &*moved.routing_key), ("", queue));
-        down.client.send(down.channel, &BasicReject { delivery_tag: moved.tag, requeue: false });
+        down.client.send(
+            down.channel,
+            &BasicReject {
+                delivery_tag: moved.tag,
+                requeue: false,
+            },
+        );
         let dead = down.take("dead", 1).remove(0);
         assert_eq!(dead.routing_key, bound);
         assert_texts(&entries(&dead, "x-death")[0], &[("exchange", "amq.direct")]);
@@ -340,7 +457,10 @@ fn a_link_goes_on_with_its_queue_when_the_upstream_gets_other_queue_arguments() 
     up.await_bound("");
     down.upstream("u", &up.remote(), json!({"expires": 3_600_000}));
     await_rows(&format!("/{LINKS}/{}", down.name), "a warning", |rows| {
-        rows.first()?["warning"].as_str()?.contains("earlier arguments").then_some(())
+        rows.first()?["warning"]
+            .as_str()?
+            .contains("earlier arguments")
+            .then_some(())
     });
     up.publish("fed", "", &Properties::persistent(), "after the edit");
     down.take("q", 1);

@@ -14,7 +14,9 @@ fn messages_are_counted_wherever_they_pass() {
     let account = Account::new(&case);
     let vhost = &account.name;
     // A publisher at each node, and a consumer at one.
-    let mut clients: Vec<_> = (0..addresses().len()).map(|node| account.login(node).connect()).collect();
+    let mut clients: Vec<_> = (0..addresses().len())
+        .map(|node| account.login(node).connect())
+        .collect();
     let nodes = clients.len() as u64;
     for client in &mut clients {
         let channel = client.channel();
@@ -39,32 +41,52 @@ fn messages_are_counted_wherever_they_pass() {
     until(&path, "counted", |queue| {
         has(&queue["message_stats"], &counted) && queue["messages_unacknowledged"] == all - 1
     });
-    let list = until(&format!("/queues/{vhost}"), "counted", |queues| has(&queues[0]["message_stats"], &counted));
+    let list = until(&format!("/queues/{vhost}"), "counted", |queues| {
+        has(&queues[0]["message_stats"], &counted)
+    });
     assert!(list[0]["messages_details"]["rate"].is_number(), "{list}");
     until(&format!("/exchanges/{vhost}/x"), "counted", |exchange| {
-        has(&exchange["message_stats"], &json!({"publish_in": all, "publish_out": all}))
+        has(
+            &exchange["message_stats"],
+            &json!({"publish_in": all, "publish_out": all}),
+        )
     });
     let exchanges = get(&format!("/exchanges/{vhost}"));
     let found = exchanges.as_array().expect("a list").iter();
-    let sum: u64 = found.filter_map(|exchange| exchange["message_stats"]["publish_in"].as_u64()).sum();
+    let sum: u64 = found
+        .filter_map(|exchange| exchange["message_stats"]["publish_in"].as_u64())
+        .sum();
     assert_eq!(sum, all, "{exchanges}");
     let counted = json!({"publish": all, "confirm": all, "deliver_get": all, "ack": 1});
     until(&format!("/vhosts/{vhost}"), "counted", |vhost| {
         has(&vhost["message_stats"], &counted) && vhost["messages_unacknowledged"] == all - 1
     });
-    let channels = until(&format!("/vhosts/{vhost}/channels"), "counted", |channels| {
-        let channels = channels.as_array().expect("a list").iter();
-        let publishes = |channel: &Value| channel["message_stats"]["publish"].as_u64();
-        channels.filter_map(publishes).sum::<u64>() == all
-    });
-    assert_eq!(channels.as_array().map(Vec::len), Some(clients.len() + 1), "{channels}");
-    until(&format!("/vhosts/{vhost}/connections"), "read", |connections| {
-        let connections = connections.as_array().expect("a list");
-        connections.len() == clients.len()
-            && connections
-                .iter()
-                .all(|one| one["recv_oct"].as_u64() > Some(0) && one["recv_oct_details"]["rate"].is_number())
-    });
+    let channels = until(
+        &format!("/vhosts/{vhost}/channels"),
+        "counted",
+        |channels| {
+            let channels = channels.as_array().expect("a list").iter();
+            let publishes = |channel: &Value| channel["message_stats"]["publish"].as_u64();
+            channels.filter_map(publishes).sum::<u64>() == all
+        },
+    );
+    assert_eq!(
+        channels.as_array().map(Vec::len),
+        Some(clients.len() + 1),
+        "{channels}"
+    );
+    until(
+        &format!("/vhosts/{vhost}/connections"),
+        "read",
+        |connections| {
+            let connections = connections.as_array().expect("a list");
+            connections.len() == clients.len()
+                && connections.iter().all(|one| {
+                    one["recv_oct"].as_u64() > Some(0)
+                        && one["recv_oct_details"]["rate"].is_number()
+                })
+        },
+    );
 }
 
 #[test]
@@ -74,7 +96,8 @@ fn rates_and_samples_follow_the_traffic() {
     let mut client = account.login(0).connect();
     let channel = client.channel();
     client.confirm(channel);
-    // An exclusive queue stays on its node. Other queues lose their samples when concurrent cases move their leaders.
+    // An exclusive queue stays on its node. Other queues lose their samples when concurrent cases
+    // move their leaders.
     client.call(channel, &exclusive("q"));
     let unused = get(&format!("/queues/{}/q", account.name));
     assert_eq!(unused.get("message_stats"), None, "{unused}");
@@ -83,28 +106,57 @@ fn rates_and_samples_follow_the_traffic() {
     }
     client.confirmed(channel);
     let ages = "lengths_age=60&lengths_incr=5&msg_rates_age=60&msg_rates_incr=5";
-    for path in [format!("/queues/{}/q?{ages}", account.name), format!("/vhosts/{}?{ages}", account.name)] {
+    for path in [
+        format!("/queues/{}/q?{ages}", account.name),
+        format!("/vhosts/{}?{ages}", account.name),
+    ] {
         let found = until(&path, "sampled", |found| {
             found["message_stats"]["publish_details"]["samples"][0]["sample"] == MESSAGES
         });
         let details = &found["messages_details"];
         let samples = details["samples"].as_array().expect("samples");
-        assert!(samples.len() > 10 && samples[0]["sample"] == MESSAGES, "{found}");
-        assert_eq!(samples.last().map(|oldest| &oldest["sample"]), Some(&json!(0)), "{found}");
-        let moments: Vec<u64> = samples.iter().filter_map(|sample| sample["timestamp"].as_u64()).collect();
-        assert!(moments.is_sorted_by(|newer, older| newer > older), "{found}");
-        assert!(details["avg_rate"].as_f64() > Some(0.0) && details["avg"].is_number(), "{found}");
+        assert!(
+            samples.len() > 10 && samples[0]["sample"] == MESSAGES,
+            "{found}"
+        );
+        assert_eq!(
+            samples.last().map(|oldest| &oldest["sample"]),
+            Some(&json!(0)),
+            "{found}"
+        );
+        let moments: Vec<u64> = samples
+            .iter()
+            .filter_map(|sample| sample["timestamp"].as_u64())
+            .collect();
+        assert!(
+            moments.is_sorted_by(|newer, older| newer > older),
+            "{found}"
+        );
+        assert!(
+            details["avg_rate"].as_f64() > Some(0.0) && details["avg"].is_number(),
+            "{found}"
+        );
     }
     // The rate rises while messages are published, and then falls to zero.
-    let path = format!("/queues/{}?columns=name,message_stats.publish_details.rate", account.name);
+    let path = format!(
+        "/queues/{}?columns=name,message_stats.publish_details.rate",
+        account.name
+    );
     let rate = |queues: &Value| queues[0]["message_stats"]["publish_details"]["rate"].as_f64();
     until(&path, "quiet", |queues| rate(queues) == Some(0.0));
     client.publish(channel, "", "q", &Properties::default(), b"body");
     client.confirmed(channel);
     until(&path, "busy", |queues| rate(queues) > Some(0.0));
     until(&path, "quiet again", |queues| rate(queues) == Some(0.0));
-    for ages in ["lengths_age=60&lengths_incr=0", "msg_rates_age=6000&msg_rates_incr=1"] {
-        assert_eq!(ask("GET", &format!("/overview?{ages}"), "").status, 400, "{ages}");
+    for ages in [
+        "lengths_age=60&lengths_incr=0",
+        "msg_rates_age=6000&msg_rates_incr=1",
+    ] {
+        assert_eq!(
+            ask("GET", &format!("/overview?{ages}"), "").status,
+            400,
+            "{ages}"
+        );
     }
 }
 
@@ -113,8 +165,15 @@ fn the_overview_has_totals_of_all_nodes() {
     let case = Case::new();
     let account = Account::new(&case);
     let before = get("/overview");
-    let count = |overview: &Value, pointer: &str| overview.pointer(pointer).and_then(Value::as_u64).unwrap_or(0);
-    let mut clients: Vec<_> = (0..addresses().len()).map(|node| account.login(node).connect()).collect();
+    let count = |overview: &Value, pointer: &str| {
+        overview
+            .pointer(pointer)
+            .and_then(Value::as_u64)
+            .unwrap_or(0)
+    };
+    let mut clients: Vec<_> = (0..addresses().len())
+        .map(|node| account.login(node).connect())
+        .collect();
     for client in &mut clients {
         let channel = client.channel();
         client.confirm(channel);
@@ -131,16 +190,27 @@ fn the_overview_has_totals_of_all_nodes() {
     ];
     let expected = clients.len() as u64;
     until("/overview", "counted", |now| {
-        grown.iter().all(|pointer| count(now, pointer) >= count(&before, pointer) + expected)
+        grown
+            .iter()
+            .all(|pointer| count(now, pointer) >= count(&before, pointer) + expected)
             && count(now, "/object_totals/connections") >= expected
             && count(now, "/object_totals/channels") >= expected
             && count(now, "/queue_totals/messages_ready") >= expected
     });
     let nodes = get("/nodes?node_stats_age=60&node_stats_incr=5");
     for node in nodes.as_array().expect("a list") {
-        for name in ["mem_used", "disk_free", "fd_used", "sockets_used", "proc_used"] {
+        for name in [
+            "mem_used",
+            "disk_free",
+            "fd_used",
+            "sockets_used",
+            "proc_used",
+        ] {
             let details = &node[format!("{name}_details")];
-            assert!(node[name].is_u64() && details["rate"].is_number(), "{name}: {node}");
+            assert!(
+                node[name].is_u64() && details["rate"].is_number(),
+                "{name}: {node}"
+            );
             assert!(details["samples"].is_array(), "{name}: {node}");
         }
     }

@@ -19,17 +19,27 @@ fn nodes() -> Vec<String> {
 /// Fetches `path` without keep-alive and returns the status and body.
 fn scrape(node: &str, path: &str) -> (u16, String) {
     let mut stream = TcpStream::connect(node).expect("metrics are served");
-    stream.set_read_timeout(Some(PATIENCE)).expect("a time is given");
+    stream
+        .set_read_timeout(Some(PATIENCE))
+        .expect("a time is given");
     let request = format!("GET {path} HTTP/1.0\r\nhost: test\r\n\r\n");
-    stream.write_all(request.as_bytes()).expect("a request is taken");
+    stream
+        .write_all(request.as_bytes())
+        .expect("a request is taken");
     let mut answer = String::new();
-    stream.read_to_string(&mut answer).expect("metrics are text");
+    stream
+        .read_to_string(&mut answer)
+        .expect("metrics are text");
     let (head, body) = answer.split_once("\r\n\r\n").expect("an answer has a head");
-    let status = head.split(' ').nth(1).and_then(|status| status.parse().ok());
+    let status = head
+        .split(' ')
+        .nth(1)
+        .and_then(|status| status.parse().ok());
     (status.expect("a status"), body.to_owned())
 }
 
-/// Maps each series (name and labels) to its value. A series must appear only once, after its `# TYPE` line.
+/// Maps each series (name and labels) to its value. A series must appear only once, after its
+/// `# TYPE` line.
 #[track_caller]
 fn series(text: &str) -> BTreeMap<String, f64> {
     let mut all = BTreeMap::new();
@@ -39,9 +49,16 @@ fn series(text: &str) -> BTreeMap<String, f64> {
             name = comment.split(' ').next().unwrap_or_default();
         } else if !line.starts_with('#') {
             let (series, value) = line.rsplit_once(' ').expect("a series has a value");
-            assert!(!name.is_empty() && series.starts_with(name), "{line} after {name}");
+            assert!(
+                !name.is_empty() && series.starts_with(name),
+                "{line} after {name}"
+            );
             let value = value.parse().expect("a number");
-            assert_eq!(all.insert(series.to_owned(), value), None, "{series} is there twice");
+            assert_eq!(
+                all.insert(series.to_owned(), value),
+                None,
+                "{series} is there twice"
+            );
         }
     }
     all
@@ -58,10 +75,18 @@ fn sum(path: &str, series_name: &str) -> f64 {
 
 #[track_caller]
 pub(super) fn until(path: &str, series_name: &str, is_so: impl Fn(f64) -> bool) {
-    await_some(&format!("{path} has the expected {series_name}"), PATIENCE, || {
-        let found = sum(path, series_name);
-        if is_so(found) { Ok(()) } else { Err(format!("it is {found}")) }
-    });
+    await_some(
+        &format!("{path} has the expected {series_name}"),
+        PATIENCE,
+        || {
+            let found = sum(path, series_name);
+            if is_so(found) {
+                Ok(())
+            } else {
+                Err(format!("it is {found}"))
+            }
+        },
+    );
 }
 
 #[test]
@@ -79,7 +104,11 @@ fn names_and_types_are_those_that_dashboards_read() {
                 let names = names.split(' ').filter(is_missing);
                 missing.extend(names.map(|name| format!("{path}: {kind} {name}")));
             }
-            assert_eq!(text.matches("\nrabbitmq_identity_info{").count(), 1, "{path}");
+            assert_eq!(
+                text.matches("\nrabbitmq_identity_info{").count(),
+                1,
+                "{path}"
+            );
         }
     }
     assert!(missing.is_empty(), "missing:\n{}", missing.join("\n"));
@@ -96,7 +125,9 @@ fn each_queue_and_message_counts_on_one_node() {
     let received = "rabbitmq_global_messages_received_total{protocol=\"amqp091\"}";
     let small = "rabbitmq_message_size_bytes_bucket{protocol=\"amqp091\",le=\"100.0\"}";
     let before = (sum("/metrics", received), sum("/metrics", small));
-    let mut clients: Vec<_> = (0..addresses().len()).map(|node| account.login(node).connect()).collect();
+    let mut clients: Vec<_> = (0..addresses().len())
+        .map(|node| account.login(node).connect())
+        .collect();
     let count = clients.len() as f64;
     for client in &mut clients {
         let channel = client.channel();
@@ -108,21 +139,48 @@ fn each_queue_and_message_counts_on_one_node() {
     until("/metrics", received, |now| now >= before.0 + count);
     until("/metrics", small, |now| now >= before.1 + count);
     let labels = format!("{{vhost=\"{vhost}\",queue=\"q\"}}");
-    let detailed = format!("/metrics/detailed?family=queue_coarse_metrics&family=queue_metrics&vhost={vhost}");
-    until(&detailed, &format!("rabbitmq_detailed_queue_messages_ready{labels}"), |ready| ready == count);
-    until("/metrics/per-object", &format!("rabbitmq_queue_messages_ready{labels}"), |ready| ready == count);
+    let detailed =
+        format!("/metrics/detailed?family=queue_coarse_metrics&family=queue_metrics&vhost={vhost}");
+    until(
+        &detailed,
+        &format!("rabbitmq_detailed_queue_messages_ready{labels}"),
+        |ready| ready == count,
+    );
+    until(
+        "/metrics/per-object",
+        &format!("rabbitmq_queue_messages_ready{labels}"),
+        |ready| ready == count,
+    );
     let client = &mut clients[0];
     let channel = client.channel();
     client.call(channel, &consume("q", "tag"));
-    until(&detailed, &format!("rabbitmq_detailed_queue_messages_unacked{labels}"), |unacked| unacked == count);
-    until(&detailed, &format!("rabbitmq_detailed_queue_consumers{labels}"), |consumers| consumers == 1.0);
+    until(
+        &detailed,
+        &format!("rabbitmq_detailed_queue_messages_unacked{labels}"),
+        |unacked| unacked == count,
+    );
+    until(
+        &detailed,
+        &format!("rabbitmq_detailed_queue_consumers{labels}"),
+        |consumers| consumers == 1.0,
+    );
     // The response contains only the requested vhost and metric families.
     let (_, text) = scrape(&nodes()[0], &detailed);
-    assert!(!text.contains("vhost=\"/\"") && !text.contains("channel"), "{text}");
+    assert!(
+        !text.contains("vhost=\"/\"") && !text.contains("channel"),
+        "{text}"
+    );
     let none = format!("{detailed}&queue=nope");
-    assert_eq!(sum(&none, &format!("rabbitmq_detailed_queue_messages{labels}")), 0.0);
+    assert_eq!(
+        sum(&none, &format!("rabbitmq_detailed_queue_messages{labels}")),
+        0.0
+    );
     client.call(channel, &delete("q"));
-    until(&detailed, &format!("rabbitmq_detailed_queue_info{labels}"), |queues| queues == 0.0);
+    until(
+        &detailed,
+        &format!("rabbitmq_detailed_queue_info{labels}"),
+        |queues| queues == 0.0,
+    );
 }
 
 #[test]
@@ -138,11 +196,16 @@ fn the_head_timestamp_is_in_metrics_and_queue_lists() {
     let path = format!("/metrics/detailed?family=queue_metrics&vhost={vhost}");
     for queue in ["durable", "transient"] {
         for seconds in [7, 8] {
-            let properties = Properties { timestamp: Some(seconds), ..Properties::default() };
+            let properties = Properties {
+                timestamp: Some(seconds),
+                ..Properties::default()
+            };
             client.publish(channel, "", queue, &properties, b"body");
         }
         client.confirmed(channel);
-        let name = format!("rabbitmq_detailed_queue_head_message_timestamp{{vhost=\"{vhost}\",queue=\"{queue}\"}}");
+        let name = format!(
+            "rabbitmq_detailed_queue_head_message_timestamp{{vhost=\"{vhost}\",queue=\"{queue}\"}}"
+        );
         until(&path, &name, |seconds| seconds == 7.0);
     }
     super::until(&format!("/queues/{vhost}"), "reported", |queues| {
@@ -163,15 +226,27 @@ fn channels_count_by_exchange_and_queue() {
     client.confirmed(channel);
     client.call(channel, &consume("q", "tag"));
     let path = format!("/metrics/per-object?vhost={vhost}");
-    let route = format!("queue_vhost=\"{vhost}\",queue=\"q\",exchange_vhost=\"{vhost}\",exchange=\"\"");
+    let route =
+        format!("queue_vhost=\"{vhost}\",queue=\"q\",exchange_vhost=\"{vhost}\",exchange=\"\"");
     for (name, labels) in [
-        ("channel_messages_confirmed", format!("vhost=\"{vhost}\",exchange=\"\"")),
-        ("channel_messages_delivered_ack", format!("vhost=\"{vhost}\",queue=\"q\"")),
+        (
+            "channel_messages_confirmed",
+            format!("vhost=\"{vhost}\",exchange=\"\""),
+        ),
+        (
+            "channel_messages_delivered_ack",
+            format!("vhost=\"{vhost}\",queue=\"q\""),
+        ),
         ("queue_messages_published", route),
     ] {
-        let (start, end) = (format!("rabbitmq_{name}_total{{channel="), format!(",{labels}}}"));
+        let (start, end) = (
+            format!("rabbitmq_{name}_total{{channel="),
+            format!(",{labels}}}"),
+        );
         await_some(&format!("{name} has {labels}"), PATIENCE, || {
-            let mut all = nodes().into_iter().flat_map(|node| series(&scrape(&node, &path).1));
+            let mut all = nodes()
+                .into_iter()
+                .flat_map(|node| series(&scrape(&node, &path).1));
             let found = all.find(|(key, _)| key.starts_with(&start) && key.ends_with(&end));
             if found.as_ref().is_some_and(|(_, value)| *value == 1.0) {
                 Ok(())
@@ -180,7 +255,8 @@ fn channels_count_by_exchange_and_queue() {
             }
         });
     }
-    let name =
-        format!("rabbitmq_queue_exchange_messages_published_total{{vhost=\"{vhost}\",queue=\"q\",exchange=\"\"}}");
+    let name = format!(
+        "rabbitmq_queue_exchange_messages_published_total{{vhost=\"{vhost}\",queue=\"q\",exchange=\"\"}}"
+    );
     until(&path, &name, |published| published == 1.0);
 }

@@ -10,15 +10,21 @@ use warren_tests::amqp::wire::{Properties, Table, Value};
 use warren_tests::{amqp10, of};
 
 use super::{GUEST, ask, base64, get, lacks_tenant_rules, next, read, send, until};
-use crate::case::{Account, Case, bind, counts, ctl, ctl_refused, durable, fill, until_ready, with};
+use crate::case::{
+    Account, Case, bind, counts, ctl, ctl_refused, durable, fill, until_ready, with,
+};
 
-/// A connection with the channel 1 to a virtual host of its own, and that host's name. `None` for RabbitMQ.
+/// A connection with the channel 1 to a virtual host of its own, and that host's name. `None` for
+/// RabbitMQ.
 fn begin(case: &Case) -> Option<(Client, String)> {
     if lacks_tenant_rules() {
         return None;
     }
     let account = Account::new(case);
-    ctl(&format!("set_permissions -p {} guest '.*' '.*' '.*'", account.name));
+    ctl(&format!(
+        "set_permissions -p {} guest '.*' '.*' '.*'",
+        account.name
+    ));
     let mut client = account.login(0).connect();
     assert_eq!(client.channel(), 1);
     Some((client, account.name))
@@ -26,7 +32,11 @@ fn begin(case: &Case) -> Option<(Client, String)> {
 
 /// Replays a queue, and returns the replay's state and the number of moved messages at its end.
 fn replay(vhost: &str, queue: &str, plan: &str) -> (String, u64) {
-    let response = ask("POST", &format!("/warren/queues/{vhost}/{queue}/replay"), plan);
+    let response = ask(
+        "POST",
+        &format!("/warren/queues/{vhost}/{queue}/replay"),
+        plan,
+    );
     assert_eq!(response.status, 202, "{response:?}");
     let id = &response.json()["id"];
     let ended = |rows: &serde_json::Value| {
@@ -34,7 +44,10 @@ fn replay(vhost: &str, queue: &str, plan: &str) -> (String, u64) {
         let row = rows.find(|row| row["id"] == *id && row["state"] != "running")?;
         Some((row["state"].as_str()?.to_owned(), row["moved"].as_u64()?))
     };
-    ended(&until("/warren/replays", "ended", |rows| ended(rows).is_some())).expect("it has ended")
+    ended(&until("/warren/replays", "ended", |rows| {
+        ended(rows).is_some()
+    }))
+    .expect("it has ended")
 }
 
 #[test]
@@ -43,7 +56,10 @@ fn a_replayed_message_is_unchanged() {
     let Some((mut client, vhost)) = begin(&case) else {
         return;
     };
-    let dead_letters = [("x-dead-letter-exchange", ""), ("x-dead-letter-routing-key", "dead")];
+    let dead_letters = [
+        ("x-dead-letter-exchange", ""),
+        ("x-dead-letter-routing-key", "dead"),
+    ];
     client.call(1, &exchange("shop", "topic"));
     client.call(1, &with("orders", "quorum", Table::from(dead_letters)));
     client.call(1, &durable("dead"));
@@ -62,16 +78,27 @@ fn a_replayed_message_is_unchanged() {
         let mut properties = got.content.properties();
         let headers = properties.headers.as_mut().expect("it had some");
         let count = match headers.get("x-death") {
-            Some(Value::Array(all)) if let [Value::Table(death)] = &all[..] => death.get("count").cloned(),
+            Some(Value::Array(all)) if let [Value::Table(death)] = &all[..] => {
+                death.get("count").cloned()
+            }
             _ => None,
         };
         assert_eq!(count, (deaths > 0).then_some(Value::I64(deaths)));
         headers.0.retain(|(name, _)| !name.contains("death"));
         assert_eq!(properties, published);
         let (delivery_tag, requeue) = (got.tag, false);
-        client.send(1, &BasicReject { delivery_tag, requeue });
+        client.send(
+            1,
+            &BasicReject {
+                delivery_tag,
+                requeue,
+            },
+        );
         until_ready(&mut client, 1, "dead", 1);
-        assert_eq!(replay(&vhost, "dead", r#"{"to":"origin"}"#), ("done".to_owned(), 1));
+        assert_eq!(
+            replay(&vhost, "dead", r#"{"to":"origin"}"#),
+            ("done".to_owned(), 1)
+        );
     }
 }
 
@@ -81,17 +108,31 @@ fn a_replay_keeps_the_bare_message_of_amqp_1_0() {
     let Some((mut old, vhost)) = begin(&case) else {
         return;
     };
-    let dead_letters = [("x-dead-letter-exchange", ""), ("x-dead-letter-routing-key", "dead")];
+    let dead_letters = [
+        ("x-dead-letter-exchange", ""),
+        ("x-dead-letter-routing-key", "dead"),
+    ];
     old.call(1, &with("orders", "quorum", Table::from(dead_letters)));
     old.call(1, &durable("dead"));
-    let mut client = amqp10::Client::connect(&Account { name: vhost.clone() }.login(0));
-    let (sender, link) = (client.sender("/queues/orders"), client.receiver("/queues/orders"));
+    let mut client = amqp10::Client::connect(
+        &Account {
+            name: vhost.clone(),
+        }
+        .login(0),
+    );
+    let (sender, link) = (
+        client.sender("/queues/orders"),
+        client.receiver("/queues/orders"),
+    );
     let bare = [of!(properties: subject = "kept"), amqp10::amqp_value(7)];
     client.publish(sender, &bare);
     let got = client.take(link);
     client.settle(&got, of!(rejected));
     until_ready(&mut old, 1, "dead", 1);
-    assert_eq!(replay(&vhost, "dead", r#"{"to":"origin"}"#), ("done".to_owned(), 1));
+    assert_eq!(
+        replay(&vhost, "dead", r#"{"to":"origin"}"#),
+        ("done".to_owned(), 1)
+    );
     assert_eq!(client.take(link).bare, amqp10::encode(&bare));
 }
 
@@ -103,7 +144,11 @@ fn a_replay_does_not_count_as_a_consumer_and_a_refusal_duplicates_nothing() {
     };
     let source = QueueDeclare {
         auto_delete: true,
-        ..with("source", "classic", Table::from([("x-single-active-consumer", Value::Bool(true))]))
+        ..with(
+            "source",
+            "classic",
+            Table::from([("x-single-active-consumer", Value::Bool(true))]),
+        )
     };
     let short = Table::from([
         ("x-max-length", Value::I32(3)),
@@ -138,7 +183,10 @@ fn a_replayed_message_passes_through_the_queues_in_which_it_has_expired() {
     }
     fill(&mut client, "delay", &["job"]);
     until_ready(&mut client, 1, "dead", 1);
-    assert_eq!(replay(&vhost, "dead", r#"{"to":"origin"}"#), ("done".to_owned(), 1));
+    assert_eq!(
+        replay(&vhost, "dead", r#"{"to":"origin"}"#),
+        ("done".to_owned(), 1)
+    );
     until_ready(&mut client, 1, "dead", 1);
 }
 
@@ -150,10 +198,20 @@ fn a_replayed_message_is_no_duplicate() {
     };
     let unique = ("x-message-deduplication", Value::Bool(true));
     client.call(1, &with("unique", "quorum", Table::from([unique.clone()])));
-    client.call(1, &with("timed", "quorum", Table::from([unique, ("x-cache-ttl", Value::I32(600_000))])));
+    client.call(
+        1,
+        &with(
+            "timed",
+            "quorum",
+            Table::from([unique, ("x-cache-ttl", Value::I32(600_000))]),
+        ),
+    );
     client.call(1, &durable("source"));
     let headers = Some(Table::from([("x-deduplication-header", "same")]));
-    let keyed = Properties { headers, ..Properties::persistent() };
+    let keyed = Properties {
+        headers,
+        ..Properties::persistent()
+    };
     for target in ["unique", "timed"] {
         for queue in [target, "source", "source"] {
             client.publish(1, "", queue, &keyed, b"job");
@@ -176,11 +234,19 @@ fn the_command_returns_when_its_replay_has_ended_and_fails_if_messages_are_left(
     client.call(1, &durable("target"));
     fill(&mut client, "source", &["wanted", "other"].repeat(10));
     let command = format!("replay_messages source -p {vhost} --user guest");
-    ctl(&format!("{command} --to-queue target --search wanted --per-second 10"));
-    assert_eq!(["source", "target"].map(|queue| counts(&mut client, 1, queue)), [(10, 0), (10, 0)]);
+    ctl(&format!(
+        "{command} --to-queue target --search wanted --per-second 10"
+    ));
+    assert_eq!(
+        ["source", "target"].map(|queue| counts(&mut client, 1, queue)),
+        [(10, 0), (10, 0)]
+    );
 
     let refusal = ctl_refused(&format!("{command} --to-origin"));
-    assert!(refusal.contains("Some messages have no original queue"), "{refusal}");
+    assert!(
+        refusal.contains("Some messages have no original queue"),
+        "{refusal}"
+    );
     assert_eq!(counts(&mut client, 1, "source"), (10, 0));
 }
 
@@ -191,9 +257,20 @@ fn an_exclusive_queue_is_neither_shown_nor_replayed() {
         return;
     };
     client.call(1, &exclusive("own"));
-    for (method, path) in [("GET", "messages"), ("GET", "messages?tail=true"), ("POST", "replay")] {
-        let response = ask(method, &format!("/warren/queues/{vhost}/own/{path}"), r#"{"to":"nowhere"}"#);
-        assert!(response.body.contains("cannot obtain exclusive access"), "{response:?}");
+    for (method, path) in [
+        ("GET", "messages"),
+        ("GET", "messages?tail=true"),
+        ("POST", "replay"),
+    ] {
+        let response = ask(
+            method,
+            &format!("/warren/queues/{vhost}/own/{path}"),
+            r#"{"to":"nowhere"}"#,
+        );
+        assert!(
+            response.body.contains("cannot obtain exclusive access"),
+            "{response:?}"
+        );
     }
 }
 
@@ -205,28 +282,61 @@ fn policies_are_bounded_in_size_and_work() {
     };
     let put = |name: &str, pattern: &str, definition| {
         let policy = json!({"pattern": pattern, "definition": definition});
-        ask("PUT", &format!("/policies/{vhost}/{name}"), &policy.to_string()).body
+        ask(
+            "PUT",
+            &format!("/policies/{vhost}/{name}"),
+            &policy.to_string(),
+        )
+        .body
     };
     let small = || json!({"max-length": 1});
     assert!(put(&"p".repeat(256), "^q", small()).contains("longer than 255 bytes"));
     assert!(put("p", &"q".repeat(5_000), small()).contains("the pattern has 5000 bytes"));
-    assert!(put("p", "^q", json!({"dead-letter-exchange": "x".repeat(256)})).contains("is not a valid"));
-    assert!(put("p", "^q", json!({"filter-field-names": vec![0; 5_000]})).contains("the definition has"));
+    assert!(
+        put("p", "^q", json!({"dead-letter-exchange": "x".repeat(256)})).contains("is not a valid")
+    );
+    assert!(
+        put("p", "^q", json!({"filter-field-names": vec![0; 5_000]}))
+            .contains("the definition has")
+    );
 
-    let (backtracks, name) = ("(*LIMIT_MATCH=10000000)(?:a|a){1,20}[b-z]", "a".repeat(250) + "1b");
+    let (backtracks, name) = (
+        "(*LIMIT_MATCH=10000000)(?:a|a){1,20}[b-z]",
+        "a".repeat(250) + "1b",
+    );
     client.call(1, &durable(&name));
     assert!(put("p", backtracks, small()).contains("steps; simplify"));
-    assert_eq!(ask("DELETE", &format!("/queues/{vhost}/{name}"), "").status, 204);
+    assert_eq!(
+        ask("DELETE", &format!("/queues/{vhost}/{name}"), "").status,
+        204
+    );
     assert_eq!(put("p", backtracks, small()), "");
     assert_eq!(client.refused(1, &durable(&name)).code, 406);
-    assert_eq!(ask("PUT", &format!("/queues/{vhost}/plain"), r#"{"durable":true}"#).status, 201);
+    assert_eq!(
+        ask(
+            "PUT",
+            &format!("/queues/{vhost}/plain"),
+            r#"{"durable":true}"#
+        )
+        .status,
+        201
+    );
 }
 
 #[test]
 fn an_extreme_limit_breaks_no_listing() {
     let case = Case::new();
-    let Some((mut client, _)) = begin(&case) else { return };
-    client.call(1, &with("q", "classic", Table::from([("x-max-length", Value::I64(i64::MAX))])));
+    let Some((mut client, _)) = begin(&case) else {
+        return;
+    };
+    client.call(
+        1,
+        &with(
+            "q",
+            "classic",
+            Table::from([("x-max-length", Value::I64(i64::MAX))]),
+        ),
+    );
     for _ in 0..3 {
         get("/warren/queues");
     }
@@ -235,17 +345,24 @@ fn an_extreme_limit_breaks_no_listing() {
 #[test]
 fn a_body_that_looks_like_a_request_line_is_not_escaped() {
     let case = Case::new();
-    let Some((_client, vhost)) = begin(&case) else { return };
+    let Some((_client, vhost)) = begin(&case) else {
+        return;
+    };
     let mut stream = next();
     let body = "GET /<<<<<<<<<<<<\nDELETE /api/none HTTP/1.1\r\nx: ";
-    let head = format!("host: test\r\n{GUEST}expect: 100-continue\r\ncontent-length: {}", body.len());
+    let head = format!(
+        "host: test\r\n{GUEST}expect: 100-continue\r\ncontent-length: {}",
+        body.len()
+    );
     let requests = [
         format!("PUT /api/queues/{vhost}/q HTTP/1.1\r\n{head}\r\n\r\n"),
         body.to_owned(),
         format!("GET /api/whoami HTTP/1.1\r\nhost: test\r\n{GUEST}\r\n"),
     ];
     let statuses = requests.map(|text| {
-        stream.write_all(text.as_bytes()).expect("the connection is kept");
+        stream
+            .write_all(text.as_bytes())
+            .expect("the connection is kept");
         read(&stream, "GET").status
     });
     assert_eq!(statuses, [100, 400, 200]);
@@ -260,16 +377,33 @@ fn every_connection_is_listed_and_only_an_administrator_closes_it() {
     let account = Account::new(&case);
     let (vhost, mut login) = (&account.name, account.login(1));
     let _plain = login.connect();
-    login.properties = (0..100).fold(Table::default(), |inner, _| Table::from([("a", Value::Table(inner))]));
+    login.properties = (0..100).fold(Table::default(), |inner, _| {
+        Table::from([("a", Value::Table(inner))])
+    });
     let _deep = login.connect();
     let listed = format!("/vhosts/{vhost}/connections?columns=name");
-    until(&listed, "two", |rows| rows.as_array().is_some_and(|rows| rows.len() == 2));
+    until(&listed, "two", |rows| {
+        rows.as_array().is_some_and(|rows| rows.len() == 2)
+    });
 
     ctl(&format!("set_user_tags {vhost} monitoring"));
-    let monitor = format!("authorization: Basic {}\r\n", base64(&format!("{vhost}:secret")));
-    let close = |user: &str, headers: &str| send("DELETE", &format!("/api/connections/username/{user}"), headers, "");
+    let monitor = format!(
+        "authorization: Basic {}\r\n",
+        base64(&format!("{vhost}:secret"))
+    );
+    let close = |user: &str, headers: &str| {
+        send(
+            "DELETE",
+            &format!("/api/connections/username/{user}"),
+            headers,
+            "",
+        )
+    };
     assert_eq!(close("guest", &monitor).status, 401);
-    assert_eq!(close(vhost, &format!("{GUEST}origin: http://elsewhere\r\n")).status, 403);
+    assert_eq!(
+        close(vhost, &format!("{GUEST}origin: http://elsewhere\r\n")).status,
+        403
+    );
     assert_eq!(get(&listed).as_array().map(Vec::len), Some(2));
     assert_eq!(close(vhost, &monitor).status, 204);
 }

@@ -7,17 +7,33 @@ use super::*;
 #[test]
 fn every_version_connects_and_exchanges_messages_with_the_others() {
     let stage = Stage::new();
-    let mut clients = [V31, V311, V5]
-        .map(|version| stage.subscriber(version as usize, in_version(version, clean(&format!("{version:?}"))), "t", 2));
+    let mut clients = [V31, V311, V5].map(|version| {
+        stage.subscriber(
+            version as usize,
+            in_version(version, clean(&format!("{version:?}"))),
+            "t",
+            2,
+        )
+    });
     let granted = &clients[2].granted;
     assert_eq!(
-        (granted.packet_size_max, granted.topic_alias_max, granted.receive_max),
+        (
+            granted.packet_size_max,
+            granted.topic_alias_max,
+            granted.receive_max
+        ),
         (Some(16 << 20), Some(16), Some(1_024))
     );
     for qos in 0..3 {
         clients[usize::from(qos)].publish(message("t", qos, "m"));
         for client in &mut clients {
-            assert_eq!(Publish { id: 0, ..client.take() }, message("t", qos, "m"));
+            assert_eq!(
+                Publish {
+                    id: 0,
+                    ..client.take()
+                },
+                message("t", qos, "m")
+            );
         }
     }
     clients.into_iter().for_each(Client::disconnect);
@@ -33,28 +49,55 @@ fn a_refused_login_gets_the_code_of_its_version() {
         ..clean("c")
     };
     let both = [
-        (as_user(Some(format!("{name}:{name}")), Some("wrong")), Code::BAD_CREDENTIALS),
-        (as_user(Some(format!("{name}:{name}")), Some("")), Code::BAD_CREDENTIALS),
-        (as_user(Some(format!("{name}:{name}")), None), Code::BAD_CREDENTIALS),
-        (as_user(Some(format!("no such vhost:{name}")), Some("secret")), Code::BAD_CREDENTIALS),
+        (
+            as_user(Some(format!("{name}:{name}")), Some("wrong")),
+            Code::BAD_CREDENTIALS,
+        ),
+        (
+            as_user(Some(format!("{name}:{name}")), Some("")),
+            Code::BAD_CREDENTIALS,
+        ),
+        (
+            as_user(Some(format!("{name}:{name}")), None),
+            Code::BAD_CREDENTIALS,
+        ),
+        (
+            as_user(Some(format!("no such vhost:{name}")), Some("secret")),
+            Code::BAD_CREDENTIALS,
+        ),
         // The user has no permissions in the default virtual host.
-        (as_user(Some(name.clone()), Some("secret")), Code::NOT_AUTHORIZED),
+        (
+            as_user(Some(name.clone()), Some("secret")),
+            Code::NOT_AUTHORIZED,
+        ),
     ];
-    let with_method = asking(clean("c"), |asked| asked.authentication_method = Some("SCRAM-SHA-1".to_owned()));
+    let with_method = asking(clean("c"), |asked| {
+        asked.authentication_method = Some("SCRAM-SHA-1".to_owned())
+    });
     let single = [
         (as_user(None, Some("secret")), Code::BAD_CREDENTIALS),
-        (stage.login(asking(clean("c"), |asked| asked.packet_size_max = Some(5))), Code::PACKET_TOO_LARGE),
+        (
+            stage.login(asking(clean("c"), |asked| asked.packet_size_max = Some(5))),
+            Code::PACKET_TOO_LARGE,
+        ),
         (stage.login(with_method), Code::BAD_AUTHENTICATION_METHOD),
-        (stage.login(in_version(V311, persistent(""))), Code::INVALID_CLIENT_ID),
+        (
+            stage.login(in_version(V311, persistent(""))),
+            Code::INVALID_CLIENT_ID,
+        ),
     ];
-    let cases = both
-        .into_iter()
-        .flat_map(|(connect, code)| [V311, V5].map(|version| (in_version(version, connect.clone()), code)));
+    let cases = both.into_iter().flat_map(|(connect, code)| {
+        [V311, V5].map(|version| (in_version(version, connect.clone()), code))
+    });
     // The broker delays its refusals, so all are tried at once.
     std::thread::scope(|scope| {
         for (connect, code) in cases.chain(single) {
             scope.spawn(move || {
-                assert_eq!(Client::attempt(&address(0), &connect).err(), Some(Some(code)), "{connect:?}")
+                assert_eq!(
+                    Client::attempt(&address(0), &connect).err(),
+                    Some(Some(code)),
+                    "{connect:?}"
+                )
             });
         }
     });
@@ -67,8 +110,17 @@ fn the_user_name_is_split_at_its_last_colon() {
     stage.ctl("set_permissions -p NAME:b NAME '.*' '.*' '.*'");
     let mut first = stage.subscriber(0, clean("same"), "#", 0);
     let user = Some(format!("{0}:b:{0}", stage.account.name));
-    let mut other = Client::connect(&address(0), &Connect { user, ..stage.login(clean("same")) });
-    assert_eq!(other.try_publish(message("t", 1, "elsewhere")), Code::NO_SUBSCRIBERS);
+    let mut other = Client::connect(
+        &address(0),
+        &Connect {
+            user,
+            ..stage.login(clean("same"))
+        },
+    );
+    assert_eq!(
+        other.try_publish(message("t", 1, "elsewhere")),
+        Code::NO_SUBSCRIBERS
+    );
     first.publish(message("t", 1, "here"));
     expect(&mut first, &["here"]);
     stage.ctl("delete_vhost NAME:b");
@@ -78,11 +130,23 @@ fn the_user_name_is_split_at_its_last_colon() {
 #[test]
 fn an_empty_client_id_is_replaced_by_a_unique_one() {
     let stage = Stage::new();
-    let mut clients = [V5, V5, V311, V311].map(|version| stage.connect(0, in_version(version, clean(""))));
-    let [first, second] = [0, 1].map(|at| clients[at].granted.assigned_client_id.clone().expect("it is assigned"));
+    let mut clients =
+        [V5, V5, V311, V311].map(|version| stage.connect(0, in_version(version, clean(""))));
+    let [first, second] = [0, 1].map(|at| {
+        clients[at]
+            .granted
+            .assigned_client_id
+            .clone()
+            .expect("it is assigned")
+    });
     assert!(!first.is_empty() && first != second);
-    clients.iter_mut().for_each(|client| assert_eq!(client.ping(), 0));
-    assert_eq!(stage.connect(1, clean(&first)).granted.assigned_client_id, None);
+    clients
+        .iter_mut()
+        .for_each(|client| assert_eq!(client.ping(), 0));
+    assert_eq!(
+        stage.connect(1, clean(&first)).granted.assigned_client_id,
+        None
+    );
     assert_eq!(clients[0].ended(), Some(Code::TAKEN_OVER));
 }
 
@@ -94,15 +158,23 @@ fn a_connection_limit_refuses_further_clients() {
     std::thread::scope(|scope| {
         for (version, code) in [(V5, Code::QUOTA_EXCEEDED), (V311, Code::NOT_AUTHORIZED)] {
             let connect = stage.login(in_version(version, clean("second")));
-            scope.spawn(move || assert_eq!(Client::attempt(&address(0), &connect).err(), Some(Some(code))));
+            scope.spawn(move || {
+                assert_eq!(
+                    Client::attempt(&address(0), &connect).err(),
+                    Some(Some(code))
+                )
+            });
         }
     });
 }
 
 #[test]
 fn a_connection_must_begin_with_a_known_connect() {
-    let cases: [(&[u8], &[u8]); 3] =
-        [(b"\x10\x0d\0\x04MQTT\x06\x02\0\0\0\x01c", b"\x20\x02\0\x01"), (b"\xc0\0", b""), (b"\x30\x03\0\x01t", b"")];
+    let cases: [(&[u8], &[u8]); 3] = [
+        (b"\x10\x0d\0\x04MQTT\x06\x02\0\0\0\x01c", b"\x20\x02\0\x01"),
+        (b"\xc0\0", b""),
+        (b"\x30\x03\0\x01t", b""),
+    ];
     for (sent, answer) in cases {
         let mut socket = Socket::dial_to(&address(0));
         socket.send(sent);
@@ -142,7 +214,13 @@ fn bad_input_ends_the_connection_with_its_code() {
 fn silence_ends_a_connection_after_one_and_a_half_keep_alives() {
     let stage = Stage::new();
     let (mut patient, began) = (stage.connect(0, clean("never")), Instant::now());
-    let mut silent = stage.connect(0, Connect { keep_alive_s: 1, ..clean("silent") });
+    let mut silent = stage.connect(
+        0,
+        Connect {
+            keep_alive_s: 1,
+            ..clean("silent")
+        },
+    );
     assert_eq!(silent.ended(), Some(Code::KEEP_ALIVE_TIMEOUT));
     assert!(since(began) >= Duration::from_millis(1_500));
     patient.ping();
@@ -152,7 +230,10 @@ fn silence_ends_a_connection_after_one_and_a_half_keep_alives() {
 fn an_operator_ends_a_connection_or_deletes_a_queue_that_it_shares() {
     let stage = Stage::new();
     let mut client = stage.subscriber(0, persistent("c"), "$share/g/t", 1);
-    stage.ctl(&format!("delete_queue -p NAME {}", warren_mqtt::names::share_queue("g", "t")));
+    stage.ctl(&format!(
+        "delete_queue -p NAME {}",
+        warren_mqtt::names::share_queue("g", "t")
+    ));
     assert!(client.ended().is_some_and(Code::is_error));
     let mut client = stage.connect(0, clean("d"));
     stage.ctl("close_all_user_connections NAME because");
@@ -169,7 +250,11 @@ fn the_options_of_a_node_take_effect() {
         ("WARREN_MQTT_ABSENT_KEEPS_QOS0", "true"),
     ]);
     cluster.start_single();
-    let ctl = |command: &str| cluster.ctl(0, &Vec::from_iter(command.split(' '))).expect("the command succeeds");
+    let ctl = |command: &str| {
+        cluster
+            .ctl(0, &Vec::from_iter(command.split(' ')))
+            .expect("the command succeeds")
+    };
     ctl("add_vhost v");
     ctl("set_permissions -p v guest .* .* .*");
     ctl("set_topic_permissions -p v guest amq.topic ^a ^a");
@@ -179,7 +264,8 @@ fn the_options_of_a_node_take_effect() {
         address.rsplit(':').next().expect("a port")
     ));
 
-    // The anonymous user is guest, and the port leads to the virtual host with the topic permission.
+    // The anonymous user is guest, and the port leads to the virtual host with the topic
+    // permission.
     let mut client = Client::connect(&address, &clean("c"));
     assert_eq!(client.granted.server_keep_alive_s, Some(60));
     let mut refused = Client::connect(&address, &persistent("away"));
@@ -189,10 +275,16 @@ fn the_options_of_a_node_take_effect() {
     client.subscribe("a/#", 1);
     client.publish(retained(message("a/b.c", 1, "m")));
     assert_eq!(client.take().topic, "a/b/c");
-    assert_eq!(client.try_publish(retained(message("a/refused", 1, "m"))), Code::QUOTA_EXCEEDED);
+    assert_eq!(
+        client.try_publish(retained(message("a/refused", 1, "m"))),
+        Code::QUOTA_EXCEEDED
+    );
     client.publish(message("a/next", 1, "m"));
     assert_eq!(client.take().topic, "a/next");
-    assert_eq!(Client::connect(&address, &persistent("away")).take().topic, "a/next");
+    assert_eq!(
+        Client::connect(&address, &persistent("away")).take().topic,
+        "a/next"
+    );
     cluster.finish();
     assert_eq!(client.ended(), Some(Code::SHUTTING_DOWN));
 }

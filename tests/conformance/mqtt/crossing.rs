@@ -7,7 +7,11 @@ use warren_tests::{map, of};
 
 use super::*;
 
-const SINGLE: [(u8, &str); 3] = [(CONTENT_TYPE, "text/plain"), (RESPONSE_TOPIC, "r/s"), (CORRELATION_DATA, "id")];
+const SINGLE: [(u8, &str); 3] = [
+    (CONTENT_TYPE, "text/plain"),
+    (RESPONSE_TOPIC, "r/s"),
+    (CORRELATION_DATA, "id"),
+];
 
 #[test]
 fn amqp_consumers_get_converted_messages() {
@@ -23,14 +27,22 @@ fn amqp_consumers_get_converted_messages() {
     for (connect, qos) in [(clean("c"), 0), (clean("c"), 1), (persistent("c"), 2)] {
         let mut publisher = stage.connect(1, connect);
         publisher.publish(having(message("a/b", qos, "body"), |sent| {
-            (sent.forwarded, sent.message_expiry_s) = (forwarded(&SINGLE, &[("x-b", "1"), ("a", "2")]), Some(60));
+            (sent.forwarded, sent.message_expiry_s) =
+                (forwarded(&SINGLE, &[("x-b", "1"), ("a", "2")]), Some(60));
         }));
         let (got, _) = old.until("a message", |old| old.get(1, "old", true));
-        assert_eq!([&*got.exchange, &got.routing_key, &got.text()], ["amq.topic", "a.b", "body"]);
+        assert_eq!(
+            [&*got.exchange, &got.routing_key, &got.text()],
+            ["amq.topic", "a.b", "body"]
+        );
         let properties = got.content.properties();
         let expected = wire::Properties {
             content_type: Some("text/plain".to_owned()),
-            headers: Some(Table::from([("a", "2"), ("x-b", "1"), ("x-reply-to-topic", "r.s")])),
+            headers: Some(Table::from([
+                ("a", "2"),
+                ("x-b", "1"),
+                ("x-reply-to-topic", "r.s"),
+            ])),
             delivery_mode: Some(qos.min(1) + 1),
             correlation_id: Some("id".to_owned()),
             expiration: Some("60000".to_owned()),
@@ -42,7 +54,8 @@ fn amqp_consumers_get_converted_messages() {
         let got = new.take(link);
         assert_eq!(got.header["durable"].is_true(), qos > 0);
         got.header["ttl"].has(60_000u32);
-        got.annotations.has(map! { symbol("x-b") => "1", symbol("x-routing-key") => "a.b" });
+        got.annotations
+            .has(map! { symbol("x-b") => "1", symbol("x-routing-key") => "a.b" });
         got.properties.has(of!(properties: reply_to = "/exchanges/amq.topic/r.s", correlation_id = binary("id"), content_type = symbol("text/plain")));
         got.application.has(map! { "a" => "2" });
         got.body.has(binary("body"));
@@ -55,9 +68,18 @@ fn subscribers_get_converted_messages_of_amqp() {
     let mut clients = sessions().map(|connect| stage.subscriber(2, connect, "a/+", 2));
     let mut check = |qos, message_expiry_s| {
         let expected = having(message("a/b", qos, "body"), |sent| {
-            (sent.forwarded, sent.message_expiry_s) = (forwarded(&SINGLE, &[("n", "7")]), message_expiry_s);
+            (sent.forwarded, sent.message_expiry_s) =
+                (forwarded(&SINGLE, &[("n", "7")]), message_expiry_s);
         });
-        clients.iter_mut().for_each(|client| assert_eq!(Publish { id: 0, ..client.take() }, expected));
+        clients.iter_mut().for_each(|client| {
+            assert_eq!(
+                Publish {
+                    id: 0,
+                    ..client.take()
+                },
+                expected
+            )
+        });
     };
     let mut old = stage.amqp();
     let mut properties = wire::Properties {
@@ -80,7 +102,16 @@ fn subscribers_get_converted_messages_of_amqp() {
     let link = new.sender("/exchanges/amq.topic/a.b");
     let properties = of!(properties: reply_to = "/exchanges/amq.topic/r.s", correlation_id = "id", content_type = symbol("text/plain"));
     let list = annotations(map! { symbol("x-list") => amqp10::Value::List(vec![]) });
-    new.publish(link, &[of!(header: durable = true), list, properties, application(map! { "n" => 7 }), data("body")]);
+    new.publish(
+        link,
+        &[
+            of!(header: durable = true),
+            list,
+            properties,
+            application(map! { "n" => 7 }),
+            data("body"),
+        ],
+    );
     check(2, None);
 }
 
@@ -88,24 +119,51 @@ fn subscribers_get_converted_messages_of_amqp() {
 fn a_message_that_matches_none_of_many_filters_is_unroutable() {
     let stage = Stage::new();
     let mut hub = stage.connect(2, clean("hub"));
-    // The filters of a packet wait one after another, many for a binding of their own. So the packets are small.
+    // The filters of a packet wait one after another, many for a binding of their own. So the
+    // packets are small.
     for first in (0..1_200).step_by(20) {
-        let filters = (first..first + 20).map(|lamp| (format!("lamp{lamp}/+/set"), at(1))).collect();
-        hub.call(Packet::Subscribe { id: 1, subscription_id: None, filters });
+        let filters = (first..first + 20)
+            .map(|lamp| (format!("lamp{lamp}/+/set"), at(1)))
+            .collect();
+        hub.call(Packet::Subscribe {
+            id: 1,
+            subscription_id: None,
+            filters,
+        });
     }
     hub.call(Packet::Unsubscribe(2, vec!["lamp1000/+/set".to_owned()]));
-    let (mut service, mut device, properties) = (stage.amqp(), stage.publisher(), wire::Properties::default());
+    let (mut service, mut device, properties) =
+        (stage.amqp(), stage.publisher(), wire::Properties::default());
     service.confirm(1);
-    let keys = ["lamp1199.a.set", "lamp1199.a.get", "lamp1000.a.set", "invoices.created"];
+    let keys = [
+        "lamp1199.a.set",
+        "lamp1199.a.get",
+        "lamp1000.a.set",
+        "invoices.created",
+    ];
     for key in keys {
         let (exchange, routing_key) = ("amq.topic".to_owned(), key.to_owned());
-        let publish = amqp::method::BasicPublish { exchange, routing_key, mandatory: true, ..Default::default() };
+        let publish = amqp::method::BasicPublish {
+            exchange,
+            routing_key,
+            mandatory: true,
+            ..Default::default()
+        };
         service.publish_with(1, &publish, &properties, key.as_bytes());
     }
     service.confirmed(1);
     for key in &keys[1..] {
-        assert_eq!(service.expect_content::<amqp::method::BasicReturn>(1).1.text(), *key);
-        assert_eq!(device.try_publish(message(&key.replace('.', "/"), 1, "")), Code::NO_SUBSCRIBERS);
+        assert_eq!(
+            service
+                .expect_content::<amqp::method::BasicReturn>(1)
+                .1
+                .text(),
+            *key
+        );
+        assert_eq!(
+            device.try_publish(message(&key.replace('.', "/"), 1, "")),
+            Code::NO_SUBSCRIBERS
+        );
     }
     expect(&mut hub, &keys[..1]);
 
@@ -113,7 +171,8 @@ fn a_message_that_matches_none_of_many_filters_is_unroutable() {
     service.call(1, &durable("rest"));
     service.call(1, &bind("rest", "amq.fanout", ""));
     hub.subscribe("invoices/#", 1);
-    keys.iter().for_each(|key| service.publish(1, "amq.topic", key, &properties, key.as_bytes()));
+    keys.iter()
+        .for_each(|key| service.publish(1, "amq.topic", key, &properties, key.as_bytes()));
     service.confirmed(1);
     expect(&mut hub, &[keys[0], keys[3]]);
     let rest = std::iter::from_fn(|| Some(service.get(1, "rest", true)?.0.text()));

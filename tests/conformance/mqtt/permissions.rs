@@ -15,10 +15,23 @@ fn publishing_needs_write_and_subscribing_needs_the_queue_and_the_exchange() {
         stage.ctl(&format!("set_permissions -p NAME NAME {rights}"));
         for connect in sessions() {
             // A session with a queue could not even be resumed without the permissions for that.
-            let mut client =
-                stage.connect(0, Connect { client_id: format!("{} {rights}", connect.client_id), ..connect });
+            let mut client = stage.connect(
+                0,
+                Connect {
+                    client_id: format!("{} {rights}", connect.client_id),
+                    ..connect
+                },
+            );
             let code = client.subscribe_with("t", at(1), None);
-            assert_eq!(code, if may_subscribe { Code(1) } else { Code::NOT_AUTHORIZED }, "{rights}");
+            assert_eq!(
+                code,
+                if may_subscribe {
+                    Code(1)
+                } else {
+                    Code::NOT_AUTHORIZED
+                },
+                "{rights}"
+            );
         }
         let code = stage.publisher().try_publish(message("other", 1, ""));
         assert_eq!(code == Code::NOT_AUTHORIZED, !may_publish, "{rights}");
@@ -33,30 +46,53 @@ fn topic_permissions_see_the_routing_key_and_the_escaped_client_id() {
     own.publish(message("a/t", 1, "own"));
     expect(&mut own, &["own"]);
     for id in ["b", ".*", "a|b"] {
-        assert_eq!(stage.connect(0, clean(id)).try_publish(message("a/t", 1, "foreign")), Code::NOT_AUTHORIZED, "{id}");
+        assert_eq!(
+            stage
+                .connect(0, clean(id))
+                .try_publish(message("a/t", 1, "foreign")),
+            Code::NOT_AUTHORIZED,
+            "{id}"
+        );
     }
     // Neither a retained message nor a will gets around the permission.
     let mut other = stage.connect(0, persistent("b"));
-    assert_eq!(other.try_publish(retained(message("a/t", 2, "foreign"))), Code::NOT_AUTHORIZED);
     assert_eq!(
-        stage.refusal(Connect { will: Some(message("a/t", 0, "will")), ..clean("b") }),
+        other.try_publish(retained(message("a/t", 2, "foreign"))),
+        Code::NOT_AUTHORIZED
+    );
+    assert_eq!(
+        stage.refusal(Connect {
+            will: Some(message("a/t", 0, "will")),
+            ..clean("b")
+        }),
         Some(Code::NOT_AUTHORIZED)
     );
     own.subscribe("a/t", 1);
     own.publish(message("a/t", 1, "own"));
     expect(&mut own, &["own"]);
 
-    for (version, refused, filter) in
-        [(V5, Code::NOT_AUTHORIZED, "a/#"), (V311, Code::UNSPECIFIED, "#"), (V5, Code::NOT_AUTHORIZED, "$share/b/a/#")]
-    {
+    for (version, refused, filter) in [
+        (V5, Code::NOT_AUTHORIZED, "a/#"),
+        (V311, Code::UNSPECIFIED, "#"),
+        (V5, Code::NOT_AUTHORIZED, "$share/b/a/#"),
+    ] {
         let mut other = stage.connect(0, in_version(version, clean("b")));
-        let filters = ["b/1", filter, "b/2"].map(|filter| (filter.to_owned(), at(1))).into();
-        let answer = other.call(Packet::Subscribe { id: 1, subscription_id: None, filters });
+        let filters = ["b/1", filter, "b/2"]
+            .map(|filter| (filter.to_owned(), at(1)))
+            .into();
+        let answer = other.call(Packet::Subscribe {
+            id: 1,
+            subscription_id: None,
+            filters,
+        });
         assert_eq!(answer, Packet::SubAck(1, vec![Code(1), refused, Code(1)]));
     }
     // A dot in an id does not lead into another client's topics.
     let mut dotted = stage.subscriber(0, clean("a.t"), "a.t/#", 1);
-    assert_eq!(dotted.subscribe_with("a/t/#", at(1), None), Code::NOT_AUTHORIZED);
+    assert_eq!(
+        dotted.subscribe_with("a/t/#", at(1), None),
+        Code::NOT_AUTHORIZED
+    );
 }
 
 #[test]
@@ -64,7 +100,13 @@ fn a_client_id_with_a_wildcard_gets_no_topics_of_its_own() {
     let stage = Stage::new();
     stage.ctl(r"set_topic_permissions -p NAME NAME amq.topic '' '^{client_id}(\.t)?$'");
     for (id, filter) in [("*", "+/t"), ("#", "#")] {
-        assert_eq!(stage.connect(0, clean(id)).subscribe_with(filter, at(1), None), Code::NOT_AUTHORIZED, "{id}");
+        assert_eq!(
+            stage
+                .connect(0, clean(id))
+                .subscribe_with(filter, at(1), None),
+            Code::NOT_AUTHORIZED,
+            "{id}"
+        );
     }
     stage.subscriber(0, clean("a"), "a/t", 1);
 }
@@ -73,32 +115,61 @@ fn a_client_id_with_a_wildcard_gets_no_topics_of_its_own() {
 fn resuming_a_session_needs_the_permissions_for_its_subscriptions() {
     let stage = Stage::new();
     let filters = ["secret/#", "$share/s/secret/#"];
-    filters.iter().for_each(|filter| stage.subscriber(0, persistent(filter), filter, 1).disconnect());
+    filters.iter().for_each(|filter| {
+        stage
+            .subscriber(0, persistent(filter), filter, 1)
+            .disconnect()
+    });
     stage.publisher().publish(message("secret/1", 1, "kept"));
     stage.ctl("set_topic_permissions -p NAME NAME amq.topic '' '^public'");
-    filters.iter().for_each(|id| assert_eq!(stage.refusal(persistent(id)), Some(Code::NOT_AUTHORIZED), "{id}"));
+    filters.iter().for_each(|id| {
+        assert_eq!(
+            stage.refusal(persistent(id)),
+            Some(Code::NOT_AUTHORIZED),
+            "{id}"
+        )
+    });
     stage.ctl("clear_topic_permissions -p NAME NAME");
-    filters.iter().for_each(|id| expect(&mut stage.connect(0, persistent(id)), &["kept"]));
+    filters
+        .iter()
+        .for_each(|id| expect(&mut stage.connect(0, persistent(id)), &["kept"]));
 }
 
 #[test]
 fn another_users_session_is_only_taken_with_the_permissions_for_its_queue() {
     let (stage, other) = (Stage::new(), Stage::new());
     let (vhost, user) = (&stage.account.name, &other.account.name);
-    let intruder = Connect { user: Some(format!("{vhost}:{user}")), ..stage.login(clean("device")) };
+    let intruder = Connect {
+        user: Some(format!("{vhost}:{user}")),
+        ..stage.login(clean("device"))
+    };
     stage.ctl("set_permissions -p NAME NAME '^$' '.*' '^$'");
     stage.ctl(&format!("set_permissions -p NAME {user} '^$' '.*' '^$'"));
     // A session that keeps nothing does not lock its client id.
-    Client::connect(&address(0), &asking(intruder.clone(), |asked| asked.session_expiry_s = Some(1_000))).disconnect();
-    let attempt = || Client::attempt(&address(0), &stage.login(clean("device"))).map_err(|code| format!("{code:?}"));
+    Client::connect(
+        &address(0),
+        &asking(intruder.clone(), |asked| {
+            asked.session_expiry_s = Some(1_000)
+        }),
+    )
+    .disconnect();
+    let attempt = || {
+        Client::attempt(&address(0), &stage.login(clean("device")))
+            .map_err(|code| format!("{code:?}"))
+    };
     let mut first = await_some("the intruder's end", PATIENCE, attempt);
     // Its own user needs none.
     let mut device = stage.connect(1, clean("device"));
     assert_eq!(first.ended(), Some(Code::TAKEN_OVER));
 
-    assert_eq!(Client::attempt(&address(0), &intruder).err(), Some(Some(Code::NOT_AUTHORIZED)));
+    assert_eq!(
+        Client::attempt(&address(0), &intruder).err(),
+        Some(Some(Code::NOT_AUTHORIZED))
+    );
     device.ping();
-    stage.ctl(&format!("set_permissions -p NAME {user} '^mqtt-' '.*' '^mqtt-'"));
+    stage.ctl(&format!(
+        "set_permissions -p NAME {user} '^mqtt-' '.*' '^mqtt-'"
+    ));
     let _successor = Client::connect(&address(0), &intruder);
     assert_eq!(device.ended(), Some(Code::TAKEN_OVER));
 }
@@ -109,7 +180,10 @@ fn the_default_exchange_does_not_reach_an_inbox() {
     let mut subscriber = stage.subscriber(0, clean("subscriber"), "#", 1);
     assert!(!stage.ctl("list_queues -p NAME name").contains("amq.mqtt."));
     let queues = stage.ctl("route_message -p NAME amq.topic t");
-    let inbox = queues.split_whitespace().find(|name| name.starts_with("amq.mqtt.inbox.")).expect("it is on the route");
+    let inbox = queues
+        .split_whitespace()
+        .find(|name| name.starts_with("amq.mqtt.inbox."))
+        .expect("it is on the route");
     let (mut intruder, properties) = (stage.amqp(), amqp::wire::Properties::persistent());
     intruder.confirm(1);
     intruder.publish(1, "", inbox, &properties, b"forged");
@@ -123,19 +197,43 @@ fn a_subscription_ends_with_its_permission_before_another_message_arrives() {
     let (stage, other) = (Stage::new(), Stage::new());
     let (vhost, user) = (&stage.account.name, &other.account.name);
     stage.ctl(&format!("set_permissions -p NAME {user} '.*' '.*' '.*'"));
-    let mut publisher =
-        Client::connect(&address(1), &Connect { user: Some(format!("{vhost}:{user}")), ..stage.login(clean("p")) });
-    let narrowings = ["set_topic_permissions -p NAME NAME amq.topic '' '^open'", "clear_permissions -p NAME NAME"];
+    let mut publisher = Client::connect(
+        &address(1),
+        &Connect {
+            user: Some(format!("{vhost}:{user}")),
+            ..stage.login(clean("p"))
+        },
+    );
+    let narrowings = [
+        "set_topic_permissions -p NAME NAME amq.topic '' '^open'",
+        "clear_permissions -p NAME NAME",
+    ];
     for (nth, narrowing) in narrowings.into_iter().enumerate() {
         stage.ctl("clear_topic_permissions -p NAME NAME");
-        let kinds = [(clean("clean"), "t"), (persistent("persistent"), "t"), (clean("member"), "$share/g/t")];
-        let clients =
-            kinds.map(|(connect, filter)| stage.subscriber(nth, Connect { clean_start: true, ..connect }, filter, 1));
+        let kinds = [
+            (clean("clean"), "t"),
+            (persistent("persistent"), "t"),
+            (clean("member"), "$share/g/t"),
+        ];
+        let clients = kinds.map(|(connect, filter)| {
+            stage.subscriber(
+                nth,
+                Connect {
+                    clean_start: true,
+                    ..connect
+                },
+                filter,
+                1,
+            )
+        });
         stage.ctl(narrowing);
         publisher.publish(message("t", 1, "secret"));
         for mut client in clients {
             let told = client.try_read(PATIENCE);
-            assert!(matches!(told, Ok(Some(Packet::Disconnect(Code::NOT_AUTHORIZED, _)))), "{narrowing}: {told:?}");
+            assert!(
+                matches!(told, Ok(Some(Packet::Disconnect(Code::NOT_AUTHORIZED, _)))),
+                "{narrowing}: {told:?}"
+            );
         }
     }
 }
@@ -145,9 +243,18 @@ fn a_deleted_users_will_is_not_published_even_after_a_delay() {
     let stage = Stage::new();
     let mut watcher = stage.subscriber(0, clean("watcher"), "wills", 1);
     let connect = |user: &str, id: &str, will_delay_s| {
-        let will = Some(having(message("wills", 1, id), |will| will.will_delay_s = will_delay_s));
+        let will = Some(having(message("wills", 1, id), |will| {
+            will.will_delay_s = will_delay_s
+        }));
         let user = Some(format!("{}:{user}", stage.account.name));
-        Client::connect(&address(1), &Connect { user, will, ..stage.login(persistent(id)) })
+        Client::connect(
+            &address(1),
+            &Connect {
+                user,
+                will,
+                ..stage.login(persistent(id))
+            },
+        )
     };
     stage.ctl("add_user NAME.leaver secret");
     stage.ctl("set_permissions -p NAME NAME.leaver '.*' '.*' '.*'");
@@ -167,7 +274,10 @@ fn a_user_without_permissions_keeps_nobody_from_a_client_id() {
     let (vhost, user) = (&stage.account.name, &other.account.name);
     stage.ctl("set_permissions -p NAME NAME '^$' '.*' '^$'");
     stage.ctl(&format!("set_permissions -p NAME {user} '^$' '^$' '^$'"));
-    let squatter = Connect { user: Some(format!("{vhost}:{user}")), ..stage.login(persistent("device")) };
+    let squatter = Connect {
+        user: Some(format!("{vhost}:{user}")),
+        ..stage.login(persistent("device"))
+    };
     let mut squatter = Client::connect(&address(0), &squatter);
     stage.connect(1, clean("device"));
     assert_eq!(squatter.ended(), Some(Code::TAKEN_OVER));
@@ -180,12 +290,29 @@ fn no_dead_letter_and_no_binding_leads_past_topic_permissions() {
 
     let stage = Stage::new();
     stage.ctl(r"set_topic_permissions -p NAME NAME amq.topic '^own\.' '^own\.'");
-    for (key, is_allowed) in [(Some("valve"), false), (None, false), (Some("own.dead"), true)] {
+    for (key, is_allowed) in [
+        (Some("valve"), false),
+        (None, false),
+        (Some("own.dead"), true),
+    ] {
         let mut arguments = Table::from([("x-dead-letter-exchange", "amq.topic")]);
-        arguments.0.extend(key.map(|key| ("x-dead-letter-routing-key".to_owned(), key.into())));
-        assert_eq!(stage.amqp().try_call(1, &with("q", "classic", arguments)).is_ok(), is_allowed, "{key:?}");
+        arguments
+            .0
+            .extend(key.map(|key| ("x-dead-letter-routing-key".to_owned(), key.into())));
+        assert_eq!(
+            stage
+                .amqp()
+                .try_call(1, &with("q", "classic", arguments))
+                .is_ok(),
+            is_allowed,
+            "{key:?}"
+        );
     }
-    let bind = ExchangeBind { destination: "amq.topic".into(), source: "amq.fanout".into(), ..Default::default() };
+    let bind = ExchangeBind {
+        destination: "amq.topic".into(),
+        source: "amq.fanout".into(),
+        ..Default::default()
+    };
     assert!(stage.amqp().try_call(1, &bind).is_err());
     stage.ctl(r"set_topic_permissions -p NAME NAME amq.topic '^(?!valve)' '.*'");
     assert!(stage.amqp().try_call(1, &bind).is_err());

@@ -21,7 +21,11 @@ fn a_session_keeps_its_subscriptions_and_messages_until_a_clean_start() {
         for &qos in &QOS[1..] {
             let got = third.take();
             assert_eq!(
-                (got.qos, got.dup, got.properties.subscription_ids.first().copied()),
+                (
+                    got.qos,
+                    got.dup,
+                    got.properties.subscription_ids.first().copied()
+                ),
                 (qos, false, (version == V5).then_some(9))
             );
         }
@@ -31,7 +35,9 @@ fn a_session_keeps_its_subscriptions_and_messages_until_a_clean_start() {
         let mut new = stage.connect(0, in_version(version, clean("c")));
         assert!(!new.is_present);
         new.subscribe("end", 1);
-        ["t", "end"].into_iter().for_each(|topic| publisher.publish(message(topic, 1, topic)));
+        ["t", "end"]
+            .into_iter()
+            .for_each(|topic| publisher.publish(message(topic, 1, topic)));
         expect(&mut new, &["end"]);
         new.disconnect();
         stage.await_session("c", "connected", None);
@@ -44,18 +50,38 @@ fn a_clean_start_begins_an_empty_persistent_session() {
     stage.subscriber(0, persistent("c"), "old", 1).disconnect();
     let mut publisher = stage.publisher();
     publisher.publish(message("old", 1, "before"));
-    let mut client = stage.subscriber(2, Connect { clean_start: true, ..persistent("c") }, "new", 1);
-    ["old", "new"].into_iter().for_each(|topic| publisher.publish(message(topic, 1, topic)));
+    let mut client = stage.subscriber(
+        2,
+        Connect {
+            clean_start: true,
+            ..persistent("c")
+        },
+        "new",
+        1,
+    );
+    ["old", "new"]
+        .into_iter()
+        .for_each(|topic| publisher.publish(message(topic, 1, topic)));
     expect(&mut client, &["new"]);
 }
 
 #[test]
 fn a_session_expires_as_connect_or_disconnect_says() {
     let stage = Stage::new();
-    let lasting = |expiry_s| asking(persistent("c"), |asked| asked.session_expiry_s = Some(expiry_s));
+    let lasting = |expiry_s| {
+        asking(persistent("c"), |asked| {
+            asked.session_expiry_s = Some(expiry_s)
+        })
+    };
     let mut client = stage.subscriber(0, lasting(u32::MAX), "t", 1);
     assert_eq!(client.granted.session_expiry_s, None);
-    client.send(Packet::Disconnect(OK, Properties { session_expiry_s: Some(0), ..Properties::default() }));
+    client.send(Packet::Disconnect(
+        OK,
+        Properties {
+            session_expiry_s: Some(0),
+            ..Properties::default()
+        },
+    ));
     stage.await_session("c", "connected", None);
 
     let client = stage.subscriber(1, lasting(1), "t", 1);
@@ -72,7 +98,13 @@ fn a_resumed_session_without_an_expiry_gets_its_messages_and_then_ends() {
     let stage = Stage::new();
     stage.subscriber(0, persistent("c"), "t", 1).disconnect();
     stage.publisher().publish(message("t", 1, "kept"));
-    let mut client = stage.connect(2, Connect { clean_start: false, ..clean("c") });
+    let mut client = stage.connect(
+        2,
+        Connect {
+            clean_start: false,
+            ..clean("c")
+        },
+    );
     assert!(client.is_present);
     expect(&mut client, &["kept"]);
     client.disconnect();
@@ -84,19 +116,34 @@ fn unfinished_deliveries_are_repeated_in_order_with_their_packet_ids() {
     let stage = Stage::new();
     let mut client = stage.subscriber(0, persistent("c"), "t", 2);
     let mut publisher = stage.publisher();
-    for (qos, payload) in [(2, "received"), (0, "once"), (1, "acknowledged"), (1, "first"), (2, "second")] {
+    for (qos, payload) in [
+        (2, "received"),
+        (0, "once"),
+        (1, "acknowledged"),
+        (1, "first"),
+        (2, "second"),
+    ] {
         publisher.publish(message("t", qos, payload));
     }
     let [received, _, acknowledged, first, second] = [(); 5].map(|()| client.receive());
     client.acknowledge(&acknowledged);
-    assert_eq!(client.call(Packet::PubRec(received.id, OK)), Packet::PubRel(received.id, OK));
+    assert_eq!(
+        client.call(Packet::PubRec(received.id, OK)),
+        Packet::PubRel(received.id, OK)
+    );
     drop(client);
 
     for node in [1, 2] {
         let mut client = stage.connect(node, persistent("c"));
         assert_eq!(client.answer(), Packet::PubRel(received.id, OK));
         for message in [&first, &second] {
-            assert_eq!(client.receive(), Publish { dup: true, ..message.clone() });
+            assert_eq!(
+                client.receive(),
+                Publish {
+                    dup: true,
+                    ..message.clone()
+                }
+            );
         }
     }
     let mut client = stage.connect(0, persistent("c"));
@@ -118,7 +165,10 @@ fn a_second_connection_takes_over_on_any_node() {
         let mut old = stage.subscriber(0, connect.clone(), "t", 1);
         for node in [0, 1, 2] {
             let mut new = stage.connect(node, connect.clone());
-            assert_eq!((new.is_present, old.ended()), (!connect.clean_start, Some(Code::TAKEN_OVER)));
+            assert_eq!(
+                (new.is_present, old.ended()),
+                (!connect.clean_start, Some(Code::TAKEN_OVER))
+            );
             if connect.clean_start {
                 new.subscribe("t", 1);
             }
@@ -138,16 +188,25 @@ fn a_waiting_message_expires_or_says_how_long_it_has_left() {
     stage.subscriber(0, persistent("c"), "t", 1).disconnect();
     let mut publisher = stage.publisher();
     for expiry_s in [1, 1_000] {
-        publisher.publish(having(message("t", 1, expiry_s.to_string()), |sent| sent.message_expiry_s = Some(expiry_s)));
+        publisher.publish(having(message("t", 1, expiry_s.to_string()), |sent| {
+            sent.message_expiry_s = Some(expiry_s)
+        }));
     }
     let stored = Instant::now();
     stage.await_session("c", "messages_ready", Some("1"));
     await_some("a whole second", PATIENCE, || {
-        (stored.elapsed().as_millis() > 1_001).then_some(()).ok_or_else(String::new)
+        (stored.elapsed().as_millis() > 1_001)
+            .then_some(())
+            .ok_or_else(String::new)
     });
     let got = stage.connect(2, persistent("c")).take();
     assert_eq!(got.payload, "1000");
-    assert!(got.properties.message_expiry_s.is_some_and(|left_s| (900..1_000).contains(&left_s)), "{got:?}");
+    assert!(
+        got.properties
+            .message_expiry_s
+            .is_some_and(|left_s| (900..1_000).contains(&left_s)),
+        "{got:?}"
+    );
 }
 
 #[test]
@@ -156,7 +215,9 @@ fn what_was_sent_is_repeated_although_it_has_expired_and_what_was_not_is_no_repe
     let connect = asking(persistent("c"), |asked| asked.receive_max = Some(1));
     let mut client = stage.subscriber(0, connect, "t", 2);
     let mut publisher = stage.publisher();
-    ["done", "sent", "unsent"].into_iter().for_each(|payload| publisher.publish(message("t", 2, payload)));
+    ["done", "sent", "unsent"]
+        .into_iter()
+        .for_each(|payload| publisher.publish(message("t", 2, payload)));
     expect(&mut client, &["done"]);
     let sent = client.receive();
     stage.await_session("c", "messages_unacknowledged", Some("2"));
@@ -167,7 +228,10 @@ fn what_was_sent_is_repeated_although_it_has_expired_and_what_was_not_is_no_repe
     client.disconnect();
     stage.ctl(r#"set_policy -p NAME brief ^mqtt- '{"message-ttl":0,"max-length":0}'"#);
     stage.await_session("c", "max_length", Some("0"));
-    assert_eq!(stage.connect(2, persistent("c")).receive(), Publish { dup: true, ..sent });
+    assert_eq!(
+        stage.connect(2, persistent("c")).receive(),
+        Publish { dup: true, ..sent }
+    );
 }
 
 #[test]
@@ -179,7 +243,15 @@ fn an_absent_session_shows_its_limit_and_drops_its_oldest_messages_until_a_polic
     stage.await_session("c", columns, Some("false 0 100000 0"));
     let (mut old, properties) = (stage.amqp(), amqp::wire::Properties::persistent());
     old.confirm(1);
-    (0..LIMIT + 2).for_each(|number| old.publish(1, "amq.topic", "t", &properties, number.to_string().as_bytes()));
+    (0..LIMIT + 2).for_each(|number| {
+        old.publish(
+            1,
+            "amq.topic",
+            "t",
+            &properties,
+            number.to_string().as_bytes(),
+        )
+    });
     old.confirmed(1);
     stage.await_session("c", columns, Some("false 100000 100000 2"));
     stage.ctl(r#"set_policy -p NAME long ^mqtt-subscription-cqos1 '{"max-length":200000}'"#);
@@ -201,7 +273,9 @@ fn queues_from_rabbitmq_are_a_session_whose_bindings_become_subscriptions() {
     assert!(client.is_present);
     expect(&mut client, &["before"]);
     client.call(Packet::Unsubscribe(1, vec!["t/1".to_owned()]));
-    ["t/1", "t/2", "t/39"].into_iter().for_each(|topic| publisher.publish(message(topic, 1, topic)));
+    ["t/1", "t/2", "t/39"]
+        .into_iter()
+        .for_each(|topic| publisher.publish(message(topic, 1, topic)));
     expect(&mut client, &["t/2", "t/39"]);
     stage.connect(1, clean("c"));
     stage.await_no_queue(queue);
@@ -212,11 +286,16 @@ fn a_delivery_with_qos_2_is_completed_although_the_client_has_lowered_its_limits
     let stage = Stage::new();
     let mut client = stage.subscriber(0, persistent("c"), "t", 2);
     let mut publisher = stage.publisher();
-    [1, 1_000].into_iter().for_each(|len| publisher.publish(message("t", 2, "x".repeat(len))));
+    [1, 1_000]
+        .into_iter()
+        .for_each(|len| publisher.publish(message("t", 2, "x".repeat(len))));
     let [small, large] = [(); 2].map(|()| client.receive());
     client.subscribe("t", 1);
     drop(client);
-    let mut client = stage.connect(1, asking(persistent("c"), |asked| asked.packet_size_max = Some(500)));
+    let mut client = stage.connect(
+        1,
+        asking(persistent("c"), |asked| asked.packet_size_max = Some(500)),
+    );
     assert_eq!(client.receive(), Publish { dup: true, ..small });
     assert_eq!(client.answer(), Packet::PubRel(large.id, OK));
 }

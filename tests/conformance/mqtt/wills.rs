@@ -4,7 +4,12 @@ use super::*;
 
 /// Adds a will for the topic `will`.
 fn with_will(connect: Connect, payload: &str, delay_s: u32) -> Connect {
-    Connect { will: Some(having(message("will", 1, payload), |will| will.will_delay_s = Some(delay_s))), ..connect }
+    Connect {
+        will: Some(having(message("will", 1, payload), |will| {
+            will.will_delay_s = Some(delay_s)
+        })),
+        ..connect
+    }
 }
 
 #[test]
@@ -25,7 +30,16 @@ fn every_end_but_a_normal_disconnect_publishes_the_will() {
         stage.connect(2, connect).disconnect();
         expect(&mut heir, &["taken over"]);
     }
-    let _silent = stage.connect(1, in_version(V311, Connect { keep_alive_s: 1, ..with_will(clean("c"), "silent", 0) }));
+    let _silent = stage.connect(
+        1,
+        in_version(
+            V311,
+            Connect {
+                keep_alive_s: 1,
+                ..with_will(clean("c"), "silent", 0)
+            },
+        ),
+    );
     expect(&mut heir, &["silent"]);
 }
 
@@ -36,10 +50,24 @@ fn a_will_has_its_own_qos_retain_flag_and_properties() {
     let will = having(message("will", 2, "x"), |will| {
         (will.forwarded, will.message_expiry_s) = (forwarded(&[], &[("a", "b")]), Some(1_000));
     });
-    drop(stage.connect(1, Connect { will: Some(retained(will.clone())), ..clean("c") }));
+    drop(stage.connect(
+        1,
+        Connect {
+            will: Some(retained(will.clone())),
+            ..clean("c")
+        },
+    ));
     let check = |got: Publish, retain| {
-        assert_eq!((got.qos, got.retain, &got.properties.forwarded), (QOS[2], retain, &will.properties.forwarded));
-        assert!(got.properties.message_expiry_s.is_some_and(|left_s| (900..=1_000).contains(&left_s)), "{got:?}");
+        assert_eq!(
+            (got.qos, got.retain, &got.properties.forwarded),
+            (QOS[2], retain, &will.properties.forwarded)
+        );
+        assert!(
+            got.properties
+                .message_expiry_s
+                .is_some_and(|left_s| (900..=1_000).contains(&left_s)),
+            "{got:?}"
+        );
     };
     check(heir.take(), false);
     check(stage.subscriber(2, clean("late"), "will", 2).take(), true);
@@ -49,9 +77,14 @@ fn a_will_has_its_own_qos_retain_flag_and_properties() {
 fn a_delayed_will_waits_for_its_delay_or_the_end_of_the_session() {
     let stage = Stage::new();
     let mut heir = stage.subscriber(0, clean("heir"), "will", 1);
-    let brief = asking(persistent("brief"), |asked| asked.session_expiry_s = Some(1));
-    let clients = [with_will(persistent("c"), "late", 1), with_will(brief, "late", 1_000)]
-        .map(|connect| stage.connect(1, connect));
+    let brief = asking(persistent("brief"), |asked| {
+        asked.session_expiry_s = Some(1)
+    });
+    let clients = [
+        with_will(persistent("c"), "late", 1),
+        with_will(brief, "late", 1_000),
+    ]
+    .map(|connect| stage.connect(1, connect));
     let began = Instant::now();
     drop(clients);
     expect(&mut heir, &["late"]);
@@ -70,7 +103,10 @@ fn a_client_that_resumes_its_session_cancels_its_delayed_will() {
     let stage = Stage::new();
     let mut heir = stage.subscriber(0, clean("heir"), "will", 1);
     let mut first = stage.connect(1, with_will(persistent("c"), "returned", 1_000));
-    first.send(Packet::Disconnect(Code::DISCONNECT_WITH_WILL, Properties::default()));
+    first.send(Packet::Disconnect(
+        Code::DISCONNECT_WITH_WILL,
+        Properties::default(),
+    ));
     first.ended();
     let _second = stage.connect(2, with_will(persistent("c"), "taken over", 1_000));
     stage.connect(0, persistent("c")).disconnect();
@@ -99,10 +135,18 @@ fn the_last_packets_count_although_their_answers_cannot_be_written() {
     for node in 0..6 {
         let mut client = stage.connect(node, with_will(persistent("c"), "never", 0));
         let filters = ["a", "b", "c"];
-        filters.into_iter().for_each(|filter| client.subscribe(filter, 1));
+        filters
+            .into_iter()
+            .for_each(|filter| client.subscribe(filter, 1));
         let mut last_words = bytes::BytesMut::new();
-        let goodbye = [Packet::Publish(message("will", 0, "goodbye")), Packet::Disconnect(OK, Properties::default())];
-        let packets = filters.map(|filter| Packet::Unsubscribe(1, vec![filter.to_owned()])).into_iter().chain(goodbye);
+        let goodbye = [
+            Packet::Publish(message("will", 0, "goodbye")),
+            Packet::Disconnect(OK, Properties::default()),
+        ];
+        let packets = filters
+            .map(|filter| Packet::Unsubscribe(1, vec![filter.to_owned()]))
+            .into_iter()
+            .chain(goodbye);
         packets.for_each(|packet| packet.encode(V5, &mut last_words));
         client.socket.send(&last_words);
         drop(client);

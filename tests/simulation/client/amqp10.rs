@@ -1,12 +1,12 @@
 //! Clients that speak AMQP 1.0: publishers, and consumers that grant, lower and drain link credit.
 //!
-//! They publish and settle as the other clients do, with delivery ids as tags. They declare nothing: while a queue is
-//! missing, their link is refused and they reconnect.
+//! They publish and settle as the other clients do, with delivery ids as tags. They declare
+//! nothing: while a queue is missing, their link is refused and they reconnect.
 
 use bytes::BytesMut;
 use warren_amqp10::codec::performative::{
-    AnyTarget, Attach, Begin, Disposition, Flow, Modified, Open, Rejected, SaslInit, Source, State, Symbol, Target,
-    Transfer,
+    AnyTarget, Attach, Begin, Disposition, Flow, Modified, Open, Rejected, SaslInit, Source, State,
+    Symbol, Target, Transfer,
 };
 use warren_amqp10::codec::{Performative, fault, frame};
 use warren_codec::amqp091::Method;
@@ -43,21 +43,28 @@ struct Link {
     delivery_count: u32,
     /// The delivery count that the latest flow allows.
     limit: u32,
-    /// The highest `limit` since the broker's last answer: deliveries may be on their way when credit is lowered.
+    /// The highest `limit` since the broker's last answer: deliveries may be on their way when
+    /// credit is lowered.
     limit_max: u32,
 }
 
 impl Client {
     pub(super) fn hear_amqp10(&mut self, now_ms: u64, options: &Options, checker: &mut Checker) {
         while self.phase != Phase::Closed {
-            if self.read.starts_with(frame::SASL_HEADER) || self.read.starts_with(frame::AMQP_HEADER) {
+            if self.read.starts_with(frame::SASL_HEADER)
+                || self.read.starts_with(frame::AMQP_HEADER)
+            {
                 drop(self.read.split_to(frame::AMQP_HEADER.len()));
             }
-            let Some(frame) = frame::decode(&mut self.read, u32::MAX).expect("the broker's frames are valid") else {
+            let Some(frame) =
+                frame::decode(&mut self.read, u32::MAX).expect("the broker's frames are valid")
+            else {
                 return;
             };
             let mut payload = &frame.body[..];
-            let error = match Performative::decode(&mut payload).expect("the broker's performatives are valid") {
+            let error = match Performative::decode(&mut payload)
+                .expect("the broker's performatives are valid")
+            {
                 Performative::Detach(detach) => detach.error,
                 Performative::End(end) => end.error,
                 Performative::Close(close) => close.error,
@@ -75,9 +82,13 @@ impl Client {
                 fault::PRECONDITION_FAILED,
                 fault::ILLEGAL_STATE,
             ];
-            let is_refused =
-                |condition| options.logins && [fault::UNAUTHORIZED_ACCESS, fault::NOT_ALLOWED].contains(&condition);
-            if error.is_some_and(|error| expected.contains(&error.condition.0) || is_refused(error.condition.0)) {
+            let is_refused = |condition| {
+                options.logins
+                    && [fault::UNAUTHORIZED_ACCESS, fault::NOT_ALLOWED].contains(&condition)
+            };
+            if error.is_some_and(|error| {
+                expected.contains(&error.condition.0) || is_refused(error.condition.0)
+            }) {
                 checker.say(|| text);
             } else {
                 checker.fail(text);
@@ -97,12 +108,19 @@ impl Client {
     ) {
         match performative {
             Performative::SaslMechanisms(_) => {
-                let init = SaslInit { mechanism: Symbol("PLAIN"), initial_response: Some(b"\0guest\0guest") };
+                let init = SaslInit {
+                    mechanism: Symbol("PLAIN"),
+                    initial_response: Some(b"\0guest\0guest"),
+                };
                 frame::put(&mut self.out, 0, &init);
             }
             Performative::SaslOutcome(_) => {
                 self.out.extend_from_slice(frame::AMQP_HEADER);
-                let open = Open { container_id: Some("client"), max_frame_size: Some(4_096), ..Open::default() };
+                let open = Open {
+                    container_id: Some("client"),
+                    max_frame_size: Some(4_096),
+                    ..Open::default()
+                };
                 frame::put(&mut self.out, 0, &open);
             }
             Performative::Open(_) => {
@@ -134,13 +152,21 @@ impl Client {
     fn attach(&mut self, options: &Options) {
         let stream = options.stream.then(|| STREAM.to_owned());
         let queues: Vec<String> = match self.purpose {
-            Purpose::Publish => (0..options.queues.len()).map(queue_name).chain(stream).collect(),
+            Purpose::Publish => (0..options.queues.len())
+                .map(queue_name)
+                .chain(stream)
+                .collect(),
             Purpose::Consume(queue) => vec![queue_name(queue)],
             _ => stream.into_iter().collect(),
         };
         let offset = [OFFSET_FILTER, &self.position.to_be_bytes()].concat();
-        let filter = Writer::collect(|out| out.map(|map| map.symbol_key("offset").put(Value::of(&offset))));
-        let filter = if self.purpose == Purpose::Read { Value::of(&filter) } else { Value::Null };
+        let filter =
+            Writer::collect(|out| out.map(|map| map.symbol_key("offset").put(Value::of(&offset))));
+        let filter = if self.purpose == Purpose::Read {
+            Value::of(&filter)
+        } else {
+            Value::Null
+        };
         let is_receiver = self.purpose != Purpose::Publish;
         for (handle, name) in (0..).zip(&queues) {
             let address = format!("/queues/{name}");
@@ -149,8 +175,15 @@ impl Client {
                 name,
                 handle,
                 is_receiver,
-                source: Some(Source { address, filter, ..Source::default() }),
-                target: Some(AnyTarget::Target(Target { address, ..Target::default() })),
+                source: Some(Source {
+                    address,
+                    filter,
+                    ..Source::default()
+                }),
+                target: Some(AnyTarget::Target(Target {
+                    address,
+                    ..Target::default()
+                })),
                 initial_delivery_count: (!is_receiver).then_some(0),
                 ..Attach::default()
             };
@@ -161,8 +194,11 @@ impl Client {
 
     fn on_flow(&mut self, flow: &Flow<'_>, checker: &mut Checker) {
         checker.say(|| format!("client {} gets {flow:?}", self.id));
-        self.links.window_end = flow.next_incoming_id.expect("the session has begun") + flow.incoming_window;
-        let (Some(handle), Some(count), Some(credit)) = (flow.handle, flow.delivery_count, flow.link_credit) else {
+        self.links.window_end =
+            flow.next_incoming_id.expect("the session has begun") + flow.incoming_window;
+        let (Some(handle), Some(count), Some(credit)) =
+            (flow.handle, flow.delivery_count, flow.link_credit)
+        else {
             return;
         };
         let link = &mut self.links.by_handle[handle as usize];
@@ -175,15 +211,26 @@ impl Client {
             checker.drains += 1;
         }
         link.limit_max = link.limit;
-        let (asked, left) = (self.links.asked.take(), link.limit.saturating_sub(link.delivery_count));
+        let (asked, left) = (
+            self.links.asked.take(),
+            link.limit.saturating_sub(link.delivery_count),
+        );
         if (Some(flow.drain), count, credit) != (asked, link.delivery_count, left) {
-            checker.fail(format!("client {} with {link:?} and drain {asked:?} gets {flow:?}", self.id));
+            checker.fail(format!(
+                "client {} with {link:?} and drain {asked:?} gets {flow:?}",
+                self.id
+            ));
         }
     }
 
     fn on_transfer(&mut self, transfer: &Transfer<'_>, part: &[u8], checker: &mut Checker) {
         self.links.transfers += 1;
-        let first = || (transfer.delivery_id.expect("a delivery has an id"), BytesMut::new());
+        let first = || {
+            (
+                transfer.delivery_id.expect("a delivery has an id"),
+                BytesMut::new(),
+            )
+        };
         let (id, mut payload) = self.links.assembling.take().unwrap_or_else(first);
         payload.extend_from_slice(part);
         if transfer.more {
@@ -193,34 +240,55 @@ impl Client {
         let link = &mut self.links.by_handle[0];
         link.delivery_count += 1;
         if link.delivery_count > link.limit_max {
-            checker.fail(format!("client {} gets more than its credit: {link:?}", self.id));
+            checker.fail(format!(
+                "client {} gets more than its credit: {link:?}",
+                self.id
+            ));
         }
         let first_acquirer = section(&payload, HEADER).multiple().nth(3);
-        let offset = section(&payload, MESSAGE_ANNOTATIONS).get("x-stream-offset").and_then(Value::as_integer);
+        let offset = section(&payload, MESSAGE_ANNOTATIONS)
+            .get("x-stream-offset")
+            .and_then(Value::as_integer);
         let Value::Binary(body) = section(&payload, DATA) else {
             return checker.fail(format!("client {} gets a message without data", self.id));
         };
         checker.transfers += 1;
         let redelivered = first_acquirer != Some(Value::Bool(true));
-        self.delivered(id.into(), redelivered, || offset?.try_into().ok(), body, checker);
+        self.delivered(
+            id.into(),
+            redelivered,
+            || offset?.try_into().ok(),
+            body,
+            checker,
+        );
     }
 
     /// Grants credit if the link has none, and now and then replaces what it has.
     pub(super) fn grant(&mut self, options: &Options, random: &mut Random, checker: &Checker) {
         let link = &mut self.links.by_handle[0];
-        let keeps_credit = link.delivery_count < link.limit && (self.draining || !random.chance(500));
+        let keeps_credit =
+            link.delivery_count < link.limit && (self.draining || !random.chance(500));
         if self.links.asked.is_some() || keeps_credit || self.held.len() > 50 {
             return;
         }
         let (credit, drain, echo) = if self.draining {
             (50, false, false)
         } else {
-            (u32::from(*random.pick(&options.prefetch)), random.chance(3_000), random.chance(2_000))
+            (
+                u32::from(*random.pick(&options.prefetch)),
+                random.chance(3_000),
+                random.chance(2_000),
+            )
         };
         link.limit = link.delivery_count + credit;
         link.limit_max = link.limit_max.max(link.limit);
         self.links.asked = (drain || echo).then_some(drain);
-        checker.say(|| format!("client {} grants {link:?}, drain: {drain}, echo: {echo}", self.id));
+        checker.say(|| {
+            format!(
+                "client {} grants {link:?}, drain: {drain}, echo: {echo}",
+                self.id
+            )
+        });
         let flow = Flow {
             next_incoming_id: Some(self.links.transfers),
             incoming_window: WINDOW,
@@ -239,7 +307,8 @@ impl Client {
     /// Whether the broker's window and the credit of all links allow another message.
     pub(super) fn may_transfer(&self) -> bool {
         let mut links = self.links.by_handle.iter();
-        self.next_tag < self.links.window_end.into() && links.all(|link| link.delivery_count < link.limit)
+        self.next_tag < self.links.window_end.into()
+            && links.all(|link| link.delivery_count < link.limit)
     }
 
     /// Publishes a message with the next tag, in one frame.
@@ -248,7 +317,8 @@ impl Client {
         let payload = Writer::collect(|out| {
             out.described(HEADER).list(|header| header.put(true));
             if options.stream {
-                out.described(MESSAGE_ANNOTATIONS).map(|map| map.symbol_key("x-cc").list(|keys| keys.put(STREAM)));
+                out.described(MESSAGE_ANNOTATIONS)
+                    .map(|map| map.symbol_key("x-cc").list(|keys| keys.put(STREAM)));
             }
             out.described(DATA).put(body);
         });
@@ -266,12 +336,23 @@ impl Client {
 
 /// The disposition with the effect of a method that settles.
 pub(super) fn disposition(method: &Method) -> Disposition<'static> {
-    let failed = State::Modified(Modified { delivery_failed: true, ..Modified::default() });
+    let failed = State::Modified(Modified {
+        delivery_failed: true,
+        ..Modified::default()
+    });
     let (last, multiple, state) = match *method {
-        Method::BasicAck { delivery_tag, multiple } => (delivery_tag, multiple, State::ACCEPTED),
+        Method::BasicAck {
+            delivery_tag,
+            multiple,
+        } => (delivery_tag, multiple, State::ACCEPTED),
         Method::BasicNack { delivery_tag, .. } => (delivery_tag, false, State::RELEASED),
-        Method::BasicReject { delivery_tag, requeue } if requeue => (delivery_tag, false, failed),
-        Method::BasicReject { delivery_tag, .. } => (delivery_tag, false, State::Rejected(Rejected::default())),
+        Method::BasicReject {
+            delivery_tag,
+            requeue,
+        } if requeue => (delivery_tag, false, failed),
+        Method::BasicReject { delivery_tag, .. } => {
+            (delivery_tag, false, State::Rejected(Rejected::default()))
+        }
         _ => panic!("{} settles nothing", method.name()),
     };
     Disposition {

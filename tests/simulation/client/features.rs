@@ -8,7 +8,8 @@ use warren_codec::amqp091::{Header, Method, Properties, Table, Value, put_conten
 use super::{Client, Phase, short, text};
 use crate::checker::{Checker, MessageId, body, name};
 use crate::features::{
-    AUDIT, DELAYED, Deletion, KEYS, Kind, TWINS, declare_audit, group_keys, queue_index, queue_name, sometimes,
+    AUDIT, DELAYED, Deletion, KEYS, Kind, TWINS, declare_audit, group_keys, queue_index,
+    queue_name, sometimes,
 };
 use crate::ledger::{Message, twin};
 use crate::options::Options;
@@ -38,22 +39,41 @@ pub(super) struct State {
     managed: usize,
     /// Set once the consumer is cancelled: when the client reconnects.
     returns_ms: Option<u64>,
-    /// The highest number among first deliveries, by publisher, its connection, message group, and priority.
+    /// The highest number among first deliveries, by publisher, its connection, message group, and
+    /// priority.
     last: BTreeMap<(u64, u64, u64, u8), u64>,
 }
 
 /// Names a message's stay in one queue, for the rules that hold within any queue.
 fn stay_id(id: MessageId, deaths: usize) -> MessageId {
-    MessageId { queue: deaths, ..id }
+    MessageId {
+        queue: deaths,
+        ..id
+    }
 }
 
 /// The number of a message's deaths, and the queue and the reason of the latest one.
 fn deaths_in(headers: &Table) -> Option<(usize, Option<(usize, &str)>)> {
-    let Some(deaths) = headers.get("x-death") else { return Some((0, None)) };
-    let deaths: Vec<&Table> = deaths.as_array()?.iter().map(Value::as_table).collect::<Option<_>>()?;
-    let count: i64 = deaths.iter().map(|death| death.get("count")?.as_i64()).sum::<Option<_>>()?;
+    let Some(deaths) = headers.get("x-death") else {
+        return Some((0, None));
+    };
+    let deaths: Vec<&Table> = deaths
+        .as_array()?
+        .iter()
+        .map(Value::as_table)
+        .collect::<Option<_>>()?;
+    let count: i64 = deaths
+        .iter()
+        .map(|death| death.get("count")?.as_i64())
+        .sum::<Option<_>>()?;
     let latest = *deaths.first()?;
-    Some((count as usize, Some((queue_index(latest.get("queue")?.as_str()?)?, latest.get("reason")?.as_str()?))))
+    Some((
+        count as usize,
+        Some((
+            queue_index(latest.get("queue")?.as_str()?)?,
+            latest.get("reason")?.as_str()?,
+        )),
+    ))
 }
 
 impl Client {
@@ -80,15 +100,20 @@ impl Client {
             }
             (Method::BasicCancel { .. }, Role::Work(queue)) => {
                 let plan = &options.features[queue];
-                let may_end =
-                    plan.deletion.is_some_and(|kind| kind != Deletion::IfUnused) || plan.kind == Kind::Transient;
+                let may_end = plan.deletion.is_some_and(|kind| kind != Deletion::IfUnused)
+                    || plan.kind == Kind::Transient;
                 if !may_end && self.features.returns_ms.is_none() && !checker.is_doubted(self.id) {
-                    checker.fail(format!("queue {queue} has ended while client {} was using it", self.id));
+                    checker.fail(format!(
+                        "queue {queue} has ended while client {} was using it",
+                        self.id
+                    ));
                 }
                 return false;
             }
             (Method::TxCommitOk {}, _) => {
-                std::mem::take(&mut self.unconfirmed).into_values().for_each(|id| checker.confirmed(id));
+                std::mem::take(&mut self.unconfirmed)
+                    .into_values()
+                    .for_each(|id| checker.confirmed(id));
                 for (id, deaths) in self.features.committing.drain(..) {
                     checker.ledger.stay(id, deaths).is_committed |= !checker.is_doubted(self.id);
                 }
@@ -98,8 +123,12 @@ impl Client {
                 (history.open_purges, history.purged_ms) = (history.open_purges - 1, now_ms);
             }
             (Method::QueueDeleteOk { message_count }, _) => {
-                if *message_count > 0 && options.features[self.features.managed].deletion == Some(Deletion::IfEmpty) {
-                    checker.fail(format!("a queue with {message_count} messages was deleted as empty"));
+                if *message_count > 0
+                    && options.features[self.features.managed].deletion == Some(Deletion::IfEmpty)
+                {
+                    checker.fail(format!(
+                        "a queue with {message_count} messages was deleted as empty"
+                    ));
                 }
             }
             _ if self.phase != Phase::Opening && method.name().ends_with("ok") => {}
@@ -113,9 +142,20 @@ impl Client {
         true
     }
 
-    fn take_role(&mut self, role: Role, options: &Options, random: &mut Random, checker: &mut Checker) {
-        self.features.uses_transactions = matches!(role, Role::Publish | Role::Work(_)) && random.below(3) == 0;
-        let mut methods = Vec::from_iter(self.features.uses_transactions.then_some(Method::TxSelect {}));
+    fn take_role(
+        &mut self,
+        role: Role,
+        options: &Options,
+        random: &mut Random,
+        checker: &mut Checker,
+    ) {
+        self.features.uses_transactions =
+            matches!(role, Role::Publish | Role::Work(_)) && random.below(3) == 0;
+        let mut methods = Vec::from_iter(
+            self.features
+                .uses_transactions
+                .then_some(Method::TxSelect {}),
+        );
         let consume = |queue: &str| Method::BasicConsume {
             queue: short(queue),
             consumer_tag: short("tag"),
@@ -128,15 +168,29 @@ impl Client {
         match role {
             Role::Manage => {
                 methods = declare_audit();
-                methods.extend(options.features.iter().enumerate().flat_map(|(at, plan)| plan.declare(at)));
+                methods.extend(
+                    options
+                        .features
+                        .iter()
+                        .enumerate()
+                        .flat_map(|(at, plan)| plan.declare(at)),
+                );
             }
             Role::Publish if self.features.uses_transactions => {}
             Role::Publish => methods.push(Method::ConfirmSelect { no_wait: false }),
             Role::Work(queue) => {
                 checker.ledger.histories[queue].consumers += 1;
-                self.prefetch = if self.draining { 50 } else { *random.pick(&options.prefetch) };
+                self.prefetch = if self.draining {
+                    50
+                } else {
+                    *random.pick(&options.prefetch)
+                };
                 methods.extend(options.features[queue].declare(queue));
-                methods.push(Method::BasicQos { prefetch_size: 0, prefetch_count: self.prefetch, global: false });
+                methods.push(Method::BasicQos {
+                    prefetch_size: 0,
+                    prefetch_count: self.prefetch,
+                    global: false,
+                });
                 methods.push(consume(&queue_name(queue)));
             }
             Role::Audit => methods.push(consume(AUDIT)),
@@ -152,29 +206,57 @@ impl Client {
         options: &Options,
         checker: &mut Checker,
     ) -> Result<(), String> {
-        let is_intact =
-            |id: &MessageId| checker.ledger.messages.get(id).is_some_and(|known| bytes == body(*id, known.len));
-        let id = name(bytes).filter(is_intact).ok_or("a message was delivered that nobody published")?;
-        let &Method::BasicDeliver { delivery_tag, redelivered, ref routing_key, .. } = method else {
-            checker.ledger.message(id).is_void = true;
-            return options.features[id.queue].may_end().then_some(()).ok_or_else(|| format!("{id:?} was returned"));
+        let is_intact = |id: &MessageId| {
+            checker
+                .ledger
+                .messages
+                .get(id)
+                .is_some_and(|known| bytes == body(*id, known.len))
         };
-        let headers = Properties::decode(&header.properties).ok().and_then(|it| it.headers).unwrap_or_default();
-        let path @ (deaths, _) = deaths_in(&headers).ok_or_else(|| format!("{id:?} has the headers {headers:?}"))?;
+        let id = name(bytes)
+            .filter(is_intact)
+            .ok_or("a message was delivered that nobody published")?;
+        let &Method::BasicDeliver {
+            delivery_tag,
+            redelivered,
+            ref routing_key,
+            ..
+        } = method
+        else {
+            checker.ledger.message(id).is_void = true;
+            return options.features[id.queue]
+                .may_end()
+                .then_some(())
+                .ok_or_else(|| format!("{id:?} was returned"));
+        };
+        let headers = Properties::decode(&header.properties)
+            .ok()
+            .and_then(|it| it.headers)
+            .unwrap_or_default();
+        let path @ (deaths, _) =
+            deaths_in(&headers).ok_or_else(|| format!("{id:?} has the headers {headers:?}"))?;
         checker.say(|| {
             format!(
-                "client {} ({role:?}) gets {id:?} for {routing_key} after {path:?}, redelivered: {redelivered}",
+                "client {} ({role:?}) gets {id:?} for {routing_key} after {path:?}, redelivered: \
+                 {redelivered}",
                 self.id
             )
         });
-        let queue = queue_index(routing_key).filter(|queue| [Role::Audit, Role::Work(*queue)].contains(&role));
-        let queue = queue.ok_or_else(|| format!("{role:?} gets {id:?} with the key {routing_key}"))?;
+        let queue = queue_index(routing_key)
+            .filter(|queue| [Role::Audit, Role::Work(*queue)].contains(&role));
+        let queue =
+            queue.ok_or_else(|| format!("{role:?} gets {id:?} with the key {routing_key}"))?;
         let may_be_copy = checker.ledger.seen(id, path, queue, role == Role::Audit)?;
         if may_be_copy {
             checker.forget_deliveries(stay_id(id, deaths), role == Role::Audit);
-        } else if role != Role::Audit && checker.ledger.stay(id, deaths).is_committed && !checker.is_doubted(self.id) {
+        } else if role != Role::Audit
+            && checker.ledger.stay(id, deaths).is_committed
+            && !checker.is_doubted(self.id)
+        {
             // A delivery can still reach a consumer that its queue has given up.
-            return Err(format!("{id:?} is delivered again after a transaction has settled it"));
+            return Err(format!(
+                "{id:?} is delivered again after a transaction has settled it"
+            ));
         }
         self.features.held.insert(delivery_tag, (id, deaths));
         if role == Role::Audit {
@@ -183,23 +265,43 @@ impl Client {
         }
         let (plan, message) = (&options.features[queue], checker.ledger.message(id));
         let is_direct = deaths == 0 && message.delay_ms.is_none();
-        if let Some((group, has_priorities)) = plan.order_of(id).filter(|_| is_direct && !redelivered) {
+        if let Some((group, has_priorities)) =
+            plan.order_of(id).filter(|_| is_direct && !redelivered)
+        {
             // Only a higher priority or another message group lets a later message go first.
-            let key @ (publisher, connection, ..) =
-                (id.publisher, message.connection, group, message.priority * u8::from(has_priorities));
-            if self.features.last.range((publisher, connection, group, 0)..=key).any(|(_, last)| *last > id.number) {
-                return Err(format!("{id:?} came after a later message without a higher priority"));
+            let key @ (publisher, connection, ..) = (
+                id.publisher,
+                message.connection,
+                group,
+                message.priority * u8::from(has_priorities),
+            );
+            if self
+                .features
+                .last
+                .range((publisher, connection, group, 0)..=key)
+                .any(|(_, last)| *last > id.number)
+            {
+                return Err(format!(
+                    "{id:?} came after a later message without a higher priority"
+                ));
             }
             self.features.last.insert(key, id.number);
         }
-        let may_be_early = is_direct && plan.kind == Kind::Classic && !message.is_confirmed && !plan.is_strict();
+        let may_be_early =
+            is_direct && plan.kind == Kind::Classic && !message.is_confirmed && !plan.is_strict();
         if let key @ 1.. = group_keys(id)[0]
             && plan.is_strict()
             && !may_be_copy
         {
             checker.check_strict_order(self.id, (queue, key), stay_id(id, deaths))?;
         }
-        checker.check_delivery(self.id, stay_id(id, deaths), redelivered, false, may_be_early);
+        checker.check_delivery(
+            self.id,
+            stay_id(id, deaths),
+            redelivered,
+            false,
+            may_be_early,
+        );
         checker.holds(self.id, id, self.features.held.len(), self.prefetch);
         if plan.has_single_consumer && !plan.may_end() && self.features.returns_ms.is_none() {
             checker.check_single_consumer(self.id, queue);
@@ -212,22 +314,39 @@ impl Client {
         let plans = &options.features;
         match (role, code) {
             (Role::Manage, 404) => plans.iter().any(|plan| plan.may_end()),
-            (Role::Manage, 406) => plans[self.features.managed].deletion.is_some_and(|kind| kind != Deletion::Always),
+            (Role::Manage, 406) => plans[self.features.managed]
+                .deletion
+                .is_some_and(|kind| kind != Deletion::Always),
             (Role::Work(queue), 404) => plans[queue].may_end(),
             (Role::Publish, 406) => self.features.uses_transactions,
             _ => false,
         }
     }
 
-    pub(super) fn play(&mut self, role: Role, options: &Options, random: &mut Random, checker: &mut Checker) {
+    pub(super) fn play(
+        &mut self,
+        role: Role,
+        options: &Options,
+        random: &mut Random,
+        checker: &mut Checker,
+    ) {
         match role {
-            Role::Manage if !self.draining && random.chance(600) => self.manage(options, random, checker),
+            Role::Manage if !self.draining && random.chance(600) => {
+                self.manage(options, random, checker)
+            }
             Role::Manage => {}
             Role::Publish => self.publish_burst(options, random, checker),
             Role::Work(queue) => self.work(queue, options, random, checker),
             Role::Audit => {
-                if let Some((delivery_tag, _)) = std::mem::take(&mut self.features.held).pop_last() {
-                    self.put(1, &Method::BasicAck { delivery_tag, multiple: true });
+                if let Some((delivery_tag, _)) = std::mem::take(&mut self.features.held).pop_last()
+                {
+                    self.put(
+                        1,
+                        &Method::BasicAck {
+                            delivery_tag,
+                            multiple: true,
+                        },
+                    );
                 }
             }
         }
@@ -244,9 +363,25 @@ impl Client {
             }
             (1, Some(deletion)) => {
                 history.has_deletion = true;
-                let (if_unused, if_empty) = (deletion == Deletion::IfUnused, deletion == Deletion::IfEmpty);
-                let again = if random.below(3) > 0 { plan.declare(at) } else { Vec::new() };
-                [vec![Method::QueueDelete { queue, if_unused, if_empty, no_wait }], again].concat()
+                let (if_unused, if_empty) = (
+                    deletion == Deletion::IfUnused,
+                    deletion == Deletion::IfEmpty,
+                );
+                let again = if random.below(3) > 0 {
+                    plan.declare(at)
+                } else {
+                    Vec::new()
+                };
+                [
+                    vec![Method::QueueDelete {
+                        queue,
+                        if_unused,
+                        if_empty,
+                        no_wait,
+                    }],
+                    again,
+                ]
+                .concat()
             }
             (2, _) if plan.may_end() => plan.declare(at),
             _ => return,
@@ -257,11 +392,15 @@ impl Client {
     }
 
     fn publish_burst(&mut self, options: &Options, random: &mut Random, checker: &mut Checker) {
-        let owed = (0..options.features.len()).find(|queue| checker.owed.contains(&(self.id, *queue)));
+        let owed =
+            (0..options.features.len()).find(|queue| checker.owed.contains(&(self.id, *queue)));
         let (queue, count) = match owed {
             Some(queue) if self.unconfirmed.is_empty() => (queue, 1),
             _ if self.draining || self.unconfirmed.len() >= 100 || !random.chance(700) => return,
-            _ => (random.below(options.features.len() as u64) as usize, *random.pick(&[1, 1, 2, 3, 5, 10, 40])),
+            _ => (
+                random.below(options.features.len() as u64) as usize,
+                *random.pick(&[1, 1, 2, 3, 5, 10, 40]),
+            ),
         };
         let (published_ms, connection) = (checker.ledger.now_ms, self.connections);
         let delay_ms = sometimes(random, 5, &[1, 200, 1_500]).filter(|_| !self.draining);
@@ -270,8 +409,15 @@ impl Client {
         let is_void = self.features.uses_transactions && random.below(6) == 0;
         for _ in 0..count {
             self.published += 1;
-            let id = MessageId { queue, publisher: self.id, number: self.published };
-            let (len, priority) = (random.from(0, options.body_max) as usize, *random.pick(&[1, 1, 1, 5, 9]));
+            let id = MessageId {
+                queue,
+                publisher: self.id,
+                number: self.published,
+            };
+            let (len, priority) = (
+                random.from(0, options.body_max) as usize,
+                *random.pick(&[1, 1, 1, 5, 9]),
+            );
             let has_key = random.below(8) == 0;
             let message = Message {
                 published_ms,
@@ -286,13 +432,29 @@ impl Client {
             };
             checker.say(|| format!("published {id:?}: {message:?}"));
             checker.ledger.messages.insert(id, message);
-            let (exchange, routing_key) = (short(delay_ms.map_or("", |_| DELAYED)), short(&queue_name(queue)));
-            self.put(1, &Method::BasicPublish { exchange, routing_key, mandatory: true, immediate: false });
+            let (exchange, routing_key) = (
+                short(delay_ms.map_or("", |_| DELAYED)),
+                short(&queue_name(queue)),
+            );
+            self.put(
+                1,
+                &Method::BasicPublish {
+                    exchange,
+                    routing_key,
+                    mandatory: true,
+                    immediate: false,
+                },
+            );
             let delay = delay_ms.map(|delay_ms| (short("x-delay"), Value::I64(delay_ms as i64)));
             let key = has_key.then(|| (short("x-deduplication-header"), text("key")));
-            let groups = KEYS.into_iter().zip(group_keys(id)).filter(|(_, key)| *key > 0);
+            let groups = KEYS
+                .into_iter()
+                .zip(group_keys(id))
+                .filter(|(_, key)| *key > 0);
             let twins = (TWINS, self.id << 32 | id.min(twin(id)).number);
-            let numbers = groups.chain([twins]).map(|(header, key)| (short(header), Value::I64(key as i64)));
+            let numbers = groups
+                .chain([twins])
+                .map(|(header, key)| (short(header), Value::I64(key as i64)));
             let properties = Properties {
                 delivery_mode: Some(2),
                 priority: Some(priority),
@@ -300,16 +462,36 @@ impl Client {
                 headers: Some(delay.into_iter().chain(key).chain(numbers).collect()),
                 ..Properties::default()
             };
-            put_content(&mut self.out, 1, &properties.to_bytes(), &Bytes::from(body(id, len)), 4_096);
-            self.unconfirmed.extend((!is_void).then_some((self.next_tag, id)));
+            put_content(
+                &mut self.out,
+                1,
+                &properties.to_bytes(),
+                &Bytes::from(body(id, len)),
+                4_096,
+            );
+            self.unconfirmed
+                .extend((!is_void).then_some((self.next_tag, id)));
             self.next_tag += 1;
         }
         if self.features.uses_transactions {
-            self.request(&[if is_void { Method::TxRollback {} } else { Method::TxCommit {} }], published_ms);
+            self.request(
+                &[if is_void {
+                    Method::TxRollback {}
+                } else {
+                    Method::TxCommit {}
+                }],
+                published_ms,
+            );
         }
     }
 
-    fn work(&mut self, queue: usize, options: &Options, random: &mut Random, checker: &mut Checker) {
+    fn work(
+        &mut self,
+        queue: usize,
+        options: &Options,
+        random: &mut Random,
+        checker: &mut Checker,
+    ) {
         let now_ms = checker.ledger.now_ms;
         if let Some(returns_ms) = self.features.returns_ms {
             if now_ms >= returns_ms {
@@ -318,24 +500,63 @@ impl Client {
             return;
         }
         // A worker that leaves first rejects all that it holds.
-        let leaves = !self.draining && random.chance(if self.features.held.is_empty() { 30 } else { 200 });
-        let count = if leaves || self.draining { usize::MAX } else { random.below(5) as usize };
+        let leaves = !self.draining
+            && random.chance(if self.features.held.is_empty() {
+                30
+            } else {
+                200
+            });
+        let count = if leaves || self.draining {
+            usize::MAX
+        } else {
+            random.below(5) as usize
+        };
         let count = count.min(self.features.held.len());
         for _ in 0..count {
-            let (delivery_tag, (id, deaths)) = self.features.held.pop_first().expect("they were counted");
+            let (delivery_tag, (id, deaths)) =
+                self.features.held.pop_first().expect("they were counted");
             let (stay, mix) = (checker.ledger.stay(id, deaths), options.mix);
-            let drawn = if self.draining { 100 } else { random.below(100) };
+            let drawn = if self.draining {
+                100
+            } else {
+                random.below(100)
+            };
             let (method, is_final) = if leaves || drawn < mix.discard {
                 stay.is_rejected = true;
-                (Method::BasicReject { delivery_tag, requeue: false }, true)
+                (
+                    Method::BasicReject {
+                        delivery_tag,
+                        requeue: false,
+                    },
+                    true,
+                )
             } else if drawn < mix.discard + mix.reject {
                 stay.failures += 1;
-                (Method::BasicReject { delivery_tag, requeue: true }, false)
+                (
+                    Method::BasicReject {
+                        delivery_tag,
+                        requeue: true,
+                    },
+                    false,
+                )
             } else if drawn < mix.discard + mix.reject + mix.requeue {
-                (Method::BasicNack { delivery_tag, multiple: false, requeue: true }, false)
+                (
+                    Method::BasicNack {
+                        delivery_tag,
+                        multiple: false,
+                        requeue: true,
+                    },
+                    false,
+                )
             } else {
                 stay.is_acknowledged = true;
-                (Method::BasicAck { delivery_tag, multiple: false }, true)
+                (
+                    Method::BasicAck {
+                        delivery_tag,
+                        multiple: false,
+                    },
+                    true,
+                )
             };
             checker.say(|| format!("client {} answers {id:?} with {method:?}", self.id));
             self.put(1, &method);
@@ -346,11 +567,16 @@ impl Client {
                 self.features.committing.push((id, deaths));
             }
         }
-        let mut methods = Vec::from_iter((self.features.uses_transactions && count > 0).then_some(Method::TxCommit {}));
+        let mut methods = Vec::from_iter(
+            (self.features.uses_transactions && count > 0).then_some(Method::TxCommit {}),
+        );
         if leaves {
             checker.cancelled(self.id);
             self.features.returns_ms = Some(now_ms + random.below(2_500));
-            methods.push(Method::BasicCancel { consumer_tag: short("tag"), no_wait: false });
+            methods.push(Method::BasicCancel {
+                consumer_tag: short("tag"),
+                no_wait: false,
+            });
         }
         if !methods.is_empty() {
             self.request(&methods, now_ms);

@@ -1,10 +1,13 @@
 //! Clients that speak the stream protocol, on the stream that the other clients use too.
 //!
-//! - A producer has a name. It sends again what is not confirmed, and at times what is, in other frames than before. What
-//!   has had an error it sends last, as an application does whose library has reported a failure.
-//! - A reader has little credit. It stores its position, and asks for it on the same connection and on the next.
-//! - The members of one group leave and join all the time. The stream is a super stream's second partition if they are the first to
-//!   declare it, so that the active one has to step down for others.
+//! - A producer has a name. It sends again what is not confirmed, and at times what is, in other
+//!   frames than before. What has had an error it sends last, as an application does whose library
+//!   has reported a failure.
+//! - A reader has little credit. It stores its position, and asks for it on the same connection and
+//!   on the next.
+//! - The members of one group leave and join all the time. The stream is a super stream's second
+//!   partition if they are the first to declare it, so that the active one has to step down for
+//!   others.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -52,7 +55,8 @@ pub(super) struct State {
     /// What each unanswered QueryOffset is for.
     queries: VecDeque<Query>,
     is_subscribed: bool,
-    /// Whether a member reads, and when it is to respond to the ConsumerUpdate that has ended its turn.
+    /// Whether a member reads, and when it is to respond to the ConsumerUpdate that has ended its
+    /// turn.
     is_active: bool,
     stepping_down: Option<u32>,
 }
@@ -81,14 +85,24 @@ impl Client {
             let result = match frame {
                 Incoming::Tune => {
                     // A small limit cuts a reader's chunks.
-                    let frame_max = if self.purpose == Purpose::Produce { 0 } else { *random.pick(&[0, 400]) };
+                    let frame_max = if self.purpose == Purpose::Produce {
+                        0
+                    } else {
+                        *random.pick(&[0, 400])
+                    };
                     client::open(&mut self.out, frame_max, "/");
                     Ok(true)
                 }
-                Incoming::Response(key, code, fields) => self.on_response((key, code), &fields, now_ms, random),
+                Incoming::Response(key, code, fields) => {
+                    self.on_response((key, code), &fields, now_ms, random)
+                }
                 Incoming::Outcomes(_, outcomes) => Ok(self.on_outcomes(&outcomes, checker)),
                 Incoming::Chunk(chunk) => self.on_chunk(chunk, checker).map(|()| true),
-                Incoming::ConsumerUpdate { correlation, is_active, .. } => {
+                Incoming::ConsumerUpdate {
+                    correlation,
+                    is_active,
+                    ..
+                } => {
                     self.on_update(correlation, is_active, checker);
                     Ok(true)
                 }
@@ -124,21 +138,36 @@ impl Client {
         match key {
             key::OPEN => {
                 let mut request = client::request(&mut self.out, key::CREATE_SUPER_STREAM);
-                request.str(SUPER_STREAM).list(["idle", STREAM], Writer::str).list(["0", "1"], Writer::str).u32(0);
+                request
+                    .str(SUPER_STREAM)
+                    .list(["idle", STREAM], Writer::str)
+                    .list(["0", "1"], Writer::str)
+                    .u32(0);
             }
-            key::CREATE_SUPER_STREAM if is(Code::Ok) || is(Code::StreamExists) => self.begin_stream(now_ms, random),
+            key::CREATE_SUPER_STREAM if is(Code::Ok) || is(Code::StreamExists) => {
+                self.begin_stream(now_ms, random)
+            }
             key::QUERY_SEQUENCE => {
-                let confirmed =
-                    self.lasting.entries.iter().filter(|(.., is_confirmed)| *is_confirmed).map(|(id, ..)| *id).max();
+                let confirmed = self
+                    .lasting
+                    .entries
+                    .iter()
+                    .filter(|(.., is_confirmed)| *is_confirmed)
+                    .map(|(id, ..)| *id)
+                    .max();
                 let highest = Reader(fields).u64().ok();
                 if highest < confirmed {
-                    return Err(format!("its sequence is {highest:?}, although {confirmed:?} is confirmed"));
+                    return Err(format!(
+                        "its sequence is {highest:?}, although {confirmed:?} is confirmed"
+                    ));
                 }
                 self.enter(Phase::Running, now_ms);
                 self.resend(random);
             }
             key::UNSUBSCRIBE if is(Code::Ok) => self.enter(Phase::Running, now_ms),
-            key::QUERY_OFFSET => self.on_offset(Reader(fields).u64().ok().filter(|_| is(Code::Ok)))?,
+            key::QUERY_OFFSET => {
+                self.on_offset(Reader(fields).u64().ok().filter(|_| is(Code::Ok)))?
+            }
             _ if is(Code::Ok) => {}
             _ => return Err(format!("the request {key:#x} gets the code {code:#x}")),
         }
@@ -148,9 +177,18 @@ impl Client {
     fn begin_stream(&mut self, now_ms: u64, random: &mut Random) {
         if self.purpose == Purpose::Produce {
             let name = format!("producer-{}", self.id);
-            let declared = if self.mutation == Some(Mutation::ForgetsProducer) { "" } else { &name };
-            client::request(&mut self.out, key::DECLARE_PUBLISHER).u8(0).str(declared).str(STREAM);
-            client::request(&mut self.out, key::QUERY_SEQUENCE).str(&name).str(STREAM);
+            let declared = if self.mutation == Some(Mutation::ForgetsProducer) {
+                ""
+            } else {
+                &name
+            };
+            client::request(&mut self.out, key::DECLARE_PUBLISHER)
+                .u8(0)
+                .str(declared)
+                .str(STREAM);
+            client::request(&mut self.out, key::QUERY_SEQUENCE)
+                .str(&name)
+                .str(STREAM);
             return;
         }
         self.enter(Phase::Running, now_ms);
@@ -161,28 +199,52 @@ impl Client {
     }
 
     fn subscribe_stream(&mut self, random: &mut Random) {
-        let member = [("single-active-consumer", "true"), ("name", GROUP), ("super-stream", SUPER_STREAM)];
-        let properties = if self.purpose == Purpose::Member { &member[..] } else { &[] };
+        let member = [
+            ("single-active-consumer", "true"),
+            ("name", GROUP),
+            ("super-stream", SUPER_STREAM),
+        ];
+        let properties = if self.purpose == Purpose::Member {
+            &member[..]
+        } else {
+            &[]
+        };
         (self.stream.credit, self.stream.is_subscribed) = (*random.pick(&[1, 2, 10]), true);
-        client::subscribe(&mut self.out, 0, STREAM, (At::Offset(self.position), self.stream.credit), properties);
+        client::subscribe(
+            &mut self.out,
+            0,
+            STREAM,
+            (At::Offset(self.position), self.stream.credit),
+            properties,
+        );
     }
 
     fn query_offset(&mut self, name: &str, query: Query) {
-        client::request(&mut self.out, key::QUERY_OFFSET).str(name).str(STREAM);
+        client::request(&mut self.out, key::QUERY_OFFSET)
+            .str(name)
+            .str(STREAM);
         self.stream.queries.push_back(query);
     }
 
     fn on_offset(&mut self, found: Option<u64>) -> Result<(), String> {
         match self.stream.queries.pop_front() {
             // The answer may have been repeated after later stores.
-            Some(Query::Stored(name, offset)) if found >= Some(offset) => self.lasting.verified = Some((name, offset)),
+            Some(Query::Stored(name, offset)) if found >= Some(offset) => {
+                self.lasting.verified = Some((name, offset))
+            }
             Some(Query::Earlier(offset)) if found >= Some(offset) => {}
             Some(Query::Start(correlation)) => {
-                (self.position, self.stream.is_active) =
-                    (found.map_or(0, |stored| stored + 1), self.stream.is_subscribed);
+                (self.position, self.stream.is_active) = (
+                    found.map_or(0, |stored| stored + 1),
+                    self.stream.is_subscribed,
+                );
                 client::updated(&mut self.out, correlation, At::Offset(self.position));
             }
-            query => return Err(format!("it finds the stored offset {found:?} for {query:?}")),
+            query => {
+                return Err(format!(
+                    "it finds the stored offset {found:?} for {query:?}"
+                ));
+            }
         }
         Ok(())
     }
@@ -206,7 +268,11 @@ impl Client {
         if !self.stream.is_subscribed {
             return Ok(());
         }
-        self.stream.credit = self.stream.credit.checked_sub(1).ok_or("a chunk exceeds the credit")?;
+        self.stream.credit = self
+            .stream
+            .credit
+            .checked_sub(1)
+            .ok_or("a chunk exceeds the credit")?;
         if self.purpose == Purpose::Member && !self.stream.is_active {
             return Err("a member that is not active gets a chunk".to_owned());
         }
@@ -219,12 +285,21 @@ impl Client {
             ));
         }
         // A chunk begins too early only if the start lies within a sub-entry.
-        let early = messages.iter().take_while(|(offset, _)| *offset < self.position).count();
+        let early = messages
+            .iter()
+            .take_while(|(offset, _)| *offset < self.position)
+            .count();
         if early >= SUB_ENTRY_MAX as usize {
-            return Err(format!("a chunk repeats {early} messages before {}", self.position));
+            return Err(format!(
+                "a chunk repeats {early} messages before {}",
+                self.position
+            ));
         }
         for (offset, message) in &messages[early..] {
-            let body = Sections::read(message).map_err(|error| error.to_string())?.body.bytes();
+            let body = Sections::read(message)
+                .map_err(|error| error.to_string())?
+                .body
+                .bytes();
             self.read_at(0, false, Some(*offset), &body, checker);
         }
         self.held.clear();
@@ -249,7 +324,13 @@ impl Client {
                 messages.iter().for_each(|(id, _)| checker.confirmed(*id));
             }
         }
-        while self.lasting.entries.iter().take(KEPT_LEN + 1).filter(|(.., is_confirmed)| *is_confirmed).count()
+        while self
+            .lasting
+            .entries
+            .iter()
+            .take(KEPT_LEN + 1)
+            .filter(|(.., is_confirmed)| *is_confirmed)
+            .count()
             > KEPT_LEN
         {
             self.lasting.entries.pop_front();
@@ -259,33 +340,69 @@ impl Client {
 
     /// Sends all entries that are not confirmed, and some before them.
     fn resend(&mut self, random: &mut Random) {
-        let confirmed = self.lasting.entries.iter().take_while(|(.., is_confirmed)| *is_confirmed).count();
+        let confirmed = self
+            .lasting
+            .entries
+            .iter()
+            .take_while(|(.., is_confirmed)| *is_confirmed)
+            .count();
         self.send_entries(random.below(confirmed as u64 + 1) as usize);
     }
 
     fn send_entries(&mut self, from: usize) {
-        let entries = self.lasting.entries.iter().skip(from).map(|(id, messages, _)| {
-            let mut entries = Vec::from_iter(messages.iter().map(|(id, len)| client::entry(&body(*id, *len))));
-            (*id, if entries.len() > 1 { client::sub_entry(&entries) } else { entries.remove(0) })
-        });
+        let entries = self
+            .lasting
+            .entries
+            .iter()
+            .skip(from)
+            .map(|(id, messages, _)| {
+                let mut entries = Vec::from_iter(
+                    messages
+                        .iter()
+                        .map(|(id, len)| client::entry(&body(*id, *len))),
+                );
+                (
+                    *id,
+                    if entries.len() > 1 {
+                        client::sub_entry(&entries)
+                    } else {
+                        entries.remove(0)
+                    },
+                )
+            });
         let mut entries = Vec::from_iter(entries);
         entries.sort_by_key(|(id, _)| self.lasting.failed.contains(id));
         for frame in entries.chunks(8) {
-            client::publish(&mut self.out, 0, frame.iter().map(|(id, entry)| (*id, entry)));
+            client::publish(
+                &mut self.out,
+                0,
+                frame.iter().map(|(id, entry)| (*id, entry)),
+            );
         }
     }
 
-    pub(super) fn act_on_stream(&mut self, now_ms: u64, options: &Options, random: &mut Random, checker: &mut Checker) {
+    pub(super) fn act_on_stream(
+        &mut self,
+        now_ms: u64,
+        options: &Options,
+        random: &mut Random,
+        checker: &mut Checker,
+    ) {
         if self.purpose == Purpose::Produce {
             return self.produce(options, random, checker);
         }
         let stored = self.position.checked_sub(1);
-        let steps_down = self.stream.stepping_down.take_if(|_| self.draining || random.below(20) == 0);
+        let steps_down = self
+            .stream
+            .stepping_down
+            .take_if(|_| self.draining || random.below(20) == 0);
         let leaves = self.purpose == Purpose::Member
             && !self.draining
             && self.stream.queries.is_empty()
             && random.below(400) == 0;
-        if let Some(offset) = stored.filter(|_| steps_down.is_some() || (!self.draining && random.below(50) == 0)) {
+        if let Some(offset) =
+            stored.filter(|_| steps_down.is_some() || (!self.draining && random.below(50) == 0))
+        {
             if self.purpose == Purpose::Read {
                 let name = format!("reader-{}-{}", self.id, self.connections);
                 client::store_offset(&mut self.out, &name, STREAM, offset);
@@ -315,16 +432,29 @@ impl Client {
 
     fn produce(&mut self, options: &Options, random: &mut Random, checker: &mut Checker) {
         let known = self.lasting.entries.len();
-        let unconfirmed = self.lasting.entries.iter().filter(|(.., is_confirmed)| !is_confirmed).count() as u64;
+        let unconfirmed = self
+            .lasting
+            .entries
+            .iter()
+            .filter(|(.., is_confirmed)| !is_confirmed)
+            .count() as u64;
         let is_done = match self.draining {
             true => self.lasting.has_progressed || unconfirmed > 0,
             false => self.published >= options.messages || unconfirmed >= options.window.min(100),
         };
-        for _ in 0..if is_done { 0 } else { random.from(1, options.burst) } {
+        for _ in 0..if is_done {
+            0
+        } else {
+            random.from(1, options.burst)
+        } {
             let messages = (0..*random.pick(&[1, 1, 2, SUB_ENTRY_MAX])).map(|_| {
                 self.published += 1;
                 let (id, len) = (
-                    MessageId { queue: 0, publisher: self.id, number: self.published },
+                    MessageId {
+                        queue: 0,
+                        publisher: self.id,
+                        number: self.published,
+                    },
                     random.below(options.body_max.min(2_000) + 1),
                 );
                 // No queue gets it, so none may miss it.
@@ -332,8 +462,13 @@ impl Client {
                 checker.settled(id);
                 (id, len as usize)
             });
-            let (messages, next) =
-                (messages.collect(), self.lasting.entries.back().map_or(0, |(id, ..)| id + random.from(1, 2)));
+            let (messages, next) = (
+                messages.collect(),
+                self.lasting
+                    .entries
+                    .back()
+                    .map_or(0, |(id, ..)| id + random.from(1, 2)),
+            );
             self.lasting.entries.push_back((next, messages, false));
         }
         match is_done {

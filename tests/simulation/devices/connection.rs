@@ -31,7 +31,8 @@ pub(super) struct Connection {
     pub(super) least_expiry_s: u32,
     pub(super) will_delay_s: u32,
     pub(super) opened_us: u64,
-    /// When the device read its CONNACK. Without one, the broker may still accept the CONNECT at any later time.
+    /// When the device read its CONNACK. Without one, the broker may still accept the CONNECT at
+    /// any later time.
     pub(super) accepted_us: Option<u64>,
     /// The earliest time at which the cluster may have taken the connection for ended.
     pub(super) may_have_ended_us: Option<u64>,
@@ -41,12 +42,14 @@ pub(super) struct Connection {
     /// When the device sent a DISCONNECT.
     pub(super) left_us: Option<u64>,
     pub(super) goodbye: Goodbye,
-    /// The topics whose retained messages its last SUBSCRIBE has yet to get, each with the least number.
+    /// The topics whose retained messages its last SUBSCRIBE has yet to get, each with the least
+    /// number.
     pub(super) awaited: BTreeMap<String, usize>,
     /// The retained messages that it has got.
     pub(super) retained: BTreeMap<String, usize>,
     pub(super) is_subscribed: bool,
-    /// Whether a message that was published after the faults has reached it, or was acknowledged to it.
+    /// Whether a message that was published after the faults has reached it, or was acknowledged to
+    /// it.
     pub(super) has_progressed: bool,
     pub(super) input: BytesMut,
     pub(super) output: Vec<Packet>,
@@ -63,6 +66,7 @@ impl Connection {
     }
 
     pub(super) fn read(&mut self) -> Result<Option<Packet>, String> {
-        Packet::decode(&mut self.input, self.version).map_err(|fault| format!("a malformed packet: {fault}"))
+        Packet::decode(&mut self.input, self.version)
+            .map_err(|fault| format!("a malformed packet: {fault}"))
     }
 }

@@ -1,4 +1,5 @@
-//! What MQTT promises to devices, checked on what they have sent and read. Uses no randomness and does not affect the run.
+//! What MQTT promises to devices, checked on what they have sent and read. Uses no randomness and
+//! does not affect the run.
 
 use std::collections::BTreeMap;
 
@@ -39,7 +40,8 @@ pub(super) struct Subscription {
     pub(super) granted_us: Option<u64>,
     /// Its session has ended, so it need not get the rest.
     pub(super) has_ended: bool,
-    /// It was a clean session's, and the cluster may have gone on without its node's inbox before it ended.
+    /// It was a clean session's, and the cluster may have gone on without its node's inbox before
+    /// it ended.
     pub(super) may_have_gaps: bool,
     pub(super) arrivals: BTreeMap<usize, Arrival>,
     /// For each topic, the newest message that it has got and that was published with retain.
@@ -78,24 +80,47 @@ impl Promises {
         let number = number.ok_or_else(|| format!("nobody has published {publish:?}"))?;
         let message = &mut self.messages[number];
         message.seen_us.get_or_insert(now_us);
-        let is_intact =
-            publish.topic == message.topic && publish.qos <= message.qos && publish.retain <= message.retain;
-        if is_intact { Ok(number) } else { Err(format!("{message:?} arrives as {publish:?}")) }
+        let is_intact = publish.topic == message.topic
+            && publish.qos <= message.qos
+            && publish.retain <= message.retain;
+        if is_intact {
+            Ok(number)
+        } else {
+            Err(format!("{message:?} arrives as {publish:?}"))
+        }
     }
 
     /// Records a delivery that a device passes to its application.
-    pub(super) fn arrived(&mut self, at: usize, number: usize, publish: &Publish, key: u64) -> Result<(), String> {
+    pub(super) fn arrived(
+        &mut self,
+        at: usize,
+        number: usize,
+        publish: &Publish,
+        key: u64,
+    ) -> Result<(), String> {
         let (subscription, message) = (&mut self.subscriptions[at], &self.messages[number]);
         // Before its SUBACK, the connection may not know a subscription's QoS.
-        let is_granted = subscription.granted_us.is_some_and(|granted_us| granted_us < message.sent_us);
+        let is_granted = subscription
+            .granted_us
+            .is_some_and(|granted_us| granted_us < message.sent_us);
         let has_other_qos = is_granted && publish.qos != message.qos.min(subscription.qos);
         if !message.topic.starts_with(&subscription.prefix) || has_other_qos {
             return Err(format!("it has not subscribed to {publish:?}"));
         }
         let rank = subscription.arrivals.len();
-        let copies = &mut subscription.arrivals.entry(number).or_insert(Arrival { rank, copies: Vec::new() }).copies;
+        let copies = &mut subscription
+            .arrivals
+            .entry(number)
+            .or_insert(Arrival {
+                rank,
+                copies: Vec::new(),
+            })
+            .copies;
         let may_repeat = publish.dup && publish.qos == Qos::AtLeastOnce;
-        match copies.iter_mut().find(|(id, last)| may_repeat && *id == publish.id && *last != key) {
+        match copies
+            .iter_mut()
+            .find(|(id, last)| may_repeat && *id == publish.id && *last != key)
+        {
             Some((_, last)) => *last = key,
             None => copies.push((publish.id, key)),
         }
@@ -114,38 +139,50 @@ impl Promises {
         to: &'a Subscription,
         connections: &'a Connections,
     ) -> impl Iterator<Item = (usize, &'a Message)> {
-        self.messages.iter().enumerate().filter(move |(_, message)| {
-            to.granted_us.is_some_and(|granted_us| granted_us < message.sent_us)
-                && message.qos.min(to.qos) > Qos::AtMostOnce
-                && message.topic.starts_with(&to.prefix)
-                && message
-                    .will_of
-                    .map_or(message.is_acknowledged, |key| message.seen_us.is_some() || is_will_due(key, connections))
-        })
+        self.messages
+            .iter()
+            .enumerate()
+            .filter(move |(_, message)| {
+                to.granted_us
+                    .is_some_and(|granted_us| granted_us < message.sent_us)
+                    && message.qos.min(to.qos) > Qos::AtMostOnce
+                    && message.topic.starts_with(&to.prefix)
+                    && message.will_of.map_or(message.is_acknowledged, |key| {
+                        message.seen_us.is_some() || is_will_due(key, connections)
+                    })
+            })
     }
 
-    /// The messages that were being retained when a subscription was granted, and that its lookup has not found.
+    /// The messages that were being retained when a subscription was granted, and that its lookup
+    /// has not found.
     fn raced<'a>(&'a self, to: &'a Subscription) -> impl Iterator<Item = (usize, &'a Message)> {
-        self.messages.iter().enumerate().filter(move |(number, message)| {
-            let span_us = message.sent_us..message.undisturbed_until_us.unwrap_or(0);
-            to.granted_us.is_some_and(|granted_us| span_us.contains(&granted_us))
-                && message.retain
-                && to.qos > Qos::AtMostOnce
-                && !to.is_shared
-                && message.topic.starts_with(&to.prefix)
-                && to.retained.get(&message.topic) < Some(number)
-        })
+        self.messages
+            .iter()
+            .enumerate()
+            .filter(move |(number, message)| {
+                let span_us = message.sent_us..message.undisturbed_until_us.unwrap_or(0);
+                to.granted_us
+                    .is_some_and(|granted_us| span_us.contains(&granted_us))
+                    && message.retain
+                    && to.qos > Qos::AtMostOnce
+                    && !to.is_shared
+                    && message.topic.starts_with(&to.prefix)
+                    && to.retained.get(&message.topic) < Some(number)
+            })
     }
 
     /// Describes a message that a session is still waiting for.
     pub(super) fn missing(&self, connections: &Connections) -> Option<String> {
-        self.subscriptions.iter().filter(|to| !to.has_ended).find_map(|to| {
-            let (number, message) = self
-                .owed(to, connections)
-                .chain(self.raced(to))
-                .find(|(number, _)| !to.arrivals.contains_key(number))?;
-            Some(format!("{} lacks message {number}: {message:?}", to.owner))
-        })
+        self.subscriptions
+            .iter()
+            .filter(|to| !to.has_ended)
+            .find_map(|to| {
+                let (number, message) = self
+                    .owed(to, connections)
+                    .chain(self.raced(to))
+                    .find(|(number, _)| !to.arrivals.contains_key(number))?;
+                Some(format!("{} lacks message {number}: {message:?}", to.owner))
+            })
     }
 
     /// Checks the order of each topic, and the wills.
@@ -153,19 +190,31 @@ impl Promises {
         for to in self.subscriptions.iter().filter(|to| !to.is_shared) {
             let mut last = BTreeMap::new();
             for (number, message) in self.owed(to, connections) {
-                let rank = to.arrivals.get(&number).map_or(usize::MAX, |arrival| arrival.rank);
+                let rank = to
+                    .arrivals
+                    .get(&number)
+                    .map_or(usize::MAX, |arrival| arrival.rank);
                 if rank == usize::MAX && to.may_have_gaps {
                     continue;
                 }
-                if let Some((_, earlier)) = last.insert(&message.topic, (rank, number)).filter(|(it, _)| *it > rank) {
-                    return Err(format!("{} got message {number} without {earlier} before it: {message:?}", to.owner));
+                if let Some((_, earlier)) = last
+                    .insert(&message.topic, (rank, number))
+                    .filter(|(it, _)| *it > rank)
+                {
+                    return Err(format!(
+                        "{} got message {number} without {earlier} before it: {message:?}",
+                        to.owner
+                    ));
                 }
             }
         }
         for message in &self.messages {
             if let Some((key, seen_us)) = message.will_of.zip(message.seen_us) {
                 check_will(key, seen_us, connections, slack_us).map_err(|when| {
-                    format!("the will of connection {key} was published {when}: {:?}", connections[&key])
+                    format!(
+                        "the will of connection {key} was published {when}: {:?}",
+                        connections[&key]
+                    )
                 })?;
             }
         }
@@ -180,20 +229,32 @@ pub(super) fn number_in(payload: &[u8]) -> Option<usize> {
 /// The connections with the same client id that the broker may have accepted after this one.
 pub(super) fn rivals(key: u64, connections: &Connections) -> impl Iterator<Item = &Connection> {
     let id = &connections[&key].client_id;
-    let may_follow = move |other: u64, it: &Connection| other > key || other < key && it.accepted_us.is_none();
-    connections.iter().filter(move |(other, it)| may_follow(**other, it) && it.client_id == *id).map(|(_, it)| it)
+    let may_follow =
+        move |other: u64, it: &Connection| other > key || other < key && it.accepted_us.is_none();
+    connections
+        .iter()
+        .filter(move |(other, it)| may_follow(**other, it) && it.client_id == *id)
+        .map(|(_, it)| it)
 }
 
 /// Whether the connection has ended so that nothing can have cancelled its will.
 pub(super) fn is_will_due(key: u64, connections: &Connections) -> bool {
     let it = &connections[&key];
-    let is_cancelled =
-        || it.will_delay_s.min(it.expiry_s) > 0 && rivals(key, connections).any(|rival| !rival.clean_start);
+    let is_cancelled = || {
+        it.will_delay_s.min(it.expiry_s) > 0
+            && rivals(key, connections).any(|rival| !rival.clean_start)
+    };
     it.accepted_us.is_some() && !it.is_open && it.goodbye == Goodbye::None && !is_cancelled()
 }
 
-/// Says what is wrong with the time at which a connection's will was seen. The nodes' clocks differ by `slack_us`.
-fn check_will(key: u64, seen_us: u64, connections: &Connections, slack_us: u64) -> Result<(), &'static str> {
+/// Says what is wrong with the time at which a connection's will was seen. The nodes' clocks differ
+/// by `slack_us`.
+fn check_will(
+    key: u64,
+    seen_us: u64,
+    connections: &Connections,
+    slack_us: u64,
+) -> Result<(), &'static str> {
     let it = &connections[&key];
     let Some(ended_us) = it.may_have_ended_us.filter(|ended_us| *ended_us <= seen_us) else {
         return Err("while the connection lasted");
@@ -206,9 +267,16 @@ fn check_will(key: u64, seen_us: u64, connections: &Connections, slack_us: u64) 
     let due_us = (ended_us + delay_us).saturating_sub(slack_us);
     let ends_session = |rival: &Connection| rival.clean_start || rival.least_expiry_s == 0;
     let mut rivals = rivals(key, connections).take_while(|rival| !ends_session(rival));
-    if delay_us > 0 && it.accepted_us.is_some() && rivals.any(|rival| rival.accepted_us.is_some_and(|us| us < due_us)) {
+    if delay_us > 0
+        && it.accepted_us.is_some()
+        && rivals.any(|rival| rival.accepted_us.is_some_and(|us| us < due_us))
+    {
         return Err("after a reconnect within its delay");
     }
     let is_cut_short = self::rivals(key, connections).any(ends_session);
-    if seen_us < due_us && !is_cut_short { Err("before its delay") } else { Ok(()) }
+    if seen_us < due_us && !is_cut_short {
+        Err("before its delay")
+    } else {
+        Ok(())
+    }
 }

@@ -11,9 +11,12 @@ use super::{Completion, Effect, LimitUsage, Session};
 impl Session {
     /// Whether the outcome of one of this session's metadata changes has arrived.
     pub(crate) fn has_answer(&mut self) -> bool {
-        // Only peeks: an outcome that is taken off its channel has to be passed to the core at once.
+        // Only peeks: an outcome that is taken off its channel has to be passed to the core at
+        // once.
         let is_closed = |error| error == oneshot::error::TryRecvError::Closed;
-        self.outcomes.iter_mut().any(|(_, outcome)| !outcome.is_empty() || outcome.try_recv().is_err_and(is_closed))
+        self.outcomes
+            .iter_mut()
+            .any(|(_, outcome)| !outcome.is_empty() || outcome.try_recv().is_err_and(is_closed))
     }
 
     pub(super) fn outcomes_to_core(&mut self) {
@@ -53,31 +56,43 @@ impl Session {
         let (client, directory) = (self.metadata.clone(), self.directory.clone());
         let mut effects = self.core.session_mut().take_effects();
         if let Some(backends) = &mut self.backends {
-            effects = effects.into_iter().filter_map(|effect| backends.take(effect)).collect();
+            effects = effects
+                .into_iter()
+                .filter_map(|effect| backends.take(effect))
+                .collect();
         }
         for effect in effects {
             match effect {
-                Effect::Submit(channel, change) => self.outcomes.push((Some(channel), client.ask(*change))),
-                Effect::PutInForce(channel) => self.outcomes.push((Some(channel), client.put_in_force())),
+                Effect::Submit(channel, change) => {
+                    self.outcomes.push((Some(channel), client.ask(*change)))
+                }
+                Effect::PutInForce(channel) => {
+                    self.outcomes.push((Some(channel), client.put_in_force()))
+                }
                 // The simulation sets no connection limits, so report zero usage on other nodes.
                 Effect::CountConnections(channel) => {
                     self.complete(Completion::CountConnections(channel, LimitUsage::default()))
                 }
                 // The password is right, so the node does not know the user yet.
                 Effect::LogIn(_) => self.complete(Completion::LogIn(Err("not found".into()))),
-                Effect::Renew(..) | Effect::Ask(_) => unreachable!("a local user has no other backend"),
-                // No need to wait for the node's other connections to read their input: all run on one thread and have
-                // done so.
+                Effect::Renew(..) | Effect::Ask(_) => {
+                    unreachable!("a local user has no other backend")
+                }
+                // No need to wait for the node's other connections to read their input: all run on
+                // one thread and have done so.
                 Effect::CatchUp(channel) => self.complete(Completion::CatchUp(channel)),
                 Effect::Reply(reply) => directory.send_reply(*reply),
                 Effect::AskReply(channel, token) => {
                     let vhost = self.core.describe().vhost;
                     directory.ask_reply(self.core.session().id(), channel, &vhost, &token);
                 }
-                Effect::EndSession(groups) => directory.end_session(groups, self.core.session().id()),
+                Effect::EndSession(groups) => {
+                    directory.end_session(groups, self.core.session().id())
+                }
                 Effect::EndExclusive => {
                     let session = self.core.session().id();
-                    self.outcomes.push((None, client.ask(Change::SessionEnded { session })));
+                    self.outcomes
+                        .push((None, client.ask(Change::SessionEnded { session })));
                 }
             }
         }
@@ -92,7 +107,10 @@ impl Session {
                 for slice in &slices[..count] {
                     out.extend_from_slice(slice);
                 }
-                slices[..count].iter().map(|slice| slice.len()).sum::<usize>()
+                slices[..count]
+                    .iter()
+                    .map(|slice| slice.len())
+                    .sum::<usize>()
             };
             if written == 0 {
                 return;

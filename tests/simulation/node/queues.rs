@@ -18,7 +18,8 @@ use super::NodeProcess;
 use crate::boxes::{Boxes, Letter, Target};
 use crate::mutation::Mutation;
 
-/// Starts queue actors through their mailboxes, because in production they start concurrently on other threads.
+/// Starts queue actors through their mailboxes, because in production they start concurrently on
+/// other threads.
 pub(super) struct Starter(pub(super) Arc<Boxes>);
 
 impl Start for Starter {
@@ -44,9 +45,15 @@ impl Drop for NodeProcess {
 impl NodeProcess {
     pub(super) fn begin_transient(&mut self, queue: Arc<Queue>, wall_ms: u64) {
         // The workload is too small for paging, so no file is created.
-        let pool = Arc::new(Pool::new(std::env::temp_dir(), NodeMemory::new(Pool::BUDGET_MAX)));
-        let (group, directory, metadata) = (queue.group, self.directory.clone(), self.client.clone());
-        let kind = Kinds(warren_mqtt::MACHINES.into()).of(&queue).expect("the node has all machines");
+        let pool = Arc::new(Pool::new(
+            std::env::temp_dir(),
+            NodeMemory::new(Pool::BUDGET_MAX),
+        ));
+        let (group, directory, metadata) =
+            (queue.group, self.directory.clone(), self.client.clone());
+        let kind = Kinds(warren_mqtt::MACHINES.into())
+            .of(&queue)
+            .expect("the node has all machines");
         let mut transient = TransientQueue::new(queue, kind, directory, metadata, pool, wall_ms);
         transient.begin(wall_ms);
         self.transients.insert(group, transient);
@@ -54,13 +61,22 @@ impl NodeProcess {
 
     /// The queues' replicas that run or are dormant.
     pub(crate) fn replicas(&self) -> impl Iterator<Item = (GroupId, &QueueReplica)> {
-        let awake = self.queues.iter().filter_map(|(group, supervised)| Some((*group, supervised.replica()?)));
-        awake.chain(self.dormant.iter().map(|(group, replica)| (*group, replica)))
+        let awake = self
+            .queues
+            .iter()
+            .filter_map(|(group, supervised)| Some((*group, supervised.replica()?)));
+        awake.chain(
+            self.dormant
+                .iter()
+                .map(|(group, replica)| (*group, replica)),
+        )
     }
 
     /// The replica of that group, if it runs or is dormant.
     pub(crate) fn replica(&self, group: GroupId) -> Option<&QueueReplica> {
-        self.queues.get(&group).map_or_else(|| self.dormant.get(&group), SupervisedReplica::replica)
+        self.queues
+            .get(&group)
+            .map_or_else(|| self.dormant.get(&group), SupervisedReplica::replica)
     }
 
     pub(super) fn tell_sweep(&mut self, event: SweepEvent, wall_ms: u64) {
@@ -79,12 +95,18 @@ impl NodeProcess {
         let is_missed = self.mutation == Some(Mutation::MissesDeadline) && self.sweep.is_done();
         let due_ms = self.sweep.next_step_ms(wall_ms).filter(|_| !is_missed)?;
         let due_us = now_us + 1_000 * due_ms.saturating_sub(wall_ms).clamp(1, 10_000);
-        self.sweep_us.is_none_or(|armed_us| due_us < armed_us).then(|| *self.sweep_us.insert(due_us))
+        self.sweep_us
+            .is_none_or(|armed_us| due_us < armed_us)
+            .then(|| *self.sweep_us.insert(due_us))
     }
 
     /// A timer of the sweep has run out.
     pub(crate) fn step_sweep(&mut self, wall_ms: u64, now_us: u64) {
-        if self.sweep_us.take_if(|armed_us| *armed_us <= now_us).is_some() {
+        if self
+            .sweep_us
+            .take_if(|armed_us| *armed_us <= now_us)
+            .is_some()
+        {
             self.sweep.step(|| wall_ms);
             self.peek(wall_ms);
         }
@@ -92,7 +114,12 @@ impl NodeProcess {
 
     /// Renews the copies of the dormant replicas.
     pub(crate) fn peek(&mut self, wall_ms: u64) {
-        let handles = self.sweep.handles().filter(|handle| !self.queues.contains_key(&handle.group()));
-        self.dormant = handles.filter_map(|handle| Some((handle.group(), handle.peek(wall_ms)?))).collect();
+        let handles = self
+            .sweep
+            .handles()
+            .filter(|handle| !self.queues.contains_key(&handle.group()));
+        self.dormant = handles
+            .filter_map(|handle| Some((handle.group(), handle.peek(wall_ms)?)))
+            .collect();
     }
 }

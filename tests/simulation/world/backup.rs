@@ -1,7 +1,9 @@
-//! Makes backups during the faults, with the tool's real decisions, and checks their promise: a message that was confirmed
-//! before a backup began, and not settled before its backup snapshots were open, is in it, and in its order.
+//! Makes backups during the faults, with the tool's real decisions, and checks their promise: a
+//! message that was confirmed before a backup began, and not settled before its backup snapshots
+//! were open, is in it, and in its order.
 //!
-//! Steps and answers are lost, repeated and late. Some backups are read very slowly, and some are abandoned.
+//! Steps and answers are lost, repeated and late. Some backups are read very slowly, and some are
+//! abandoned.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +13,8 @@ use tokio::sync::oneshot::{self, Receiver, error::TryRecvError};
 use warren_cluster::{GroupId, NodeId};
 use warren_directory::directory::Inbound;
 use warren_machines::backup::{
-    Action, Ask, BACKUPS_MAX, Backup, Error, IDLE_TIMEOUT_MS, Outcome, RENEW_MS, Reply, Step, StepResult, WIDTH,
+    Action, Ask, BACKUPS_MAX, Backup, Error, IDLE_TIMEOUT_MS, Outcome, RENEW_MS, Reply, Step,
+    StepResult, WIDTH,
 };
 use warren_machines::metadata;
 use warren_model::message;
@@ -48,7 +51,8 @@ struct Tool {
 
 enum Wait {
     Answers(Ask, Vec<Receiver<(StepResult, Bytes)>>),
-    /// For a node's metadata to be current: to find the deleted queues of a step, or else for a listing.
+    /// For a node's metadata to be current: to find the deleted queues of a step, or else for a
+    /// listing.
     Metadata(NodeId, Receiver<metadata::Outcome>, Option<Ask>),
 }
 
@@ -71,7 +75,12 @@ impl World {
     pub(super) fn with_backups(mut self, seed: u64) -> Self {
         let mut random = Random::new(seed, 510);
         let is_drawn = random.below(3) == 0 || crate::number("SIMULATION_BACKUPS").is_some();
-        let is_needed = |bug| matches!(bug, Mutation::ClosesEarly | Mutation::ResumesTooFar | Mutation::NeverRenews);
+        let is_needed = |bug| {
+            matches!(
+                bug,
+                Mutation::ClosesEarly | Mutation::ResumesTooFar | Mutation::NeverRenews
+            )
+        };
         if self.mutation.map_or(is_drawn, is_needed) {
             self.backups = Some(Box::new(Backups {
                 random,
@@ -87,16 +96,38 @@ impl World {
     }
 
     pub(super) fn back_up(&mut self) {
-        let Some(mut backups) = self.backups.take() else { return };
+        let Some(mut backups) = self.backups.take() else {
+            return;
+        };
         if let Some(tool) = backups.tool.take() {
             backups.tool = self.run_tool(tool, &mut backups);
         } else if self.assembled && !self.healed {
-            let confirmed = self.checker.all_confirmed().map(|(id, connection, _)| (id, connection)).collect();
-            let part_bytes = *backups.random.pick(&[2, 10, 100]) * (200 + self.options.body_max as usize);
-            let core = Backup::new(self.now_us, part_bytes, *backups.random.pick(&[1, 2, WIDTH]));
+            let confirmed = self
+                .checker
+                .all_confirmed()
+                .map(|(id, connection, _)| (id, connection))
+                .collect();
+            let part_bytes =
+                *backups.random.pick(&[2, 10, 100]) * (200 + self.options.body_max as usize);
+            let core = Backup::new(
+                self.now_us,
+                part_bytes,
+                *backups.random.pick(&[1, 2, WIDTH]),
+            );
             backups.late = None;
-            let file = File { confirmed, stored: self.stored_for_devices(), ..File::default() };
-            backups.tool = Some(Tool { core, file, wait: None, renewed_ms: 0, blocked_until_ms: 0, reader: 0 });
+            let file = File {
+                confirmed,
+                stored: self.stored_for_devices(),
+                ..File::default()
+            };
+            backups.tool = Some(Tool {
+                core,
+                file,
+                wait: None,
+                renewed_ms: 0,
+                blocked_until_ms: 0,
+                reader: 0,
+            });
         }
         self.after(backups.random.from(1_000, 60_000), Event::Backup);
         self.backups = Some(backups);
@@ -112,18 +143,30 @@ impl World {
         if now_ms < tool.blocked_until_ms {
             return Some(tool);
         }
-        if !self.healed && random.chance(10) && !std::mem::replace(&mut backups.has_abandoned, true) {
+        if !self.healed && random.chance(10) && !std::mem::replace(&mut backups.has_abandoned, true)
+        {
             return None;
         }
-        if let Some(late) = backups.late.take_if(|_| !self.healed && random.chance(1_000)) {
+        if let Some(late) = backups
+            .late
+            .take_if(|_| !self.healed && random.chance(1_000))
+        {
             self.send_step(&late, random);
         }
         if let Err(error) = self.take_reply(&mut tool, random) {
             // Late and lost steps leave snapshots behind, which stay until their backup has ended.
-            let was_full = |group| backups.full_ms.get(&group).is_some_and(|full_ms| now_ms < full_ms + RENEW_MS);
+            let was_full = |group| {
+                backups
+                    .full_ms
+                    .get(&group)
+                    .is_some_and(|full_ms| now_ms < full_ms + RENEW_MS)
+            };
             let is_crowded_out = matches!(error, Error::Stalled(group) if was_full(group));
-            let is_spoiled =
-                self.checker.destroyed.as_ref().is_some_and(|entry| error == Error::SnapshotLost(entry.group));
+            let is_spoiled = self
+                .checker
+                .destroyed
+                .as_ref()
+                .is_some_and(|entry| error == Error::SnapshotLost(entry.group));
             // Otherwise only the loss of a majority can take a snapshot or a queue away.
             if !self.options.recovers && !self.options.shrinks && !is_crowded_out && !is_spoiled {
                 self.checker.fail(format!("a backup has failed: {error:?}"));
@@ -141,11 +184,16 @@ impl World {
                 {
                     from.messages += u64::from(from.messages > 0 && ask.node != Some(tool.reader));
                 }
-                let is_full =
-                    |group| self.replicas(group).any(|it| it.core().machine().base().backups().count() == BACKUPS_MAX);
-                backups
-                    .full_ms
-                    .extend(ask.groups.iter().filter(|group| is_full(**group)).map(|group| (*group, now_ms)));
+                let is_full = |group| {
+                    self.replicas(group)
+                        .any(|it| it.core().machine().base().backups().count() == BACKUPS_MAX)
+                };
+                backups.full_ms.extend(
+                    ask.groups
+                        .iter()
+                        .filter(|group| is_full(**group))
+                        .map(|group| (*group, now_ms)),
+                );
                 let answers = self.send_step(&ask, random);
                 if ask.step == Step::Open && self.mutation == Some(Mutation::ClosesEarly) {
                     self.send_step(&tool.core.ask_all(Step::Close), random);
@@ -171,20 +219,37 @@ impl World {
     fn take_reply(&mut self, tool: &mut Tool, random: &mut Random) -> Result<(), Error> {
         match tool.wait.take() {
             Some(Wait::Answers(ask, mut answers)) => {
-                let (answers, parts): (_, Vec<_>) = answers.iter_mut().filter_map(|it| it.try_recv().ok()).unzip();
-                let reply = Reply { answers, deleted: Vec::new() };
+                let (answers, parts): (_, Vec<_>) = answers
+                    .iter_mut()
+                    .filter_map(|it| it.try_recv().ok())
+                    .unzip();
+                let reply = Reply {
+                    answers,
+                    deleted: Vec::new(),
+                };
                 self.say(|| format!("backup: {ask:?}: {:?}", reply.answers));
                 if ask.step == Step::Open {
-                    let settled = self.checker.all_confirmed().filter(|(.., is_settled)| *is_settled);
+                    let settled = self
+                        .checker
+                        .all_confirmed()
+                        .filter(|(.., is_settled)| *is_settled);
                     tool.file.settled = settled.map(|(id, ..)| id).collect();
                 }
                 match tool.core.replied(&ask, &reply, self.now_ms())? {
                     Outcome::Part { group, is_first } => {
-                        let Ok(Record { kind: Some(Kind::Part(part)) }) = Record::decode(&*parts[0]) else {
+                        let Ok(Record {
+                            kind: Some(Kind::Part(part)),
+                        }) = Record::decode(&*parts[0])
+                        else {
                             panic!("no part")
                         };
-                        tool.file.messages.entry(group).or_default().extend(part.messages);
-                        self.summary.resumed_reads += u64::from(!is_first && tool.reader != reply.answers[0].node);
+                        tool.file
+                            .messages
+                            .entry(group)
+                            .or_default()
+                            .extend(part.messages);
+                        self.summary.resumed_reads +=
+                            u64::from(!is_first && tool.reader != reply.answers[0].node);
                         tool.reader = reply.answers[0].node;
                     }
                     Outcome::Stuck => tool.wait = self.await_metadata(Some(ask), random),
@@ -192,21 +257,37 @@ impl World {
                 }
             }
             Some(Wait::Metadata(id, mut outcome, ask)) => {
-                let process = self.nodes[&id].process.as_ref().filter(|process| process.is_up_to_date());
-                match (outcome.try_recv(), process.map(|process| process.catalog()), ask) {
+                let process = self.nodes[&id]
+                    .process
+                    .as_ref()
+                    .filter(|process| process.is_up_to_date());
+                match (
+                    outcome.try_recv(),
+                    process.map(|process| process.catalog()),
+                    ask,
+                ) {
                     (Err(TryRecvError::Empty), _, ask) if !random.chance(200) => {
                         tool.wait = Some(Wait::Metadata(id, outcome, ask))
                     }
                     (Ok(_), Some(catalog), None) => {
                         let durable = catalog.all_queues().filter(|queue| queue.durable);
-                        tool.file.names = durable.map(|queue| (queue.group, queue.name.to_string())).collect();
+                        tool.file.names = durable
+                            .map(|queue| (queue.group, queue.name.to_string()))
+                            .collect();
                         tool.core.listed(tool.file.names.keys().copied().collect());
                     }
                     (Ok(_), Some(catalog), Some(ask)) => {
                         let mut deleted = ask.groups.clone();
                         deleted.retain(|group| catalog.queue_by_group(*group).is_none());
                         tool.file.counts.retain(|group, _| !deleted.contains(group));
-                        tool.core.replied(&ask, &Reply { answers: Vec::new(), deleted }, self.now_ms())?;
+                        tool.core.replied(
+                            &ask,
+                            &Reply {
+                                answers: Vec::new(),
+                                deleted,
+                            },
+                            self.now_ms(),
+                        )?;
                     }
                     _ => {}
                 }
@@ -218,7 +299,11 @@ impl World {
 
     fn await_metadata(&mut self, ask: Option<Ask>, random: &mut Random) -> Option<Wait> {
         let id = Some(*random.pick(&self.members)).filter(|id| self.serves_tool(*id))?;
-        let outcome = self.nodes[&id].process.as_ref()?.client.ask(metadata::Change::NoOp);
+        let outcome = self.nodes[&id]
+            .process
+            .as_ref()?
+            .client
+            .ask(metadata::Change::NoOp);
         self.after_step(id, Ok(()));
         Some(Wait::Metadata(id, outcome, ask))
     }
@@ -230,15 +315,36 @@ impl World {
     fn send_step(&mut self, ask: &Ask, random: &mut Random) -> Vec<Receiver<(StepResult, Bytes)>> {
         let mut answers = Vec::new();
         // This bug shows only if the snapshots open at different times.
-        let lost = if ask.step == Step::Open && self.mutation == Some(Mutation::ClosesEarly) { 6_000 } else { 1_000 };
+        let lost = if ask.step == Step::Open && self.mutation == Some(Mutation::ClosesEarly) {
+            6_000
+        } else {
+            1_000
+        };
         for id in ask.node.map_or_else(|| self.members.clone(), |id| vec![id]) {
-            let Some(process) = self.nodes[&id].process.as_ref().filter(|_| self.serves_tool(id)) else { continue };
-            process.inbox.directory.renew_backup(ask.backup, self.nodes[&id].wall_ms(self.now_us));
-            // A snapshot that is not released takes the room of later ones, so the faults alone lose those steps.
-            let groups = ask.groups.iter().filter(|_| ask.step == Step::Release || !random.chance(lost));
+            let Some(process) = self.nodes[&id]
+                .process
+                .as_ref()
+                .filter(|_| self.serves_tool(id))
+            else {
+                continue;
+            };
+            process
+                .inbox
+                .directory
+                .renew_backup(ask.backup, self.nodes[&id].wall_ms(self.now_us));
+            // A snapshot that is not released takes the room of later ones, so the faults alone
+            // lose those steps.
+            let groups = ask
+                .groups
+                .iter()
+                .filter(|_| ask.step == Step::Release || !random.chance(lost));
             for mailbox in groups.filter_map(|group| process.inbox.directory.mailbox(*group)) {
                 let (answer, answered) = oneshot::channel();
-                mailbox.force_send(Inbound::Backup { id: ask.backup, step: ask.step, answer });
+                mailbox.force_send(Inbound::Backup {
+                    id: ask.backup,
+                    step: ask.step,
+                    answer,
+                });
                 answers.push(answered);
             }
             self.after_step(id, Ok(()));
@@ -248,9 +354,21 @@ impl World {
 
     /// Describes a backup that has not ended, or a snapshot that is not released.
     pub(crate) fn backup_unrest(&self) -> String {
-        let mut replicas = self.nodes.values().flat_map(|node| &node.process).flat_map(|process| process.replicas());
-        match replicas.find(|(_, replica)| replica.core().machine().base().backups().next().is_some()) {
-            _ if self.backups.as_ref().is_some_and(|backups| backups.tool.is_some()) => "a backup runs; ".to_owned(),
+        let mut replicas = self
+            .nodes
+            .values()
+            .flat_map(|node| &node.process)
+            .flat_map(|process| process.replicas());
+        match replicas
+            .find(|(_, replica)| replica.core().machine().base().backups().next().is_some())
+        {
+            _ if self
+                .backups
+                .as_ref()
+                .is_some_and(|backups| backups.tool.is_some()) =>
+            {
+                "a backup runs; ".to_owned()
+            }
             Some((group, _)) => format!("group {group} keeps a snapshot; "),
             None => String::new(),
         }
@@ -258,7 +376,12 @@ impl World {
 
     /// Runs at the end, when it is known which messages the queues were allowed to drop.
     pub(crate) fn check_backups(&mut self) {
-        for file in self.backups.take().into_iter().flat_map(|backups| backups.files) {
+        for file in self
+            .backups
+            .take()
+            .into_iter()
+            .flat_map(|backups| backups.files)
+        {
             self.summary.backups += 1;
             if let Err(text) = self.check_file(&file) {
                 self.checker.fail(format!("a backup {text}"));
@@ -269,49 +392,90 @@ impl World {
     fn check_file(&self, file: &File) -> Result<(), String> {
         let (mut queued, mut streamed) = (BTreeSet::new(), BTreeSet::new());
         for (group, count) in &file.counts {
-            let (queue, messages) = (&file.names[group], file.messages.get(group).map_or(&[][..], Vec::as_slice));
-            let found = Part { messages: messages.to_vec(), ..Part::default() }.count();
+            let (queue, messages) = (
+                &file.names[group],
+                file.messages.get(group).map_or(&[][..], Vec::as_slice),
+            );
+            let found = Part {
+                messages: messages.to_vec(),
+                ..Part::default()
+            }
+            .count();
             if found != *count {
-                return Err(format!("has {found} messages of {queue}, and its header says {count}"));
+                return Err(format!(
+                    "has {found} messages of {queue}, and its header says {count}"
+                ));
             }
             if queue.contains("mqtt") {
                 continue;
             }
             let mut last = BTreeMap::new();
-            let records = messages.iter().filter_map(|message| Some((message.state.as_ref()?, &message.payload)));
-            let singles = records.filter(|(state, _)| state.count() > 0).flat_map(|(state, payload)| {
-                message::bundle::messages(payload.clone(), 0, usize::MAX)
-                    .map(move |(nth, payload, _)| (state, u64::from(nth), payload))
-            });
+            let records = messages
+                .iter()
+                .filter_map(|message| Some((message.state.as_ref()?, &message.payload)));
+            let singles =
+                records
+                    .filter(|(state, _)| state.count() > 0)
+                    .flat_map(|(state, payload)| {
+                        message::bundle::messages(payload.clone(), 0, usize::MAX)
+                            .map(move |(nth, payload, _)| (state, u64::from(nth), payload))
+                    });
             for ((state, nth, payload), offset) in singles.zip(0..) {
-                let id = message::Message::read(&payload).ok().and_then(|read| name(&read.body(&payload)));
+                let id = message::Message::read(&payload)
+                    .ok()
+                    .and_then(|read| name(&read.body(&payload)));
                 let id = id.ok_or("has a message that nobody published")?;
                 if queue == STREAM && state.offset + nth != offset {
-                    return Err(format!("has offset {} of the stream at {offset}", state.offset + nth));
+                    return Err(format!(
+                        "has offset {} of the stream at {offset}",
+                        state.offset + nth
+                    ));
                 }
-                if queue == STREAM { &mut streamed } else { &mut queued }.insert(id);
+                if queue == STREAM {
+                    &mut streamed
+                } else {
+                    &mut queued
+                }
+                .insert(id);
                 if (queue == STREAM || queue.starts_with("queue-") && state.reason == 0)
-                    && let Some(connection) = file.confirmed.get(&id).filter(|_| !self.checker.is_pardoned(id))
-                    && last.insert((id.queue, id.publisher, connection), id.number) >= Some(id.number)
+                    && let Some(connection) = file
+                        .confirmed
+                        .get(&id)
+                        .filter(|_| !self.checker.is_pardoned(id))
+                    && last.insert((id.queue, id.publisher, connection), id.number)
+                        >= Some(id.number)
                 {
                     return Err(format!("has {id:?} twice or out of order in {queue}"));
                 }
             }
         }
-        let stores = file.messages.iter().filter(|(group, _)| file.names[group] == "amq.mqtt.store");
+        let stores = file
+            .messages
+            .iter()
+            .filter(|(group, _)| file.names[group] == "amq.mqtt.store");
         if !self.has_recovered {
-            file.stored.check(stores.flat_map(|(_, messages)| messages))?;
+            file.stored
+                .check(stores.flat_map(|(_, messages)| messages))?;
         }
         let mut dropped = self.checker.dropped.clone();
-        for id in file.confirmed.keys().filter(|id| !self.checker.is_pardoned(**id)) {
+        for id in file
+            .confirmed
+            .keys()
+            .filter(|id| !self.checker.is_pardoned(**id))
+        {
             if self.options.stream && !streamed.contains(id) && !self.checker.may_lack(id, true) {
                 return Err(format!("lacks {id:?} of the stream"));
             }
             let queue = &self.options.queues[id.queue];
-            if !queue.deleted && !queued.contains(id) && !file.settled.contains(id) && !self.checker.may_lack(id, false)
+            if !queue.deleted
+                && !queued.contains(id)
+                && !file.settled.contains(id)
+                && !self.checker.may_lack(id, false)
             {
                 let allowed = dropped.entry(id.queue).or_default();
-                *allowed = allowed.checked_sub(1).ok_or_else(|| format!("lacks {id:?}"))?;
+                *allowed = allowed
+                    .checked_sub(1)
+                    .ok_or_else(|| format!("lacks {id:?}"))?;
             }
         }
         Ok(())

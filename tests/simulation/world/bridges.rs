@@ -1,5 +1,5 @@
-//! A run in which a bridge moves a backlog. Its cores, its sessions and the queues are the production code. "Another
-//! broker" is a node of the same cluster behind a long link.
+//! A run in which a bridge moves a backlog. Its cores, its sessions and the queues are the
+//! production code. "Another broker" is a node of the same cluster behind a long link.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +9,8 @@ use warren_bridge::definition::{SHOVEL, UPSTREAM};
 use warren_bridge::port::{self, Command, Consumer, Message, Port as _};
 use warren_cluster::NodeId;
 use warren_machines::metadata::{
-    ApplyTo, Bind, Change, DeclareQueue, Destination, NodeIncarnation, Parameter, Placement, SetPolicy,
+    ApplyTo, Bind, Change, DeclareQueue, Destination, NodeIncarnation, Parameter, Placement,
+    SetPolicy,
 };
 use warren_model::types::Table;
 use warren_proto::record::SessionId;
@@ -55,7 +56,8 @@ enum Kind {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Life {
-    /// Leaders move, and nodes drain and restart in order. Nothing may fail, be repeated or change its order.
+    /// Leaders move, and nodes drain and restart in order. Nothing may fail, be repeated or change
+    /// its order.
     Ordinary,
     Faulty,
     /// The holder falls silent for good, and never counts as down.
@@ -83,13 +85,20 @@ impl Setup {
             Kind::Fanout,
             Kind::FederatedQueue,
         ]);
-        let life = *random.pick(&[Life::Ordinary, Life::Ordinary, Life::Faulty, Life::Faulty, Life::Silence]);
+        let life = *random.pick(&[
+            Life::Ordinary,
+            Life::Ordinary,
+            Life::Faulty,
+            Life::Faulty,
+            Life::Silence,
+        ]);
         let mut is_remote = || life != Life::Silence && random.below(2) == 0;
         Self {
             kind,
             life,
             is_source_remote: is_remote(),
-            is_destination_remote: is_remote() && !matches!(kind, Kind::Fanout | Kind::FederatedQueue),
+            is_destination_remote: is_remote()
+                && !matches!(kind, Kind::Fanout | Kind::FederatedQueue),
             delay_ms: random.from(10, 100),
             prefetch: *random.pick(&[1, 3, 8, 20]),
             reader_prefetch: *random.pick(&[1, 4, 30]),
@@ -126,7 +135,9 @@ impl World {
         if setup.life != Life::Faulty {
             self.options.down_after_ticks = 100_000;
         }
-        self.wait_until("the nodes are ready", |world| world.ready_nodes().len() == 3 && world.is_whole())?;
+        self.wait_until("the nodes are ready", |world| {
+            world.ready_nodes().len() == 3 && world.is_whole()
+        })?;
         let mut run = Bridging {
             world: self,
             setup,
@@ -134,7 +145,10 @@ impl World {
             shared: Shared::default(),
             readers: BTreeMap::new(),
         };
-        let result = run.prepare().and_then(|()| run.disturb()).and_then(|()| run.check());
+        let result = run
+            .prepare()
+            .and_then(|()| run.disturb())
+            .and_then(|()| run.check());
         run.world.summary.bridge_starts = run.shared.attempts;
         result.map_err(|Violation(text)| Violation(format!("{text}: {:?}", run.setup)))
     }
@@ -146,9 +160,14 @@ impl Bridging<'_> {
         for name in [SOURCE, TARGET, AWAY] {
             let mut arguments = Table::new();
             let is_stream = name == SOURCE && kind == Kind::Stream;
-            let queue_type = if is_stream { "stream" } else { *self.world.work.pick(&["classic", "quorum"]) };
+            let queue_type = if is_stream {
+                "stream"
+            } else {
+                *self.world.work.pick(&["classic", "quorum"])
+            };
             arguments.insert("x-queue-type", queue_type);
-            let auto_delete = (name, queue_type) == (SOURCE, "classic") && !self.setup.is_source_remote;
+            let auto_delete =
+                (name, queue_type) == (SOURCE, "classic") && !self.setup.is_source_remote;
             if name == AWAY || (name, kind) == (TARGET, Kind::Overflow) {
                 arguments.insert("x-max-length", 5_i64);
                 arguments.insert("x-overflow", "reject-publish");
@@ -167,13 +186,22 @@ impl Bridging<'_> {
             };
             self.world.change(1, Change::Bind(bind))?;
         }
-        let len = if kind == Kind::Stream { streams::OLD_LEN } else { MESSAGES as u8 };
+        let len = if kind == Kind::Stream {
+            streams::OLD_LEN
+        } else {
+            MESSAGES as u8
+        };
         self.fill_source(&Vec::from_iter(0..len))?;
 
         let uri = |is_remote| if is_remote { "amqp://far" } else { "amqp://" };
-        let (from, to) = (uri(self.setup.is_source_remote), uri(self.setup.is_destination_remote));
-        let (mut component, mut value) =
-            (SHOVEL, json!({"src-uri": from, "src-queue": SOURCE, "dest-uri": to, "dest-queue": TARGET}));
+        let (from, to) = (
+            uri(self.setup.is_source_remote),
+            uri(self.setup.is_destination_remote),
+        );
+        let (mut component, mut value) = (
+            SHOVEL,
+            json!({"src-uri": from, "src-queue": SOURCE, "dest-uri": to, "dest-queue": TARGET}),
+        );
         match kind {
             Kind::Shovel | Kind::Overflow | Kind::Stream => {}
             Kind::Count => value["src-delete-after"] = COUNT.into(),
@@ -181,7 +209,9 @@ impl Bridging<'_> {
             Kind::Fanout => {
                 value = json!({"src-uri": from, "src-queue": SOURCE, "dest-uri": to, "dest-exchange": EXCHANGE})
             }
-            Kind::FederatedQueue => (component, value) = (UPSTREAM, json!({"uri": from, "queue": SOURCE})),
+            Kind::FederatedQueue => {
+                (component, value) = (UPSTREAM, json!({"uri": from, "queue": SOURCE}))
+            }
         }
         let policy = SetPolicy {
             vhost: "/".into(),
@@ -190,20 +220,32 @@ impl Bridging<'_> {
             pattern: TARGET.into(),
             apply_to: ApplyTo::All,
             priority: 0,
-            definition: [(UPSTREAM.to_owned(), "bridge".into())].into_iter().collect(),
+            definition: [(UPSTREAM.to_owned(), "bridge".into())]
+                .into_iter()
+                .collect(),
         };
         self.world.change(1, Change::SetPolicy(policy))?;
         if matches!(kind, Kind::Overflow | Kind::FederatedQueue) {
             self.readers.entry(TARGET).or_default();
         }
         let (component, value) = (component.to_owned(), value.to_string());
-        let parameter =
-            Parameter { vhost: "/".into(), component, name: "bridge".into(), value, ..Parameter::default() };
+        let parameter = Parameter {
+            vhost: "/".into(),
+            component,
+            name: "bridge".into(),
+            value,
+            ..Parameter::default()
+        };
         self.world.change(1, Change::SetParameter(parameter))?;
         self.until("a message has moved", |run| run.len(TARGET) > Some(0))
     }
 
-    fn declare(&mut self, name: &str, arguments: Table, auto_delete: bool) -> Result<(), Violation> {
+    fn declare(
+        &mut self,
+        name: &str,
+        arguments: Table,
+        auto_delete: bool,
+    ) -> Result<(), Violation> {
         let declare = DeclareQueue {
             vhost: "/".into(),
             name: name.into(),
@@ -224,33 +266,62 @@ impl Bridging<'_> {
             message.queue = Some(SOURCE.into());
             message.properties = Bytes::from_static(&[0, 0]);
             message.body = vec![*number].into();
-            publisher.publish(&mut message, Queues::All).expect("it only buffers");
+            publisher
+                .publish(&mut message, Queues::All)
+                .expect("it only buffers");
         }
         self.shared.orphans.push(publisher.break_after(PHASE_MS));
-        self.until("the source is filled", |run| run.len(SOURCE) == Some(numbers.len() as u64))
+        self.until("the source is filled", |run| {
+            run.len(SOURCE) == Some(numbers.len() as u64)
+        })
     }
 
     fn disturb(&mut self) -> Result<(), Violation> {
         if self.setup.life == Life::Faulty {
-            self.world.options.faults =
-                Faults { freezes: 10, breaks: 10, partitions: 10, one_way: 5, slow_disks: 5, ..Faults::default() };
+            self.world.options.faults = Faults {
+                freezes: 10,
+                breaks: 10,
+                partitions: 10,
+                one_way: 5,
+                slow_disks: 5,
+                ..Faults::default()
+            };
             self.world.after(0, Event::Fault);
         }
         for _ in 0..6 {
             let until_ms = self.world.now_ms() + self.world.faults.from(0, 1_000);
-            self.until("the next disturbance is due", |run| run.world.now_ms() >= until_ms)?;
+            self.until("the next disturbance is due", |run| {
+                run.world.now_ms() >= until_ms
+            })?;
             let any = self.world.faults.from(1, 3);
-            let holder = self.hosts.values().find(|host| host.is_pumping()).map_or(any, |host| host.own.node);
+            let holder = self
+                .hosts
+                .values()
+                .find(|host| host.is_pumping())
+                .map_or(any, |host| host.own.node);
             match (self.setup.life, self.world.faults.below(4)) {
                 (Life::Silence, _) => {
-                    self.world.nodes.get_mut(&holder).expect("a node").frozen_until_us = u64::MAX / 2;
+                    self.world
+                        .nodes
+                        .get_mut(&holder)
+                        .expect("a node")
+                        .frozen_until_us = u64::MAX / 2;
                     break;
                 }
                 (Life::Faulty, drawn @ 0..2) => self.world.crash(holder, drawn == 0),
                 (Life::Ordinary, 0) if holder != STEADY_NODE => self.restart(holder)?,
-                (_, 1) => (1..=3).for_each(|node| self.ask(Change::DrainNode { node, draining: node == holder })),
+                (_, 1) => (1..=3).for_each(|node| {
+                    self.ask(Change::DrainNode {
+                        node,
+                        draining: node == holder,
+                    })
+                }),
                 _ => {
-                    let catalog = self.world.ready_nodes().first().map(|node| self.world.catalog_of(*node));
+                    let catalog = self
+                        .world
+                        .ready_nodes()
+                        .first()
+                        .map(|node| self.world.catalog_of(*node));
                     for queue in catalog.unwrap_or_default().all_queues() {
                         let leader = self.world.faults.from(1, 3);
                         self.ask(Change::pin_queue(queue.group, vec![1, 2, 3], leader));
@@ -263,56 +334,90 @@ impl Bridging<'_> {
     }
 
     fn restart(&mut self, node: NodeId) -> Result<(), Violation> {
-        self.hosts.get_mut(&node).expect("all nodes are up").is_retiring = true;
-        self.until("the node has released its bridge", |run| !run.hosts[&node].leases.has_leases())?;
+        self.hosts
+            .get_mut(&node)
+            .expect("all nodes are up")
+            .is_retiring = true;
+        self.until("the node has released its bridge", |run| {
+            !run.hosts[&node].leases.has_leases()
+        })?;
         self.world.crash(node, true);
-        self.until("the node is back", |run| run.hosts.len() == 3 && run.world.is_whole())
+        self.until("the node is back", |run| {
+            run.hosts.len() == 3 && run.world.is_whole()
+        })
     }
 
     fn check(&mut self) -> Result<(), Violation> {
-        let Setup { kind, life, is_source_remote, is_destination_remote, .. } = self.setup;
+        let Setup {
+            kind,
+            life,
+            is_source_remote,
+            is_destination_remote,
+            ..
+        } = self.setup;
         if kind == Kind::Stream {
             return self.check_streams();
         }
         // A reader that has lived through the faults has had redeliveries of its own.
         let is_read_late = self.readers.is_empty();
         if kind == Kind::Fanout {
-            self.until("the full queue has not held up the other", |run| run.len(TARGET) >= Some(MESSAGES))?;
+            self.until("the full queue has not held up the other", |run| {
+                run.len(TARGET) >= Some(MESSAGES)
+            })?;
             self.readers.entry(AWAY).or_default();
         }
-        let is_deleted =
-            |run: &Self| run.awake().all(|node| run.world.catalog_of(node).bridge_leases().next().is_none());
+        let is_deleted = |run: &Self| {
+            run.awake()
+                .all(|node| run.world.catalog_of(node).bridge_leases().next().is_none())
+        };
         self.until("the bridge has done its work", |run| match kind {
             // After a crash it may move more than it should, and wait for further messages.
-            Kind::Count => run.len(SOURCE).is_some_and(|left| left == 0 || is_deleted(run)),
+            Kind::Count => run
+                .len(SOURCE)
+                .is_some_and(|left| left == 0 || is_deleted(run)),
             Kind::QueueLength => run.len(SOURCE) == Some(0) && is_deleted(run),
             _ => run.len(SOURCE) == Some(0),
         })?;
         let moved = MESSAGES - self.len(SOURCE).expect("it has a leader");
         if kind == Kind::Count && (moved < COUNT || (moved > COUNT && life == Life::Ordinary)) {
-            return Err(Violation(format!("the shovel has moved {moved} messages instead of {COUNT}")));
+            return Err(Violation(format!(
+                "the shovel has moved {moved} messages instead of {COUNT}"
+            )));
         }
         self.readers.entry(TARGET).or_default();
-        self.until("all is read", |run| run.readers.keys().all(|queue| run.len(queue) == Some(0)))?;
+        self.until("all is read", |run| {
+            run.readers.keys().all(|queue| run.len(queue) == Some(0))
+        })?;
         for (queue, Reader { got, .. }) in &self.readers {
             let numbers = BTreeSet::from_iter(got.iter().map(|(number, _)| *number));
             let copies_max = match () {
                 () if *queue == AWAY || !is_read_late => u64::MAX,
-                () if life == Life::Faulty && (is_source_remote || is_destination_remote) => u64::MAX,
-                // The next holder does not know which queues have a message that waits for the full one.
+                () if life == Life::Faulty && (is_source_remote || is_destination_remote) => {
+                    u64::MAX
+                }
+                // The next holder does not know which queues have a message that waits for the full
+                // one.
                 () if kind == Kind::Fanout && is_source_remote => self.shared.attempts,
                 () => 1,
             };
             let is_repeated = |number: &&u8| {
                 let copies = || got.iter().filter(|(other, _)| other == *number);
-                copies().count() as u64 > copies_max || copies().filter(|(_, is_marked)| !is_marked).count() > 1
+                copies().count() as u64 > copies_max
+                    || copies().filter(|(_, is_marked)| !is_marked).count() > 1
             };
             if (numbers.len() as u64) < moved {
-                return Err(Violation(format!("{queue} has got {} of {moved} messages", numbers.len())));
+                return Err(Violation(format!(
+                    "{queue} has got {} of {moved} messages",
+                    numbers.len()
+                )));
             } else if let Some(number) = numbers.iter().find(is_repeated) {
-                return Err(Violation(format!("{queue} has got message {number} too often, or twice without a mark")));
+                return Err(Violation(format!(
+                    "{queue} has got message {number} too often, or twice without a mark"
+                )));
             } else if copies_max == 1 && life == Life::Ordinary && !got.is_sorted() {
-                return Err(Violation(format!("{queue} has got its messages out of order")));
+                return Err(Violation(format!(
+                    "{queue} has got its messages out of order"
+                )));
             }
         }
         Ok(())
@@ -335,28 +440,58 @@ impl Bridging<'_> {
 
     fn step(&mut self) -> Result<(), Violation> {
         let next_us = self.world.now_us + STEP_US;
-        while self.world.agenda.first_key_value().is_some_and(|((at_us, _), _)| *at_us <= next_us) {
+        while self
+            .world
+            .agenda
+            .first_key_value()
+            .is_some_and(|((at_us, _), _)| *at_us <= next_us)
+        {
             self.world.advance()?;
         }
         self.world.now_us = next_us;
-        let incarnation_of = |node: &NodeId| self.world.nodes[node].process.as_ref().map(|process| process.incarnation);
-        for (_, host) in self.hosts.extract_if(.., |node, host| incarnation_of(node) != Some(host.own.incarnation)) {
+        let incarnation_of = |node: &NodeId| {
+            self.world.nodes[node]
+                .process
+                .as_ref()
+                .map(|process| process.incarnation)
+        };
+        for (_, host) in self.hosts.extract_if(.., |node, host| {
+            incarnation_of(node) != Some(host.own.incarnation)
+        }) {
             host.crash(&mut self.shared);
         }
         for node in self.awake().collect::<Vec<_>>() {
-            let own = NodeIncarnation { node, incarnation: self.world.nodes[&node].incarnation };
-            self.hosts.entry(node).or_insert_with(|| Host::new(own)).step(self.world, &self.setup, &mut self.shared);
+            let own = NodeIncarnation {
+                node,
+                incarnation: self.world.nodes[&node].incarnation,
+            };
+            self.hosts
+                .entry(node)
+                .or_insert_with(|| Host::new(own))
+                .step(self.world, &self.setup, &mut self.shared);
         }
-        self.shared.orphans.iter_mut().for_each(|end| end.carry(self.world));
+        self.shared
+            .orphans
+            .iter_mut()
+            .for_each(|end| end.carry(self.world));
         self.shared.orphans.retain(|end| !end.is_over());
         self.read();
-        let Setup { life, kind, reader_prefetch, .. } = self.setup;
-        if life == Life::Ordinary && self.hosts.values().filter(|host| host.is_pumping()).count() > 1 {
+        let Setup {
+            life,
+            kind,
+            reader_prefetch,
+            ..
+        } = self.setup;
+        if life == Life::Ordinary
+            && self.hosts.values().filter(|host| host.is_pumping()).count() > 1
+        {
             return Err(Violation("two nodes run the bridge".into()));
         } else if (life, kind) == (Life::Ordinary, Kind::FederatedQueue)
             && self.len(TARGET) > Some(reader_prefetch.into())
         {
-            return Err(Violation("a federated queue has taken more than its consumer can".into()));
+            return Err(Violation(
+                "a federated queue has taken more than its consumer can".into(),
+            ));
         }
         self.world.checker.violation.take().map_or(Ok(()), Err)
     }
@@ -364,21 +499,44 @@ impl Bridging<'_> {
     fn read(&mut self) {
         // A reader must not fall silent with the holder.
         let is_safe = |node: &NodeId| {
-            self.setup.life != Life::Silence || (self.shared.attempts > 0 && !self.hosts[node].is_pumping())
+            self.setup.life != Life::Silence
+                || (self.shared.attempts > 0 && !self.hosts[node].is_pumping())
         };
-        let Some(node) = self.awake().filter(is_safe).last() else { return };
-        for (queue, Reader { end, pause_until_ms, got }) in &mut self.readers {
+        let Some(node) = self.awake().filter(is_safe).last() else {
+            return;
+        };
+        for (
+            queue,
+            Reader {
+                end,
+                pause_until_ms,
+                got,
+            },
+        ) in &mut self.readers
+        {
             end.take_if(|end| end.is_over());
             let end = end.get_or_insert_with(|| {
-                let (mut end, prefetch) = (End::open(self.world, node, false, 0), self.setup.reader_prefetch);
-                end.send(Command::Consume(Consumer { queue: (*queue).into(), prefetch, ..Consumer::default() }));
+                let (mut end, prefetch) = (
+                    End::open(self.world, node, false, 0),
+                    self.setup.reader_prefetch,
+                );
+                end.send(Command::Consume(Consumer {
+                    queue: (*queue).into(),
+                    prefetch,
+                    ..Consumer::default()
+                }));
                 end
             });
             end.carry(self.world);
             if *pause_until_ms <= self.world.now_ms()
                 && let Some(port::Event::Delivered(message)) = end.next_event()
             {
-                self.world.say(|| format!("the reader of {queue} on node {} gets delivery {}", node, message.tag));
+                self.world.say(|| {
+                    format!(
+                        "the reader of {queue} on node {} gets delivery {}",
+                        node, message.tag
+                    )
+                });
                 got.push((message.body[0], message.is_repeat));
                 end.send(Command::Ack(message.tag, false));
                 if self.world.work.below(50) == 0 {
@@ -389,23 +547,39 @@ impl Bridging<'_> {
     }
 
     fn ask(&mut self, change: Change) {
-        let Some(node) = self.awake().last() else { return };
-        self.world.nodes[&node].process.as_ref().expect("it is awake").ask(change);
+        let Some(node) = self.awake().last() else {
+            return;
+        };
+        self.world.nodes[&node]
+            .process
+            .as_ref()
+            .expect("it is awake")
+            .ask(change);
         self.world.after_step(node, Ok(()));
     }
 
     fn awake(&self) -> impl Iterator<Item = NodeId> {
-        self.world.ready_nodes().into_iter().filter(|node| self.world.nodes[node].frozen_until_us <= self.world.now_us)
+        self.world
+            .ready_nodes()
+            .into_iter()
+            .filter(|node| self.world.nodes[node].frozen_until_us <= self.world.now_us)
     }
 
-    /// A queue's ready and unacknowledged messages, if its most advanced replica leads or it is dormant.
+    /// A queue's ready and unacknowledged messages, if its most advanced replica leads or it is
+    /// dormant.
     fn len(&self, queue: &str) -> Option<u64> {
-        let group = self.world.catalog_of(self.awake().next()?).queue("/", queue)?.group;
+        let group = self
+            .world
+            .catalog_of(self.awake().next()?)
+            .queue("/", queue)?
+            .group;
         let leads = |core: &warren_cluster::group::GroupCore<_>| {
             core.role() == super::Role::Leader || self.world.is_dormant(group)
         };
         let cores = self.world.replicas(group).map(|replica| replica.core());
-        let core = cores.max_by_key(|core| (core.status().applied, leads(core))).filter(|core| leads(core))?;
+        let core = cores
+            .max_by_key(|core| (core.status().applied, leads(core)))
+            .filter(|core| leads(core))?;
         let stats = core.machine().stats();
         Some(stats.ready + stats.unacked)
     }

@@ -1,9 +1,12 @@
-//! The [feature workload](crate::features) while nodes start with wrong clocks: two hours ahead, two behind, or in 1970.
+//! The [feature workload](crate::features) while nodes start with wrong clocks: two hours ahead,
+//! two behind, or in 1970.
 //!
-//! One clock is wrong at a time. After an outage of all nodes, one with a right clock often returns late, so that the other
-//! two lead without agreeing on the time. The ledger allows no message to expire or to fall due before its real time.
+//! One clock is wrong at a time. After an outage of all nodes, one with a right clock often returns
+//! late, so that the other two lead without agreeing on the time. The ledger allows no message to
+//! expire or to fall due before its real time.
 //!
-//! In a third of the runs all clocks are behind from the start instead, and are set right in a rolling restart.
+//! In a third of the runs all clocks are behind from the start instead, and are set right in a
+//! rolling restart.
 
 use warren_cluster::group::ClockOffset;
 use warren_cluster::{NodeId, version};
@@ -24,17 +27,26 @@ const WRONG_MS: [i64; 3] = [2 * HOUR_MS, -2 * HOUR_MS, -EPOCH_MS.cast_signed()];
 const BEHIND_MS: [i64; 3] = [-60_000, -2 * HOUR_MS, HOUR_MS - EPOCH_MS.cast_signed()];
 /// The clocks and the ledger count whole milliseconds.
 const CLOCK_ERROR_MS: u64 = 1;
-/// Each publisher sends this many messages shortly before a restart, and again shortly before the last node returns.
+/// Each publisher sends this many messages shortly before a restart, and again shortly before the
+/// last node returns.
 const MESSAGES: u64 = 30;
-/// How long that is before, in milliseconds. It is far less than the workload's longer delays and times to live.
+/// How long that is before, in milliseconds. It is far less than the workload's longer delays and
+/// times to live.
 const LEAD_MS: u64 = 200;
 
-pub(super) fn run(seed: u64, mutation: Option<Mutation>, verbose: bool) -> Result<Summary, Violation> {
+pub(super) fn run(
+    seed: u64,
+    mutation: Option<Mutation>,
+    verbose: bool,
+) -> Result<Summary, Violation> {
     let random = &mut Random::new(seed, 73);
     let mut options = super::features::draw_options(seed, random);
     options.nodes = 3;
     options.compares_clocks = true;
-    options.faults = Faults { moves: 60, ..Faults::default() };
+    options.faults = Faults {
+        moves: 60,
+        ..Faults::default()
+    };
     options.messages = MESSAGES;
     options.skew_ms = 0;
     options.panics = 0;
@@ -51,9 +63,18 @@ pub(super) fn run(seed: u64, mutation: Option<Mutation>, verbose: bool) -> Resul
     }
     world.checker.ledger = Ledger::new(world.options.features.clone(), CLOCK_ERROR_MS);
     world.declare_features()?;
-    world.change(1, Change::RaiseVersion { version: version::LATEST })?;
-    let has_switched =
-        |world: &World| world.ready_nodes().into_iter().all(|node| world.catalog_of(node).version() >= version::LATEST);
+    world.change(
+        1,
+        Change::RaiseVersion {
+            version: version::LATEST,
+        },
+    )?;
+    let has_switched = |world: &World| {
+        world
+            .ready_nodes()
+            .into_iter()
+            .all(|node| world.catalog_of(node).version() >= version::LATEST)
+    };
     world.wait_until("all nodes have switched", has_switched)?;
     if is_behind {
         world.correct_all_clocks(random)?;
@@ -81,12 +102,19 @@ impl World {
             }
             self.crash(id, random.below(2) == 0);
             let node = self.nodes.get_mut(&id).expect("there are three nodes");
-            node.skew_ms = if id == wrong { *random.pick(&WRONG_MS) } else { 0 };
-            node.down_until_us = self.now_us + 1_000 * (outage_ms + if id == late { delay_ms } else { 0 });
+            node.skew_ms = if id == wrong {
+                *random.pick(&WRONG_MS)
+            } else {
+                0
+            };
+            node.down_until_us =
+                self.now_us + 1_000 * (outage_ms + if id == late { delay_ms } else { 0 });
         }
         self.pass((outage_ms + delay_ms).saturating_sub(LEAD_MS))?;
         self.options.messages += MESSAGES;
-        self.wait_until("all nodes have the real time", |world| (1..=3).all(|id| world.has_real_time(id)))?;
+        self.wait_until("all nodes have the real time", |world| {
+            (1..=3).all(|id| world.has_real_time(id))
+        })?;
         // New leaders must know the lag.
         self.crash(random.from(1, 3), true);
         self.wait_until("all nodes are back", |world| world.ready_nodes().len() == 3)
@@ -97,35 +125,65 @@ impl World {
         let first = random.below(3);
         for turn in 0..6 {
             let id = (first + turn) % 3 + 1;
-            // Queues are idle when the second node returns and the time jumps, unless they get messages just before.
+            // Queues are idle when the second node returns and the time jumps, unless they get
+            // messages just before.
             if turn == 0 || random.below(3) == 0 {
                 self.options.messages += MESSAGES;
             }
             self.pass(LEAD_MS)?;
             self.crash(id, random.below(2) == 0);
-            self.nodes.get_mut(&id).expect("there are three nodes").skew_ms = 0;
+            self.nodes
+                .get_mut(&id)
+                .expect("there are three nodes")
+                .skew_ms = 0;
             self.wait_until("all nodes are back", |world| world.ready_nodes().len() == 3)?;
         }
-        self.wait_until("all nodes have the real time", |world| (1..=3).all(|id| world.has_real_time(id)))
+        self.wait_until("all nodes have the real time", |world| {
+            (1..=3).all(|id| world.has_real_time(id))
+        })
     }
 
     fn has_real_time(&self, id: NodeId) -> bool {
         let node = &self.nodes[&id];
-        node.process.as_ref().is_some_and(|process| process.shared_clock().get() == ClockOffset::Agreed(-node.skew_ms))
+        node.process.as_ref().is_some_and(|process| {
+            process.shared_clock().get() == ClockOffset::Agreed(-node.skew_ms)
+        })
     }
 
-    /// Stands in for a node's queries for the time of its peers, and for its file with the latest correction.
+    /// Stands in for a node's queries for the time of its peers, and for its file with the latest
+    /// correction.
     pub(super) fn compare_clocks(&mut self, id: NodeId) {
         let node = &self.nodes[&id];
-        let Some(process) = node.process.as_ref().filter(|_| self.options.compares_clocks) else { return };
+        let Some(process) = node
+            .process
+            .as_ref()
+            .filter(|_| self.options.compares_clocks)
+        else {
+            return;
+        };
         let misses_correction = self.mutation == Some(Mutation::MissesCorrection);
         for (peer, other) in &self.nodes {
-            let Some(state) = process.liveness.state(*peer).filter(|state| state.is_up()) else { continue };
-            let Some(theirs) = other.process.as_ref().filter(|it| it.incarnation == state.incarnation()) else {
+            let Some(state) = process.liveness.state(*peer).filter(|state| state.is_up()) else {
                 continue;
             };
-            let opinion = if misses_correction { ClockOpinion::default() } else { theirs.shared_clock().opinion() };
-            process.directory.compare_clock(*peer, other.skew_ms - node.skew_ms, opinion, node.wall_ms(self.now_us));
+            let Some(theirs) = other
+                .process
+                .as_ref()
+                .filter(|it| it.incarnation == state.incarnation())
+            else {
+                continue;
+            };
+            let opinion = if misses_correction {
+                ClockOpinion::default()
+            } else {
+                theirs.shared_clock().opinion()
+            };
+            process.directory.compare_clock(
+                *peer,
+                other.skew_ms - node.skew_ms,
+                opinion,
+                node.wall_ms(self.now_us),
+            );
         }
 
         let correction = process.shared_clock().correction();

@@ -1,4 +1,5 @@
-//! What a message costs when nothing fails: the counts of `cluster/README.md` that do not depend on threads.
+//! What a message costs when nothing fails: the counts of `cluster/README.md` that do not depend on
+//! threads.
 
 use warren_cluster::transport::{Envelope, Port};
 use warren_cluster::{GroupId, NodeId};
@@ -55,25 +56,53 @@ pub(super) fn run(
         snapshot_log_bytes: 4 << 20,
         reclaim_after_ms: 60_000,
         dormancy: Default::default(),
-        affinity: Some(Affinity { period_ms: 1_000, batches_min: 10 }),
+        affinity: Some(Affinity {
+            period_ms: 1_000,
+            batches_min: 10,
+        }),
         ..options
     };
     let mut world = World::with_options(options, seed, mutation, verbose);
     world.seat(Purpose::Consume(0), false);
     // So it acknowledges all that it gets.
-    world.seats.last_mut().expect("it was just added").client.draining = true;
-    world.wait_until("the clients are served", |world| world.seats.iter().all(|seat| seat.client.is_served()))?;
+    world
+        .seats
+        .last_mut()
+        .expect("it was just added")
+        .client
+        .draining = true;
+    world.wait_until("the clients are served", |world| {
+        world.seats.iter().all(|seat| seat.client.is_served())
+    })?;
     world.publish_slowly(MESSAGES)?;
-    let group = world.catalog_of(1).all_queues().next().expect("it has taken messages").group;
+    let group = world
+        .catalog_of(1)
+        .all_queues()
+        .next()
+        .expect("it has taken messages")
+        .group;
     world.gather_clients(group)?;
-    let (before, first_index) = (world.counts, world.leading(group).1.core().status().last_index);
+    let (before, first_index) = (
+        world.counts,
+        world.leading(group).1.core().status().last_index,
+    );
     world.publish_slowly(MESSAGES)?;
     let entries = world.leading(group).1.core().status().last_index - first_index;
-    let (envelopes, writes) = (world.counts.envelopes - before.envelopes, world.counts.writes - before.writes);
-    let counts = [entries, envelopes / ENVELOPES_PER_ENTRY, writes / WRITES_PER_ENTRY];
+    let (envelopes, writes) = (
+        world.counts.envelopes - before.envelopes,
+        world.counts.writes - before.writes,
+    );
+    let counts = [
+        entries,
+        envelopes / ENVELOPES_PER_ENTRY,
+        writes / WRITES_PER_ENTRY,
+    ];
     // The clients act at random times, so now and then an acknowledgement misses its publish.
     if counts.iter().any(|count| *count > MESSAGES + MESSAGES / 4) {
-        let text = format!("{MESSAGES} messages have cost {entries} entries, {envelopes} envelopes, {writes} writes");
+        let text = format!(
+            "{MESSAGES} messages have cost {entries} entries, {envelopes} envelopes, {writes} \
+             writes"
+        );
         return Err(Violation(text));
     }
     world.await_silence(group)?;
@@ -99,31 +128,53 @@ impl World {
         self.publish_slowly(MESSAGES)?;
         match self.leading(group).0 {
             leader if leader == id => Ok(()),
-            leader => Err(Violation(format!("node {leader} leads, but all clients are on node {id}"))),
+            leader => Err(Violation(format!(
+                "node {leader} leads, but all clients are on node {id}"
+            ))),
         }
     }
 
     fn leading(&self, group: GroupId) -> (NodeId, &QueueReplica) {
-        let replicas = self.nodes.iter().filter_map(|(id, node)| Some((*id, node.process.as_ref()?.replica(group)?)));
-        replicas.into_iter().find(|(_, replica)| replica.core().role() == Role::Leader).expect("nothing has failed")
+        let replicas = self
+            .nodes
+            .iter()
+            .filter_map(|(id, node)| Some((*id, node.process.as_ref()?.replica(group)?)));
+        replicas
+            .into_iter()
+            .find(|(_, replica)| replica.core().role() == Role::Leader)
+            .expect("nothing has failed")
     }
 
     fn await_silence(&mut self, group: GroupId) -> Result<(), Violation> {
         // Its publish gives the leader no reason to tick once the acknowledgement arrives.
         self.pass(1_000)?;
-        self.seats.last_mut().expect("the consumer").client.is_paused = true;
+        self.seats
+            .last_mut()
+            .expect("the consumer")
+            .client
+            .is_paused = true;
         self.publish_slowly(1)?;
         self.pass(1_000)?;
-        self.seats.last_mut().expect("the consumer").client.is_paused = false;
-        self.wait_until("all is acknowledged", |world| world.seats.iter().all(|seat| seat.client.is_at_rest()))?;
+        self.seats
+            .last_mut()
+            .expect("the consumer")
+            .client
+            .is_paused = false;
+        self.wait_until("all is acknowledged", |world| {
+            world.seats.iter().all(|seat| seat.client.is_at_rest())
+        })?;
         self.pass(DEFERRED_MS)?;
         let (id, leader) = self.leading(group);
         if leader.machine().stats().unacked > 0 {
-            return Err(Violation(format!("node {id} has not committed an acknowledgement in {DEFERRED_MS} ms")));
+            return Err(Violation(format!(
+                "node {id} has not committed an acknowledgement in {DEFERRED_MS} ms"
+            )));
         }
         self.pass(TICKING_MS)?;
         match self.replicas(group).any(QueueReplica::needs_ticks) {
-            true => Err(Violation(format!("group {group} ticks on after its last entry"))),
+            true => Err(Violation(format!(
+                "group {group} ticks on after its last entry"
+            ))),
             false => Ok(()),
         }
     }

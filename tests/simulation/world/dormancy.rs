@@ -1,4 +1,5 @@
-//! Idle queues while nodes fail and return. They must cost no envelope and no wake-up that nobody has asked for.
+//! Idle queues while nodes fail and return. They must cost no envelope and no wake-up that nobody
+//! has asked for.
 
 use warren_cluster::{GroupId, NodeId};
 use warren_machines::metadata::{Change, DeclareQueue, Placement};
@@ -12,8 +13,8 @@ use crate::options::Options;
 
 /// The numbers of idle queues in the first failover and in the second.
 const QUEUES: [u64; 2] = [3, 63];
-/// By how many envelopes two failovers may differ: the metadata's election is not always the same. Electing a leader for each
-/// idle queue would take ten times as many.
+/// By how many envelopes two failovers may differ: the metadata's election is not always the same.
+/// Electing a leader for each idle queue would take ten times as many.
 const ENVELOPES_SLACK: u64 = 60;
 
 pub(super) fn run(
@@ -24,11 +25,22 @@ pub(super) fn run(
     verbose: bool,
 ) -> Result<Summary, Violation> {
     // A small mailbox or peer link would add retries, which depend on chance.
-    let dormancy = Dormancy { awake_max: 0, ..options.dormancy };
-    let options =
-        Options { publishers: 0, mailbox: 1_024, link: 65_536, dormancy, sweep_pace: Default::default(), ..options };
+    let dormancy = Dormancy {
+        awake_max: 0,
+        ..options.dormancy
+    };
+    let options = Options {
+        publishers: 0,
+        mailbox: 1_024,
+        link: 65_536,
+        dormancy,
+        sweep_pace: Default::default(),
+        ..options
+    };
     let mut world = World::with_options(options, seed, mutation, verbose);
-    world.wait_until("the nodes are ready", |world| world.ready_nodes().len() == 3)?;
+    world.wait_until("the nodes are ready", |world| {
+        world.ready_nodes().len() == 3
+    })?;
     let (mut groups, mut envelopes) = (Vec::new(), Vec::new());
     for count in QUEUES {
         for at in groups.len() as u64..count {
@@ -37,7 +49,9 @@ pub(super) fn run(
         envelopes.push(world.fail_over(&groups)?);
     }
     if envelopes[1] > envelopes[0] + ENVELOPES_SLACK {
-        return Err(Violation(format!("failovers with {QUEUES:?} idle queues have taken {envelopes:?} envelopes")));
+        return Err(Violation(format!(
+            "failovers with {QUEUES:?} idle queues have taken {envelopes:?} envelopes"
+        )));
     }
     world.miss_entries(groups[0])?;
     world.drain(drawn).map(|()| world.summary)
@@ -57,7 +71,11 @@ impl World {
             placement: Placement::on(vec![1, 2, 3], at % 3 + 1),
         };
         self.change(1, Change::DeclareQueue(declare))?;
-        let group = self.catalog_of(1).queue("/", &name).expect("a node reads its writes").group;
+        let group = self
+            .catalog_of(1)
+            .queue("/", &name)
+            .expect("a node reads its writes")
+            .group;
         if at / 3 % 3 < 2 {
             self.ask_for_leader(1, group);
         }
@@ -65,7 +83,12 @@ impl World {
     }
 
     fn ask_for_leader(&mut self, id: NodeId, group: GroupId) {
-        self.nodes[&id].process.as_ref().expect("the node is up").directory.ask(group, false);
+        self.nodes[&id]
+            .process
+            .as_ref()
+            .expect("the node is up")
+            .directory
+            .ask(group, false);
         self.after_step(id, Ok(()));
     }
 
@@ -77,7 +100,9 @@ impl World {
                 .values()
                 .flat_map(|node| &node.process)
                 .all(|process| process.is_ready() && process.sweep.is_done())
-                && groups.iter().all(|group| world.is_dormant(*group) && world.listings_of(*group) == 1)
+                && groups
+                    .iter()
+                    .all(|group| world.is_dormant(*group) && world.listings_of(*group) == 1)
         })
     }
 
@@ -92,13 +117,18 @@ impl World {
     }
 
     fn wake_ups_of(&self, groups: &[GroupId]) -> u64 {
-        groups.iter().filter_map(|group| self.wake_ups.get(group)).sum()
+        groups
+            .iter()
+            .filter_map(|group| self.wake_ups.get(group))
+            .sum()
     }
 
-    /// Kills the metadata's leader, and starts it again. Returns the envelopes of the three seconds after the kill.
+    /// Kills the metadata's leader, and starts it again. Returns the envelopes of the three seconds
+    /// after the kill.
     fn fail_over(&mut self, groups: &[GroupId]) -> Result<u64, Violation> {
         self.await_sleep(groups)?;
-        // A kill loses the last writes that were not synced, and a replica that has lost its commit index has to wake.
+        // A kill loses the last writes that were not synced, and a replica that has lost its commit
+        // index has to wake.
         self.change(1, Change::NoOp)?;
         self.pass(1_000)?;
         let id = self.metadata_leader().expect("a change was answered");
@@ -111,11 +141,14 @@ impl World {
         self.await_sleep(groups)?;
         match self.wake_ups_of(groups) - wake_ups {
             0 => Ok(envelopes),
-            woken => Err(Violation(format!("a restart of node {id} has woken {woken} idle replicas"))),
+            woken => Err(Violation(format!(
+                "a restart of node {id} has woken {woken} idle replicas"
+            ))),
         }
     }
 
-    /// The queue of node 1 elects a leader without that node, and falls dormant. The node must catch up by itself, and lead.
+    /// The queue of node 1 elects a leader without that node, and falls dormant. The node must
+    /// catch up by itself, and lead.
     fn miss_entries(&mut self, group: GroupId) -> Result<(), Violation> {
         self.stop(1);
         self.pass(2_000)?;
@@ -123,7 +156,10 @@ impl World {
         self.await_sleep(&[group])?;
         self.start_again(1);
         self.wait_until("the node leads its queue again", |world| {
-            let replica = world.nodes[&1].process.as_ref().and_then(|process| process.replica(group));
+            let replica = world.nodes[&1]
+                .process
+                .as_ref()
+                .and_then(|process| process.replica(group));
             replica.is_some_and(|replica| replica.core().role() == super::Role::Leader)
         })
     }

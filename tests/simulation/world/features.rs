@@ -1,5 +1,5 @@
-//! A run of the [feature workload](crate::features), under random faults or in ordinary life: leaders move, and nodes
-//! drain and restart one at a time.
+//! A run of the [feature workload](crate::features), under random faults or in ordinary life:
+//! leaders move, and nodes drain and restart one at a time.
 
 use warren_cluster::{NodeId, version};
 use warren_machines::base::Bounds;
@@ -19,14 +19,26 @@ pub(super) fn draw_options(seed: u64, random: &mut Random) -> Options {
     let mut options = Options::draw(seed, None);
     options.features = QueuePlan::draw_all(random);
     let newer = &mut Random::new(seed, 72);
-    options.features.iter_mut().for_each(|plan| plan.draw_newer(newer));
-    (options.queues, options.publishers, options.consumers, options.getters) = Default::default();
+    options
+        .features
+        .iter_mut()
+        .for_each(|plan| plan.draw_newer(newer));
+    (
+        options.queues,
+        options.publishers,
+        options.consumers,
+        options.getters,
+    ) = Default::default();
     (options.stream, options.amqp10, options.subscribers) = Default::default();
     // A forced recovery would excuse every message.
     (options.recovers, options.shrinks, options.foreign_seed) = Default::default();
     (options.joins, options.forgets, options.faulty_ms) = (false, false, u32::MAX.into());
     options.body_max = options.body_max.min(300);
-    options.mix = Mix { requeue: random.below(20), reject: random.below(30), discard: random.below(50) };
+    options.mix = Mix {
+        requeue: random.below(20),
+        reject: random.below(30),
+        discard: random.below(50),
+    };
     let mut shrink = |bound, small: [u32; 2]| *random.pick(&[bound, small[0], small[1]]);
     options.bounds = Bounds {
         names_max: Bounds::DEFAULT.names_max,
@@ -39,17 +51,34 @@ pub(super) fn draw_options(seed: u64, random: &mut Random) -> Options {
     options
 }
 
-pub(super) fn run(seed: u64, mutation: Option<Mutation>, verbose: bool) -> Result<Summary, Violation> {
+pub(super) fn run(
+    seed: u64,
+    mutation: Option<Mutation>,
+    verbose: bool,
+) -> Result<Summary, Violation> {
     let random = &mut Random::new(seed, 71);
     let mut options = draw_options(seed, random);
     options.is_ordinary = random.below(3) == 0;
     if options.is_ordinary {
-        // The short timeout is for reaching faults. It is shorter than a lease, so a node that lags would lose its clients.
+        // The short timeout is for reaching faults. It is shorter than a lease, so a node that lags
+        // would lose its clients.
         options.down_after_ticks = 600;
-        options.faults = Faults { moves: 60, ..Faults::default() };
-        (options.panics, options.loses_node, options.workers, options.skew_ms) = Default::default();
+        options.faults = Faults {
+            moves: 60,
+            ..Faults::default()
+        };
+        (
+            options.panics,
+            options.loses_node,
+            options.workers,
+            options.skew_ms,
+        ) = Default::default();
     }
-    let clock_error_ms = if options.faults.clock_jumps > 0 { u32::MAX.into() } else { 2 * options.skew_ms + 1 };
+    let clock_error_ms = if options.faults.clock_jumps > 0 {
+        u32::MAX.into()
+    } else {
+        2 * options.skew_ms + 1
+    };
     let mut world = World::with_options(options, seed, mutation, verbose);
     world.say(|| format!("{:#?}", world.options));
     world.checker.ledger = Ledger::new(world.options.features.clone(), clock_error_ms);
@@ -64,16 +93,32 @@ impl World {
         self.calm_until_us = u64::MAX;
         // Envelopes are not lost either.
         let faults = std::mem::take(&mut self.options.faults);
-        self.wait_until("the nodes are ready", |world| world.ready_nodes().len() == world.nodes.len())?;
+        self.wait_until("the nodes are ready", |world| {
+            world.ready_nodes().len() == world.nodes.len()
+        })?;
         if plans.iter().any(QueuePlan::needs_switch) {
-            self.change(1, Change::RaiseVersion { version: version::LATEST })?;
+            self.change(
+                1,
+                Change::RaiseVersion {
+                    version: version::LATEST,
+                },
+            )?;
         }
-        for (at, _) in plans.iter().enumerate().filter(|(_, plan)| plan.settings.len() > 1) {
+        for (at, _) in plans
+            .iter()
+            .enumerate()
+            .filter(|(_, plan)| plan.settings.len() > 1)
+        {
             self.change(1, self.policy(at, 0))?;
         }
         self.seat(Purpose::Feature(Role::Manage), false);
-        self.wait_until("the queues are declared", |world| world.seats[0].client.is_served())?;
-        let workers = plans.iter().enumerate().flat_map(|(at, plan)| (0..plan.consumers).map(move |_| Role::Work(at)));
+        self.wait_until("the queues are declared", |world| {
+            world.seats[0].client.is_served()
+        })?;
+        let workers = plans
+            .iter()
+            .enumerate()
+            .flat_map(|(at, plan)| (0..plan.consumers).map(move |_| Role::Work(at)));
         for role in workers.chain([Role::Audit, Role::Publish, Role::Publish]) {
             self.seat(Purpose::Feature(role), false);
         }
@@ -86,26 +131,46 @@ impl World {
         let (vhost, name, operator) = ("/".into(), queue_name(queue), false);
         let definition = self.options.features[queue].settings[settings].definition();
         if definition.is_empty() {
-            return Change::ClearPolicy { vhost, name, operator };
+            return Change::ClearPolicy {
+                vhost,
+                name,
+                operator,
+            };
         }
-        let definition = definition.into_iter().map(|(key, value)| (key.to_owned(), value)).collect();
+        let definition = definition
+            .into_iter()
+            .map(|(key, value)| (key.to_owned(), value))
+            .collect();
         let pattern = format!("^{name}$");
-        Change::SetPolicy(SetPolicy { vhost, name, operator, pattern, apply_to: ApplyTo::All, priority: 0, definition })
+        Change::SetPolicy(SetPolicy {
+            vhost,
+            name,
+            operator,
+            pattern,
+            apply_to: ApplyTo::All,
+            priority: 0,
+            definition,
+        })
     }
 
     fn operate_features(&mut self, random: &mut Random) -> Result<(), Violation> {
         let until_ms = self.now_ms() + random.from(3_000, 12_000);
         while self.now_ms() < until_ms {
             self.pass(*random.pick(&[2, 20, 300, 1_000]))?;
-            let (node, queue) =
-                (*random.pick(&self.members), random.below(self.options.features.len() as u64) as usize);
+            let (node, queue) = (
+                *random.pick(&self.members),
+                random.below(self.options.features.len() as u64) as usize,
+            );
             let choices = self.options.features[queue].settings.len() as u64;
             if choices > 1 {
                 let settings = random.below(choices) as usize;
                 self.say(|| format!("queue {queue} gets its policy {settings}"));
                 self.ask(node, self.policy(queue, settings));
             }
-            if self.options.is_ordinary && random.below(10) == 0 && self.ready_nodes().len() == self.nodes.len() {
+            if self.options.is_ordinary
+                && random.below(10) == 0
+                && self.ready_nodes().len() == self.nodes.len()
+            {
                 self.restart_in_order(node)?;
             }
         }
@@ -113,7 +178,13 @@ impl World {
     }
 
     fn restart_in_order(&mut self, node: NodeId) -> Result<(), Violation> {
-        self.change(node, Change::DrainNode { node, draining: true })?;
+        self.change(
+            node,
+            Change::DrainNode {
+                node,
+                draining: true,
+            },
+        )?;
         self.pass(500)?;
         self.crash(node, true);
         Ok(())
@@ -135,7 +206,9 @@ impl World {
             self.seat(Purpose::Feature(Role::Work(queue)), false);
             self.checker.owed.insert((publisher, queue));
         }
-        self.seats.iter_mut().for_each(|seat| seat.client.draining = true);
+        self.seats
+            .iter_mut()
+            .for_each(|seat| seat.client.draining = true);
         self.run()?;
         self.summary.features = self.checker.ledger.end().map_err(Violation)?;
         Ok(self.summary)

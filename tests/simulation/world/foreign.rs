@@ -1,5 +1,5 @@
-//! A node starts with the store of its namesake in another cluster, and gets its own back later. No peer link to it may
-//! open meanwhile, and no node may stop.
+//! A node starts with the store of its namesake in another cluster, and gets its own back later. No
+//! peer link to it may open meanwhile, and no node may stop.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -15,16 +15,22 @@ impl World {
         self.foreign.as_ref().is_some_and(|(node, _)| *node == id)
     }
 
-    /// Ends this fault, or begins it if the run has it and all stores are intact. Returns whether it has begun.
+    /// Ends this fault, or begins it if the run has it and all stores are intact. Returns whether
+    /// it has begun.
     pub(crate) fn swap_stores(&mut self) -> bool {
         self.return_own_store();
-        let Some(seed) = self.options.foreign_seed else { return false };
+        let Some(seed) = self.options.foreign_seed else {
+            return false;
+        };
         let is_fit = |node: &Node| {
             node.frozen_until_us < self.now_us
                 && !node.store.has_forgotten.load(Ordering::Relaxed)
                 && knows_cluster(node)
         };
-        if !self.is_whole() || self.ready_nodes().len() < self.members.len() || !self.nodes.values().all(is_fit) {
+        if !self.is_whole()
+            || self.ready_nodes().len() < self.members.len()
+            || !self.nodes.values().all(is_fit)
+        {
             return false;
         }
         let id = *self.faults.pick(&self.members);
@@ -50,7 +56,8 @@ impl World {
         }
     }
 
-    /// Runs another cluster with the same nodes and clients, without faults, for a shorter or longer time than this one.
+    /// Runs another cluster with the same nodes and clients, without faults, for a shorter or
+    /// longer time than this one.
     fn store_of_namesake(&mut self, seed: u64, id: NodeId) -> Arc<Store> {
         let mut other = Self::new(seed, self.mutation, false);
         // A cluster is named after the process that bootstraps it.
@@ -68,5 +75,8 @@ impl World {
 }
 
 fn knows_cluster(node: &Node) -> bool {
-    node.store.memory().state(GROUP).is_ok_and(|state| state.is_some_and(|state| !state.cluster_id.is_empty()))
+    node.store
+        .memory()
+        .state(GROUP)
+        .is_ok_and(|state| state.is_some_and(|state| !state.cluster_id.is_empty()))
 }

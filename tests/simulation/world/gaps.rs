@@ -1,7 +1,9 @@
-//! Stores that lose synced writes from their middle, as when a page of the write-ahead log is damaged and no journal has it.
+//! Stores that lose synced writes from their middle, as when a page of the write-ahead log is
+//! damaged and no journal has it.
 //!
-//! The node goes on with a copy that has the writes before and behind the gap. All other faults are random, and a gap comes
-//! only while the other nodes have everything. So no message may be lost, and no two replicas may apply different entries.
+//! The node goes on with a copy that has the writes before and behind the gap. All other faults are
+//! random, and a gap comes only while the other nodes have everything. So no message may be lost,
+//! and no two replicas may apply different entries.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -25,7 +27,11 @@ const PAGE_WRITES: u64 = 60;
 /// The most writes that a gap takes: a few, a page, or several pages.
 const GAP_LENS_MAX: [u64; 4] = [8, PAGE_WRITES, 10 * PAGE_WRITES, 10 * PAGE_WRITES];
 
-pub(super) fn run(seed: u64, mutation: Option<Mutation>, verbose: bool) -> Result<Summary, Violation> {
+pub(super) fn run(
+    seed: u64,
+    mutation: Option<Mutation>,
+    verbose: bool,
+) -> Result<Summary, Violation> {
     let mut options = Options::draw(seed, None);
     options.faults = Faults {
         gaps: 40,
@@ -71,24 +77,30 @@ impl World {
         let gap = draw_gap(&history, &mut self.faults);
         self.say(|| format!("node {id} loses the writes {gap:?} of {}", history.len()));
         history.drain(gap.clone());
-        self.nodes.get_mut(&id).expect("a node").store = Store::with_writes(self.mutation, &history);
+        self.nodes.get_mut(&id).expect("a node").store =
+            Store::with_writes(self.mutation, &history);
         let copied = self.copy_store(id, true, &[]);
         self.checker.forget_removals(id);
         self.summary.gaps += 1;
 
         if copied.has_cut_log && gap.len() as u64 <= PAGE_WRITES && !is_from_first_release {
-            self.checker.fail(format!("one page of node {id} has cost the entries behind it"));
+            self.checker.fail(format!(
+                "one page of node {id} has cost the entries behind it"
+            ));
         }
         let copy = Arc::clone(&self.nodes[&id].store);
         for group in copy.groups().expect("a healthy store") {
             if let Some(index) = first_mismatch(&whole, &copy, group) {
-                self.checker.fail(format!("the copy of group {group} on node {id} has a wrong term at {index}"));
+                self.checker.fail(format!(
+                    "the copy of group {group} on node {id} has a wrong term at {index}"
+                ));
             }
         }
     }
 }
 
-/// Checks Raft's log matching: if the copy ends with an entry of the whole log, both have the same terms up to there.
+/// Checks Raft's log matching: if the copy ends with an entry of the whole log, both have the same
+/// terms up to there.
 fn first_mismatch(whole: &Store, copy: &Store, group: GroupId) -> Option<u64> {
     let whole_state = whole.state(group).expect("a healthy store")?;
     let copied_state = copy.state(group).expect("a healthy store")?;
@@ -98,8 +110,12 @@ fn first_mismatch(whole: &Store, copy: &Store, group: GroupId) -> Option<u64> {
     if is_alone || term_at(&whole_state, last.index) != last.term {
         return None;
     }
-    let first = whole_state.compacted_index.max(copied_state.compacted_index) + 1;
-    (first..=last.index).find(|index| term_at(&whole_state, *index) != term_at(&copied_state, *index))
+    let first = whole_state
+        .compacted_index
+        .max(copied_state.compacted_index)
+        + 1;
+    (first..=last.index)
+        .find(|index| term_at(&whole_state, *index) != term_at(&copied_state, *index))
 }
 
 fn term_at(state: &ReplicaState, index: u64) -> u64 {
@@ -107,15 +123,20 @@ fn term_at(state: &ReplicaState, index: u64) -> u64 {
     start.map_or(0, |start| start.term)
 }
 
-/// Removes the states that only repeat the terms before an append. Release 0.1.0 does not write those.
+/// Removes the states that only repeat the terms before an append. Release 0.1.0 does not write
+/// those.
 fn remove_repeated_terms(history: &mut [Vec<Write>]) {
     let mut last_states: BTreeMap<GroupId, ReplicaState> = BTreeMap::new();
     for batch in history {
         let mut writes = std::mem::take(batch).into_iter().peekable();
         while let Some(write) = writes.next() {
             if let Write::State { group, state } = &write {
-                let without_commit = ReplicaState { commit: 0, ..state.clone() };
-                let is_repeat = last_states.insert(*group, without_commit.clone()) == Some(without_commit);
+                let without_commit = ReplicaState {
+                    commit: 0,
+                    ..state.clone()
+                };
+                let is_repeat =
+                    last_states.insert(*group, without_commit.clone()) == Some(without_commit);
                 let precedes_messages = matches!(
                     writes.peek(),
                     Some(Write::Append { entries, .. }) if entries.iter().all(|entry| entry.kind == 0)
@@ -150,8 +171,12 @@ fn term_starts(history: &[Vec<Write>]) -> Vec<Vec<usize>> {
     let mut starts: BTreeMap<GroupId, Vec<usize>> = BTreeMap::new();
     for (number, batch) in history.iter().enumerate() {
         for write in batch {
-            let Write::State { group, state } = write else { continue };
-            let Some(last) = state.terms.last() else { continue };
+            let Write::State { group, state } = write else {
+                continue;
+            };
+            let Some(last) = state.terms.last() else {
+                continue;
+            };
             if last_terms.insert(*group, last.term) != Some(last.term) {
                 starts.entry(*group).or_default().push(number);
             }

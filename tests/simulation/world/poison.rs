@@ -1,8 +1,9 @@
-//! A log entry on which a queue's machine panics stops only that queue, and all its replicas stop at the same entry.
-//! One on which the metadata panic stops all nodes, until an operator has them skip it.
+//! A log entry on which a queue's machine panics stops only that queue, and all its replicas stop
+//! at the same entry. One on which the metadata panic stops all nodes, until an operator has them
+//! skip it.
 //!
-//! The entry is proposed after an ordinary simulation run, so the replicas have the logs, snapshots and members that
-//! the run's faults left behind.
+//! The entry is proposed after an ordinary simulation run, so the replicas have the logs, snapshots
+//! and members that the run's faults left behind.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,29 +22,41 @@ const SECONDS: u64 = 10;
 
 impl World {
     fn running_members(&self) -> impl Iterator<Item = &NodeProcess> {
-        self.members.iter().filter_map(|id| self.nodes[id].process.as_ref())
+        self.members
+            .iter()
+            .filter_map(|id| self.nodes[id].process.as_ref())
     }
 
     /// For each queue, the last entry that a running replica has applied.
     fn last_applied(&self) -> BTreeMap<GroupId, u64> {
         let mut applied = BTreeMap::new();
-        for (group, replica) in self.running_members().flat_map(|process| process.replicas()) {
+        for (group, replica) in self
+            .running_members()
+            .flat_map(|process| process.replicas())
+        {
             let last = applied.entry(group).or_default();
             *last = replica.core().status().applied.max(*last);
         }
         applied
     }
 
-    /// Sends `batch` to all replicas of `groups` once a second, for `SECONDS` seconds. The clients do nothing
-    /// meanwhile.
+    /// Sends `batch` to all replicas of `groups` once a second, for `SECONDS` seconds. The clients
+    /// do nothing meanwhile.
     fn keep_offering(&mut self, groups: &[GroupId], batch: &Bytes) {
         for _ in 0..SECONDS {
             for id in self.members.clone() {
                 let Some(process) = &self.nodes[&id].process else {
                     continue;
                 };
-                for group in groups.iter().filter(|group| process.replica(**group).is_some()) {
-                    let envelope = Envelope { port: Port::QUEUE, to: *group, payload: batch.clone() };
+                for group in groups
+                    .iter()
+                    .filter(|group| process.replica(**group).is_some())
+                {
+                    let envelope = Envelope {
+                        port: Port::QUEUE,
+                        to: *group,
+                        payload: batch.clone(),
+                    };
                     process.inbox.deliver(id, envelope);
                 }
                 self.after_step(id, Ok(()));
@@ -63,13 +76,16 @@ impl World {
     fn add_vhost(&mut self, name: &str) {
         let id = self.members[0];
         if let Some(process) = &self.nodes[&id].process {
-            process.ask(Change::AddVhost(DescribeVhost { name: name.into(), ..DescribeVhost::default() }));
+            process.ask(Change::AddVhost(DescribeVhost {
+                name: name.into(),
+                ..DescribeVhost::default()
+            }));
         }
         self.after_step(id, Ok(()));
     }
 
-    /// Runs without clients for `SECONDS` seconds. A node whose metadata panic stays down. Returns the entries at which
-    /// that has happened.
+    /// Runs without clients for `SECONDS` seconds. A node whose metadata panic stays down. Returns
+    /// the entries at which that has happened.
     fn run_until_broken(&mut self) -> BTreeSet<u64> {
         let (mut entries, until_us) = (BTreeSet::new(), self.now_us + SECONDS * 1_000_000);
         while self.now_us < until_us && !self.agenda.is_empty() {
@@ -81,7 +97,12 @@ impl World {
             };
             if let Err(panic) = contain(|| self.step(event)) {
                 let id = node.unwrap_or_else(|| panic!("{panic}"));
-                entries.extend(self.nodes[&id].process.as_ref().map(|process| process.applied().0));
+                entries.extend(
+                    self.nodes[&id]
+                        .process
+                        .as_ref()
+                        .map(|process| process.applied().0),
+                );
                 self.nodes.get_mut(&id).expect("a node").held = true;
                 self.crash(id, true);
             }
@@ -95,19 +116,22 @@ impl World {
             self.crash(id, true);
             let node = self.nodes.get_mut(&id).expect("a node");
             node.held = false;
-            node.skipped_entries.extend(entries.iter().filter(|_| at < count));
+            node.skipped_entries
+                .extend(entries.iter().filter(|_| at < count));
             self.after(100_000, Event::Start(id));
         }
     }
 }
 
-/// Breaks the metadata after an ordinary run, and has all but `left_out` nodes skip what they stop at. Returns whether
-/// all nodes work again; `None` if the run has lost a node for good.
+/// Breaks the metadata after an ordinary run, and has all but `left_out` nodes skip what they stop
+/// at. Returns whether all nodes work again; `None` if the run has lost a node for good.
 fn gets_past_broken_metadata(seed: u64, left_out: usize) -> Option<bool> {
     const POISON: &str = "a poisoned vhost";
     let mut world = World::new(seed, None, false);
     world.options.panics_on = Some(POISON.into());
-    world.run().unwrap_or_else(|violation| panic!("seed {seed}: {}", violation.0));
+    world
+        .run()
+        .unwrap_or_else(|violation| panic!("seed {seed}: {}", violation.0));
     if world.gone.is_some() {
         return None;
     }
@@ -115,7 +139,11 @@ fn gets_past_broken_metadata(seed: u64, left_out: usize) -> Option<bool> {
     (world.options.is_ordinary, world.options.faulty_ms) = (false, u32::MAX.into());
     world.add_vhost(POISON);
     let mut entries = world.run_until_broken();
-    assert_eq!(entries.len(), 1, "seed {seed}: all nodes stop at the same entry");
+    assert_eq!(
+        entries.len(),
+        1,
+        "seed {seed}: all nodes stop at the same entry"
+    );
     // A request that was repeated is in the log more than once.
     for _ in 0..SECONDS {
         if !entries.is_empty() {
@@ -141,8 +169,14 @@ fn an_operator_can_skip_an_entry_that_breaks_the_metadata() {
         (1..=seeds).filter_map(run).collect()
     };
     let (right, wrong) = (outcomes(SEEDS / 2, 0), outcomes(3, 1));
-    assert!(!right.is_empty() && right.iter().all(|(_, works)| *works), "{right:?}");
-    assert!(!wrong.is_empty() && wrong.iter().all(|(_, works)| !works), "a node that does not skip: {wrong:?}");
+    assert!(
+        !right.is_empty() && right.iter().all(|(_, works)| *works),
+        "{right:?}"
+    );
+    assert!(
+        !wrong.is_empty() && wrong.iter().all(|(_, works)| !works),
+        "a node that does not skip: {wrong:?}"
+    );
 }
 
 /// Keeps the intended panics out of the output, where they would hide real ones.
@@ -158,7 +192,10 @@ fn hide_intended_panics() {
 #[test]
 fn an_entry_that_breaks_its_machine_stops_only_its_queue() {
     hide_intended_panics();
-    let poison = system(&Command::NodeDown { node: u64::MAX, incarnation: u64::MAX });
+    let poison = system(&Command::NodeDown {
+        node: u64::MAX,
+        incarnation: u64::MAX,
+    });
     let mut bystanders = 0;
     for seed in 1..=SEEDS {
         let mut world = World::new(seed, None, false);
@@ -166,7 +203,9 @@ fn an_entry_that_breaks_its_machine_stops_only_its_queue() {
             continue;
         }
         world.options.panics_on = Some(poison.clone());
-        world.run().unwrap_or_else(|violation| panic!("seed {seed}: {}", violation.0));
+        world
+            .run()
+            .unwrap_or_else(|violation| panic!("seed {seed}: {}", violation.0));
         let groups: Vec<GroupId> = world.last_applied().into_keys().collect();
         let (victim, others) = groups.split_first().expect("every run has a queue");
         world.keep_offering(&[*victim], &poison);
@@ -176,14 +215,24 @@ fn an_entry_that_breaks_its_machine_stops_only_its_queue() {
 
         let mut broken = BTreeSet::new();
         for (group, replica) in world.running_members().flat_map(|process| &process.queues) {
-            broken.extend(replica.crashes().filter_map(|crash| Some((*group, crash.entry?))));
+            broken.extend(
+                replica
+                    .crashes()
+                    .filter_map(|crash| Some((*group, crash.entry?))),
+            );
         }
         assert_eq!(broken.len(), 1, "seed {seed}: {broken:?}");
         let (group, entry) = broken.pop_first().expect("there is one");
         assert_eq!(group, *victim, "seed {seed}");
-        assert!(after.get(victim) < Some(&entry), "seed {seed}: a replica went on");
+        assert!(
+            after.get(victim) < Some(&entry),
+            "seed {seed}: a replica went on"
+        );
         for group in others {
-            assert!(after.get(group) > before.get(group), "seed {seed}: group {group} stands still");
+            assert!(
+                after.get(group) > before.get(group),
+                "seed {seed}: group {group} stands still"
+            );
         }
         bystanders += others.len();
     }

@@ -1,4 +1,5 @@
-//! Stands in for the reader threads. Time passes before and after each read, so the log can change on either side of it.
+//! Stands in for the reader threads. Time passes before and after each read, so the log can change
+//! on either side of it.
 
 use warren_cluster::log::reader::{Fetched as _, Read};
 use warren_cluster::{GroupId, NodeId};
@@ -9,7 +10,9 @@ use crate::mutation::Mutation;
 
 impl World {
     pub(super) fn schedule_reads(&mut self, id: NodeId) {
-        let Some(process) = &self.nodes[&id].process else { return };
+        let Some(process) = &self.nodes[&id].process else {
+            return;
+        };
         let number = process.number;
         for read in process.disk.take_reads() {
             let delay = self.half_read_us(id);
@@ -35,7 +38,11 @@ impl World {
 
     fn half_read_us(&mut self, id: NodeId) -> u64 {
         let is_slow = self.nodes[&id].slow_until_us > self.now_us;
-        let (low, high) = if is_slow { (20_000, 400_000) } else { self.options.disk_us };
+        let (low, high) = if is_slow {
+            (20_000, 400_000)
+        } else {
+            self.options.disk_us
+        };
         self.pace.from(low, high) / 2
     }
 }

@@ -1,4 +1,5 @@
-//! Scenarios in which the cluster must keep its redundancy by itself, and must not take a minority's word about a node.
+//! Scenarios in which the cluster must keep its redundancy by itself, and must not take a
+//! minority's word about a node.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -28,14 +29,30 @@ pub(super) fn grow(
     mutation: Option<Mutation>,
     verbose: bool,
 ) -> Result<Summary, Violation> {
-    (options.nodes, options.zones, options.founds_alone, options.down_after_ticks) = (6, 3, true, 600);
-    (options.consumers, options.window, options.burst, options.body_max) = (1, 2, 1, 100);
-    (options.reconciler.is_enabled, options.reconciler.replace_after_ms) = (true, REPLACE_AFTER_MS);
+    (
+        options.nodes,
+        options.zones,
+        options.founds_alone,
+        options.down_after_ticks,
+    ) = (6, 3, true, 600);
+    (
+        options.consumers,
+        options.window,
+        options.burst,
+        options.body_max,
+    ) = (1, 2, 1, 100);
+    (
+        options.reconciler.is_enabled,
+        options.reconciler.replace_after_ms,
+    ) = (true, REPLACE_AFTER_MS);
     // All groups tick at the same instant, so a peer link needs room for a heartbeat of each.
     options.link = options.link.max(64);
     let mut world = World::with_options(options.clone(), seed, mutation, verbose);
     world.assembled = true;
-    world.nodes.values_mut().for_each(|node| node.held = node.id > 1);
+    world
+        .nodes
+        .values_mut()
+        .for_each(|node| node.held = node.id > 1);
     world.wait_until("the first node works", |world| world.checker.confirmed > 10)?;
     world.declare_idle_queues()?;
     world.add_nodes()?;
@@ -52,9 +69,23 @@ pub(super) fn isolate(
     verbose: bool,
 ) -> Result<Summary, Violation> {
     // A small mailbox or peer link would lose the lease's renewals.
-    let options =
-        Options { nodes: drawn.nodes, publishers: 0, down_after_ticks: 90, mailbox: 1_024, link: 65_536, ..options };
-    let mut world = World::with_options(Options { disconnected_timeouts: false, ..options }, seed, mutation, verbose);
+    let options = Options {
+        nodes: drawn.nodes,
+        publishers: 0,
+        down_after_ticks: 90,
+        mailbox: 1_024,
+        link: 65_536,
+        ..options
+    };
+    let mut world = World::with_options(
+        Options {
+            disconnected_timeouts: false,
+            ..options
+        },
+        seed,
+        mutation,
+        verbose,
+    );
     world.cut_off()?;
     world.drain(drawn).map(|()| world.summary)
 }
@@ -63,27 +94,41 @@ impl World {
     /// The most recent catalog of any node.
     fn latest_catalog(&self) -> Arc<Catalog> {
         let processes = self.nodes.values().filter_map(|node| node.process.as_ref());
-        processes.max_by_key(|process| process.applied().0).expect("a node runs").catalog()
+        processes
+            .max_by_key(|process| process.applied().0)
+            .expect("a node runs")
+            .catalog()
     }
 
-    /// Describes the queues that the reconciler should have given more replicas, or spread over more zones.
+    /// Describes the queues that the reconciler should have given more replicas, or spread over
+    /// more zones.
     pub(crate) fn missing_redundancy(&self) -> String {
         let mut missing = String::new();
         if !self.options.reconciler.is_enabled || self.gone.is_some() {
             return missing;
         }
-        let zones = |nodes: &[NodeId]| BTreeSet::from_iter(nodes.iter().map(|node| self.options.zone_of(*node))).len();
-        for queue in self.latest_catalog().all_queues().filter(|queue| !queue.is_transient() && !queue.is_lost()) {
+        let zones = |nodes: &[NodeId]| {
+            BTreeSet::from_iter(nodes.iter().map(|node| self.options.zone_of(*node))).len()
+        };
+        for queue in self
+            .latest_catalog()
+            .all_queues()
+            .filter(|queue| !queue.is_transient() && !queue.is_lost())
+        {
             let (replicas, size) = (queue.replicas(), queue.wish().size.unwrap_or(3) as usize);
             let is_crowded = replicas.len() == 3 && zones(replicas) < zones(&self.members);
-            if replicas.len() < size.min(self.members.len()) || is_crowded || queue.moves().is_some() {
+            if replicas.len() < size.min(self.members.len())
+                || is_crowded
+                || queue.moves().is_some()
+            {
                 missing += &format!("group {} is left at {:?}; ", queue.group, queue.placement);
             }
         }
         missing
     }
 
-    /// Adds an MQTT store and some queues. An operator wants the first of them to have two replicas.
+    /// Adds an MQTT store and some queues. An operator wants the first of them to have two
+    /// replicas.
     fn declare_idle_queues(&mut self) -> Result<(), Violation> {
         let placement = Placement::on(vec![1], 1);
         self.change(
@@ -106,28 +151,56 @@ impl World {
             };
             self.change(1, Change::DeclareQueue(declare))?;
         }
-        let (group, wish) = (self.pair().group, Wish { size: Some(2), ..Wish::default() });
-        self.change(1, Change::PlaceQueue { group, replicas: vec![1], leader: 1, wish, expected: None })
+        let (group, wish) = (
+            self.pair().group,
+            Wish {
+                size: Some(2),
+                ..Wish::default()
+            },
+        );
+        self.change(
+            1,
+            Change::PlaceQueue {
+                group,
+                replicas: vec![1],
+                leader: 1,
+                wish,
+                expected: None,
+            },
+        )
     }
 
     fn pair(&self) -> Arc<Queue> {
-        self.latest_catalog().queue("/", "idle-0").expect("it was declared").clone()
+        self.latest_catalog()
+            .queue("/", "idle-0")
+            .expect("it was declared")
+            .clone()
     }
 
     pub(super) fn metadata_leader(&self) -> Option<NodeId> {
-        let leads =
-            |id: &NodeId| self.nodes[id].process.as_ref().is_some_and(|it| it.metadata.core().role() == Role::Leader);
+        let leads = |id: &NodeId| {
+            self.nodes[id]
+                .process
+                .as_ref()
+                .is_some_and(|it| it.metadata.core().role() == Role::Leader)
+        };
         self.members.iter().copied().find(leads)
     }
 
     fn add_nodes(&mut self) -> Result<(), Violation> {
         for id in 2..=6 {
             self.start_held(id);
-            self.wait_until("a node has joined", |world| world.ready_nodes().contains(&id))?;
+            self.wait_until("a node has joined", |world| {
+                world.ready_nodes().contains(&id)
+            })?;
             let pause_ms = *self.faults.pick(&[0, 300, 3_000]);
             self.pass(pause_ms)?;
         }
-        let moving = self.latest_catalog().all_queues().filter(|queue| queue.moves().is_some()).count();
+        let moving = self
+            .latest_catalog()
+            .all_queues()
+            .filter(|queue| queue.moves().is_some())
+            .count();
         if moving > self.options.reconciler.moves_max {
             return Err(Violation(format!("{moving} queues move at a time")));
         }
@@ -152,7 +225,10 @@ impl World {
         let until_ms = self.now_ms() + SETTLE_MS;
         while !lack(self).is_empty() {
             if self.now_ms() > until_ms {
-                return Err(Violation(format!("the cluster does not settle: {}", lack(self))));
+                return Err(Violation(format!(
+                    "the cluster does not settle: {}",
+                    lack(self)
+                )));
             }
             self.pass(200)?;
         }
@@ -163,26 +239,39 @@ impl World {
     fn settle(&mut self) -> Result<(), Violation> {
         self.pass_until_none(|world| {
             let catalog = world.latest_catalog();
-            let is_done = |id| catalog.node(id).is_some_and(|known| known.live && !known.awaits_share);
-            let waiting = (1..=6).filter(|id| !is_done(*id)).map(|id| format!("node {id} has no share; "));
+            let is_done = |id| {
+                catalog
+                    .node(id)
+                    .is_some_and(|known| known.live && !known.awaits_share)
+            };
+            let waiting = (1..=6)
+                .filter(|id| !is_done(*id))
+                .map(|id| format!("node {id} has no share; "));
             waiting.chain([world.missing_redundancy()]).collect()
         })?;
         let catalog = self.latest_catalog();
         let loads = Vec::from_iter((1..=6).map(|id| catalog.load(id)));
         // The two nodes of a zone share one replica of each queue.
-        if loads.iter().any(|load| load.replicas < IDLE_QUEUES / 3 || load.leaders > IDLE_QUEUES / 2) {
+        if loads
+            .iter()
+            .any(|load| load.replicas < IDLE_QUEUES / 3 || load.leaders > IDLE_QUEUES / 2)
+        {
             return Err(Violation(format!("the nodes' shares are {loads:?}")));
         }
         match self.pair().replicas() {
             [_, _] => Ok(()),
-            other => Err(Violation(format!("a queue for which two replicas were chosen has {other:?}"))),
+            other => Err(Violation(format!(
+                "a queue for which two replicas were chosen has {other:?}"
+            ))),
         }
     }
 
     /// The queues must go on. No other zone may get their majority, however long this one is away.
     fn lose_zone(&mut self) -> Result<(), Violation> {
         let first = self.faults.from(1, 3);
-        [first, first + 3].into_iter().for_each(|id| self.kill_and_hold(id));
+        [first, first + 3]
+            .into_iter()
+            .for_each(|id| self.kill_and_hold(id));
         let away_ms = *self.faults.pick(&[1_000, REPLACE_AFTER_MS + 2_000]);
         self.pass(away_ms)?;
         let (confirmed, delivered) = (self.checker.confirmed, self.checker.delivered);
@@ -191,14 +280,21 @@ impl World {
         })?;
         let missing = self.missing_redundancy();
         if !missing.is_empty() {
-            return Err(Violation(format!("the loss of a zone has moved replicas: {missing}")));
+            return Err(Violation(format!(
+                "the loss of a zone has moved replicas: {missing}"
+            )));
         }
-        [first, first + 3].into_iter().for_each(|id| self.start_held(id));
-        self.wait_until("the zone is back", |world| world.ready_nodes().len() == 6 && world.is_whole())?;
+        [first, first + 3]
+            .into_iter()
+            .for_each(|id| self.start_held(id));
+        self.wait_until("the zone is back", |world| {
+            world.ready_nodes().len() == 6 && world.is_whole()
+        })?;
         self.pass(1_000)
     }
 
-    /// A node fails for good. Its replicas must be replaced, but not too early. Then it is forgotten, and an empty one joins.
+    /// A node fails for good. Its replicas must be replaced, but not too early. Then it is
+    /// forgotten, and an empty one joins.
     fn replace_node(&mut self) -> Result<(), Violation> {
         // The queue with two replicas would have no majority.
         let others = Vec::from_iter((2..=6).filter(|id| !self.pair().replicas().contains(id)));
@@ -207,12 +303,17 @@ impl World {
         self.kill_and_hold(id);
         self.pass(REPLACE_AFTER_MS - 500)?;
         if self.latest_catalog().load(id) != before {
-            return Err(Violation(format!("node {id} is replaced although it is merely down")));
+            return Err(Violation(format!(
+                "node {id} is replaced although it is merely down"
+            )));
         }
         self.pass_until_none(|world| {
             let catalog = world.latest_catalog();
-            let left = catalog.all_queues().filter(|queue| queue.replicas().contains(&id));
-            left.map(|queue| format!("group {} stays at {:?}; ", queue.group, queue.placement)).collect()
+            let left = catalog
+                .all_queues()
+                .filter(|queue| queue.replicas().contains(&id));
+            left.map(|queue| format!("group {} stays at {:?}; ", queue.group, queue.placement))
+                .collect()
         })?;
         self.nodes.get_mut(&id).expect("a node").may_be_expelled = true;
         self.change(1, Change::NodeForgotten { node: id })?;
@@ -230,15 +331,29 @@ impl World {
             self.seat(Purpose::Consume(0), false);
             self.seats.last_mut().expect("it was just added").only_node = Some(id);
         }
-        self.wait_until("all consume", |world| world.seats.iter().all(|seat| world.is_attached(seat.server)))?;
+        self.wait_until("all consume", |world| {
+            world
+                .seats
+                .iter()
+                .all(|seat| world.is_attached(seat.server))
+        })?;
         let (cut, fault) = (self.faults.from(1, nodes), self.faults.below(5));
-        let (group, other) =
-            (self.latest_catalog().all_queues().next().expect("it was declared").group, cut % nodes + 1);
+        let (group, other) = (
+            self.latest_catalog()
+                .all_queues()
+                .next()
+                .expect("it was declared")
+                .group,
+            cut % nodes + 1,
+        );
         self.change(cut, Change::pin_queue(group, self.members.clone(), cut))?;
         self.pass(2_000)?;
         let sessions = Vec::from_iter(self.seats.iter().map(|seat| seat.server));
         let for_ms = *self.faults.pick(&[300, 900, 3_000, 12_000]);
-        let (links, others) = (|id| [(cut, id), (id, cut)], (1..=nodes).filter(|id| *id != cut));
+        let (links, others) = (
+            |id| [(cut, id), (id, cut)],
+            (1..=nodes).filter(|id| *id != cut),
+        );
         match fault {
             0 => self.reject_for(others.flat_map(links).collect(), 1_000 * for_ms),
             1 => self.block_for(others.flat_map(links).collect(), 1_000 * for_ms),
@@ -249,24 +364,39 @@ impl World {
         let (end_ms, mut given_up_ms) = (self.now_ms() + for_ms, None);
         while self.now_ms() < end_ms {
             self.pass(50)?;
-            if self.latest_catalog().node(cut).is_some_and(|known| !known.live) {
-                let due_ms =
-                    *given_up_ms.get_or_insert_with(|| self.now_ms()) + if fault == 0 { REFUSAL_SKEW_MS } else { 0 };
+            if self
+                .latest_catalog()
+                .node(cut)
+                .is_some_and(|known| !known.live)
+            {
+                let due_ms = *given_up_ms.get_or_insert_with(|| self.now_ms())
+                    + if fault == 0 { REFUSAL_SKEW_MS } else { 0 };
                 if self.now_ms() >= due_ms && self.seats[cut as usize - 1].server.is_some() {
-                    return Err(Violation(format!("node {cut} keeps a client that the others have given up")));
+                    return Err(Violation(format!(
+                        "node {cut} keeps a client that the others have given up"
+                    )));
                 }
             }
         }
         let leader = self.metadata_leader();
-        if fault >= 3 && for_ms > 10_000 && leader.is_some_and(|leader| leader == cut || leader == other) {
-            return Err(Violation(format!("the metadata stay with {leader:?}, which one node cannot reach")));
+        if fault >= 3
+            && for_ms > 10_000
+            && leader.is_some_and(|leader| leader == cut || leader == other)
+        {
+            return Err(Violation(format!(
+                "the metadata stay with {leader:?}, which one node cannot reach"
+            )));
         }
         self.pass(3_000)?;
-        // A silent node keeps its clients for a while, and one that the majority hears keeps them for good.
+        // A silent node keeps its clients for a while, and one that the majority hears keeps them
+        // for good.
         let may_end = |id| id == cut && (fault == 0 || (fault < 3 && for_ms > 3_000));
-        let has_ended = |id: &NodeId| self.seats[*id as usize - 1].server != sessions[*id as usize - 1];
+        let has_ended =
+            |id: &NodeId| self.seats[*id as usize - 1].server != sessions[*id as usize - 1];
         if let Some(id) = (1..=nodes).filter(has_ended).find(|id| !may_end(*id)) {
-            return Err(Violation(format!("the client of node {id} was closed after fault {fault} of node {cut}")));
+            return Err(Violation(format!(
+                "the client of node {id} was closed after fault {fault} of node {cut}"
+            )));
         }
         Ok(())
     }

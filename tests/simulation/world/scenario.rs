@@ -1,4 +1,5 @@
-//! Runs with one scripted fault under load. They check how small the cure is, which random faults would hide.
+//! Runs with one scripted fault under load. They check how small the cure is, which random faults
+//! would hide.
 
 use warren_cluster::log::memory::Record;
 use warren_cluster::log::{LogStore as _, ReplicaState};
@@ -26,19 +27,25 @@ const ENTRY_HEADER_LEN: usize = 10;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Scenario {
-    /// A node is away for several snapshots of a backlog. It must catch up from the log while the load goes on.
+    /// A node is away for several snapshots of a backlog. It must catch up from the log while the
+    /// load goes on.
     Absence,
-    /// Every copy of an entry is damaged. Only its messages may be lost, and the queue must count them.
+    /// Every copy of an entry is damaged. Only its messages may be lost, and the queue must count
+    /// them.
     Loss,
-    /// A node's writes take seconds. Declarations on other nodes must not wait for it, and its clients must see them.
+    /// A node's writes take seconds. Declarations on other nodes must not wait for it, and its
+    /// clients must see them.
     SickDisk,
     /// A disk is slow or hangs. The clients of the other nodes must go on meanwhile.
     Sickness,
-    /// A leader does not learn that it is deposed, and a client still reaches it. It must answer no read.
+    /// A leader does not learn that it is deposed, and a client still reaches it. It must answer no
+    /// read.
     DeposedLeader,
-    /// The replicas that a forced recovery has abandoned return with a higher term. The survivor must ignore them.
+    /// The replicas that a forced recovery has abandoned return with a higher term. The survivor
+    /// must ignore them.
     AbandonedMajority,
-    /// A queue is bound while a publisher's node is frozen, partitioned or taken for dead. What is confirmed afterwards must reach it.
+    /// A queue is bound while a publisher's node is frozen, partitioned or taken for dead. What is
+    /// confirmed afterwards must reach it.
     MissedBinding,
     /// A shovel or a federation link moves a backlog, while its holder changes.
     Bridge,
@@ -46,9 +53,11 @@ pub(crate) enum Scenario {
     StreamShovel,
     /// Clients use all features of queues, and each message must be accounted for.
     Features,
-    /// One node grows to six in three zones, a zone fails, and a node is replaced. Nobody moves a replica by hand.
+    /// One node grows to six in three zones, a zone fails, and a node is replaced. Nobody moves a
+    /// replica by hand.
     Growth,
-    /// A node is cut off. Only its own clients may be interrupted, and it must close them before the others give them up.
+    /// A node is cut off. Only its own clients may be interrupted, and it must close them before
+    /// the others give them up.
     Isolation,
     /// A node fails and returns among idle queues. They must not make that more work.
     Dormancy,
@@ -68,7 +77,11 @@ impl Scenario {
 
     /// The scenario that a seed runs instead of random faults, if any.
     pub(crate) fn draw(seed: u64, mutation: Option<Mutation>) -> Option<Self> {
-        let odds = if crate::number("SIMULATION_SCENARIOS").is_some() { 5 } else { 40 };
+        let odds = if crate::number("SIMULATION_SCENARIOS").is_some() {
+            5
+        } else {
+            40
+        };
         match (mutation, Random::new(seed, 70).below(odds)) {
             _ if seed >= Self::FIRST_CLOCKS_SEED => Some(Self::Clocks),
             _ if seed >= crate::logins::FIRST_SEED => None,
@@ -79,29 +92,48 @@ impl Scenario {
             (None, _) if crate::number("SIMULATION_FEATURES").is_some() => Some(Self::Features),
             (None, _) if crate::number("SIMULATION_LEASES").is_some() => Some(Self::MissedBinding),
             (None, drawn) if crate::number("SIMULATION_REDUNDANCY").is_some() => {
-                Some(if drawn % 2 == 0 { Self::Growth } else { Self::Isolation })
+                Some(if drawn % 2 == 0 {
+                    Self::Growth
+                } else {
+                    Self::Isolation
+                })
             }
-            (None, drawn) if drawn == 22 || crate::number("SIMULATION_DORMANCY").is_some() => Some(Self::Dormancy),
-            (None, drawn) if drawn == 23 || crate::number("SIMULATION_COUNTS").is_some() => Some(Self::Counts),
-            (Some(Mutation::ForgetsDeferred | Mutation::NeverDefersAcks | Mutation::NeverFollows), _) => {
+            (None, drawn) if drawn == 22 || crate::number("SIMULATION_DORMANCY").is_some() => {
+                Some(Self::Dormancy)
+            }
+            (None, drawn) if drawn == 23 || crate::number("SIMULATION_COUNTS").is_some() => {
                 Some(Self::Counts)
             }
+            (
+                Some(
+                    Mutation::ForgetsDeferred | Mutation::NeverDefersAcks | Mutation::NeverFollows,
+                ),
+                _,
+            ) => Some(Self::Counts),
             (Some(Mutation::NeverCompares), _) => Some(Self::Dormancy),
-            (Some(Mutation::HidesZones | Mutation::NeverReconciles | Mutation::ForgetsWish), _) | (None, 20) => {
-                Some(Self::Growth)
+            (Some(Mutation::HidesZones | Mutation::NeverReconciles | Mutation::ForgetsWish), _)
+            | (None, 20) => Some(Self::Growth),
+            (Some(Mutation::TrustsOwnVerdict | Mutation::KeepsClients), _) | (None, 21) => {
+                Some(Self::Isolation)
             }
-            (Some(Mutation::TrustsOwnVerdict | Mutation::KeepsClients), _) | (None, 21) => Some(Self::Isolation),
             (Some(mutation), _) if mutation.needs_bridge() => Some(Self::Bridge),
-            (None, drawn) if drawn >= 36 || crate::number("SIMULATION_BRIDGES").is_some() => Some(Self::Bridge),
+            (None, drawn) if drawn >= 36 || crate::number("SIMULATION_BRIDGES").is_some() => {
+                Some(Self::Bridge)
+            }
             (Some(Mutation::ForgetsRetained), _) | (None, 0) => Some(Self::Absence),
             (Some(Mutation::NeverGivesUp), _) | (None, 1..4) => Some(Self::Loss),
-            (Some(Mutation::NeverDefers | Mutation::ServesOutdated), _) | (None, 4) => Some(Self::SickDisk),
+            (Some(Mutation::NeverDefers | Mutation::ServesOutdated), _) | (None, 4) => {
+                Some(Self::SickDisk)
+            }
             (Some(mutation), _) if mutation.needs_features() => Some(Self::Features),
             (Some(Mutation::ConfirmsItself), _) | (None, 17) => Some(Self::DeposedLeader),
             (Some(Mutation::DoesNotFence), _) | (None, 18) => Some(Self::AbandonedMajority),
             (
                 Some(
-                    Mutation::KeepsLease | Mutation::HidesGrants | Mutation::AnswersExisting | Mutation::NeverForwards,
+                    Mutation::KeepsLease
+                    | Mutation::HidesGrants
+                    | Mutation::AnswersExisting
+                    | Mutation::NeverForwards,
                 ),
                 _,
             )
@@ -111,7 +143,12 @@ impl Scenario {
         }
     }
 
-    pub(crate) fn run(self, seed: u64, mutation: Option<Mutation>, verbose: bool) -> Result<Summary, Violation> {
+    pub(crate) fn run(
+        self,
+        seed: u64,
+        mutation: Option<Mutation>,
+        verbose: bool,
+    ) -> Result<Summary, Violation> {
         if matches!(self, Self::Features) {
             return super::features::run(seed, mutation, verbose);
         }
@@ -124,42 +161,107 @@ impl Scenario {
         }
         let drawn = Options::draw(seed, None);
         let mut options = drawn.clone();
-        // Three nodes without faults, and one publisher that builds a backlog until the scenario ends.
-        options.queues = vec![QueueOptions { deleted: false, letters: None, ..drawn.queues[0] }];
-        (options.nodes, options.faults, options.panics, options.faulty_ms) = (3, Faults::default(), 0, u32::MAX.into());
-        (options.joins, options.founds_alone, options.forgets, options.recovers) = Default::default();
-        (options.shrinks, options.loses_node, options.foreign_seed, options.workers) = Default::default();
-        (options.consumers, options.getters, options.stream, options.amqp10, options.subscribers) = Default::default();
-        (options.publishers, options.messages, options.window, options.burst) = (1, u64::MAX, 20, 4);
-        (options.body_max, options.snapshot_log_bytes) = (2_000, drawn.snapshot_log_bytes.min(10_000));
+        // Three nodes without faults, and one publisher that builds a backlog until the scenario
+        // ends.
+        options.queues = vec![QueueOptions {
+            deleted: false,
+            letters: None,
+            ..drawn.queues[0]
+        }];
+        (
+            options.nodes,
+            options.faults,
+            options.panics,
+            options.faulty_ms,
+        ) = (3, Faults::default(), 0, u32::MAX.into());
+        (
+            options.joins,
+            options.founds_alone,
+            options.forgets,
+            options.recovers,
+        ) = Default::default();
+        (
+            options.shrinks,
+            options.loses_node,
+            options.foreign_seed,
+            options.workers,
+        ) = Default::default();
+        (
+            options.consumers,
+            options.getters,
+            options.stream,
+            options.amqp10,
+            options.subscribers,
+        ) = Default::default();
+        (
+            options.publishers,
+            options.messages,
+            options.window,
+            options.burst,
+        ) = (1, u64::MAX, 20, 4);
+        (options.body_max, options.snapshot_log_bytes) =
+            (2_000, drawn.snapshot_log_bytes.min(10_000));
         // An AMQP 1.0 consumer needs a limit other than 0.
         options.prefetch.push(10);
         (options.reconciler.is_enabled, options.affinity) = (false, None);
         match self {
             Self::Growth => return super::redundancy::grow(options, seed, mutation, verbose),
-            Self::Dormancy => return super::dormancy::run(options, &drawn, seed, mutation, verbose),
+            Self::Dormancy => {
+                return super::dormancy::run(options, &drawn, seed, mutation, verbose);
+            }
             Self::Space => return super::space::run(options, &drawn, seed, mutation, verbose),
             Self::Sickness => return sickness::run(options, &drawn, seed, mutation, verbose),
             Self::Counts => return super::counts::run(options, &drawn, seed, mutation, verbose),
-            Self::Isolation => return super::redundancy::isolate(options, &drawn, seed, mutation, verbose),
+            Self::Isolation => {
+                return super::redundancy::isolate(options, &drawn, seed, mutation, verbose);
+            }
             _ => {}
         }
         if matches!(self, Self::Bridge) {
-            let mut world = World::with_options(Options { publishers: 0, ..options }, seed, mutation, verbose);
+            let mut world = World::with_options(
+                Options {
+                    publishers: 0,
+                    ..options
+                },
+                seed,
+                mutation,
+                verbose,
+            );
             return world.run_bridge().map(|()| world.summary);
         }
         if matches!(self, Self::StreamShovel) {
-            let mut world = World::with_options(Options { publishers: 0, ..options }, seed, mutation, verbose);
+            let mut world = World::with_options(
+                Options {
+                    publishers: 0,
+                    ..options
+                },
+                seed,
+                mutation,
+                verbose,
+            );
             return world.run_stream_shovel().map(|()| world.summary);
         }
         if matches!(self, Self::MissedBinding) {
-            let options = Options { nodes: drawn.nodes, publishers: 0, rebinds: false, ..options };
+            let options = Options {
+                nodes: drawn.nodes,
+                publishers: 0,
+                rebinds: false,
+                ..options
+            };
             let mut world = World::with_options(options, seed, mutation, verbose);
             return world.bind_in_absence();
         }
         if matches!(self, Self::DeposedLeader | Self::AbandonedMajority) {
-            let mut world =
-                World::with_options(Options { nodes: 5, publishers: 0, ..options }, seed, mutation, verbose);
+            let mut world = World::with_options(
+                Options {
+                    nodes: 5,
+                    publishers: 0,
+                    ..options
+                },
+                seed,
+                mutation,
+                verbose,
+            );
             let group = world.poll_from_outside()?;
             match self {
                 Self::DeposedLeader => world.depose_unnoticed(),
@@ -173,7 +275,9 @@ impl Scenario {
             world = world.with_backups(seed);
         }
         world.say(|| format!("{self:?}: {:#?}", world.options));
-        world.wait_until("a backlog exists", |world| world.checker.confirmed >= 50 && world.is_whole())?;
+        world.wait_until("a backlog exists", |world| {
+            world.checker.confirmed >= 50 && world.is_whole()
+        })?;
         let groups = Vec::from_iter(world.catalog_of(1).all_queues().map(|queue| queue.group));
         let (group, id) = (*world.faults.pick(&groups), world.faults.from(1, 3));
         match self {
@@ -188,7 +292,12 @@ impl Scenario {
 }
 
 impl World {
-    fn return_under_load(&mut self, group: GroupId, id: NodeId, drawn: &Options) -> Result<(), Violation> {
+    fn return_under_load(
+        &mut self,
+        group: GroupId,
+        id: NodeId,
+        drawn: &Options,
+    ) -> Result<(), Violation> {
         let (generation, other) = (self.stored(id, group).generation, id % 3 + 1);
         let restarts = self.faults.below(2) == 0;
         self.nodes.get_mut(&id).expect("a node").held = true;
@@ -200,19 +309,35 @@ impl World {
                 self.restart_all();
             }
             let confirmed = self.checker.confirmed;
-            self.wait_until("the queue works", |world| world.checker.confirmed > confirmed + world.options.window)?;
+            self.wait_until("the queue works", |world| {
+                world.checker.confirmed > confirmed + world.options.window
+            })?;
             let before = self.stored(other, group).snapshot_index;
-            self.wait_until("a snapshot is taken", |world| world.stored(other, group).snapshot_index > before)?;
+            self.wait_until("a snapshot is taken", |world| {
+                world.stored(other, group).snapshot_index > before
+            })?;
         }
         self.nodes.get_mut(&id).expect("a node").held = false;
         self.after(0, Event::Start(id));
         let confirmed = self.checker.confirmed;
         self.wait_until("the node has caught up under load", |world| {
-            let applied = |id| Some(world.nodes[&id].process.as_ref()?.replica(group)?.core().status().applied);
+            let applied = |id| {
+                Some(
+                    world.nodes[&id]
+                        .process
+                        .as_ref()?
+                        .replica(group)?
+                        .core()
+                        .status()
+                        .applied,
+                )
+            };
             world.checker.confirmed > confirmed + 50 && applied(id) >= applied(other)
         })?;
         if self.stored(id, group).generation != generation {
-            return Err(Violation(format!("node {id} has missed a part of group {group}, and got all of it again")));
+            return Err(Violation(format!(
+                "node {id} has missed a part of group {group}, and got all of it again"
+            )));
         }
         self.summary.catch_ups += 1;
         self.options.prefetch = vec![50];
@@ -223,47 +348,89 @@ impl World {
         let mut holders = self.members.clone();
         if self.faults.below(2) == 0 {
             holders = vec![id];
-            let process = self.nodes[&id].process.as_ref().expect("no node has failed");
+            let process = self.nodes[&id]
+                .process
+                .as_ref()
+                .expect("no node has failed");
             process.ask(Change::pin_queue(group, vec![id], id));
             self.after_step(id, Ok(()));
             self.wait_until("the queue has one replica", |world| {
-                world.members.iter().all(|other| *other == id || world.stored(*other, group).removed)
+                world
+                    .members
+                    .iter()
+                    .all(|other| *other == id || world.stored(*other, group).removed)
             })?;
         }
         if self.faults.below(2) == 0 {
             self.seat(Purpose::Consume(0), drawn.amqp10);
-            self.wait_until("a consumer holds messages", |world| world.checker.delivered > 0)?;
+            self.wait_until("a consumer holds messages", |world| {
+                world.checker.delivered > 0
+            })?;
         }
         let common = |world: &Self| {
-            let machine = world.replicas(group).next().expect("no node has failed").core().machine();
+            let machine = world
+                .replicas(group)
+                .next()
+                .expect("no node has failed")
+                .core()
+                .machine();
             let mut entries = world.nodes[&id].store.intact_entries(group);
-            for copies in holders.iter().map(|id| world.nodes[id].store.intact_entries(group)) {
+            for copies in holders
+                .iter()
+                .map(|id| world.nodes[id].store.intact_entries(group))
+            {
                 entries.retain(|entry| machine.is_live(entry.index) && copies.contains(entry));
             }
             (machine.stats().offsets.is_some(), entries)
         };
-        self.wait_until("all replicas have a live entry", |world| !common(world).1.is_empty())?;
+        self.wait_until("all replicas have a live entry", |world| {
+            !common(world).1.is_empty()
+        })?;
         let (is_stream, entries) = common(self);
         let entry = self.faults.pick(&entries);
         let payload = &entry.data[ENTRY_HEADER_LEN..];
-        let read = |(at, len): (u32, u32)| name(Stored::decode(&payload[at as usize..][..len as usize]).ok()?.body);
-        // The whole entry rots, or the same bytes of each copy. Or its headers do, and another byte of a message in each.
-        let (mut lost, how) = (Vec::from_iter(publishes(payload)), self.faults.below(holders.len().min(2) as u64 + 1));
+        let read = |(at, len): (u32, u32)| {
+            name(
+                Stored::decode(&payload[at as usize..][..len as usize])
+                    .ok()?
+                    .body,
+            )
+        };
+        // The whole entry rots, or the same bytes of each copy. Or its headers do, and another byte
+        // of a message in each.
+        let (mut lost, how) = (
+            Vec::from_iter(publishes(payload)),
+            self.faults.below(holders.len().min(2) as u64 + 1),
+        );
         let (at, len) = *self.faults.pick(&lost);
         let end = ENTRY_HEADER_LEN + (at + len) as usize;
         let run = end.saturating_sub(*self.faults.pick(&[1, 1, 100, 2_000, usize::MAX]))
             ..end + self.faults.below(60) as usize;
         let run = run.start..run.end.min(entry.data.len());
         let is_hit = |at: usize, len: usize| run.start < at + len && at < run.end;
-        lost.retain(|(at, len)| how == 0 || how == 1 && is_hit(ENTRY_HEADER_LEN + *at as usize, *len as usize));
+        lost.retain(|(at, len)| {
+            how == 0 || how == 1 && is_hit(ENTRY_HEADER_LEN + *at as usize, *len as usize)
+        });
         let messages = lost.iter().copied().filter_map(read).collect();
-        self.say(|| format!("entry {} of group {group} rots on {holders:?}: {messages:?}", entry.index));
-        self.checker.destroyed = Some(Destroyed { group, is_stream, messages });
+        self.say(|| {
+            format!(
+                "entry {} of group {group} rots on {holders:?}: {messages:?}",
+                entry.index
+            )
+        });
+        self.checker.destroyed = Some(Destroyed {
+            group,
+            is_stream,
+            messages,
+        });
         let mut is_in_snapshot = false;
         for id in holders {
             let state = self.stored(id, group);
             is_in_snapshot |= entry.index <= state.snapshot_index;
-            let (store, key) = (self.nodes[&id].store.memory(), (group, state.generation, entry.index));
+            let (store, key) = (
+                self.nodes[&id].store.memory(),
+                (group, state.generation, entry.index),
+            );
             match how {
                 0 => store.corrupt(Record::Entry(group, state.generation, entry.index)),
                 1 => store.corrupt_range(key, run.clone()),
@@ -284,16 +451,38 @@ impl World {
         }
         self.drain(drawn)?;
 
-        let losses = self.replicas(group).next().expect("the queue is at rest").core().machine().base().losses;
+        let losses = self
+            .replicas(group)
+            .next()
+            .expect("the queue is at rest")
+            .core()
+            .machine()
+            .base()
+            .losses;
         let missing = self.checker.missing();
         // Nobody knows how many messages an entry had that no machine has applied.
-        let least = if restarts && !is_in_snapshot { 0 } else { missing };
-        if losses.entries < missing.min(1) || !(least..=lost.len() as u64).contains(&losses.messages) {
-            return Err(Violation(format!("{missing} messages are missing, and the queue reports {losses:?}")));
+        let least = if restarts && !is_in_snapshot {
+            0
+        } else {
+            missing
+        };
+        if losses.entries < missing.min(1)
+            || !(least..=lost.len() as u64).contains(&losses.messages)
+        {
+            return Err(Violation(format!(
+                "{missing} messages are missing, and the queue reports {losses:?}"
+            )));
         }
-        let mut seats = self.seats.iter().zip(connections.into_iter().chain(std::iter::repeat(1)));
-        if let Some((seat, _)) = seats.find(|(seat, before)| seat.connection > *before && !restarts) {
-            return Err(Violation(format!("a lost entry has interrupted {}", seat.client.describe())));
+        let mut seats = self
+            .seats
+            .iter()
+            .zip(connections.into_iter().chain(std::iter::repeat(1)));
+        if let Some((seat, _)) = seats.find(|(seat, before)| seat.connection > *before && !restarts)
+        {
+            return Err(Violation(format!(
+                "a lost entry has interrupted {}",
+                seat.client.describe()
+            )));
         }
         self.summary.lost_entries += losses.entries;
         Ok(())
@@ -302,9 +491,20 @@ impl World {
     /// In one of three runs, the sick node leads the metadata.
     fn declare_beside_sick_disk(&mut self, sick: NodeId, drawn: &Options) -> Result<(), Violation> {
         let healthy = sick % 3 + 1;
-        let client = self.nodes[&healthy].process.as_ref().expect("no node has failed").client.clone();
+        let client = self.nodes[&healthy]
+            .process
+            .as_ref()
+            .expect("no node has failed")
+            .client
+            .clone();
         self.options.messages = self.checker.confirmed;
-        self.sicken(sick, Illness { ailment: Ailment::Slow(SICK_US), until_us: u64::MAX });
+        self.sicken(
+            sick,
+            Illness {
+                ailment: Ailment::Slow(SICK_US),
+                until_us: u64::MAX,
+            },
+        );
         let mut declare = DeclareQueue {
             vhost: "/".into(),
             name: "reply".into(),
@@ -317,31 +517,61 @@ impl World {
         let began_us = self.now_us;
         for _ in 0..3 {
             self.change(healthy, Change::DeclareQueue(declare.clone()))?;
-            let queue = client.view().queue("/", "reply").expect("a node reads its writes");
+            let queue = client
+                .view()
+                .queue("/", "reply")
+                .expect("a node reads its writes");
             self.change(healthy, Change::DeleteQueue { group: queue.group })?;
         }
         if self.now_us >= began_us + SICK_US {
-            return Err(Violation(format!("declarations have waited for the disk of node {sick}")));
+            return Err(Violation(format!(
+                "declarations have waited for the disk of node {sick}"
+            )));
         }
         let (catalog, lagging) = (client.view().catalog(), client.view().lagging_peers());
-        declare.placement = place_replicas(&catalog, healthy, &[], &lagging, 3, LeaderLocator::Balanced, &declare);
+        declare.placement = place_replicas(
+            &catalog,
+            healthy,
+            &[],
+            &lagging,
+            3,
+            LeaderLocator::Balanced,
+            &declare,
+        );
         if matches!(declare.placement, Placement::Replicated { leader, .. } if leader == sick) {
-            return Err(Violation(format!("node {sick} lags, and is chosen to lead a new queue")));
+            return Err(Violation(format!(
+                "node {sick} lags, and is chosen to lead a new queue"
+            )));
         }
 
-        let applied =
-            |world: &Self, id| world.nodes[&id].process.as_ref().map(|it| it.metadata.core().status().applied);
+        let applied = |world: &Self, id| {
+            world.nodes[&id]
+                .process
+                .as_ref()
+                .map(|it| it.metadata.core().status().applied)
+        };
         let (answered, at) = (applied(self, healthy), self.seats.len());
         self.seat(Purpose::Publish, drawn.amqp10);
         self.seats[at].only_node = Some(sick);
-        let is_closed = |world: &Self| world.nodes[&sick].process.as_ref().is_some_and(|it| !it.accepts_clients());
-        self.wait_until("a client of the sick node is served, or turned away", |world| {
-            world.seats[at].client.is_served() || is_closed(world)
-        })?;
+        let is_closed = |world: &Self| {
+            world.nodes[&sick]
+                .process
+                .as_ref()
+                .is_some_and(|it| !it.accepts_clients())
+        };
+        self.wait_until(
+            "a client of the sick node is served, or turned away",
+            |world| world.seats[at].client.is_served() || is_closed(world),
+        )?;
         // A node that is too far behind serves with what it has, and confirms no route.
-        let has_given_up = self.nodes[&sick].process.as_ref().is_some_and(|it| it.client.view().has_given_up());
+        let has_given_up = self.nodes[&sick]
+            .process
+            .as_ref()
+            .is_some_and(|it| it.client.view().has_given_up());
         if self.seats[at].client.is_served() && applied(self, sick) < answered && !has_given_up {
-            return Err(Violation(format!("node {sick} serves a client without the changes that were answered")));
+            return Err(Violation(format!(
+                "node {sick} serves a client without the changes that were answered"
+            )));
         }
         self.nodes.get_mut(&sick).expect("a node").illness = None;
         self.options.prefetch = vec![50];
@@ -350,7 +580,9 @@ impl World {
 
     fn bind_in_absence(&mut self) -> Result<Summary, Violation> {
         let nodes = self.options.nodes;
-        self.wait_until("the nodes are ready", |world| world.ready_nodes().len() as u64 == nodes)?;
+        self.wait_until("the nodes are ready", |world| {
+            world.ready_nodes().len() as u64 == nodes
+        })?;
         let absent = self.faults.from(1, nodes);
         let other = absent % nodes + 1;
         self.options.subscribers = vec![Subscriber::to_everything(); 2];
@@ -358,7 +590,9 @@ impl World {
             let at = world.seats.len();
             world.seat(purpose, false);
             world.seats[at].only_node = Some(id);
-            world.wait_until("a client has declared everything", |world| world.seats[at].client.is_served())
+            world.wait_until("a client has declared everything", |world| {
+                world.seats[at].client.is_served()
+            })
         };
         join(self, Purpose::Route, absent)?;
         if self.faults.below(2) == 0 {
@@ -368,10 +602,15 @@ impl World {
         self.seats[0].client.draining = true;
         let for_us = self.faults.from(500_000, 14_000_000);
         let links = |id| [(absent, id), (id, absent)];
-        let all = (1..=nodes).filter(|id| *id != absent).flat_map(links).collect();
+        let all = (1..=nodes)
+            .filter(|id| *id != absent)
+            .flat_map(links)
+            .collect();
         let fault = self.faults.below(6);
         match fault {
-            0 => self.nodes.get_mut(&absent).expect("a node").frozen_until_us = self.now_us + for_us,
+            0 => {
+                self.nodes.get_mut(&absent).expect("a node").frozen_until_us = self.now_us + for_us
+            }
             1 => self.block_for(all, for_us),
             2 => self.block_for(links(other).into(), for_us),
             3 => self.reject_for(all, for_us),
@@ -391,21 +630,30 @@ impl World {
         }
         if self.faults.below(2) == 0 {
             // Others have asked for the same before, and nobody has answered them.
-            self.options.subscribers[1].changes(1, other).for_each(|change| self.ask(other, change));
+            self.options.subscribers[1]
+                .changes(1, other)
+                .for_each(|change| self.ask(other, change));
             self.pass(100)?;
         }
         join(self, Purpose::Subscribe(1), other)?;
         self.seats[0].client.draining = false;
-        (self.options.messages, self.options.faulty_ms) = (10, end_us.max(self.now_us) / 1_000 + 1_000);
+        (self.options.messages, self.options.faulty_ms) =
+            (10, end_us.max(self.now_us) / 1_000 + 1_000);
         self.at(1_000 * self.options.faulty_ms, Event::Heal);
         self.run()
     }
 
-    /// Checks that a node which has lost one peer link need not wait for that peer's lease at every barrier.
+    /// Checks that a node which has lost one peer link need not wait for that peer's lease at every
+    /// barrier.
     fn check_detour(&mut self, id: NodeId) -> Result<(), Violation> {
         // A full mailbox or peer link can lose one attempt.
         for _ in 0..5 {
-            let answer = self.nodes[&id].process.as_ref().expect("no node has failed").client.put_in_force();
+            let answer = self.nodes[&id]
+                .process
+                .as_ref()
+                .expect("no node has failed")
+                .client
+                .put_in_force();
             self.after_step(id, Ok(()));
             let began_ms = self.now_ms();
             self.wait_until("a barrier has ended", |_| !answer.is_empty())?;
@@ -413,34 +661,57 @@ impl World {
                 return Ok(());
             }
         }
-        Err(Violation(format!("the barriers of node {id} wait for a peer that other nodes reach")))
+        Err(Violation(format!(
+            "the barriers of node {id} wait for a peer that other nodes reach"
+        )))
     }
 
-    /// Lets a client on node 5 poll an empty queue, which node 1 leads with replicas on nodes 2 and 3.
+    /// Lets a client on node 5 poll an empty queue, which node 1 leads with replicas on nodes 2
+    /// and 3.
     fn poll_from_outside(&mut self) -> Result<GroupId, Violation> {
-        self.wait_until("the nodes are ready", |world| world.ready_nodes().len() == 5)?;
+        self.wait_until("the nodes are ready", |world| {
+            world.ready_nodes().len() == 5
+        })?;
         self.seat(Purpose::Get(0), false);
         self.seats[0].only_node = Some(5);
-        self.wait_until("the queue exists", |world| world.catalog_of(5).all_queues().next().is_some())?;
-        let group = self.catalog_of(5).all_queues().next().expect("it was declared").group;
+        self.wait_until("the queue exists", |world| {
+            world.catalog_of(5).all_queues().next().is_some()
+        })?;
+        let group = self
+            .catalog_of(5)
+            .all_queues()
+            .next()
+            .expect("it was declared")
+            .group;
         self.change(5, Change::pin_queue(group, vec![1, 2, 3], 1))?;
-        self.wait_until("the queue has moved", |world| world.replicas(group).count() == 3 && world.is_spread(3))?;
+        self.wait_until("the queue has moved", |world| {
+            world.replicas(group).count() == 3 && world.is_spread(3)
+        })?;
         self.pass(1_000).map(|()| group)
     }
 
     fn depose_unnoticed(&mut self) -> Result<(), Violation> {
-        // Node 1 still hears node 3, and so a majority. If node 2 is elected, neither it nor node 5 is told.
+        // Node 1 still hears node 3, and so a majority. If node 2 is elected, neither it nor node 5
+        // is told.
         self.block_for(vec![(1, 2), (1, 3), (2, 1), (2, 5), (3, 5)], 4_000_000);
         self.pass(4_000)
     }
 
     fn abandon_majority(&mut self, group: GroupId) -> Result<(), Violation> {
         self.options.shrinks = true;
-        // Nodes 2 and 3 reach the survivor first. Unless that leads the metadata, they do not know of the recovery then.
+        // Nodes 2 and 3 reach the survivor first. Unless that leads the metadata, they do not know
+        // of the recovery then.
         for (other, for_us) in [(1, 10_000_000), (4, 13_000_000), (5, 13_000_000)] {
             self.block_for(vec![(2, other), (3, other), (other, 2), (other, 3)], for_us);
         }
-        self.ask(1, Change::ForceQueueRecovery { group, survivors: vec![1], known_epoch: 0 });
+        self.ask(
+            1,
+            Change::ForceQueueRecovery {
+                group,
+                survivors: vec![1],
+                known_epoch: 0,
+            },
+        );
         for _ in 0..2 {
             self.pass(3_000)?;
             [2, 3].into_iter().for_each(|id| self.crash(id, true));
@@ -450,7 +721,12 @@ impl World {
 
     /// Makes a change through a node, and waits for the answer.
     pub(super) fn change(&mut self, id: NodeId, change: Change) -> Result<(), Violation> {
-        let answer = self.nodes[&id].process.as_ref().expect("no node has failed").client.ask(change);
+        let answer = self.nodes[&id]
+            .process
+            .as_ref()
+            .expect("no node has failed")
+            .client
+            .ask(change);
         self.after_step(id, Ok(()));
         self.wait_until("a change is answered", |_| !answer.is_empty())
     }
@@ -458,22 +734,36 @@ impl World {
     /// Adds the seed's consumers, lets them meet the fault, and ends like any other run.
     pub(super) fn drain(&mut self, drawn: &Options) -> Result<(), Violation> {
         let options = &mut self.options;
-        (options.consumers, options.getters, options.amqp10) = (drawn.consumers, drawn.getters, drawn.amqp10);
-        (options.publishers, options.messages, options.faulty_ms) = (0, 100, self.now_us / 1_000 + 2_000);
+        (options.consumers, options.getters, options.amqp10) =
+            (drawn.consumers, drawn.getters, drawn.amqp10);
+        (options.publishers, options.messages, options.faulty_ms) =
+            (0, 100, self.now_us / 1_000 + 2_000);
         self.seat_clients();
         self.at(1_000 * self.options.faulty_ms, Event::Heal);
         self.run().map(drop)
     }
 
     fn restart_all(&mut self) {
-        self.members.clone().into_iter().for_each(|id| self.crash(id, true));
+        self.members
+            .clone()
+            .into_iter()
+            .for_each(|id| self.crash(id, true));
     }
 
     fn stored(&self, id: NodeId, group: GroupId) -> ReplicaState {
-        self.nodes[&id].store.memory().state(group).expect("no state is damaged").unwrap_or_default()
+        self.nodes[&id]
+            .store
+            .memory()
+            .state(group)
+            .expect("no state is damaged")
+            .unwrap_or_default()
     }
 
-    pub(super) fn wait_until(&mut self, what: &str, is_done: impl Fn(&Self) -> bool) -> Result<(), Violation> {
+    pub(super) fn wait_until(
+        &mut self,
+        what: &str,
+        is_done: impl Fn(&Self) -> bool,
+    ) -> Result<(), Violation> {
         let until_us = self.now_us + STEP_US;
         while !is_done(self) {
             self.advance()?;

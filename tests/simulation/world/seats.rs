@@ -20,7 +20,8 @@ impl World {
     pub(super) fn seat_clients(&mut self) {
         let queues = self.options.queues.len();
         let mut purposes = vec![Purpose::Publish; self.options.publishers as usize];
-        purposes.extend((0..self.options.consumers as usize).map(|at| Purpose::Consume(at % queues)));
+        purposes
+            .extend((0..self.options.consumers as usize).map(|at| Purpose::Consume(at % queues)));
         purposes.extend((0..self.options.getters as usize).map(|at| Purpose::Get(at % queues)));
         let letters = (0..queues).filter(|queue| self.options.queues[*queue].letters.is_some());
         purposes.extend(letters.map(Purpose::Letters));
@@ -37,28 +38,38 @@ impl World {
             self.seat(purpose, false);
         }
         if self.options.amqp10 {
-            let consumers = (0..queues).map(Purpose::Consume).chain(self.options.stream.then_some(Purpose::Read));
+            let consumers = (0..queues)
+                .map(Purpose::Consume)
+                .chain(self.options.stream.then_some(Purpose::Read));
             for purpose in consumers.chain([Purpose::Publish]) {
                 self.seat(purpose, true);
             }
         }
         if self.options.stream_protocol {
-            for purpose in [[Purpose::Produce; 2], [Purpose::Read; 2], [Purpose::Member; 2]]
-                .concat()
-                .into_iter()
-                .chain([Purpose::Member])
+            for purpose in [
+                [Purpose::Produce; 2],
+                [Purpose::Read; 2],
+                [Purpose::Member; 2],
+            ]
+            .concat()
+            .into_iter()
+            .chain([Purpose::Member])
             {
                 self.seat_speaking(purpose, Speaks::Stream);
             }
         }
         if self.options.stomp {
-            for purpose in (0..queues).map(Purpose::Consume).chain([Purpose::Publish; 2]) {
+            for purpose in (0..queues)
+                .map(Purpose::Consume)
+                .chain([Purpose::Publish; 2])
+            {
                 self.seat_speaking(purpose, Speaks::Stomp);
             }
         }
     }
 
-    /// Adds a publisher on each node, and demands that every publisher gets one more confirm from every queue.
+    /// Adds a publisher on each node, and demands that every publisher gets one more confirm from
+    /// every queue.
     pub(super) fn demand_progress(&mut self) {
         for node in self.members.clone() {
             if self.gone != Some(node) && !self.options.queues.is_empty() {
@@ -66,13 +77,26 @@ impl World {
                 self.seats.last_mut().expect("it was just added").only_node = Some(node);
             }
         }
-        for seat in self.seats.iter().filter(|seat| seat.client.purpose == Purpose::Publish) {
-            self.checker.owed.extend((0..self.options.queues.len()).map(|queue| (seat.client.id, queue)));
+        for seat in self
+            .seats
+            .iter()
+            .filter(|seat| seat.client.purpose == Purpose::Publish)
+        {
+            self.checker
+                .owed
+                .extend((0..self.options.queues.len()).map(|queue| (seat.client.id, queue)));
         }
     }
 
     pub(super) fn seat(&mut self, purpose: Purpose, is_amqp10: bool) {
-        self.seat_speaking(purpose, if is_amqp10 { Speaks::Amqp10 } else { Speaks::Amqp091 });
+        self.seat_speaking(
+            purpose,
+            if is_amqp10 {
+                Speaks::Amqp10
+            } else {
+                Speaks::Amqp091
+            },
+        );
     }
 
     fn seat_speaking(&mut self, purpose: Purpose, speaks: Speaks) {

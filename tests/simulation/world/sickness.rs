@@ -1,6 +1,8 @@
-//! Runs with disks that are slow or hang. The healthy majority must serve its clients *during* the fault.
+//! Runs with disks that are slow or hang. The healthy majority must serve its clients *during* the
+//! fault.
 //!
-//! Every second seed has one scripted fault and measures the progress. The others add sick disks to the random faults.
+//! Every second seed has one scripted fault and measures the progress. The others add sick disks to
+//! the random faults.
 
 use warren_cluster::group::Role;
 use warren_cluster::{GroupId, NodeId};
@@ -19,10 +21,12 @@ pub(crate) const SEEDS: std::ops::Range<u64> = 850_000_000_000..860_000_000_000;
 
 /// The longest time that the clients of healthy nodes may go without a confirm.
 const PAUSE_MS_MAX: u64 = 3_000;
-/// The same limit if the sick node's threads are blocked too. Its followers then wait for a second before they elect.
+/// The same limit if the sick node's threads are blocked too. Its followers then wait for a second
+/// before they elect.
 const BLOCKED_PAUSE_MS_MAX: u64 = PAUSE_MS_MAX + 1_000;
-/// The longest time for which a publisher may be ahead of its confirms after the handover. It publishes every 20 ms on
-/// average, so its confirms would never catch up if they waited for a sick disk.
+/// The longest time for which a publisher may be ahead of its confirms after the handover. It
+/// publishes every 20 ms on average, so its confirms would never catch up if they waited for a sick
+/// disk.
 const BEHIND_MS_MAX: u64 = 500;
 /// The longest time that a change of the metadata may take on a healthy node.
 const CHANGE_MS_MAX: u64 = 400;
@@ -42,7 +46,12 @@ pub(crate) enum Ailment {
     Blocked,
 }
 
-const AILMENTS: [Ailment; 4] = [Ailment::Slow(100_000), Ailment::Slow(500_000), Ailment::Hung, Ailment::Blocked];
+const AILMENTS: [Ailment; 4] = [
+    Ailment::Slow(100_000),
+    Ailment::Slow(500_000),
+    Ailment::Hung,
+    Ailment::Blocked,
+];
 
 /// A disk's ailment, and when it ends.
 #[derive(Clone, Copy, Debug)]
@@ -94,7 +103,16 @@ fn run_among_random_faults(seed: u64, verbose: bool) -> Result<Summary, Violatio
         let node = random.from(1, world.options.nodes);
         let begin_us = random.from(1_500_000, faulty_us);
         let until_us = faulty_us.min(begin_us + random.from(500_000, 15_000_000));
-        world.at(begin_us, Event::Sicken(node, Illness { ailment: *random.pick(&AILMENTS), until_us }));
+        world.at(
+            begin_us,
+            Event::Sicken(
+                node,
+                Illness {
+                    ailment: *random.pick(&AILMENTS),
+                    until_us,
+                },
+            ),
+        );
     }
     world.run()
 }
@@ -102,7 +120,10 @@ fn run_among_random_faults(seed: u64, verbose: bool) -> Result<Summary, Violatio
 impl World {
     /// The ailment of the node's disk, and when it ends. `None` if the disk is well.
     pub(crate) fn illness(&self, id: NodeId) -> Option<Illness> {
-        self.nodes.get(&id)?.illness.filter(|illness| illness.until_us > self.now_us)
+        self.nodes
+            .get(&id)?
+            .illness
+            .filter(|illness| illness.until_us > self.now_us)
     }
 
     pub(super) fn sicken(&mut self, id: NodeId, illness: Illness) {
@@ -131,10 +152,16 @@ impl World {
             _ => *self.faults.pick(&AILMENTS),
         };
         let until_us = self.sicken_for_script(sick, ailment);
-        let pause_ms_max = if ailment == Ailment::Blocked { BLOCKED_PAUSE_MS_MAX } else { PAUSE_MS_MAX };
+        let pause_ms_max = if ailment == Ailment::Blocked {
+            BLOCKED_PAUSE_MS_MAX
+        } else {
+            PAUSE_MS_MAX
+        };
         let pause_ms = self.longest_pause_ms(pause_ms_max + 1_000)?;
         if pause_ms > pause_ms_max {
-            return Err(Violation(format!("the publishers have waited {pause_ms} ms for node {sick}: {ailment:?}")));
+            return Err(Violation(format!(
+                "the publishers have waited {pause_ms} ms for node {sick}: {ailment:?}"
+            )));
         }
 
         self.expect_confirms_to_keep_up(4_000)?;
@@ -144,14 +171,17 @@ impl World {
 
         self.pass((until_us - self.now_us) / 1_000 + PROBATION_MS - 1_000)?;
         if self.leads(sick, group) {
-            return Err(Violation(format!("node {sick} leads before its disk has been well for long")));
+            return Err(Violation(format!(
+                "node {sick} leads before its disk has been well for long"
+            )));
         }
         self.wait_until("the leader has returned", |world| world.leads(sick, group))?;
         self.summary.sick_leaders += 1;
         Ok(())
     }
 
-    /// Changes of the metadata must not wait for the sick node. Its client must be served, or be let go.
+    /// Changes of the metadata must not wait for the sick node. Its client must be served, or be
+    /// let go.
     fn check_changes(
         &mut self,
         healthy: NodeId,
@@ -169,13 +199,19 @@ impl World {
             placement: Placement::on(vec![healthy], healthy),
         };
         self.change_in_time(healthy, Change::DeclareQueue(declare))?;
-        let group = self.catalog_of(healthy).queue("/", "reply").expect("a node reads its writes").group;
+        let group = self
+            .catalog_of(healthy)
+            .queue("/", "reply")
+            .expect("a node reads its writes")
+            .group;
         self.change_in_time(healthy, Change::DeleteQueue { group })?;
 
         self.pass(5_000)?;
         let is_connected = self.seats[own_client].server.is_some();
         if is_connected != (ailment != Ailment::Hung) {
-            return Err(Violation(format!("the client of node {sick} is connected: {is_connected}, with {ailment:?}")));
+            return Err(Violation(format!(
+                "the client of node {sick} is connected: {is_connected}, with {ailment:?}"
+            )));
         }
         if ailment == Ailment::Hung {
             // This change is not one of the topology.
@@ -189,7 +225,9 @@ impl World {
         self.change(id, change)?;
         let took_ms = self.now_ms() - began_ms;
         if took_ms > CHANGE_MS_MAX {
-            return Err(Violation(format!("a change on the healthy node {id} has taken {took_ms} ms")));
+            return Err(Violation(format!(
+                "a change on the healthy node {id} has taken {took_ms} ms"
+            )));
         }
         Ok(())
     }
@@ -199,7 +237,13 @@ impl World {
         let (group, leader) = self.begin_with_leader()?;
         let ailment = *self.faults.pick(&AILMENTS[..3]);
         for id in 1..=self.options.nodes {
-            self.sicken(id, Illness { ailment, until_us: self.now_us + 6_000_000 });
+            self.sicken(
+                id,
+                Illness {
+                    ailment,
+                    until_us: self.now_us + 6_000_000,
+                },
+            );
         }
         self.expect_leader_to_stay(group, leader, 8_000)
     }
@@ -209,32 +253,52 @@ impl World {
         let (group, sick) = self.begin_with_leader()?;
         let other = sick % self.options.nodes + 1;
         self.change(other, Change::pin_queue(group, vec![sick, other], sick))?;
-        self.wait_until("the queue is a pair", |world| world.replicas(group).count() == 2)?;
+        self.wait_until("the queue is a pair", |world| {
+            world.replicas(group).count() == 2
+        })?;
 
         let confirmed = self.checker.confirmed;
-        self.sicken(sick, Illness { ailment: Ailment::Slow(500_000), until_us: self.now_us + 8_000_000 });
+        self.sicken(
+            sick,
+            Illness {
+                ailment: Ailment::Slow(500_000),
+                until_us: self.now_us + 8_000_000,
+            },
+        );
         self.expect_leader_to_stay(group, sick, 8_000)?;
         if self.checker.confirmed < confirmed + 5 * self.options.window {
-            return Err(Violation(format!("the queue does not work at the pace of node {sick}")));
+            return Err(Violation(format!(
+                "the queue does not work at the pace of node {sick}"
+            )));
         }
         Ok(())
     }
 
-    fn expect_leader_to_stay(&mut self, group: GroupId, leader: NodeId, for_ms: u64) -> Result<(), Violation> {
+    fn expect_leader_to_stay(
+        &mut self,
+        group: GroupId,
+        leader: NodeId,
+        for_ms: u64,
+    ) -> Result<(), Violation> {
         let end_ms = self.now_ms() + for_ms;
         while self.now_ms() < end_ms {
             self.advance()?;
             if !self.leads(leader, group) {
-                return Err(Violation(format!("node {leader} has given up a queue that nobody can lead better")));
+                return Err(Violation(format!(
+                    "node {leader} has given up a queue that nobody can lead better"
+                )));
             }
         }
         Ok(())
     }
 
-    /// Starts a publisher and a consumer, and lets another node lead their queue. Returns the queue and that node.
+    /// Starts a publisher and a consumer, and lets another node lead their queue. Returns the queue
+    /// and that node.
     fn begin_with_leader(&mut self) -> Result<(GroupId, NodeId), Violation> {
         let nodes = self.options.nodes;
-        self.wait_until("the nodes are ready", |world| world.ready_nodes().len() as u64 == nodes)?;
+        self.wait_until("the nodes are ready", |world| {
+            world.ready_nodes().len() as u64 == nodes
+        })?;
         let leader = match self.metadata_leader() {
             Some(leader) if self.faults.below(2) == 0 => leader,
             _ => self.faults.from(1, nodes),
@@ -248,8 +312,16 @@ impl World {
         }
 
         self.wait_until("the queue works", |world| world.checker.delivered > 0)?;
-        let group = self.catalog_of(next).all_queues().next().expect("it was declared").group;
-        self.change(next, Change::pin_queue(group, vec![leader, next, after_next], leader))?;
+        let group = self
+            .catalog_of(next)
+            .all_queues()
+            .next()
+            .expect("it was declared")
+            .group;
+        self.change(
+            next,
+            Change::pin_queue(group, vec![leader, next, after_next], leader),
+        )?;
         self.wait_until("the queue has moved", |world| {
             world.leads(leader, group) && world.replicas(group).count() == 3 && world.is_spread(3)
         })?;
@@ -258,7 +330,10 @@ impl World {
     }
 
     fn leads(&self, id: NodeId, group: GroupId) -> bool {
-        let replica = self.nodes[&id].process.as_ref().and_then(|process| process.replica(group));
+        let replica = self.nodes[&id]
+            .process
+            .as_ref()
+            .and_then(|process| process.replica(group));
         replica.is_some_and(|replica| replica.core().role() == Role::Leader)
     }
 
@@ -273,7 +348,9 @@ impl World {
                 caught_up_ms = self.now_ms();
             }
             if self.now_ms() > caught_up_ms + BEHIND_MS_MAX {
-                return Err(Violation("the confirms do not keep up with the publisher of a healthy node".into()));
+                return Err(Violation(
+                    "the confirms do not keep up with the publisher of a healthy node".into(),
+                ));
             }
         }
         Ok(())

@@ -1,8 +1,9 @@
 //! Finite disks, and nodes that stay away for long.
 //!
-//! Half of the seeds play a long absence on disks that hold the backlog once, but not twice. No disk may reach the limit of
-//! its alarm, which would hold all publishers, and the node must catch up when it returns. The other half have random
-//! faults, while the nodes are often told that their disks are full.
+//! Half of the seeds play a long absence on disks that hold the backlog once, but not twice. No
+//! disk may reach the limit of its alarm, which would hold all publishers, and the node must catch
+//! up when it returns. The other half have random faults, while the nodes are often told that their
+//! disks are full.
 
 use std::ops::Range;
 
@@ -31,7 +32,8 @@ const ALARM_BYTES: u64 = DISK_BYTES / 10;
 const WORKING_BYTES: u64 = ALARM_BYTES / 2;
 /// How many messages turn the backlog over once. They have about 1,000 bytes.
 const TURNOVER: u64 = BACKLOG_BYTES / 1_000;
-/// The longest time without a confirm while a majority is healthy. It covers the election after a node has vanished.
+/// The longest time without a confirm while a majority is healthy. It covers the election after a
+/// node has vanished.
 const PAUSE_MS_MAX: u64 = 5_000;
 /// How long a returning node may take to catch up, with a restart of up to six seconds in between.
 const CATCH_UP_MS_MAX: u64 = 30_000;
@@ -54,7 +56,8 @@ enum Return {
     PowerCut,
     /// The leader is killed when the node has discarded a log.
     LeaderDies,
-    /// The other follower has just lost its disk, so that no majority without the node has the entries.
+    /// The other follower has just lost its disk, so that no majority without the node has the
+    /// entries.
     NoMajority,
 }
 
@@ -70,7 +73,11 @@ pub(super) fn run(
     if seed % 2 == 1 && mutation.is_none() {
         return run_erratic(seed, random, verbose);
     }
-    let queue = QueueOptions { deleted: false, letters: None, ..options.queues[0] };
+    let queue = QueueOptions {
+        deleted: false,
+        letters: None,
+        ..options.queues[0]
+    };
     let options = Options {
         queues: vec![queue; *random.pick(&[1, 1, 6])],
         prefetch: vec![4],
@@ -80,7 +87,10 @@ pub(super) fn run(
         mailbox: 1_024,
         link: 65_536,
         snapshot_log_bytes: 10_000,
-        dormancy: warren_replicas::queue::environment::Dormancy { awake_max: 0, ..options.dormancy },
+        dormancy: warren_replicas::queue::environment::Dormancy {
+            awake_max: 0,
+            ..options.dormancy
+        },
         ..options
     };
     let mut world = World::with_options(options, seed, mutation, verbose);
@@ -95,10 +105,15 @@ pub(super) fn run(
     world.drain(drawn).map(|()| world.summary)
 }
 
-/// Random faults for queues, MQTT stores or streams. No replica is lost for good: a group of three cannot lose one while
-/// another has discarded its log.
+/// Random faults for queues, MQTT stores or streams. No replica is lost for good: a group of three
+/// cannot lose one while another has discarded its log.
 fn run_erratic(seed: u64, mut random: Random, verbose: bool) -> Result<Summary, Violation> {
-    let workload = *random.pick(&[0, 0, crate::devices::FIRST_SEED, crate::client::stream::FIRST_SEED]);
+    let workload = *random.pick(&[
+        0,
+        0,
+        crate::devices::FIRST_SEED,
+        crate::client::stream::FIRST_SEED,
+    ]);
     let mut options = Options::draw(seed + workload, None);
     options.faults.kills += 10;
     options.faults.lost_disks = 0;
@@ -125,12 +140,18 @@ impl World {
         for queue in 0..self.options.queues.len() {
             self.seat(Purpose::Consume(queue), false);
             // So it acknowledges all that it gets.
-            self.seats.last_mut().expect("it was just added").client.draining = true;
+            self.seats
+                .last_mut()
+                .expect("it was just added")
+                .client
+                .draining = true;
         }
         for seat in &mut self.seats {
             seat.only_node = Some(present);
         }
-        self.wait_until("the clients are served", |world| world.seats.iter().all(|seat| seat.client.is_served()))?;
+        self.wait_until("the clients are served", |world| {
+            world.seats.iter().all(|seat| seat.client.is_served())
+        })?;
         self.set_capacities(DISK_BYTES);
         self.publish_beside_backlog(TURNOVER)?;
 
@@ -141,12 +162,18 @@ impl World {
         }
         self.publish_beside_backlog(2 * TURNOVER)?;
 
-        let drawn = *random.pick(&[Return::Undisturbed, Return::PowerCut, Return::LeaderDies, Return::NoMajority]);
+        let drawn = *random.pick(&[
+            Return::Undisturbed,
+            Return::PowerCut,
+            Return::LeaderDies,
+            Return::NoMajority,
+        ]);
         self.say(|| format!("node {absent} returns: {drawn:?}"));
         self.come_back(absent, drawn)
     }
 
-    /// The nodes keep much for the absent one on large disks. Then the clients pause, and something else takes the space.
+    /// The nodes keep much for the absent one on large disks. Then the clients pause, and something
+    /// else takes the space.
     fn shrink_idle_disks(&mut self, restarts: bool) -> Result<(), Violation> {
         let mut capacity = 4 * DISK_BYTES;
         self.set_capacities(capacity);
@@ -159,7 +186,9 @@ impl World {
             for id in self.members.clone() {
                 self.crash(id, true);
             }
-            self.wait_until("the majority is back", |world| world.ready_nodes().len() == 2)?;
+            self.wait_until("the majority is back", |world| {
+                world.ready_nodes().len() == 2
+            })?;
         }
         self.pass(3_000)?;
         while capacity > DISK_BYTES {
@@ -173,11 +202,22 @@ impl World {
     fn come_back(&mut self, id: NodeId, drawn: Return) -> Result<(), Violation> {
         let groups = self.queue_groups();
         if drawn == Return::NoMajority {
-            let leader = self.leader_node(groups[0]).expect("the queue has just confirmed messages");
-            let follower = self.members.iter().copied().find(|other| ![id, leader].contains(other));
+            let leader = self
+                .leader_node(groups[0])
+                .expect("the queue has just confirmed messages");
+            let follower = self
+                .members
+                .iter()
+                .copied()
+                .find(|other| ![id, leader].contains(other));
             self.lose_disk(follower.expect("there are three nodes"));
             self.wait_until("the node without data runs", |world| {
-                world.nodes.values().filter(|node| node.process.is_some()).count() == 2
+                world
+                    .nodes
+                    .values()
+                    .filter(|node| node.process.is_some())
+                    .count()
+                    == 2
             })?;
         }
         self.nodes.get_mut(&id).expect("a node").held = false;
@@ -187,14 +227,19 @@ impl World {
         let mut fault = drawn;
         while !groups.iter().all(|group| self.has_caught_up(id, *group)) {
             if self.now_ms() > began_ms + CATCH_UP_MS_MAX {
-                return Err(Violation(format!("node {id} does not catch up on a disk that holds its data once")));
+                return Err(Violation(format!(
+                    "node {id} does not catch up on a disk that holds its data once"
+                )));
             }
             let discarded = groups.iter().find(|group| self.is_marked(id, **group));
             match (fault, discarded.and_then(|group| self.leader_node(*group))) {
                 (Return::PowerCut, Some(_)) => self.crash(id, false),
                 (Return::LeaderDies, Some(leader)) => self.crash(leader, true),
-                // The group needs this node's vote, so it has to keep its log until an operator adds room.
-                (Return::NoMajority, _) if self.now_ms() > began_ms + PAUSE_MS_MAX => self.set_capacities(u64::MAX),
+                // The group needs this node's vote, so it has to keep its log until an operator
+                // adds room.
+                (Return::NoMajority, _) if self.now_ms() > began_ms + PAUSE_MS_MAX => {
+                    self.set_capacities(u64::MAX)
+                }
                 _ => {
                     self.keep_backlog();
                     self.pass(1)?;
@@ -218,7 +263,9 @@ impl World {
             if self.checker.confirmed > before {
                 confirmed_ms = self.now_ms();
             } else if self.now_ms() > confirmed_ms + PAUSE_MS_MAX {
-                return Err(Violation(format!("a healthy majority has confirmed nothing for {PAUSE_MS_MAX} ms")));
+                return Err(Violation(format!(
+                    "a healthy majority has confirmed nothing for {PAUSE_MS_MAX} ms"
+                )));
             }
         }
         Ok(())
@@ -228,11 +275,17 @@ impl World {
     fn keep_backlog(&mut self) {
         let mut backlog_bytes = 0;
         for group in self.queue_groups() {
-            let latest = self.replicas(group).max_by_key(|replica| replica.core().status().applied);
+            let latest = self
+                .replicas(group)
+                .max_by_key(|replica| replica.core().status().applied);
             backlog_bytes += latest.map_or(0, |replica| replica.machine().log_bytes());
         }
-        // A group without a leader, or a node that has just started, shows less than the queues have.
-        let is_known = self.queue_groups().iter().all(|group| self.replicas(*group).count() >= 2);
+        // A group without a leader, or a node that has just started, shows less than the queues
+        // have.
+        let is_known = self
+            .queue_groups()
+            .iter()
+            .all(|group| self.replicas(*group).count() >= 2);
         for seat in &mut self.seats {
             seat.client.is_paused = match seat.client.purpose {
                 Purpose::Publish => backlog_bytes > BACKLOG_BYTES || !is_known,
@@ -243,32 +296,52 @@ impl World {
 
     fn queue_groups(&self) -> Vec<GroupId> {
         let processes = self.nodes.values().filter_map(|node| node.process.as_ref());
-        processes.max_by_key(|process| process.applied().0).map(|process| process.groups()).unwrap_or_default()
+        processes
+            .max_by_key(|process| process.applied().0)
+            .map(|process| process.groups())
+            .unwrap_or_default()
     }
 
     fn leader_node(&self, group: GroupId) -> Option<NodeId> {
         self.members.iter().copied().find(|id| {
-            let replica = self.nodes[id].process.as_ref().and_then(|process| process.replica(group));
+            let replica = self.nodes[id]
+                .process
+                .as_ref()
+                .and_then(|process| process.replica(group));
             replica.is_some_and(|replica| replica.core().role() == Role::Leader)
         })
     }
 
     fn is_marked(&self, id: NodeId, group: GroupId) -> bool {
-        self.nodes[&id].store.state(group).is_ok_and(|state| state.is_some_and(|state| state.may_have_lost_log))
+        self.nodes[&id]
+            .store
+            .state(group)
+            .is_ok_and(|state| state.is_some_and(|state| state.may_have_lost_log))
     }
 
     /// Whether the node's replica has its vote, and all that any replica has in its snapshot.
     fn has_caught_up(&self, id: NodeId, group: GroupId) -> bool {
-        let Some(replica) = self.nodes[&id].process.as_ref().and_then(|process| process.replica(group)) else {
+        let Some(replica) = self.nodes[&id]
+            .process
+            .as_ref()
+            .and_then(|process| process.replica(group))
+        else {
             return false;
         };
-        let states = self.nodes.values().filter_map(|node| node.store.state(group).ok()?);
+        let states = self
+            .nodes
+            .values()
+            .filter_map(|node| node.store.state(group).ok()?);
         let snapshot_index = states.map(|state| state.snapshot_index).max().unwrap_or(0);
         !replica.core().may_have_lost_log() && replica.core().status().applied >= snapshot_index
     }
 
     fn set_capacities(&mut self, bytes: u64) {
-        for node in self.nodes.values().filter(|node| node.process.is_some() || bytes == u64::MAX) {
+        for node in self
+            .nodes
+            .values()
+            .filter(|node| node.process.is_some() || bytes == u64::MAX)
+        {
             node.store.volume.set_capacity(bytes);
         }
     }
@@ -285,7 +358,11 @@ impl World {
     /// Does the work of the node's watch over its disk, if this run has finite disks.
     pub(super) fn measure_disk(&mut self, id: NodeId) {
         let node = &self.nodes[&id];
-        let Some(process) = node.process.as_ref().filter(|_| node.frozen_until_us <= self.now_us) else {
+        let Some(process) = node
+            .process
+            .as_ref()
+            .filter(|_| node.frozen_until_us <= self.now_us)
+        else {
             return;
         };
         let mut free = match &mut self.disks {
@@ -293,14 +370,26 @@ impl World {
             Some(Disks::Finite) => {
                 let bytes = node.store.volume.free_bytes(node.store.memory());
                 if bytes < ALARM_BYTES {
-                    self.checker.fail(format!("node {id} has {bytes} bytes left, and its alarm holds all publishers"));
+                    self.checker.fail(format!(
+                        "node {id} has {bytes} bytes left, and its alarm holds all publishers"
+                    ));
                 }
                 let above_alarm = bytes.saturating_sub(ALARM_BYTES);
-                FreeSpace { above_alarm, usable: bytes.saturating_sub(WORKING_BYTES) }
+                FreeSpace {
+                    above_alarm,
+                    usable: bytes.saturating_sub(WORKING_BYTES),
+                }
             }
             Some(Disks::Erratic(random)) => {
-                let bytes = if self.healed { u64::MAX } else { *random.pick(&[0, 0, 20_000, u64::MAX]) };
-                FreeSpace { above_alarm: bytes, usable: bytes }
+                let bytes = if self.healed {
+                    u64::MAX
+                } else {
+                    *random.pick(&[0, 0, 20_000, u64::MAX])
+                };
+                FreeSpace {
+                    above_alarm: bytes,
+                    usable: bytes,
+                }
             }
         };
         if self.mutation == Some(Mutation::StagesWithoutRoom) {
@@ -313,28 +402,51 @@ impl World {
                 _ => false,
             };
             if !is_lost {
-                process.directory.deliver_always(group, Inbound::Group(GroupEvent::RemoveSpareEntries));
+                process
+                    .directory
+                    .deliver_always(group, Inbound::Group(GroupEvent::RemoveSpareEntries));
             }
         }
     }
 
     /// Checks the logs that the node has discarded in its last step.
     pub(super) fn check_discards(&mut self, id: NodeId) {
-        let Some(node) = self.nodes.get(&id) else { return };
-        for Discard { group, commit, is_marked, is_synced } in node.store.volume.take_discards() {
+        let Some(node) = self.nodes.get(&id) else {
+            return;
+        };
+        for Discard {
+            group,
+            commit,
+            is_marked,
+            is_synced,
+        } in node.store.volume.take_discards()
+        {
             self.summary.discarded_logs += 1;
             if !is_marked || !is_synced {
-                self.checker.fail(format!("node {id} discards its log of group {group} without a synced mark"));
+                self.checker.fail(format!(
+                    "node {id} discards its log of group {group} without a synced mark"
+                ));
             }
             let has_entries = |other: &&crate::node::Node| {
-                let Ok(Some(state)) = other.store.state(group) else { return false };
-                let last_index = other.store.last_index(group, state.generation).ok().flatten().unwrap_or(0);
-                other.id != id && !state.may_have_lost_log && last_index.max(state.snapshot_index) >= commit
+                let Ok(Some(state)) = other.store.state(group) else {
+                    return false;
+                };
+                let last_index = other
+                    .store
+                    .last_index(group, state.generation)
+                    .ok()
+                    .flatten()
+                    .unwrap_or(0);
+                other.id != id
+                    && !state.may_have_lost_log
+                    && last_index.max(state.snapshot_index) >= commit
             };
             let holders = self.nodes.values().filter(has_entries).count();
             // Where replicas move, the checker does not know which nodes are a majority.
             if matches!(self.disks, Some(Disks::Finite)) && holders < 2 {
-                self.checker.fail(format!("node {id} discards its log of group {group}, which no majority has"));
+                self.checker.fail(format!(
+                    "node {id} discards its log of group {group}, which no majority has"
+                ));
             }
         }
     }

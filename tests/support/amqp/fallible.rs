@@ -1,8 +1,8 @@
-//! The AMQP [`Client`] for tests that kill brokers: a lost connection or a timeout is returned as an error. A malformed
-//! frame still panics.
+//! The AMQP [`Client`] for tests that kill brokers: a lost connection or a timeout is returned as
+//! an error. A malformed frame still panics.
 //!
-//! One connection with one channel. [`Connection::next`] returns asynchronous events in arrival order, including those
-//! that arrived while a call waited for its reply.
+//! One connection with one channel. [`Connection::next`] returns asynchronous events in arrival
+//! order, including those that arrived while a call waited for its reply.
 
 use std::fmt;
 use std::net::{SocketAddr, TcpStream};
@@ -101,12 +101,20 @@ impl Connection {
     pub fn open(address: &str, within: Duration) -> Result<Self, End> {
         let deadline = Instant::now() + within;
         let left = || deadline.saturating_duration_since(Instant::now());
-        let target: SocketAddr = address.parse().map_err(|error| End::Lost(format!("{address}: {error}")))?;
+        let target: SocketAddr = address
+            .parse()
+            .map_err(|error| End::Lost(format!("{address}: {error}")))?;
         let stream = TcpStream::connect_timeout(&target, within)?;
         stream.set_write_timeout(Some(WRITE_MAX))?;
-        let mut connection = Self { client: Client::new(Socket::over(stream)), published: 0 };
+        let mut connection = Self {
+            client: Client::new(Socket::over(stream)),
+            published: 0,
+        };
         let mut login = Login::default();
-        login.properties.0.push(("connection_name".into(), "durability".into()));
+        login
+            .properties
+            .0
+            .push(("connection_name".into(), "durability".into()));
         connection.client.socket.try_send(&PROTOCOL_HEADER)?;
         connection.answer::<ConnectionStart>(left())?;
         connection.send(0, &login.start_ok())?;
@@ -124,7 +132,12 @@ impl Connection {
     }
 
     /// Declares a durable queue of a type.
-    pub fn declare(&mut self, queue: &str, kind: &str, within: Duration) -> Result<QueueDeclareOk, End> {
+    pub fn declare(
+        &mut self,
+        queue: &str,
+        kind: &str,
+        within: Duration,
+    ) -> Result<QueueDeclareOk, End> {
         self.call(&with(queue, kind, Table::default()), within)
     }
 
@@ -134,12 +147,18 @@ impl Connection {
     }
 
     /// Starts a consumer with the given prefetch limit.
-    pub fn consume(&mut self, queue: &str, prefetch_count: u16, within: Duration) -> Result<String, End> {
+    pub fn consume(
+        &mut self,
+        queue: &str,
+        prefetch_count: u16,
+        within: Duration,
+    ) -> Result<String, End> {
         self.call(&prefetch(prefetch_count), within)?;
         Ok(self.call(&consume(queue, ""), within)?.consumer_tag)
     }
 
-    /// Publishes a persistent message to a queue. Returns its publish sequence number, starting at 1.
+    /// Publishes a persistent message to a queue. Returns its publish sequence number, starting
+    /// at 1.
     pub fn publish(&mut self, queue: &str, body: &[u8]) -> Result<u64, End> {
         self.publish_to("", queue, &Properties::persistent(), body)
     }
@@ -152,8 +171,14 @@ impl Connection {
         properties: &Properties,
         body: &[u8],
     ) -> Result<u64, End> {
-        let method = BasicPublish { exchange: exchange.into(), routing_key: routing_key.into(), ..Default::default() };
-        let bytes = self.client.encode_publish(CHANNEL, &method, properties, body);
+        let method = BasicPublish {
+            exchange: exchange.into(),
+            routing_key: routing_key.into(),
+            ..Default::default()
+        };
+        let bytes = self
+            .client
+            .encode_publish(CHANNEL, &method, properties, body);
         self.client.socket.try_send(&bytes)?;
         self.published += 1;
         Ok(self.published)
@@ -166,7 +191,10 @@ impl Connection {
 
     /// Settles deliveries.
     pub fn ack(&mut self, tags: Tags) -> Result<(), End> {
-        let method = BasicAck { delivery_tag: tags.tag, multiple: tags.multiple };
+        let method = BasicAck {
+            delivery_tag: tags.tag,
+            multiple: tags.multiple,
+        };
         self.send(CHANNEL, &method)
     }
 
@@ -175,26 +203,46 @@ impl Connection {
         self.receive(within, |_| true)?.map(event).transpose()
     }
 
-    /// Closes the connection gracefully. On success, the broker has processed all earlier settlements.
+    /// Closes the connection gracefully. On success, the broker has processed all earlier
+    /// settlements.
     pub fn close(mut self, within: Duration) -> Result<(), End> {
-        let close = ConnectionClose { code: 200, text: "done".into(), ..Default::default() };
+        let close = ConnectionClose {
+            code: 200,
+            text: "done".into(),
+            ..Default::default()
+        };
         self.send(0, &close)?;
         self.answer::<ConnectionCloseOk>(within).map(drop)
     }
 
     fn send<M: Method>(&mut self, channel: u16, method: &M) -> Result<(), End> {
-        Ok(self.client.socket.try_send(&Frame::method(channel, method).bytes())?)
+        Ok(self
+            .client
+            .socket
+            .try_send(&Frame::method(channel, method).bytes())?)
     }
 
     fn answer<M: Method>(&mut self, within: Duration) -> Result<M, End> {
-        let answer = self.receive(within, |incoming| incoming.answers(0) || incoming.answers(CHANNEL))?;
+        let answer = self.receive(within, |incoming| {
+            incoming.answers(0) || incoming.answers(CHANNEL)
+        })?;
         let answer = answer.ok_or(End::Late(M::NAME))?;
-        answer.get().ok_or_else(|| End::Lost(format!("the broker answered {}, not {}", answer.describe(), M::NAME)))
+        answer.get().ok_or_else(|| {
+            End::Lost(format!(
+                "the broker answered {}, not {}",
+                answer.describe(),
+                M::NAME
+            ))
+        })
     }
 
-    /// Returns the first method that satisfies `wanted`, or `None` after the timeout. A close from the broker is
-    /// answered and returned as an error.
-    fn receive(&mut self, within: Duration, wanted: impl Fn(&Incoming) -> bool) -> Result<Option<Incoming>, End> {
+    /// Returns the first method that satisfies `wanted`, or `None` after the timeout. A close from
+    /// the broker is answered and returned as an error.
+    fn receive(
+        &mut self,
+        within: Duration,
+        wanted: impl Fn(&Incoming) -> bool,
+    ) -> Result<Option<Incoming>, End> {
         let incoming = match self.client.try_wait(within, wanted) {
             Ok(incoming) => incoming,
             Err(WaitError::TimedOut) => return Ok(None),
@@ -209,11 +257,15 @@ impl Connection {
         } else {
             self.send(CHANNEL, &ChannelCloseOk::default())
         };
-        Err(End::Closed { code: closed.code, text: closed.text })
+        Err(End::Closed {
+            code: closed.code,
+            text: closed.text,
+        })
     }
 }
 
-/// Converts an unsolicited method into an event. A reply is an error here, because no call is waiting for one.
+/// Converts an unsolicited method into an event. A reply is an error here, because no call is
+/// waiting for one.
 fn event(incoming: Incoming) -> Result<Event, End> {
     let tags = |tag, multiple| Tags { tag, multiple };
     if let Some(deliver) = incoming.get::<BasicDeliver>() {
@@ -235,6 +287,9 @@ fn event(incoming: Incoming) -> Result<Event, End> {
     } else if incoming.id == ConnectionUnblocked::ID {
         Ok(Event::Unblocked)
     } else {
-        Err(End::Lost(format!("the broker sent {} unasked", incoming.describe())))
+        Err(End::Lost(format!(
+            "the broker sent {} unasked",
+            incoming.describe()
+        )))
     }
 }

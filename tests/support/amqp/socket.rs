@@ -41,7 +41,11 @@ pub struct Frame {
 impl Frame {
     /// A frame of any kind, legal or not.
     pub fn new(kind: u8, channel: u16, payload: impl Into<Vec<u8>>) -> Self {
-        Self { kind, channel, payload: payload.into() }
+        Self {
+            kind,
+            channel,
+            payload: payload.into(),
+        }
     }
 
     /// A method frame.
@@ -102,20 +106,34 @@ impl Socket {
 
     /// Connects to `host:port`.
     pub fn dial_to(endpoint: &str) -> Self {
-        Self::over(TcpStream::connect(endpoint).unwrap_or_else(|error| panic!("no broker at {endpoint}: {error}")))
+        Self::over(
+            TcpStream::connect(endpoint)
+                .unwrap_or_else(|error| panic!("no broker at {endpoint}: {error}")),
+        )
     }
 
     /// Wraps an existing connection.
     pub fn over(stream: TcpStream) -> Self {
-        stream.set_nodelay(true).expect("a fresh socket takes options");
-        Self { stream, tls: None, buffer: BytesMut::new(), gone: false }
+        stream
+            .set_nodelay(true)
+            .expect("a fresh socket takes options");
+        Self {
+            stream,
+            tls: None,
+            buffer: BytesMut::new(),
+            gone: false,
+        }
     }
 
     /// Encrypts everything from now on. The first write performs the TLS handshake.
     pub fn with_tls(mut self, mut tls: Ssl) -> Self {
-        self.stream.set_read_timeout(Some(PATIENCE)).expect("a positive time-out is accepted");
+        self.stream
+            .set_read_timeout(Some(PATIENCE))
+            .expect("a positive time-out is accepted");
         tls.set_connect_state();
-        self.tls = Some(SslStream::new(tls, self.stream.try_clone().expect("a socket")).expect("a stream"));
+        self.tls = Some(
+            SslStream::new(tls, self.stream.try_clone().expect("a socket")).expect("a stream"),
+        );
         self
     }
 
@@ -128,7 +146,10 @@ impl Socket {
     pub fn send(&mut self, bytes: &[u8]) {
         if let Err(error) = self.try_send(bytes) {
             assert!(
-                matches!(error.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset),
+                matches!(
+                    error.kind(),
+                    ErrorKind::BrokenPipe | ErrorKind::ConnectionReset
+                ),
                 "writing to the broker: {error}"
             );
         }
@@ -148,8 +169,12 @@ impl Socket {
     }
 
     fn fill(&mut self, deadline: Instant) -> bool {
-        let left = deadline.saturating_duration_since(Instant::now()).max(Duration::from_millis(1));
-        self.stream.set_read_timeout(Some(left)).expect("a positive time-out is accepted");
+        let left = deadline
+            .saturating_duration_since(Instant::now())
+            .max(Duration::from_millis(1));
+        self.stream
+            .set_read_timeout(Some(left))
+            .expect("a positive time-out is accepted");
         let mut chunk = [0; 64 * 1024];
         let read = match &mut self.tls {
             Some(tls) => tls.read(&mut chunk),
@@ -158,7 +183,9 @@ impl Socket {
         match read {
             Ok(0) => self.gone = true,
             Ok(count) => self.buffer.extend_from_slice(&chunk[..count]),
-            Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => return false,
+            Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {
+                return false;
+            }
             Err(error) if error.kind() == ErrorKind::Interrupted => {}
             Err(_) => self.gone = true,
         }
@@ -171,7 +198,11 @@ impl Socket {
     }
 
     /// Reads until `take` removes a frame of any protocol from the bytes that have arrived.
-    pub fn read<T>(&mut self, within: Duration, take: impl Fn(&mut BytesMut) -> Option<T>) -> Input<T> {
+    pub fn read<T>(
+        &mut self,
+        within: Duration,
+        take: impl Fn(&mut BytesMut) -> Option<T>,
+    ) -> Input<T> {
         let deadline = Instant::now() + within;
         loop {
             if let Some(frame) = take(&mut self.buffer) {
@@ -188,11 +219,19 @@ impl Socket {
 
     fn take_frame(buffer: &mut BytesMut) -> Option<Frame> {
         let mut reader = Reader::new(buffer);
-        let (kind, channel, payload) = (u8::take(&mut reader)?, u16::take(&mut reader)?, Vec::<u8>::take(&mut reader)?);
+        let (kind, channel, payload) = (
+            u8::take(&mut reader)?,
+            u16::take(&mut reader)?,
+            Vec::<u8>::take(&mut reader)?,
+        );
         let end = u8::take(&mut reader)?;
         assert_eq!(end, FRAME_END, "the broker's frame does not end in 0xCE");
         buffer.advance(payload.len() + 8);
-        Some(Frame { kind, channel, payload })
+        Some(Frame {
+            kind,
+            channel,
+            payload,
+        })
     }
 
     /// The next `count` bytes, or `None` if the connection ends first; panics if neither happens.
@@ -201,7 +240,10 @@ impl Socket {
         let deadline = Instant::now() + within;
         while self.buffer.len() < count && !self.gone {
             let read = self.fill(deadline);
-            assert!(read || Instant::now() < deadline, "nothing within {within:?}");
+            assert!(
+                read || Instant::now() < deadline,
+                "nothing within {within:?}"
+            );
         }
         (self.buffer.len() >= count).then(|| self.buffer.split_to(count).to_vec())
     }

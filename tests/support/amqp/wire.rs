@@ -1,6 +1,7 @@
 //! AMQP 0-9-1 values as bytes: integers, strings, packed bits, field tables, basic properties.
 //!
-//! Deliberately independent of the broker's codec, so that a codec bug cannot cancel itself out in tests.
+//! Deliberately independent of the broker's codec, so that a codec bug cannot cancel itself out in
+//! tests.
 
 /// An encoder for method arguments. Consecutive bits share an octet, lowest first.
 #[derive(Default)]
@@ -50,7 +51,11 @@ pub struct Reader<'a> {
 impl<'a> Reader<'a> {
     /// Reads from the start of `bytes`.
     pub fn new(bytes: &'a [u8]) -> Self {
-        Self { bytes, bits: 0, bit_count: 0 }
+        Self {
+            bytes,
+            bits: 0,
+            bit_count: 0,
+        }
     }
 
     /// Takes the next `count` bytes.
@@ -111,7 +116,9 @@ impl Wire for bool {
 
 impl Wire for String {
     fn put(&self, out: &mut Writer) {
-        u8::try_from(self.len()).expect("a short string holds at most 255 bytes").put(out);
+        u8::try_from(self.len())
+            .expect("a short string holds at most 255 bytes")
+            .put(out);
         out.raw(self.as_bytes());
     }
     fn take(input: &mut Reader<'_>) -> Option<Self> {
@@ -122,7 +129,9 @@ impl Wire for String {
 
 impl Wire for Vec<u8> {
     fn put(&self, out: &mut Writer) {
-        u32::try_from(self.len()).expect("a long string's length fits 32 bits").put(out);
+        u32::try_from(self.len())
+            .expect("a long string's length fits 32 bits")
+            .put(out);
         out.raw(self);
     }
     fn take(input: &mut Reader<'_>) -> Option<Self> {
@@ -138,7 +147,10 @@ pub struct Table(pub Vec<(String, Value)>);
 impl Table {
     /// The first value under `key`.
     pub fn get(&self, key: &str) -> Option<&Value> {
-        self.0.iter().find(|(name, _)| name == key).map(|(_, value)| value)
+        self.0
+            .iter()
+            .find(|(name, _)| name == key)
+            .map(|(_, value)| value)
     }
 
     /// Encodes the table's fields without the length prefix, as the AMQPLAIN mechanism sends them.
@@ -154,7 +166,12 @@ impl Table {
 
 impl<K: Into<String>, V: Into<Value>, const N: usize> From<[(K, V); N]> for Table {
     fn from(pairs: [(K, V); N]) -> Self {
-        Self(pairs.into_iter().map(|(key, value)| (key.into(), value.into())).collect())
+        Self(
+            pairs
+                .into_iter()
+                .map(|(key, value)| (key.into(), value.into()))
+                .collect(),
+        )
     }
 }
 
@@ -350,7 +367,10 @@ properties! {
 impl Properties {
     /// The properties of a persistent message.
     pub fn persistent() -> Self {
-        Self { delivery_mode: Some(2), ..Self::default() }
+        Self {
+            delivery_mode: Some(2),
+            ..Self::default()
+        }
     }
 
     /// Encodes the flags and values for a content header.

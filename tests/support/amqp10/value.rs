@@ -1,4 +1,5 @@
-//! AMQP 1.0 values and their encoding. Composites have named fields, so that cases and failures are easy to read.
+//! AMQP 1.0 values and their encoding. Composites have named fields, so that cases and failures are
+//! easy to read.
 
 use std::ops::Index;
 
@@ -50,7 +51,8 @@ macro_rules! map {
     };
 }
 
-/// A value of any type. Indexing gives a composite's field or a map's entry, and `Null` if that is absent.
+/// A value of any type. Indexing gives a composite's field or a map's entry, and `Null` if that is
+/// absent.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Value {
     Null,
@@ -115,15 +117,24 @@ pub fn described(descriptor: impl Into<Value>, value: impl Into<Value>) -> Value
 fn composites() -> impl Iterator<Item = (&'static str, u64, impl Iterator<Item = &'static str>)> {
     COMPOSITES.lines().filter_map(|line| {
         let mut words = line.split(' ');
-        Some((words.next()?, u64::from_str_radix(words.next()?, 16).ok()?, words))
+        Some((
+            words.next()?,
+            u64::from_str_radix(words.next()?, 16).ok()?,
+            words,
+        ))
     })
 }
 
 /// The descriptor and the fields of a composite type, which must have the fields `used`.
 fn layout(name: &str, used: &[&str]) -> (u64, Vec<&'static str>) {
-    let (_, code, fields) = composites().find(|known| known.0 == name).expect("a known composite");
+    let (_, code, fields) = composites()
+        .find(|known| known.0 == name)
+        .expect("a known composite");
     let fields: Vec<_> = fields.collect();
-    assert!(used.iter().all(|field| fields.contains(field)), "{name}: {used:?}");
+    assert!(
+        used.iter().all(|field| fields.contains(field)),
+        "{name}: {used:?}"
+    );
     (code, fields)
 }
 
@@ -134,9 +145,15 @@ impl Index<&str> for Value {
         let found = match self {
             Self::Composite(name, fields) => {
                 layout(name, &[key]);
-                fields.iter().rfind(|field| field.0 == key).map(|field| &field.1)
+                fields
+                    .iter()
+                    .rfind(|field| field.0 == key)
+                    .map(|field| &field.1)
             }
-            Self::Map(entries) => entries.iter().find(|entry| entry.0.text() == key).map(|entry| &entry.1),
+            Self::Map(entries) => entries
+                .iter()
+                .find(|entry| entry.0.text() == key)
+                .map(|entry| &entry.1),
             _ => None,
         };
         found.unwrap_or(&Self::Null)
@@ -151,7 +168,11 @@ impl Value {
 
     /// The name of a composite's type; empty for other values.
     pub fn name(&self) -> &'static str {
-        if let Self::Composite(name, _) = self { name } else { "" }
+        if let Self::Composite(name, _) = self {
+            name
+        } else {
+            ""
+        }
     }
 
     #[track_caller]
@@ -164,7 +185,11 @@ impl Value {
     }
 
     pub fn uint(&self) -> Option<u32> {
-        if let Self::U32(number) = self { Some(*number) } else { None }
+        if let Self::U32(number) = self {
+            Some(*number)
+        } else {
+            None
+        }
     }
 
     pub fn is_true(&self) -> bool {
@@ -183,23 +208,31 @@ impl Value {
     /// This composite with the fields of another one.
     pub fn with(self, other: Self) -> Self {
         match (self, other) {
-            (Self::Composite(name, old), Self::Composite(_, new)) => Self::Composite(name, [old, new].concat()),
+            (Self::Composite(name, old), Self::Composite(_, new)) => {
+                Self::Composite(name, [old, new].concat())
+            }
             both => panic!("not composites: {both:?}"),
         }
     }
 
-    /// Asserts equality, except for the fields and map entries that `pattern` does not name. An absent field is false.
+    /// Asserts equality, except for the fields and map entries that `pattern` does not name. An
+    /// absent field is false.
     #[track_caller]
     pub fn has(&self, pattern: impl Into<Self>) {
         let pattern = pattern.into();
-        assert!(self.fits(&pattern), "expected {pattern:?}\n     got {self:?}");
+        assert!(
+            self.fits(&pattern),
+            "expected {pattern:?}\n     got {self:?}"
+        );
     }
 
     fn fits(&self, pattern: &Self) -> bool {
         match (self, pattern) {
-            (Self::Composite(name, _), Self::Composite(wanted, fields)) if name == wanted => fields
-                .iter()
-                .all(|(field, value)| self[field].fits(value) || (&self[field], value) == (&Self::Null, &false.into())),
+            (Self::Composite(name, _), Self::Composite(wanted, fields)) if name == wanted => {
+                fields.iter().all(|(field, value)| {
+                    self[field].fits(value) || (&self[field], value) == (&Self::Null, &false.into())
+                })
+            }
             (Self::Map(entries), Self::Map(wanted)) => wanted.iter().all(|(key, value)| {
                 let found = entries.iter().find(|entry| entry.0 == *key);
                 found.map_or(&Self::Null, |entry| &entry.1).fits(value)
@@ -208,7 +241,8 @@ impl Value {
         }
     }
 
-    /// Asserts that the field `error` has the condition `amqp:CONDITION`, and a description that contains `text`.
+    /// Asserts that the field `error` has the condition `amqp:CONDITION`, and a description that
+    /// contains `text`.
     #[track_caller]
     pub fn has_error(&self, condition: &str, text: &str) {
         let error = &self["error"];
@@ -242,12 +276,21 @@ impl Value {
             Self::Symbol(text) => sized(0xb3, text.as_bytes()),
             Self::List(items) => sized(0xd0, &counted(items.len(), &encode(items))),
             Self::Map(entries) => {
-                let items: Vec<Self> = entries.iter().cloned().flat_map(<[Self; 2]>::from).collect();
+                let items: Vec<Self> = entries
+                    .iter()
+                    .cloned()
+                    .flat_map(<[Self; 2]>::from)
+                    .collect();
                 sized(0xd1, &counted(items.len(), &encode(&items)))
             }
             Self::Array(items) => {
                 let mut bytes = items.first().unwrap_or(&Self::Null).bytes();
-                bytes.extend(items.iter().skip(1).flat_map(|item| item.bytes().split_off(1)));
+                bytes.extend(
+                    items
+                        .iter()
+                        .skip(1)
+                        .flat_map(|item| item.bytes().split_off(1)),
+                );
                 sized(0xf0, &counted(items.len(), &bytes))
             }
             Self::Described(parts) => match parts.0 {
@@ -255,7 +298,8 @@ impl Value {
                 _ => [vec![0], parts.0.bytes(), parts.1.bytes()].concat(),
             },
             Self::Composite(name, given) => {
-                let (code, fields) = layout(name, &Vec::from_iter(given.iter().map(|field| field.0)));
+                let (code, fields) =
+                    layout(name, &Vec::from_iter(given.iter().map(|field| field.0)));
                 let mut items: Vec<Self> = fields.iter().map(|field| self[field].clone()).collect();
                 while items.pop_if(|item| *item == Self::Null).is_some() {}
                 described(code, Self::List(items)).bytes()
@@ -274,11 +318,21 @@ impl Value {
         match code {
             0x00 => {
                 let (descriptor, value) = (Self::take(input), Self::take(input));
-                let Some((name, _, fields)) = composites().find(|known| descriptor == known.1.into()) else {
+                let Some((name, _, fields)) =
+                    composites().find(|known| descriptor == known.1.into())
+                else {
                     return described(descriptor, value);
                 };
-                let Self::List(items) = value else { panic!("{name} is not a list") };
-                Self::Composite(name, fields.zip(items).filter(|field| field.1 != Self::Null).collect())
+                let Self::List(items) = value else {
+                    panic!("{name} is not a list")
+                };
+                Self::Composite(
+                    name,
+                    fields
+                        .zip(items)
+                        .filter(|field| field.1 != Self::Null)
+                        .collect(),
+                )
             }
             0x40 => Self::Null,
             0x41 | 0x42 => Self::Bool(code == 0x41),
@@ -302,7 +356,9 @@ impl Value {
             0x82 => f64::from_be_bytes(array(input)).into(),
             0x83 => Self::Timestamp(i64::from_be_bytes(array(input))),
             0x98 => Self::Uuid(u128::from_be_bytes(array(input))),
-            0x73 | 0x74 | 0x84 | 0x94 => Self::Raw([&[code], slice(input, 1 << ((code >> 4) - 5))].concat()),
+            0x73 | 0x74 | 0x84 | 0x94 => {
+                Self::Raw([&[code], slice(input, 1 << ((code >> 4) - 5))].concat())
+            }
             _ => Self::take_sized(code, input),
         }
     }
@@ -320,7 +376,9 @@ impl Value {
             0xa3 => symbol(binary(slice(inner, size)).text()),
             0xc0 => Self::List((0..number(inner)).map(|_| Self::take(inner)).collect()),
             0xc1 => {
-                let entries = (0..number(inner)).step_by(2).map(|_| (Self::take(inner), Self::take(inner)));
+                let entries = (0..number(inner))
+                    .step_by(2)
+                    .map(|_| (Self::take(inner), Self::take(inner)));
                 Self::map(entries.collect())
             }
             0xe0 => {
@@ -331,7 +389,10 @@ impl Value {
         };
         assert!(inner.is_empty(), "{inner:?} is left over in {value:?}");
         if let Self::Map(entries) = &value {
-            assert!(entries.windows(2).all(|two| two[0].0 != two[1].0), "a duplicate key in {value:?}");
+            assert!(
+                entries.windows(2).all(|two| two[0].0 != two[1].0),
+                "a duplicate key in {value:?}"
+            );
         }
         value
     }
@@ -343,9 +404,13 @@ pub fn encode(values: &[Value]) -> Vec<u8> {
 }
 
 fn slice<'a>(input: &mut &'a [u8], len: usize) -> &'a [u8] {
-    input.split_off(..len).expect("the broker sends whole values")
+    input
+        .split_off(..len)
+        .expect("the broker sends whole values")
 }
 
 fn array<const N: usize>(input: &mut &[u8]) -> [u8; N] {
-    slice(input, N).try_into().expect("the slice has that length")
+    slice(input, N)
+        .try_into()
+        .expect("the slice has that length")
 }

@@ -1,4 +1,5 @@
-//! A principal outside a session: the caller of an HTTP request, and the owner of a shovel or an upstream.
+//! A principal outside a session: the caller of an HTTP request, and the owner of a shovel or an
+//! upstream.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -17,7 +18,8 @@ impl Principal {
         (self.realm(), self.name.clone())
     }
 
-    /// Whether the user table alone has decided about this principal, so that its name says everything.
+    /// Whether the user table alone has decided about this principal, so that its name says
+    /// everything.
     pub fn is_only_local(&self) -> bool {
         self.authn == BackendKind::Internal && self.rights == Rights::Local
     }
@@ -84,13 +86,27 @@ mod tests {
     fn a_stored_owner_has_its_realm_and_no_password() {
         let (backend, local) = (BackendKind::Ldap, Principal::local("ann".into()));
         let with = |password, expires_ms| {
-            let remote =
-                Remote { backend, subject: "cn=ann".into(), password, allows_resources: false, allows_topics: true };
-            Principal { authn: backend, rights: Rights::Remote(remote), expires_ms, ..local.clone() }
+            let remote = Remote {
+                backend,
+                subject: "cn=ann".into(),
+                password,
+                allows_resources: false,
+                allows_topics: true,
+            };
+            Principal {
+                authn: backend,
+                rights: Rights::Remote(remote),
+                expires_ms,
+                ..local.clone()
+            }
         };
         let stored = |principal| serde_json::to_string(&Owner::of(&principal)).expect("JSON");
-        let read = serde_json::from_str::<Owner>(&stored(with(Some(Password(b"hush".into())), Some(1))));
-        assert_eq!(read.expect("it was written").principal(), with(None, Some(1)));
+        let read =
+            serde_json::from_str::<Owner>(&stored(with(Some(Password(b"hush".into())), Some(1))));
+        assert_eq!(
+            read.expect("it was written").principal(),
+            with(None, Some(1))
+        );
         assert_eq!(stored(local), r#""ann""#);
     }
 }

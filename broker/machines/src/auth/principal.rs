@@ -1,6 +1,7 @@
 //! Who acts, and what they may do.
 //!
-//! A name alone grants nothing: the user table counts for a principal only if [`Principal::is_local`].
+//! A name alone grants nothing: the user table counts for a principal only if
+//! [`Principal::is_local`].
 
 use std::fmt;
 use std::net::IpAddr;
@@ -45,7 +46,10 @@ pub struct BackendPair {
 
 impl From<BackendKind> for BackendPair {
     fn from(both: BackendKind) -> Self {
-        Self { authn: both, authz: both }
+        Self {
+            authn: both,
+            authz: both,
+        }
     }
 }
 
@@ -53,7 +57,11 @@ impl From<BackendKind> for BackendPair {
 impl fmt::Display for BackendPair {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.authn.name())?;
-        if self.authz == self.authn { Ok(()) } else { write!(f, "+{}", self.authz.name()) }
+        if self.authz == self.authn {
+            Ok(())
+        } else {
+            write!(f, "+{}", self.authz.name())
+        }
     }
 }
 
@@ -97,7 +105,8 @@ pub enum Rights {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Remote {
     pub backend: BackendKind,
-    /// The server's own name for the user, such as a distinguished name. For the HTTP service, the client id.
+    /// The server's own name for the user, such as a distinguished name. For the HTTP service, the
+    /// client id.
     pub subject: String,
     /// Only kept if questions are asked in the user's name.
     pub password: Option<Password>,
@@ -128,25 +137,30 @@ impl fmt::Display for Access {
     }
 }
 
-/// What a permission is needed for, within a virtual host. The default exchange is called `amq.default`.
+/// What a permission is needed for, within a virtual host. The default exchange is called
+/// `amq.default`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Question<S = String> {
     /// Entering the virtual host from this address.
     Vhost(IpAddr),
     Queue(Access, S),
     Exchange(Access, S),
-    /// Using this topic exchange with this routing key. It is not asked for other types of exchanges.
+    /// Using this topic exchange with this routing key. It is not asked for other types of
+    /// exchanges.
     Topic(Access, S, S),
 }
 
 impl<S> Question<S> {
-    /// Converts the names: `map(String::as_str)` borrows them, and `map(ToString::to_string)` copies them.
+    /// Converts the names: `map(String::as_str)` borrows them, and `map(ToString::to_string)`
+    /// copies them.
     pub fn map<'a, T>(&'a self, convert: impl Fn(&'a S) -> T) -> Question<T> {
         match self {
             Self::Vhost(peer) => Question::Vhost(*peer),
             Self::Queue(access, name) => Question::Queue(*access, convert(name)),
             Self::Exchange(access, name) => Question::Exchange(*access, convert(name)),
-            Self::Topic(access, exchange, key) => Question::Topic(*access, convert(exchange), convert(key)),
+            Self::Topic(access, exchange, key) => {
+                Question::Topic(*access, convert(exchange), convert(key))
+            }
         }
     }
 }
@@ -168,15 +182,25 @@ pub enum Denial {
 impl Principal {
     /// A user of the user table.
     pub fn local(name: UserName) -> Self {
-        Self { name, authn: BackendKind::Internal, external_tags: Vec::new(), expires_ms: None, rights: Rights::Local }
+        Self {
+            name,
+            authn: BackendKind::Internal,
+            external_tags: Vec::new(),
+            expires_ms: None,
+            rights: Rights::Local,
+        }
     }
 
     /// The broker itself.
     pub fn broker() -> Self {
-        Self { rights: Rights::All, ..Self::local(UserName::default()) }
+        Self {
+            rights: Rights::All,
+            ..Self::local(UserName::default())
+        }
     }
 
-    /// Whether this is the user of the same name in the user table, because `authn` or `authz` is `internal`.
+    /// Whether this is the user of the same name in the user table, because `authn` or `authz` is
+    /// `internal`.
     pub fn is_local(&self) -> bool {
         match self.rights {
             Rights::All => false,
@@ -187,11 +211,16 @@ impl Principal {
 
     /// The backend within which the name is unique.
     pub fn realm(&self) -> BackendKind {
-        if self.is_local() { BackendKind::Internal } else { self.authn }
+        if self.is_local() {
+            BackendKind::Internal
+        } else {
+            self.authn
+        }
     }
 
     pub fn has_expired(&self, wall_ms: u64) -> bool {
-        self.expires_ms.is_some_and(|expires_ms| wall_ms >= expires_ms)
+        self.expires_ms
+            .is_some_and(|expires_ms| wall_ms >= expires_ms)
     }
 }
 
@@ -219,9 +248,15 @@ pub struct Device {
     pub escapes: bool,
 }
 
-/// What a name stands for where a permission has a variable for it in a routing key. `None` for a name with a wildcard, which
-/// would allow a binding key that covers all other names.
+/// What a name stands for where a permission has a variable for it in a routing key. `None` for a
+/// name with a wildcard, which would allow a binding key that covers all other names.
 pub fn key_word(name: &str, escapes: bool) -> Option<String> {
-    let word = || if escapes { name.replace('%', "%25").replace('.', "%2E") } else { name.to_owned() };
+    let word = || {
+        if escapes {
+            name.replace('%', "%25").replace('.', "%2E")
+        } else {
+            name.to_owned()
+        }
+    };
     (!name.contains(['*', '#'])).then(word)
 }

@@ -1,7 +1,9 @@
-//! The permissions in a token: `configure`, `write` or `read`, then `:VHOST/NAME` or `:VHOST/EXCHANGE/KEY`.
+//! The permissions in a token: `configure`, `write` or `read`, then `:VHOST/NAME` or
+//! `:VHOST/EXCHANGE/KEY`.
 //!
-//! In each part `*` matches anything, and the rest is decoded as in a URL's query. `{vhost}` and `{CLAIM}` are filled in
-//! after parsing, so their values are never patterns, and in a key no wildcards either. Matching does not backtrack.
+//! In each part `*` matches anything, and the rest is decoded as in a URL's query. `{vhost}` and
+//! `{CLAIM}` are filled in after parsing, so their values are never patterns, and in a key no
+//! wildcards either. Matching does not backtrack.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -12,7 +14,8 @@ use serde::{Deserialize, Serialize};
 use super::{Access, Question, key_word};
 use warren_model::name::{percent_decode, percent_encode};
 
-/// For a part, before and after its claims are filled in: the longest name with each byte percent-encoded.
+/// For a part, before and after its claims are filled in: the longest name with each byte
+/// percent-encoded.
 const PATTERN_BYTES_MAX: usize = 3 * 255;
 
 /// The permission scopes of a token. Clones share them.
@@ -54,8 +57,16 @@ impl From<Scopes> for Vec<Scope> {
 
 impl Scopes {
     /// Keeps the scopes that [`Scope::parse`] accepts.
-    pub fn parse<'a>(scopes: impl IntoIterator<Item = &'a str>, claim: impl Fn(&str) -> Option<&'a str>) -> Self {
-        Self(scopes.into_iter().filter_map(|scope| Scope::parse(scope, &claim).ok()).collect())
+    pub fn parse<'a>(
+        scopes: impl IntoIterator<Item = &'a str>,
+        claim: impl Fn(&str) -> Option<&'a str>,
+    ) -> Self {
+        Self(
+            scopes
+                .into_iter()
+                .filter_map(|scope| Scope::parse(scope, &claim).ok())
+                .collect(),
+        )
     }
 
     pub fn iter(&self) -> impl Iterator<Item = &Scope> {
@@ -64,7 +75,8 @@ impl Scopes {
 
     /// Whether a scope gives this access to any name in the virtual host.
     pub fn allows_some(&self, vhost: &str, access: Access) -> bool {
-        self.iter().any(|scope| scope.access == access && scope.vhost.matches(vhost, vhost))
+        self.iter()
+            .any(|scope| scope.access == access && scope.vhost.matches(vhost, vhost))
     }
 
     /// Any scope for a virtual host allows entering it.
@@ -72,19 +84,32 @@ impl Scopes {
         self.find(vhost, question, false, 0).is_some()
     }
 
-    /// The position of a scope that allows it. The one at `likely` is tried first. `escapes`: see [`key_word`].
-    pub fn find(&self, vhost: &str, question: Question<&str>, escapes: bool, likely: usize) -> Option<usize> {
+    /// The position of a scope that allows it. The one at `likely` is tried first. `escapes`: see
+    /// [`key_word`].
+    pub fn find(
+        &self,
+        vhost: &str,
+        question: Question<&str>,
+        escapes: bool,
+        likely: usize,
+    ) -> Option<usize> {
         std::iter::once(likely).chain(0..self.0.len()).find(|at| {
-            let Some(scope) = self.0.get(*at) else { return false };
+            let Some(scope) = self.0.get(*at) else {
+                return false;
+            };
             let covers = |access, name| scope.access == access && scope.name.matches(name, vhost);
             let is_covered = match question {
                 Question::Vhost(_) => true,
-                Question::Queue(access, name) | Question::Exchange(access, name) => covers(access, name),
+                Question::Queue(access, name) | Question::Exchange(access, name) => {
+                    covers(access, name)
+                }
                 Question::Topic(access, exchange, key) => {
-                    let matches = |keys: &Pattern| match keys.0.iter().any(|literal| literal.0.len() > 1) {
-                        true => key_word(vhost, escapes).is_some_and(|word| keys.matches(key, &word)),
-                        false => keys.matches(key, ""),
-                    };
+                    let matches =
+                        |keys: &Pattern| match keys.0.iter().any(|literal| literal.0.len() > 1) {
+                            true => key_word(vhost, escapes)
+                                .is_some_and(|word| keys.matches(key, &word)),
+                            false => keys.matches(key, ""),
+                        };
                     let escaped = scope.escaped_key.as_ref().filter(|_| escapes);
                     covers(access, exchange) && escaped.or(scope.key.as_ref()).is_some_and(matches)
                 }
@@ -95,8 +120,8 @@ impl Scopes {
 }
 
 impl Scope {
-    /// Parses a scope without its prefix, such as `read:%2F/*`. `claim` gives the value for a `{CLAIM}`. The error says
-    /// why the scope allows nothing.
+    /// Parses a scope without its prefix, such as `read:%2F/*`. `claim` gives the value for a
+    /// `{CLAIM}`. The error says why the scope allows nothing.
     pub fn parse<'a>(text: &str, claim: &dyn Fn(&str) -> Option<&'a str>) -> Result<Self, String> {
         let (access, parts) = match text.split_once(':') {
             Some(("configure", parts)) => (Access::Configure, parts),
@@ -107,17 +132,32 @@ impl Scope {
         let name = |text| Pattern::parse(text, &|name| claim(name).map(str::to_owned));
         let keys = |text, escapes| Pattern::parse(text, &|name| key_word(claim(name)?, escapes));
         let mut parts = parts.split('/');
-        match (parts.next().map(name), parts.next().map(name), parts.next(), parts.next()) {
+        match (
+            parts.next().map(name),
+            parts.next().map(name),
+            parts.next(),
+            parts.next(),
+        ) {
             (Some(Ok(vhost)), ..) if vhost.to_string().is_empty() => {
                 Err("it names no virtual host; / is written %2F".into())
             }
             (Some(vhost), Some(name), text, None) => {
                 let key = text.map(|text| keys(text, false)).transpose()?;
-                let escaped_key =
-                    text.and_then(|text| keys(text, true).ok()).filter(|escaped| key.as_ref() != Some(escaped));
-                Ok(Self { access, vhost: vhost?, name: name?, key, escaped_key })
+                let escaped_key = text
+                    .and_then(|text| keys(text, true).ok())
+                    .filter(|escaped| key.as_ref() != Some(escaped));
+                Ok(Self {
+                    access,
+                    vhost: vhost?,
+                    name: name?,
+                    key,
+                    escaped_key,
+                })
             }
-            _ => Err("it needs VHOST/NAME or VHOST/EXCHANGE/KEY; a / within a name is written %2F".into()),
+            _ => Err(
+                "it needs VHOST/NAME or VHOST/EXCHANGE/KEY; a / within a name is written %2F"
+                    .into(),
+            ),
         }
     }
 
@@ -129,8 +169,12 @@ impl Scope {
 
 impl Pattern {
     fn parse(text: &str, claim: &dyn Fn(&str) -> Option<String>) -> Result<Self, String> {
-        let decode = |text: &str| percent_decode(&text.replace('+', " ")).ok_or("its percent-encoding is invalid");
-        let mut room = PATTERN_BYTES_MAX.checked_sub(text.len()).ok_or("it is too long")?;
+        let decode = |text: &str| {
+            percent_decode(&text.replace('+', " ")).ok_or("its percent-encoding is invalid")
+        };
+        let mut room = PATTERN_BYTES_MAX
+            .checked_sub(text.len())
+            .ok_or("it is too long")?;
         let mut literals = Vec::new();
         for mut rest in text.split('*') {
             let (mut texts, mut current) = (Vec::new(), String::new());
@@ -144,9 +188,12 @@ impl Pattern {
                 }
                 // With an empty claim, `{team}*` would match everything.
                 let value = claim(name).filter(|value| !value.is_empty());
-                let value = value
-                    .ok_or_else(|| format!("the token has no text in the claim {name:?}, or a wildcard in a key"))?;
-                room = room.checked_sub(value.len()).ok_or("it is too long with its claims")?;
+                let value = value.ok_or_else(|| {
+                    format!("the token has no text in the claim {name:?}, or a wildcard in a key")
+                })?;
+                room = room
+                    .checked_sub(value.len())
+                    .ok_or("it is too long with its claims")?;
                 current += &value;
             }
             texts.push(current + &decode(rest)?);
@@ -159,9 +206,13 @@ impl Pattern {
         let mut literals = self.0.iter().map(|literal| literal.text(vhost, text.len()));
         let mut fit = || {
             let rest = text.strip_prefix(&*literals.next()??)?;
-            let Some(last) = literals.next_back() else { return rest.is_empty().then_some(rest) };
+            let Some(last) = literals.next_back() else {
+                return rest.is_empty().then_some(rest);
+            };
             // The first occurrence of a literal leaves the most room for those after it.
-            literals.try_fold(rest.strip_suffix(&*last?)?, |rest, literal| Some(rest.split_once(&*literal?)?.1))
+            literals.try_fold(rest.strip_suffix(&*last?)?, |rest, literal| {
+                Some(rest.split_once(&*literal?)?.1)
+            })
         };
         fit().is_some()
     }
@@ -187,7 +238,11 @@ impl fmt::Display for Scope {
 impl fmt::Display for Pattern {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let written = |Literal(texts): &Literal| {
-            texts.iter().map(|text| percent_encode(text).to_string()).collect::<Vec<_>>().join("{vhost}")
+            texts
+                .iter()
+                .map(|text| percent_encode(text).to_string())
+                .collect::<Vec<_>>()
+                .join("{vhost}")
         };
         f.write_str(&self.0.iter().map(written).collect::<Vec<_>>().join("*"))
     }
@@ -201,9 +256,17 @@ mod tests {
     use crate::auth::Access::{Configure, Read, Write};
 
     fn claim<'a>(name: &str) -> Option<&'a str> {
-        let all =
-            [("sub", "ann"), ("star", "*"), ("slash", "x/*"), ("code", "%61+"), ("inner", "{vhost}"), ("empty", "")];
-        all.into_iter().find(|(known, _)| *known == name).map(|(_, value)| value)
+        let all = [
+            ("sub", "ann"),
+            ("star", "*"),
+            ("slash", "x/*"),
+            ("code", "%61+"),
+            ("inner", "{vhost}"),
+            ("empty", ""),
+        ];
+        all.into_iter()
+            .find(|(known, _)| *known == name)
+            .map(|(_, value)| value)
     }
 
     #[test]
@@ -239,22 +302,42 @@ mod tests {
             (&stars, "v", Queue(Read, &long), false),
         ] {
             let scopes = Scopes::parse([scope], claim);
-            assert_eq!(scopes.allows(vhost, question), is_allowed, "{scope} for {question:?} in {vhost}");
-            scopes.iter().for_each(|scope| assert_eq!(Scope::parse(&scope.to_string(), &|_| None).as_ref(), Ok(scope)));
+            assert_eq!(
+                scopes.allows(vhost, question),
+                is_allowed,
+                "{scope} for {question:?} in {vhost}"
+            );
+            scopes.iter().for_each(|scope| {
+                assert_eq!(
+                    Scope::parse(&scope.to_string(), &|_| None).as_ref(),
+                    Ok(scope)
+                )
+            });
         }
     }
 
     #[test]
     fn a_variable_in_a_key_is_one_word_with_or_without_escapes() {
         let scopes = Scopes::parse(["read:*/x/{vhost}.{sub}.*"], |_| Some("a.b"));
-        let allows = |vhost, key, escapes| scopes.find(vhost, Question::Topic(Read, "x", key), escapes, 0).is_some();
+        let allows = |vhost, key, escapes| {
+            scopes
+                .find(vhost, Question::Topic(Read, "x", key), escapes, 0)
+                .is_some()
+        };
         assert!(allows("v", "v.a.b.c", false) && allows("v", "v.a%2Eb.c", true));
-        assert!(!allows("v", "v.a.b.c", true) && !allows("v", "v.a%2Eb.c", false) && !allows("*", "*.a.b.c", false));
+        assert!(
+            !allows("v", "v.a.b.c", true)
+                && !allows("v", "v.a%2Eb.c", false)
+                && !allows("*", "*.a.b.c", false)
+        );
     }
 
     #[test]
     fn a_malformed_scope_allows_nothing() {
-        let (long, grown) = (format!("read:*/{}", "*".repeat(766)), format!("read:*/{}", "{sub}".repeat(100)));
+        let (long, grown) = (
+            format!("read:*/{}", "*".repeat(766)),
+            format!("read:*/{}", "{sub}".repeat(100)),
+        );
         let short = "read read:* Read:*/* read://* read:*/*/*/* read:*/%zz read:*/%ff read:*/*{sub read:*/{no}* read:*/{empty}* read:*/x/a.{star}";
         for scope in short.split(' ').chain([&*long, &grown]) {
             assert!(Scope::parse(scope, &claim).is_err(), "{scope}");

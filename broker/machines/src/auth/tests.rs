@@ -10,8 +10,12 @@ fn hashes_are_those_of_rabbitmq() {
     let mut salt = [0; 16];
     salt[..4].copy_from_slice(&[0x90, 0x8D, 0xC6, 0x0A]);
     let hash = PasswordHash::new(Algorithm::Sha256, salt, b"test12");
-    assert_eq!(hash.to_base64(), "kI3GCqW5JLMJa4iX1lo7X4D6XbYqlLgxIs30+P6tENUV2POR");
-    let read = PasswordHash::from_base64(Algorithm::Sha256, &hash.to_base64()).expect("what was written can be read");
+    assert_eq!(
+        hash.to_base64(),
+        "kI3GCqW5JLMJa4iX1lo7X4D6XbYqlLgxIs30+P6tENUV2POR"
+    );
+    let read = PasswordHash::from_base64(Algorithm::Sha256, &hash.to_base64())
+        .expect("what was written can be read");
     assert_eq!(read, hash);
     assert!(read.verify(b"test12"));
     assert!(!read.verify(b"test1"));
@@ -23,26 +27,44 @@ fn hashes_have_the_length_of_their_algorithm() {
     let hash = PasswordHash::new(Algorithm::Sha512, [1; 16], b"x");
     assert_eq!(hash.as_bytes().len(), 68);
     assert!(hash.verify(b"x"));
-    assert_eq!(PasswordHash::from_bytes(Algorithm::Sha256, hash.as_bytes().clone()), None);
-    assert_eq!(PasswordHash::from_base64(Algorithm::Sha256, "not base64!"), None);
+    assert_eq!(
+        PasswordHash::from_bytes(Algorithm::Sha256, hash.as_bytes().clone()),
+        None
+    );
+    assert_eq!(
+        PasswordHash::from_base64(Algorithm::Sha256, "not base64!"),
+        None
+    );
     assert_eq!(PasswordHash::from_base64(Algorithm::Sha256, ""), None);
-    assert_eq!(Algorithm::from_name(Algorithm::Sha512.name()), Some(Algorithm::Sha512));
+    assert_eq!(
+        Algorithm::from_name(Algorithm::Sha512.name()),
+        Some(Algorithm::Sha512)
+    );
     assert_eq!(Algorithm::from_name("rabbit_password_hashing_md4"), None);
 }
 
 #[test]
 fn hashes_are_known_by_their_length() {
     for (text, algorithm) in [
-        ("AQIDBDB9kM21iEUzN1lZ+6VReCsdNqS0sERdAQTcY6Xs3PMz", Algorithm::Sha256),
+        (
+            "AQIDBDB9kM21iEUzN1lZ+6VReCsdNqS0sERdAQTcY6Xs3PMz",
+            Algorithm::Sha256,
+        ),
         (
             "AQIDBPhTH2L5HGYB1LWOrn+YpvuQmVOXKGqgsuiJRIZTILRoEvblSJo/WAsym3IZTfuaIaK5KR2o5KwFfTv6KsxfMIE=",
             Algorithm::Sha512,
         ),
         ("AQIDBDgk9ci8Lfh6CKE9Y0AUfmU=", Algorithm::Md5),
-        ("AAECAwQFBgcICQoLDA0OD0GBazJvqT6q3BRvnz08z1gTs1GNxlQJE0ESXICVXj3v", Algorithm::Argon2id),
+        (
+            "AAECAwQFBgcICQoLDA0OD0GBazJvqT6q3BRvnz08z1gTs1GNxlQJE0ESXICVXj3v",
+            Algorithm::Argon2id,
+        ),
     ] {
         let hash = PasswordHash::of_any_algorithm(text).expect("a hash");
-        assert_eq!((hash.algorithm(), hash.to_base64()), (algorithm, text.to_owned()));
+        assert_eq!(
+            (hash.algorithm(), hash.to_base64()),
+            (algorithm, text.to_owned())
+        );
         assert!(hash.verify(b"secret") && !hash.verify(b"Secret"));
         assert_eq!(Algorithm::from_name(algorithm.name()), Some(algorithm));
     }
@@ -59,7 +81,11 @@ fn hashes_are_imported_as_rabbitmq_reads_them() {
         (None, of_sha256, Ok(sha256)),
         (None, of_md5, Ok(md5)),
         (sha256, of_md5, Ok(None)),
-        (sha256, &format!("{}\n{}\r\n", &of_sha256[..20], &of_sha256[20..]), Ok(sha256)),
+        (
+            sha256,
+            &format!("{}\n{}\r\n", &of_sha256[..20], &of_sha256[20..]),
+            Ok(sha256),
+        ),
         // `of_md5` with unused bits set in its last base64 digit: accepted, as in RabbitMQ.
         (md5, "AQIDBDgk9ci8Lfh6CKE9Y0AUfmV=", Ok(md5)),
         (sha256, "mole", Ok(None)),
@@ -71,7 +97,11 @@ fn hashes_are_imported_as_rabbitmq_reads_them() {
         if let Ok(Some(hash)) = &hash {
             assert!(hash.verify(b"secret"), "{text}");
         }
-        assert_eq!(hash.map(|hash| hash.map(|hash| hash.algorithm())), expected, "{text}");
+        assert_eq!(
+            hash.map(|hash| hash.map(|hash| hash.algorithm())),
+            expected,
+            "{text}"
+        );
     }
 }
 
@@ -81,7 +111,8 @@ fn plain_responses_are_parsed() {
         let credentials = credentials_of("PLAIN", &Bytes::from_static(response)).ok()?;
         Some((credentials.user, credentials.password))
     };
-    let login = |user: &str, password: &'static [u8]| Some((user.to_owned(), Bytes::from_static(password)));
+    let login =
+        |user: &str, password: &'static [u8]| Some((user.to_owned(), Bytes::from_static(password)));
     assert_eq!(parse(b"\0guest\0guest"), login("guest", b"guest"));
     assert_eq!(parse(b"\0guest\0\xFF\xFE"), login("guest", b"\xFF\xFE"));
     assert_eq!(parse(b"\0guest\0"), login("guest", b""));
@@ -98,18 +129,37 @@ fn plain_responses_are_parsed() {
 fn amqplain_responses_are_parsed() {
     let response = |fields: Vec<(&'static str, Value)>| {
         let mut out = BytesMut::new();
-        Table(fields.into_iter().map(|(name, value)| (name.into(), value)).collect()).encode(&mut out);
+        Table(
+            fields
+                .into_iter()
+                .map(|(name, value)| (name.into(), value))
+                .collect(),
+        )
+        .encode(&mut out);
         // An AMQPLAIN response is a table without its length prefix.
         out.freeze().slice(4..)
     };
     let text = |text: &'static str| Value::LongStr(text.into());
     let parse = |response: Bytes| credentials_of("AMQPLAIN", &response);
-    let credentials = parse(response(vec![("LOGIN", text("guest")), ("PASSWORD", text("secret"))])).expect("a login");
-    assert_eq!((credentials.user.as_str(), &credentials.password[..]), ("guest", &b"secret"[..]));
+    let credentials = parse(response(vec![
+        ("LOGIN", text("guest")),
+        ("PASSWORD", text("secret")),
+    ]))
+    .expect("a login");
+    assert_eq!(
+        (credentials.user.as_str(), &credentials.password[..]),
+        ("guest", &b"secret"[..])
+    );
     assert!(!format!("{credentials:?}").contains("secret"));
     let malformed = Err("malformed response for mechanism AMQPLAIN".to_owned());
     assert_eq!(parse(response(vec![("LOGIN", text("guest"))])), malformed);
-    assert_eq!(parse(response(vec![("LOGIN", Value::I32(1)), ("PASSWORD", text("secret"))])), malformed);
+    assert_eq!(
+        parse(response(vec![
+            ("LOGIN", Value::I32(1)),
+            ("PASSWORD", text("secret"))
+        ])),
+        malformed
+    );
     assert_eq!(parse(Bytes::from_static(b"\xFF")), malformed);
     assert_eq!(parse(Bytes::new()), malformed);
 }
@@ -117,18 +167,29 @@ fn amqplain_responses_are_parsed() {
 #[test]
 fn guest_may_log_in_only_from_loopback() {
     let loopback = ["guest"];
-    let check = |user, peer: IpAddr, allowed| assert_eq!(may_connect_from(user, peer, &loopback), allowed);
+    let check =
+        |user, peer: IpAddr, allowed| assert_eq!(may_connect_from(user, peer, &loopback), allowed);
     check("guest", Ipv4Addr::LOCALHOST.into(), true);
     check("guest", Ipv4Addr::new(127, 5, 5, 5).into(), true);
     check("guest", Ipv6Addr::LOCALHOST.into(), true);
     check("guest", Ipv4Addr::LOCALHOST.to_ipv6_mapped().into(), true);
     check("guest", Ipv4Addr::new(10, 0, 0, 1).into(), false);
-    check("guest", Ipv4Addr::new(10, 0, 0, 1).to_ipv6_mapped().into(), false);
+    check(
+        "guest",
+        Ipv4Addr::new(10, 0, 0, 1).to_ipv6_mapped().into(),
+        false,
+    );
     check("other", Ipv4Addr::new(10, 0, 0, 1).into(), true);
-    assert!(may_connect_from::<&str>("guest", Ipv4Addr::new(10, 0, 0, 1).into(), &[]));
+    assert!(may_connect_from::<&str>(
+        "guest",
+        Ipv4Addr::new(10, 0, 0, 1).into(),
+        &[]
+    ));
 }
 
 fn credentials_of(mechanism: &str, response: &Bytes) -> Result<PlainCredentials, String> {
-    let Identity::Password(_, credentials) = Identity::from_sasl(mechanism, response)? else { panic!("no password") };
+    let Identity::Password(_, credentials) = Identity::from_sasl(mechanism, response)? else {
+        panic!("no password")
+    };
     Ok(credentials)
 }

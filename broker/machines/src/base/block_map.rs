@@ -1,8 +1,9 @@
-//! A map from numbers to small records, for numbers that are added and removed in consecutive ranges.
+//! A map from numbers to small records, for numbers that are added and removed in consecutive
+//! ranges.
 //!
-//! It stores blocks of 32 consecutive numbers. A range therefore costs one tree search per block and not one per
-//! number, and a single record that stays for long occupies only one block. A clone shares the blocks until they
-//! change.
+//! It stores blocks of 32 consecutive numbers. A range therefore costs one tree search per block
+//! and not one per number, and a single record that stays for long occupies only one block. A clone
+//! shares the blocks until they change.
 
 use std::collections::BTreeMap;
 use std::mem::size_of;
@@ -28,7 +29,10 @@ struct Block<T> {
 
 impl<T: Copy + Default> Block<T> {
     fn new() -> Arc<Self> {
-        Arc::new(Self { present: 0, slots: [T::default(); BLOCK_LEN as usize] })
+        Arc::new(Self {
+            present: 0,
+            slots: [T::default(); BLOCK_LEN as usize],
+        })
     }
 }
 
@@ -47,7 +51,10 @@ fn split(number: u64) -> (u64, u32) {
 
 impl<T: Copy + Default> BlockMap<T> {
     pub(crate) const fn new() -> Self {
-        Self { blocks: BTreeMap::new(), len: 0 }
+        Self {
+            blocks: BTreeMap::new(),
+            len: 0,
+        }
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -61,9 +68,14 @@ impl<T: Copy + Default> BlockMap<T> {
     /// The numbers that have records, in ascending ranges that may touch.
     pub(crate) fn ranges(&self) -> impl Iterator<Item = std::ops::Range<u64>> {
         self.blocks.iter().flat_map(|(key, block)| {
-            let (starts, ends) = (block.present & !(block.present << 1), block.present & !(block.present >> 1));
+            let (starts, ends) = (
+                block.present & !(block.present << 1),
+                block.present & !(block.present >> 1),
+            );
             let number = move |slot| key * BLOCK_LEN + u64::from(slot);
-            ones(starts).zip(ones(ends)).map(move |(first, last)| number(first)..number(last).saturating_add(1))
+            ones(starts)
+                .zip(ones(ends))
+                .map(move |(first, last)| number(first)..number(last).saturating_add(1))
         })
     }
 
@@ -117,8 +129,8 @@ impl<T: Copy + Default> BlockMap<T> {
         Some((number, value))
     }
 
-    /// Removes the records in `first..=last` for which `wanted` returns true, and passes them to `taken` in ascending
-    /// order. Numbers without a record cost nothing.
+    /// Removes the records in `first..=last` for which `wanted` returns true, and passes them to
+    /// `taken` in ascending order. Numbers without a record cost nothing.
     pub(crate) fn extract(
         &mut self,
         first: u64,
@@ -171,9 +183,17 @@ impl<T: Copy + Default> BlockMap<T> {
 
     /// The same from this number on.
     pub(crate) fn iter_from(&self, first: u64) -> impl Iterator<Item = (u64, &T)> {
-        let records = self.blocks.range(first / BLOCK_LEN..).flat_map(|(key, block)| {
-            ones(block.present).map(move |slot| (key * BLOCK_LEN + u64::from(slot), &block.slots[slot as usize]))
-        });
+        let records = self
+            .blocks
+            .range(first / BLOCK_LEN..)
+            .flat_map(|(key, block)| {
+                ones(block.present).map(move |slot| {
+                    (
+                        key * BLOCK_LEN + u64::from(slot),
+                        &block.slots[slot as usize],
+                    )
+                })
+            });
         records.skip_while(move |(number, _)| *number < first)
     }
 }

@@ -3,9 +3,10 @@
 /// A queue's bounds. All replicas of a queue must have the same, and none may be 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bounds {
-    /// One log entry removes at most this many expired messages; if more are left, another entry follows at once. In
-    /// between, other queues on the same thread can run. A command that depends on the ready messages must remove all
-    /// expired ones at once, so the leader holds commands back while many have expired: see
+    /// One log entry removes at most this many expired messages; if more are left, another entry
+    /// follows at once. In between, other queues on the same thread can run. A command that depends
+    /// on the ready messages must remove all expired ones at once, so the leader holds commands
+    /// back while many have expired: see
     /// [`Rules::needs_ticks_first`](super::Rules::needs_ticks_first).
     pub expired_max: usize,
     /// With more dead letters than this, clients' publishes are throttled.
@@ -16,7 +17,8 @@ pub struct Bounds {
     pub window: u32,
     /// The same in bytes. All targets together may have twice as much.
     pub window_bytes: u32,
-    /// A stream knows this many producers' names, and as many stored offsets. It forgets those that were written longest ago.
+    /// A stream knows this many producers' names, and as many stored offsets. It forgets those that
+    /// were written longest ago.
     pub names_max: usize,
 }
 

@@ -9,7 +9,8 @@ use super::LogRef;
 /// Where browsing starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BrowseFrom {
-    /// At the message with this number, or the first one after it. In a stream the number is the offset.
+    /// At the message with this number, or the first one after it. In a stream the number is the
+    /// offset.
     Number(u64),
     /// This many messages before the end of the queue.
     End(u64),
@@ -20,7 +21,8 @@ pub enum BrowseFrom {
 pub enum MessageState {
     /// Waits for a consumer.
     Ready,
-    /// Waits for an acknowledgement from the consumer with this tag; the tag is empty for a `basic.get`.
+    /// Waits for an acknowledgement from the consumer with this tag; the tag is empty for a
+    /// `basic.get`.
     Unacked(String),
     /// Was requeued, and is delayed until this time, in milliseconds since 1970.
     Delayed(u64),

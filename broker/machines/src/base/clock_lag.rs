@@ -1,14 +1,15 @@
 //! How far a queue's time is behind the time that the nodes agree on.
 //!
-//! A lag arises while the nodes' clocks disagree: see `cluster/src/group/clock.rs`. Durations are not affected by it. Points
-//! in time that come from outside the queue, or leave it, have to be converted.
+//! A lag arises while the nodes' clocks disagree: see `cluster/src/group/clock.rs`. Durations are
+//! not affected by it. Points in time that come from outside the queue, or leave it, have to be
+//! converted.
 
 use warren_proto::{queue, version};
 
 use super::Base;
 
-/// A command whose sender's clock is this close to the queue's time is taken to have the same time. The difference then is
-/// its way to the queue, or skew that the nodes tolerate.
+/// A command whose sender's clock is this close to the queue's time is taken to have the same time.
+/// The difference then is its way to the queue, or skew that the nodes tolerate.
 const SAME_TIME_MS: u64 = 10_000;
 
 /// What the log has said about the lag of its timestamps.
@@ -24,7 +25,11 @@ pub struct ClockLag {
 
 impl Default for ClockLag {
     fn default() -> Self {
-        Self { lag_ms: Some(0), first_began_ms: None, last_ended_ms: 0 }
+        Self {
+            lag_ms: Some(0),
+            first_began_ms: None,
+            last_ended_ms: 0,
+        }
     }
 }
 
@@ -43,7 +48,8 @@ impl ClockLag {
         self.lag_ms = recorded.lag_ms;
     }
 
-    /// Notes that a message from a backup has a timestamp that has lagged, and that its age counts from `age_start_ms`.
+    /// Notes that a message from a backup has a timestamp that has lagged, and that its age counts
+    /// from `age_start_ms`.
     pub(crate) fn restore(&mut self, stamp_ms: u64, age_start_ms: u64) {
         self.first_began_ms = Some(self.first_began_ms.unwrap_or(stamp_ms).min(stamp_ms));
         self.last_ended_ms = self.last_ended_ms.max(age_start_ms);
@@ -59,8 +65,8 @@ impl ClockLag {
         queue_ms.saturating_add(self.lag_ms.unwrap_or(0))
     }
 
-    /// From when to count the age of something with this timestamp. If the timestamp may have lagged, the jump at the
-    /// lag's end is no part of that age.
+    /// From when to count the age of something with this timestamp. If the timestamp may have
+    /// lagged, the jump at the lag's end is no part of that age.
     pub(crate) fn age_start_ms(self, stamp_ms: u64) -> u64 {
         match self.first_began_ms {
             Some(began_ms) if stamp_ms >= began_ms => stamp_ms.max(self.last_ended_ms),
@@ -70,14 +76,17 @@ impl ClockLag {
 }
 
 impl Base {
-    /// Converts a deadline in a command to the queue's time. The command was sent when the deadline's clock showed
-    /// `sent_ms`. A deadline of 0 is none, and a `sent_ms` of 0 is unknown.
+    /// Converts a deadline in a command to the queue's time. The command was sent when the
+    /// deadline's clock showed `sent_ms`. A deadline of 0 is none, and a `sent_ms` of 0 is unknown.
     pub(crate) fn to_queue_ms(&self, deadline_ms: u64, sent_ms: u64) -> u64 {
         let has_same_time = sent_ms == 0 || sent_ms.abs_diff(self.now_ms) < SAME_TIME_MS;
         if deadline_ms == 0 || has_same_time || self.version < version::CLOCK_LAG {
             return deadline_ms;
         }
-        deadline_ms.saturating_add(self.now_ms).saturating_sub(sent_ms).max(1)
+        deadline_ms
+            .saturating_add(self.now_ms)
+            .saturating_sub(sent_ms)
+            .max(1)
     }
 }
 
@@ -86,14 +95,26 @@ mod tests {
     use super::*;
 
     fn lagging(lag_ms: Option<u64>) -> queue::ClockLag {
-        queue::ClockLag { lag_ms, follows_correction: false }
+        queue::ClockLag {
+            lag_ms,
+            follows_correction: false,
+        }
     }
 
     #[test]
     fn a_correction_ages_nothing() {
         let mut lag = ClockLag::default();
-        lag.record(queue::ClockLag { lag_ms: Some(0), follows_correction: true }, 7_000);
-        assert_eq!([1, 7_500].map(|stamp_ms| lag.age_start_ms(stamp_ms)), [7_000, 7_500]);
+        lag.record(
+            queue::ClockLag {
+                lag_ms: Some(0),
+                follows_correction: true,
+            },
+            7_000,
+        );
+        assert_eq!(
+            [1, 7_500].map(|stamp_ms| lag.age_start_ms(stamp_ms)),
+            [7_000, 7_500]
+        );
     }
 
     #[test]
@@ -104,6 +125,9 @@ mod tests {
         lag.record(lagging(Some(7_000)), 200);
         assert_eq!(lag.to_agreed_ms(300), 7_300);
         lag.record(lagging(Some(0)), 7_400);
-        assert_eq!([99, 100, 399, 7_500].map(|stamp_ms| lag.age_start_ms(stamp_ms)), [99, 7_400, 7_400, 7_500]);
+        assert_eq!(
+            [99, 100, 399, 7_500].map(|stamp_ms| lag.age_start_ms(stamp_ms)),
+            [99, 7_400, 7_400, 7_500]
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! The commands of sessions that all machines treat alike: starting and cancelling consumers, counts, deletion.
+//! The commands of sessions that all machines treat alike: starting and cancelling consumers,
+//! counts, deletion.
 
 use warren_proto::queue::{self, reply::Kind as ReplyKind, stream_from::At};
 use warren_proto::record::{Command, Exit, Outcome, SessionId, Stored};
@@ -27,10 +28,12 @@ pub(crate) fn apply(
             }
         }
         Command::RepliesReceived(received) => {
-            base.sessions[slot].refused.retain(|range| range.first + u64::from(range.len) - 1 > received.upto);
+            base.sessions[slot]
+                .refused
+                .retain(|range| range.first + u64::from(range.len) - 1 > received.upto);
         }
-        // A deleted queue refuses consumers but does not answer basic.get, purge or a request for counts: the
-        // session learns from the metadata that the queue is gone.
+        // A deleted queue refuses consumers but does not answer basic.get, purge or a request for
+        // counts: the session learns from the metadata that the queue is gone.
         Command::Get(_) | Command::Purge | Command::Stat if base.ended => {}
         Command::Attach(request) => {
             let kind = attach(machine, slot, request, out);
@@ -38,12 +41,19 @@ pub(crate) fn apply(
         }
         Command::Cancel(request) => {
             let queue_ended = base.ended || base.ends_with(slot, request.consumer);
-            base.reply(slot, seq, ReplyKind::Cancelled(queue::Cancelled { queue_ended }), out);
+            base.reply(
+                slot,
+                seq,
+                ReplyKind::Cancelled(queue::Cancelled { queue_ended }),
+                out,
+            );
             cancel(machine, slot, &request, out);
         }
         Command::Stat => {
             machine.record_use();
-            machine.base().reply(slot, seq, ReplyKind::Stats(counts(machine)), out);
+            machine
+                .base()
+                .reply(slot, seq, ReplyKind::Stats(counts(machine)), out);
         }
         Command::Delete(request) => delete(machine, slot, seq, &request, out),
         command => return machine.apply_command(slot, seq, command, out),
@@ -51,8 +61,8 @@ pub(crate) fn apply(
     true
 }
 
-/// Replies again to a command that was applied before. Returns false if a session must not send this command, or if it
-/// cannot be decoded.
+/// Replies again to a command that was applied before. Returns false if a session must not send
+/// this command, or if it cannot be decoded.
 pub(crate) fn repeat_reply(
     machine: &impl Rules,
     slot: u32,
@@ -62,7 +72,9 @@ pub(crate) fn repeat_reply(
 ) -> bool {
     let base = machine.base();
     match command {
-        Command::Publish { payload, .. } | Command::Restore { payload, .. } | Command::Append { payload, .. } => {
+        Command::Publish { payload, .. }
+        | Command::Restore { payload, .. }
+        | Command::Append { payload, .. } => {
             return Stored::decode(payload).is_ok();
         }
         Command::Call { request, .. } => return machine.answer_call(slot, seq, request, out),
@@ -71,26 +83,39 @@ pub(crate) fn repeat_reply(
         Command::Attach(attach) => {
             let kind = match base.sessions[slot].consumers.get(&attach.consumer) {
                 Some(known) => ReplyKind::Attached(attached(&base.consumers.get(*known).attach)),
-                // The consumer does not exist: it was refused, or was cancelled after it had started. Its session
-                // still waits if the queue has cancelled it, because its node was unreachable.
-                None if !base.ended && attach.holder.is_none() && base.consumers.admits(attach.exclusive) => {
+                // The consumer does not exist: it was refused, or was cancelled after it had
+                // started. Its session still waits if the queue has cancelled it, because its node
+                // was unreachable.
+                None if !base.ended
+                    && attach.holder.is_none()
+                    && base.consumers.admits(attach.exclusive) =>
+                {
                     ReplyKind::Cancelled(queue::Cancelled::default())
                 }
-                None => ReplyKind::AttachRefused(queue::AttachRefused { exclusive: !base.ended }),
+                None => ReplyKind::AttachRefused(queue::AttachRefused {
+                    exclusive: !base.ended,
+                }),
             };
             base.reply(slot, seq, kind, out);
         }
-        Command::Cancel(_) => {
-            base.reply(slot, seq, ReplyKind::Cancelled(queue::Cancelled { queue_ended: base.ended }), out)
-        }
+        Command::Cancel(_) => base.reply(
+            slot,
+            seq,
+            ReplyKind::Cancelled(queue::Cancelled {
+                queue_ended: base.ended,
+            }),
+            out,
+        ),
         Command::Stat => base.reply(slot, seq, ReplyKind::Stats(counts(machine)), out),
         Command::Delete(delete) => {
             let kind = if base.ended {
                 ReplyKind::Deleted(queue::Deleted { count: 0 })
             } else {
-                // The queue still exists, so the deletion was refused. Repeat the refusal even if the queue has
-                // become empty or unused since; the reason is then taken from `if_empty` and `if_unused`.
-                let not_empty = delete.if_empty && (message_count(machine) > 0 || !delete.if_unused);
+                // The queue still exists, so the deletion was refused. Repeat the refusal even if
+                // the queue has become empty or unused since; the reason is then taken from
+                // `if_empty` and `if_unused`.
+                let not_empty =
+                    delete.if_empty && (message_count(machine) > 0 || !delete.if_unused);
                 let in_use = delete.if_unused && (base.consumers.len() > 0 || !not_empty);
                 ReplyKind::DeleteRefused(queue::DeleteRefused { in_use, not_empty })
             };
@@ -101,21 +126,34 @@ pub(crate) fn repeat_reply(
     true
 }
 
-fn attach(machine: &mut impl Rules, slot: u32, mut attach: queue::Attach, out: &mut Vec<Effect>) -> ReplyKind {
+fn attach(
+    machine: &mut impl Rules,
+    slot: u32,
+    mut attach: queue::Attach,
+    out: &mut Vec<Effect>,
+) -> ReplyKind {
     let base = machine.base();
     let known = base.sessions[slot].consumers.get(&attach.consumer);
-    if let Some(known) = known.map(|known| base.consumers.get(*known)).filter(|known| !known.cancelled) {
+    if let Some(known) = known
+        .map(|known| base.consumers.get(*known))
+        .filter(|known| !known.cancelled)
+    {
         return ReplyKind::Attached(attached(&known.attach));
     }
-    // Consumer number 0 stands for basic.get. A number stays in use while its cancelled consumer has unsettled
-    // deliveries.
+    // Consumer number 0 stands for basic.get. A number stays in use while its cancelled consumer
+    // has unsettled deliveries.
     if base.ended || attach.consumer == 0 || known.is_some() {
         return ReplyKind::AttachRefused(queue::AttachRefused { exclusive: false });
     }
     let holder = attach.holder.unwrap_or_default();
-    let mut rivals = attach.holder.map(|_| base.consumers.of_bridge(holder.bridge)).unwrap_or_default();
+    let mut rivals = attach
+        .holder
+        .map(|_| base.consumers.of_bridge(holder.bridge))
+        .unwrap_or_default();
     rivals.remove(&slot);
-    if !base.consumers.admits(attach.exclusive) || rivals.values().any(|epoch| *epoch > holder.epoch) {
+    if !base.consumers.admits(attach.exclusive)
+        || rivals.values().any(|epoch| *epoch > holder.epoch)
+    {
         return ReplyKind::AttachRefused(queue::AttachRefused { exclusive: true });
     }
     (attach.more_waits_sent, attach.is_suspended) = (false, false);
@@ -130,7 +168,8 @@ fn attach(machine: &mut impl Rules, slot: u32, mut attach: queue::Attach, out: &
 }
 
 impl Base {
-    /// Whether the queue goes if its present consumers end. A bridge's consumer ends whenever the bridge moves.
+    /// Whether the queue goes if its present consumers end. A bridge's consumer ends whenever the
+    /// bridge moves.
     fn may_auto_delete(&self) -> bool {
         self.config.auto_delete && self.consumers.has_client()
     }
@@ -145,18 +184,26 @@ impl Base {
 }
 
 fn cancel(machine: &mut impl Rules, slot: u32, cancel: &queue::Cancel, out: &mut Vec<Effect>) {
-    let Some(&consumer) = machine.base().sessions[slot].consumers.get(&cancel.consumer) else { return };
+    let Some(&consumer) = machine.base().sessions[slot]
+        .consumers
+        .get(&cancel.consumer)
+    else {
+        return;
+    };
     cancel_consumers(machine, &[consumer], out, |machine, is_removed| {
         if is_removed {
-            machine.base_mut().sessions[slot].consumers.remove(&cancel.consumer);
+            machine.base_mut().sessions[slot]
+                .consumers
+                .remove(&cancel.consumer);
         } else if cancel.requeue {
             machine.release(Holder::Consumer(consumer), Outcome::Release);
         }
     });
 }
 
-/// Cancels the consumers in these slots, calls `settle`, and deletes an auto-delete queue that has lost its last consumer.
-/// `settle` is told whether all of them were removed, because they had no unsettled deliveries.
+/// Cancels the consumers in these slots, calls `settle`, and deletes an auto-delete queue that has
+/// lost its last consumer. `settle` is told whether all of them were removed, because they had no
+/// unsettled deliveries.
 pub(crate) fn cancel_consumers<M: Rules>(
     machine: &mut M,
     slots: &[u32],
@@ -178,37 +225,56 @@ pub(crate) fn cancel_consumers<M: Rules>(
     }
 }
 
-/// The number of messages that are lost when the queue is deleted, excluding those already sent to clients.
+/// The number of messages that are lost when the queue is deleted, excluding those already sent to
+/// clients.
 fn message_count(machine: &impl Rules) -> u64 {
     let contents = machine.contents();
     contents.ready + contents.delayed
 }
 
 pub(crate) fn counts(machine: &(impl Rules + ?Sized)) -> queue::Stats {
-    queue::Stats { ready: machine.contents().ready, consumers: machine.base().consumers.len() as u64 }
+    queue::Stats {
+        ready: machine.contents().ready,
+        consumers: machine.base().consumers.len() as u64,
+    }
 }
 
-fn delete(machine: &mut impl Rules, slot: u32, seq: u64, delete: &queue::Delete, out: &mut Vec<Effect>) {
+fn delete(
+    machine: &mut impl Rules,
+    slot: u32,
+    seq: u64,
+    delete: &queue::Delete,
+    out: &mut Vec<Effect>,
+) {
     machine.catch_up();
     let (base, count) = (machine.base(), message_count(machine));
-    let (in_use, not_empty) = (delete.if_unused && base.consumers.len() > 0, delete.if_empty && count > 0);
+    let (in_use, not_empty) = (
+        delete.if_unused && base.consumers.len() > 0,
+        delete.if_empty && count > 0,
+    );
     if in_use || not_empty {
-        return base.reply(slot, seq, ReplyKind::DeleteRefused(queue::DeleteRefused { in_use, not_empty }), out);
+        return base.reply(
+            slot,
+            seq,
+            ReplyKind::DeleteRefused(queue::DeleteRefused { in_use, not_empty }),
+            out,
+        );
     }
     base.reply(slot, seq, ReplyKind::Deleted(queue::Deleted { count }), out);
     machine.base_mut().ended_by = delete.user.as_str().into();
     end(machine, out);
 }
 
-/// Deletes the queue: removes its consumers, and all messages but the dead letters. The sessions stay with their
-/// sequence numbers, so that their commands are still answered.
+/// Deletes the queue: removes its consumers, and all messages but the dead letters. The sessions
+/// stay with their sequence numbers, so that their commands are still answered.
 pub(crate) fn end(machine: &mut impl Rules, out: &mut Vec<Effect>) {
     if std::mem::replace(&mut machine.base_mut().ended, true) {
         return;
     }
     let (count, base) = (machine.clear(), machine.base_mut());
     let kept = &Vec::from_iter(base.dead_letters(0).map(|(_, letter)| letter.log_ref.index));
-    base.exits().remove(Leaving::AllBut { count, kept }, Exit::Deleted);
+    base.exits()
+        .remove(Leaving::AllBut { count, kept }, Exit::Deleted);
     base.consumers.clear();
     base.recent_keys = Default::default();
     for slot in base.session_slots.values() {
@@ -219,7 +285,11 @@ pub(crate) fn end(machine: &mut impl Rules, out: &mut Vec<Effect>) {
 
 pub(crate) fn more_waits_effect(session: SessionId, consumer: u32) -> Effect {
     let kind = Some(ReplyKind::MoreWaits(queue::MoreWaits { consumer }));
-    Effect::Reply { session, seq: 0, reply: queue::Reply { kind } }
+    Effect::Reply {
+        session,
+        seq: 0,
+        reply: queue::Reply { kind },
+    }
 }
 
 /// The reply to the command that started this consumer.

@@ -1,11 +1,13 @@
 //! Changes to the queue's settings: those that policies can set.
 //!
-//! The queue starts with the settings from its declaration, which every replica knows. Later settings come through the
-//! log, each with a version. The machine ignores versions that are not newer than the current one, so every new leader
-//! can send the latest settings again. Those that the first release did not know always come that way, even from arguments.
+//! The queue starts with the settings from its declaration, which every replica knows. Later
+//! settings come through the log, each with a version. The machine ignores versions that are not
+//! newer than the current one, so every new leader can send the latest settings again. Those that
+//! the first release did not know always come that way, even from arguments.
 //!
-//! New length limits apply at once. A new message TTL or retry delay applies only to messages that are published or
-//! requeued afterwards. If `x-expires` changes, the queue's idle time starts again.
+//! New length limits apply at once. A new message TTL or retry delay applies only to messages that
+//! are published or requeued afterwards. If `x-expires` changes, the queue's idle time starts
+//! again.
 
 use warren_proto::queue::Configure;
 use warren_proto::version;
@@ -15,16 +17,21 @@ use super::{Arguments, Config, Rules};
 impl Config {
     /// The command that makes a queue use these settings.
     pub fn to_proto(&self, version: u64) -> Configure {
-        let settings = serde_json::to_vec(&self.settings).expect("settings are numbers and strings");
-        Configure { version, settings: settings.into() }
+        let settings =
+            serde_json::to_vec(&self.settings).expect("settings are numbers and strings");
+        Configure {
+            version,
+            settings: settings.into(),
+        }
     }
 
-    /// These settings, with the changeable ones replaced by those in `configure`; `None` if it does not decode.
+    /// These settings, with the changeable ones replaced by those in `configure`; `None` if it does
+    /// not decode.
     pub(crate) fn changed_by(&self, configure: &Configure) -> Option<Self> {
         let new: Arguments = serde_json::from_slice(&configure.settings).ok()?;
         let settings = Arguments {
-            // Single active consumer, the highest priority and deduplication never change: the machine's data
-            // structures depend on them, and no policy can set them.
+            // Single active consumer, the highest priority and deduplication never change: the
+            // machine's data structures depend on them, and no policy can set them.
             single_active_consumer: self.settings.single_active_consumer,
             priority_max: self.settings.priority_max,
             deduplicates: self.settings.deduplicates,

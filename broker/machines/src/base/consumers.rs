@@ -1,16 +1,17 @@
 //! A queue's consumers: their credit, and which of them gets the next message.
 //!
-//! Consumers with credit are in a rotation, one rotation for each consumer priority. The first consumer in the rotation
-//! with the highest priority gets the next message. If it still has credit, it moves to the end of its rotation;
-//! otherwise it leaves the rotation.
+//! Consumers with credit are in a rotation, one rotation for each consumer priority. The first
+//! consumer in the rotation with the highest priority gets the next message. If it still has
+//! credit, it moves to the end of its rotation; otherwise it leaves the rotation.
 //!
-//! A cancelled consumer that still has unsettled deliveries remains here, so that its session can ask for deliveries
-//! that it has missed. It is removed when its last delivery is settled. Its arguments are dropped at once, because its
-//! session no longer counts their memory.
+//! A cancelled consumer that still has unsettled deliveries remains here, so that its session can
+//! ask for deliveries that it has missed. It is removed when its last delivery is settled. Its
+//! arguments are dropped at once, because its session no longer counts their memory.
 //!
-//! With a single active consumer, all others are on standby and get no messages. The next active consumer is the one
-//! with the highest priority, and among these the one that was attached first. In a quorum queue, a new consumer with a
-//! higher priority replaces the active one as soon as the active one has settled its deliveries.
+//! With a single active consumer, all others are on standby and get no messages. The next active
+//! consumer is the one with the highest priority, and among these the one that was attached first.
+//! In a quorum queue, a new consumer with a higher priority replaces the active one as soon as the
+//! active one has settled its deliveries.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -19,11 +20,12 @@ use warren_proto::queue::{Attach, Grant};
 
 use super::slab::Slab;
 
-/// Limits how far the queue sends ahead of a consumer without a prefetch limit: the number of deliveries that its
-/// session has not written to the client's socket.
+/// Limits how far the queue sends ahead of a consumer without a prefetch limit: the number of
+/// deliveries that its session has not written to the client's socket.
 pub const UNWRITTEN_MAX: u64 = 2_000;
-/// The limit in bytes for a consumer's deliveries that are not written to the socket yet, with or without a prefetch
-/// limit. The queue only knows the number of these deliveries, so it counts each with the size of the largest one.
+/// The limit in bytes for a consumer's deliveries that are not written to the socket yet, with or
+/// without a prefetch limit. The queue only knows the number of these deliveries, so it counts each
+/// with the size of the largest one.
 pub const UNWRITTEN_BYTES_MAX: u64 = 8 << 20;
 
 #[derive(Clone, Debug)]
@@ -35,13 +37,15 @@ pub(crate) struct Consumer {
     pub(crate) order: u64,
     /// The number of the consumer's last delivery, counted from 1.
     pub(crate) last_id: u64,
-    /// How many deliveries the session has reported as written to the client's socket; at most `last_id`.
+    /// How many deliveries the session has reported as written to the client's socket; at most
+    /// `last_id`.
     pub(crate) written: u64,
     /// The number of deliveries that are not settled.
     pub(crate) unsettled: u64,
     /// The consumer was cancelled and gets no more messages.
     pub(crate) cancelled: bool,
-    /// With single active consumer: this consumer is not the active one, or is the active one but about to be replaced.
+    /// With single active consumer: this consumer is not the active one, or is the active one but
+    /// about to be replaced.
     pub(crate) is_standby: bool,
     /// Whether the consumer is in a rotation. True if and only if it has credit.
     in_rotation: bool,
@@ -51,10 +55,21 @@ impl Consumer {
     pub(crate) fn new(session: u32, attach: Attach) -> Self {
         let (order, last_id, written, unsettled) = (0, 0, 0, 0);
         let (cancelled, is_standby, in_rotation) = (false, false, false);
-        Self { session, attach, order, last_id, written, unsettled, cancelled, is_standby, in_rotation }
+        Self {
+            session,
+            attach,
+            order,
+            last_id,
+            written,
+            unsettled,
+            cancelled,
+            is_standby,
+            in_rotation,
+        }
     }
 
-    /// Whether this is a consumer in the eyes of clients and operators: not cancelled, and not a mover.
+    /// Whether this is a consumer in the eyes of clients and operators: not cancelled, and not a
+    /// mover.
     pub(crate) fn is_counted(&self) -> bool {
         !self.cancelled && !self.attach.is_mover
     }
@@ -64,7 +79,8 @@ impl Consumer {
         self.attach.upto.is_some()
     }
 
-    /// The higher rank becomes the single active consumer. A link that is paused after a timeout ranks below all others.
+    /// The higher rank becomes the single active consumer. A link that is paused after a timeout
+    /// ranks below all others.
     fn rank(&self) -> (bool, i64) {
         let is_paused = self.is_link() && self.attach.allowance == Some(0);
         (!is_paused, self.attach.priority)
@@ -72,7 +88,11 @@ impl Consumer {
 
     /// Whether the consumer may get another message now.
     pub(crate) fn has_credit(&self) -> bool {
-        if self.cancelled || self.is_standby || self.attach.is_suspended || self.is_allowance_used_up() {
+        if self.cancelled
+            || self.is_standby
+            || self.attach.is_suspended
+            || self.is_allowance_used_up()
+        {
             return false;
         }
         self.has_link_credit() && self.has_prefetch_credit()
@@ -80,13 +100,25 @@ impl Consumer {
 
     /// How many more messages the consumer could take.
     fn demand(&self) -> u64 {
-        let Attach { no_ack, prefetch, allowance, upto, .. } = self.attach;
+        let Attach {
+            no_ack,
+            prefetch,
+            allowance,
+            upto,
+            ..
+        } = self.attach;
         if !self.has_credit() {
             // A channel gives a consumer a share of its prefetch limit only once a message waits.
-            return u64::from(allowance == Some(0) && self.unsettled == 0 && !self.is_standby && !self.is_link());
+            return u64::from(
+                allowance == Some(0) && self.unsettled == 0 && !self.is_standby && !self.is_link(),
+            );
         }
-        let limits = [(!no_ack && prefetch > 0).then_some(prefetch), allowance].into_iter().flatten();
-        let left = limits.map(|limit| u64::from(limit) - self.unsettled).chain(upto.map(|upto| upto - self.last_id));
+        let limits = [(!no_ack && prefetch > 0).then_some(prefetch), allowance]
+            .into_iter()
+            .flatten();
+        let left = limits
+            .map(|limit| u64::from(limit) - self.unsettled)
+            .chain(upto.map(|upto| upto - self.last_id));
         left.min().unwrap_or(UNWRITTEN_MAX).min(UNWRITTEN_MAX)
     }
 
@@ -94,14 +126,16 @@ impl Consumer {
         self.attach.upto.is_none_or(|upto| self.last_id < upto)
     }
 
-    /// Whether the consumer's unsettled deliveries use up its share of the channel's prefetch limit.
+    /// Whether the consumer's unsettled deliveries use up its share of the channel's prefetch
+    /// limit.
     fn is_allowance_used_up(&self) -> bool {
         let allowance = self.attach.allowance;
         allowance.is_some_and(|allowance| self.unsettled >= u64::from(allowance))
     }
 
     fn has_prefetch_credit(&self) -> bool {
-        // A settled delivery was written to the socket, even if the session has not reported that yet.
+        // A settled delivery was written to the socket, even if the session has not reported that
+        // yet.
         let unwritten = (self.last_id - self.written).min(self.unsettled);
         if unwritten * u64::from(self.attach.largest) >= UNWRITTEN_BYTES_MAX {
             false
@@ -139,7 +173,8 @@ struct Rotation {
 #[derive(Clone, Debug)]
 pub(crate) struct Consumers {
     all: Slab<Consumer>,
-    /// The round-robin lists of consumers with credit: at most one per priority, highest priority first.
+    /// The round-robin lists of consumers with credit: at most one per priority, highest priority
+    /// first.
     rotations: Vec<Rotation>,
     /// The number of consumers in all rotations.
     in_rotation: usize,
@@ -151,12 +186,14 @@ pub(crate) struct Consumers {
     active_consumers: ActiveConsumers,
     /// The slot of the single active consumer, if the queue has one.
     active: Option<u32>,
-    /// Slots of consumers with an allowance whose sessions were not told yet that more messages are ready. Can contain
-    /// slots of removed consumers.
+    /// Slots of consumers with an allowance whose sessions were not told yet that more messages are
+    /// ready. Can contain slots of removed consumers.
     unnotified: Vec<u32>,
-    /// The slots of the running consumers whose latest grant waits for its answer, by their `order`.
+    /// The slots of the running consumers whose latest grant waits for its answer, by their
+    /// `order`.
     echoes_due: BTreeMap<u64, u32>,
-    /// Slots of consumers that have started, or whose being the single active one has changed, during this command.
+    /// Slots of consumers that have started, or whose being the single active one has changed,
+    /// during this command.
     active_changes: Vec<u32>,
 }
 
@@ -200,7 +237,8 @@ impl Consumers {
         slot
     }
 
-    /// Replaces the single active consumer if it has ended or a consumer with a higher priority takes precedence.
+    /// Replaces the single active consumer if it has ended or a consumer with a higher priority
+    /// takes precedence.
     fn choose_active(&mut self) {
         let ActiveConsumers::Single { preempts } = self.active_consumers else {
             return;
@@ -208,13 +246,16 @@ impl Consumers {
         if self.active.is_some_and(|active| self.is_gone(active)) {
             self.active = None;
         }
-        let Some(best) = self.preferred_active() else { return };
+        let Some(best) = self.preferred_active() else {
+            return;
+        };
         let next = match self.active {
             None => best,
             Some(active) => {
                 let (current, other) = (&self.all[active], &self.all[best]);
                 let is_preempted = preempts && other.rank() > current.rank();
-                // A suspended consumer may hold early deliveries for which it has sent no receipt yet.
+                // A suspended consumer may hold early deliveries for which it has sent no receipt
+                // yet.
                 if is_preempted && (current.unsettled > 0 || current.attach.is_suspended) {
                     self.all[active].is_standby = true;
                     self.leave_rotation_without_credit();
@@ -224,7 +265,8 @@ impl Consumers {
             }
         };
         if self.active != Some(next) {
-            self.active_changes.extend(self.active.into_iter().chain([next]));
+            self.active_changes
+                .extend(self.active.into_iter().chain([next]));
         }
         if let Some(active) = self.active.replace(next)
             && active != next
@@ -237,22 +279,34 @@ impl Consumers {
     }
 
     fn is_gone(&self, slot: u32) -> bool {
-        self.all.get(slot).is_none_or(|consumer| !consumer.is_counted())
+        self.all
+            .get(slot)
+            .is_none_or(|consumer| !consumer.is_counted())
     }
 
-    /// The consumer that should be the single active one: highest priority first, then the order of attachment.
+    /// The consumer that should be the single active one: highest priority first, then the order of
+    /// attachment.
     fn preferred_active(&self) -> Option<u32> {
         if self.active_consumers == ActiveConsumers::All {
             return None;
         }
-        let candidates = self.all.iter().filter(|(_, consumer)| consumer.is_counted());
-        let rank = |(_, consumer): &(u32, &Consumer)| (std::cmp::Reverse(consumer.rank()), consumer.order);
+        let candidates = self
+            .all
+            .iter()
+            .filter(|(_, consumer)| consumer.is_counted());
+        let rank =
+            |(_, consumer): &(u32, &Consumer)| (std::cmp::Reverse(consumer.rank()), consumer.order);
         candidates.min_by_key(rank).map(|(slot, _)| slot)
     }
 
     /// Removes consumers without credit from the rotations.
     fn leave_rotation_without_credit(&mut self) {
-        let Self { all, rotations, in_rotation, .. } = self;
+        let Self {
+            all,
+            rotations,
+            in_rotation,
+            ..
+        } = self;
         for rotation in rotations.iter_mut() {
             rotation.slots.retain(|&slot| {
                 let consumer = &mut all[slot];
@@ -272,18 +326,24 @@ impl Consumers {
         self.active
     }
 
-    /// Restores the single active consumer from a snapshot, and puts the others on standby. Returns false if the
-    /// snapshot contradicts itself.
+    /// Restores the single active consumer from a snapshot, and puts the others on standby. Returns
+    /// false if the snapshot contradicts itself.
     pub(crate) fn restore_active(&mut self, active: Option<u32>) -> bool {
         let ActiveConsumers::Single { preempts } = self.active_consumers else {
             return active.is_none();
         };
-        if active.is_some() != (self.attached > 0) || active.is_some_and(|active| self.is_gone(active)) {
+        if active.is_some() != (self.attached > 0)
+            || active.is_some_and(|active| self.is_gone(active))
+        {
             return false;
         }
         self.active = active;
         let rank = active.map(|active| self.all[active].rank());
-        let attached = || self.all.iter().filter(|(_, consumer)| consumer.is_counted());
+        let attached = || {
+            self.all
+                .iter()
+                .filter(|(_, consumer)| consumer.is_counted())
+        };
         let is_preempted = preempts && attached().any(|(_, other)| Some(other.rank()) > rank);
         let slots: Vec<u32> = attached().map(|(slot, _)| slot).collect();
         for slot in slots {
@@ -301,7 +361,8 @@ impl Consumers {
             self.exclusive |= consumer.attach.exclusive;
         }
         let is_unnotified = !consumer.cancelled && consumer.is_unnotified();
-        let echo_due = (consumer.attach.is_echo_due && !consumer.cancelled).then_some(consumer.order);
+        let echo_due =
+            (consumer.attach.is_echo_due && !consumer.cancelled).then_some(consumer.order);
         let slot = self.all.insert(consumer);
         self.echoes_due.extend(echo_due.map(|order| (order, slot)));
         if is_unnotified {
@@ -325,7 +386,8 @@ impl Consumers {
         if consumer.cancelled {
             return;
         }
-        // A grant that only changes the allowance must not bring back what a finished drain has dropped.
+        // A grant that only changes the allowance must not bring back what a finished drain has
+        // dropped.
         if grant.echo == 0 || grant.echo != attach.echo {
             (attach.upto, attach.echo) = (is_link.then_some(grant.upto), grant.echo);
             (attach.drain, attach.is_echo_due) = (is_link && grant.drain, grant.echo > 0);
@@ -334,7 +396,8 @@ impl Consumers {
                 false => self.echoes_due.remove(&consumer.order),
             };
         }
-        let has_new_allowance = std::mem::replace(&mut attach.allowance, grant.allowance) != grant.allowance;
+        let has_new_allowance =
+            std::mem::replace(&mut attach.allowance, grant.allowance) != grant.allowance;
         attach.more_waits_sent = false;
         if grant.allowance.is_some() && !self.unnotified.contains(&slot) {
             self.unnotified.push(slot);
@@ -345,20 +408,23 @@ impl Consumers {
         }
     }
 
-    /// Whether [`Consumers::finish_grants`] or [`Consumers::take_active_changes`] may return anything.
+    /// Whether [`Consumers::finish_grants`] or [`Consumers::take_active_changes`] may return
+    /// anything.
     #[inline]
     pub(crate) fn has_credit_reports(&self) -> bool {
         !self.echoes_due.is_empty() || !self.active_changes.is_empty()
     }
 
-    /// Returns the consumers whose grants are to be answered now. Those that drain lose their unused credit.
+    /// Returns the consumers whose grants are to be answered now. Those that drain lose their
+    /// unused credit.
     pub(crate) fn finish_grants(&mut self, any_ready: bool) -> Vec<u32> {
         let mut finished = Vec::new();
         self.echoes_due.retain(|_, slot| {
             let consumer = &mut self.all[*slot];
             let is_paused = consumer.is_standby || consumer.is_allowance_used_up();
             let gets_more = any_ready && consumer.has_link_credit() && !is_paused;
-            // The last delivery of a suspended consumer is not known before its session has sent all receipts.
+            // The last delivery of a suspended consumer is not known before its session has sent
+            // all receipts.
             if consumer.attach.is_suspended || (consumer.attach.drain && gets_more) {
                 return true;
             }
@@ -375,13 +441,15 @@ impl Consumers {
         finished
     }
 
-    /// Returns the consumers that may have to be told whether they are active. Some may be removed already.
+    /// Returns the consumers that may have to be told whether they are active. Some may be removed
+    /// already.
     pub(crate) fn take_active_changes(&mut self) -> Vec<u32> {
         self.active_changes.dedup();
         std::mem::take(&mut self.active_changes)
     }
 
-    /// Whether the consumer is told if it is the single active one. As in RabbitMQ, only quorum queues do that.
+    /// Whether the consumer is told if it is the single active one. As in RabbitMQ, only quorum
+    /// queues do that.
     pub(crate) fn reports_active(&self, slot: u32) -> bool {
         self.active_consumers == ActiveConsumers::Single { preempts: true }
             && !self.is_gone(slot)
@@ -411,17 +479,23 @@ impl Consumers {
         !self.unnotified.is_empty()
     }
 
-    /// Calls `each` for every consumer that could get a ready message if its allowance were larger. A consumer is
-    /// reported only once until its allowance is set again. Call this only while messages are ready.
+    /// Calls `each` for every consumer that could get a ready message if its allowance were larger.
+    /// A consumer is reported only once until its allowance is set again. Call this only while
+    /// messages are ready.
     pub(crate) fn notify_more_waits(&mut self, mut each: impl FnMut(&Consumer)) {
         let all = &mut self.all;
-        self.unnotified.sort_unstable_by_key(|slot| all.get(*slot).map(|consumer| consumer.order));
+        self.unnotified
+            .sort_unstable_by_key(|slot| all.get(*slot).map(|consumer| consumer.order));
         self.unnotified.retain(|slot| {
-            let Some(consumer) = all.get_mut(*slot).filter(|consumer| !consumer.cancelled && consumer.is_unnotified())
+            let Some(consumer) = all
+                .get_mut(*slot)
+                .filter(|consumer| !consumer.cancelled && consumer.is_unnotified())
             else {
                 return false;
             };
-            let is_short = !consumer.is_standby && consumer.is_allowance_used_up() && consumer.has_prefetch_credit();
+            let is_short = !consumer.is_standby
+                && consumer.is_allowance_used_up()
+                && consumer.has_prefetch_credit();
             if is_short {
                 consumer.attach.more_waits_sent = true;
                 each(consumer);
@@ -430,8 +504,8 @@ impl Consumers {
         });
     }
 
-    /// Cancels consumers. Those with unsettled deliveries remain until these are settled. Returns whether all could be
-    /// removed at once.
+    /// Cancels consumers. Those with unsettled deliveries remain until these are settled. Returns
+    /// whether all could be removed at once.
     pub(crate) fn cancel(&mut self, slots: &[u32]) -> bool {
         let in_rotation = self.in_rotation;
         for &slot in slots {
@@ -476,37 +550,61 @@ impl Consumers {
         consumer.in_rotation = true;
         self.in_rotation += 1;
         let priority = consumer.attach.priority;
-        match self.rotations.binary_search_by(|rotation| priority.cmp(&rotation.priority)) {
+        match self
+            .rotations
+            .binary_search_by(|rotation| priority.cmp(&rotation.priority))
+        {
             Ok(at) => self.rotations[at].slots.push_back(slot),
-            Err(at) => self.rotations.insert(at, Rotation { priority, slots: VecDeque::from([slot]) }),
+            Err(at) => self.rotations.insert(
+                at,
+                Rotation {
+                    priority,
+                    slots: VecDeque::from([slot]),
+                },
+            ),
         }
     }
 
-    /// Adds a consumer to its rotation, in the order of a snapshot. Returns false if the consumer has no credit, or is
-    /// in the rotation already.
+    /// Adds a consumer to its rotation, in the order of a snapshot. Returns false if the consumer
+    /// has no credit, or is in the rotation already.
     pub(crate) fn restore_to_rotation(&mut self, slot: u32) -> bool {
-        if self.all.get(slot).is_none_or(|consumer| consumer.in_rotation || !consumer.has_credit()) {
+        if self
+            .all
+            .get(slot)
+            .is_none_or(|consumer| consumer.in_rotation || !consumer.has_credit())
+        {
             return false;
         }
         self.join_rotation(slot);
         true
     }
 
-    /// The free credit of the consumers. Those with a negative priority, such as federation links, do not count.
+    /// The free credit of the consumers. Those with a negative priority, such as federation links,
+    /// do not count.
     pub(crate) fn demand(&self) -> u64 {
         let all = self.all.iter().map(|(_, consumer)| consumer);
-        all.filter(|consumer| consumer.is_counted() && consumer.attach.priority >= 0).map(Consumer::demand).sum()
+        all.filter(|consumer| consumer.is_counted() && consumer.attach.priority >= 0)
+            .map(Consumer::demand)
+            .sum()
     }
 
     /// The epochs of a bridge's consumers, by the slots of their sessions.
     pub(crate) fn of_bridge(&self, bridge: u64) -> BTreeMap<u32, u64> {
-        let holders = self.all.iter().filter_map(|(_, consumer)| Some((consumer.session, consumer.attach.holder?)));
-        holders.filter(|(_, holder)| holder.bridge == bridge).map(|(session, holder)| (session, holder.epoch)).collect()
+        let holders = self
+            .all
+            .iter()
+            .filter_map(|(_, consumer)| Some((consumer.session, consumer.attach.holder?)));
+        holders
+            .filter(|(_, holder)| holder.bridge == bridge)
+            .map(|(session, holder)| (session, holder.epoch))
+            .collect()
     }
 
     /// Whether any counted consumer is not a bridge's.
     pub(crate) fn has_client(&self) -> bool {
-        self.all.iter().any(|(_, consumer)| consumer.is_counted() && consumer.attach.holder.is_none())
+        self.all
+            .iter()
+            .any(|(_, consumer)| consumer.is_counted() && consumer.attach.holder.is_none())
     }
 
     /// Whether any consumer has credit.
@@ -514,11 +612,17 @@ impl Consumers {
         self.in_rotation > 0
     }
 
-    /// Picks the next consumer, round-robin among those of the highest priority with credit, and records a delivery
-    /// of `len` bytes to it. Returns its index in `all` and the consumer, or `None` if no consumer has credit.
+    /// Picks the next consumer, round-robin among those of the highest priority with credit, and
+    /// records a delivery of `len` bytes to it. Returns its index in `all` and the consumer, or
+    /// `None` if no consumer has credit.
     #[inline]
     pub(crate) fn deliver(&mut self, len: u32) -> Option<(u32, &Consumer)> {
-        self.deliver_in(self.rotations.iter().position(|rotation| !rotation.slots.is_empty())?, len)
+        self.deliver_in(
+            self.rotations
+                .iter()
+                .position(|rotation| !rotation.slots.is_empty())?,
+            len,
+        )
     }
 
     /// Makes a mover with credit the first of its rotation, and returns that rotation.
@@ -526,7 +630,10 @@ impl Consumers {
         // A mover is one of the consumers that are not counted.
         let rotations = (self.all.len() > self.len()).then_some(&mut self.rotations)?;
         rotations.iter_mut().position(|rotation| {
-            let at = rotation.slots.iter().position(|slot| self.all[*slot].attach.is_mover);
+            let at = rotation
+                .slots
+                .iter()
+                .position(|slot| self.all[*slot].attach.is_mover);
             at.map(|at| rotation.slots.rotate_left(at)).is_some()
         })
     }
@@ -537,7 +644,10 @@ impl Consumers {
         let slots = &mut self.rotations[rotation].slots;
         let slot = *slots.front()?;
         let consumer = &mut self.all[slot];
-        assert!(consumer.in_rotation && !consumer.cancelled, "only a consumer in its rotation gets messages");
+        assert!(
+            consumer.in_rotation && !consumer.cancelled,
+            "only a consumer in its rotation gets messages"
+        );
         consumer.last_id += 1;
         consumer.unsettled += 1;
         consumer.attach.largest = consumer.attach.largest.max(len);
@@ -551,8 +661,8 @@ impl Consumers {
         Some((slot, consumer))
     }
 
-    /// Counts one delivery of a consumer as settled. If this removes a cancelled consumer, returns the number that its
-    /// session had given it.
+    /// Counts one delivery of a consumer as settled. If this removes a cancelled consumer, returns
+    /// the number that its session had given it.
     #[inline]
     pub(crate) fn settled(&mut self, slot: u32) -> Option<u32> {
         let consumer = &mut self.all[slot];
@@ -571,7 +681,8 @@ impl Consumers {
         None
     }
 
-    /// Records that the session has written `written` of the consumer's deliveries to the client's socket in total.
+    /// Records that the session has written `written` of the consumer's deliveries to the client's
+    /// socket in total.
     pub(crate) fn written(&mut self, slot: u32, written: u64) {
         let consumer = &mut self.all[slot];
         consumer.written = consumer.written.max(written.min(consumer.last_id));
@@ -580,7 +691,10 @@ impl Consumers {
 
     /// Removes all consumers.
     pub(crate) fn clear(&mut self) {
-        *self = Self { next_order: self.next_order, ..Self::new(self.active_consumers) };
+        *self = Self {
+            next_order: self.next_order,
+            ..Self::new(self.active_consumers)
+        };
     }
 
     pub(crate) fn get(&self, slot: u32) -> &Consumer {
@@ -591,16 +705,20 @@ impl Consumers {
         &mut self.all[slot]
     }
 
-    /// All consumers in the order of attachment, with their slots. Includes cancelled ones with unsettled deliveries.
+    /// All consumers in the order of attachment, with their slots. Includes cancelled ones with
+    /// unsettled deliveries.
     pub(crate) fn in_order(&self) -> Vec<(u32, &Consumer)> {
         let mut all: Vec<_> = self.all.iter().collect();
         all.sort_unstable_by_key(|(_, consumer)| consumer.order);
         all
     }
 
-    /// The slots of all consumers in the rotations, in the order in which they get the next messages.
+    /// The slots of all consumers in the rotations, in the order in which they get the next
+    /// messages.
     pub(crate) fn rotation(&self) -> impl Iterator<Item = u32> {
-        self.rotations.iter().flat_map(|rotation| rotation.slots.iter().copied())
+        self.rotations
+            .iter()
+            .flat_map(|rotation| rotation.slots.iter().copied())
     }
 
     pub(crate) fn rotation_len(&self) -> usize {

@@ -1,20 +1,21 @@
-//! What the queue tells consumers about their credit: the answer to a grant, and whether they are active.
+//! What the queue tells consumers about their credit: the answer to a grant, and whether they are
+//! active.
 //!
-//! A grant bounds the number of the last delivery that a consumer may get, in two ways. Link credit names that number. An
-//! allowance, like a prefetch limit, names its distance from the settled deliveries, so that a worker's acknowledgement
-//! needs no further command.
+//! A grant bounds the number of the last delivery that a consumer may get, in two ways. Link credit
+//! names that number. An allowance, like a prefetch limit, names its distance from the settled
+//! deliveries, so that a worker's acknowledgement needs no further command.
 //!
-//! An answer can be due long after its grant was applied: a drain waits while ready messages are held up, by a handover
-//! or by the bound on unwritten deliveries. So it is not the reply to a command. Like a delivery, it is sent when it is
-//! due and repeated by a resync.
+//! An answer can be due long after its grant was applied: a drain waits while ready messages are
+//! held up, by a handover or by the bound on unwritten deliveries. So it is not the reply to a
+//! command. Like a delivery, it is sent when it is due and repeated by a resync.
 
 use warren_proto::queue::{self, reply::Kind as ReplyKind};
 
 use super::{Base, Effect};
 
 impl Base {
-    /// Reports changes of the single active consumer, and sends the answers that are due. `backlog` messages are ready, and
-    /// `has_next` is false if their message groups hold them all up.
+    /// Reports changes of the single active consumer, and sends the answers that are due. `backlog`
+    /// messages are ready, and `has_next` is false if their message groups hold them all up.
     #[inline]
     pub(crate) fn report_credits(&mut self, backlog: u64, has_next: bool, out: &mut Vec<Effect>) {
         if !self.consumers.has_credit_reports() {
@@ -32,8 +33,10 @@ impl Base {
     pub(crate) fn report_active(&self, slot: u32, out: &mut Vec<Effect>) {
         if self.consumers.reports_active(slot) {
             let consumer = self.consumers.get(slot);
-            let active =
-                queue::Active { consumer: consumer.attach.consumer, is_active: self.consumers.active() == Some(slot) };
+            let active = queue::Active {
+                consumer: consumer.attach.consumer,
+                is_active: self.consumers.active() == Some(slot),
+            };
             self.reply(consumer.session, 0, ReplyKind::Active(active), out);
         }
     }

@@ -1,5 +1,5 @@
-//! The queue's dead letters that were not delivered to all their target queues yet. Their log entries are kept until
-//! then, also if the queue is deleted.
+//! The queue's dead letters that were not delivered to all their target queues yet. Their log
+//! entries are kept until then, also if the queue is deleted.
 //!
 //! The leader sends them: see `queue/dead_letters.rs`.
 
@@ -12,7 +12,9 @@ use super::snapshot::NUMBER_MAX;
 use super::{Base, Config, Leaving, LogRef, Modified};
 
 /// Why a message became a dead letter.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize,
+)]
 #[repr(u8)]
 pub enum Reason {
     /// A consumer rejected it without requeue.
@@ -37,9 +39,14 @@ impl Reason {
     }
 
     pub(crate) fn decode(octet: u8) -> Option<Self> {
-        [Self::Rejected, Self::Expired, Self::MaxLen, Self::DeliveryLimit]
-            .into_iter()
-            .find(|reason| *reason as u8 == octet)
+        [
+            Self::Rejected,
+            Self::Expired,
+            Self::MaxLen,
+            Self::DeliveryLimit,
+        ]
+        .into_iter()
+        .find(|reason| *reason as u8 == octet)
     }
 }
 
@@ -67,7 +74,8 @@ pub struct Route {
     pub routing_key: Option<RoutingKey>,
     /// Whether it is sent again if a target refuses it.
     pub is_at_least_once: bool,
-    /// For a message that has died in a part of a protocol's store: the queue that this part stands for.
+    /// For a message that has died in a part of a protocol's store: the queue that this part stands
+    /// for.
     pub queue: Option<QueueName>,
 }
 
@@ -113,7 +121,16 @@ impl Base {
     /// Makes a dead letter of a message that is counted in its entry. Returns its number.
     pub fn send_on(&mut self, log_ref: LogRef, reason: Reason, route: Route) -> u64 {
         let (number, time_ms) = (self.dead_letters.next(), self.now_ms);
-        self.dead_letters.push(DeadLetter { log_ref, reason, time_ms, failed: 0, modified: None }, route);
+        self.dead_letters.push(
+            DeadLetter {
+                log_ref,
+                reason,
+                time_ms,
+                failed: 0,
+                modified: None,
+            },
+            route,
+        );
         number
     }
 
@@ -149,11 +166,21 @@ pub(crate) struct DeadLetters {
 
 impl DeadLetters {
     pub(crate) const fn new() -> Self {
-        Self { by_number: BTreeMap::new(), next: 1, routes: BTreeMap::new(), bytes: 0, modified_bytes: 0 }
+        Self {
+            by_number: BTreeMap::new(),
+            next: 1,
+            routes: BTreeMap::new(),
+            bytes: 0,
+            modified_bytes: 0,
+        }
     }
 
     pub(crate) fn push(&mut self, dead_letter: DeadLetter, route: Route) {
-        if self.routes.last_key_value().is_none_or(|(_, last)| *last != route) {
+        if self
+            .routes
+            .last_key_value()
+            .is_none_or(|(_, last)| *last != route)
+        {
             self.routes.insert(self.next, route);
         }
         self.bytes += u64::from(dead_letter.log_ref.len);
@@ -163,19 +190,33 @@ impl DeadLetters {
     }
 
     pub(crate) fn get(&self, number: u64) -> Option<(&DeadLetter, &Route)> {
-        Some((self.by_number.get(&number)?, self.routes.range(..=number).next_back()?.1))
+        Some((
+            self.by_number.get(&number)?,
+            self.routes.range(..=number).next_back()?.1,
+        ))
     }
 
     /// Removes the dead letters in `first..=last`, and the routes that only they had.
     fn take(&mut self, first: u64, last: u64) -> Vec<DeadLetter> {
-        let taken: Vec<_> = self.by_number.extract_if(first..=last, |_, _| true).map(|(_, letter)| letter).collect();
+        let taken: Vec<_> = self
+            .by_number
+            .extract_if(first..=last, |_, _| true)
+            .map(|(_, letter)| letter)
+            .collect();
         for letter in &taken {
             self.bytes -= u64::from(letter.log_ref.len);
             self.modified_bytes -= letter.modified_bytes();
         }
-        let before = self.by_number.range(..first).next_back().map_or(0, |(number, _)| *number);
+        let before = self
+            .by_number
+            .range(..first)
+            .next_back()
+            .map_or(0, |(number, _)| *number);
         let after = self.from(first).next().map(|(number, _)| number);
-        let nearest = self.routes.extract_if(before + 1..=after.unwrap_or(u64::MAX), |_, _| true).last();
+        let nearest = self
+            .routes
+            .extract_if(before + 1..=after.unwrap_or(u64::MAX), |_, _| true)
+            .last();
         self.routes.extend(nearest.filter(|_| after.is_some()));
         taken
     }
@@ -205,15 +246,33 @@ impl DeadLetters {
 
     /// The dead letters from a number on, ascending.
     pub(crate) fn from(&self, first: u64) -> impl DoubleEndedIterator<Item = (u64, &DeadLetter)> {
-        self.by_number.range(first..).map(|(id, dead_letter)| (*id, dead_letter))
+        self.by_number
+            .range(first..)
+            .map(|(id, dead_letter)| (*id, dead_letter))
     }
 
-    /// Counts the sizes of dead letters from a snapshot. Returns false if one has an impossible number, or no route.
+    /// Counts the sizes of dead letters from a snapshot. Returns false if one has an impossible
+    /// number, or no route.
     pub(crate) fn finish_restore(&mut self) -> bool {
-        self.bytes = self.by_number.values().map(|letter| u64::from(letter.log_ref.len)).sum();
-        self.modified_bytes = self.by_number.values().map(DeadLetter::modified_bytes).sum();
+        self.bytes = self
+            .by_number
+            .values()
+            .map(|letter| u64::from(letter.log_ref.len))
+            .sum();
+        self.modified_bytes = self
+            .by_number
+            .values()
+            .map(DeadLetter::modified_bytes)
+            .sum();
         (1..=NUMBER_MAX).contains(&self.next)
-            && self.by_number.keys().chain(self.routes.keys()).all(|number| (1..self.next).contains(number))
-            && self.from(0).next().is_none_or(|(first, _)| self.get(first).is_some())
+            && self
+                .by_number
+                .keys()
+                .chain(self.routes.keys())
+                .all(|number| (1..self.next).contains(number))
+            && self
+                .from(0)
+                .next()
+                .is_none_or(|(first, _)| self.get(first).is_some())
     }
 }

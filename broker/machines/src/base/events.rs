@@ -10,11 +10,19 @@ use super::{Effect, LogRef};
 impl Effect {
     /// The answer to a read.
     pub fn answer(session: SessionId, read: &queue::Read, stats: Option<queue::Stats>) -> Self {
-        let kind = Some(ReplyKind::Read(queue::ReadAnswer { number: read.number, stats }));
-        Self::Reply { session, seq: 0, reply: queue::Reply { kind } }
+        let kind = Some(ReplyKind::Read(queue::ReadAnswer {
+            number: read.number,
+            stats,
+        }));
+        Self::Reply {
+            session,
+            seq: 0,
+            reply: queue::Reply { kind },
+        }
     }
 
-    /// The session that receives the effect; `None` for effects that concern the node or the metadata.
+    /// The session that receives the effect; `None` for effects that concern the node or the
+    /// metadata.
     #[inline]
     pub fn session(&self) -> Option<SessionId> {
         match self {
@@ -24,7 +32,10 @@ impl Effect {
             | Self::Deliver { session, .. }
             | Self::Gap { session, .. }
             | Self::ConsumerTimedOut { session, .. } => Some(*session),
-            Self::SessionEnded { .. } | Self::QueueEnded | Self::FanOut(_) | Self::Called { .. } => None,
+            Self::SessionEnded { .. }
+            | Self::QueueEnded
+            | Self::FanOut(_)
+            | Self::Called { .. } => None,
         }
     }
 
@@ -37,7 +48,8 @@ impl Effect {
         }
     }
 
-    /// Adds the effect to its session's events. `payload` is the publish payload at [`Effect::log_ref`].
+    /// Adds the effect to its session's events. `payload` is the publish payload at
+    /// [`Effect::log_ref`].
     #[inline]
     pub fn add_to(self, events: &mut Events, payload: Bytes) {
         match self {
@@ -45,10 +57,14 @@ impl Effect {
             Self::Refused { range, .. } => events.refused.push(range),
             Self::Reply { seq, reply, .. } => events.replies.push((seq, reply)),
             Self::ConsumerTimedOut { consumer, .. } => {
-                let kind = Some(ReplyKind::ConsumerTimedOut(queue::ConsumerTimedOut { consumer }));
+                let kind = Some(ReplyKind::ConsumerTimedOut(queue::ConsumerTimedOut {
+                    consumer,
+                }));
                 events.replies.push((0, queue::Reply { kind }));
             }
-            Self::Gap { expected, .. } => events.applied = events.applied.max(expected.saturating_sub(1)),
+            Self::Gap { expected, .. } => {
+                events.applied = events.applied.max(expected.saturating_sub(1))
+            }
             Self::Deliver {
                 consumer,
                 delivery_id,
@@ -69,9 +85,14 @@ impl Effect {
                 is_early,
                 acquired,
                 failed,
-                payload: modified.and_then(|modified| modified.annotate(&payload)).unwrap_or(payload),
+                payload: modified
+                    .and_then(|modified| modified.annotate(&payload))
+                    .unwrap_or(payload),
             }),
-            Self::SessionEnded { .. } | Self::QueueEnded | Self::FanOut(_) | Self::Called { .. } => {}
+            Self::SessionEnded { .. }
+            | Self::QueueEnded
+            | Self::FanOut(_)
+            | Self::Called { .. } => {}
         }
     }
 }

@@ -1,7 +1,8 @@
 //! The one way out of a queue, and the balance that follows from it.
 //!
-//! A message's log entry is released only together with a reason, and each reason is counted. After every entry the
-//! machine asserts its [`Balance`], so a message that went any other way stops the replica before the entry is deleted.
+//! A message's log entry is released only together with a reason, and each reason is counted. After
+//! every entry the machine asserts its [`Balance`], so a message that went any other way stops the
+//! replica before the entry is deleted.
 
 use serde::{Deserialize, Serialize};
 use warren_proto::record::Exit;
@@ -35,11 +36,13 @@ pub enum Leaving<'a> {
     One(LogRef),
     /// All messages, of which there are `count`, other than one in each of these log entries.
     AllBut { count: u64, kept: &'a [u64] },
-    /// This many messages that the live entries do not count: a stream's, and those that were never stored.
+    /// This many messages that the live entries do not count: a stream's, and those that were never
+    /// stored.
     Untracked(u64),
 }
 
-/// The parts of the machine that a leaving message changes. The caller has taken it from wherever it was.
+/// The parts of the machine that a leaving message changes. The caller has taken it from wherever
+/// it was.
 pub struct Exits<'a> {
     pub(crate) config: &'a Config,
     pub(crate) dead_letters: &'a mut DeadLetters,
@@ -65,8 +68,15 @@ impl Exits<'_> {
         };
     }
 
-    /// Turns the message into a dead letter if the queue has a dead-letter exchange, else removes it.
-    pub fn dead_letter(&mut self, log_ref: LogRef, reason: Reason, failed: u32, modified: Option<Modified>) {
+    /// Turns the message into a dead letter if the queue has a dead-letter exchange, else removes
+    /// it.
+    pub fn dead_letter(
+        &mut self,
+        log_ref: LogRef,
+        reason: Reason,
+        failed: u32,
+        modified: Option<Modified>,
+    ) {
         let (deaths, exit) = match reason {
             Reason::Rejected => (&mut self.totals.discarded, Exit::Rejected),
             Reason::Expired => (&mut self.totals.expired, Exit::Expired),
@@ -77,8 +87,16 @@ impl Exits<'_> {
         if self.config.settings.dead_letter_exchange.is_none() {
             return self.remove(Leaving::One(log_ref), exit);
         }
-        self.dead_letters
-            .push(DeadLetter { log_ref, reason, time_ms: self.now_ms, failed, modified }, self.config.route());
+        self.dead_letters.push(
+            DeadLetter {
+                log_ref,
+                reason,
+                time_ms: self.now_ms,
+                failed,
+                modified,
+            },
+            self.config.route(),
+        );
     }
 }
 
@@ -101,7 +119,9 @@ impl Gone {
 impl Balance {
     /// Whether every message that was taken in is accounted for, once.
     pub fn adds_up(&self) -> bool {
-        let mut parts = [self.waiting, self.unsettled, self.on_its_way].into_iter().chain(self.gone.0);
+        let mut parts = [self.waiting, self.unsettled, self.on_its_way]
+            .into_iter()
+            .chain(self.gone.0);
         parts.try_fold(self.taken_in, u64::checked_sub) == Some(0)
     }
 }
@@ -109,7 +129,20 @@ impl Balance {
 impl Base {
     #[inline]
     pub fn exits(&mut self) -> Exits<'_> {
-        let Self { config, dead_letters, live_entries, totals, now_ms, .. } = self;
-        Exits { config, dead_letters, live_entries, totals, now_ms: *now_ms }
+        let Self {
+            config,
+            dead_letters,
+            live_entries,
+            totals,
+            now_ms,
+            ..
+        } = self;
+        Exits {
+            config,
+            dead_letters,
+            live_entries,
+            totals,
+            now_ms: *now_ms,
+        }
     }
 }

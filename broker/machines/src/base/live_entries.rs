@@ -1,16 +1,19 @@
-//! Counts the queue's messages in each log entry, to know when an entry is no longer needed and can be deleted.
+//! Counts the queue's messages in each log entry, to know when an entry is no longer needed and can
+//! be deleted.
 //!
-//! Messages of the same entry are often removed one after the other, so removals are collected and subtracted together.
+//! Messages of the same entry are often removed one after the other, so removals are collected and
+//! subtracted together.
 
 use super::block_map::BlockMap;
 
 #[derive(Clone, Debug, Default)]
 pub struct LiveEntries {
-    /// The number of messages by entry index. An entry without messages has no record. The entry that is being applied
-    /// is added when it is closed.
+    /// The number of messages by entry index. An entry without messages has no record. The entry
+    /// that is being applied is added when it is closed.
     counts: BlockMap<u32>,
     open: EntryCount,
-    /// Whether the entry that is being applied has added any message, even if that message was removed again.
+    /// Whether the entry that is being applied has added any message, even if that message was
+    /// removed again.
     had_messages: bool,
     /// Removed messages that were not yet subtracted from `counts`.
     removed: EntryCount,
@@ -25,7 +28,8 @@ struct EntryCount {
 }
 
 impl LiveEntries {
-    /// Counts messages, given log indexes and a number of messages for each. `None` if an index is 0.
+    /// Counts messages, given log indexes and a number of messages for each. `None` if an index
+    /// is 0.
     pub(crate) fn count(parts: impl Iterator<Item = (u64, u32)>) -> Option<Self> {
         let mut entries = Self::default();
         for (index, messages) in parts {
@@ -44,20 +48,30 @@ impl LiveEntries {
 
     /// Starts an entry. Messages that are added until [`LiveEntries::close`] belong to it.
     pub(crate) fn open(&mut self, index: u64) {
-        assert_eq!(self.open.index, 0, "an entry is closed before the next one is opened");
+        assert_eq!(
+            self.open.index, 0,
+            "an entry is closed before the next one is opened"
+        );
         self.open = EntryCount { index, messages: 0 };
         self.had_messages = false;
     }
 
     pub fn add(&mut self) {
-        assert_ne!(self.open.index, 0, "a message belongs to the entry that is being applied");
+        assert_ne!(
+            self.open.index, 0,
+            "a message belongs to the entry that is being applied"
+        );
         self.open.messages += 1;
         self.had_messages = true;
     }
 
     /// Like [`LiveEntries::add`], for the entry that is being applied or one that is live.
     pub fn add_to(&mut self, index: u64) {
-        if index == self.open.index { self.add() } else { self.restore(index, 1) }
+        if index == self.open.index {
+            self.add()
+        } else {
+            self.restore(index, 1)
+        }
     }
 
     /// The index of the entry that is being applied.
@@ -76,8 +90,9 @@ impl LiveEntries {
         }
     }
 
-    /// Removes all messages except the kept ones. `kept` yields the log index of each message to keep. The cost depends
-    /// on the kept messages and on the entries, but not on the removed messages.
+    /// Removes all messages except the kept ones. `kept` yields the log index of each message to
+    /// keep. The cost depends on the kept messages and on the entries, but not on the removed
+    /// messages.
     pub(crate) fn keep_only(&mut self, kept: impl Iterator<Item = u64>) {
         self.flush();
         let before = std::mem::take(&mut self.counts);
@@ -90,7 +105,8 @@ impl LiveEntries {
             }
         }
         let indexes = before.iter().map(|(index, _)| index);
-        self.freed.extend(indexes.filter(|index| self.counts.get(*index).is_none()));
+        self.freed
+            .extend(indexes.filter(|index| self.counts.get(*index).is_none()));
     }
 
     fn flush(&mut self) {
@@ -98,12 +114,16 @@ impl LiveEntries {
         if messages == 0 {
             return;
         }
-        // While an entry is being applied, its messages are counted only in `open`, never in `counts`.
+        // While an entry is being applied, its messages are counted only in `open`, never in
+        // `counts`.
         if index == self.open.index && self.open.messages > 0 {
             self.open.messages -= messages;
             return;
         }
-        let count = self.counts.get_mut(index).expect("a message's entry is counted");
+        let count = self
+            .counts
+            .get_mut(index)
+            .expect("a message's entry is counted");
         *count -= messages;
         if *count == 0 {
             self.counts.remove(index);
@@ -111,8 +131,8 @@ impl LiveEntries {
         }
     }
 
-    /// Finishes the entry that is being applied. The read methods are not accurate between the start of an entry and
-    /// this call.
+    /// Finishes the entry that is being applied. The read methods are not accurate between the
+    /// start of an entry and this call.
     pub(crate) fn close(&mut self) {
         self.flush();
         let EntryCount { index, messages } = std::mem::take(&mut self.open);

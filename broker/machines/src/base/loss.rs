@@ -1,13 +1,16 @@
 //! Goes on without log entries of which no replica has an intact copy.
 //!
-//! If the entry was applied, only its messages go: see [`Command::EntriesLost`]. Consumers go on without them.
+//! If the entry was applied, only its messages go: see [`Command::EntriesLost`]. Consumers go on
+//! without them.
 //!
-//! If it was not, nobody knows how many messages it had, and so which messages the numbers in later settlements mean.
-//! The machine then *salvages* the rest of the log: it takes the sessions' publishes, and ignores their other commands.
-//! No further message is lost, but settled ones come back. The next leader ends the salvage. That ends all sessions,
-//! and marks all messages as redelivered.
+//! If it was not, nobody knows how many messages it had, and so which messages the numbers in later
+//! settlements mean. The machine then *salvages* the rest of the log: it takes the sessions'
+//! publishes, and ignores their other commands. No further message is lost, but settled ones come
+//! back. The next leader ends the salvage. That ends all sessions, and marks all messages as
+//! redelivered.
 //!
-//! If only parts of an entry are lost, the same goes for the messages in those parts: see [`Command::PartsLost`].
+//! If only parts of an entry are lost, the same goes for the messages in those parts: see
+//! [`Command::PartsLost`].
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -22,7 +25,8 @@ use super::{Base, Effect, LogRef, MessageMachine, entries, sessions};
 pub struct Losses {
     /// Log entries of which no whole copy was left.
     pub entries: u64,
-    /// The messages that were removed with them. Those of entries that were not applied are unknown.
+    /// The messages that were removed with them. Those of entries that were not applied are
+    /// unknown.
     pub messages: u64,
     /// Whether an unknown number of entries may have been cut from the end of the log.
     pub may_be_truncated: bool,
@@ -33,7 +37,8 @@ impl Base {
     pub fn apply_lost(&mut self, index: u64) {
         self.losses.entries += u64::from(self.salvage_since != Some(index));
         self.salvage_since.get_or_insert(index);
-        // Targets drop a dead letter whose number they know. Entries make far fewer dead letters than this on average.
+        // Targets drop a dead letter whose number they know. Entries make far fewer dead letters
+        // than this on average.
         self.dead_letters.skip_to(index << 20);
     }
 }
@@ -57,12 +62,23 @@ pub(crate) fn apply_partial(
 /// Whether a salvage applies this command of a session. A call must name no message by its number.
 #[inline]
 pub(crate) fn is_salvaged(command: &Command<'_>) -> bool {
-    matches!(command, Command::Publish { .. } | Command::Restore { .. } | Command::Append { .. } | Command::Call { .. })
+    matches!(
+        command,
+        Command::Publish { .. }
+            | Command::Restore { .. }
+            | Command::Append { .. }
+            | Command::Call { .. }
+    )
 }
 
 fn end_salvage(machine: &mut impl MessageMachine, out: &mut Vec<Effect>) {
     machine.end_salvage(out);
-    let processes = BTreeSet::from_iter(machine.base().sessions().map(|session| (session.node, session.incarnation)));
+    let processes = BTreeSet::from_iter(
+        machine
+            .base()
+            .sessions()
+            .map(|session| (session.node, session.incarnation)),
+    );
     for (node, incarnation) in processes {
         sessions::end_with_node(machine, node, incarnation, out);
         machine.after_command(out);
@@ -77,16 +93,27 @@ pub(crate) fn remove_parts(
     holes: &[NumberRange],
     out: &mut Vec<Effect>,
 ) {
-    let bytes = |hole: &NumberRange| hole.first as usize..hole.first.saturating_add(hole.len.into()) as usize;
+    let bytes = |hole: &NumberRange| {
+        hole.first as usize..hole.first.saturating_add(hole.len.into()) as usize
+    };
     let holes = Vec::from_iter(holes.iter().map(bytes));
-    let is_new = machine.base().salvage_since != Some(index) && machine.has_messages_in(index, &holes);
+    let is_new =
+        machine.base().salvage_since != Some(index) && machine.has_messages_in(index, &holes);
     machine.base_mut().losses.entries += u64::from(is_new);
     machine.mark_holes(index, &holes);
-    remove_lost(machine, &[NumberRange { first: index, len: 1 }], Some(&holes), out);
+    remove_lost(
+        machine,
+        &[NumberRange {
+            first: index,
+            len: 1,
+        }],
+        Some(&holes),
+        out,
+    );
 }
 
-/// Removes the messages of lost log entries, or only those in their `holes`. No `entries` means that nobody knows which
-/// are lost.
+/// Removes the messages of lost log entries, or only those in their `holes`. No `entries` means
+/// that nobody knows which are lost.
 pub(crate) fn remove_lost(
     machine: &mut impl MessageMachine,
     entries: &[NumberRange],
@@ -95,20 +122,30 @@ pub(crate) fn remove_lost(
 ) {
     let is_named = |index: u64| {
         let after = entries.partition_point(|range| range.first <= index);
-        entries[..after].last().is_some_and(|range| index.wrapping_sub(range.first) < u64::from(range.len))
+        entries[..after]
+            .last()
+            .is_some_and(|range| index.wrapping_sub(range.first) < u64::from(range.len))
     };
-    let is_lost = |at: LogRef| is_named(at.index) && holes.is_none_or(|holes| is_in_hole(holes, at.range()));
+    let is_lost =
+        |at: LogRef| is_named(at.index) && holes.is_none_or(|holes| is_in_hole(holes, at.range()));
     machine.base_mut().losses.may_be_truncated |= entries.is_empty();
     if machine.base().salvage_since.is_some_and(is_named) {
         end_salvage(machine, out);
     }
     machine.base_mut().release_cuts_with(is_named);
-    for index in machine.held().into_iter().flatten().filter(|index| is_named(*index) && holes.is_none()) {
+    for index in machine
+        .held()
+        .into_iter()
+        .flatten()
+        .filter(|index| is_named(*index) && holes.is_none())
+    {
         machine.base_mut().losses.entries += u64::from(machine.mark_lost(index));
     }
     machine.remove_lost(&is_lost, out);
     let base = machine.base_mut();
-    let letters = base.dead_letters(0).filter(|(_, letter)| is_lost(letter.log_ref));
+    let letters = base
+        .dead_letters(0)
+        .filter(|(_, letter)| is_lost(letter.log_ref));
     let letters = Vec::from_iter(letters.map(|(first, _)| NumberRange { first, len: 1 }));
     base.losses.messages += letters.len() as u64;
     base.remove_dead_letters(Exit::Lost, &letters);

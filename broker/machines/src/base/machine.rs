@@ -9,7 +9,10 @@ use warren_proto::machine::{Machine, Meta, RestoreError, Stamp};
 use warren_proto::queue;
 use warren_proto::record::{SessionId, batches, is_in_hole};
 
-use super::{Balance, Base, Config, Effect, Rules, Stats, commands, entries, joined, loss, sessions, snapshot};
+use super::{
+    Balance, Base, Config, Effect, Rules, Stats, commands, entries, joined, loss, sessions,
+    snapshot,
+};
 
 /// A machine that the node has chosen for a queue.
 pub type AnyMachine = Box<dyn MessageMachine>;
@@ -24,8 +27,8 @@ pub trait MessageMachine: Rules {
         Self::on(Base::new(config))
     }
 
-    /// Restores the state that [`MessageMachine::snapshot`] has encoded. Log entries that [`MessageMachine::take_freed`]
-    /// had not returned yet are not part of a snapshot.
+    /// Restores the state that [`MessageMachine::snapshot`] has encoded. Log entries that
+    /// [`MessageMachine::take_freed`] had not returned yet are not part of a snapshot.
     fn restore(config: Config, chunks: &[Bytes]) -> Result<Self, RestoreError>
     where
         Self: Sized;
@@ -40,24 +43,33 @@ pub trait MessageMachine: Rules {
         snapshot::write(self)
     }
 
-    /// Applies one log entry and appends to `out` what the leader has to do. Must be called once for each index, in
-    /// ascending order from 1.
+    /// Applies one log entry and appends to `out` what the leader has to do. Must be called once
+    /// for each index, in ascending order from 1.
     ///
-    /// Accepts any bytes. If a batch cannot be decoded, the machine ignores the rest of the entry, so that all replicas
-    /// do the same.
+    /// Accepts any bytes. If a batch cannot be decoded, the machine ignores the rest of the entry,
+    /// so that all replicas do the same.
     fn apply(&mut self, meta: &Meta, payload: &[u8], out: &mut Vec<Effect>);
 
     /// Begins to salvage with what is intact of an entry whose messages in `holes` are lost.
-    fn apply_partial(&mut self, meta: &Meta, payload: &[u8], holes: &[Range<usize>], out: &mut Vec<Effect>);
+    fn apply_partial(
+        &mut self,
+        meta: &Meta,
+        payload: &[u8],
+        holes: &[Range<usize>],
+        out: &mut Vec<Effect>,
+    );
 
-    /// Answers a read at the group's time `time_ms`. `None` if its command would change the queue, or could get another
-    /// answer.
+    /// Answers a read at the group's time `time_ms`. `None` if its command would change the queue,
+    /// or could get another answer.
     fn read(&self, session: SessionId, read: &queue::Read, time_ms: u64) -> Option<queue::Stats> {
         let base = self.base();
         let is_settled = !base.ended && base.salvage_since.is_none() && self.may_be_read();
-        let is_current =
-            base.last_seq(session) >= read.after && self.next_deadline().is_none_or(|due_ms| due_ms > time_ms + 1);
-        (is_settled && is_current && !(read.is_get && self.backlog() > 0)).then(|| commands::counts(self))
+        let is_current = base.last_seq(session) >= read.after
+            && self
+                .next_deadline()
+                .is_none_or(|due_ms| due_ms > time_ms + 1);
+        (is_settled && is_current && !(read.is_get && self.backlog() > 0))
+            .then(|| commands::counts(self))
     }
 
     /// Repeats what a session may have missed: see [`sessions::resync`].
@@ -65,7 +77,8 @@ pub trait MessageMachine: Rules {
         sessions::resync(self, request, out);
     }
 
-    /// Appends the effects that a new leader has to perform even if the previous leader has already performed them.
+    /// Appends the effects that a new leader has to perform even if the previous leader has already
+    /// performed them.
     fn entered_leader(&self, out: &mut Vec<Effect>) {
         if self.base().ended {
             out.push(Effect::QueueEnded);
@@ -75,38 +88,58 @@ pub trait MessageMachine: Rules {
 
     /// How many more messages the consumers could take at once.
     fn demand(&self) -> u64 {
-        // Held-up messages count only beyond this number. Until then, other keys may be found for idle consumers.
+        // Held-up messages count only beyond this number. Until then, other keys may be found for
+        // idle consumers.
         const HELD_UP_MAX: u64 = 1_000;
         let unavailable = if self.is_held_up() { HELD_UP_MAX } else { 0 };
-        self.base().consumers.demand().saturating_sub(self.backlog().saturating_sub(unavailable))
+        self.base()
+            .consumers
+            .demand()
+            .saturating_sub(self.backlog().saturating_sub(unavailable))
     }
 
-    /// Whether the log entry at `index` holds a message that is still in the queue, or in a backup snapshot.
+    /// Whether the log entry at `index` holds a message that is still in the queue, or in a backup
+    /// snapshot.
     #[inline]
     fn is_live(&self, index: u64) -> bool {
         self.holds(index) || self.base().is_in_backup(index)
     }
 
-    /// The indexes of the log entries that hold a message of the queue or of a backup snapshot, ascending.
+    /// The indexes of the log entries that hold a message of the queue or of a backup snapshot,
+    /// ascending.
     fn live(&self) -> Vec<Range<u64>> {
         let mut ranges = self.held();
-        ranges.extend(self.base().backups.values().flat_map(|snapshot| snapshot.queue.held()));
+        ranges.extend(
+            self.base()
+                .backups
+                .values()
+                .flat_map(|snapshot| snapshot.queue.held()),
+        );
         ranges.sort_by_key(|range| range.start);
         joined(ranges.into_iter())
     }
 
-    /// Appends the indexes of the log entries whose last message was removed since the previous call, each once.
+    /// Appends the indexes of the log entries whose last message was removed since the previous
+    /// call, each once.
     #[inline]
     fn take_freed(&mut self, out: &mut Vec<u64>) {
         self.base_mut().take_freed(out);
     }
 
-    /// Whether the queue or a backup snapshot has a message in these `holes` of the entry at `index`. Looks at all messages.
+    /// Whether the queue or a backup snapshot has a message in these `holes` of the entry at
+    /// `index`. Looks at all messages.
     fn has_messages_in(&self, index: u64, holes: &[Range<usize>]) -> bool {
-        let mut letters = self.base().dead_letters(0).map(|(_, letter)| letter.log_ref);
+        let mut letters = self
+            .base()
+            .dead_letters(0)
+            .map(|(_, letter)| letter.log_ref);
         self.has_own_messages_in(index, holes)
             || letters.any(|at| at.index == index && is_in_hole(holes, at.range()))
-            || self.base().backups.values().any(|snapshot| snapshot.queue.has_messages_in(index, holes))
+            || self
+                .base()
+                .backups
+                .values()
+                .any(|snapshot| snapshot.queue.has_messages_in(index, holes))
     }
 
     /// The current counts.
@@ -153,7 +186,10 @@ impl<M: Rules + Clone> MessageMachine for M {
     }
 
     fn restored(&self, chunks: &[Bytes]) -> Result<AnyMachine, RestoreError> {
-        Ok(Box::new(Self::restore(self.base().declared.clone(), chunks)?))
+        Ok(Box::new(Self::restore(
+            self.base().declared.clone(),
+            chunks,
+        )?))
     }
 
     fn boxed(&self) -> AnyMachine {
@@ -166,7 +202,13 @@ impl<M: Rules + Clone> MessageMachine for M {
         entries::close(self, meta.index, payload);
     }
 
-    fn apply_partial(&mut self, meta: &Meta, payload: &[u8], holes: &[Range<usize>], out: &mut Vec<Effect>) {
+    fn apply_partial(
+        &mut self,
+        meta: &Meta,
+        payload: &[u8],
+        holes: &[Range<usize>],
+        out: &mut Vec<Effect>,
+    ) {
         loss::apply_partial(self, meta, payload, holes, out);
     }
 }
@@ -179,12 +221,16 @@ impl dyn MessageMachine {
     /// If it is no `M`.
     #[inline]
     pub fn expect<M: Rules>(&self) -> &M {
-        (self as &dyn Any).downcast_ref().expect("a machine is only asked by its own code")
+        (self as &dyn Any)
+            .downcast_ref()
+            .expect("a machine is only asked by its own code")
     }
 
     /// See [`Self::expect`].
     pub fn expect_mut<M: Rules>(&mut self) -> &mut M {
-        (self as &mut dyn Any).downcast_mut().expect("a machine is only asked by its own code")
+        (self as &mut dyn Any)
+            .downcast_mut()
+            .expect("a machine is only asked by its own code")
     }
 }
 
@@ -206,7 +252,13 @@ impl Machine for AnyMachine {
         self.base_mut().apply_lost(index);
     }
 
-    fn apply_partial(&mut self, meta: &Meta, payload: &[u8], holes: &[Range<usize>], out: &mut Vec<Effect>) {
+    fn apply_partial(
+        &mut self,
+        meta: &Meta,
+        payload: &[u8],
+        holes: &[Range<usize>],
+        out: &mut Vec<Effect>,
+    ) {
         (**self).apply_partial(meta, payload, holes, out);
     }
 

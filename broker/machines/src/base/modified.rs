@@ -1,7 +1,8 @@
-//! The outcome `modified` of AMQP 1.0: a consumer returns or discards a message, and may annotate or delay it.
+//! The outcome `modified` of AMQP 1.0: a consumer returns or discards a message, and may annotate
+//! or delay it.
 //!
-//! A message in the log cannot change. So the machine keeps the annotations in memory, and the leader writes them into
-//! each delivery and into the dead letter.
+//! A message in the log cannot change. So the machine keeps the annotations in memory, and the
+//! leader writes them into each delivery and into the dead letter.
 
 use std::sync::Arc;
 
@@ -33,7 +34,8 @@ impl<'de> serde::Deserialize<'de> for Modified {
 impl Modified {
     /// The size limit for the annotations that consumers add to one message.
     pub const BYTES_MAX: usize = 16 << 10;
-    /// The limit for their number. One small command makes every replica merge them for thousands of messages.
+    /// The limit for their number. One small command makes every replica merge them for thousands
+    /// of messages.
     pub const ENTRIES_MAX: usize = 32;
 
     /// Whether an encoded map is within both limits.
@@ -54,7 +56,10 @@ impl Modified {
         let mut annotations = Annotations::decode(stored.annotations).ok()?;
         self.add_to(&mut annotations);
         let body = [payload.slice_ref(stored.body)];
-        let message = Publish { annotations: &annotations.encode_to_vec(), ..stored.with_body(&body) };
+        let message = Publish {
+            annotations: &annotations.encode_to_vec(),
+            ..stored.with_body(&body)
+        };
         let mut out = BytesMut::with_capacity(message.payload_len());
         message.encode(&mut out);
         Some(out.freeze())
@@ -69,5 +74,6 @@ impl Modified {
 /// Merges two encoded maps. If the result is too large, only `new` is kept.
 pub(crate) fn merged(old: &[u8], new: &[u8]) -> Vec<u8> {
     let both = (!old.is_empty()).then(|| merge_annotations(old, new));
-    both.filter(|both| Modified::fits(both)).unwrap_or_else(|| new.to_vec())
+    both.filter(|both| Modified::fits(both))
+        .unwrap_or_else(|| new.to_vec())
 }

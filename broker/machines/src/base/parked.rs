@@ -6,7 +6,8 @@ use bytes::Bytes;
 
 use super::AnyMachine;
 
-/// A machine that needs more memory than this stays as it is: packing it would save little, and hold up its thread.
+/// A machine that needs more memory than this stays as it is: packing it would save little, and
+/// hold up its thread.
 const PACKED_MEMORY_MAX: usize = 16 << 10;
 
 /// A machine that nothing is applied to. A clone is cheap.
@@ -25,7 +26,10 @@ impl Parked {
         }
         let counters = (machine.base().initial_totals, machine.base().local_totals);
         let mut bytes = postcard::to_allocvec(&counters).expect("it writes to memory");
-        machine.snapshot().iter().for_each(|chunk| bytes.extend_from_slice(chunk));
+        machine
+            .snapshot()
+            .iter()
+            .for_each(|chunk| bytes.extend_from_slice(chunk));
         Self::Packed(bytes.into())
     }
 
@@ -35,8 +39,11 @@ impl Parked {
             Self::Packed(bytes) => bytes,
             Self::Whole(machine) => return machine,
         };
-        let (counters, snapshot) = postcard::take_from_bytes(&bytes).expect("this process has packed it");
-        let mut machine = empty().restored(&[Bytes::copy_from_slice(snapshot)]).expect("this process has packed it");
+        let (counters, snapshot) =
+            postcard::take_from_bytes(&bytes).expect("this process has packed it");
+        let mut machine = empty()
+            .restored(&[Bytes::copy_from_slice(snapshot)])
+            .expect("this process has packed it");
         let base = machine.base_mut();
         (base.initial_totals, base.local_totals) = counters;
         Arc::new(machine)

@@ -1,5 +1,6 @@
-//! Remembers which messages this queue has received from other queues, in order to drop duplicates. A queue sends a dead
-//! letter again if its leader fails before it has recorded the delivery in its log, and a shovel does the same.
+//! Remembers which messages this queue has received from other queues, in order to drop duplicates.
+//! A queue sends a dead letter again if its leader fails before it has recorded the delivery in its
+//! log, and a shovel does the same.
 
 use std::collections::BTreeMap;
 
@@ -7,10 +8,12 @@ use warren_proto::record::Origin;
 
 use super::Bounds;
 
-/// The number of source queues to remember. If there are more, the less recently active half is forgotten.
+/// The number of source queues to remember. If there are more, the less recently active half is
+/// forgotten.
 const SOURCES_MAX: usize = 16_384;
-/// The number of ranges to remember for each source queue: for the dead letters in flight, and for those whose removal
-/// is not committed. A source repeats more only if it has kept them for another target.
+/// The number of ranges to remember for each source queue: for the dead letters in flight, and for
+/// those whose removal is not committed. A source repeats more only if it has kept them for another
+/// target.
 const RANGES_MAX: usize = 2 * Bounds::DEFAULT.window as usize;
 
 /// The messages that were received from one queue.
@@ -39,10 +42,14 @@ impl ReceivedOrigins {
         })
     }
 
-    /// Whether this is a dead letter that may have been received before, although it is not remembered.
+    /// Whether this is a dead letter that may have been received before, although it is not
+    /// remembered.
     pub(crate) fn may_have_forgotten(&self, origin: &Origin) -> bool {
         origin.is_dead_letter()
-            && self.queues.get(&origin.group).is_some_and(|received| origin.id < received.remembered_from)
+            && self
+                .queues
+                .get(&origin.group)
+                .is_some_and(|received| origin.id < received.remembered_from)
     }
 
     #[inline]
@@ -62,14 +69,23 @@ impl ReceivedOrigins {
             received.ranges.pop_first();
         }
         if self.queues.len() > SOURCES_MAX {
-            let mut by_age: Vec<_> = self.queues.iter().map(|(group, received)| (received.index, *group)).collect();
+            let mut by_age: Vec<_> = self
+                .queues
+                .iter()
+                .map(|(group, received)| (received.index, *group))
+                .collect();
             let median = *by_age.select_nth_unstable(SOURCES_MAX / 2).1;
-            self.queues.retain(|group, received| (received.index, *group) >= median);
+            self.queues
+                .retain(|group, received| (received.index, *group) >= median);
         }
     }
 
     pub(crate) fn is_within_limits(&self) -> bool {
-        self.queues.len() <= SOURCES_MAX && self.queues.values().all(|received| received.ranges.len() <= RANGES_MAX)
+        self.queues.len() <= SOURCES_MAX
+            && self
+                .queues
+                .values()
+                .all(|received| received.ranges.len() <= RANGES_MAX)
     }
 }
 
@@ -79,10 +95,22 @@ mod tests {
 
     #[test]
     fn beyond_its_bounds_it_takes_no_new_message_for_a_duplicate() {
-        let (mut received, origin) = (ReceivedOrigins::default(), |group, id| Origin { group, id, floor: 1 });
+        let (mut received, origin) = (ReceivedOrigins::default(), |group, id| Origin {
+            group,
+            id,
+            floor: 1,
+        });
         (1..=RANGES_MAX as u64 + 1).for_each(|nth| received.record(Some(origin(0, 2 * nth)), 1));
-        let verdict = |id| (received.contains(&origin(0, id)), received.may_have_forgotten(&origin(0, id)));
-        assert_eq!([2, 3, 4].map(verdict), [(false, true), (false, false), (true, false)]);
+        let verdict = |id| {
+            (
+                received.contains(&origin(0, id)),
+                received.may_have_forgotten(&origin(0, id)),
+            )
+        };
+        assert_eq!(
+            [2, 3, 4].map(verdict),
+            [(false, true), (false, false), (true, false)]
+        );
         let last = SOURCES_MAX as u64;
         (1..=last).for_each(|group| received.record(Some(origin(group, 1)), group));
         assert!(received.is_within_limits() && !received.contains(&origin(1, 1)));

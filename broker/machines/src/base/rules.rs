@@ -7,11 +7,15 @@ use std::ops::Range;
 use bytes::Bytes;
 use warren_proto::machine::Meta;
 use warren_proto::queue;
-use warren_proto::record::{Command, NumberRange, Outcome, SessionId, Speculation, Stored, is_in_hole};
+use warren_proto::record::{
+    Command, NumberRange, Outcome, SessionId, Speculation, Stored, is_in_hole,
+};
 
 use super::backup::BackupReader;
 use super::snapshot::{self, Positions, Reader, Writer};
-use super::{AnyMachine, Base, Config, ConsumerRow, Details, Effect, Listed, LogRef, Stats, joined};
+use super::{
+    AnyMachine, Base, Config, ConsumerRow, Details, Effect, Listed, LogRef, Stats, joined,
+};
 
 /// A message in the entry that is being applied.
 #[derive(Clone, Copy)]
@@ -32,10 +36,11 @@ pub enum Holder<'a> {
     Consumer(u32),
 }
 
-/// The rules of one machine. [`MessageMachine`](super::MessageMachine) calls them, and does all that they have in common.
+/// The rules of one machine. [`MessageMachine`](super::MessageMachine) calls them, and does all
+/// that they have in common.
 ///
-/// The defaults suit a machine that hands no message over to a consumer, and counts its messages in [`Base::live_entries`].
-/// What changes the machine must be deterministic.
+/// The defaults suit a machine that hands no message over to a consumer, and counts its messages in
+/// [`Base::live_entries`]. What changes the machine must be deterministic.
 #[allow(unused_variables, reason = "the defaults ignore what the others need")]
 pub trait Rules: Any + Debug + Send + Sync {
     /// An empty machine.
@@ -57,13 +62,14 @@ pub trait Rules: Any + Debug + Send + Sync {
     /// Follows the entry's commands.
     fn close_entry(&mut self, index: u64, payload: &[u8]) {}
 
-    /// When the machine next has something to do on its own, in milliseconds since 1970. The leader has to write an entry
-    /// then, if necessary one that only holds [`Command::Tick`].
+    /// When the machine next has something to do on its own, in milliseconds since 1970. The leader
+    /// has to write an entry then, if necessary one that only holds [`Command::Tick`].
     fn next_deadline(&self) -> Option<u64> {
         None
     }
 
-    /// Whether the group's time may jump forward without bringing anything about before its real time.
+    /// Whether the group's time may jump forward without bringing anything about before its real
+    /// time.
     fn may_skip_time(&self) -> bool {
         self.next_deadline().is_none() && self.base().is_timeless()
     }
@@ -71,7 +77,8 @@ pub trait Rules: Any + Debug + Send + Sync {
     /// Does what is due, and was left for the next entry.
     fn catch_up(&mut self) {}
 
-    /// Whether the leader has to write ticks before any command. `reads_messages`: a waiting one needs the ready messages.
+    /// Whether the leader has to write ticks before any command. `reads_messages`: a waiting one
+    /// needs the ready messages.
     fn needs_ticks_first(&self, now_ms: u64, reads_messages: &dyn Fn() -> bool) -> bool {
         false
     }
@@ -81,8 +88,8 @@ pub trait Rules: Any + Debug + Send + Sync {
         false
     }
 
-    /// The size limit for what a leader adds to an entry at once. It is low if reading or keeping a single message takes the
-    /// whole entry.
+    /// The size limit for what a leader adds to an entry at once. It is low if reading or keeping a
+    /// single message takes the whole entry.
     fn entry_bytes_max(&self) -> usize {
         128 << 10
     }
@@ -97,13 +104,14 @@ pub trait Rules: Any + Debug + Send + Sync {
         false
     }
 
-    /// Takes a session's bundle in. Returns false if it is malformed, or the machine has no use for bundles.
+    /// Takes a session's bundle in. Returns false if it is malformed, or the machine has no use for
+    /// bundles.
     fn append(&mut self, bundle: &Arrival<'_>, append: &queue::Append) -> bool {
         false
     }
 
-    /// Applies and answers a [`Command::Call`]. `slot` is `None` for one of the leader. Returns `None` if the request is
-    /// malformed, and false to refuse it as a publish is refused.
+    /// Applies and answers a [`Command::Call`]. `slot` is `None` for one of the leader. Returns
+    /// `None` if the request is malformed, and false to refuse it as a publish is refused.
     fn call(
         &mut self,
         (slot, seq): (Option<u32>, u64),
@@ -119,17 +127,32 @@ pub trait Rules: Any + Debug + Send + Sync {
         false
     }
 
-    /// Applies a session's command that the base does not know. Returns false if a session must not send it.
-    fn apply_command(&mut self, slot: u32, seq: u64, command: Command<'_>, out: &mut Vec<Effect>) -> bool {
-        self.base().answer_without_messages(slot, seq, &command, out)
+    /// Applies a session's command that the base does not know. Returns false if a session must not
+    /// send it.
+    fn apply_command(
+        &mut self,
+        slot: u32,
+        seq: u64,
+        command: Command<'_>,
+        out: &mut Vec<Effect>,
+    ) -> bool {
+        self.base()
+            .answer_without_messages(slot, seq, &command, out)
     }
 
     /// Answers such a command that was applied before.
-    fn repeat_reply(&self, slot: u32, seq: u64, command: &Command<'_>, out: &mut Vec<Effect>) -> bool {
+    fn repeat_reply(
+        &self,
+        slot: u32,
+        seq: u64,
+        command: &Command<'_>,
+        out: &mut Vec<Effect>,
+    ) -> bool {
         self.base().answer_without_messages(slot, seq, command, out)
     }
 
-    /// Applies a system command that the base does not know. Returns false if the machine does not either.
+    /// Applies a system command that the base does not know. Returns false if the machine does not
+    /// either.
     fn apply_system(&mut self, command: Command<'_>, out: &mut Vec<Effect>) -> bool {
         false
     }
@@ -173,7 +196,8 @@ pub trait Rules: Any + Debug + Send + Sync {
     /// Adds what a session is told with every answer.
     fn remind(&self, slot: u32, out: &mut Vec<Effect>) {}
 
-    /// Repeats the notices that sessions have yet to act on, because a peer link may have lost them.
+    /// Repeats the notices that sessions have yet to act on, because a peer link may have lost
+    /// them.
     fn repeat_notices(&self, out: &mut Vec<Effect>) {}
 
     /// Adds what a new leader tells sessions.
@@ -181,7 +205,8 @@ pub trait Rules: Any + Debug + Send + Sync {
         self.repeat_notices(out);
     }
 
-    /// Repeats the deliveries that a resync asks for. Returns whether some were left out because of its size limit.
+    /// Repeats the deliveries that a resync asks for. Returns whether some were left out because of
+    /// its size limit.
     fn redeliver(&self, slot: u32, request: &queue::Resync, out: &mut Vec<Effect>) -> bool {
         false
     }
@@ -253,7 +278,8 @@ pub trait Rules: Any + Debug + Send + Sync {
         Details::default()
     }
 
-    /// Approximate memory use in bytes, without the base. Cheap: does not iterate over the messages.
+    /// Approximate memory use in bytes, without the base. Cheap: does not iterate over the
+    /// messages.
     fn own_memory(&self) -> usize;
 
     /// Answers a question that an operator's verb asks of this kind of machine. Both are JSON.
@@ -271,10 +297,12 @@ pub trait Rules: Any + Debug + Send + Sync {
 
     /// Whether it has a message in these `holes` of the entry at `index`. Looks at all messages.
     fn has_own_messages_in(&self, index: u64, holes: &[Range<usize>]) -> bool {
-        self.log_refs().any(|at| at.index == index && is_in_hole(holes, at.range()))
+        self.log_refs()
+            .any(|at| at.index == index && is_in_hole(holes, at.range()))
     }
 
-    /// For a machine that does not know its messages' places: records that no replica has these parts of an entry.
+    /// For a machine that does not know its messages' places: records that no replica has these
+    /// parts of an entry.
     fn mark_holes(&mut self, index: u64, holes: &[Range<usize>]) {}
 
     /// The same for a whole entry. Returns false if that was known.
@@ -282,7 +310,8 @@ pub trait Rules: Any + Debug + Send + Sync {
         true
     }
 
-    /// Whether the machine keeps the entry at `index` in its index, and knows that no replica has it.
+    /// Whether the machine keeps the entry at `index` in its index, and knows that no replica has
+    /// it.
     fn is_lost(&self, index: u64) -> bool {
         false
     }

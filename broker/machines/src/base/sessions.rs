@@ -1,5 +1,5 @@
-//! The end of sessions, and what a session is told again. Late commands of an ended session must not be taken for those of
-//! a new one.
+//! The end of sessions, and what a session is told again. Late commands of an ended session must
+//! not be taken for those of a new one.
 
 use warren_proto::queue::{self, reply::Kind as ReplyKind};
 use warren_proto::record::{Outcome, SessionId};
@@ -10,14 +10,22 @@ use super::{Base, ENDED_SESSIONS_MAX, Effect, Holder, Rules};
 impl Base {
     /// The slots of all sessions of `node` whose incarnation is at most `incarnation`.
     pub(crate) fn sessions_of(&self, node: u64, incarnation: u64) -> Vec<u32> {
-        let session = |incarnation, id| SessionId { node, incarnation, id };
-        let sessions = self.session_slots.range(session(0, 0)..=session(incarnation, u64::MAX));
+        let session = |incarnation, id| SessionId {
+            node,
+            incarnation,
+            id,
+        };
+        let sessions = self
+            .session_slots
+            .range(session(0, 0)..=session(incarnation, u64::MAX));
         sessions.map(|(_, slot)| *slot).collect()
     }
 
     pub(crate) fn has_ended_with_node(&self, session: SessionId) -> bool {
         let newest = self.ended_with_node.get(&session.node);
-        newest.is_some_and(|newest| session.incarnation == newest.incarnation && session.id <= newest.id)
+        newest.is_some_and(|newest| {
+            session.incarnation == newest.incarnation && session.id <= newest.id
+        })
     }
 
     fn remember_ended(&mut self, session: SessionId) {
@@ -39,7 +47,12 @@ pub(crate) fn end_one(machine: &mut impl Rules, session: SessionId, out: &mut Ve
 }
 
 /// Ends the sessions of a node's processes up to this incarnation.
-pub(crate) fn end_with_node(machine: &mut impl Rules, node: u64, incarnation: u64, out: &mut Vec<Effect>) {
+pub(crate) fn end_with_node(
+    machine: &mut impl Rules,
+    node: u64,
+    incarnation: u64,
+    out: &mut Vec<Effect>,
+) {
     let base = machine.base_mut();
     let ended = base.sessions_of(node, incarnation);
     if let Some(newest) = ended.last().map(|slot| base.session(*slot)) {
@@ -50,9 +63,12 @@ pub(crate) fn end_with_node(machine: &mut impl Rules, node: u64, incarnation: u6
     end_sessions(machine, &ended, out);
 }
 
-/// Removes sessions and their consumers, and requeues their unacked messages. Each of these deliveries counts as failed.
+/// Removes sessions and their consumers, and requeues their unacked messages. Each of these
+/// deliveries counts as failed.
 fn end_sessions(machine: &mut impl Rules, slots: &[u32], out: &mut Vec<Effect>) {
-    let consumers = slots.iter().flat_map(|slot| machine.base().sessions[*slot].consumers.values().copied());
+    let consumers = slots
+        .iter()
+        .flat_map(|slot| machine.base().sessions[*slot].consumers.values().copied());
     let (consumers, mut holders) = (Vec::from_iter(consumers), slots.to_vec());
     holders.sort_unstable();
     cancel_consumers(machine, &consumers, out, |machine, _| {
@@ -65,9 +81,9 @@ fn end_sessions(machine: &mut impl Rules, slots: &[u32], out: &mut Vec<Effect>) 
     });
 }
 
-/// Cancels the consumers of unreachable or fenced sessions and requeues their unacked messages; these deliveries do not count
-/// as failed. The sessions themselves stay, because they may come back. They then learn that their consumers ended, and their
-/// late settlements have no effect.
+/// Cancels the consumers of unreachable or fenced sessions and requeues their unacked messages;
+/// these deliveries do not count as failed. The sessions themselves stay, because they may come
+/// back. They then learn that their consumers ended, and their late settlements have no effect.
 pub(crate) fn disconnect(machine: &mut impl Rules, mut slots: Vec<u32>, out: &mut Vec<Effect>) {
     let (base, mut consumers) = (machine.base_mut(), Vec::new());
     if base.ended {
@@ -77,7 +93,10 @@ pub(crate) fn disconnect(machine: &mut impl Rules, mut slots: Vec<u32>, out: &mu
         let session = &mut base.sessions[*slot];
         for (consumer, at) in std::mem::take(&mut session.consumers) {
             if !base.consumers.get(at).cancelled {
-                out.push(Effect::ConsumerTimedOut { session: session.id, consumer });
+                out.push(Effect::ConsumerTimedOut {
+                    session: session.id,
+                    consumer,
+                });
             }
             consumers.push(at);
         }
@@ -88,16 +107,21 @@ pub(crate) fn disconnect(machine: &mut impl Rules, mut slots: Vec<u32>, out: &mu
     });
 }
 
-/// Repeats what a session may have missed: the unacked deliveries of each named consumer from the given delivery
-/// number on, in order, and the replies to all its unacked basic.gets. Also repeats that more messages are ready
-/// than a consumer's allowance lets through, and the answers to grants.
-/// Ends with [`ReplyKind::Resynced`] if the request has a number.
+/// Repeats what a session may have missed: the unacked deliveries of each named consumer from the
+/// given delivery number on, in order, and the replies to all its unacked basic.gets. Also repeats
+/// that more messages are ready than a consumer's allowance lets through, and the answers to
+/// grants. Ends with [`ReplyKind::Resynced`] if the request has a number.
 ///
-/// Each named consumer that does not exist here is reported as timed out. The session ignores this for consumers
-/// that it has cancelled itself or that are still starting. If the session itself is unknown here, this applies to
-/// all its consumers: the queue was told that the session had ended, or a forced recovery has lost it. A session
-/// that was ended with its node is told to close instead.
-pub(crate) fn resync(machine: &(impl Rules + ?Sized), request: &queue::Resync, out: &mut Vec<Effect>) {
+/// Each named consumer that does not exist here is reported as timed out. The session ignores this
+/// for consumers that it has cancelled itself or that are still starting. If the session itself is
+/// unknown here, this applies to all its consumers: the queue was told that the session had ended,
+/// or a forced recovery has lost it. A session that was ended with its node is told to close
+/// instead.
+pub(crate) fn resync(
+    machine: &(impl Rules + ?Sized),
+    request: &queue::Resync,
+    out: &mut Vec<Effect>,
+) {
     let (base, session) = (machine.base(), request.session());
     let slot = base.session_slots.get(&session).copied();
     slot.into_iter().for_each(|slot| machine.remind(slot, out));
@@ -105,7 +129,8 @@ pub(crate) fn resync(machine: &(impl Rules + ?Sized), request: &queue::Resync, o
         out.push(forgotten(session));
     } else {
         for asked in &request.consumers {
-            let consumer = slot.and_then(|slot| base.sessions[slot].consumers.get(&asked.consumer).copied());
+            let consumer =
+                slot.and_then(|slot| base.sessions[slot].consumers.get(&asked.consumer).copied());
             if let Some(consumer) = consumer {
                 base.report_active(consumer, out);
                 base.report_granted(consumer, machine.backlog(), out);
@@ -114,19 +139,34 @@ pub(crate) fn resync(machine: &(impl Rules + ?Sized), request: &queue::Resync, o
                     out.push(more_waits_effect(session, asked.consumer));
                 }
             }
-            if consumer.is_none_or(|consumer| base.consumers.get(consumer).cancelled) && !base.ended {
-                out.push(Effect::ConsumerTimedOut { session, consumer: asked.consumer });
+            if consumer.is_none_or(|consumer| base.consumers.get(consumer).cancelled) && !base.ended
+            {
+                out.push(Effect::ConsumerTimedOut {
+                    session,
+                    consumer: asked.consumer,
+                });
             }
         }
     }
     let is_partial = slot.is_some_and(|slot| machine.redeliver(slot, request, out));
     if request.number > 0 {
         let kind = Some(ReplyKind::Resynced(queue::Resynced { is_partial }));
-        out.push(Effect::Reply { session, seq: request.number, reply: queue::Reply { kind } });
+        out.push(Effect::Reply {
+            session,
+            seq: request.number,
+            reply: queue::Reply { kind },
+        });
     }
 }
 
-/// Tells a session that the queue has ended it with its node. If the node is alive after all, the connection closes.
+/// Tells a session that the queue has ended it with its node. If the node is alive after all, the
+/// connection closes.
 pub(crate) fn forgotten(session: SessionId) -> Effect {
-    Effect::Reply { session, seq: 0, reply: queue::Reply { kind: Some(ReplyKind::Forgotten(queue::Forgotten {})) } }
+    Effect::Reply {
+        session,
+        seq: 0,
+        reply: queue::Reply {
+            kind: Some(ReplyKind::Forgotten(queue::Forgotten {})),
+        },
+    }
 }

@@ -1,7 +1,7 @@
 //! Stores values under small numbers (slots) that stay the same while the value exists.
 //!
-//! A slot is reused after its value was removed. So slots must never leave the process, or influence anything that is
-//! visible outside the machine: they can differ between replicas.
+//! A slot is reused after its value was removed. So slots must never leave the process, or
+//! influence anything that is visible outside the machine: they can differ between replicas.
 
 use std::ops::{Index, IndexMut};
 
@@ -13,7 +13,10 @@ pub(crate) struct Slab<T> {
 
 impl<T> Slab<T> {
     pub(crate) const fn new() -> Self {
-        Self { slots: Vec::new(), vacant: Vec::new() }
+        Self {
+            slots: Vec::new(),
+            vacant: Vec::new(),
+        }
     }
 
     pub(crate) fn insert(&mut self, value: T) -> u32 {
@@ -21,14 +24,17 @@ impl<T> Slab<T> {
             self.slots[slot as usize] = Some(value);
             return slot;
         }
-        let slot = u32::try_from(self.slots.len()).expect("what one queue has in memory can be counted in 32 bits");
+        let slot = u32::try_from(self.slots.len())
+            .expect("what one queue has in memory can be counted in 32 bits");
         self.slots.push(Some(value));
         slot
     }
 
     /// Removes and returns a value. Panics if the slot is vacant.
     pub(crate) fn remove(&mut self, slot: u32) -> T {
-        let value = self.slots[slot as usize].take().expect("a slot is removed once");
+        let value = self.slots[slot as usize]
+            .take()
+            .expect("a slot is removed once");
         self.vacant.push(slot);
         if self.vacant.len() == self.slots.len() {
             *self = Self::new();
@@ -54,7 +60,10 @@ impl<T> Slab<T> {
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (u32, &T)> {
-        self.slots.iter().zip(0..).filter_map(|(value, slot)| Some((slot, value.as_ref()?)))
+        self.slots
+            .iter()
+            .zip(0..)
+            .filter_map(|(value, slot)| Some((slot, value.as_ref()?)))
     }
 }
 
@@ -62,12 +71,16 @@ impl<T> Index<u32> for Slab<T> {
     type Output = T;
 
     fn index(&self, slot: u32) -> &T {
-        self.slots[slot as usize].as_ref().expect("records name occupied slots")
+        self.slots[slot as usize]
+            .as_ref()
+            .expect("records name occupied slots")
     }
 }
 
 impl<T> IndexMut<u32> for Slab<T> {
     fn index_mut(&mut self, slot: u32) -> &mut T {
-        self.slots[slot as usize].as_mut().expect("records name occupied slots")
+        self.slots[slot as usize]
+            .as_mut()
+            .expect("records name occupied slots")
     }
 }

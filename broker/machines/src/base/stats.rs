@@ -31,7 +31,8 @@ pub struct Stats {
     pub consumers: u64,
     /// Sessions that have sent commands and have not ended.
     pub sessions: u64,
-    /// Whether the queue was deleted, by a client, by its expiry, or because it lost its last consumer.
+    /// Whether the queue was deleted, by a client, by its expiry, or because it lost its last
+    /// consumer.
     pub ended: bool,
     /// Event counts since the queue was created.
     pub totals: Totals,
@@ -65,8 +66,8 @@ pub struct Totals {
     pub requeued: u64,
     /// Messages that exceeded the delivery limit.
     pub over_delivery_limit: u64,
-    /// Batches that were ignored, in part or whole, because they could not be decoded or held commands that their
-    /// sender must not send.
+    /// Batches that were ignored, in part or whole, because they could not be decoded or held
+    /// commands that their sender must not send.
     pub malformed: u64,
     /// Messages that expired.
     pub expired: u64,
@@ -74,13 +75,14 @@ pub struct Totals {
     pub overflowed: u64,
     /// Publishes that the queue refused.
     pub refused: u64,
-    /// Messages that were taken in, but not as `published`: duplicates, and those that were dead letters on arrival.
+    /// Messages that were taken in, but not as `published`: duplicates, and those that were dead
+    /// letters on arrival.
     pub diverted: u64,
     pub gone: Gone,
 }
 
-/// Counts since this replica started, for operators only. They are not part of snapshots, so they can differ between
-/// replicas.
+/// Counts since this replica started, for operators only. They are not part of snapshots, so they
+/// can differ between replicas.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct LocalTotals {
     /// Deliveries to consumers that do not acknowledge.
@@ -89,7 +91,8 @@ pub struct LocalTotals {
     pub got_no_ack: u64,
     /// basic.get commands that found no ready message.
     pub got_empty: u64,
-    /// Messages counted as acknowledged that were delivered in no-ack mode, so no client acknowledged them.
+    /// Messages counted as acknowledged that were delivered in no-ack mode, so no client
+    /// acknowledged them.
     pub acked_no_ack: u64,
 }
 
@@ -137,15 +140,17 @@ impl Base {
 
     /// The consumers that are not cancelled, in the order of attachment.
     pub fn consumers(&self) -> impl Iterator<Item = ConsumerRow<'_>> {
-        self.consumers.in_order().into_iter().filter(|(_, consumer)| consumer.is_counted()).map(|(_, consumer)| {
-            ConsumerRow {
+        self.consumers
+            .in_order()
+            .into_iter()
+            .filter(|(_, consumer)| consumer.is_counted())
+            .map(|(_, consumer)| ConsumerRow {
                 session: self.sessions[consumer.session].id,
                 attach: &consumer.attach,
                 unsettled: consumer.unsettled,
                 has_credit: consumer.has_credit(),
                 is_standby: consumer.is_standby,
-            }
-        })
+            })
     }
 
     /// What the base points to, approximately, in bytes.

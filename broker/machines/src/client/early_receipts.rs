@@ -1,7 +1,8 @@
 //! The session's side of early deliveries: see `queue/handover.rs`.
 //!
-//! The session sends a receipt for each early delivery that it accepts. Receipts are commands, so they reach every later leader once,
-//! and before the settlement of the message. They wait for the session's next command, and cost no message of their own.
+//! The session sends a receipt for each early delivery that it accepts. Receipts are commands, so
+//! they reach every later leader once, and before the settlement of the message. They wait for the
+//! session's next command, and cost no message of their own.
 
 use warren_proto::queue;
 use warren_proto::record::{Command, Delivery, Events};
@@ -12,11 +13,13 @@ use super::{BATCH_BYTES_MAX, QueueClient};
 const RECEIPT_BYTES_MAX: usize = 48;
 
 impl QueueClient {
-    /// Whether the session may accept an early delivery. Not from a leader that it has fenced off; and not for a consumer
-    /// whose messages it has given back, because the receipt would come too late for that.
+    /// Whether the session may accept an early delivery. Not from a leader that it has fenced off;
+    /// and not for a consumer whose messages it has given back, because the receipt would come too
+    /// late for that.
     pub(super) fn accepts_early(&self, events: &Events, delivery: &Delivery) -> bool {
         let consumer = self.consumers.get(&delivery.consumer);
-        (events.recovery_epoch, events.term) >= self.fence && !consumer.is_some_and(|consumer| consumer.is_requeuing)
+        (events.recovery_epoch, events.term) >= self.fence
+            && !consumer.is_some_and(|consumer| consumer.is_requeuing)
     }
 
     /// Records an early delivery that the session has accepted.
@@ -59,7 +62,9 @@ impl QueueClient {
         self.fence = self.fence.max((events.recovery_epoch, events.term));
         let handover = (events.recovery_epoch, term);
         if std::mem::replace(&mut self.fenced, handover) != handover {
-            self.push_command(now_ms, 0, |batch| batch.push(&Command::Fenced(queue::Fenced { term })));
+            self.push_command(now_ms, 0, |batch| {
+                batch.push(&Command::Fenced(queue::Fenced { term }))
+            });
         }
     }
 }

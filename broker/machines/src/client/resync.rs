@@ -1,8 +1,9 @@
 //! Resync: a session asks a queue's leader to repeat deliveries.
 //!
-//! That is needed when deliveries were lost with a peer link or a leader, and when the session has skipped them because
-//! its client does not read. Skipped messages stay checked out to their consumer and wait in the queue's log. The
-//! session is then *behind*, and fetches them in parts as the client reads.
+//! That is needed when deliveries were lost with a peer link or a leader, and when the session has
+//! skipped them because its client does not read. Skipped messages stay checked out to their
+//! consumer and wait in the queue's log. The session is then *behind*, and fetches them in parts as
+//! the client reads.
 
 use warren_proto::queue;
 use warren_proto::record::{Delivery, Events};
@@ -14,10 +15,12 @@ const RESYNC_BYTES_MAX: u64 = 4 << 20;
 
 impl QueueClient {
     /// Skips a delivery for which the connection has no room. Returns false if it must be passed to
-    /// [`QueueClient::accept`] all the same: only deliveries to running consumers can be fetched later.
+    /// [`QueueClient::accept`] all the same: only deliveries to running consumers can be fetched
+    /// later.
     pub fn skip(&mut self, events: &Events, delivery: &Delivery) -> bool {
         let ends_consumer = |(_, reply): &(u64, queue::Reply)| matches!(reply.kind, Some(Reply::ConsumerTimedOut(ended)) if ended.consumer == delivery.consumer);
-        let can_skip = self.consumers.contains_key(&delivery.consumer) && !events.replies.iter().any(ends_consumer);
+        let can_skip = self.consumers.contains_key(&delivery.consumer)
+            && !events.replies.iter().any(ends_consumer);
         self.is_behind |= can_skip;
         can_skip
     }
@@ -28,29 +31,41 @@ impl QueueClient {
         self.is_behind
     }
 
-    /// Whether the leader has yet to answer a resync or credit request that was sent less than `REPEAT_MS` ago.
+    /// Whether the leader has yet to answer a resync or credit request that was sent less than
+    /// `REPEAT_MS` ago.
     #[inline]
     pub fn is_fetching(&self, now_ms: u64) -> bool {
-        self.pending_resync.is_some_and(|pending| now_ms < pending.since_ms + REPEAT_MS)
+        self.pending_resync
+            .is_some_and(|pending| now_ms < pending.since_ms + REPEAT_MS)
     }
 
-    /// Returns the request for about `bytes_max` of the skipped deliveries; `None` if no consumer is left.
-    pub fn fetch_skipped(&mut self, bytes_max: u64, share: Share, now_ms: u64) -> Option<queue::Resync> {
+    /// Returns the request for about `bytes_max` of the skipped deliveries; `None` if no consumer
+    /// is left.
+    pub fn fetch_skipped(
+        &mut self,
+        bytes_max: u64,
+        share: Share,
+        now_ms: u64,
+    ) -> Option<queue::Resync> {
         self.is_behind = false;
         let mut request = self.start_resync(share, now_ms)?;
         request.bytes_max = bytes_max.clamp(1, RESYNC_BYTES_MAX);
         Some(request)
     }
 
-    /// Returns the resync request to send, if one is due. It names the next expected delivery of each consumer. It is
-    /// due again until the leader has answered.
+    /// Returns the resync request to send, if one is due. It names the next expected delivery of
+    /// each consumer. It is due again until the leader has answered.
     pub fn take_resync(&mut self, share: Share, now_ms: u64) -> Option<queue::Resync> {
         let may_repeat = self.resynced_ms == 0 || now_ms >= self.resynced_ms + REPEAT_MS;
-        let is_silent = self.pending_resync.is_some_and(|pending| self.is_silent(pending.since_ms, now_ms));
+        let is_silent = self
+            .pending_resync
+            .is_some_and(|pending| self.is_silent(pending.since_ms, now_ms));
         if self.is_behind || !((self.needs_resync && may_repeat) || is_silent) {
             return None;
         }
-        self.repeats = self.repeats.saturating_add(u8::from(is_silent && !self.needs_resync));
+        self.repeats = self
+            .repeats
+            .saturating_add(u8::from(is_silent && !self.needs_resync));
         self.start_resync(share, now_ms)
     }
 
@@ -66,11 +81,16 @@ impl QueueClient {
         }
         self.resynced_ms = now_ms;
         let live = self.consumers.iter_mut();
-        let live = live.map(|(&consumer, consumer_state)| match &mut consumer_state.reader {
-            Some(reader) => reader.restart(consumer, consumer_state.next, share),
-            None => delivery_request(consumer, consumer_state.next),
-        });
-        let ended_consumers = self.ended_consumers.iter().map(|(consumer, next)| delivery_request(*consumer, *next));
+        let live = live.map(
+            |(&consumer, consumer_state)| match &mut consumer_state.reader {
+                Some(reader) => reader.restart(consumer, consumer_state.next, share),
+                None => delivery_request(consumer, consumer_state.next),
+            },
+        );
+        let ended_consumers = self
+            .ended_consumers
+            .iter()
+            .map(|(consumer, next)| delivery_request(*consumer, *next));
         let consumers = live.chain(ended_consumers).collect();
         Some(self.resync_request(consumers, true, now_ms))
     }
@@ -87,7 +107,11 @@ impl QueueClient {
             Some(pending) if !is_resync => pending.since_ms,
             _ => now_ms,
         };
-        self.pending_resync = Some(PendingResync { number: self.resyncs, since_ms, is_resync });
+        self.pending_resync = Some(PendingResync {
+            number: self.resyncs,
+            since_ms,
+            is_resync,
+        });
         let mut request = queue::Resync {
             node: self.session.node,
             incarnation: self.session.incarnation,
@@ -95,7 +119,10 @@ impl QueueClient {
             consumers,
             number: self.resyncs,
             bytes_max: RESYNC_BYTES_MAX,
-            first_get: self.requests.front().map_or(self.next_seq, |request| request.seq),
+            first_get: self
+                .requests
+                .front()
+                .map_or(self.next_seq, |request| request.seq),
             ..queue::Resync::default()
         };
         self.separate_local(&mut request);
@@ -120,5 +147,9 @@ impl QueueClient {
 
 /// Builds the part of a resync request that asks for a consumer's deliveries from number `next` on.
 pub(super) fn delivery_request(consumer: u32, next: u64) -> queue::ResyncConsumer {
-    queue::ResyncConsumer { consumer, next, ..queue::ResyncConsumer::default() }
+    queue::ResyncConsumer {
+        consumer,
+        next,
+        ..queue::ResyncConsumer::default()
+    }
 }

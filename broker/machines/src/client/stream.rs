@@ -1,11 +1,13 @@
-//! The session's side of a consumer of a stream: its position in the stream, and how much the leader may send.
+//! The session's side of a consumer of a stream: its position in the stream, and how much the
+//! leader may send.
 //!
-//! The position advances with every accepted delivery. The credit grows when the client settles a message and when a
-//! message is written to the socket. The session sends position and credit to the leader outside its numbered batches,
-//! and repeats them until the leader has answered.
+//! The position advances with every accepted delivery. The credit grows when the client settles a
+//! message and when a message is written to the socket. The session sends position and credit to
+//! the leader outside its numbered batches, and repeats them until the leader has answered.
 //!
-//! If the session's node has a follower of the stream, a reader begins there, so that its backlog need not cross the network.
-//! It goes to the leader, for good, when that replica says so or is silent. The leader gets and answers all requests anyway.
+//! If the session's node has a follower of the stream, a reader begins there, so that its backlog
+//! need not cross the network. It goes to the leader, for good, when that replica says so or is
+//! silent. The leader gets and answers all requests anyway.
 
 use std::collections::VecDeque;
 
@@ -14,8 +16,8 @@ use warren_proto::record::{ChunkHead, Delivery};
 
 use super::{Consumer, PendingResync, QueueClient, SILENCE_MS};
 
-/// How many bytes leaders may send ahead of what was written to the client's socket, for all readers of a connection.
-/// Each reader may exceed its share by one message.
+/// How many bytes leaders may send ahead of what was written to the client's socket, for all
+/// readers of a connection. Each reader may exceed its share by one message.
 const WINDOW_BYTES: u64 = 8 << 20;
 /// The most bytes that a leader may send ahead of the client's socket for a single reader.
 const READER_BYTES_MAX: u64 = 2 << 20;
@@ -92,7 +94,11 @@ impl StreamReader {
         Self {
             source: Source::Undecided,
             position,
-            prefetch: if is_link { WINDOW_MAX } else { u64::from(consumer.prefetch).max(1) },
+            prefetch: if is_link {
+                WINDOW_MAX
+            } else {
+                u64::from(consumer.prefetch).max(1)
+            },
             has_chunks: consumer.has_chunks,
             link: is_link.then(queue::Grant::default),
             has_news: false,
@@ -116,9 +122,9 @@ impl StreamReader {
         }
     }
 
-    /// Whether this message was accepted before. The delivery's number cannot tell: if a leader is asked twice from the
-    /// same position, and retention has dropped the first message in between, it sends another message with the same
-    /// delivery number.
+    /// Whether this message was accepted before. The delivery's number cannot tell: if a leader is
+    /// asked twice from the same position, and retention has dropped the first message in between,
+    /// it sends another message with the same delivery number.
     pub(super) fn has_passed(&self, delivery: &Delivery) -> bool {
         self.end_of(delivery) <= self.position
     }
@@ -126,13 +132,17 @@ impl StreamReader {
     /// The offset after a delivery's last message.
     #[inline]
     fn end_of(&self, delivery: &Delivery) -> u64 {
-        let head = self.has_chunks.then(|| ChunkHead::read(&delivery.payload)).flatten();
+        let head = self
+            .has_chunks
+            .then(|| ChunkHead::read(&delivery.payload))
+            .flatten();
         head.map_or(delivery.seq + 1, |head| head.end())
     }
 
-    /// Accepts a delivery if no message is missing before it, and none of its messages was accepted before: two leaders may
-    /// cut their chunks differently. Returns whether it was accepted. The caller has checked its number. Adds the messages
-    /// from this node's replica to `delivered_locally`.
+    /// Accepts a delivery if no message is missing before it, and none of its messages was accepted
+    /// before: two leaders may cut their chunks differently. Returns whether it was accepted. The
+    /// caller has checked its number. Adds the messages from this node's replica to
+    /// `delivered_locally`.
     pub(super) fn accept(&mut self, delivery: &Delivery, delivered_locally: &mut u64) -> bool {
         let follows = (delivery.get_seq..=delivery.seq).contains(&self.position);
         if follows {
@@ -143,7 +153,8 @@ impl StreamReader {
             self.accepted += 1;
             let len = delivery.payload.len();
             self.bytes += len as u64;
-            self.unwritten.push_back(u32::try_from(len).unwrap_or(u32::MAX));
+            self.unwritten
+                .push_back(u32::try_from(len).unwrap_or(u32::MAX));
             self.unwritten_bytes += len as u64;
         }
         follows
@@ -175,7 +186,9 @@ impl StreamReader {
 
     #[inline]
     fn wrote(&mut self) {
-        let Some(len) = self.unwritten.pop_front() else { return };
+        let Some(len) = self.unwritten.pop_front() else {
+            return;
+        };
         self.unwritten_bytes = self.unwritten_bytes.saturating_sub(len.into());
         if self.unwritten.is_empty() {
             self.unwritten = VecDeque::new();
@@ -185,7 +198,9 @@ impl StreamReader {
     /// The number of the last delivery that the leader may send.
     fn delivery_max(&self, share: Share) -> u64 {
         let written = self.accepted - self.unwritten.len() as u64;
-        let wanted = self.link.map_or(self.settled + self.prefetch, |link| link.upto);
+        let wanted = self
+            .link
+            .map_or(self.settled + self.prefetch, |link| link.upto);
         let delivery_max = wanted.min(written + share.messages);
         delivery_max.max(self.granted)
     }
@@ -196,7 +211,8 @@ impl StreamReader {
         delivery_max.max(self.granted_bytes)
     }
 
-    /// Whether to send new credit to the leader: its credit is used up, or much more has become available.
+    /// Whether to send new credit to the leader: its credit is used up, or much more has become
+    /// available.
     fn is_due(&self, share: Share) -> bool {
         let more = self.delivery_max(share) - self.granted;
         let more_bytes = self.bytes_max(share) - self.granted_bytes;
@@ -204,7 +220,9 @@ impl StreamReader {
         let left_bytes = self.granted_bytes > self.bytes;
         let much = more >= self.prefetch.min(share.messages) / 4 || !left;
         let much_bytes = more_bytes >= share.bytes / 4 || !left_bytes;
-        self.has_news || (more > 0 && much && (left_bytes || more_bytes > 0)) || (more_bytes > 0 && much_bytes && left)
+        self.has_news
+            || (more > 0 && much && (left_bytes || more_bytes > 0))
+            || (more_bytes > 0 && much_bytes && left)
     }
 
     fn grant(&mut self, consumer: u32, next: u64, share: Share) -> queue::ResyncConsumer {
@@ -223,10 +241,19 @@ impl StreamReader {
         }
     }
 
-    /// Builds a resync request with position and credit, for a leader that may not know the reader or its position.
-    pub(super) fn restart(&mut self, consumer: u32, next: u64, share: Share) -> queue::ResyncConsumer {
+    /// Builds a resync request with position and credit, for a leader that may not know the reader
+    /// or its position.
+    pub(super) fn restart(
+        &mut self,
+        consumer: u32,
+        next: u64,
+        share: Share,
+    ) -> queue::ResyncConsumer {
         self.is_unconfirmed = false;
-        queue::ResyncConsumer { credit_only: false, ..self.grant(consumer, next, share) }
+        queue::ResyncConsumer {
+            credit_only: false,
+            ..self.grant(consumer, next, share)
+        }
     }
 }
 
@@ -250,24 +277,40 @@ impl QueueClient {
     }
 
     fn all_readers(&mut self) -> impl Iterator<Item = &mut StreamReader> {
-        self.consumers.values_mut().filter_map(|consumer_state| consumer_state.reader.as_mut())
+        self.consumers
+            .values_mut()
+            .filter_map(|consumer_state| consumer_state.reader.as_mut())
     }
 
-    /// Decides where new readers begin. `has_follower` says whether this node has a replica that does not lead.
+    /// Decides where new readers begin. `has_follower` says whether this node has a replica that
+    /// does not lead.
     #[inline]
     pub fn place_readers(&mut self, mut has_follower: impl FnMut() -> bool) {
         if self.is_stream {
-            for reader in self.all_readers().filter(|reader| reader.source == Source::Undecided) {
-                reader.source = if has_follower() { Source::Local { silent_since_ms: None } } else { Source::Leader };
+            for reader in self
+                .all_readers()
+                .filter(|reader| reader.source == Source::Undecided)
+            {
+                reader.source = if has_follower() {
+                    Source::Local {
+                        silent_since_ms: None,
+                    }
+                } else {
+                    Source::Leader
+                };
             }
         }
     }
 
-    /// Moves the positions and the credit of the readers on this node's replica into [`queue::Resync::local`].
+    /// Moves the positions and the credit of the readers on this node's replica into
+    /// [`queue::Resync::local`].
     pub(super) fn separate_local(&mut self, request: &mut queue::Resync) {
         request.delivered_locally = std::mem::take(&mut self.delivered_locally);
         for asked in &mut request.consumers {
-            if self.reader(asked.consumer).is_some_and(|reader| reader.is_local()) {
+            if self
+                .reader(asked.consumer)
+                .is_some_and(|reader| reader.is_local())
+            {
                 request.local.push(*asked);
                 request.awaits_commit |= asked.next == 1;
                 asked.offset = None;
@@ -276,16 +319,23 @@ impl QueueClient {
     }
 
     pub(super) fn local_read_ended(&mut self, consumer: u32) {
-        self.reader(consumer).into_iter().for_each(StreamReader::go_to_leader);
+        self.reader(consumer)
+            .into_iter()
+            .for_each(StreamReader::go_to_leader);
     }
 
     #[inline]
     pub(super) fn awaits_local_replica(&self) -> bool {
         self.is_stream
-            && self.consumers.values().filter_map(|state| state.reader.as_ref()).any(StreamReader::awaits_local)
+            && self
+                .consumers
+                .values()
+                .filter_map(|state| state.reader.as_ref())
+                .any(StreamReader::awaits_local)
     }
 
-    /// Gives up on this node's replica where it is silent. It may have stopped, lost a request, or fallen behind its leader.
+    /// Gives up on this node's replica where it is silent. It may have stopped, lost a request, or
+    /// fallen behind its leader.
     pub(super) fn time_out_local_reads(&mut self, now_ms: u64) {
         // Skipped deliveries are the client's fault.
         let is_behind = self.is_behind;
@@ -300,8 +350,9 @@ impl QueueClient {
         }
     }
 
-    /// Advances a reader past messages that its filter does not match, as the leader has reported. The report is valid
-    /// whichever leader sent it, as long as it refers to the delivery that is expected next.
+    /// Advances a reader past messages that its filter does not match, as the leader has reported.
+    /// The report is valid whichever leader sent it, as long as it refers to the delivery that is
+    /// expected next.
     pub(super) fn reader_passed(&mut self, passed: &queue::ReaderPassed) {
         if let Some(consumer_state) = self.consumers.get_mut(&passed.consumer)
             && consumer_state.next == passed.next
@@ -317,21 +368,32 @@ impl QueueClient {
             return 0;
         }
         let consumer_state = self.consumers.values();
-        consumer_state.filter(|consumer_state| consumer_state.reader.is_some()).count()
+        consumer_state
+            .filter(|consumer_state| consumer_state.reader.is_some())
+            .count()
     }
 
-    /// Returns the credit to send to the leader, if there is enough new credit. It can be lost on the way; if no answer
-    /// arrives, a resync follows.
+    /// Returns the credit to send to the leader, if there is enough new credit. It can be lost on
+    /// the way; if no answer arrives, a resync follows.
     pub fn take_credit(&mut self, share: Share, now_ms: u64) -> Option<queue::Resync> {
-        // A resync request carries the credit as well. So while one is due or unanswered, newer credit waits until the
-        // leader has answered it.
+        // A resync request carries the credit as well. So while one is due or unanswered, newer
+        // credit waits until the leader has answered it.
         let waits = self.needs_resync
             || self.is_behind
-            || matches!(self.pending_resync, Some(PendingResync { is_resync: true, .. }));
+            || matches!(
+                self.pending_resync,
+                Some(PendingResync {
+                    is_resync: true,
+                    ..
+                })
+            );
         if !self.is_stream || waits {
             return None;
         }
-        let mut readings = self.consumers.values().filter_map(|consumer_state| consumer_state.reader.as_ref());
+        let mut readings = self
+            .consumers
+            .values()
+            .filter_map(|consumer_state| consumer_state.reader.as_ref());
         if !readings.any(|reader| reader.is_due(share)) {
             return None;
         }
@@ -349,6 +411,7 @@ impl QueueClient {
 
     /// Records that the leader has confirmed all credit.
     pub(super) fn credit_confirmed(&mut self) {
-        self.all_readers().for_each(|reader| reader.is_unconfirmed = false);
+        self.all_readers()
+            .for_each(|reader| reader.is_unconfirmed = false);
     }
 }

@@ -2,8 +2,15 @@ use warren_proto::record::{Delivery, Events, Stored, batches};
 
 use super::*;
 
-const SESSION: SessionId = SessionId { node: 1, incarnation: 1, id: 7 };
-const CHANNEL: ChannelId = ChannelId { number: 1, opening: 1 };
+const SESSION: SessionId = SessionId {
+    node: 1,
+    incarnation: 1,
+    id: 7,
+};
+const CHANNEL: ChannelId = ChannelId {
+    number: 1,
+    opening: 1,
+};
 
 fn client() -> QueueClient {
     QueueClient::new(SESSION, 5)
@@ -29,7 +36,12 @@ fn publish(client: &mut QueueClient, tag: u64, body: &'static [u8], now_ms: u64)
 }
 
 fn applied(upto: u64) -> Events {
-    Events { group: 5, term: 1, applied: upto, ..Events::default() }
+    Events {
+        group: 5,
+        term: 1,
+        applied: upto,
+        ..Events::default()
+    }
 }
 
 fn receive(client: &mut QueueClient, events: &Events, now_ms: u64) -> Vec<QueueNotice> {
@@ -40,25 +52,44 @@ fn receive(client: &mut QueueClient, events: &Events, now_ms: u64) -> Vec<QueueN
 }
 
 fn sent(client: &mut QueueClient) -> Vec<Bytes> {
-    std::iter::from_fn(|| client.next_send()).flat_map(warren_proto::record::split_batches).collect()
+    std::iter::from_fn(|| client.next_send())
+        .flat_map(warren_proto::record::split_batches)
+        .collect()
 }
 
 #[test]
 fn a_session_sends_no_more_than_its_credit() {
     static BODY: [u8; BATCH_BYTES_MAX - 100] = [0; _];
     let (mut client, credit) = (client(), 2 * BATCH_BYTES_MAX as u32);
-    receive(&mut client, &Events { credit, ..applied(0) }, 0);
+    receive(
+        &mut client,
+        &Events {
+            credit,
+            ..applied(0)
+        },
+        0,
+    );
     (1..=5).for_each(|tag| publish(&mut client, tag, &BODY, 0));
     client.seal(0);
     assert_eq!(numbers(&sent(&mut client)), [(1, 1), (2, 1)]);
-    receive(&mut client, &Events { credit, ..applied(1) }, 1);
+    receive(
+        &mut client,
+        &Events {
+            credit,
+            ..applied(1)
+        },
+        1,
+    );
     assert_eq!(numbers(&sent(&mut client)), [(3, 1)]);
 }
 
 /// The first sequence number and the number of commands of each batch.
 fn numbers(batches_sent: &[Bytes]) -> Vec<(u64, u32)> {
     let parse = |bytes: &Bytes| {
-        let batch = batches(bytes).next().expect("one batch").expect("well formed");
+        let batch = batches(bytes)
+            .next()
+            .expect("one batch")
+            .expect("well formed");
         assert_eq!(batch.session, SESSION);
         (batch.first_seq, batch.count)
     };
@@ -70,8 +101,16 @@ fn range(first: u64, len: u32) -> NumberRange {
 }
 
 fn attach(client: &mut QueueClient, consumer: u32, now_ms: u64) {
-    let attach = queue::Attach { consumer, ..queue::Attach::default() };
-    client.ask(CHANNEL, RequestKind::Attach(consumer), &Command::Attach(attach), now_ms);
+    let attach = queue::Attach {
+        consumer,
+        ..queue::Attach::default()
+    };
+    client.ask(
+        CHANNEL,
+        RequestKind::Attach(consumer),
+        &Command::Attach(attach),
+        now_ms,
+    );
 }
 
 fn delivery(consumer: u32, delivery_id: u64) -> Delivery {
@@ -102,12 +141,20 @@ fn publishes_are_collected_into_one_batch() {
     client.seal(10);
     let batches_sent = sent(&mut client);
     assert_eq!(numbers(&batches_sent), [(1, 3)]);
-    let batch = batches(&batches_sent[0]).next().expect("one").expect("well formed");
+    let batch = batches(&batches_sent[0])
+        .next()
+        .expect("one")
+        .expect("well formed");
     for command in batch.commands() {
-        let Ok(Command::Publish { payload, .. }) = command else { panic!("not a publish") };
+        let Ok(Command::Publish { payload, .. }) = command else {
+            panic!("not a publish")
+        };
         assert_eq!(Stored::decode(payload).expect("well formed").body, b"body");
     }
-    assert_eq!(receive(&mut client, &applied(3), 11), [QueueNotice::Confirmed(CHANNEL, range(1, 3))]);
+    assert_eq!(
+        receive(&mut client, &applied(3), 11),
+        [QueueNotice::Confirmed(CHANNEL, range(1, 3))]
+    );
     assert!(client.is_all_applied() && !client.needs_tick());
     assert_eq!(client.unapplied_bytes(), 0);
 }
@@ -119,11 +166,17 @@ fn applied_publishes_are_confirmed() {
         publish(&mut client, tag, b"", 10);
     }
     client.seal(10);
-    assert_eq!(receive(&mut client, &applied(1), 11), [QueueNotice::Confirmed(CHANNEL, range(1, 1))]);
+    assert_eq!(
+        receive(&mut client, &applied(1), 11),
+        [QueueNotice::Confirmed(CHANNEL, range(1, 1))]
+    );
     // A repeated event and an outdated one from a former leader are both ignored.
     assert_eq!(receive(&mut client, &applied(1), 11), []);
     assert_eq!(receive(&mut client, &applied(0), 11), []);
-    let refused = Events { refused: vec![range(3, 1)], ..applied(4) };
+    let refused = Events {
+        refused: vec![range(3, 1)],
+        ..applied(4)
+    };
     assert_eq!(
         receive(&mut client, &refused, 12),
         [
@@ -177,10 +230,16 @@ fn each_new_delivery_allows_one_more_batch_up_to_a_higher_limit() {
     attach(&mut client, 9, 1);
     client.seal(1);
     sent(&mut client);
-    let events = Events { replies: vec![(1, reply(Reply::Attached(queue::Attached { offset: None })))], ..applied(1) };
+    let events = Events {
+        replies: vec![(1, reply(Reply::Attached(queue::Attached { offset: None })))],
+        ..applied(1)
+    };
     receive(&mut client, &events, 2);
     let work = |number| {
-        assert_eq!(client.accept(&events, &delivery(9, number), 3), Accepted::Deliver);
+        assert_eq!(
+            client.accept(&events, &delivery(9, number), 3),
+            Accepted::Deliver
+        );
         client.settle(Outcome::Ack, number, 9, 3);
         client.seal(3);
         sent(&mut client).len()
@@ -190,14 +249,27 @@ fn each_new_delivery_allows_one_more_batch_up_to_a_higher_limit() {
 
 #[test]
 fn a_leader_may_defer_only_acknowledgements_that_the_session_does_not_wait_for() {
-    let mut client = QueueClient { speculates: true, ..client() };
+    let mut client = QueueClient {
+        speculates: true,
+        ..client()
+    };
     let mut may_defer = |act: fn(&mut QueueClient)| {
         act(&mut client);
         client.seal(1);
-        Vec::from_iter(sent(&mut client).iter().map(|batch| warren_proto::record::only_acknowledges(batch)))
+        Vec::from_iter(
+            sent(&mut client)
+                .iter()
+                .map(|batch| warren_proto::record::only_acknowledges(batch)),
+        )
     };
-    assert_eq!(may_defer(|client| _ = client.settle(Outcome::Release, 1, 9, 1)), [false]);
-    assert_eq!(may_defer(|client| _ = client.settle(Outcome::Ack, 2, 9, 1)), [true]);
+    assert_eq!(
+        may_defer(|client| _ = client.settle(Outcome::Release, 1, 9, 1)),
+        [false]
+    );
+    assert_eq!(
+        may_defer(|client| _ = client.settle(Outcome::Ack, 2, 9, 1)),
+        [true]
+    );
     assert_eq!(may_defer(|client| client.await_settlements(1)), [false]);
     assert_eq!(may_defer(|client| client.await_settlements(1)), [false; 0]);
 }
@@ -236,7 +308,10 @@ fn a_queue_that_has_lost_the_session_is_detected() {
     client.seal(10);
     assert_eq!(receive(&mut client, &applied(0), 11), []);
     assert_eq!(receive(&mut client, &applied(0), 1_500), []);
-    assert_eq!(receive(&mut client, &applied(0), 2_100), [QueueNotice::Forgotten]);
+    assert_eq!(
+        receive(&mut client, &applied(0), 2_100),
+        [QueueNotice::Forgotten]
+    );
 }
 
 #[test]
@@ -249,9 +324,18 @@ fn a_batch_is_kept_until_its_requests_are_answered() {
     let mut out = Vec::new();
     client.tick(1_100, 30_000, &mut out);
     assert_eq!(numbers(&sent(&mut client)), [(1, 1)]);
-    let stats = Reply::Stats(queue::Stats { ready: 3, consumers: 0 });
-    let answered = Events { replies: vec![(1, reply(stats.clone()))], ..applied(1) };
-    assert_eq!(receive(&mut client, &answered, 1_200), [QueueNotice::Reply(CHANNEL, RequestKind::Stat, stats)]);
+    let stats = Reply::Stats(queue::Stats {
+        ready: 3,
+        consumers: 0,
+    });
+    let answered = Events {
+        replies: vec![(1, reply(stats.clone()))],
+        ..applied(1)
+    };
+    assert_eq!(
+        receive(&mut client, &answered, 1_200),
+        [QueueNotice::Reply(CHANNEL, RequestKind::Stat, stats)]
+    );
     assert_eq!(receive(&mut client, &answered, 1_200), []);
     assert!(!client.needs_tick());
 }
@@ -261,18 +345,40 @@ fn deliveries_are_accepted_once_and_in_order() {
     let mut client = client();
     attach(&mut client, 9, 1);
     client.seal(1);
-    let events = Events { replies: vec![(1, reply(Reply::Attached(queue::Attached { offset: None })))], ..applied(1) };
+    let events = Events {
+        replies: vec![(1, reply(Reply::Attached(queue::Attached { offset: None })))],
+        ..applied(1)
+    };
     // A delivery that arrives before the consumer's start was confirmed is requested again.
     assert_eq!(client.accept(&events, &delivery(9, 1), 1), Accepted::Drop);
     receive(&mut client, &events, 2);
-    assert_eq!(client.take_resync(Share::of(1), 2).expect("due").consumers, [super::resync::delivery_request(9, 1)]);
-    assert_eq!(client.accept(&events, &delivery(9, 1), 3), Accepted::Deliver);
+    assert_eq!(
+        client.take_resync(Share::of(1), 2).expect("due").consumers,
+        [super::resync::delivery_request(9, 1)]
+    );
+    assert_eq!(
+        client.accept(&events, &delivery(9, 1), 3),
+        Accepted::Deliver
+    );
     assert_eq!(client.accept(&events, &delivery(9, 1), 3), Accepted::Drop);
     assert_eq!(client.take_resync(Share::of(1), 1_000), None);
     assert_eq!(client.accept(&events, &delivery(9, 3), 3), Accepted::Drop);
-    assert_eq!(client.take_resync(Share::of(1), 1_000).expect("due").consumers[0].next, 2);
-    assert_eq!(client.accept(&events, &delivery(9, 2), 3), Accepted::Deliver);
-    assert_eq!(client.accept(&events, &delivery(9, 3), 3), Accepted::Deliver);
+    assert_eq!(
+        client
+            .take_resync(Share::of(1), 1_000)
+            .expect("due")
+            .consumers[0]
+            .next,
+        2
+    );
+    assert_eq!(
+        client.accept(&events, &delivery(9, 2), 3),
+        Accepted::Deliver
+    );
+    assert_eq!(
+        client.accept(&events, &delivery(9, 3), 3),
+        Accepted::Deliver
+    );
 }
 
 #[test]
@@ -280,14 +386,20 @@ fn lost_batches_are_sent_again_as_one_while_deliveries_arrive() {
     let mut client = client();
     attach(&mut client, 9, 1);
     client.seal(1);
-    let events = Events { replies: vec![(1, reply(Reply::Attached(queue::Attached { offset: None })))], ..applied(1) };
+    let events = Events {
+        replies: vec![(1, reply(Reply::Attached(queue::Attached { offset: None })))],
+        ..applied(1)
+    };
     receive(&mut client, &events, 1);
     for tag in 1..=30 {
         publish(&mut client, tag, b"a", 1);
         client.seal(1);
     }
     let lost = sent(&mut client).concat();
-    assert_eq!(client.accept(&events, &delivery(9, 1), SILENCE_MS), Accepted::Deliver);
+    assert_eq!(
+        client.accept(&events, &delivery(9, 1), SILENCE_MS),
+        Accepted::Deliver
+    );
     client.tick(1 + SILENCE_MS, u64::MAX, &mut Vec::new());
     assert_eq!(client.next_send().as_deref(), Some(&*lost));
     client.not_sent(lost.len());
@@ -300,7 +412,10 @@ fn a_resync_is_repeated_until_it_is_answered() {
     let mut client = client();
     attach(&mut client, 9, 1);
     client.seal(1);
-    let events = Events { replies: vec![(1, reply(Reply::Attached(queue::Attached { offset: None })))], ..applied(1) };
+    let events = Events {
+        replies: vec![(1, reply(Reply::Attached(queue::Attached { offset: None })))],
+        ..applied(1)
+    };
     receive(&mut client, &events, 2);
     assert!(!client.needs_tick());
     client.rewind(10);
@@ -309,8 +424,10 @@ fn a_resync_is_repeated_until_it_is_answered() {
     assert_eq!(client.take_resync(Share::of(1), 900), None);
     let second = client.take_resync(Share::of(1), 1_100).expect("due again");
     assert!(second.number > first.number);
-    let answer =
-        |number| Events { replies: vec![(number, reply(Reply::Resynced(queue::Resynced::default())))], ..applied(1) };
+    let answer = |number| Events {
+        replies: vec![(number, reply(Reply::Resynced(queue::Resynced::default())))],
+        ..applied(1)
+    };
     receive(&mut client, &answer(first.number), 1_200);
     assert!(client.needs_tick(), "this answers an older request");
     receive(&mut client, &answer(second.number), 1_200);
@@ -322,15 +439,30 @@ fn a_resync_is_repeated_until_it_is_answered() {
 fn late_deliveries_to_an_ended_consumer_are_returned() {
     let mut client = client();
     attach(&mut client, 9, 1);
-    client.ask(CHANNEL, RequestKind::Cancel(9), &Command::Cancel(queue::Cancel { consumer: 9, requeue: false }), 1);
+    client.ask(
+        CHANNEL,
+        RequestKind::Cancel(9),
+        &Command::Cancel(queue::Cancel {
+            consumer: 9,
+            requeue: false,
+        }),
+        1,
+    );
     let replies = vec![
         (1, reply(Reply::Attached(queue::Attached { offset: None }))),
         (2, reply(Reply::Cancelled(queue::Cancelled::default()))),
     ];
-    let events = Events { replies, deliveries: vec![delivery(9, 1)], ..applied(2) };
+    let events = Events {
+        replies,
+        deliveries: vec![delivery(9, 1)],
+        ..applied(2)
+    };
     let mut out = Vec::new();
     client.apply(&events, 2, &mut out);
-    assert_eq!(client.accept(&events, &events.deliveries[0], 2), Accepted::Deliver);
+    assert_eq!(
+        client.accept(&events, &events.deliveries[0], 2),
+        Accepted::Deliver
+    );
     client.finish(&events, 2, &mut out);
     assert_eq!(out.len(), 2);
     assert_eq!(client.accept(&events, &delivery(9, 1), 3), Accepted::Drop);
@@ -345,15 +477,30 @@ fn a_get_is_answered_once() {
     client.ask(
         CHANNEL,
         RequestKind::Get,
-        &Command::Get(queue::Get { no_ack: false, peek_position: 0, is_acked_by_session: false }),
+        &Command::Get(queue::Get {
+            no_ack: false,
+            peek_position: 0,
+            is_acked_by_session: false,
+        }),
         1,
     );
     client.seal(1);
-    let answer = Delivery { get_seq: 1, delivery_id: 0, ..delivery(0, 4) };
+    let answer = Delivery {
+        get_seq: 1,
+        delivery_id: 0,
+        ..delivery(0, 4)
+    };
     let replies = vec![(1, reply(Reply::GetOk(queue::GetOk { ready: 6 })))];
-    let events = Events { replies, deliveries: vec![answer.clone()], ..applied(1) };
+    let events = Events {
+        replies,
+        deliveries: vec![answer.clone()],
+        ..applied(1)
+    };
     assert_eq!(receive(&mut client, &events, 2), []);
-    assert_eq!(client.accept(&events, &answer, 2), Accepted::Got(CHANNEL, 6));
+    assert_eq!(
+        client.accept(&events, &answer, 2),
+        Accepted::Got(CHANNEL, 6)
+    );
     assert_eq!(client.accept(&events, &answer, 2), Accepted::Drop);
 }
 
@@ -367,22 +514,39 @@ fn settlements_are_combined_into_ranges() {
     client.seal(1);
     let bytes = client.next_send().expect("a batch");
     let batch = batches(&bytes).next().expect("one").expect("well formed");
-    let commands: Vec<_> = batch.commands().collect::<Result<_, _>>().expect("well formed");
+    let commands: Vec<_> = batch
+        .commands()
+        .collect::<Result<_, _>>()
+        .expect("well formed");
     assert_eq!(
         commands,
         [
-            Command::Settle { outcome: Outcome::Ack, ranges: vec![range(1, 3), range(9, 1)] },
-            Command::Settle { outcome: Outcome::Release, ranges: vec![range(5, 1)] },
+            Command::Settle {
+                outcome: Outcome::Ack,
+                ranges: vec![range(1, 3), range(9, 1)]
+            },
+            Command::Settle {
+                outcome: Outcome::Release,
+                ranges: vec![range(5, 1)]
+            },
         ]
     );
 }
 
 #[test]
 fn a_publish_with_a_deduplication_key_follows_earlier_settlements() {
-    for (properties, publishes_first) in [(&b"\0\0"[..], true), (b"\0\0 x-deduplication-header", false)] {
+    for (properties, publishes_first) in [
+        (&b"\0\0"[..], true),
+        (b"\0\0 x-deduplication-header", false),
+    ] {
         let mut client = client();
         client.settle(Outcome::Ack, 3, 9, 1);
-        let message = Publish { exchange: b"", routing_key: b"q", properties, ..Publish::default() };
+        let message = Publish {
+            exchange: b"",
+            routing_key: b"q",
+            properties,
+            ..Publish::default()
+        };
         client.publish(&message, None, 1);
         client.seal(1);
         let bytes = client.next_send().expect("a batch");
@@ -409,12 +573,18 @@ fn a_timeout_is_reported_once() {
             QueueNotice::TimedOut(CHANNEL, RequestKind::Purge)
         ]
     );
-    assert_eq!(receive(&mut client, &applied(3), 30_001), [QueueNotice::Confirmed(CHANNEL, range(2, 1))]);
+    assert_eq!(
+        receive(&mut client, &applied(3), 30_001),
+        [QueueNotice::Confirmed(CHANNEL, range(2, 1))]
+    );
 }
 
 #[test]
 fn pending_requests_are_answered_when_their_queue_ends() {
-    let lost = [QueueNotice::Lost(CHANNEL, range(1, 1)), QueueNotice::Ended(CHANNEL, RequestKind::Delete)];
+    let lost = [
+        QueueNotice::Lost(CHANNEL, range(1, 1)),
+        QueueNotice::Ended(CHANNEL, RequestKind::Delete),
+    ];
     let crashed = [
         QueueNotice::Refused(CHANNEL, range(1, 1), NackCause::Unavailable(5)),
         QueueNotice::Crashed(CHANNEL, RequestKind::Delete),
@@ -422,7 +592,12 @@ fn pending_requests_are_answered_when_their_queue_ends() {
     for (has_crashed, expected) in [(false, lost), (true, crashed)] {
         let mut client = client();
         publish(&mut client, 1, b"", 0);
-        client.ask(CHANNEL, RequestKind::Delete, &Command::Delete(queue::Delete::default()), 0);
+        client.ask(
+            CHANNEL,
+            RequestKind::Delete,
+            &Command::Delete(queue::Delete::default()),
+            0,
+        );
         let mut out = Vec::new();
         client.end(has_crashed, &mut out);
         assert_eq!(out, expected);
@@ -452,8 +627,13 @@ fn batches_of_many_small_commands_are_split() {
 
 /// The sequence number up to which the batch acknowledges the queue's replies, if it does.
 fn acknowledged(batch: &Bytes) -> Option<u64> {
-    let batch = batches(batch).next().expect("one batch").expect("well formed");
-    let commands = batch.commands().map(|command| command.expect("well formed"));
+    let batch = batches(batch)
+        .next()
+        .expect("one batch")
+        .expect("well formed");
+    let commands = batch
+        .commands()
+        .map(|command| command.expect("well formed"));
     let mut acknowledged = commands.filter_map(|command| match command {
         Command::RepliesReceived(acknowledged) => Some(acknowledged.upto),
         _ => None,
@@ -469,15 +649,25 @@ fn refusals_are_reported_once_and_acknowledged() {
     }
     client.seal(10);
     sent(&mut client);
-    let events = Events { refused: vec![range(2, 2)], ..applied(3) };
-    let expected =
-        [QueueNotice::Confirmed(CHANNEL, range(1, 1)), QueueNotice::Refused(CHANNEL, range(2, 2), NackCause::Full(5))];
+    let events = Events {
+        refused: vec![range(2, 2)],
+        ..applied(3)
+    };
+    let expected = [
+        QueueNotice::Confirmed(CHANNEL, range(1, 1)),
+        QueueNotice::Refused(CHANNEL, range(2, 2), NackCause::Full(5)),
+    ];
     assert_eq!(receive(&mut client, &events, 11), expected);
-    // The queue repeats refusals until the session acknowledges them. A repeated range can cover more publishes than
-    // before.
-    let events = Events { refused: vec![range(2, 2), range(2, 3)], ..applied(5) };
-    let expected =
-        [QueueNotice::Confirmed(CHANNEL, range(5, 1)), QueueNotice::Refused(CHANNEL, range(4, 1), NackCause::Full(5))];
+    // The queue repeats refusals until the session acknowledges them. A repeated range can cover
+    // more publishes than before.
+    let events = Events {
+        refused: vec![range(2, 2), range(2, 3)],
+        ..applied(5)
+    };
+    let expected = [
+        QueueNotice::Confirmed(CHANNEL, range(5, 1)),
+        QueueNotice::Refused(CHANNEL, range(4, 1), NackCause::Full(5)),
+    ];
     assert_eq!(receive(&mut client, &events, 12), expected);
     // The session does not send a batch only to acknowledge the queue's replies.
     client.seal(13);
@@ -485,8 +675,14 @@ fn refusals_are_reported_once_and_acknowledged() {
     publish(&mut client, 6, b"", 14);
     client.seal(14);
     let batches_sent = sent(&mut client);
-    assert_eq!((numbers(&batches_sent), acknowledged(&batches_sent[0])), (vec![(6, 2)], Some(5)));
-    assert_eq!(receive(&mut client, &applied(7), 15), [QueueNotice::Confirmed(CHANNEL, range(6, 1))]);
+    assert_eq!(
+        (numbers(&batches_sent), acknowledged(&batches_sent[0])),
+        (vec![(6, 2)], Some(5))
+    );
+    assert_eq!(
+        receive(&mut client, &applied(7), 15),
+        [QueueNotice::Confirmed(CHANNEL, range(6, 1))]
+    );
     publish(&mut client, 7, b"", 16);
     client.seal(16);
     assert_eq!(acknowledged(&sent(&mut client)[0]), None);
@@ -494,14 +690,29 @@ fn refusals_are_reported_once_and_acknowledged() {
 
 #[test]
 fn a_timeout_that_may_be_older_than_the_consumer_is_ignored() {
-    let timed_out = (0, reply(Reply::ConsumerTimedOut(queue::ConsumerTimedOut { consumer: 4 })));
+    let timed_out = (
+        0,
+        reply(Reply::ConsumerTimedOut(queue::ConsumerTimedOut {
+            consumer: 4,
+        })),
+    );
     let attached = (1, reply(Reply::Attached(queue::Attached { offset: None })));
     let mut client = client();
     attach(&mut client, 4, 10);
-    for (term, replies, ends) in
-        [(2, vec![timed_out.clone(), attached], false), (1, vec![timed_out.clone()], false), (2, vec![timed_out], true)]
-    {
-        let notices = receive(&mut client, &Events { term, replies, ..applied(1) }, 11);
+    for (term, replies, ends) in [
+        (2, vec![timed_out.clone(), attached], false),
+        (1, vec![timed_out.clone()], false),
+        (2, vec![timed_out], true),
+    ] {
+        let notices = receive(
+            &mut client,
+            &Events {
+                term,
+                replies,
+                ..applied(1)
+            },
+            11,
+        );
         assert_eq!(notices.contains(&QueueNotice::ConsumerTimedOut(4)), ends);
     }
 }
@@ -512,35 +723,69 @@ fn a_consumer_that_timed_out_ends_after_its_deliveries() {
     attach(&mut client, 4, 10);
     client.seal(10);
     sent(&mut client);
-    let timed_out = || (0, reply(Reply::ConsumerTimedOut(queue::ConsumerTimedOut { consumer: 4 })));
-    // The session ignores a timeout for a consumer whose start is not confirmed yet: the leader may not have applied
-    // the start.
-    let early = Events { replies: vec![timed_out()], ..applied(0) };
+    let timed_out = || {
+        (
+            0,
+            reply(Reply::ConsumerTimedOut(queue::ConsumerTimedOut {
+                consumer: 4,
+            })),
+        )
+    };
+    // The session ignores a timeout for a consumer whose start is not confirmed yet: the leader may
+    // not have applied the start.
+    let early = Events {
+        replies: vec![timed_out()],
+        ..applied(0)
+    };
     assert_eq!(receive(&mut client, &early, 11), []);
-    let attached =
-        Events { replies: vec![(1, reply(Reply::Attached(queue::Attached { offset: None })))], ..applied(1) };
+    let attached = Events {
+        replies: vec![(1, reply(Reply::Attached(queue::Attached { offset: None })))],
+        ..applied(1)
+    };
     receive(&mut client, &attached, 12);
-    let events = Events { replies: vec![timed_out()], deliveries: vec![delivery(4, 1)], ..applied(1) };
+    let events = Events {
+        replies: vec![timed_out()],
+        deliveries: vec![delivery(4, 1)],
+        ..applied(1)
+    };
     let mut out = Vec::new();
     client.apply(&events, 13, &mut out);
-    assert_eq!(client.accept(&events, &events.deliveries[0], 13), Accepted::Deliver);
+    assert_eq!(
+        client.accept(&events, &events.deliveries[0], 13),
+        Accepted::Deliver
+    );
     client.finish(&events, 13, &mut out);
     assert_eq!(out, [QueueNotice::ConsumerTimedOut(4)]);
-    // A repeated consumer timeout is ignored, and deliveries that arrive after the timeout are requeued.
+    // A repeated consumer timeout is ignored, and deliveries that arrive after the timeout are
+    // requeued.
     out.clear();
     client.finish(&events, 14, &mut out);
     assert_eq!(out, []);
-    assert_eq!(client.accept(&events, &delivery(4, 2), 14), Accepted::Return);
+    assert_eq!(
+        client.accept(&events, &delivery(4, 2), 14),
+        Accepted::Return
+    );
 }
 
 /// A client whose consumer 1 has link credit.
 fn client_with_link() -> QueueClient {
     let mut client = client();
-    let attach = queue::Attach { consumer: 1, upto: Some(0), ..queue::Attach::default() };
+    let attach = queue::Attach {
+        consumer: 1,
+        upto: Some(0),
+        ..queue::Attach::default()
+    };
     client.ask(CHANNEL, RequestKind::Attach(1), &Command::Attach(attach), 0);
     client.seal(0);
     let replies = vec![(1, reply(Reply::Attached(queue::Attached::default())))];
-    receive(&mut client, &Events { replies, ..applied(1) }, 0);
+    receive(
+        &mut client,
+        &Events {
+            replies,
+            ..applied(1)
+        },
+        0,
+    );
     client
 }
 
@@ -548,7 +793,10 @@ fn client_with_link() -> QueueClient {
 fn sent_grants(client: &mut QueueClient) -> Vec<Option<u64>> {
     client.seal(0);
     let sent = sent(client);
-    let commands = sent.iter().flat_map(|bytes| batches(bytes).flatten()).flat_map(|batch| batch.commands());
+    let commands = sent
+        .iter()
+        .flat_map(|bytes| batches(bytes).flatten())
+        .flat_map(|batch| batch.commands());
     commands
         .map(|command| match command {
             Ok(Command::Grant(grant)) => Some(grant.upto),
@@ -588,12 +836,26 @@ fn a_drain_never_times_out_and_its_answer_follows_skipped_deliveries() {
     client.seal(0);
     client.tick(600_000, 30_000, &mut notices);
     assert_eq!(notices, []);
-    let granted = queue::Granted { consumer: 1, echo: 1, last: 1, ready: 0 };
-    let events = Events { replies: vec![(0, reply(Reply::Granted(granted)))], ..applied(2) };
+    let granted = queue::Granted {
+        consumer: 1,
+        echo: 1,
+        last: 1,
+        ready: 0,
+    };
+    let events = Events {
+        replies: vec![(0, reply(Reply::Granted(granted)))],
+        ..applied(2)
+    };
     assert!(client.skip(&events, &delivery(1, 1)));
     assert_eq!(receive(&mut client, &events, 600_000), []);
-    assert_eq!(client.accept(&events, &delivery(1, 1), 600_000), Accepted::Deliver);
-    assert_eq!(receive(&mut client, &applied(2), 600_000), [QueueNotice::Granted(1, 0)]);
+    assert_eq!(
+        client.accept(&events, &delivery(1, 1), 600_000),
+        Accepted::Deliver
+    );
+    assert_eq!(
+        receive(&mut client, &applied(2), 600_000),
+        [QueueNotice::Granted(1, 0)]
+    );
     assert_eq!(receive(&mut client, &events, 600_000), []);
 }
 
@@ -602,22 +864,41 @@ fn an_earlier_leader_does_not_say_who_is_active() {
     let mut client = client_with_link();
     let active = |term, is_active| Events {
         term,
-        replies: vec![(0, reply(Reply::Active(queue::Active { consumer: 1, is_active })))],
+        replies: vec![(
+            0,
+            reply(Reply::Active(queue::Active {
+                consumer: 1,
+                is_active,
+            })),
+        )],
         ..applied(1)
     };
-    assert_eq!(receive(&mut client, &active(2, true), 0), [QueueNotice::Active(1, true)]);
+    assert_eq!(
+        receive(&mut client, &active(2, true), 0),
+        [QueueNotice::Active(1, true)]
+    );
     assert_eq!(receive(&mut client, &active(1, false), 0), []);
 }
 
 #[test]
 fn an_allowance_without_an_answer_is_asked_for_again_and_then_given_up() {
     let mut client = QueueClient::new(SessionId::default(), 5);
-    let attach = queue::Attach { consumer: 1, ..queue::Attach::default() };
+    let attach = queue::Attach {
+        consumer: 1,
+        ..queue::Attach::default()
+    };
     client.ask(CHANNEL, RequestKind::Attach(1), &Command::Attach(attach), 0);
     client.set_allowance(1, Some(3), 0);
     client.seal(0);
     let replies = vec![(1, reply(Reply::Attached(queue::Attached::default())))];
-    receive(&mut client, &Events { replies, ..applied(2) }, 0);
+    receive(
+        &mut client,
+        &Events {
+            replies,
+            ..applied(2)
+        },
+        0,
+    );
     assert!(client.needs_tick());
     let mut notices = Vec::new();
     client.tick(SILENCE_MS, 30_000, &mut notices);

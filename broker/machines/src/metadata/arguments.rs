@@ -1,9 +1,13 @@
-//! Arguments of declarations: their validation, their meaning, and when two declarations are equivalent.
+//! Arguments of declarations: their validation, their meaning, and when two declarations are
+//! equivalent.
 //!
-//! The proposer of a declaration calls [`validate`]. The machine only reads arguments and treats an invalid one as
-//! absent, so that all builds apply a log in the same way. `arguments/keys.rs` has the table of queue arguments.
+//! The proposer of a declaration calls [`validate`]. The machine only reads arguments and treats an
+//! invalid one as absent, so that all builds apply a log in the same way. `arguments/keys.rs` has
+//! the table of queue arguments.
 
-pub use crate::queue_settings::{Arguments, DeadLetterStrategy, DelayedRetry, Grouping, Kind, LeaderLocator, Overflow};
+pub use crate::queue_settings::{
+    Arguments, DeadLetterStrategy, DelayedRetry, Grouping, Kind, LeaderLocator, Overflow,
+};
 use warren_model::exchange;
 use warren_model::message::deduplication::{self, KeyCache};
 use warren_model::message::group_key::{GroupBy, UnknownGroupBy};
@@ -21,7 +25,8 @@ pub(super) mod keys;
 const GROUP_BY: &str = "x-message-group-by";
 const SEGMENT_SIZE: &str = "x-stream-max-segment-size-bytes";
 const SEGMENT_BYTES_MAX: i128 = 3_000_000_000;
-/// The size of RabbitMQ's Bloom filter for a chunk. It has no effect here, where filtering is exact.
+/// The size of RabbitMQ's Bloom filter for a chunk. It has no effect here, where filtering is
+/// exact.
 const FILTER_SIZE: &str = "x-stream-filter-size-bytes";
 const FILTER_BYTES: std::ops::RangeInclusive<i128> = 16..=255;
 
@@ -30,8 +35,8 @@ const EXPIRY_MS_MAX: i128 = 315_360_000_000;
 
 /// Checks the arguments of a queue that is to be created, and reads them.
 ///
-/// Unknown arguments are accepted and ignored. Invalid values of arguments that this queue type supports are reported
-/// first, then arguments that only other types support.
+/// Unknown arguments are accepted and ignored. Invalid values of arguments that this queue type
+/// supports are reported first, then arguments that only other types support.
 pub fn validate(kind: Kind, name: &str, vhost: &str, table: &Table) -> Result<Arguments, Refusal> {
     let resource = || Resource::queue(vhost, name);
     // `x-dead-letter-exchange` is checked first and has its own error text.
@@ -46,8 +51,15 @@ pub fn validate(kind: Kind, name: &str, vhost: &str, table: &Table) -> Result<Ar
             term,
         })?;
     }
-    if let Some(key) = KEYS.iter().find(|key| key.is_argument_of_others(kind) && table.contains(key.name)) {
-        return Err(Refusal::UnsupportedArgument { key: key.name.to_owned(), resource: resource(), kind });
+    if let Some(key) = KEYS
+        .iter()
+        .find(|key| key.is_argument_of_others(kind) && table.contains(key.name))
+    {
+        return Err(Refusal::UnsupportedArgument {
+            key: key.name.to_owned(),
+            resource: resource(),
+            kind,
+        });
     }
     check_sizes(kind, table)?;
     Ok(Arguments::read(kind, table))
@@ -60,17 +72,24 @@ fn check_sizes(kind: Kind, table: &Table) -> Result<(), Refusal> {
     }
     let number = |key| table.get(key).and_then(integer);
     if number(SEGMENT_SIZE).is_some_and(|bytes| bytes > SEGMENT_BYTES_MAX) {
-        return Err(Refusal::InvalidSize(format!("Exceeded max value for {SEGMENT_SIZE}")));
+        return Err(Refusal::InvalidSize(format!(
+            "Exceeded max value for {SEGMENT_SIZE}"
+        )));
     }
     if number(FILTER_SIZE).is_some_and(|bytes| !FILTER_BYTES.contains(&bytes)) {
-        return Err(Refusal::InvalidSize(format!("Invalid value for {FILTER_SIZE}")));
+        return Err(Refusal::InvalidSize(format!(
+            "Invalid value for {FILTER_SIZE}"
+        )));
     }
     Ok(())
 }
 
 /// The number in an integer field of any width; `None` for other types.
 fn integer(value: &Value) -> Option<i128> {
-    #[expect(clippy::wildcard_enum_match_arm, reason = "every other type is no integer")]
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "every other type is no integer"
+    )]
     Some(match value {
         Value::I8(n) => (*n).into(),
         Value::U8(n) => (*n).into(),
@@ -130,8 +149,8 @@ fn max_age(value: &Value, table: &Table) -> Result<(), String> {
     }
 }
 
-/// Parses a stream's duration into milliseconds: digits and one of `Y`, `M` (30 days), `D`, `h`, `m` and `s`. `None` if
-/// it is malformed or zero. Saturates on overflow.
+/// Parses a stream's duration into milliseconds: digits and one of `Y`, `M` (30 days), `D`, `h`,
+/// `m` and `s`. `None` if it is malformed or zero. Saturates on overflow.
 pub fn age_ms(text: &str) -> Option<u64> {
     const DAY_S: u64 = 24 * 60 * 60;
     let unit_s = match text.bytes().last()? {
@@ -195,32 +214,58 @@ fn one_of(value: &Value, table: &Table, known: &[&str], term: &str) -> Result<()
 
 fn dead_letter_routing_key(value: &Value, table: &Table) -> Result<(), String> {
     longstr(value, table)?;
-    // Bytes that are not UTF-8 are replaced with longer characters, when the key is used and when it is exported.
+    // Bytes that are not UTF-8 are replaced with longer characters, when the key is used and when
+    // it is exported.
     if let Value::LongStr(key) = value
         && let key = String::from_utf8_lossy(key)
         && key.len() > LEN_MAX
     {
-        return Err(format!("\"expected at most {LEN_MAX} bytes, got {}\"", key.len()));
+        return Err(format!(
+            "\"expected at most {LEN_MAX} bytes, got {}\"",
+            key.len()
+        ));
     }
-    if table.contains("x-dead-letter-exchange") { Ok(()) } else { Err("routing_key_but_no_dlx_defined".to_owned()) }
+    if table.contains("x-dead-letter-exchange") {
+        Ok(())
+    } else {
+        Err("routing_key_but_no_dlx_defined".to_owned())
+    }
 }
 
 fn dead_letter_strategy(value: &Value, table: &Table) -> Result<(), String> {
-    one_of(value, table, &["at-most-once", "at-least-once"], "invalid_dlx_strategy")
+    one_of(
+        value,
+        table,
+        &["at-most-once", "at-least-once"],
+        "invalid_dlx_strategy",
+    )
 }
 
 fn overflow(value: &Value, table: &Table) -> Result<(), String> {
-    one_of(value, table, &["drop-head", "reject-publish", "reject-publish-dlx"], "invalid_overflow")
+    one_of(
+        value,
+        table,
+        &["drop-head", "reject-publish", "reject-publish-dlx"],
+        "invalid_overflow",
+    )
 }
 
 fn leader_locator(value: &Value, table: &Table) -> Result<(), String> {
-    let known = ["client-local", "balanced", "random", "least-leaders", "min-masters"];
+    let known = [
+        "client-local",
+        "balanced",
+        "random",
+        "least-leaders",
+        "min-masters",
+    ];
     one_of(value, table, &known, "invalid_queue_locator_arg")
 }
 
 fn group_by(_: &Value, table: &Table) -> Result<(), String> {
     match text(table, GROUP_BY).and_then(|text| text.parse::<GroupBy>().ok()) {
-        _ if Kind::of(table) == Kind::Stream => Err("only classic and quorum queues have message groups".to_owned()),
+        _ if Kind::of(table) == Kind::Stream => {
+            Err("only classic and quorum queues have message groups".to_owned())
+        }
         None => Err(UnknownGroupBy.to_string()),
         Some(_) => Ok(()),
     }
@@ -228,22 +273,33 @@ fn group_by(_: &Value, table: &Table) -> Result<(), String> {
 
 fn group_concurrency(value: &Value, table: &Table) -> Result<(), String> {
     natural(value, table).map_err(|_| "expected a positive integer, or 0 for no limit")?;
-    if table.contains(GROUP_BY) { Ok(()) } else { Err(format!("it needs {GROUP_BY}: {UnknownGroupBy}")) }
+    if table.contains(GROUP_BY) {
+        Ok(())
+    } else {
+        Err(format!("it needs {GROUP_BY}: {UnknownGroupBy}"))
+    }
 }
 
-/// Checks an argument for de-duplication for a time. A size alone is allowed, because a queue without a time has no cache.
+/// Checks an argument for de-duplication for a time. A size alone is allowed, because a queue
+/// without a time has no cache.
 fn key_cache(name: &str, value: &Value, table: &Table) -> Result<(), String> {
     KeyCache::check(name, value)?;
     let needed = match name {
         deduplication::HEADER if value.as_str() != Some(name) => deduplication::TTL,
         _ => deduplication::ENABLED,
     };
-    if table.contains(needed) { Ok(()) } else { Err(format!("it needs {needed}")) }
+    if table.contains(needed) {
+        Ok(())
+    } else {
+        Err(format!("it needs {needed}"))
+    }
 }
 
 fn queue_type(value: &Value, table: &Table) -> Result<(), String> {
     longstr(value, table)?;
-    let Value::LongStr(name) = value else { return Ok(()) };
+    let Value::LongStr(name) = value else {
+        return Ok(());
+    };
     let name = String::from_utf8_lossy(name);
     // An empty `x-queue-type` counts as absent.
     if name.is_empty() || Kind::from_name(&name).is_some() {
@@ -260,17 +316,26 @@ pub(super) fn alternate_exchange(table: &Table) -> Option<ExchangeName> {
 
 /// Checks the arguments of an exchange that is to be created.
 pub fn validate_exchange(name: &str, vhost: &str, table: &Table) -> Result<(), Refusal> {
-    check_longstr("alternate-exchange", table, || Resource::exchange(vhost, name))
+    check_longstr("alternate-exchange", table, || {
+        Resource::exchange(vhost, name)
+    })
 }
 
 /// The format version from which on a queue argument means something.
 pub fn since(argument: &str) -> u16 {
-    KEYS.iter().find(|key| key.name == argument).map_or(version::FIRST, |key| key.since)
+    KEYS.iter()
+        .find(|key| key.name == argument)
+        .map_or(version::FIRST, |key| key.since)
 }
 
-/// Checks the arguments of a de-duplicating exchange that is to be created. Only the proposer does: the first release accepts
-/// any values.
-pub fn validate_key_cache(kind: exchange::Kind, name: &str, vhost: &str, table: &Table) -> Result<(), Refusal> {
+/// Checks the arguments of a de-duplicating exchange that is to be created. Only the proposer does:
+/// the first release accepts any values.
+pub fn validate_key_cache(
+    kind: exchange::Kind,
+    name: &str,
+    vhost: &str,
+    table: &Table,
+) -> Result<(), Refusal> {
     let is_enabled = kind.key_cache(table).is_some();
     table.iter().try_for_each(|(key, value)| {
         let checked = match key.as_str() {
@@ -315,14 +380,18 @@ pub(super) fn check_field<T: PartialEq + std::fmt::Display>(
     })
 }
 
-/// Checks a redeclaration: the arguments that the queue type and the format `version` support must be equivalent.
+/// Checks a redeclaration: the arguments that the queue type and the format `version` support must
+/// be equivalent.
 pub(super) fn check_queue_arguments(
     (kind, version): (Kind, u16),
     current: &Table,
     received: &Table,
     resource: impl Fn() -> Resource,
 ) -> Result<(), Refusal> {
-    for key in KEYS.iter().filter(|key| key.argument_check(kind).is_some() && key.since <= version) {
+    for key in KEYS
+        .iter()
+        .filter(|key| key.argument_check(kind).is_some() && key.since <= version)
+    {
         check_argument(key.name, current, received, &resource)?;
     }
     Ok(())
@@ -346,11 +415,16 @@ fn check_argument(
     let classic = Value::LongStr(bytes::Bytes::from_static(b"classic"));
     let or_default = |value: Option<&Value>| match value {
         None if key == "x-queue-type" => Some(classic.clone()),
-        Some(Value::LongStr(text)) if key == "x-queue-type" && text.is_empty() => Some(classic.clone()),
+        Some(Value::LongStr(text)) if key == "x-queue-type" && text.is_empty() => {
+            Some(classic.clone())
+        }
         // `x-max-age` values are compared and printed in milliseconds, whatever their unit.
         Some(Value::LongStr(text)) if key == "x-max-age" => {
             let age_ms = std::str::from_utf8(text).ok().and_then(age_ms);
-            Some(Value::LongStr(age_ms.map_or_else(|| text.clone(), |age_ms| age_ms.to_string().into())))
+            Some(Value::LongStr(age_ms.map_or_else(
+                || text.clone(),
+                |age_ms| age_ms.to_string().into(),
+            )))
         }
         value => value.cloned(),
     };
@@ -358,14 +432,25 @@ fn check_argument(
     let (received, current) = match (received, current) {
         (None, None) => return Ok(()),
         // The queue may come from RabbitMQ 3, and its import has left this argument out.
-        (Some(received), None) if key == "x-queue-version" && integer(&received) == Some(1) => return Ok(()),
-        (Some(received), Some(current)) if equivalent(&received, &current) => return Ok(()),
-        (Some(received), Some(current)) => {
-            (format!("'{}'", term::text(&received)), format!("'{}'", term::text(&current)))
+        (Some(received), None) if key == "x-queue-version" && integer(&received) == Some(1) => {
+            return Ok(());
         }
-        (received, current) => (print_typed(received.as_ref()), print_typed(current.as_ref())),
+        (Some(received), Some(current)) if equivalent(&received, &current) => return Ok(()),
+        (Some(received), Some(current)) => (
+            format!("'{}'", term::text(&received)),
+            format!("'{}'", term::text(&current)),
+        ),
+        (received, current) => (
+            print_typed(received.as_ref()),
+            print_typed(current.as_ref()),
+        ),
     };
-    Err(Refusal::Inequivalent { field: key.to_owned(), resource: resource(), received, current })
+    Err(Refusal::Inequivalent {
+        field: key.to_owned(),
+        resource: resource(),
+        received,
+        current,
+    })
 }
 
 /// Whether two argument values are equal, ignoring the width of integers and floats.
@@ -388,7 +473,11 @@ fn float(value: &Value) -> Option<f64> {
 fn print_typed(value: Option<&Value>) -> String {
     match value {
         None => "none".to_owned(),
-        Some(value) => format!("the value '{}' of type '{}'", term::text(value), value.type_name()),
+        Some(value) => format!(
+            "the value '{}' of type '{}'",
+            term::text(value),
+            value.type_name()
+        ),
     }
 }
 

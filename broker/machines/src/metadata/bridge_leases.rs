@@ -1,4 +1,5 @@
-//! Which node runs each bridge, and how far a shovel has come. The nodes decide; the machine only orders their leases.
+//! Which node runs each bridge, and how far a shovel has come. The nodes decide; the machine only
+//! orders their leases.
 
 use serde::{Deserialize, Serialize};
 
@@ -60,7 +61,8 @@ pub enum LeaseStep {
     Release,
     /// The bridge is removed, and nothing is left to clean up.
     Forget,
-    /// Stores the parameter's checkpoint and its substitute, if it has them, and deletes it if no message remains.
+    /// Stores the parameter's checkpoint and its substitute, if it has them, and deletes it if no
+    /// message remains.
     Record(Box<Parameter>),
 }
 
@@ -73,37 +75,65 @@ impl Landmarks {
 impl Parameter {
     /// Whether this is a shovel whose checkpoint has [`Landmarks`].
     pub(super) fn has_landmarks(&self) -> bool {
-        self.checkpoint.is_some_and(|checkpoint| !checkpoint.landmarks.is_empty())
+        self.checkpoint
+            .is_some_and(|checkpoint| !checkpoint.landmarks.is_empty())
     }
 
-    /// The checkpoint with which the shovel goes on when it has this value. After an edit it counts anew.
+    /// The checkpoint with which the shovel goes on when it has this value. After an edit it counts
+    /// anew.
     pub(super) fn checkpoint_for(&self, value: &str) -> Option<Checkpoint> {
-        self.checkpoint.map(|known| Checkpoint { remaining: known.remaining.filter(|_| self.value == value), ..known })
+        self.checkpoint.map(|known| Checkpoint {
+            remaining: known.remaining.filter(|_| self.value == value),
+            ..known
+        })
     }
 }
 
 impl Catalog {
     /// The leases by the numbers of their bridges.
     pub fn bridge_leases(&self) -> impl Iterator<Item = (u64, BridgeLease)> {
-        self.bridge_leases.iter().map(|(bridge, lease)| (*bridge, *lease))
+        self.bridge_leases
+            .iter()
+            .map(|(bridge, lease)| (*bridge, *lease))
     }
 }
 
 pub(super) fn apply(edit: &mut Edit<'_>, bridge: u64, epoch: u64, step: LeaseStep) {
-    let Catalog { bridge_leases: leases, parameters, .. } = edit.catalog;
+    let Catalog {
+        bridge_leases: leases,
+        parameters,
+        ..
+    } = edit.catalog;
     if leases.get(&bridge).map_or(0, |lease| lease.epoch) != epoch {
         return;
     }
     match step {
-        LeaseStep::Take(holder) => drop(leases.insert(bridge, BridgeLease { epoch: edit.id, holder: Some(holder) })),
-        LeaseStep::Release => drop(leases.insert(bridge, BridgeLease { epoch: edit.id, holder: None })),
+        LeaseStep::Take(holder) => drop(leases.insert(
+            bridge,
+            BridgeLease {
+                epoch: edit.id,
+                holder: Some(holder),
+            },
+        )),
+        LeaseStep::Release => drop(leases.insert(
+            bridge,
+            BridgeLease {
+                epoch: edit.id,
+                holder: None,
+            },
+        )),
         LeaseStep::Forget => drop(leases.remove(&bridge)),
         LeaseStep::Record(new) => {
-            let Some(known) = parameters.get(&new.key()) else { return };
+            let Some(known) = parameters.get(&new.key()) else {
+                return;
+            };
             let mut updated = Parameter::clone(known);
             updated.substitute = new.substitute.clone().or(updated.substitute);
             updated.checkpoint = new.checkpoint_for(&known.value).or(known.checkpoint);
-            match updated.checkpoint.and_then(|checkpoint| checkpoint.remaining) {
+            match updated
+                .checkpoint
+                .and_then(|checkpoint| checkpoint.remaining)
+            {
                 Some(0) => parameters.remove(&new.key()),
                 _ => parameters.insert(new.key(), updated.into()),
             };

@@ -1,7 +1,8 @@
-//! Validation of changes. Connections run these checks against the view, and the machine runs the same ones.
+//! Validation of changes. Connections run these checks against the view, and the machine runs the
+//! same ones.
 //!
-//! Each function checks in the order in which clients expect the errors. A check also reports if the change is already
-//! in effect, so that nothing needs to be proposed.
+//! Each function checks in the order in which clients expect the errors. A check also reports if
+//! the change is already in effect, so that nothing needs to be proposed.
 
 use std::sync::Arc;
 
@@ -29,7 +30,11 @@ pub fn check_queue_name(name: &str) -> Result<(), Refusal> {
 
 /// Refuses the default exchange and names that are too long.
 pub fn check_exchange_name(name: &str) -> Result<(), Refusal> {
-    if name.is_empty() { Err(Refusal::DefaultExchange) } else { check_len(name) }
+    if name.is_empty() {
+        Err(Refusal::DefaultExchange)
+    } else {
+        check_len(name)
+    }
 }
 
 /// Whether the server may choose the name of a queue with these arguments.
@@ -40,8 +45,8 @@ pub fn check_server_named(arguments: &warren_model::types::Table) -> Result<(), 
     }
 }
 
-/// Gives a queue without `x-queue-type` the vhost's default type, or else the node's. Transient and auto-delete queues
-/// are left alone.
+/// Gives a queue without `x-queue-type` the vhost's default type, or else the node's. Transient and
+/// auto-delete queues are left alone.
 pub fn fill_in_type(vhost_default: &str, node_default: Kind, declare: &mut DeclareQueue) {
     if declare.arguments.contains("x-queue-type") || declare.is_transient() || declare.auto_delete {
         return;
@@ -51,7 +56,9 @@ pub fn fill_in_type(vhost_default: &str, node_default: Kind, declare: &mut Decla
         "" => Bytes::from_static(node_default.name().as_bytes()),
         named => Bytes::copy_from_slice(named.as_bytes()),
     };
-    declare.arguments.insert("x-queue-type", Value::LongStr(kind));
+    declare
+        .arguments
+        .insert("x-queue-type", Value::LongStr(kind));
 }
 
 /// Validates the declaration of a new queue: first its arguments, then its properties.
@@ -73,21 +80,32 @@ pub(super) fn check_queue_flags(kind: Kind, declare: &DeclareQueue) -> Result<()
     match kind {
         Kind::Classic => Ok(()),
         Kind::Quorum | Kind::Stream if declare.auto_delete => refuse("auto-delete"),
-        Kind::Quorum | Kind::Stream if declare.exclusive_owner.is_some() => refuse("exclusive-owner"),
+        Kind::Quorum | Kind::Stream if declare.exclusive_owner.is_some() => {
+            refuse("exclusive-owner")
+        }
         Kind::Quorum | Kind::Stream if !declare.durable => refuse("non-durable"),
         Kind::Quorum | Kind::Stream => Ok(()),
     }
 }
 
 /// Checks that `declare` is equivalent to the existing queue.
-fn check_queue_declare(existing: &Queue, declare: &DeclareQueue, version: u16) -> Result<(), Refusal> {
+fn check_queue_declare(
+    existing: &Queue,
+    declare: &DeclareQueue,
+    version: u16,
+) -> Result<(), Refusal> {
     if existing.exclusive_owner != declare.exclusive_owner {
         return Err(Refusal::Locked(existing.resource()));
     }
     let resource = || existing.resource();
     let durable = declare.durable && declare.exclusive_owner.is_none();
     arguments::check_field("durable", durable, existing.durable, resource)?;
-    arguments::check_field("auto_delete", declare.auto_delete, existing.auto_delete, resource)?;
+    arguments::check_field(
+        "auto_delete",
+        declare.auto_delete,
+        existing.auto_delete,
+        resource,
+    )?;
     arguments::check_queue_arguments(
         (existing.kind, version),
         &existing.arguments.unpack(),
@@ -97,28 +115,51 @@ fn check_queue_declare(existing: &Queue, declare: &DeclareQueue, version: u16) -
 }
 
 /// Checks that `declare` is equivalent to the existing exchange.
-pub fn check_exchange_declare(existing: &Exchange, declare: &DeclareExchange) -> Result<(), Refusal> {
+pub fn check_exchange_declare(
+    existing: &Exchange,
+    declare: &DeclareExchange,
+) -> Result<(), Refusal> {
     let resource = || existing.resource();
-    arguments::check_field("type", declare.kind.as_str(), existing.kind.name(), resource)?;
+    arguments::check_field(
+        "type",
+        declare.kind.as_str(),
+        existing.kind.name(),
+        resource,
+    )?;
     arguments::check_field("durable", declare.durable, existing.durable, resource)?;
-    arguments::check_field("auto_delete", declare.auto_delete, existing.auto_delete, resource)?;
+    arguments::check_field(
+        "auto_delete",
+        declare.auto_delete,
+        existing.auto_delete,
+        resource,
+    )?;
     arguments::check_field("internal", declare.internal, existing.internal, resource)?;
     arguments::check_exchange_arguments(&existing.arguments.unpack(), &declare.arguments, resource)
 }
 
 fn check_len(name: &str) -> Result<(), Refusal> {
-    if name.len() > NAME_LEN_MAX { Err(Refusal::NameTooLong(name.len())) } else { Ok(()) }
+    if name.len() > NAME_LEN_MAX {
+        Err(Refusal::NameTooLong(name.len()))
+    } else {
+        Ok(())
+    }
 }
 
 impl Catalog {
     pub(super) fn space(&self, vhost: &str) -> Result<&VhostContents, Refusal> {
-        self.vhosts.get(vhost).ok_or_else(|| Refusal::NoVhost(vhost.into()))
+        self.vhosts
+            .get(vhost)
+            .ok_or_else(|| Refusal::NoVhost(vhost.into()))
     }
 
     /// Returns the queue if it exists and is equivalent; `None` if it would be new.
     ///
-    /// The name is not checked, since the server may choose reserved ones; see [`check_queue_name`].
-    pub fn check_queue_declare(&self, declare: &DeclareQueue) -> Result<Option<Arc<Queue>>, Refusal> {
+    /// The name is not checked, since the server may choose reserved ones; see
+    /// [`check_queue_name`].
+    pub fn check_queue_declare(
+        &self,
+        declare: &DeclareQueue,
+    ) -> Result<Option<Arc<Queue>>, Refusal> {
         let space = self.space(&declare.vhost)?;
         check_len(&declare.name)?;
         let Some(existing) = space.queues.get(&*declare.name) else {
@@ -130,7 +171,12 @@ impl Catalog {
 
     /// Checks that one more queue fits within the cluster-wide limit `max`; 0: no limit.
     pub fn check_queues_max(&self, declare: &DeclareQueue, max: u64) -> Result<(), Refusal> {
-        let count = || self.vhosts.values().map(|space| space.queue_count() as u64).sum::<u64>();
+        let count = || {
+            self.vhosts
+                .values()
+                .map(|space| space.queue_count() as u64)
+                .sum::<u64>()
+        };
         if max > 0 && count() >= max {
             let queue = declare.name.clone();
             return Err(Refusal::ClusterQueueLimit { queue, max });
@@ -140,7 +186,12 @@ impl Catalog {
 
     /// Checks that one more exchange fits within the cluster-wide limit `max`; 0: no limit.
     pub fn check_exchanges_max(&self, declare: &DeclareExchange, max: u64) -> Result<(), Refusal> {
-        let count = || self.vhosts.values().map(|space| space.exchanges.len() as u64).sum::<u64>();
+        let count = || {
+            self.vhosts
+                .values()
+                .map(|space| space.exchanges.len() as u64)
+                .sum::<u64>()
+        };
         if max > 0 && count() >= max {
             let exchange = Resource::exchange(&declare.vhost, &declare.name);
             return Err(Refusal::ExchangeLimit { exchange, max });
@@ -157,8 +208,12 @@ impl Catalog {
         Ok(())
     }
 
-    /// Returns the exchange if it exists and is equivalent; `None` if it would be new and the declaration is valid.
-    pub fn check_exchange_declare(&self, declare: &DeclareExchange) -> Result<Option<Arc<Exchange>>, Refusal> {
+    /// Returns the exchange if it exists and is equivalent; `None` if it would be new and the
+    /// declaration is valid.
+    pub fn check_exchange_declare(
+        &self,
+        declare: &DeclareExchange,
+    ) -> Result<Option<Arc<Exchange>>, Refusal> {
         let Ok(kind) = declare.kind.parse::<exchange::Kind>() else {
             return Err(Refusal::UnknownExchangeType(declare.kind.clone()));
         };
@@ -172,12 +227,16 @@ impl Catalog {
             return Err(Refusal::ReservedExchangeName(declare.name.clone()));
         }
         arguments::validate_exchange(&declare.name, &declare.vhost, &declare.arguments)?;
-        exchange::validate_arguments(kind, &declare.arguments).map_err(|error| Refusal::InvalidExchange(error.0))?;
+        exchange::validate_arguments(kind, &declare.arguments)
+            .map_err(|error| Refusal::InvalidExchange(error.0))?;
         space.check_new_name(&declare.name).map(|()| None)
     }
 
     /// The exchange that would be deleted; `None` if there is none of that name.
-    pub fn check_exchange_delete(&self, delete: &DeleteExchange) -> Result<Option<Arc<Exchange>>, Refusal> {
+    pub fn check_exchange_delete(
+        &self,
+        delete: &DeleteExchange,
+    ) -> Result<Option<Arc<Exchange>>, Refusal> {
         let space = self.space(&delete.vhost)?;
         check_exchange_name(&delete.name)?;
         let resource = || Resource::exchange(&delete.vhost, &delete.name);
@@ -198,7 +257,10 @@ impl Catalog {
         let space = self.space(&bind.vhost)?;
         check_ends(bind)?;
         let Some(source) = space.exchanges.get(&*bind.source) else {
-            return Err(Refusal::NoExchange(Resource::exchange(&bind.vhost, &bind.source)));
+            return Err(Refusal::NoExchange(Resource::exchange(
+                &bind.vhost,
+                &bind.source,
+            )));
         };
         let queue = match &bind.destination {
             Destination::Queue(name) => space.queues.get(&**name).map(Some),
@@ -213,7 +275,10 @@ impl Catalog {
         if matching == exchange::Kind::LocalRandom {
             let text = match queue.map(|queue| queue.kind) {
                 Some(Kind::Classic) => None,
-                Some(kind) => Some(format!("Queue type {} not valid for this exchange type", kind.module())),
+                Some(kind) => Some(format!(
+                    "Queue type {} not valid for this exchange type",
+                    kind.module()
+                )),
                 None => Some("Destination not found".to_owned()),
             };
             text.map_or(Ok(()), |text| Err(Refusal::InvalidBinding(text)))?;
@@ -224,7 +289,8 @@ impl Catalog {
         Ok(space.bindings.get(&bind_key(bind)).cloned())
     }
 
-    /// The binding that would be removed; `None` if it, its source or its destination does not exist.
+    /// The binding that would be removed; `None` if it, its source or its destination does not
+    /// exist.
     pub fn check_unbind(&self, bind: &Bind) -> Result<Option<Arc<Binding>>, Refusal> {
         let space = self.space(&bind.vhost)?;
         check_ends(bind)?;
@@ -249,5 +315,10 @@ fn check_ends(bind: &Bind) -> Result<(), Refusal> {
 }
 
 pub(super) fn bind_key(bind: &Bind) -> BindingKey {
-    BindingKey::new(&bind.source, &bind.destination, &bind.routing_key, &bind.arguments)
+    BindingKey::new(
+        &bind.source,
+        &bind.destination,
+        &bind.routing_key,
+        &bind.arguments,
+    )
 }

@@ -1,12 +1,14 @@
-//! The encoding of the metadata in the log and in snapshots: lines of JSON, derived from the Rust types.
+//! The encoding of the metadata in the log and in snapshots: lines of JSON, derived from the Rust
+//! types.
 //!
 //! ```text
 //! entry    = (Request " " Change "\n")*
 //! snapshot = (Row "\n")*
 //! ```
 //!
-//! The names of fields and variants are therefore part of the format. A renamed one needs `#[serde(rename)]`, and a new
-//! field needs `#[serde(default)]`; `tests/format.rs` fails otherwise. Readers ignore fields that they do not know.
+//! The names of fields and variants are therefore part of the format. A renamed one needs
+//! `#[serde(rename)]`, and a new field needs `#[serde(default)]`; `tests/format.rs` fails
+//! otherwise. Readers ignore fields that they do not know.
 
 use bytes::Bytes;
 use serde::Serialize;
@@ -24,13 +26,14 @@ impl Change {
     }
 }
 
-/// Decodes the commands of an entry. Each is a line with a request id and a change. Stops at a line without a valid
-/// request id: no broker wrote it, so the rest cannot be trusted either.
+/// Decodes the commands of an entry. Each is a line with a request id and a change. Stops at a line
+/// without a valid request id: no broker wrote it, so the rest cannot be trusted either.
 pub(super) fn commands(payload: &[u8]) -> impl Iterator<Item = (Request, Result<Change, Refusal>)> {
     lines(payload).map_while(|line| {
         let (request, change) = line.split_at(line.iter().position(|byte| *byte == b' ')?);
         let request: Request = serde_json::from_slice(request).ok()?;
-        let change = serde_json::from_slice::<Change>(change).map_err(|_| Refusal::Malformed("it does not decode"));
+        let change = serde_json::from_slice::<Change>(change)
+            .map_err(|_| Refusal::Malformed("it does not decode"));
         Some((request, change))
     })
 }
@@ -72,16 +75,25 @@ pub(super) mod password {
 
     use crate::auth::{Algorithm, PasswordHash};
 
-    pub(crate) fn serialize<S: Serializer>(hash: &Option<PasswordHash>, serializer: S) -> Result<S::Ok, S::Error> {
-        let pair = hash.as_ref().map(|hash| (hash.algorithm().name(), hash.to_base64()));
+    pub(crate) fn serialize<S: Serializer>(
+        hash: &Option<PasswordHash>,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        let pair = hash
+            .as_ref()
+            .map(|hash| (hash.algorithm().name(), hash.to_base64()));
         pair.serialize(serializer)
     }
 
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<PasswordHash>, D::Error> {
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Option<PasswordHash>, D::Error> {
         let Some((algorithm, text)) = Option::<(String, String)>::deserialize(deserializer)? else {
             return Ok(None);
         };
-        let hash = Algorithm::from_name(&algorithm).and_then(|algorithm| PasswordHash::from_base64(algorithm, &text));
-        hash.map(Some).ok_or_else(|| D::Error::custom("invalid password hash"))
+        let hash = Algorithm::from_name(&algorithm)
+            .and_then(|algorithm| PasswordHash::from_base64(algorithm, &text));
+        hash.map(Some)
+            .ok_or_else(|| D::Error::custom("invalid password hash"))
     }
 }

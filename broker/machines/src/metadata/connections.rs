@@ -1,7 +1,9 @@
-//! The connections that are tracked while somebody listens for `connection.closed` on the event exchange.
+//! The connections that are tracked while somebody listens for `connection.closed` on the event
+//! exchange.
 //!
-//! A node that dies cannot report the end of its connections. So it records each of them here before it reports its start, and
-//! removes it after it has reported its end. Another node reports those that are left.
+//! A node that dies cannot report the end of its connections. So it records each of them here
+//! before it reports its start, and removes it after it has reported its end. Another node reports
+//! those that are left.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -37,28 +39,48 @@ impl Catalog {
 
     /// The sessions of this incarnation's tracked connections.
     pub fn tracked_sessions(&self, process: NodeIncarnation) -> impl Iterator<Item = SessionId> {
-        let [first, last] = [0, u64::MAX].map(|id| SessionId { id, ..process.inbox_owner() });
-        self.connections.range(first..=last).map(|(session, _)| *session)
+        let [first, last] = [0, u64::MAX].map(|id| SessionId {
+            id,
+            ..process.inbox_owner()
+        });
+        self.connections
+            .range(first..=last)
+            .map(|(session, _)| *session)
     }
 
-    /// The sessions of the tracked connections that are [given up](Catalog::is_given_up). Does not visit the others.
+    /// The sessions of the tracked connections that are [given up](Catalog::is_given_up). Does not
+    /// visit the others.
     pub fn given_up_sessions(&self) -> impl Iterator<Item = SessionId> {
         let first_of_next_node = move |of: &SessionId| {
-            let last = SessionId { node: of.node, incarnation: u64::MAX, id: u64::MAX };
-            self.connections.range((Bound::Excluded(last), Bound::Unbounded)).next().map(|(first, _)| *first)
+            let last = SessionId {
+                node: of.node,
+                incarnation: u64::MAX,
+                id: u64::MAX,
+            };
+            self.connections
+                .range((Bound::Excluded(last), Bound::Unbounded))
+                .next()
+                .map(|(first, _)| *first)
         };
-        let firsts = std::iter::successors(self.connections.keys().next().copied(), first_of_next_node);
-        // They come first among their node's, because incarnations and the numbers of sessions grow.
+        let firsts =
+            std::iter::successors(self.connections.keys().next().copied(), first_of_next_node);
+        // They come first among their node's, because incarnations and the numbers of sessions
+        // grow.
         firsts.flat_map(move |first| {
             let rest = self.connections.range(first..).map(|(session, _)| *session);
             rest.take_while(move |session| session.node == first.node && self.is_given_up(*session))
         })
     }
 
-    /// Whether the session's node was marked down, has restarted or has left the cluster since the session began.
+    /// Whether the session's node was marked down, has restarted or has left the cluster since the
+    /// session began.
     pub fn is_given_up(&self, session: SessionId) -> bool {
         self.node(session.node).is_none_or(|node| {
-            let first_open = if node.live { node.sessions_from } else { u64::MAX };
+            let first_open = if node.live {
+                node.sessions_from
+            } else {
+                u64::MAX
+            };
             (session.incarnation, session.id) < (node.process.incarnation, first_open)
         })
     }

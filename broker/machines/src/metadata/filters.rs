@@ -1,8 +1,8 @@
 //! The filters of an inbox or a protocol's store: the binding keys that its sessions subscribe to.
 //!
-//! An inbox's few bindings may be wider than its subscriptions, and a store has no bindings. Routing goes by the filters, so
-//! every node knows whether anybody wants a message. Unlike a binding, a filter takes little more than its text, and many
-//! change at once.
+//! An inbox's few bindings may be wider than its subscriptions, and a store has no bindings.
+//! Routing goes by the filters, so every node knows whether anybody wants a message. Unlike a
+//! binding, a filter takes little more than its text, and many change at once.
 
 use std::ops::Bound;
 
@@ -13,7 +13,8 @@ use warren_model::exchange::patterns::{self, SEARCH_STEPS};
 use warren_model::name::{ExchangeName, RoutingKey};
 use warren_proto::GroupId;
 
-/// A search gives up after this many prefixes, and the queue gets the message. No key of eight words needs so many.
+/// A search gives up after this many prefixes, and the queue gets the message. No key of eight
+/// words needs so many.
 const PREFIXES_MAX: usize = 1 << 10;
 
 /// Adds filters to an inbox or a store, and removes others.
@@ -29,7 +30,8 @@ pub struct ChangeFilters {
 }
 
 impl ChangeFilters {
-    /// The most keys of a change. So many fit into a snapshot's chunk, even if JSON escapes each of their bytes.
+    /// The most keys of a change. So many fit into a snapshot's chunk, even if JSON escapes each of
+    /// their bytes.
     pub const KEYS_MAX: usize = 512;
 }
 
@@ -47,7 +49,10 @@ impl Filters {
         if change.number >= self.number {
             (self.number, self.exchange) = (change.number, change.exchange);
             self.keys.extend(change.added);
-            change.removed.iter().for_each(|key| drop(self.keys.remove(key)));
+            change
+                .removed
+                .iter()
+                .for_each(|key| drop(self.keys.remove(key)));
         }
     }
 
@@ -56,7 +61,13 @@ impl Filters {
         let mut keys = self.keys.iter().cloned();
         (0..=self.keys.len() / ChangeFilters::KEYS_MAX).map(move |_| {
             let added = keys.by_ref().take(ChangeFilters::KEYS_MAX).collect();
-            ChangeFilters { group, number: self.number, exchange: self.exchange.clone(), added, removed: Vec::new() }
+            ChangeFilters {
+                group,
+                number: self.number,
+                exchange: self.exchange.clone(),
+                added,
+                removed: Vec::new(),
+            }
         })
     }
 
@@ -68,12 +79,22 @@ impl Filters {
         is_found
     }
 
-    /// Searches the sorted filters as a trie. `prefix` is empty or ends with a dot; `rest` has the key's remaining words.
-    fn search(&self, prefix: &mut String, (key, rest): (&str, Option<&str>), prefixes: &mut usize) -> bool {
+    /// Searches the sorted filters as a trie. `prefix` is empty or ends with a dot; `rest` has the
+    /// key's remaining words.
+    fn search(
+        &self,
+        prefix: &mut String,
+        (key, rest): (&str, Option<&str>),
+        prefixes: &mut usize,
+    ) -> bool {
         *prefixes += 1;
-        let following = self.keys.range::<_, str>((Bound::Included(prefix.as_str()), Bound::Unbounded));
+        let following = self
+            .keys
+            .range::<_, str>((Bound::Included(prefix.as_str()), Bound::Unbounded));
         let mut below = following.take_while(|filter| filter.starts_with(prefix.as_str()));
-        let Some(first) = below.next() else { return false };
+        let Some(first) = below.next() else {
+            return false;
+        };
         if *prefixes > PREFIXES_MAX || patterns::matches(first, key) {
             return true;
         } else if below.next().is_none() {
@@ -81,12 +102,16 @@ impl Filters {
         }
         let (len, (word, rest)) = (prefix.len(), rest.map(patterns::first_word).unzip());
         let literal = word.filter(|word| !matches!(*word, "*" | "#"));
-        [Some("#"), literal, word.map(|_| "*")].into_iter().flatten().any(|wanted| {
-            prefix.replace_range(len.., wanted);
-            let is_match = (wanted == "#" || rest == Some(None)) && self.keys.contains(prefix.as_str());
-            prefix.push('.');
-            is_match || (wanted != "#" && self.search(prefix, (key, rest.flatten()), prefixes))
-        })
+        [Some("#"), literal, word.map(|_| "*")]
+            .into_iter()
+            .flatten()
+            .any(|wanted| {
+                prefix.replace_range(len.., wanted);
+                let is_match =
+                    (wanted == "#" || rest == Some(None)) && self.keys.contains(prefix.as_str());
+                prefix.push('.');
+                is_match || (wanted != "#" && self.search(prefix, (key, rest.flatten()), prefixes))
+            })
     }
 }
 
@@ -98,22 +123,45 @@ mod tests {
 
     #[test]
     fn a_late_change_is_ignored_also_after_a_restore() {
-        let add = ChangeFilters { number: 1, added: vec!["a".into()], ..ChangeFilters::default() };
+        let add = ChangeFilters {
+            number: 1,
+            added: vec!["a".into()],
+            ..ChangeFilters::default()
+        };
         let (mut filters, mut restored) = (Filters::default(), Filters::default());
         filters.apply(add.clone());
-        filters.apply(ChangeFilters { number: 2, removed: add.added.clone(), ..ChangeFilters::default() });
-        filters.to_changes(0).chain([add]).for_each(|change| restored.apply(change));
+        filters.apply(ChangeFilters {
+            number: 2,
+            removed: add.added.clone(),
+            ..ChangeFilters::default()
+        });
+        filters
+            .to_changes(0)
+            .chain([add])
+            .for_each(|change| restored.apply(change));
         assert!(!restored.matches("a", &Work::default()));
     }
 
     #[test]
     fn a_large_set_finds_each_filter_that_is_left() {
-        let keys = |step| (0..10_000).step_by(step).map(|number| format!("d.{number}.*").into()).collect();
+        let keys = |step| {
+            (0..10_000)
+                .step_by(step)
+                .map(|number| format!("d.{number}.*").into())
+                .collect()
+        };
         let (mut filters, mut restored) = (Filters::default(), Filters::default());
-        filters.apply(ChangeFilters { added: keys(1), removed: keys(3), ..ChangeFilters::default() });
-        filters.to_changes(0).for_each(|change| restored.apply(change));
+        filters.apply(ChangeFilters {
+            added: keys(1),
+            removed: keys(3),
+            ..ChangeFilters::default()
+        });
+        filters
+            .to_changes(0)
+            .for_each(|change| restored.apply(change));
         for number in 0..10_000 {
-            let found = [&filters, &restored].map(|set| set.matches(&format!("d.{number}.x"), &Work::default()));
+            let found = [&filters, &restored]
+                .map(|set| set.matches(&format!("d.{number}.x"), &Work::default()));
             assert_eq!(found, [number % 3 > 0; 2], "{number}");
         }
     }

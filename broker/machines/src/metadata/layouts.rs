@@ -1,6 +1,8 @@
-//! The catalog's indexes of where the replicated queues are: each node's load, and the queues by their layout.
+//! The catalog's indexes of where the replicated queues are: each node's load, and the queues by
+//! their layout.
 //!
-//! A cluster has few layouts, however many queues it has. So questions about redundancy cost next to nothing.
+//! A cluster has few layouts, however many queues it has. So questions about redundancy cost next
+//! to nothing.
 
 use std::sync::Arc;
 
@@ -53,10 +55,12 @@ impl Catalog {
         self.load.get(&node).copied().unwrap_or_default()
     }
 
-    /// For each set of replicated queues that differ in nothing that concerns their placement: its oldest queue, and how many
-    /// it has. Hidden queues are included, lost ones are not.
+    /// For each set of replicated queues that differ in nothing that concerns their placement: its
+    /// oldest queue, and how many it has. Hidden queues are included, lost ones are not.
     pub fn layouts(&self) -> impl Iterator<Item = (&Arc<Queue>, usize)> {
-        self.layouts.values().filter_map(|groups| Some((self.groups.get(groups.get_min()?)?, groups.len())))
+        self.layouts
+            .values()
+            .filter_map(|groups| Some((self.groups.get(groups.get_min()?)?, groups.len())))
     }
 
     /// Adds a queue to `groups` and the indexes, or replaces it there.
@@ -71,10 +75,17 @@ impl Catalog {
     }
 
     pub(super) fn remove_group(&mut self, group: GroupId) {
-        let Some(queue) = self.groups.remove(&group) else { return };
+        let Some(queue) = self.groups.remove(&group) else {
+            return;
+        };
         self.streams -= usize::from(queue.kind == super::Kind::Stream);
-        let Some(layout) = Layout::of(&queue) else { return };
-        layout.wanted.iter().for_each(|node| self.load[node].replicas -= 1);
+        let Some(layout) = Layout::of(&queue) else {
+            return;
+        };
+        layout
+            .wanted
+            .iter()
+            .for_each(|node| self.load[node].replicas -= 1);
         self.load[&layout.leader].leaders -= 1;
         for node in layout.wanted.iter().chain([&layout.leader]) {
             if self.load(*node) == Load::default() {
@@ -88,7 +99,9 @@ impl Catalog {
     }
 
     pub(super) fn add_load(&mut self, replicas: &[NodeId], leader: NodeId) {
-        replicas.iter().for_each(|node| self.load.entry(*node).or_default().replicas += 1);
+        replicas
+            .iter()
+            .for_each(|node| self.load.entry(*node).or_default().replicas += 1);
         self.load.entry(leader).or_default().leaders += 1;
     }
 }

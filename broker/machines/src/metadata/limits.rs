@@ -36,7 +36,9 @@ impl Limits {
     }
 
     fn of(&self, name: &str) -> Option<u64> {
-        self.0.get(name).and_then(|limit| u64::try_from(*limit).ok())
+        self.0
+            .get(name)
+            .and_then(|limit| u64::try_from(*limit).ok())
     }
 
     /// Checks that every limit's name is in `known`. Called before a change is proposed.
@@ -44,7 +46,9 @@ impl Limits {
         match self.0.keys().find(|name| !known.contains(&name.as_str())) {
             Some(name) => {
                 let known = known.join(", ");
-                Err(Refusal::InvalidLimit(format!("<<\"{name}\">> is not a recognised limit; there are {known}")))
+                Err(Refusal::InvalidLimit(format!(
+                    "<<\"{name}\">> is not a recognised limit; there are {known}"
+                )))
             }
             None => Ok(()),
         }

@@ -1,8 +1,9 @@
-//! Estimates of the memory that queues, exchanges, bindings and policies take on every node, in bytes, without
-//! messages.
+//! Estimates of the memory that queues, exchanges, bindings and policies take on every node, in
+//! bytes, without messages.
 //!
-//! Sessions compare the sums with a limit before they propose a declaration. The state machine never refuses anything
-//! because of them, so builds with different estimates can be in one cluster.
+//! Sessions compare the sums with a limit before they propose a declaration. The state machine
+//! never refuses anything because of them, so builds with different estimates can be in one
+//! cluster.
 
 use warren_model::exchange::Kind;
 use warren_model::types::Table;
@@ -11,23 +12,25 @@ use super::edit::predeclared;
 use super::view::VhostContents;
 use super::{Catalog, Exchange, Queue};
 
-/// The memory of one queue, with its dormant replica and its statistics. One that is awake takes about 14 KiB more, but
-/// only while clients use it.
+/// The memory of one queue, with its dormant replica and its statistics. One that is awake takes
+/// about 14 KiB more, but only while clients use it.
 const QUEUE_BYTES: usize = 2 << 10;
 /// The memory of one exchange, including its actor.
 const EXCHANGE_BYTES: usize = 3 << 10;
 /// The memory of one binding, including its entries in two indexes and in a matcher.
 const BINDING_BYTES: usize = 1 << 10;
-/// The memory of one policy: its text at the limits of `bounds.rs`, and its pattern, compiled several times.
+/// The memory of one policy: its text at the limits of `bounds.rs`, and its pattern, compiled
+/// several times.
 const POLICY_BYTES: usize = 64 << 10;
-/// How many times the size of arguments is counted. Copies of them are in index keys, in matchers, in the log's cache
-/// and in snapshots that are being written.
+/// How many times the size of arguments is counted. Copies of them are in index keys, in matchers,
+/// in the log's cache and in snapshots that are being written.
 const COPIES: usize = 8;
 /// The memory of one decoded argument value in a matcher.
 const VALUE_BYTES: usize = 80;
 /// The memory of one word of a topic pattern, which is a node of the topic trie.
 const WORD_BYTES: usize = 1_280;
-/// This many leading words of a topic pattern are not counted, because most patterns share them with other patterns.
+/// This many leading words of a topic pattern are not counted, because most patterns share them
+/// with other patterns.
 const SHARED_WORDS: usize = 3;
 
 pub(super) fn of_queue(queue: &Queue) -> usize {
@@ -68,7 +71,8 @@ pub struct TopologyMemory {
 }
 
 impl TopologyMemory {
-    /// Whether the virtual host may add to its objects. One that uses less than an equal share of `max` always may.
+    /// Whether the virtual host may add to its objects. One that uses less than an equal share of
+    /// `max` always may.
     pub fn has_room(&self, max: usize) -> bool {
         self.total < max || self.vhost < max / self.vhosts.max(1)
     }

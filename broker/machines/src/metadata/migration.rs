@@ -1,4 +1,5 @@
-//! The record of a vhost that moves in from another broker, its *source*. Any node can go on from the record.
+//! The record of a vhost that moves in from another broker, its *source*. Any node can go on from
+//! the record.
 //!
 //! ```text
 //!  start           switch                           commit
@@ -10,11 +11,13 @@
 //! ```
 //!
 //! Invariants:
-//! - Only one broker serves the vhost: the source until `Locking`, this cluster from `Releasing` on.
-//! - Until the commit, the source keeps every message, and only the migration can use the copies here.
+//! - Only one broker serves the vhost: the source until `Locking`, this cluster from `Releasing`
+//!   on.
+//! - Until the commit, the source keeps every message, and only the migration can use the copies
+//!   here.
 //! - A permission is in the record before it is taken away at the source.
-//! - Until the commit, only the migration changes the vhost's definitions. Its changes name the revision that they were
-//!   decided on, so those of a node that was frozen or cut off are refused.
+//! - Until the commit, only the migration changes the vhost's definitions. Its changes name the
+//!   revision that they were decided on, so those of a node that was frozen or cut off are refused.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,9 +35,11 @@ pub struct Migration {
     pub revision: u64,
     pub stage: Stage,
     pub source: Source,
-    /// The users that the migration has copied. They are deleted if the source deletes them before the switch.
+    /// The users that the migration has copied. They are deleted if the source deletes them before
+    /// the switch.
     pub users: BTreeSet<String>,
-    /// Whether the source's users without permissions in any vhost, and its global parameters, come along too.
+    /// Whether the source's users without permissions in any vhost, and its global parameters, come
+    /// along too.
     pub is_whole: bool,
     /// The switches that have taken messages from the source, which may count each as a delivery.
     pub attempts: u64,
@@ -47,19 +52,24 @@ pub enum Stage {
     #[default]
     Copying,
     Relaying,
-    /// Clients wait. They lose their permissions and connections at the source, and the definitions are copied again.
+    /// Clients wait. They lose their permissions and connections at the source, and the definitions
+    /// are copied again.
     Locking,
-    /// The permissions are put back, and the copies of messages deleted. A client waits until the source admits it.
+    /// The permissions are put back, and the copies of messages deleted. A client waits until the
+    /// source admits it.
     Unlocking {
         is_aborted: bool,
     },
-    /// Clients are relayed as long as the vhost exists here: an empty copy must not serve those that are left.
+    /// Clients are relayed as long as the vhost exists here: an empty copy must not serve those
+    /// that are left.
     Aborted,
     /// Clients wait while the messages are copied.
     Moving,
-    /// The switch is committed. Clients wait until the vhost's shovels have subscribed to its exchanges.
+    /// The switch is committed. Clients wait until the vhost's shovels have subscribed to its
+    /// exchanges.
     Opening,
-    /// Clients are served. The originals are acknowledged, and shovels are set for what stays at the source.
+    /// Clients are served. The originals are acknowledged, and shovels are set for what stays at
+    /// the source.
     Releasing,
     Done,
 }
@@ -70,7 +80,8 @@ pub struct Source {
     /// The URLs of its nodes' HTTP API, and the URIs of their AMQP ports, without a user.
     pub api: Vec<String>,
     pub amqp: Vec<String>,
-    /// An administrator. The password is encrypted with the cluster's secret, and forgotten when the migration ends.
+    /// An administrator. The password is encrypted with the cluster's secret, and forgotten when
+    /// the migration ends.
     pub user: String,
     pub sealed_password: String,
     /// Its version, such as 3.10.8.
@@ -135,7 +146,8 @@ pub enum Way {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Copied {
     pub count: u64,
-    /// The sum of their hashes, by which they are known again. For a stream, the offset after the last.
+    /// The sum of their hashes, by which they are known again. For a stream, the offset after the
+    /// last.
     pub mark: u64,
 }
 
@@ -186,32 +198,47 @@ impl Stage {
 impl Migration {
     /// The record in another stage.
     pub fn at(&self, stage: Stage) -> Self {
-        let mut next = Self { stage, ..self.clone() };
+        let mut next = Self {
+            stage,
+            ..self.clone()
+        };
         if matches!(stage, Stage::Aborted | Stage::Done) {
             next.source.sealed_password.clear();
         }
         if stage == Stage::Done {
             // A query may have the password of a key.
             next.source.amqp.clear();
-            next.source.api.iter_mut().for_each(|url| url.truncate(url.find('?').unwrap_or(url.len())));
+            next.source
+                .api
+                .iter_mut()
+                .for_each(|url| url.truncate(url.find('?').unwrap_or(url.len())));
         }
         next
     }
 
     /// The change that stores this record, unless the stored one has another revision by now.
     pub fn store(self, vhost: &VhostName) -> Change {
-        Change::SetMigration { vhost: vhost.clone(), migration: Box::new(self) }
+        Change::SetMigration {
+            vhost: vhost.clone(),
+            migration: Box::new(self),
+        }
     }
 
     /// `change` as a step of this migration.
     pub fn fence(&self, vhost: &VhostName, change: Change) -> Change {
-        Change::Migrate { vhost: vhost.clone(), revision: self.revision, change: Box::new(change) }
+        Change::Migrate {
+            vhost: vhost.clone(),
+            revision: self.revision,
+            change: Box::new(change),
+        }
     }
 }
 
 impl std::fmt::Debug for Source {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Source").field("cluster_id", &self.cluster_id).finish_non_exhaustive()
+        f.debug_struct("Source")
+            .field("cluster_id", &self.cluster_id)
+            .finish_non_exhaustive()
     }
 }
 
@@ -221,24 +248,34 @@ impl Catalog {
     }
 
     pub fn migrations(&self) -> impl Iterator<Item = (&VhostName, &Migration)> {
-        self.vhosts().filter_map(|vhost| Some((&vhost.name, vhost.migration.as_deref()?)))
+        self.vhosts()
+            .filter_map(|vhost| Some((&vhost.name, vhost.migration.as_deref()?)))
     }
 
     /// The stage of the vhost's migration; [`Stage::Done`] if it never had one.
     pub fn stage(&self, vhost: &str) -> Stage {
-        self.migration(vhost).map_or(Stage::Done, |migration| migration.stage)
+        self.migration(vhost)
+            .map_or(Stage::Done, |migration| migration.stage)
     }
 
     pub(super) fn check_revision(&self, vhost: &VhostName, revision: u64) -> Result<(), Refusal> {
-        match self.migration(vhost).map_or(0, |migration| migration.revision) == revision {
+        match self
+            .migration(vhost)
+            .map_or(0, |migration| migration.revision)
+            == revision
+        {
             true => Ok(()),
             false => Err(Refusal::MigrationChanged(vhost.clone())),
         }
     }
 
-    /// Refuses a change that the next copy of a vhost's definitions would undo, or that would leave its source locked.
+    /// Refuses a change that the next copy of a vhost's definitions would undo, or that would leave
+    /// its source locked.
     pub(super) fn check_not_migrating(&self, change: &Change) -> Result<(), Refusal> {
-        #[expect(clippy::wildcard_enum_match_arm, reason = "most changes are not about a vhost's contents")]
+        #[expect(
+            clippy::wildcard_enum_match_arm,
+            reason = "most changes are not about a vhost's contents"
+        )]
         let vhost = match change {
             Change::DeclareExchange(declare) => &declare.vhost,
             Change::DeleteExchange(delete) => &delete.vhost,
@@ -250,6 +287,10 @@ impl Catalog {
             Change::DeleteVhost { name } if !self.stage(name).is_relayed() => name,
             _ => return Ok(()),
         };
-        if self.stage(vhost).has_moved() { Ok(()) } else { Err(Refusal::Migrating(vhost.clone())) }
+        if self.stage(vhost).has_moved() {
+            Ok(())
+        } else {
+            Err(Refusal::Migrating(vhost.clone()))
+        }
     }
 }

@@ -7,8 +7,9 @@
 //!       └────────────── JoinNode with another data directory ──────────────────────────┘
 //! ```
 //!
-//! Nodes of the same name are told apart by the id of their data directory, which is the first incarnation that used
-//! it. Forgetting a node bans that directory permanently, even after another node has joined under the same name.
+//! Nodes of the same name are told apart by the id of their data directory, which is the first
+//! incarnation that used it. Forgetting a node bans that directory permanently, even after another
+//! node has joined under the same name.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,10 +24,12 @@ use super::refusal::Refusal;
 use super::view::Catalog;
 use super::{Effect, moves};
 
-/// The maximum number of survivors in a forced recovery. With two, the one with the more recent log wins the election.
+/// The maximum number of survivors in a forced recovery. With two, the one with the more recent log
+/// wins the election.
 pub const SURVIVORS_MAX: usize = 2;
 
-/// The lowest bit of an epoch's forced recovery count. Ordinary membership changes use the bits below it.
+/// The lowest bit of an epoch's forced recovery count. Ordinary membership changes use the bits
+/// below it.
 const COUNT_BIT: u32 = 56;
 
 /// The epoch of the metadata group's forced recovery number `count`.
@@ -34,9 +37,13 @@ pub fn nth_recovery_epoch(count: u64) -> u64 {
     count << COUNT_BIT
 }
 
-/// The number of forced recoveries in the cluster id's history. An id is `ID` at first, then `ID.COUNT.SURVIVORS`.
+/// The number of forced recoveries in the cluster id's history. An id is `ID` at first, then
+/// `ID.COUNT.SURVIVORS`.
 fn recovery_count(cluster_id: &str) -> u64 {
-    let count = cluster_id.split('.').nth(1).and_then(|count| count.parse().ok());
+    let count = cluster_id
+        .split('.')
+        .nth(1)
+        .and_then(|count| count.parse().ok());
     count.unwrap_or(0)
 }
 
@@ -45,12 +52,15 @@ pub fn recovery_epoch_of(cluster_id: &str) -> u64 {
     nth_recovery_epoch(recovery_count(cluster_id))
 }
 
-/// The cluster id and the epoch after a forced recovery. Every survivor computes the same id, and a different set of
-/// survivors gets a different one.
+/// The cluster id and the epoch after a forced recovery. Every survivor computes the same id, and a
+/// different set of survivors gets a different one.
 pub fn recovered_cluster_id(cluster_id: &str, survivors: u64) -> (String, u64) {
     let first = cluster_id.split('.').next().unwrap_or_default();
     let count = recovery_count(cluster_id) + 1;
-    (format!("{first}.{count}.{survivors:016x}"), nth_recovery_epoch(count))
+    (
+        format!("{first}.{count}.{survivors:016x}"),
+        nth_recovery_epoch(count),
+    )
 }
 
 /// Adds a node to the cluster, or lets a known node rejoin. Idempotent.
@@ -81,7 +91,10 @@ pub(super) fn join(
         // A known node rejoins, with or without its old data directory, and will catch up.
         if edit.catalog.is_rejoining(node, &name, data_dir_id) {
             if known.address != address {
-                let moved = Node { address, ..Node::clone(known) };
+                let moved = Node {
+                    address,
+                    ..Node::clone(known)
+                };
                 edit.catalog.nodes.insert(node, Arc::new(moved));
                 edit.out.push(Effect::NodesChanged);
             }
@@ -89,7 +102,10 @@ pub(super) fn join(
         }
     }
     let joined = Node {
-        process: NodeIncarnation { node, incarnation: 0 },
+        process: NodeIncarnation {
+            node,
+            incarnation: 0,
+        },
         live: false,
         since: edit.id,
         name,
@@ -100,8 +116,8 @@ pub(super) fn join(
         data_dir_id,
         first_group: edit.id,
         joined: edit.id,
-        // The node announces its format version only once it runs. Until then assume the agreed version, which every
-        // node must support.
+        // The node announces its format version only once it runs. Until then assume the agreed
+        // version, which every node must support.
         version: edit.catalog.version(),
         sessions_from: 0,
         advertised: Default::default(),
@@ -111,21 +127,45 @@ pub(super) fn join(
     Ok(())
 }
 
-/// Removes forgotten nodes from a proposed placement, because a replica would never start there. If no node remains,
-/// the change will be refused.
+/// Removes forgotten nodes from a proposed placement, because a replica would never start there. If
+/// no node remains, the change will be refused.
 pub(super) fn omit_forgotten(catalog: &Catalog, change: &mut Change) {
     let (replicas, leader) = match change {
-        Change::DeclareQueue(DeclareQueue { placement: Placement::Replicated { replicas, leader, .. }, .. })
+        Change::DeclareQueue(DeclareQueue {
+            placement: Placement::Replicated {
+                replicas, leader, ..
+            },
+            ..
+        })
         | Change::DeclareExchange(DeclareExchange {
-            delays: Some(Placement::Replicated { replicas, leader, .. }),
+            delays: Some(Placement::Replicated {
+                replicas, leader, ..
+            }),
             ..
         })
         | Change::AdoptQueue {
-            declare: DeclareQueue { placement: Placement::Replicated { replicas, leader, .. }, .. },
+            declare:
+                DeclareQueue {
+                    placement:
+                        Placement::Replicated {
+                            replicas, leader, ..
+                        },
+                    ..
+                },
             ..
         }
-        | Change::DeclareStore { placement: Placement::Replicated { replicas, leader, .. }, .. }
-        | Change::PlaceQueue { replicas, leader, expected: None, .. } => (replicas, leader),
+        | Change::DeclareStore {
+            placement: Placement::Replicated {
+                replicas, leader, ..
+            },
+            ..
+        }
+        | Change::PlaceQueue {
+            replicas,
+            leader,
+            expected: None,
+            ..
+        } => (replicas, leader),
         _ => return,
     };
     replicas.retain(|node| !catalog.is_gone(*node));
@@ -139,8 +179,12 @@ pub(super) fn check_forget(catalog: &Catalog, node: NodeId) -> Result<(), Refusa
     if let Some(known) = catalog.nodes.get(&node).filter(|known| known.live) {
         return Err(Refusal::NodeRuns(known.name.clone()));
     }
-    let mut queues = catalog.all_queues().filter(|queue| queue.replicas().contains(&node));
-    let Some(first) = queues.next() else { return Ok(()) };
+    let mut queues = catalog
+        .all_queues()
+        .filter(|queue| queue.replicas().contains(&node));
+    let Some(first) = queues.next() else {
+        return Ok(());
+    };
     let name = catalog.node(node).map(|known| known.name.clone());
     Err(Refusal::NodeInUse {
         node: name.unwrap_or_else(|| node.to_string()),
@@ -149,17 +193,31 @@ pub(super) fn check_forget(catalog: &Catalog, node: NodeId) -> Result<(), Refusa
     })
 }
 
-/// Removes a node and bans its data directories up to `until` or its last incarnation, whichever is greater.
+/// Removes a node and bans its data directories up to `until` or its last incarnation, whichever is
+/// greater.
 pub(super) fn forget(edit: &mut Edit<'_>, node: NodeId, until: u64) {
     let Some(known) = edit.catalog.nodes.get(&node).cloned() else {
         return;
     };
-    let all = NodeIncarnation { node, incarnation: u64::MAX };
-    node_down(Edit { catalog: edit.catalog, out: edit.out, id: edit.id }, all);
+    let all = NodeIncarnation {
+        node,
+        incarnation: u64::MAX,
+    };
+    node_down(
+        Edit {
+            catalog: edit.catalog,
+            out: edit.out,
+            id: edit.id,
+        },
+        all,
+    );
     edit.catalog.nodes.remove(&node);
     edit.catalog.requests.forget(node);
     // A node that joins under this name is another one, which nobody has excluded.
-    let excluding = edit.catalog.all_queues().filter(|queue| queue.wish().excluded.contains(&node));
+    let excluding = edit
+        .catalog
+        .all_queues()
+        .filter(|queue| queue.wish().excluded.contains(&node));
     for queue in excluding.cloned().collect::<Vec<_>>() {
         let mut placement = queue.placement.clone();
         if let Placement::Replicated { wish, .. } = &mut placement {
@@ -167,17 +225,25 @@ pub(super) fn forget(edit: &mut Edit<'_>, node: NodeId, until: u64) {
         }
         edit.place_queue(queue.group, placement);
     }
-    let earlier = edit.catalog.forgotten.get(&node).map_or(0, |earlier| earlier.until);
+    let earlier = edit
+        .catalog
+        .forgotten
+        .get(&node)
+        .map_or(0, |earlier| earlier.until);
     let forgotten = Forgotten {
         name: known.name.clone(),
-        until: until.max(known.process.incarnation).max(known.data_dir_id).max(earlier),
+        until: until
+            .max(known.process.incarnation)
+            .max(known.data_dir_id)
+            .max(earlier),
         at: edit.id,
     };
     edit.catalog.forgotten.insert(node, Arc::new(forgotten));
     edit.out.push(Effect::NodesChanged);
 }
 
-/// Applies a forced recovery after quorum loss: the cluster continues with the survivors and forgets all other nodes.
+/// Applies a forced recovery after quorum loss: the cluster continues with the survivors and
+/// forgets all other nodes.
 pub(super) fn force_recovery(
     mut edit: Edit<'_>,
     survivors: &[NodeId],
@@ -188,17 +254,32 @@ pub(super) fn force_recovery(
     if left.is_empty() || left.len() > SURVIVORS_MAX {
         return Err(Refusal::Malformed("one or two survivors"));
     }
-    let gone: Vec<NodeId> = edit.catalog.nodes.keys().copied().filter(|node| !left.contains(node)).collect();
+    let gone: Vec<NodeId> = edit
+        .catalog
+        .nodes
+        .keys()
+        .copied()
+        .filter(|node| !left.contains(node))
+        .collect();
     if gone.is_empty() {
         return Ok(());
     }
     for node in gone {
         forget(&mut edit, node, until);
     }
-    let queues: Vec<_> = edit.catalog.all_queues().filter(|queue| !queue.is_transient()).cloned().collect();
+    let queues: Vec<_> = edit
+        .catalog
+        .all_queues()
+        .filter(|queue| !queue.is_transient())
+        .cloned()
+        .collect();
     for queue in queues {
         let replicas = queue.replicas();
-        let there: Vec<NodeId> = replicas.iter().copied().filter(|node| left.contains(node)).collect();
+        let there: Vec<NodeId> = replicas
+            .iter()
+            .copied()
+            .filter(|node| left.contains(node))
+            .collect();
         if there.len() == replicas.len() {
             continue;
         }
@@ -208,7 +289,11 @@ pub(super) fn force_recovery(
         }
         if queue.is_sure_quorum(there.len()) {
             let leader = edit.catalog.leader_among(&queue, &there);
-            let edit = Edit { catalog: edit.catalog, out: edit.out, id: edit.id };
+            let edit = Edit {
+                catalog: edit.catalog,
+                out: edit.out,
+                id: edit.id,
+            };
             moves::place_queue(edit, queue.group, there, leader, queue.wish().clone())?;
         } else {
             force_queue_recovery(&mut edit, queue.group, &there, queue.recovery_epoch())?;
@@ -218,7 +303,8 @@ pub(super) fn force_recovery(
     Ok(())
 }
 
-/// Marks a queue as lost: no node starts a replica of it, even if a node rejoins under its old name.
+/// Marks a queue as lost: no node starts a replica of it, even if a node rejoins under its old
+/// name.
 fn lose_queue(edit: &mut Edit<'_>, queue: &Queue) {
     if queue.is_ended() {
         return edit.remove_queue(queue.group);
@@ -235,7 +321,8 @@ fn lose_queue(edit: &mut Edit<'_>, queue: &Queue) {
     edit.place_queue(queue.group, placement);
 }
 
-/// Applies a forced recovery of one queue from its surviving replicas. Does nothing if the queue does not exist.
+/// Applies a forced recovery of one queue from its surviving replicas. Does nothing if the queue
+/// does not exist.
 pub(super) fn force_queue_recovery(
     edit: &mut Edit<'_>,
     group: GroupId,
@@ -247,7 +334,11 @@ pub(super) fn force_queue_recovery(
     };
     let distinct: BTreeSet<NodeId> = survivors.iter().copied().collect();
     let are_there = survivors.iter().all(|node| queue.replicas().contains(node));
-    if survivors.is_empty() || survivors.len() > SURVIVORS_MAX || distinct.len() < survivors.len() || !are_there {
+    if survivors.is_empty()
+        || survivors.len() > SURVIVORS_MAX
+        || distinct.len() < survivors.len()
+        || !are_there
+    {
         return Err(Refusal::Malformed("one or two of the queue's replicas"));
     }
     if known_epoch != queue.recovery_epoch() {

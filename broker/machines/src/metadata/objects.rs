@@ -23,20 +23,28 @@ use super::policy::EffectivePolicies;
 use super::refusal::Refusal;
 use crate::auth::PasswordHash;
 
-/// The size limit for a recent-history exchange's messages. Every newly bound destination gets a copy of them.
+/// The size limit for a recent-history exchange's messages. Every newly bound destination gets a
+/// copy of them.
 const HISTORY_BYTES_MAX: u64 = 64 << 20;
 
 /// One incarnation of one node. A node's incarnation numbers increase and are never reused.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 pub struct NodeIncarnation {
     pub node: NodeId,
     pub incarnation: u64,
 }
 
 impl NodeIncarnation {
-    /// The owner of the incarnation's inboxes. No connection has this number, so they are locked for all.
+    /// The owner of the incarnation's inboxes. No connection has this number, so they are locked
+    /// for all.
     pub fn inbox_owner(self) -> SessionId {
-        SessionId { node: self.node, incarnation: self.incarnation, id: 0 }
+        SessionId {
+            node: self.node,
+            incarnation: self.incarnation,
+            id: 0,
+        }
     }
 }
 
@@ -45,17 +53,20 @@ impl NodeIncarnation {
 pub enum Placement {
     /// The queue is replicated by its own Raft group.
     Replicated {
-        /// The nodes that the queue is placed on; not empty. During a move, both the old and the target nodes.
+        /// The nodes that the queue is placed on; not empty. During a move, both the old and the
+        /// target nodes.
         replicas: Vec<NodeId>,
         /// The replica that should lead when it can, 0 for any.
         leader: NodeId,
         /// The target replicas of a move in progress. If it is empty, the target is `replicas`.
         wanted: Vec<NodeId>,
-        /// The id of the command that last changed the target replicas; 0: unchanged since the declaration.
+        /// The id of the command that last changed the target replicas; 0: unchanged since the
+        /// declaration.
         placement_epoch: u64,
         /// The group's initial replicas, if `placement_epoch` is not 0.
         founders: Vec<NodeId>,
-        /// The epoch of the latest forced recovery, whose survivors became the `founders`; 0: there was none.
+        /// The epoch of the latest forced recovery, whose survivors became the `founders`; 0: there
+        /// was none.
         recovery_epoch: u64,
         wish: Wish,
     },
@@ -78,7 +89,8 @@ impl Placement {
     }
 }
 
-/// What operators have asked for one queue's placement. The [reconciler](super::reconciler) keeps to it.
+/// What operators have asked for one queue's placement. The [reconciler](super::reconciler) keeps
+/// to it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Wish {
     /// The number of replicas; `None`: that of the queue's declaration, or of the configuration.
@@ -89,7 +101,8 @@ pub struct Wish {
     pub is_pinned: bool,
 }
 
-/// What a queue is used for. All but the first are hidden queues, which cannot be looked up by name or used by clients.
+/// What a queue is used for. All but the first are hidden queues, which cannot be looked up by name
+/// or used by clients.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Purpose {
     #[default]
@@ -100,7 +113,8 @@ pub enum Purpose {
     History,
     /// Holds what a protocol keeps for its vhost. Its name says which machine it has.
     Store,
-    /// Was deleted, and holds its dead letters until their targets have them. Another queue may have its name.
+    /// Was deleted, and holds its dead letters until their targets have them. Another queue may
+    /// have its name.
     Ended,
 }
 
@@ -112,17 +126,20 @@ pub struct Queue {
     pub vhost: VhostName,
     pub name: QueueName,
     pub kind: Kind,
-    /// Whether the queue is durable. Always false for an exclusive queue, whatever the client declared.
+    /// Whether the queue is durable. Always false for an exclusive queue, whatever the client
+    /// declared.
     pub durable: bool,
     /// The flag as the client sent it, which AMQP 1.0's management node reports.
     pub declared_durable: bool,
     pub auto_delete: bool,
-    /// For an exclusive queue, the only connection that may use it. The queue is deleted when that connection ends.
+    /// For an exclusive queue, the only connection that may use it. The queue is deleted when that
+    /// connection ends.
     pub exclusive_owner: Option<SessionId>,
     /// The declaration's arguments, as the client sent them.
     pub arguments: PackedTable,
     pub policies: EffectivePolicies,
-    /// The effective settings, merged from `arguments` and `policies`. The queue may not have applied them yet.
+    /// The effective settings, merged from `arguments` and `policies`. The queue may not have
+    /// applied them yet.
     pub settings: Arguments,
     /// The id of the command that last changed `settings`; 0: they follow from `arguments` alone.
     pub configured: u64,
@@ -130,15 +147,17 @@ pub struct Queue {
     pub may_have_dead_letters: bool,
     pub placement: Placement,
     pub purpose: Purpose,
-    /// Entries of the queue's log that its replicas must not apply, because they crash on them. Ascending.
+    /// Entries of the queue's log that its replicas must not apply, because they crash on them.
+    /// Ascending.
     pub skipped_entries: Vec<u64>,
 }
 
 impl Queue {
     /// The hidden queue of an exchange.
     ///
-    /// A delayed exchange's queue dead-letters due messages, at least once, through the exchange's own bindings. A
-    /// recent-history exchange's queue has a length limit and drops its oldest messages.
+    /// A delayed exchange's queue dead-letters due messages, at least once, through the exchange's
+    /// own bindings. A recent-history exchange's queue has a length limit and drops its oldest
+    /// messages.
     pub(super) fn of_exchange(exchange: &Exchange, placement: Placement) -> Self {
         let (purpose, kind, settings) = match exchange.kind {
             exchange::Kind::RecentHistory => (
@@ -161,7 +180,13 @@ impl Queue {
                 },
             ),
         };
-        Self::hidden(exchange.id, exchange.vhost.clone(), &exchange.name, (purpose, kind, settings), placement)
+        Self::hidden(
+            exchange.id,
+            exchange.vhost.clone(),
+            &exchange.name,
+            (purpose, kind, settings),
+            placement,
+        )
     }
 
     /// A protocol's store.
@@ -178,7 +203,13 @@ impl Queue {
             overflow: Overflow::RejectPublish,
             ..Arguments::default()
         };
-        Self::hidden(group, vhost, name, (Purpose::Store, Kind::Classic, settings), placement)
+        Self::hidden(
+            group,
+            vhost,
+            name,
+            (Purpose::Store, Kind::Classic, settings),
+            placement,
+        )
     }
 
     fn hidden(
@@ -220,8 +251,8 @@ impl Queue {
         self.purpose == Purpose::History
     }
 
-    /// Whether this is an inbox: a protocol's queue that passes its messages on to a node's sessions. Its name says which machine it
-    /// has.
+    /// Whether this is an inbox: a protocol's queue that passes its messages on to a node's
+    /// sessions. Its name says which machine it has.
     pub fn is_inbox(&self) -> bool {
         self.exclusive_owner.is_some_and(|owner| owner.id == 0)
     }
@@ -238,7 +269,8 @@ impl Queue {
         self.purpose != Purpose::Clients
     }
 
-    /// Whether the queue is in operators' lists and counts of queues: it is neither hidden nor an inbox.
+    /// Whether the queue is in operators' lists and counts of queues: it is neither hidden nor an
+    /// inbox.
     #[inline]
     pub fn is_listed(&self) -> bool {
         !self.is_hidden() && !self.is_inbox()
@@ -248,9 +280,9 @@ impl Queue {
     pub fn is_local(&self, node: NodeId) -> bool {
         match &self.placement {
             Placement::Transient { home } => home.node == node,
-            Placement::Replicated { leader, replicas, .. } => {
-                *leader == node || (*leader == 0 && replicas.contains(&node))
-            }
+            Placement::Replicated {
+                leader, replicas, ..
+            } => *leader == node || (*leader == 0 && replicas.contains(&node)),
         }
     }
 
@@ -264,33 +296,44 @@ impl Queue {
     }
 
     pub fn wish(&self) -> &Wish {
-        static NONE: Wish = Wish { size: None, excluded: Vec::new(), is_pinned: false };
+        static NONE: Wish = Wish {
+            size: None,
+            excluded: Vec::new(),
+            is_pinned: false,
+        };
         match &self.placement {
             Placement::Replicated { wish, .. } => wish,
             Placement::Transient { .. } => &NONE,
         }
     }
 
-    /// Whether an operator has chosen the queue's nodes, or the queue asks for a leader on its client's node.
+    /// Whether an operator has chosen the queue's nodes, or the queue asks for a leader on its
+    /// client's node.
     pub fn is_pinned(&self) -> bool {
         self.wish().is_pinned || self.settings.leader_locator == Some(LeaderLocator::ClientLocal)
     }
 
-    /// The id of the command that last changed the target replicas; 0: unchanged since the declaration.
+    /// The id of the command that last changed the target replicas; 0: unchanged since the
+    /// declaration.
     pub fn placement_epoch(&self) -> u64 {
         match &self.placement {
-            Placement::Replicated { placement_epoch, .. } => *placement_epoch,
+            Placement::Replicated {
+                placement_epoch, ..
+            } => *placement_epoch,
             Placement::Transient { .. } => 0,
         }
     }
 
     /// The node that should become the first leader of a new group.
     pub fn first_leader(&self) -> Option<NodeId> {
-        Some(self.preferred_leader()).filter(|leader| *leader != 0).or_else(|| self.replicas().first().copied())
+        Some(self.preferred_leader())
+            .filter(|leader| *leader != 0)
+            .or_else(|| self.replicas().first().copied())
     }
 
-    /// Whether `count` of the queue's replicas are sure to be a quorum. The replicas are known to be the voters only in the
-    /// first placement: added replicas are listed at once, while they may still be learners.
+    /// Whether `count` of the queue's replicas are sure to be a quorum. The replicas are known to
+    /// be the voters only in the first placement: added replicas are listed at once, while they may
+    /// still be learners.
     pub fn is_sure_quorum(&self, count: usize) -> bool {
         self.placement_epoch() == 0 && 2 * count > self.replicas().len()
     }
@@ -298,7 +341,11 @@ impl Queue {
     /// The placement epoch of the move in progress, if any.
     pub fn moves(&self) -> Option<u64> {
         match &self.placement {
-            Placement::Replicated { wanted, placement_epoch, .. } if !wanted.is_empty() => Some(*placement_epoch),
+            Placement::Replicated {
+                wanted,
+                placement_epoch,
+                ..
+            } if !wanted.is_empty() => Some(*placement_epoch),
             Placement::Replicated { .. } | Placement::Transient { .. } => None,
         }
     }
@@ -306,7 +353,11 @@ impl Queue {
     /// The group's initial replicas; empty for a transient queue.
     pub fn founders(&self) -> &[NodeId] {
         match &self.placement {
-            Placement::Replicated { replicas, placement_epoch: 0, .. } => replicas,
+            Placement::Replicated {
+                replicas,
+                placement_epoch: 0,
+                ..
+            } => replicas,
             Placement::Replicated { founders, .. } => founders,
             Placement::Transient { .. } => &[],
         }
@@ -320,12 +371,17 @@ impl Queue {
         }
     }
 
-    /// The number under which other queues deduplicate what comes from this one. It changes with a forced recovery,
-    /// because the queue may have lost part of its log and then reuses the numbers of messages and dead letters.
+    /// The number under which other queues deduplicate what comes from this one. It changes with a
+    /// forced recovery, because the queue may have lost part of its log and then reuses the numbers
+    /// of messages and dead letters.
     pub fn source_number(&self, recovery_epoch: u64) -> u64 {
-        let number =
-            (self.group ^ recovery_epoch.rotate_left(32)) & !(Origin::FORWARDED | Origin::STORE | Origin::RETRIED);
-        if self.purpose == Purpose::Store { number | Origin::STORE } else { number }
+        let number = (self.group ^ recovery_epoch.rotate_left(32))
+            & !(Origin::FORWARDED | Origin::STORE | Origin::RETRIED);
+        if self.purpose == Purpose::Store {
+            number | Origin::STORE
+        } else {
+            number
+        }
     }
 
     /// Whether all replicas, and so all of the queue's messages, were lost permanently.
@@ -370,7 +426,8 @@ impl Queue {
         self.home().is_some()
     }
 
-    /// Checks that `session` may use the queue. An exclusive queue refuses all sessions but its owner (405).
+    /// Checks that `session` may use the queue. An exclusive queue refuses all sessions but its
+    /// owner (405).
     pub fn check_access(&self, session: SessionId) -> Result<(), Refusal> {
         match self.exclusive_owner {
             Some(owner) if owner != session => Err(Refusal::Locked(self.resource())),
@@ -407,7 +464,15 @@ pub struct Exchange {
 
 impl Exchange {
     pub(super) fn new(id: u64, kind: exchange::Kind, declare: DeclareExchange) -> Self {
-        let DeclareExchange { vhost, name, durable, auto_delete, internal, arguments, .. } = declare;
+        let DeclareExchange {
+            vhost,
+            name,
+            durable,
+            auto_delete,
+            internal,
+            arguments,
+            ..
+        } = declare;
         let alternate = super::arguments::alternate_exchange(&arguments);
         let key_cache = kind.key_cache(&arguments).map(Box::new);
         let routes = Arc::new(ArcSwap::from_pointee(Matcher::new(kind, &arguments)));
@@ -431,12 +496,20 @@ impl Exchange {
     /// A copy of the exchange with its policies replaced by `policies`.
     pub(super) fn with_policies(&self, policies: EffectivePolicies) -> Self {
         let own = super::arguments::alternate_exchange(&self.arguments.unpack());
-        Self { alternate: own.or_else(|| policies.alternate_exchange()), policies, ..self.clone() }
+        Self {
+            alternate: own.or_else(|| policies.alternate_exchange()),
+            policies,
+            ..self.clone()
+        }
     }
 
     /// The type that routes its messages: see [`exchange::Kind::matching`].
     pub fn matching(&self) -> exchange::Kind {
-        if self.kind == exchange::Kind::Delayed { self.kind.matching(&self.arguments.unpack()) } else { self.kind }
+        if self.kind == exchange::Kind::Delayed {
+            self.kind.matching(&self.arguments.unpack())
+        } else {
+            self.kind
+        }
     }
 
     /// The current routes. They may become stale while the caller holds them, but stay consistent.
@@ -461,19 +534,24 @@ impl Exchange {
 
     /// The group of a delayed exchange's hidden queue.
     pub fn delay_group(&self) -> Option<GroupId> {
-        self.own_group().filter(|_| self.kind == exchange::Kind::Delayed)
+        self.own_group()
+            .filter(|_| self.kind == exchange::Kind::Delayed)
     }
 
     /// The group of a recent-history exchange's hidden queue.
     #[inline]
     pub fn history_group(&self) -> Option<GroupId> {
-        self.own_group().filter(|_| self.kind == exchange::Kind::RecentHistory)
+        self.own_group()
+            .filter(|_| self.kind == exchange::Kind::RecentHistory)
     }
 
-    /// Whether messages with the same routing key may go to different targets, or need different things said to them.
+    /// Whether messages with the same routing key may go to different targets, or need different
+    /// things said to them.
     #[inline]
     pub fn uses_more_than_the_key(&self) -> bool {
-        self.kind.keeps_messages() || self.key_cache.is_some() || self.with_routes(Matcher::uses_more_than_the_key)
+        self.kind.keeps_messages()
+            || self.key_cache.is_some()
+            || self.with_routes(Matcher::uses_more_than_the_key)
     }
 
     pub fn resource(&self) -> Resource {
@@ -532,21 +610,36 @@ pub struct Binding {
 }
 
 impl Binding {
-    /// As in RabbitMQ, a modulus hash exchange orders its targets by name, exchanges first, and a consistent hash exchange
-    /// by the time of their bindings.
+    /// As in RabbitMQ, a modulus hash exchange orders its targets by name, exchanges first, and a
+    /// consistent hash exchange by the time of their bindings.
     pub fn rank(&self, kind: exchange::Kind) -> exchange::Rank {
         match kind == exchange::Kind::ModulusHash {
-            true => {
-                exchange::Rank(matches!(self.target, Target::Queue(_)).into(), Some(self.destination.name().into()))
-            }
+            true => exchange::Rank(
+                matches!(self.target, Target::Queue(_)).into(),
+                Some(self.destination.name().into()),
+            ),
             false => exchange::Rank(self.number, None),
         }
     }
 
     /// What a change needs to create or to delete this binding.
     pub fn to_bind(&self) -> Bind {
-        let Self { vhost, source, destination, routing_key, arguments, .. } = self.clone();
-        Bind { vhost, source, destination, routing_key, arguments: arguments.unpack(), session: SessionId::SYSTEM }
+        let Self {
+            vhost,
+            source,
+            destination,
+            routing_key,
+            arguments,
+            ..
+        } = self.clone();
+        Bind {
+            vhost,
+            source,
+            destination,
+            routing_key,
+            arguments: arguments.unpack(),
+            session: SessionId::SYSTEM,
+        }
     }
 }
 
@@ -573,12 +666,12 @@ pub struct User {
     /// The user's password hash; `None` disables password login.
     #[serde(with = "super::codec::password")]
     pub password: Option<PasswordHash>,
-    /// The user's tags, such as `administrator`, `monitoring` or `impersonator`. They grant rights beyond the per-vhost
-    /// permissions.
+    /// The user's tags, such as `administrator`, `monitoring` or `impersonator`. They grant rights
+    /// beyond the per-vhost permissions.
     pub tags: Vec<String>,
     pub limits: Limits,
-    /// The id of the change that set the password. Console tokens are bound to it, so an old token stays invalid even
-    /// if an import brings its password hash back.
+    /// The id of the change that set the password. Console tokens are bound to it, so an old token
+    /// stays invalid even if an import brings its password hash back.
     pub password_epoch: u64,
     pub revoked_tokens: RevokedTokens,
 }
@@ -592,7 +685,11 @@ impl RevokedTokens {
 
     /// Every token with an id below this one is revoked.
     pub fn floor(&self) -> u64 {
-        self.0.first().copied().filter(|_| self.0.len() >= Self::LEN_MAX).unwrap_or(0)
+        self.0
+            .first()
+            .copied()
+            .filter(|_| self.0.len() >= Self::LEN_MAX)
+            .unwrap_or(0)
     }
 
     pub fn contains(&self, token: u64) -> bool {
@@ -608,14 +705,17 @@ impl RevokedTokens {
 }
 
 impl User {
-    /// The hash to compare `password` with. `None` if the user has no password or `password` is empty.
+    /// The hash to compare `password` with. `None` if the user has no password or `password` is
+    /// empty.
     pub fn hash_for(&self, password: &[u8]) -> Option<&PasswordHash> {
         self.password.as_ref().filter(|_| !password.is_empty())
     }
 
-    /// Whether `password` is this user's. Some hash algorithms are slow: see the session's `Passwords`.
+    /// Whether `password` is this user's. Some hash algorithms are slow: see the session's
+    /// `Passwords`.
     pub fn verify_password(&self, password: &[u8]) -> bool {
-        self.hash_for(password).is_some_and(|hash| hash.verify(password))
+        self.hash_for(password)
+            .is_some_and(|hash| hash.verify(password))
     }
 
     pub fn has_tag(&self, tag: &str) -> bool {
@@ -630,22 +730,25 @@ pub struct Node {
     pub process: NodeIncarnation,
     /// Whether the node's latest incarnation is considered alive.
     pub live: bool,
-    /// The id of the command since which this incarnation knows the cluster to have been up continuously. A transient
-    /// exchange is deleted once its id is below the `since` of every live node.
+    /// The id of the command since which this incarnation knows the cluster to have been up
+    /// continuously. A transient exchange is deleted once its id is below the `since` of every live
+    /// node.
     pub since: u64,
     pub name: String,
     pub address: String,
-    /// The nodes of one zone may fail together. Empty: the node has named none, and is taken to fail alone.
+    /// The nodes of one zone may fail together. Empty: the node has named none, and is taken to
+    /// fail alone.
     pub zone: String,
-    /// Whether the node has yet to get its share of the replicas and leaders: it has joined an existing cluster, or its
-    /// replicas were replaced.
+    /// Whether the node has yet to get its share of the replicas and leaders: it has joined an
+    /// existing cluster, or its replicas were replaced.
     pub awaits_share: bool,
     /// Whether leaders and clients should move to other nodes.
     pub draining: bool,
-    /// The id of the node's data directory, which is the first incarnation that used it; 0: unknown.
+    /// The id of the node's data directory, which is the first incarnation that used it; 0:
+    /// unknown.
     pub data_dir_id: u64,
-    /// Groups with ids below this one predate the node's data directory. If the node has no data for such a group, it
-    /// may have lost that group's log. 0 for a founder's first directory.
+    /// Groups with ids below this one predate the node's data directory. If the node has no data
+    /// for such a group, it may have lost that group's log. 0 for a founder's first directory.
     pub first_group: GroupId,
     /// The id of the command that added the node; 0 for a founder of the cluster.
     pub joined: u64,
@@ -653,7 +756,8 @@ pub struct Node {
     pub version: u16,
     /// This incarnation's sessions with numbers below this one have ended.
     pub sessions_from: u64,
-    /// The hosts and ports at which clients reach this incarnation, by the names of those listeners whose protocol tells them.
+    /// The hosts and ports at which clients reach this incarnation, by the names of those listeners
+    /// whose protocol tells them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub advertised: BTreeMap<String, (String, u16)>,
 }
@@ -662,7 +766,8 @@ pub struct Node {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Forgotten {
     pub name: String,
-    /// The node's data directories with ids up to this one are banned. The node may rejoin with a newer directory.
+    /// The node's data directories with ids up to this one are banned. The node may rejoin with a
+    /// newer directory.
     pub until: u64,
     /// The id of the command that removed the node.
     pub at: u64,
@@ -678,11 +783,19 @@ pub struct Resource {
 
 impl Resource {
     pub fn queue(vhost: &str, name: &str) -> Self {
-        Self { kind: "queue", vhost: vhost.into(), name: name.into() }
+        Self {
+            kind: "queue",
+            vhost: vhost.into(),
+            name: name.into(),
+        }
     }
 
     pub fn exchange(vhost: &str, name: &str) -> Self {
-        Self { kind: "exchange", vhost: vhost.into(), name: name.into() }
+        Self {
+            kind: "exchange",
+            vhost: vhost.into(),
+            name: name.into(),
+        }
     }
 }
 

@@ -1,5 +1,5 @@
-//! What a user may do in a vhost: three regular expressions over the names of queues and exchanges, and for topic
-//! exchanges two more over routing keys.
+//! What a user may do in a vhost: three regular expressions over the names of queues and exchanges,
+//! and for topic exchanges two more over routing keys.
 
 use std::collections::BTreeMap;
 
@@ -24,39 +24,55 @@ pub struct Permission {
 #[derive(Clone, Debug)]
 struct Expression {
     text: String,
-    /// The compiled expression; `None` if the text is not a valid regular expression. It then matches nothing.
+    /// The compiled expression; `None` if the text is not a valid regular expression. It then
+    /// matches nothing.
     pattern: Option<Pattern>,
 }
 
 impl Expression {
     fn new(text: &str) -> Self {
         let source = if text.is_empty() { "^$" } else { text };
-        Self { text: text.to_owned(), pattern: Pattern::new(source).ok() }
+        Self {
+            text: text.to_owned(),
+            pattern: Pattern::new(source).ok(),
+        }
     }
 
     fn check(&self) -> Result<(), Refusal> {
-        if self.pattern.is_some() { Ok(()) } else { Err(Refusal::InvalidPattern(self.text.clone())) }
+        if self.pattern.is_some() {
+            Ok(())
+        } else {
+            Err(Refusal::InvalidPattern(self.text.clone()))
+        }
     }
 
     fn matches(&self, name: &str) -> bool {
-        self.pattern.as_ref().is_some_and(|pattern| pattern.matches(name))
+        self.pattern
+            .as_ref()
+            .is_some_and(|pattern| pattern.matches(name))
     }
 }
 
 impl Permission {
-    /// Compiles the three expressions. Accepts invalid ones, so that a log written by another build always applies;
-    /// [`Permission::check`] reports them.
+    /// Compiles the three expressions. Accepts invalid ones, so that a log written by another build
+    /// always applies; [`Permission::check`] reports them.
     pub fn new(configure: &str, write: &str, read: &str) -> Self {
-        Self { configure: Expression::new(configure), write: Expression::new(write), read: Expression::new(read) }
+        Self {
+            configure: Expression::new(configure),
+            write: Expression::new(write),
+            read: Expression::new(read),
+        }
     }
 
     /// Checks that all three regular expressions are valid. Called before a change is proposed.
     pub fn check(&self) -> Result<(), Refusal> {
-        [&self.configure, &self.write, &self.read].into_iter().try_for_each(Expression::check)
+        [&self.configure, &self.write, &self.read]
+            .into_iter()
+            .try_for_each(Expression::check)
     }
 
-    /// Whether `access` to the queue or exchange `name` is granted. The default exchange is checked under the name
-    /// `amq.default`.
+    /// Whether `access` to the queue or exchange `name` is granted. The default exchange is checked
+    /// under the name `amq.default`.
     pub fn allows(&self, access: Access, name: &str) -> bool {
         self.expression(access).matches(name)
     }
@@ -83,8 +99,8 @@ pub struct TopicPermission {
 }
 
 impl TopicPermission {
-    /// Compiles the write and read expressions, in which `{username}` and `{vhost}` stand for the user's and the vhost's
-    /// name. Accepts invalid ones; [`TopicPermission::check`] reports them.
+    /// Compiles the write and read expressions, in which `{username}` and `{vhost}` stand for the
+    /// user's and the vhost's name. Accepts invalid ones; [`TopicPermission::check`] reports them.
     pub fn new(user: &str, vhost: &str, write: &str, read: &str) -> Self {
         Self::filled(user, vhost, None, [write, read])
     }
@@ -92,19 +108,33 @@ impl TopicPermission {
     /// Without a device, `{client_id}` is not expanded.
     fn filled(user: &str, vhost: &str, device: Option<&Device>, texts: [&str; 2]) -> Self {
         let escapes = device.is_some_and(|device| device.escapes);
-        let word = |name| key_word(name, escapes).map_or_else(|| "(?!)".into(), |word| pattern::escape(&word));
+        let word = |name| {
+            key_word(name, escapes).map_or_else(|| "(?!)".into(), |word| pattern::escape(&word))
+        };
         let client_id = device.map_or_else(|| CLIENT_ID.into(), |device| word(&device.client_id));
         let [write, read] = texts.map(|text| {
-            let fill = |part: &str| part.replace("{username}", &word(user)).replace("{vhost}", &word(vhost));
-            let filled = text.split(CLIENT_ID).map(fill).collect::<Vec<_>>().join(&client_id);
-            Expression { text: text.to_owned(), ..Expression::new(&filled) }
+            let fill = |part: &str| {
+                part.replace("{username}", &word(user))
+                    .replace("{vhost}", &word(vhost))
+            };
+            let filled = text
+                .split(CLIENT_ID)
+                .map(fill)
+                .collect::<Vec<_>>()
+                .join(&client_id);
+            Expression {
+                text: text.to_owned(),
+                ..Expression::new(&filled)
+            }
         });
         Self { write, read }
     }
 
     /// Checks that both regular expressions are valid. Called before a change is proposed.
     pub fn check(&self) -> Result<(), Refusal> {
-        [&self.write, &self.read].into_iter().try_for_each(Expression::check)
+        [&self.write, &self.read]
+            .into_iter()
+            .try_for_each(Expression::check)
     }
 
     /// The expression's original text, with its variables unexpanded.
@@ -135,10 +165,13 @@ impl TopicPermissions {
         permission.is_none_or(|permission| permission.allows(access, routing_key))
     }
 
-    /// Whether the user may publish with every routing key. Only the usual expressions for that are recognized.
+    /// Whether the user may publish with every routing key. Only the usual expressions for that are
+    /// recognized.
     pub fn allows_any_key(&self, exchange: &str) -> bool {
         let is_any = |text: &str| matches!(text.trim_start_matches('^'), ".*" | ".*$");
-        self.0.get(exchange).is_none_or(|permission| is_any(&permission.write.text))
+        self.0
+            .get(exchange)
+            .is_none_or(|permission| is_any(&permission.write.text))
     }
 
     /// The permissions of one of the user's devices; `None` if they are those of any client.
@@ -148,11 +181,27 @@ impl TopicPermissions {
         }
         let fill = |known| TopicPermission::filled(user, vhost, Some(device), texts(known));
         let differs = |name| key_word(name, device.escapes) != key_word(name, false);
-        let variables = [(CLIENT_ID, true), ("{username}", differs(user)), ("{vhost}", differs(vhost))];
-        let has_variable = variables
-            .iter()
-            .any(|(name, differs)| *differs && self.0.values().flat_map(texts).any(|text| text.contains(name)));
-        has_variable.then(|| Self(self.0.iter().map(|(exchange, known)| (exchange.clone(), fill(known))).collect()))
+        let variables = [
+            (CLIENT_ID, true),
+            ("{username}", differs(user)),
+            ("{vhost}", differs(vhost)),
+        ];
+        let has_variable = variables.iter().any(|(name, differs)| {
+            *differs
+                && self
+                    .0
+                    .values()
+                    .flat_map(texts)
+                    .any(|text| text.contains(name))
+        });
+        has_variable.then(|| {
+            Self(
+                self.0
+                    .iter()
+                    .map(|(exchange, known)| (exchange.clone(), fill(known)))
+                    .collect(),
+            )
+        })
     }
 
     /// Each exchange with its topic permission, sorted by name.

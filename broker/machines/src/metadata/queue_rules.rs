@@ -1,4 +1,5 @@
-//! What a node's configuration says about declarations of queues. The proposer applies it; the machine does not know it.
+//! What a node's configuration says about declarations of queues. The proposer applies it; the
+//! machine does not know it.
 
 use super::{DeclareQueue, Kind, Queue};
 
@@ -26,7 +27,11 @@ pub struct QueueRules {
 impl Default for QueueRules {
     fn default() -> Self {
         let types = vec![Kind::Classic, Kind::Quorum, Kind::Stream];
-        Self { types, transient_nonexclusive: true, relaxed_redeclaration: false }
+        Self {
+            types,
+            transient_nonexclusive: true,
+            relaxed_redeclaration: false,
+        }
     }
 }
 
@@ -36,22 +41,41 @@ impl QueueRules {
         let kind = Kind::of(&declare.arguments);
         if !self.types.contains(&kind) {
             Err(format!("queue type {} is not enabled", kind.name()))
-        } else if !self.transient_nonexclusive && !declare.durable && declare.exclusive_owner.is_none() {
+        } else if !self.transient_nonexclusive
+            && !declare.durable
+            && declare.exclusive_owner.is_none()
+        {
             Err("Feature `transient_nonexcl_queues` is not permitted: a queue must be durable or exclusive".to_owned())
         } else {
             Ok(())
         }
     }
 
-    /// If the redeclaration is relaxed, returns what to compare with the existing queue instead of `declare`.
+    /// If the redeclaration is relaxed, returns what to compare with the existing queue instead of
+    /// `declare`.
     pub fn relax(&self, existing: &Queue, declare: &DeclareQueue) -> Option<DeclareQueue> {
-        if !self.relaxed_redeclaration || (existing.kind, Kind::of(&declare.arguments)) != (Kind::Quorum, Kind::Classic)
+        if !self.relaxed_redeclaration
+            || (existing.kind, Kind::of(&declare.arguments)) != (Kind::Quorum, Kind::Classic)
         {
             return None;
         }
         let mut arguments = existing.arguments.unpack();
-        arguments.0.retain(|(name, _)| !COMPARED.contains(&name.as_str()));
-        arguments.0.extend(declare.arguments.iter().filter(|(name, _)| COMPARED.contains(&name.as_str())).cloned());
-        Some(DeclareQueue { durable: true, auto_delete: false, exclusive_owner: None, arguments, ..declare.clone() })
+        arguments
+            .0
+            .retain(|(name, _)| !COMPARED.contains(&name.as_str()));
+        arguments.0.extend(
+            declare
+                .arguments
+                .iter()
+                .filter(|(name, _)| COMPARED.contains(&name.as_str()))
+                .cloned(),
+        );
+        Some(DeclareQueue {
+            durable: true,
+            auto_delete: false,
+            exclusive_owner: None,
+            arguments,
+            ..declare.clone()
+        })
     }
 }

@@ -1,7 +1,9 @@
-//! Keeps the cluster's redundancy: compares each replicated queue's placement with what is wanted, and plans moves.
+//! Keeps the cluster's redundancy: compares each replicated queue's placement with what is wanted,
+//! and plans moves.
 //!
-//! It runs on the metadata's leader. All that it needs is in the catalog, so the next leader goes on where it has stopped.
-//! It never leaves a queue with fewer replicas than before. A queue's leader performs the move: see `moves.rs`.
+//! It runs on the metadata's leader. All that it needs is in the catalog, so the next leader goes
+//! on where it has stopped. It never leaves a queue with fewer replicas than before. A queue's
+//! leader performs the move: see `moves.rs`.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +20,8 @@ pub const PAUSE_PARAMETER: &str = "reconciliation_paused";
 const IDLE_MS: u64 = 1_000;
 /// A change that has had no effect for this long is planned again.
 const APPLY_MS: u64 = 10_000;
-/// After this time a move no longer counts against [`Rules::moves_max`], so that crashed queues cannot hold up all others.
+/// After this time a move no longer counts against [`Rules::moves_max`], so that crashed queues
+/// cannot hold up all others.
 const MOVE_MS: u64 = 600_000;
 
 /// A node's options for the reconciler. Those of the metadata's leader apply.
@@ -40,13 +43,21 @@ pub struct Rules {
 impl Rules {
     /// How many replicas the queue should have, if there are enough nodes.
     pub fn size_of(&self, queue: &Queue) -> usize {
-        let size = queue.wish().size.map_or_else(|| self.declared_size_of(queue), |size| size as usize);
-        size.max(queue.settings.target_group_size.unwrap_or(0) as usize).max(self.group_size_min).min(REPLICAS_MAX)
+        let size = queue
+            .wish()
+            .size
+            .map_or_else(|| self.declared_size_of(queue), |size| size as usize);
+        size.max(queue.settings.target_group_size.unwrap_or(0) as usize)
+            .max(self.group_size_min)
+            .min(REPLICAS_MAX)
     }
 
     /// The size that the queue has unless an operator or a target changes it.
     pub fn declared_size_of(&self, queue: &Queue) -> usize {
-        queue.settings.group_size.map_or(self.group_size, |size| size as usize)
+        queue
+            .settings
+            .group_size
+            .map_or(self.group_size, |size| size as usize)
     }
 }
 
@@ -96,7 +107,8 @@ struct Nodes {
     usable: Vec<NodeId>,
     /// Those that have been down for too long.
     overdue: Vec<NodeId>,
-    /// Those that are to get their share now. None while a node is away, because it would not take part in the sharing.
+    /// Those that are to get their share now. None while a node is away, because it would not take
+    /// part in the sharing.
     new: Vec<NodeId>,
 }
 
@@ -111,17 +123,26 @@ struct Step {
 
 impl Reconciler {
     pub fn new(rules: Rules) -> Self {
-        Self { rules, states: BTreeMap::new(), started: BTreeMap::new(), next_ms: 0 }
+        Self {
+            rules,
+            states: BTreeMap::new(),
+            started: BTreeMap::new(),
+            next_ms: 0,
+        }
     }
 
-    /// Must be called periodically on every node, so that a new leader knows for how long a node has been down. Returns the
-    /// changes to submit, each move with its reason.
+    /// Must be called periodically on every node, so that a new leader knows for how long a node
+    /// has been down. Returns the changes to submit, each move with its reason.
     pub fn tick(&mut self, catalog: &Catalog, facts: &Facts<'_>) -> Vec<(Change, Option<Reason>)> {
         let now_ms = facts.now_ms;
         self.states.retain(|node, _| catalog.node(*node).is_some());
         for (node, known) in catalog.nodes() {
             let is_up = known.live && (facts.hears)(node);
-            if self.states.get(&node).is_none_or(|(was_up, _)| *was_up != is_up) {
+            if self
+                .states
+                .get(&node)
+                .is_none_or(|(was_up, _)| *was_up != is_up)
+            {
                 self.states.insert(node, (is_up, now_ms));
             }
         }
@@ -131,16 +152,24 @@ impl Reconciler {
         let nodes = self.classify(catalog, facts);
         let mut is_applied = true;
         self.started.retain(|group, started| {
-            let Some(queue) = catalog.queue_by_group(*group) else { return false };
-            let is_on_its_way = queue.placement == started.from && now_ms < started.at_ms + APPLY_MS;
+            let Some(queue) = catalog.queue_by_group(*group) else {
+                return false;
+            };
+            let is_on_its_way =
+                queue.placement == started.from && now_ms < started.at_ms + APPLY_MS;
             is_applied &= !is_on_its_way;
             let advances = nodes.may_move(queue) && nodes.are_up(&started.added);
-            is_on_its_way || (queue.moves().is_some() && advances && now_ms < started.at_ms + MOVE_MS)
+            is_on_its_way
+                || (queue.moves().is_some() && advances && now_ms < started.at_ms + MOVE_MS)
         });
         if !is_applied {
             return Vec::new();
         }
-        let changes = if catalog.is_reconciliation_paused() { Vec::new() } else { self.plan(catalog, &nodes, now_ms) };
+        let changes = if catalog.is_reconciliation_paused() {
+            Vec::new()
+        } else {
+            self.plan(catalog, &nodes, now_ms)
+        };
         if self.started.is_empty() {
             self.next_ms = now_ms + IDLE_MS;
         }
@@ -149,14 +178,24 @@ impl Reconciler {
 
     fn classify(&self, catalog: &Catalog, facts: &Facts<'_>) -> Nodes {
         let (mut nodes, mut is_calm) = (Nodes::default(), true);
-        for (node, known) in catalog.nodes().filter(|(_, known)| known.process.incarnation > 0) {
+        for (node, known) in catalog
+            .nodes()
+            .filter(|(_, known)| known.process.incarnation > 0)
+        {
             let (is_up, since_ms) = self.states[&node];
             let for_ms = facts.now_ms - since_ms;
             nodes.up.extend(is_up.then_some(node));
-            if is_up && for_ms >= self.rules.delay_ms && !known.draining && !(facts.has_disk_alarm)(node) {
+            if is_up
+                && for_ms >= self.rules.delay_ms
+                && !known.draining
+                && !(facts.has_disk_alarm)(node)
+            {
                 nodes.usable.push(node);
                 nodes.new.extend(known.awaits_share.then_some(node));
-            } else if !known.live && self.rules.replace_after_ms > 0 && for_ms >= self.rules.replace_after_ms {
+            } else if !known.live
+                && self.rules.replace_after_ms > 0
+                && for_ms >= self.rules.replace_after_ms
+            {
                 nodes.overdue.push(node);
             } else {
                 is_calm = false;
@@ -166,26 +205,70 @@ impl Reconciler {
         nodes
     }
 
-    fn plan(&mut self, catalog: &Catalog, nodes: &Nodes, now_ms: u64) -> Vec<(Change, Option<Reason>)> {
+    fn plan(
+        &mut self,
+        catalog: &Catalog,
+        nodes: &Nodes,
+        now_ms: u64,
+    ) -> Vec<(Change, Option<Reason>)> {
         // Each move is planned on a catalog that has the moves before it.
         let (mut catalog, mut changes) = (catalog.clone(), Vec::new());
         while self.started.len() < self.rules.moves_max {
-            let free = catalog.layouts().filter(|(queue, _)| !self.started.contains_key(&queue.group));
-            let steps = free.filter_map(|(queue, _)| Some((queue.clone(), nodes.step(&catalog, queue, &self.rules)?)));
-            let Some((queue, step)) = steps.min_by_key(|(_, step)| (step.reason, std::cmp::Reverse(step.gain))) else {
+            let free = catalog
+                .layouts()
+                .filter(|(queue, _)| !self.started.contains_key(&queue.group));
+            let steps = free.filter_map(|(queue, _)| {
+                Some((queue.clone(), nodes.step(&catalog, queue, &self.rules)?))
+            });
+            let Some((queue, step)) =
+                steps.min_by_key(|(_, step)| (step.reason, std::cmp::Reverse(step.gain)))
+            else {
                 break;
             };
-            let Step { reason, replicas, leader, .. } = step;
-            let added = replicas.iter().copied().filter(|node| !queue.wanted().contains(node)).collect();
-            self.started.insert(queue.group, Started { at_ms: now_ms, from: queue.placement.clone(), added });
-            let (group, wish, expected) = (queue.group, queue.wish().clone(), Some(Box::new(queue.placement.clone())));
-            let change = Change::PlaceQueue { group, replicas, leader, wish, expected };
-            catalog = catalog.dry_run([&change].into_iter()).expect("a step has distinct nodes, and not too many");
+            let Step {
+                reason,
+                replicas,
+                leader,
+                ..
+            } = step;
+            let added = replicas
+                .iter()
+                .copied()
+                .filter(|node| !queue.wanted().contains(node))
+                .collect();
+            self.started.insert(
+                queue.group,
+                Started {
+                    at_ms: now_ms,
+                    from: queue.placement.clone(),
+                    added,
+                },
+            );
+            let (group, wish, expected) = (
+                queue.group,
+                queue.wish().clone(),
+                Some(Box::new(queue.placement.clone())),
+            );
+            let change = Change::PlaceQueue {
+                group,
+                replicas,
+                leader,
+                wish,
+                expected,
+            };
+            catalog = catalog
+                .dry_run([&change].into_iter())
+                .expect("a step has distinct nodes, and not too many");
             changes.push((change, Some(reason)));
         }
         let is_under_way = |queue: &Queue| queue.moves().is_some() && nodes.are_up(queue.wanted());
         if self.started.is_empty() && !catalog.layouts().any(|(queue, _)| is_under_way(queue)) {
-            changes.extend(nodes.new.iter().map(|node| (Change::ShareAssigned { node: *node }, None)));
+            changes.extend(
+                nodes
+                    .new
+                    .iter()
+                    .map(|node| (Change::ShareAssigned { node: *node }, None)),
+            );
         }
         changes
     }
@@ -200,38 +283,64 @@ impl Nodes {
         self.count_up(nodes) == nodes.len()
     }
 
-    /// Whether the queue's group may have a majority. During a move, it is not known which replicas vote.
+    /// Whether the queue's group may have a majority. During a move, it is not known which replicas
+    /// vote.
     fn may_move(&self, queue: &Queue) -> bool {
-        2 * self.count_up(queue.replicas()) + usize::from(queue.moves().is_some()) > queue.replicas().len()
+        2 * self.count_up(queue.replicas()) + usize::from(queue.moves().is_some())
+            > queue.replicas().len()
     }
 
     /// The most urgent move that the queue needs and can make.
     fn step(&self, catalog: &Catalog, queue: &Queue, rules: &Rules) -> Option<Step> {
         let is_settled = queue.moves().is_none();
-        if !self.may_move(queue) || !(is_settled || queue.wanted().iter().any(|node| self.overdue.contains(node))) {
+        if !self.may_move(queue)
+            || !(is_settled
+                || queue
+                    .wanted()
+                    .iter()
+                    .any(|node| self.overdue.contains(node)))
+        {
             return None;
         }
         let size = rules.size_of(queue).max(queue.wanted().len());
         let repaired = self.repair(catalog, queue, size);
         let (reason, replicas) = match repaired != queue.wanted() {
-            true => (Reason::Repair { up: self.count_up(queue.wanted()) }, repaired),
+            true => (
+                Reason::Repair {
+                    up: self.count_up(queue.wanted()),
+                },
+                repaired,
+            ),
             false if !is_settled => return None,
             false => match self.leave_crowded_zone(catalog, queue, size) {
                 Some(replicas) => (Reason::Zone, replicas),
                 None => return self.share(catalog, queue),
             },
         };
-        Some(Step { reason, gain: 0, leader: catalog.leader_among(queue, &replicas), replicas })
+        Some(Step {
+            reason,
+            gain: 0,
+            leader: catalog.leader_among(queue, &replicas),
+            replicas,
+        })
     }
 
-    /// The queue's replicas after those on overdue nodes are replaced and the missing ones added, as far as there are nodes.
+    /// The queue's replicas after those on overdue nodes are replaced and the missing ones added,
+    /// as far as there are nodes.
     fn repair(&self, catalog: &Catalog, queue: &Queue, size: usize) -> Vec<NodeId> {
         let mut replicas = queue.wanted().to_vec();
-        for node in queue.wanted().iter().filter(|node| self.overdue.contains(node)) {
+        for node in queue
+            .wanted()
+            .iter()
+            .filter(|node| self.overdue.contains(node))
+        {
             let others = without(&replicas, *node);
             let in_zone = |node| catalog.count_in_zone_of(node, &others);
-            // It must not make another zone indispensable: the replica would stay there when this one is back.
-            let is_harmless = |spare: &NodeId| in_zone(*spare) <= in_zone(*node) || in_zone(*spare) < (size - 1) / 2;
+            // It must not make another zone indispensable: the replica would stay there when this
+            // one is back.
+            let is_harmless = |spare: &NodeId| {
+                in_zone(*spare) <= in_zone(*node) || in_zone(*spare) < (size - 1) / 2
+            };
             let spare = catalog.spare_node(&queue.wish().excluded, &others, size, &self.usable);
             if let Some(spare) = spare.filter(is_harmless) {
                 replicas = [others, vec![spare]].concat();
@@ -240,21 +349,34 @@ impl Nodes {
         catalog.filled(&queue.wish().excluded, replicas, size, &self.usable)
     }
 
-    fn leave_crowded_zone(&self, catalog: &Catalog, queue: &Queue, size: usize) -> Option<Vec<NodeId>> {
+    fn leave_crowded_zone(
+        &self,
+        catalog: &Catalog,
+        queue: &Queue,
+        size: usize,
+    ) -> Option<Vec<NodeId>> {
         let replicas = queue.wanted();
         // That is the usual case, and cheaper to see than how many a zone may have.
-        if replicas.iter().all(|node| catalog.count_in_zone_of(*node, replicas) <= 1.max((size - 1) / 2)) {
+        if replicas
+            .iter()
+            .all(|node| catalog.count_in_zone_of(*node, replicas) <= 1.max((size - 1) / 2))
+        {
             return None;
         }
         let zone_max = catalog.zone_replicas_max(&queue.wish().excluded, size);
-        let crowded = replicas.iter().copied().filter(|node| catalog.count_in_zone_of(*node, replicas) > zone_max);
-        let leaving = crowded.max_by_key(|node| (!self.up.contains(node), catalog.load(*node).replicas))?;
+        let crowded = replicas
+            .iter()
+            .copied()
+            .filter(|node| catalog.count_in_zone_of(*node, replicas) > zone_max);
+        let leaving =
+            crowded.max_by_key(|node| (!self.up.contains(node), catalog.load(*node).replicas))?;
         let others = without(replicas, leaving);
         let spare = catalog.spare_node(&queue.wish().excluded, &others, size, &self.usable)?;
         Some([others, vec![spare]].concat())
     }
 
-    /// A move that gives a new node a replica or the leader. It narrows a difference of two or more, so that none is undone.
+    /// A move that gives a new node a replica or the leader. It narrows a difference of two or
+    /// more, so that none is undone.
     fn share(&self, catalog: &Catalog, queue: &Queue) -> Option<Step> {
         let (replicas, leader) = (queue.wanted(), queue.preferred_leader());
         // While a single replica moves, its queue depends on two nodes.
@@ -262,33 +384,63 @@ impl Nodes {
             return None;
         }
         let mut steps = Vec::new();
-        for new in self.new.iter().copied().filter(|node| !queue.wish().excluded.contains(node)) {
+        for new in self
+            .new
+            .iter()
+            .copied()
+            .filter(|node| !queue.wish().excluded.contains(node))
+        {
             if replicas.contains(&new) {
-                let gain = catalog.load(leader).leaders.saturating_sub(catalog.load(new).leaders);
-                steps.push(Step { reason: Reason::LeaderShare, gain, replicas: replicas.to_vec(), leader: new });
+                let gain = catalog
+                    .load(leader)
+                    .leaders
+                    .saturating_sub(catalog.load(new).leaders);
+                steps.push(Step {
+                    reason: Reason::LeaderShare,
+                    gain,
+                    replicas: replicas.to_vec(),
+                    leader: new,
+                });
                 continue;
             }
             for old in replicas.iter().copied() {
                 let others = without(replicas, old);
-                if catalog.count_in_zone_of(new, &others) <= catalog.count_in_zone_of(old, &others) {
-                    let gain = catalog.load(old).replicas.saturating_sub(catalog.load(new).replicas);
+                if catalog.count_in_zone_of(new, &others) <= catalog.count_in_zone_of(old, &others)
+                {
+                    let gain = catalog
+                        .load(old)
+                        .replicas
+                        .saturating_sub(catalog.load(new).replicas);
                     let replicas = [others, vec![new]].concat();
                     let leader = catalog.leader_among(queue, &replicas);
-                    steps.push(Step { reason: Reason::ReplicaShare, gain, replicas, leader });
+                    steps.push(Step {
+                        reason: Reason::ReplicaShare,
+                        gain,
+                        replicas,
+                        leader,
+                    });
                 }
             }
         }
-        steps.into_iter().filter(|step| step.gain >= 2).min_by_key(|step| (step.reason, std::cmp::Reverse(step.gain)))
+        steps
+            .into_iter()
+            .filter(|step| step.gain >= 2)
+            .min_by_key(|step| (step.reason, std::cmp::Reverse(step.gain)))
     }
 }
 
 fn without(nodes: &[NodeId], node: NodeId) -> Vec<NodeId> {
-    nodes.iter().copied().filter(|other| *other != node).collect()
+    nodes
+        .iter()
+        .copied()
+        .filter(|other| *other != node)
+        .collect()
 }
 
 impl Catalog {
     /// See [`PAUSE_PARAMETER`].
     pub fn is_reconciliation_paused(&self) -> bool {
-        self.global_parameter(PAUSE_PARAMETER).is_some_and(|value| value == true)
+        self.global_parameter(PAUSE_PARAMETER)
+            .is_some_and(|value| value == true)
     }
 }

@@ -8,7 +8,8 @@ use super::objects::{Destination, Resource};
 
 /// Why a change was refused. Nothing has changed.
 ///
-/// The texts are RabbitMQ's, since clients match on them. `Display` gives them without the name of a reply code.
+/// The texts are RabbitMQ's, since clients match on them. `Display` gives them without the name of
+/// a reply code.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     #[error("vhost {0} not found")]
@@ -16,8 +17,8 @@ pub enum Refusal {
     #[error("vhost '{0}' already exists")]
     VhostExists(VhostName),
     #[error(
-        "Cannot delete this virtual host: it is protected from deletion. To lift the protection, inspect and update its \
-         metadata"
+        "Cannot delete this virtual host: it is protected from deletion. To lift the protection, \
+         inspect and update its metadata"
     )]
     VhostProtected,
     #[error("vhost '{0}' has not moved to this cluster yet: see `warrenctl migrate status`")]
@@ -33,11 +34,19 @@ pub enum Refusal {
     #[error("user '{0}' already exists")]
     UserExists(UserName),
     /// A redeclaration with a different value of `field`. The values are already formatted.
-    #[error("inequivalent arg '{field}' for {resource}: received {received} but current is {current}")]
-    Inequivalent { field: String, resource: Resource, received: String, current: String },
     #[error(
-        "cannot obtain exclusive access to locked {0}. It could be originally declared on another connection \
-         or the exclusive property value does not match that of the original declaration."
+        "inequivalent arg '{field}' for {resource}: received {received} but current is {current}"
+    )]
+    Inequivalent {
+        field: String,
+        resource: Resource,
+        received: String,
+        current: String,
+    },
+    #[error(
+        "cannot obtain exclusive access to locked {0}. It could be originally declared on another \
+         connection or the exclusive property value does not match that of the original \
+         declaration."
     )]
     Locked(Resource),
     #[error("queue name '{0}' contains reserved prefix 'amq.*'")]
@@ -54,16 +63,31 @@ pub enum Refusal {
     UnknownExchangeType(String),
     /// An argument has an invalid value. The reason in `term` is printed as RabbitMQ prints it.
     #[error("invalid arg '{key}' for {resource}: {term}")]
-    InvalidArgument { key: String, resource: Resource, term: String },
+    InvalidArgument {
+        key: String,
+        resource: Resource,
+        term: String,
+    },
     #[error("invalid arg '{key}' for {resource} of queue type {}", .kind.module())]
-    UnsupportedArgument { key: String, resource: Resource, kind: Kind },
+    UnsupportedArgument {
+        key: String,
+        resource: Resource,
+        kind: Kind,
+    },
     /// A stream's segment size or filter size is out of bounds.
     #[error("{0}")]
     InvalidSize(String),
     #[error("invalid type '{type_name}' for arg '{key}' in {resource}")]
-    InvalidArgumentType { key: String, resource: Resource, type_name: &'static str },
+    InvalidArgumentType {
+        key: String,
+        resource: Resource,
+        type_name: &'static str,
+    },
     #[error("invalid property '{property}' for {resource}")]
-    InvalidProperty { property: &'static str, resource: Resource },
+    InvalidProperty {
+        property: &'static str,
+        resource: Resource,
+    },
     #[error("Cannot declare a server-named queue for type {}", .0.module())]
     ServerNamed(Kind),
     /// The exchange's arguments are not valid for its type.
@@ -82,7 +106,11 @@ pub enum Refusal {
     #[error("Parameter does not exist")]
     NoParameter,
     #[error("cannot declare queue '{queue}': queue limit in vhost '{vhost}' ({max}) is reached")]
-    QueueLimit { queue: QueueName, vhost: VhostName, max: u64 },
+    QueueLimit {
+        queue: QueueName,
+        vhost: VhostName,
+        max: u64,
+    },
     #[error("cannot declare queue '{queue}': queue limit in cluster ({max}) is reached")]
     ClusterQueueLimit { queue: QueueName, max: u64 },
     #[error("cannot declare {exchange}: exchange limit of {max} is reached")]
@@ -92,37 +120,56 @@ pub enum Refusal {
     #[error("a name of {0} bytes is longer than 255 bytes")]
     NameTooLong(usize),
     #[error("{what} has {len} bytes, and may have {max}")]
-    TooLarge { what: &'static str, len: usize, max: usize },
+    TooLarge {
+        what: &'static str,
+        len: usize,
+        max: usize,
+    },
     #[error("there may be at most {max} {what}")]
     TooMany { what: &'static str, max: usize },
     #[error(
-        "matching the vhost's policies against the name '{name}' takes more than {max} steps; simplify the pattern of \
-         policy '{policy}', or use fewer policies"
+        "matching the vhost's policies against the name '{name}' takes more than {max} steps; \
+         simplify the pattern of policy '{policy}', or use fewer policies"
     )]
-    TooMuchMatching { name: String, policy: String, max: usize },
+    TooMuchMatching {
+        name: String,
+        policy: String,
+        max: usize,
+    },
     /// The change needs a newer format version than the cluster uses.
     #[error(
-        "this needs formats of version {since}, and the cluster uses version {agreed}: upgrade all nodes, and run \
-         'warrenctl enable_feature_flag all'"
+        "this needs formats of version {since}, and the cluster uses version {agreed}: upgrade all \
+         nodes, and run 'warrenctl enable_feature_flag all'"
     )]
     NotYet { since: u16, agreed: u16 },
     /// The same for an argument, which nodes of an older release would ignore.
     #[error("'{argument}' cannot be used yet: {}", Self::NotYet { since: *since, agreed: *agreed })]
-    ArgumentNotYet { argument: String, since: u16, agreed: u16 },
+    ArgumentNotYet {
+        argument: String,
+        since: u16,
+        agreed: u16,
+    },
     #[error(
-        "node '{node}' is of an older release: it supports formats up to version {supported}, and the cluster uses version {agreed}"
+        "node '{node}' is of an older release: it supports formats up to version {supported}, and \
+         the cluster uses version {agreed}"
     )]
-    TooOld { node: String, supported: u16, agreed: u16 },
+    TooOld {
+        node: String,
+        supported: u16,
+        agreed: u16,
+    },
     #[error("node '{0}' is still marked alive")]
     NodeRuns(String),
     #[error(
-        "formats of version {version} can be enabled once every node runs and supports them; these do not: {nodes}"
+        "formats of version {version} can be enabled once every node runs and supports them; these \
+         do not: {nodes}"
     )]
     NodesBehind { version: u16, nodes: String },
     /// The session's node was declared down before the command was applied.
     #[error("the node of the connection is not part of the cluster at present")]
     NodeDown,
-    /// The replicas proposed as survivors missed an earlier forced recovery of the queue, which abandoned them.
+    /// The replicas proposed as survivors missed an earlier forced recovery of the queue, which
+    /// abandoned them.
     #[error("{0} was already recovered by force, without this node's replica")]
     AbandonedReplica(Resource),
     #[error("node '{0}' is part of the cluster already")]
@@ -130,8 +177,8 @@ pub enum Refusal {
     #[error("the address {0} is that of node '{1}' already")]
     AddressInUse(String, String),
     #[error(
-        "node '{0}' was forgotten by the cluster, with its data data_dir_id; it may join again with an empty one, and \
-         with a clock that is not behind the others'"
+        "node '{0}' was forgotten by the cluster, with its data data_dir_id; it may join again \
+         with an empty one, and with a clock that is not behind the others'"
     )]
     NodeForgotten(String),
     #[error("node '{node}' is still to hold a replica of {queue}{}", and_more(*.more))]
@@ -148,7 +195,8 @@ pub enum Refusal {
     Repeated { reason: Reason, text: String },
     #[error("the queue cannot be adopted: {0}")]
     NotAdopted(&'static str),
-    /// The command does not decode or has invalid contents, as when something other than this broker wrote it.
+    /// The command does not decode or has invalid contents, as when something other than this
+    /// broker wrote it.
     #[error("malformed metadata command: {0}")]
     Malformed(&'static str),
 }
@@ -170,7 +218,9 @@ impl Refusal {
     /// The category of this refusal.
     pub fn reason(&self) -> Reason {
         match self {
-            Self::NoExchange(_) | Self::NoQueue(_) | Self::NoUser(_) | Self::NoParameter => Reason::NotFound,
+            Self::NoExchange(_) | Self::NoQueue(_) | Self::NoUser(_) | Self::NoParameter => {
+                Reason::NotFound
+            }
             Self::Repeated { reason, .. } => *reason,
             Self::Locked(_) => Reason::Locked,
             Self::ReservedQueueName(_)

@@ -1,11 +1,12 @@
 //! Deduplication of requests.
 //!
-//! Requesters retry unanswered requests, so a command may be in the log twice, the second time long after other changes
-//! have built on the first. Each incarnation numbers its requests from 1, so it is enough to remember a watermark up to
-//! which all were applied, and the applied numbers above it.
+//! Requesters retry unanswered requests, so a command may be in the log twice, the second time long
+//! after other changes have built on the first. Each incarnation numbers its requests from 1, so it
+//! is enough to remember a watermark up to which all were applied, and the applied numbers above
+//! it.
 //!
-//! A requester misses the first reply if its node skips that entry by installing a snapshot. So the latest refusals are
-//! remembered as well, and a retry gets the same one.
+//! A requester misses the first reply if its node skips that entry by installing a snapshot. So the
+//! latest refusals are remembered as well, and a retry gets the same one.
 
 use imbl::{OrdMap, OrdSet};
 use warren_proto::NodeId;
@@ -13,16 +14,16 @@ use warren_proto::NodeId;
 use super::change::Request;
 use super::refusal::{Reason, Refusal};
 
-/// How many applied request numbers above a gap are remembered. If there are more, the requests in the gap are skipped
-/// and never performed.
+/// How many applied request numbers above a gap are remembered. If there are more, the requests in
+/// the gap are skipped and never performed.
 const AHEAD_MAX: usize = 1 << 16;
 /// How many refusals are remembered for each node.
 pub(super) const REFUSED_MAX: usize = 256;
 /// How many characters of a refusal's text are remembered. The text can quote a client's arguments.
 const TEXT_LEN_MAX: usize = 512;
 
-/// The requests that were applied, by node. Only a node's latest incarnation that made a request is tracked; requests
-/// of its older incarnations are ignored.
+/// The requests that were applied, by node. Only a node's latest incarnation that made a request is
+/// tracked; requests of its older incarnations are ignored.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Requests {
     pub(super) nodes: OrdMap<NodeId, AppliedRequests>,
@@ -37,7 +38,8 @@ pub(super) struct AppliedRequests {
     pub(super) ahead: OrdSet<u64>,
     /// The reason and the text of the latest refusals, by request number.
     pub(super) refused: OrdMap<u64, (Reason, String)>,
-    /// Requests up to this number may have been refused or skipped although they are not in `refused`.
+    /// Requests up to this number may have been refused or skipped although they are not in
+    /// `refused`.
     pub(super) unknown_through: u64,
 }
 
@@ -52,7 +54,10 @@ impl Requests {
             return false;
         }
         if request.incarnation > applied.incarnation {
-            *applied = AppliedRequests { incarnation: request.incarnation, ..AppliedRequests::default() };
+            *applied = AppliedRequests {
+                incarnation: request.incarnation,
+                ..AppliedRequests::default()
+            };
         }
         applied.first_time(request.id)
     }
@@ -71,7 +76,8 @@ impl Requests {
         }
     }
 
-    /// Whether a duplicate request was performed or refused the first time; `None` if that is no longer known.
+    /// Whether a duplicate request was performed or refused the first time; `None` if that is no
+    /// longer known.
     pub(super) fn first_outcome(&self, request: Request) -> Option<Result<(), Refusal>> {
         let applied = self.nodes.get(&request.node);
         let applied = applied.filter(|applied| applied.incarnation == request.incarnation)?;

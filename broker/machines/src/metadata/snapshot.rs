@@ -1,4 +1,5 @@
-//! The snapshot format of the metadata: one [`Row`] for each line (see `codec.rs`), in chunks that end at row boundaries.
+//! The snapshot format of the metadata: one [`Row`] for each line (see `codec.rs`), in chunks that
+//! end at row boundaries.
 //!
 //! Rows are written in the order of the maps, so equal catalogs give equal bytes.
 
@@ -13,7 +14,9 @@ use warren_proto::record::SessionId;
 use warren_proto::{GroupId, NodeId, version};
 
 use super::bridge_leases::BridgeLease;
-use super::change::{Bind, DeclareExchange, DeclareQueue, Parameter, SetPermissions, SetTopicPermission};
+use super::change::{
+    Bind, DeclareExchange, DeclareQueue, Parameter, SetPermissions, SetTopicPermission,
+};
 use super::edit::Edit;
 use super::filters::ChangeFilters;
 use super::objects::{Exchange, Forgotten, Node, Placement, Queue, RevokedTokens, User, Vhost};
@@ -32,7 +35,8 @@ const CHUNK_LEN_MAX: usize = 1 << 20;
 enum Row {
     /// The snapshot's first row, with the cluster-wide values.
     Header {
-        /// The agreed format version. Every build that supports it must be able to read the other rows.
+        /// The agreed format version. Every build that supports it must be able to read the other
+        /// rows.
         version: u16,
         cluster_id: String,
         token_key: String,
@@ -70,8 +74,9 @@ enum Row {
         is_ended: bool,
         skipped_entries: Vec<u64>,
     },
-    /// A queue with its group, its name and its placement epoch. In all else it is like the earlier one with the last group.
-    /// Most of very many queues are, and this row takes a tenth of the time and space.
+    /// A queue with its group, its name and its placement epoch. In all else it is like the earlier
+    /// one with the last group. Most of very many queues are, and this row takes a tenth of the
+    /// time and space.
     Like(GroupId, QueueName, u64, GroupId),
     Store {
         name: QueueName,
@@ -114,7 +119,8 @@ impl Writer {
         let start = self.chunk.len();
         codec::put(&mut self.chunk, &row, b'\n');
         if start > 0 && self.chunk.len() > CHUNK_LEN_MAX {
-            self.chunks.push(Bytes::copy_from_slice(&self.chunk[..start]));
+            self.chunks
+                .push(Bytes::copy_from_slice(&self.chunk[..start]));
             self.chunk.drain(..start);
         }
         self.rows += 1;
@@ -135,7 +141,11 @@ pub(super) fn write(catalog: &Catalog) -> Vec<Bytes> {
             incarnation: applied.incarnation,
             floor: applied.floor,
             ahead: applied.ahead.iter().copied().collect(),
-            refused: applied.refused.iter().map(|(id, why)| (*id, why.clone())).collect(),
+            refused: applied
+                .refused
+                .iter()
+                .map(|(id, why)| (*id, why.clone()))
+                .collect(),
             unknown_through: applied.unknown_through,
         });
     }
@@ -164,22 +174,57 @@ pub(super) fn write(catalog: &Catalog) -> Vec<Bytes> {
         }));
     }
     write_settings(catalog, &mut out);
-    for exchange in catalog.vhosts.values().flat_map(|space| space.exchanges.values()) {
-        out.push(Row::Exchange { id: exchange.id, declared: declared_exchange(catalog, exchange) });
+    for exchange in catalog
+        .vhosts
+        .values()
+        .flat_map(|space| space.exchanges.values())
+    {
+        out.push(Row::Exchange {
+            id: exchange.id,
+            declared: declared_exchange(catalog, exchange),
+        });
     }
     write_queues(catalog, &mut out);
-    for store in catalog.vhosts.keys().flat_map(|vhost| catalog.stores(vhost)) {
-        let Queue { group, vhost, name, placement, configured, skipped_entries, .. } = Queue::clone(store);
-        out.push(Row::Store { group, vhost, name, placement, configured, skipped_entries });
+    for store in catalog
+        .vhosts
+        .keys()
+        .flat_map(|vhost| catalog.stores(vhost))
+    {
+        let Queue {
+            group,
+            vhost,
+            name,
+            placement,
+            configured,
+            skipped_entries,
+            ..
+        } = Queue::clone(store);
+        out.push(Row::Store {
+            group,
+            vhost,
+            name,
+            placement,
+            configured,
+            skipped_entries,
+        });
     }
-    for binding in catalog.vhosts.values().flat_map(|space| space.bindings.values()) {
+    for binding in catalog
+        .vhosts
+        .values()
+        .flat_map(|space| space.bindings.values())
+    {
         out.push(Row::Binding(binding.to_bind(), binding.number));
     }
     for (group, filters) in &catalog.filters {
-        filters.to_changes(*group).for_each(|change| out.push(Row::Filters(change)));
+        filters
+            .to_changes(*group)
+            .for_each(|change| out.push(Row::Filters(change)));
     }
     for (session, connection) in &catalog.connections {
-        out.push(Row::Connection(*session, TrackedConnection::clone(connection)));
+        out.push(Row::Connection(
+            *session,
+            TrackedConnection::clone(connection),
+        ));
     }
     out.push(Row::End(out.rows));
     out.chunks.push(out.chunk.into());
@@ -188,15 +233,38 @@ pub(super) fn write(catalog: &Catalog) -> Vec<Bytes> {
 
 fn write_queues(catalog: &Catalog, out: &mut Writer) {
     let mut models = FxHashMap::default();
-    for queue in catalog.groups.values().filter(|queue| !queue.is_hidden() || queue.is_ended()) {
-        let flags = (queue.declared_durable, queue.auto_delete, queue.may_have_dead_letters);
-        let is_ordinary = !(queue.is_ended() || queue.is_transient()) && queue.skipped_entries.is_empty();
-        let likeness =
-            (&queue.vhost, queue.arguments.as_bytes(), flags, queue.configured, with_epoch(queue.placement.clone(), 0));
-        let model = if is_ordinary { *models.entry(likeness).or_insert(queue.group) } else { queue.group };
+    for queue in catalog
+        .groups
+        .values()
+        .filter(|queue| !queue.is_hidden() || queue.is_ended())
+    {
+        let flags = (
+            queue.declared_durable,
+            queue.auto_delete,
+            queue.may_have_dead_letters,
+        );
+        let is_ordinary =
+            !(queue.is_ended() || queue.is_transient()) && queue.skipped_entries.is_empty();
+        let likeness = (
+            &queue.vhost,
+            queue.arguments.as_bytes(),
+            flags,
+            queue.configured,
+            with_epoch(queue.placement.clone(), 0),
+        );
+        let model = if is_ordinary {
+            *models.entry(likeness).or_insert(queue.group)
+        } else {
+            queue.group
+        };
         out.push(match model == queue.group {
             true => queue_row(queue),
-            false => Row::Like(queue.group, queue.name.clone(), queue.placement_epoch(), model),
+            false => Row::Like(
+                queue.group,
+                queue.name.clone(),
+                queue.placement_epoch(),
+                model,
+            ),
         });
     }
 }
@@ -213,7 +281,10 @@ fn queue_row(queue: &Queue) -> Row {
 }
 
 fn with_epoch(mut placement: Placement, epoch: u64) -> Placement {
-    if let Placement::Replicated { placement_epoch, .. } = &mut placement {
+    if let Placement::Replicated {
+        placement_epoch, ..
+    } = &mut placement
+    {
         *placement_epoch = epoch;
     }
     placement
@@ -238,13 +309,19 @@ fn write_settings(catalog: &Catalog, out: &mut Writer) {
     for parameter in catalog.parameters.values() {
         out.push(Row::Parameter(Parameter::clone(parameter)));
     }
-    for policy in catalog.vhosts.values().flat_map(|space| space.policies.values()) {
+    for policy in catalog
+        .vhosts
+        .values()
+        .flat_map(|space| space.policies.values())
+    {
         out.push(Row::Policy(policy.set.clone()));
     }
 }
 
 fn declared_exchange(catalog: &Catalog, exchange: &Exchange) -> DeclareExchange {
-    let delays = exchange.own_group().and_then(|group| catalog.groups.get(&group));
+    let delays = exchange
+        .own_group()
+        .and_then(|group| catalog.groups.get(&group));
     DeclareExchange {
         vhost: exchange.vhost.clone(),
         name: exchange.name.clone(),
@@ -273,7 +350,8 @@ pub(super) fn read(chunks: &[Bytes]) -> Result<Catalog, RestoreError> {
     let mut catalog = Catalog::default();
     match read_rows(&mut catalog, chunks) {
         Ok(()) => Ok(catalog),
-        // A snapshot from a newer build may have rows that this one cannot parse: report the version, not corruption.
+        // A snapshot from a newer build may have rows that this one cannot parse: report the
+        // version, not corruption.
         Err(_) if catalog.version > version::LATEST => Err(RestoreError::Version(catalog.version)),
         Err(error) => Err(RestoreError::Damaged(error.to_string())),
     }
@@ -282,7 +360,13 @@ pub(super) fn read(chunks: &[Bytes]) -> Result<Catalog, RestoreError> {
 fn read_rows(catalog: &mut Catalog, chunks: &[Bytes]) -> Result<(), Error> {
     let lines = chunks.iter().flat_map(|chunk| codec::lines(chunk));
     let mut rows = lines.map(serde_json::from_slice::<Row>);
-    let Some(Row::Header { version, cluster_id, token_key, routing_version }) = rows.next().transpose()? else {
+    let Some(Row::Header {
+        version,
+        cluster_id,
+        token_key,
+        routing_version,
+    }) = rows.next().transpose()?
+    else {
         return Err(Error::Order);
     };
     catalog.version = version;
@@ -309,12 +393,24 @@ fn read_rows(catalog: &mut Catalog, chunks: &[Bytes]) -> Result<(), Error> {
 }
 
 fn read_row(catalog: &mut Catalog, row: Row) -> Result<(), Error> {
-    // Discard the effects of restoring a row: after a restore, `Catalog::changes_since` computes the effects.
+    // Discard the effects of restoring a row: after a restore, `Catalog::changes_since` computes
+    // the effects.
     let out = &mut Vec::new();
-    let mut edit = Edit { catalog, out, id: 0 };
+    let mut edit = Edit {
+        catalog,
+        out,
+        id: 0,
+    };
     match row {
         Row::Header { .. } | Row::End(_) => return Err(Error::Order),
-        Row::Requests { node, incarnation, floor, ahead, refused, unknown_through } => {
+        Row::Requests {
+            node,
+            incarnation,
+            floor,
+            ahead,
+            refused,
+            unknown_through,
+        } => {
             let applied = AppliedRequests {
                 incarnation,
                 floor,
@@ -332,10 +428,14 @@ fn read_row(catalog: &mut Catalog, row: Row) -> Result<(), Error> {
         }
         Row::Vhost(vhost) => {
             let name = vhost.name.clone();
-            edit.catalog.vhosts.insert(name, VhostContents::new(Arc::new(vhost)));
+            edit.catalog
+                .vhosts
+                .insert(name, VhostContents::new(Arc::new(vhost)));
         }
         Row::User(user) => edit.put_user(user),
-        Row::RevokedTokens(bucket, tokens) => drop(edit.catalog.revoked_tokens.insert(bucket, Arc::new(tokens))),
+        Row::RevokedTokens(bucket, tokens) => {
+            drop(edit.catalog.revoked_tokens.insert(bucket, Arc::new(tokens)))
+        }
         Row::Permissions(set) => {
             let permission = Permission::new(&set.configure, &set.write, &set.read);
             edit.put_permission(set.user, set.vhost, permission);
@@ -343,10 +443,16 @@ fn read_row(catalog: &mut Catalog, row: Row) -> Result<(), Error> {
         Row::TopicPermission(set) => edit.put_topic_permission(set),
         Row::BridgeLease(bridge, lease) => drop(edit.catalog.bridge_leases.insert(bridge, lease)),
         Row::Parameter(parameter) => {
-            edit.catalog.parameters.insert(parameter.key(), parameter.into());
+            edit.catalog
+                .parameters
+                .insert(parameter.key(), parameter.into());
         }
         Row::Policy(set) => {
-            let space = edit.catalog.vhosts.get_mut(&*set.vhost).ok_or(Error::Order)?;
+            let space = edit
+                .catalog
+                .vhosts
+                .get_mut(&*set.vhost)
+                .ok_or(Error::Order)?;
             let key = (set.operator, set.name.clone());
             space.policies.insert(key, Arc::new(Policy::new(set)));
         }
@@ -358,55 +464,114 @@ fn read_row(catalog: &mut Catalog, row: Row) -> Result<(), Error> {
             edit.id = id;
             edit.add_exchange(kind, declared);
         }
-        Row::Queue { group, declared, configured, may_have_dead_letters, is_ended, skipped_entries } => {
+        Row::Queue {
+            group,
+            declared,
+            configured,
+            may_have_dead_letters,
+            is_ended,
+            skipped_entries,
+        } => {
             edit.id = group;
-            let queue = edit.add_queue(declared, Some(configured)).ok_or(Error::Order)?;
-            edit.replace_queue(Queue { may_have_dead_letters, skipped_entries, ..Queue::clone(&queue) });
+            let queue = edit
+                .add_queue(declared, Some(configured))
+                .ok_or(Error::Order)?;
+            edit.replace_queue(Queue {
+                may_have_dead_letters,
+                skipped_entries,
+                ..Queue::clone(&queue)
+            });
             if is_ended {
                 edit.end_queue(group);
             }
         }
         Row::Like(group, name, epoch, model) => {
             let model = Queue::clone(edit.catalog.queue_by_group(model).ok_or(Error::Order)?);
-            let queue = Queue { group, name, placement: with_epoch(model.placement.clone(), epoch), ..model };
+            let queue = Queue {
+                group,
+                name,
+                placement: with_epoch(model.placement.clone(), epoch),
+                ..model
+            };
             read_row(edit.catalog, queue_row(&queue))?;
         }
-        Row::Store { group, vhost, name, placement, configured, skipped_entries } => {
+        Row::Store {
+            group,
+            vhost,
+            name,
+            placement,
+            configured,
+            skipped_entries,
+        } => {
             edit.catalog.space(&vhost)?;
             edit.id = group;
             edit.add_store(vhost, name, placement, configured);
-            let store = edit.catalog.queue_by_group(group).cloned().ok_or(Error::Order)?;
+            let store = edit
+                .catalog
+                .queue_by_group(group)
+                .cloned()
+                .ok_or(Error::Order)?;
             edit.skip_entries(&store, skipped_entries);
         }
         Row::Binding(bind, number) => edit.add_binding(bind, number),
         Row::Filters(change) => edit.change_filters(change),
-        Row::Connection(session, connection) => drop(edit.catalog.connections.insert(session, Arc::new(connection))),
+        Row::Connection(session, connection) => drop(
+            edit.catalog
+                .connections
+                .insert(session, Arc::new(connection)),
+        ),
     }
     Ok(())
 }
 
 /// Appends the effects that lead from the catalog `old` to `new`, for [`Catalog::changes_since`].
 pub(super) fn difference(old: &Catalog, new: &Catalog, out: &mut Vec<Effect>) {
-    for queue in old.all_queues().filter(|queue| new.queue_by_group(queue.group).is_none()) {
+    for queue in old
+        .all_queues()
+        .filter(|queue| new.queue_by_group(queue.group).is_none())
+    {
         out.push(Effect::QueueDeleted(queue.clone()));
     }
     for space in old.vhosts.values() {
-        out.extend(space.exchanges.values().cloned().map(Effect::ExchangeDeleted));
+        out.extend(
+            space
+                .exchanges
+                .values()
+                .cloned()
+                .map(Effect::ExchangeDeleted),
+        );
     }
-    for vhost in old.vhosts().filter(|vhost| new.vhost(&vhost.name).is_none()) {
+    for vhost in old
+        .vhosts()
+        .filter(|vhost| new.vhost(&vhost.name).is_none())
+    {
         out.push(Effect::VhostDeleted(vhost.name.clone()));
     }
     for user in old.users().filter(|user| new.user(&user.name).is_none()) {
         out.push(Effect::UserDeleted(user.name.clone()));
     }
-    let live = |catalog: &Catalog, process| catalog.nodes().any(|(_, node)| node.live && node.process == process);
-    for (_, node) in old.nodes().filter(|(_, node)| node.live && !live(new, node.process)) {
+    let live = |catalog: &Catalog, process| {
+        catalog
+            .nodes()
+            .any(|(_, node)| node.live && node.process == process)
+    };
+    for (_, node) in old
+        .nodes()
+        .filter(|(_, node)| node.live && !live(new, node.process))
+    {
         out.push(Effect::NodeDown(node.process));
     }
-    for (_, node) in new.nodes().filter(|(_, node)| node.live && !live(old, node.process)) {
+    for (_, node) in new
+        .nodes()
+        .filter(|(_, node)| node.live && !live(old, node.process))
+    {
         out.push(Effect::NodeUp(node.process));
     }
-    let draining = |catalog: &Catalog, id| catalog.nodes().any(|(node, known)| node == id && known.draining);
+    let draining = |catalog: &Catalog, id| {
+        catalog
+            .nodes()
+            .any(|(node, known)| node == id && known.draining)
+    };
     for (id, node) in new.nodes() {
         if node.draining != draining(old, id) {
             out.push(Effect::NodeDrains(id));
@@ -414,10 +579,19 @@ pub(super) fn difference(old: &Catalog, new: &Catalog, out: &mut Vec<Effect>) {
     }
     out.push(Effect::NodesChanged);
     for space in new.vhosts.values() {
-        out.extend(space.exchanges.values().cloned().map(Effect::ExchangeDeclared));
+        out.extend(
+            space
+                .exchanges
+                .values()
+                .cloned()
+                .map(Effect::ExchangeDeclared),
+        );
         for binding in space.bindings.values() {
             if let Some(exchange) = space.exchanges.get(&*binding.source) {
-                out.push(Effect::Bound { exchange: exchange.clone(), binding: binding.clone() });
+                out.push(Effect::Bound {
+                    exchange: exchange.clone(),
+                    binding: binding.clone(),
+                });
             }
         }
     }

@@ -1,6 +1,8 @@
-//! Super streams. One is a direct exchange to which its partitions, which are streams, are bound in an order.
+//! Super streams. One is a direct exchange to which its partitions, which are streams, are bound in
+//! an order.
 //!
-//! The metadata know nothing more of it, so what AMQP clients declare in the same way is a super stream too.
+//! The metadata know nothing more of it, so what AMQP clients declare in the same way is a super
+//! stream too.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,8 +14,9 @@ use warren_proto::NodeId;
 use warren_proto::record::SessionId;
 
 use super::{
-    Bind, Binding, BulkPlacer, Catalog, Change, DeclareExchange, DeclareQueue, DeleteExchange, Destination, Kind,
-    NodeIncarnation, Placement, Queue, Resource, check_new_queue, check_queue_name,
+    Bind, Binding, BulkPlacer, Catalog, Change, DeclareExchange, DeclareQueue, DeleteExchange,
+    Destination, Kind, NodeIncarnation, Placement, Queue, Resource, check_new_queue,
+    check_queue_name,
 };
 
 const ORDER: &str = "x-stream-partition-order";
@@ -32,8 +35,9 @@ pub struct SuperStream {
 }
 
 impl SuperStream {
-    /// The one change that makes it. The refusal is a [`Reason::Conflict`] if the exchange or a stream exists already.
-    /// `local`, `members`, `group_size` and `lagging` are for the [`BulkPlacer`], and `queues_max` is the cluster's limit.
+    /// The one change that makes it. The refusal is a [`Reason::Conflict`] if the exchange or a
+    /// stream exists already. `local`, `members`, `group_size` and `lagging` are for the
+    /// [`BulkPlacer`], and `queues_max` is the cluster's limit.
     pub fn declaration(
         &self,
         catalog: &Catalog,
@@ -43,7 +47,12 @@ impl SuperStream {
         queues_max: u64,
     ) -> Result<Change, Refusal> {
         let invalid = |text: String| Refusal::new(Reason::PreconditionFailed, text);
-        let exists = |resource: Resource| Err(Refusal::new(Reason::Conflict, format!("{resource} exists already")));
+        let exists = |resource: Resource| {
+            Err(Refusal::new(
+                Reason::Conflict,
+                format!("{resource} exists already"),
+            ))
+        };
         let mut names = BTreeSet::new();
         for name in self.partitions.iter().map(|(name, _)| name) {
             if !names.insert(name) {
@@ -53,23 +62,43 @@ impl SuperStream {
         for name in names.iter().copied().chain([&self.name]) {
             check_queue_name(name).map_err(|refusal| invalid(refusal.to_string()))?;
             if name.is_empty() || name.contains(['\r', '\n']) {
-                return Err(invalid(format!("the name {name:?} is empty or has a line break")));
+                return Err(invalid(format!(
+                    "the name {name:?} is empty or has a line break"
+                )));
             }
         }
-        if self.partitions.iter().any(|(_, key)| key.len() > warren_model::types::short_str::LEN_MAX) {
+        if self
+            .partitions
+            .iter()
+            .any(|(_, key)| key.len() > warren_model::types::short_str::LEN_MAX)
+        {
             return Err(invalid("a binding key has more than 255 bytes".to_owned()));
         }
         if catalog.exchange(vhost, &self.name).is_some() {
             return exists(Resource::exchange(vhost, &self.name));
         }
         if queues_max > 0 && (catalog.all_queues().count() + names.len()) as u64 > queues_max {
-            return Err(invalid(format!("the cluster would have more than {queues_max} queues")));
+            return Err(invalid(format!(
+                "the cluster would have more than {queues_max} queues"
+            )));
         }
-        let (name, kind, arguments) = (self.name.as_str().into(), "direct".into(), table("x-super-stream", true));
-        let exchange =
-            DeclareExchange { vhost: vhost.clone(), name, kind, durable: true, arguments, ..Default::default() };
-        let (mut changes, mut placer) =
-            (vec![Change::DeclareExchange(exchange)], BulkPlacer::new(catalog.clone(), lagging));
+        let (name, kind, arguments) = (
+            self.name.as_str().into(),
+            "direct".into(),
+            table("x-super-stream", true),
+        );
+        let exchange = DeclareExchange {
+            vhost: vhost.clone(),
+            name,
+            kind,
+            durable: true,
+            arguments,
+            ..Default::default()
+        };
+        let (mut changes, mut placer) = (
+            vec![Change::DeclareExchange(exchange)],
+            BulkPlacer::new(catalog.clone(), lagging),
+        );
         for ((name, key), order) in self.partitions.iter().zip(0_i64..) {
             if catalog.queue(vhost, name).is_some() {
                 return exists(Resource::queue(vhost, name));
@@ -81,7 +110,12 @@ impl SuperStream {
                 auto_delete: false,
                 exclusive_owner: None,
                 arguments: self.arguments.clone(),
-                placement: Placement::Transient { home: NodeIncarnation { node: local, incarnation: 0 } },
+                placement: Placement::Transient {
+                    home: NodeIncarnation {
+                        node: local,
+                        incarnation: 0,
+                    },
+                },
             };
             check_new_queue(&declare).map_err(|refusal| invalid(refusal.to_string()))?;
             declare.placement = placer.place(local, members, group_size, &declare);
@@ -115,13 +149,24 @@ impl Catalog {
     pub fn partitions(&self, vhost: &str, name: &str) -> Result<Vec<Partition<'_>>, Refusal> {
         self.expect_exchange(vhost, name)?;
         let bound = self.bindings_from(vhost, name).filter_map(|binding| {
-            let Destination::Queue(queue) = &binding.destination else { return None };
-            Some((self.queue(vhost, queue).filter(|queue| queue.kind == Kind::Stream)?, binding))
+            let Destination::Queue(queue) = &binding.destination else {
+                return None;
+            };
+            Some((
+                self.queue(vhost, queue)
+                    .filter(|queue| queue.kind == Kind::Stream)?,
+                binding,
+            ))
         });
         let mut partitions = Vec::from_iter(bound);
         partitions.sort_by_cached_key(|(_, binding)| {
             let number = |order: &Value| order.as_i64().or_else(|| order.as_str()?.parse().ok());
-            binding.arguments.unpack().get(ORDER).and_then(number).unwrap_or(i64::MAX)
+            binding
+                .arguments
+                .unpack()
+                .get(ORDER)
+                .and_then(number)
+                .unwrap_or(i64::MAX)
         });
         Ok(partitions)
     }
@@ -129,14 +174,29 @@ impl Catalog {
     /// The one change that deletes a super stream with its partitions.
     pub fn super_stream_deletion(&self, vhost: &VhostName, name: &str) -> Result<Change, Refusal> {
         let partitions = self.partitions(vhost, name)?;
-        if let Some((queue, _)) = partitions.iter().find(|(_, binding)| binding.arguments.unpack().get(ORDER).is_none())
+        if let Some((queue, _)) = partitions
+            .iter()
+            .find(|(_, binding)| binding.arguments.unpack().get(ORDER).is_none())
         {
-            let text =
-                format!("'{name}' is no super stream: the stream '{}' is bound to it without {ORDER}", queue.name);
+            let text = format!(
+                "'{name}' is no super stream: the stream '{}' is bound to it without {ORDER}",
+                queue.name
+            );
             return Err(Refusal::new(Reason::PreconditionFailed, text));
         }
-        let streams = partitions.into_iter().map(|(queue, _)| Change::DeleteQueue { group: queue.group });
-        let exchange = DeleteExchange { vhost: vhost.clone(), name: name.into(), if_unused: false };
-        Ok(Change::All([Change::DeleteExchange(exchange)].into_iter().chain(streams).collect()))
+        let streams = partitions
+            .into_iter()
+            .map(|(queue, _)| Change::DeleteQueue { group: queue.group });
+        let exchange = DeleteExchange {
+            vhost: vhost.clone(),
+            name: name.into(),
+            if_unused: false,
+        };
+        Ok(Change::All(
+            [Change::DeleteExchange(exchange)]
+                .into_iter()
+                .chain(streams)
+                .collect(),
+        ))
     }
 }

@@ -39,7 +39,9 @@ impl Node {
     }
 
     fn bootstrapped_with(version: u16) -> Self {
-        let (mut node, Change::Bootstrap(latest)) = (Self::default(), bootstrap()) else { unreachable!() };
+        let (mut node, Change::Bootstrap(latest)) = (Self::default(), bootstrap()) else {
+            unreachable!()
+        };
         node.apply(&Change::Bootstrap(Bootstrap { version, ..latest }));
         node.apply(&Change::NodeUp {
             process: process(1, 1),
@@ -59,13 +61,22 @@ impl Node {
 
     fn apply(&mut self, change: &Change) -> Vec<Effect> {
         self.request += 1;
-        let payload = change.encode(Request { node: 1, incarnation: 1, id: self.request });
+        let payload = change.encode(Request {
+            node: 1,
+            incarnation: 1,
+            id: self.request,
+        });
         self.apply_payload(&payload)
     }
 
     fn apply_payload(&mut self, payload: &[u8]) -> Vec<Effect> {
         self.index += 1;
-        let meta = Meta { index: self.index, term: 1, time_ms: 1, version: version::LATEST };
+        let meta = Meta {
+            index: self.index,
+            term: 1,
+            time_ms: 1,
+            version: version::LATEST,
+        };
         let mut out = Vec::new();
         self.machine.apply(&meta, payload, &mut out);
         self.perform(&out);
@@ -78,16 +89,25 @@ impl Node {
                 Effect::ExchangeDeclared(exchange) => {
                     assert!(
                         self.matchers
-                            .insert(exchange.id, Matcher::new(exchange.kind, &exchange.arguments.unpack()))
+                            .insert(
+                                exchange.id,
+                                Matcher::new(exchange.kind, &exchange.arguments.unpack())
+                            )
                             .is_none(),
                         "an id is reused"
                     );
                 }
                 Effect::ExchangeDeleted(exchange) => {
-                    self.matchers.remove(&exchange.id).expect("what is deleted was declared");
+                    self.matchers
+                        .remove(&exchange.id)
+                        .expect("what is deleted was declared");
                 }
-                Effect::Bound { exchange, binding } => self.update(exchange, binding, Matcher::bind),
-                Effect::Unbound { exchange, binding } => self.update(exchange, binding, Matcher::unbind),
+                Effect::Bound { exchange, binding } => {
+                    self.update(exchange, binding, Matcher::bind)
+                }
+                Effect::Unbound { exchange, binding } => {
+                    self.update(exchange, binding, Matcher::unbind)
+                }
                 _ => {}
             }
         }
@@ -99,7 +119,10 @@ impl Node {
         binding: &Binding,
         change: fn(&mut Matcher, &str, &Table, &Target, warren_model::exchange::Rank),
     ) {
-        let matcher = self.matchers.get_mut(&exchange.id).expect("only what is declared is bound");
+        let matcher = self
+            .matchers
+            .get_mut(&exchange.id)
+            .expect("only what is declared is bound");
         change(
             matcher,
             &binding.routing_key,
@@ -129,10 +152,18 @@ impl Node {
     /// A second node with the same state, restored from a snapshot instead of applying every entry.
     fn restored(&self) -> Self {
         let mut machine = MetadataMachine::new();
-        machine.restore(&self.machine.snapshot()).expect("a snapshot can be restored");
-        let mut node = Self { machine, matchers: BTreeMap::new(), index: self.index, request: self.request };
+        machine
+            .restore(&self.machine.snapshot())
+            .expect("a snapshot can be restored");
+        let mut node = Self {
+            machine,
+            matchers: BTreeMap::new(),
+            index: self.index,
+            request: self.request,
+        };
         let mut effects = Vec::new();
-        node.catalog().changes_since(&Catalog::default(), &mut effects);
+        node.catalog()
+            .changes_since(&Catalog::default(), &mut effects);
         node.perform(&effects);
         node
     }
@@ -143,7 +174,11 @@ fn process(node: u64, incarnation: u64) -> NodeIncarnation {
 }
 
 fn session(id: u64) -> SessionId {
-    SessionId { node: 1, incarnation: 1, id }
+    SessionId {
+        node: 1,
+        incarnation: 1,
+        id,
+    }
 }
 
 fn bootstrap() -> Change {
@@ -208,7 +243,14 @@ fn a_new_cluster_has_what_clients_expect() {
     let catalog = node.catalog();
     let exchanges: Vec<_> = catalog
         .exchanges("/")
-        .map(|exchange| format!("{}:{}:{}", exchange.name, exchange.kind.name(), exchange.internal))
+        .map(|exchange| {
+            format!(
+                "{}:{}:{}",
+                exchange.name,
+                exchange.kind.name(),
+                exchange.internal
+            )
+        })
         .collect();
     let expected = [
         ":direct:false",
@@ -220,20 +262,35 @@ fn a_new_cluster_has_what_clients_expect() {
         "amq.topic:topic:false",
     ];
     assert_eq!(exchanges, expected);
-    assert!(catalog.exchanges("/").all(|exchange| exchange.durable && !exchange.auto_delete));
+    assert!(
+        catalog
+            .exchanges("/")
+            .all(|exchange| exchange.durable && !exchange.auto_delete)
+    );
     let guest = catalog.user("guest").expect("the first user");
     assert!(guest.verify_password(b"guest") && guest.has_tag("administrator"));
     assert!(!guest.verify_password(b"other") && !guest.verify_password(b""));
-    let permission = catalog.permission("guest", "/").expect("the first user's permission");
-    assert!([Access::Configure, Access::Write, Access::Read].iter().all(|access| permission.allows(*access, "any")));
+    let permission = catalog
+        .permission("guest", "/")
+        .expect("the first user's permission");
+    assert!(
+        [Access::Configure, Access::Write, Access::Read]
+            .iter()
+            .all(|access| permission.allows(*access, "any"))
+    );
 }
 
 #[test]
 fn a_cluster_is_bootstrapped_once() {
     let mut node = Node::bootstrapped();
-    node.apply(&Change::DeleteUser { name: "guest".into() });
+    node.apply(&Change::DeleteUser {
+        name: "guest".into(),
+    });
     assert!(matches!(node.outcome(&bootstrap()), Outcome::Done));
-    assert!(node.catalog().user("guest").is_none(), "a deleted user does not come back with the next start");
+    assert!(
+        node.catalog().user("guest").is_none(),
+        "a deleted user does not come back with the next start"
+    );
 }
 
 #[test]
@@ -241,7 +298,9 @@ fn group_ids_are_never_used_again() {
     let mut node = Node::bootstrapped();
     let mut seen = BTreeSet::new();
     for _ in 0..5 {
-        let Outcome::Queue(queue) = node.outcome(&Change::DeclareQueue(declare("q"))) else { panic!("not declared") };
+        let Outcome::Queue(queue) = node.outcome(&Change::DeclareQueue(declare("q"))) else {
+            panic!("not declared")
+        };
         assert!(seen.insert(queue.group));
         node.apply(&Change::DeleteQueue { group: queue.group });
     }
@@ -261,7 +320,9 @@ fn group_ids_are_never_used_again() {
 #[test]
 fn permissions_are_searched_for_in_names() {
     let permission = Permission::new("^own-", "", "a|b");
-    let check = |access, name, allowed| assert_eq!(permission.allows(access, name), allowed, "{access} {name}");
+    let check = |access, name, allowed| {
+        assert_eq!(permission.allows(access, name), allowed, "{access} {name}")
+    };
     check(Access::Configure, "own-queue", true);
     check(Access::Configure, "not-own-queue", false);
     check(Access::Write, "", true);
@@ -280,9 +341,11 @@ fn policy_patterns_are_pcre_and_match_bytes() {
     for name in ["oak", "oak.dead", "höhle"] {
         node.apply(&Change::DeclareQueue(declare(name)));
     }
-    for (name, pattern, max) in
-        [("bytes", "^h..hle$", 3), ("characters", "^h.hle$", 4), ("fern", r"^(?!.*\.dead$)o", 5)]
-    {
+    for (name, pattern, max) in [
+        ("bytes", "^h..hle$", 3),
+        ("characters", "^h.hle$", 4),
+        ("fern", r"^(?!.*\.dead$)o", 5),
+    ] {
         node.apply(&Change::SetPolicy(SetPolicy {
             vhost: "/".into(),
             name: name.into(),
@@ -290,11 +353,18 @@ fn policy_patterns_are_pcre_and_match_bytes() {
             pattern: pattern.into(),
             apply_to: ApplyTo::All,
             priority: 0,
-            definition: serde_json::from_value(serde_json::json!({"max-length": max})).expect("an object"),
+            definition: serde_json::from_value(serde_json::json!({"max-length": max}))
+                .expect("an object"),
         }));
     }
     let limits = |node: &Node| {
-        let of = |name| node.catalog().queue("/", name).expect("declared").settings.len_max;
+        let of = |name| {
+            node.catalog()
+                .queue("/", name)
+                .expect("declared")
+                .settings
+                .len_max
+        };
         [of("oak"), of("oak.dead"), of("höhle")]
     };
     assert_eq!(limits(&node), [Some(5), None, Some(3)], "as RabbitMQ does");
@@ -304,7 +374,11 @@ fn policy_patterns_are_pcre_and_match_bytes() {
 #[test]
 fn a_protected_vhost_cannot_be_deleted() {
     let mut node = Node::bootstrapped();
-    let describe = |is_protected| DescribeVhost { name: "v".into(), is_protected, ..DescribeVhost::default() };
+    let describe = |is_protected| DescribeVhost {
+        name: "v".into(),
+        is_protected,
+        ..DescribeVhost::default()
+    };
     let delete = Change::DeleteVhost { name: "v".into() };
     node.apply(&Change::AddVhost(describe(false)));
     node.apply(&Change::SetVhost(describe(true)));
@@ -319,26 +393,58 @@ fn a_protected_vhost_cannot_be_deleted() {
 #[test]
 fn users_vhosts_and_permissions_are_added_and_deleted() {
     let mut node = Node::bootstrapped();
-    let add = Change::AddUser(AddUser { name: "u".into(), password: None, tags: Vec::new() });
-    let vhost = Change::AddVhost(DescribeVhost { name: "v".into(), ..DescribeVhost::default() });
+    let add = Change::AddUser(AddUser {
+        name: "u".into(),
+        password: None,
+        tags: Vec::new(),
+    });
+    let vhost = Change::AddVhost(DescribeVhost {
+        name: "v".into(),
+        ..DescribeVhost::default()
+    });
     let permissions = |user: &str, vhost: &str| {
         let (configure, write, read) = ("a".into(), "b".into(), "c".into());
-        Change::SetPermissions(SetPermissions { user: user.into(), vhost: vhost.into(), configure, write, read })
+        Change::SetPermissions(SetPermissions {
+            user: user.into(),
+            vhost: vhost.into(),
+            configure,
+            write,
+            read,
+        })
     };
-    assert_eq!(node.refused(&permissions("u", "/")), Refusal::NoUser("u".into()));
+    assert_eq!(
+        node.refused(&permissions("u", "/")),
+        Refusal::NoUser("u".into())
+    );
     node.apply(&add);
     assert_eq!(node.refused(&add), Refusal::UserExists("u".into()));
-    assert_eq!(node.refused(&permissions("u", "v")), Refusal::NoVhost("v".into()));
+    assert_eq!(
+        node.refused(&permissions("u", "v")),
+        Refusal::NoVhost("v".into())
+    );
     node.apply(&vhost);
     assert_eq!(node.refused(&vhost), Refusal::VhostExists("v".into()));
     node.apply(&permissions("u", "v"));
     node.apply(&permissions("u", "/"));
-    assert!(node.catalog().permission("u", "v").is_some_and(|permission| permission.text(Access::Write) == "b"));
-    node.apply(&Change::ClearPermissions { user: "u".into(), vhost: "/".into() });
+    assert!(
+        node.catalog()
+            .permission("u", "v")
+            .is_some_and(|permission| permission.text(Access::Write) == "b")
+    );
+    node.apply(&Change::ClearPermissions {
+        user: "u".into(),
+        vhost: "/".into(),
+    });
     assert!(node.catalog().permission("u", "/").is_none());
     let password = Some(PasswordHash::new(Algorithm::Sha256, [0; 16], b"p"));
-    node.apply(&Change::ChangePassword { name: "u".into(), password });
-    node.apply(&Change::SetTags { name: "u".into(), tags: vec!["monitoring".into()] });
+    node.apply(&Change::ChangePassword {
+        name: "u".into(),
+        password,
+    });
+    node.apply(&Change::SetTags {
+        name: "u".into(),
+        tags: vec!["monitoring".into()],
+    });
     let user = node.catalog().user("u").expect("added").clone();
     assert!(user.verify_password(b"p") && user.has_tag("monitoring"));
     node.apply(&Change::DeleteVhost { name: "v".into() });
@@ -346,7 +452,10 @@ fn users_vhosts_and_permissions_are_added_and_deleted() {
     node.apply(&permissions("u", "/"));
     node.apply(&Change::DeleteUser { name: "u".into() });
     assert_eq!(node.catalog().permissions().count(), 1);
-    assert_eq!(node.refused(&Change::DeleteUser { name: "u".into() }), Refusal::NoUser("u".into()));
+    assert_eq!(
+        node.refused(&Change::DeleteUser { name: "u".into() }),
+        Refusal::NoUser("u".into())
+    );
 }
 
 #[test]
@@ -364,23 +473,43 @@ fn revoked_tokens_stay_revoked_in_bounded_space() {
     assert_eq!(*node.catalog().revoked_tokens(7), user.revoked_tokens);
     assert!(!node.catalog().revoked_tokens(8).contains(2));
     assert!((1..=1_000).all(|token| user.revoked_tokens.contains(2 * token)));
-    assert_eq!([3, 1_999, 2_001].map(|token| user.revoked_tokens.contains(token)), [true, false, false]);
+    assert_eq!(
+        [3, 1_999, 2_001].map(|token| user.revoked_tokens.contains(token)),
+        [true, false, false]
+    );
 }
 
 #[test]
 fn a_password_epoch_is_never_reused() {
     let mut node = Node::bootstrapped();
     let guest = |node: &Node| User::clone(node.catalog().user("guest").expect("it exists"));
-    let User { name, password, tags, password_epoch, .. } = guest(&node);
-    let set = |password| Change::ChangePassword { name: name.clone(), password };
+    let User {
+        name,
+        password,
+        tags,
+        password_epoch,
+        ..
+    } = guest(&node);
+    let set = |password| Change::ChangePassword {
+        name: name.clone(),
+        password,
+    };
     node.apply(&set(password.clone()));
-    assert_eq!(guest(&node).password_epoch, password_epoch, "the hash is the same");
+    assert_eq!(
+        guest(&node).password_epoch,
+        password_epoch,
+        "the hash is the same"
+    );
     node.apply(&set(None));
     node.apply(&set(password.clone()));
     let restored = guest(&node).password_epoch;
     assert!(restored > password_epoch);
     node.apply(&Change::DeleteUser { name: name.clone() });
-    node.apply(&Change::AddUser(AddUser { name, password, tags }));
+    node.apply(&Change::AddUser(AddUser {
+        name,
+        password,
+        tags,
+    }));
     assert!(guest(&node).password_epoch > restored);
 }
 
@@ -388,11 +517,16 @@ fn a_password_epoch_is_never_reused() {
 #[test]
 fn a_duplicate_of_a_refused_bind_is_refused() {
     let mut node = Node::bootstrapped();
-    let payload =
-        Change::Bind(bind("amq.direct", to_queue("missing"), "k")).encode(Request { node: 2, incarnation: 1, id: 1 });
+    let payload = Change::Bind(bind("amq.direct", to_queue("missing"), "k")).encode(Request {
+        node: 2,
+        incarnation: 1,
+        id: 1,
+    });
     for _ in 0..2 {
         let effects = node.apply_payload(&payload);
-        let [Effect::Answer { outcome, .. }] = effects.as_slice() else { panic!("{effects:?}") };
+        let [Effect::Answer { outcome, .. }] = effects.as_slice() else {
+            panic!("{effects:?}")
+        };
         assert!(matches!(outcome, Outcome::Refused(_)), "{outcome:?}");
     }
 }
@@ -400,53 +534,114 @@ fn a_duplicate_of_a_refused_bind_is_refused() {
 #[test]
 fn repeated_requests_are_answered_and_not_repeated() {
     let mut node = Node::bootstrapped();
-    let Outcome::Queue(queue) = node.outcome(&Change::DeclareQueue(declare("q"))) else { panic!("not declared") };
+    let Outcome::Queue(queue) = node.outcome(&Change::DeclareQueue(declare("q"))) else {
+        panic!("not declared")
+    };
     let binding = bind("amq.direct", to_queue("q"), "k");
     node.apply(&Change::Bind(binding.clone()));
-    let unbind = Change::Unbind(binding.clone()).encode(Request { node: 2, incarnation: 1, id: 1 });
+    let unbind = Change::Unbind(binding.clone()).encode(Request {
+        node: 2,
+        incarnation: 1,
+        id: 1,
+    });
     node.apply_payload(&unbind);
     node.apply(&Change::Bind(binding));
     let again = node.apply_payload(&unbind);
-    assert!(matches!(again.as_slice(), [Effect::Answer { outcome: Outcome::Done, .. }]), "{again:?}");
+    assert!(
+        matches!(
+            again.as_slice(),
+            [Effect::Answer {
+                outcome: Outcome::Done,
+                ..
+            }]
+        ),
+        "{again:?}"
+    );
     assert_eq!(node.catalog().bindings("/").count(), 1);
 
-    let declare = Change::DeclareQueue(declare("q")).encode(Request { node: 2, incarnation: 1, id: 5 });
+    let declare = Change::DeclareQueue(declare("q")).encode(Request {
+        node: 2,
+        incarnation: 1,
+        id: 5,
+    });
     for _ in 0..2 {
         let answer = node.apply_payload(&declare);
-        let [Effect::Answer { outcome: Outcome::Queue(again), .. }] = answer.as_slice() else { panic!("{answer:?}") };
+        let [
+            Effect::Answer {
+                outcome: Outcome::Queue(again),
+                ..
+            },
+        ] = answer.as_slice()
+        else {
+            panic!("{answer:?}")
+        };
         assert_eq!(again.group, queue.group);
     }
     // Requests of an older incarnation are ignored.
     let old = Change::DeleteQueue { group: queue.group };
-    node.apply_payload(&old.encode(Request { node: 2, incarnation: 0, id: 9 }));
+    node.apply_payload(&old.encode(Request {
+        node: 2,
+        incarnation: 0,
+        id: 9,
+    }));
     assert!(node.catalog().queue("/", "q").is_some());
-    node.apply_payload(&old.encode(Request { node: 2, incarnation: 2, id: 1 }));
+    node.apply_payload(&old.encode(Request {
+        node: 2,
+        incarnation: 2,
+        id: 1,
+    }));
     assert!(node.catalog().queue("/", "q").is_none());
 }
 
 #[test]
 fn request_deduplication_state_is_bounded() {
     let mut requests = requests::Requests::default();
-    let mut first = |id| requests.first_time(Request { node: 1, incarnation: 1, id });
+    let mut first = |id| {
+        requests.first_time(Request {
+            node: 1,
+            incarnation: 1,
+            id,
+        })
+    };
     // Request 1 was lost, so all later requests follow a gap.
     assert!((2..=70_000).all(&mut first));
     assert!(!(2..=70_000).any(&mut first));
     assert!(!first(1), "too far behind");
-    let lost = Request { node: 1, incarnation: 1, id: 1 };
+    let lost = Request {
+        node: 1,
+        incarnation: 1,
+        id: 1,
+    };
     assert_eq!(requests.first_outcome(lost), None, "it was never performed");
-    assert!(requests.nodes.iter().all(|(_, applied)| applied.ahead.len() <= 1 << 16));
+    assert!(
+        requests
+            .nodes
+            .iter()
+            .all(|(_, applied)| applied.ahead.len() <= 1 << 16)
+    );
 }
 
 #[test]
 fn undecodable_commands_are_ignored() {
     let mut node = Node::bootstrapped();
     let before = node.machine.snapshot();
-    for payload in [&b"\xFF\xFF\xFF"[..], b"\x05hello", b"\x80", b"\xFF\xFF\xFF\xFF\xFF\xFF\xFF\xFF\xFF\x01"] {
+    for payload in [
+        &b"\xFF\xFF\xFF"[..],
+        b"\x05hello",
+        b"\x80",
+        b"\xFF\xFF\xFF\xFF\xFF\xFF\xFF\xFF\xFF\x01",
+    ] {
         assert!(node.apply_payload(payload).is_empty());
     }
     // A command that this build does not know is refused as malformed.
     let answer = node.apply_payload(br#"{"node":0,"incarnation":0,"id":0} {"Unknown":{}}"#);
-    assert!(matches!(answer.as_slice(), [Effect::Answer { outcome: Outcome::Refused(Refusal::Malformed(_)), .. }]));
+    assert!(matches!(
+        answer.as_slice(),
+        [Effect::Answer {
+            outcome: Outcome::Refused(Refusal::Malformed(_)),
+            ..
+        }]
+    ));
     assert_eq!(node.machine.snapshot(), before);
 }
 
@@ -456,15 +651,25 @@ fn snapshots_are_cut_into_chunks_and_missing_ones_noticed() {
     for n in 0..400 {
         let text: String = std::iter::repeat_n('x', 8_000).collect();
         let arguments = table([format!("comment={n}{text}").as_str()]);
-        node.apply(&Change::DeclareQueue(DeclareQueue { arguments, ..declare(&format!("q{n}")) }));
-        node.apply(&Change::Bind(bind("amq.topic", to_queue(&format!("q{n}")), "a.#")));
+        node.apply(&Change::DeclareQueue(DeclareQueue {
+            arguments,
+            ..declare(&format!("q{n}"))
+        }));
+        node.apply(&Change::Bind(bind(
+            "amq.topic",
+            to_queue(&format!("q{n}")),
+            "a.#",
+        )));
     }
     let chunks = node.machine.snapshot();
     assert!(chunks.len() > 3, "{}", chunks.len());
     assert!(chunks.iter().all(|chunk| chunk.len() <= 1 << 20));
     let restored = node.restored();
     assert_eq!(restored.machine.snapshot(), chunks);
-    let queues = restored.catalog().route("/", "amq.topic", &RoutingInput::by_key(&["a.b"])).expect("an exchange");
+    let queues = restored
+        .catalog()
+        .route("/", "amq.topic", &RoutingInput::by_key(&["a.b"]))
+        .expect("an exchange");
     assert_eq!(queues.len(), 400);
     for missing in 0..chunks.len() {
         let mut some = chunks.clone();
@@ -474,18 +679,26 @@ fn snapshots_are_cut_into_chunks_and_missing_ones_noticed() {
     let mut swapped = chunks;
     swapped.swap(0, 1);
     assert!(MetadataMachine::new().restore(&swapped).is_err());
-    assert!(MetadataMachine::new().restore(&[Bytes::from_static(b"\x05hello")]).is_err());
+    assert!(
+        MetadataMachine::new()
+            .restore(&[Bytes::from_static(b"\x05hello")])
+            .is_err()
+    );
     assert!(MetadataMachine::new().restore(&[]).is_err());
 }
 
-/// Clients can build arbitrarily long chains of auto-delete exchanges, so deleting one must not overflow the stack.
+/// Clients can build arbitrarily long chains of auto-delete exchanges, so deleting one must not
+/// overflow the stack.
 #[test]
 fn long_chains_end_without_recursion() {
     let mut node = Node::bootstrapped();
     let length = 5_000;
     for n in 0..length {
         let declare = exchange(&format!("x{n}"), "fanout");
-        node.apply(&Change::DeclareExchange(DeclareExchange { auto_delete: true, ..declare }));
+        node.apply(&Change::DeclareExchange(DeclareExchange {
+            auto_delete: true,
+            ..declare
+        }));
     }
     for n in 1..length {
         let destination = Destination::Exchange(format!("x{n}").into());
@@ -494,8 +707,17 @@ fn long_chains_end_without_recursion() {
     node.apply(&Change::DeclareQueue(declare("q")));
     let last = Change::Bind(bind(&format!("x{}", length - 1), to_queue("q"), ""));
     node.apply(&last);
-    assert_eq!(node.catalog().route("/", "x0", &RoutingInput::by_key(&["k"])).map(|queues| queues.len()), Ok(1));
-    let group = node.catalog().queue("/", "q").map(|queue| queue.group).expect("declared");
+    assert_eq!(
+        node.catalog()
+            .route("/", "x0", &RoutingInput::by_key(&["k"]))
+            .map(|queues| queues.len()),
+        Ok(1)
+    );
+    let group = node
+        .catalog()
+        .queue("/", "q")
+        .map(|queue| queue.group)
+        .expect("declared");
     node.apply(&Change::DeleteQueue { group });
     assert_eq!(node.catalog().exchanges("/").count(), 7);
     assert_eq!(node.catalog().bindings("/").count(), 0);
@@ -513,14 +735,47 @@ fn routing_version_changes_with_routes() {
     };
     check(&mut node, Change::DeclareQueue(declare("q")), true);
     check(&mut node, Change::DeclareQueue(declare("q")), false);
-    check(&mut node, Change::DeclareExchange(exchange("x", "direct")), true);
-    check(&mut node, Change::DeclareExchange(exchange("x", "direct")), false);
+    check(
+        &mut node,
+        Change::DeclareExchange(exchange("x", "direct")),
+        true,
+    );
+    check(
+        &mut node,
+        Change::DeclareExchange(exchange("x", "direct")),
+        false,
+    );
     check(&mut node, Change::Bind(bind("x", to_queue("q"), "k")), true);
-    check(&mut node, Change::Bind(bind("x", to_queue("q"), "k")), false);
-    check(&mut node, Change::Unbind(bind("x", to_queue("q"), "other")), false);
-    check(&mut node, Change::Unbind(bind("x", to_queue("q"), "k")), true);
-    check(&mut node, Change::SessionEnded { session: session(4) }, false);
-    check(&mut node, Change::AddVhost(DescribeVhost { name: "v".into(), ..DescribeVhost::default() }), true);
+    check(
+        &mut node,
+        Change::Bind(bind("x", to_queue("q"), "k")),
+        false,
+    );
+    check(
+        &mut node,
+        Change::Unbind(bind("x", to_queue("q"), "other")),
+        false,
+    );
+    check(
+        &mut node,
+        Change::Unbind(bind("x", to_queue("q"), "k")),
+        true,
+    );
+    check(
+        &mut node,
+        Change::SessionEnded {
+            session: session(4),
+        },
+        false,
+    );
+    check(
+        &mut node,
+        Change::AddVhost(DescribeVhost {
+            name: "v".into(),
+            ..DescribeVhost::default()
+        }),
+        true,
+    );
     check(&mut node, Change::DeleteVhost { name: "v".into() }, true);
 }
 
@@ -531,7 +786,10 @@ fn a_restored_replica_gets_the_effects_that_it_missed() {
     node.apply(&Change::DeclareQueue(declare("stays")));
     node.apply(&Change::Bind(bind("amq.fanout", to_queue("stays"), "")));
     let old = node.catalog().clone();
-    let group = old.queue("/", "gone").map(|queue| queue.group).expect("declared");
+    let group = old
+        .queue("/", "gone")
+        .map(|queue| queue.group)
+        .expect("declared");
     node.apply(&Change::DeleteQueue { group });
     node.apply(&Change::DeclareQueue(declare("new")));
     node.apply(&Change::NodeUp {
@@ -557,7 +815,16 @@ fn a_restored_replica_gets_the_effects_that_it_missed() {
             other => panic!("{other:?}"),
         })
         .collect();
-    assert_eq!(told, ["deleted gone", "down 1", "up 2", "bound stays", "declared new"]);
+    assert_eq!(
+        told,
+        [
+            "deleted gone",
+            "down 1",
+            "up 2",
+            "bound stays",
+            "declared new"
+        ]
+    );
 }
 
 #[test]
@@ -573,20 +840,45 @@ fn the_first_live_session_of_a_returning_incarnation_is_remembered_until_the_nex
             version: version::LATEST,
             sessions_from,
         });
-        let known = |catalog: &Catalog| catalog.nodes().find(|(id, _)| *id == 1).map(|(_, node)| node.sessions_from);
+        let known = |catalog: &Catalog| {
+            catalog
+                .nodes()
+                .find(|(id, _)| *id == 1)
+                .map(|(_, node)| node.sessions_from)
+        };
         let restored = known(node.restored().catalog());
         assert_eq!(restored, known(node.catalog()));
-        let is_told = effects.iter().any(|effect| matches!(effect, Effect::NodeUp(_)));
+        let is_told = effects
+            .iter()
+            .any(|effect| matches!(effect, Effect::NodeUp(_)));
         (restored.expect("it is up"), is_told)
     };
     assert_eq!(up(5, 0), (0, true));
-    assert_eq!(up(5, 7), (7, true), "the run is known, and those of its sessions are not");
-    assert_eq!(up(5, 0), (7, false), "an earlier announcement that arrives again");
+    assert_eq!(
+        up(5, 7),
+        (7, true),
+        "the run is known, and those of its sessions are not"
+    );
+    assert_eq!(
+        up(5, 0),
+        (7, false),
+        "an earlier announcement that arrives again"
+    );
     assert_eq!(up(6, 0), (0, true));
     assert_eq!(up(6, 7), (7, true));
-    node.apply(&Change::NodeDown { process: process(1, 8) });
-    let first = node.catalog().nodes().next().map(|(_, node)| node.sessions_from);
-    assert_eq!(first, Some(0), "an incarnation that is marked down before it has announced itself");
+    node.apply(&Change::NodeDown {
+        process: process(1, 8),
+    });
+    let first = node
+        .catalog()
+        .nodes()
+        .next()
+        .map(|(_, node)| node.sessions_from);
+    assert_eq!(
+        first,
+        Some(0),
+        "an incarnation that is marked down before it has announced itself"
+    );
 }
 
 #[test]
@@ -599,7 +891,10 @@ fn readers_keep_the_catalog_they_took() {
     node.apply(&Change::DeclareQueue(declare("q")));
     assert!(view.queue("/", "q").is_none(), "not published yet");
     view.publish(node.catalog().clone());
-    let route = |vhost, exchange| view.catalog().route(vhost, exchange, &RoutingInput::by_key(&["q"]));
+    let route = |vhost, exchange| {
+        view.catalog()
+            .route(vhost, exchange, &RoutingInput::by_key(&["q"]))
+    };
     assert_eq!(route("/", "").map(|queues| queues.len()), Ok(1));
     assert!(kept.queue("/", "q").is_none());
     assert_eq!(route("/", "nope").err(), Some(Unroutable::NoExchange));
@@ -615,8 +910,15 @@ fn a_queue_matched_by_several_keys_is_routed_to_once() {
         node.apply(&Change::Bind(bind("amq.direct", to_queue(name), name)));
     }
     let route = |exchange, keys: &[&str]| {
-        let queues = node.catalog().route("/", exchange, &RoutingInput::by_key(keys)).expect("an exchange");
-        queues.iter().map(|queue| queue.name.to_string()).collect::<Vec<_>>().join(" ")
+        let queues = node
+            .catalog()
+            .route("/", exchange, &RoutingInput::by_key(keys))
+            .expect("an exchange");
+        queues
+            .iter()
+            .map(|queue| queue.name.to_string())
+            .collect::<Vec<_>>()
+            .join(" ")
     };
     assert_eq!(route("amq.direct", &["k", "a", "zzz"]), "a b");
     assert_eq!(route("", &["b", "a", "b", "zzz"]), "a b");

@@ -1,7 +1,8 @@
-//! The local, read-only copy of the metadata, which lets a node answer reads without asking other nodes.
+//! The local, read-only copy of the metadata, which lets a node answer reads without asking other
+//! nodes.
 //!
-//! A [`Catalog`] is the machine's whole state at one log position. It consists of persistent maps and is cheap to
-//! clone, so one is published after each apply. Readers get it through a [`View`].
+//! A [`Catalog`] is the machine's whole state at one log position. It consists of persistent maps
+//! and is cheap to clone, so one is published after each apply. Readers get it through a [`View`].
 
 use std::net::IpAddr;
 use std::ops::Bound;
@@ -23,7 +24,8 @@ use super::filters::Filters;
 use super::layouts::{Layout, Load};
 use super::lease::Lease;
 use super::objects::{
-    Binding, Destination, Exchange, Forgotten, Node, NodeIncarnation, Queue, Resource, RevokedTokens, User, Vhost,
+    Binding, Destination, Exchange, Forgotten, Node, NodeIncarnation, Queue, Resource,
+    RevokedTokens, User, Vhost,
 };
 use super::permission::{Permission, TopicPermissions};
 use super::policy::{EffectivePolicies, Policy};
@@ -46,10 +48,12 @@ pub enum Unroutable {
     ExchangeFailed,
 }
 
-/// Routing searches its visited exchanges linearly while there are fewer than this, then uses a hash set.
+/// Routing searches its visited exchanges linearly while there are fewer than this, then uses a
+/// hash set.
 const FEW_EXCHANGES: usize = 16;
 
-/// A handle to the latest published [`Catalog`]. Clones see the same catalog; any thread may read at any time.
+/// A handle to the latest published [`Catalog`]. Clones see the same catalog; any thread may read
+/// at any time.
 #[derive(Clone, Default)]
 pub struct View {
     catalog: Arc<ArcSwap<Catalog>>,
@@ -57,7 +61,8 @@ pub struct View {
     lease: Arc<Lease>,
 }
 
-/// What this node knows about nodes that are slow to apply changes, itself included. It is not replicated.
+/// What this node knows about nodes that are slow to apply changes, itself included. It is not
+/// replicated.
 #[derive(Default)]
 struct Lag {
     required: AtomicU64,
@@ -73,9 +78,13 @@ impl View {
         Self::default()
     }
 
-    /// Like [`View::new`], for a node of a cluster. `now_ms` is a monotonic clock that goes on while the process is frozen.
+    /// Like [`View::new`], for a node of a cluster. `now_ms` is a monotonic clock that goes on
+    /// while the process is frozen.
     pub fn with_clock(now_ms: fn() -> u64) -> Self {
-        Self { lease: Arc::new(Lease::new(now_ms)), ..Self::default() }
+        Self {
+            lease: Arc::new(Lease::new(now_ms)),
+            ..Self::default()
+        }
     }
 
     /// The current catalog, for several reads that must be consistent.
@@ -89,8 +98,8 @@ impl View {
         self.catalog.store(Arc::new(catalog));
     }
 
-    /// The log index that [`View::reached`] must reach before a request that arrives now may use the catalog. Other nodes
-    /// have answered changes up to it without waiting for this one.
+    /// The log index that [`View::reached`] must reach before a request that arrives now may use
+    /// the catalog. Other nodes have answered changes up to it without waiting for this one.
     #[inline]
     pub fn required(&self) -> u64 {
         self.lag.required.load(Ordering::Acquire)
@@ -102,13 +111,16 @@ impl View {
         self.lag.reached.load(Ordering::Acquire)
     }
 
-    /// Like [`View::reached`], for clients. Unlike a message that is confirmed already, they do not wait without end.
+    /// Like [`View::reached`], for clients. Unlike a message that is confirmed already, they do not
+    /// wait without end.
     #[inline]
     pub fn served(&self) -> u64 {
-        self.reached().max(self.lag.given_up.load(Ordering::Acquire))
+        self.reached()
+            .max(self.lag.given_up.load(Ordering::Acquire))
     }
 
-    /// Whether clients are served without changes that other nodes have answered. Must be read before the catalog.
+    /// Whether clients are served without changes that other nodes have answered. Must be read
+    /// before the catalog.
     #[inline]
     pub fn has_given_up(&self) -> bool {
         self.lag.given_up.load(Ordering::Acquire) > self.reached()
@@ -130,7 +142,8 @@ impl View {
         self.lag.required.store(required, Ordering::Release);
     }
 
-    /// The other nodes that were slow to apply this node's latest change, or have reported a sick disk since.
+    /// The other nodes that were slow to apply this node's latest change, or have reported a sick
+    /// disk since.
     pub fn lagging_peers(&self) -> Arc<Vec<NodeId>> {
         self.lag.peers.load_full()
     }
@@ -139,7 +152,9 @@ impl View {
         let known = self.lagging_peers();
         if known.contains(&peer) != lags {
             let others = known.iter().copied().filter(|other| *other != peer);
-            self.lag.peers.store(Arc::new(others.chain(lags.then_some(peer)).collect()));
+            self.lag
+                .peers
+                .store(Arc::new(others.chain(lags.then_some(peer)).collect()));
         }
     }
 
@@ -172,7 +187,8 @@ impl View {
         self.catalog.load().queue_by_group(group).cloned()
     }
 
-    /// Increases whenever a route may have changed. A cached route is valid as long as this version stays the same.
+    /// Increases whenever a route may have changed. A cached route is valid as long as this version
+    /// stays the same.
     #[inline]
     pub fn routing_version(&self) -> u64 {
         self.catalog.load().routing_version()
@@ -198,7 +214,8 @@ pub struct Catalog {
     pub(super) permissions: OrdMap<(UserName, VhostName), Arc<Permission>>,
     /// Topic permissions by user and vhost. Every entry has a permission for at least one exchange.
     pub(super) topics: OrdMap<(UserName, VhostName), Arc<TopicPermissions>>,
-    /// The runtime parameters, by vhost, component and name; global parameters have neither vhost nor component.
+    /// The runtime parameters, by vhost, component and name; global parameters have neither vhost
+    /// nor component.
     pub(super) parameters: OrdMap<(VhostName, String, String), Arc<Parameter>>,
     pub(super) bridge_leases: OrdMap<u64, BridgeLease>,
     pub(super) connections: OrdMap<SessionId, Arc<TrackedConnection>>,
@@ -245,7 +262,8 @@ pub(super) struct VhostContents {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct BindingKey {
     source: ExchangeName,
-    /// The binding's destination. `None` sorts first, and so starts a range scan over one source's bindings.
+    /// The binding's destination. `None` sorts first, and so starts a range scan over one source's
+    /// bindings.
     destination: Option<Destination>,
     routing_key: RoutingKey,
     /// The arguments' encoded fields in the order of their names.
@@ -259,7 +277,11 @@ impl BindingKey {
         routing_key: &RoutingKey,
         arguments: &Table,
     ) -> Self {
-        let arguments = if arguments.is_empty() { Vec::new() } else { canonical(arguments) };
+        let arguments = if arguments.is_empty() {
+            Vec::new()
+        } else {
+            canonical(arguments)
+        };
         Self {
             source: source.clone(),
             destination: Some(destination.clone()),
@@ -269,18 +291,31 @@ impl BindingKey {
     }
 
     pub(super) fn of(binding: &Binding) -> Self {
-        Self::new(&binding.source, &binding.destination, &binding.routing_key, &binding.arguments.unpack())
+        Self::new(
+            &binding.source,
+            &binding.destination,
+            &binding.routing_key,
+            &binding.arguments.unpack(),
+        )
     }
 
     fn first(source: ExchangeName) -> Self {
-        Self { source, destination: None, routing_key: RoutingKey::default(), arguments: Vec::new() }
+        Self {
+            source,
+            destination: None,
+            routing_key: RoutingKey::default(),
+            arguments: Vec::new(),
+        }
     }
 }
 
 /// Encodes a table with its fields sorted by name, so that equal tables give the same bytes.
 fn canonical(table: &Table) -> Vec<u8> {
     fn sorted(table: &Table) -> Table {
-        let mut fields: Vec<_> = table.iter().map(|(name, value)| (name.clone(), sorted_value(value))).collect();
+        let mut fields: Vec<_> = table
+            .iter()
+            .map(|(name, value)| (name.clone(), sorted_value(value)))
+            .collect();
         fields.sort_by(|one, other| one.0.cmp(&other.0));
         Table(fields)
     }
@@ -311,10 +346,16 @@ impl VhostContents {
     }
 
     /// The bindings with this source.
-    pub(super) fn outgoing<'a>(&'a self, source: &ExchangeName) -> impl Iterator<Item = &'a Arc<Binding>> + use<'a> {
+    pub(super) fn outgoing<'a>(
+        &'a self,
+        source: &ExchangeName,
+    ) -> impl Iterator<Item = &'a Arc<Binding>> + use<'a> {
         let first = BindingKey::first(source.clone());
         let source = source.clone();
-        self.bindings.range(first..).map(|(_, binding)| binding).take_while(move |binding| binding.source == source)
+        self.bindings
+            .range(first..)
+            .map(|(_, binding)| binding)
+            .take_while(move |binding| binding.source == source)
     }
 
     /// The bindings with this destination.
@@ -322,7 +363,10 @@ impl VhostContents {
         &'a self,
         destination: &Destination,
     ) -> impl Iterator<Item = &'a Arc<Binding>> + use<'a> {
-        let first = (destination.clone(), BindingKey::first(ExchangeName::default()));
+        let first = (
+            destination.clone(),
+            BindingKey::first(ExchangeName::default()),
+        );
         let destination = destination.clone();
         self.incoming
             .range((Bound::Included(first), Bound::Unbounded))
@@ -332,10 +376,11 @@ impl VhostContents {
 }
 
 impl Catalog {
-    /// Appends the effects that lead from `old` to this catalog. Used after a snapshot install and, with an empty
-    /// `old`, at startup.
+    /// Appends the effects that lead from `old` to this catalog. Used after a snapshot install and,
+    /// with an empty `old`, at startup.
     ///
-    /// Every exchange is deleted, declared and bound again, because a restored catalog's exchanges have no routes yet.
+    /// Every exchange is deleted, declared and bound again, because a restored catalog's exchanges
+    /// have no routes yet.
     pub fn changes_since(&self, old: &Self, out: &mut Vec<Effect>) {
         super::snapshot::difference(old, self, out);
     }
@@ -349,14 +394,18 @@ impl Catalog {
         &self.cluster_id
     }
 
-    /// The secret key that signs the console's tokens; empty until the cluster has been bootstrapped.
+    /// The secret key that signs the console's tokens; empty until the cluster has been
+    /// bootstrapped.
     pub fn token_key(&self) -> &str {
         &self.token_key
     }
 
     /// See [`super::Change::RevokeExternalToken`].
     pub fn revoked_tokens(&self, bucket: u8) -> Arc<RevokedTokens> {
-        self.revoked_tokens.get(&bucket).cloned().unwrap_or_default()
+        self.revoked_tokens
+            .get(&bucket)
+            .cloned()
+            .unwrap_or_default()
     }
 
     #[inline]
@@ -369,9 +418,13 @@ impl Catalog {
         self.version.max(version::FIRST)
     }
 
-    /// The names of the nodes that do not support a format version, or that are down and may return with an older build.
+    /// The names of the nodes that do not support a format version, or that are down and may return
+    /// with an older build.
     pub fn nodes_behind(&self, version: u16) -> Vec<&str> {
-        let behind = self.nodes.values().filter(|node| !node.live || node.version < version);
+        let behind = self
+            .nodes
+            .values()
+            .filter(|node| !node.live || node.version < version);
         behind.map(|node| node.name.as_str()).collect()
     }
 
@@ -395,7 +448,8 @@ impl Catalog {
     }
 
     pub fn permission(&self, user: &str, vhost: &str) -> Option<&Arc<Permission>> {
-        self.permissions.get(&(UserName::from(user), VhostName::from(vhost)))
+        self.permissions
+            .get(&(UserName::from(user), VhostName::from(vhost)))
     }
 
     /// The topic permissions of `user` in `vhost`; `None` means no restrictions.
@@ -403,7 +457,8 @@ impl Catalog {
         if self.topics.is_empty() {
             return None;
         }
-        self.topics.get(&(UserName::from(user), VhostName::from(vhost)))
+        self.topics
+            .get(&(UserName::from(user), VhostName::from(vhost)))
     }
 
     pub fn exchange(&self, vhost: &str, name: &str) -> Option<&Arc<Exchange>> {
@@ -425,12 +480,18 @@ impl Catalog {
 
     /// Whether a queue has this group, and was not deleted.
     pub fn has_queue(&self, group: GroupId) -> bool {
-        self.groups.get(&group).is_some_and(|queue| !queue.is_ended())
+        self.groups
+            .get(&group)
+            .is_some_and(|queue| !queue.is_ended())
     }
 
     /// The deleted queues of a vhost that may still hold dead letters, oldest first.
     pub fn ended_queues(&self, vhost: &str) -> impl Iterator<Item = &Arc<Queue>> {
-        self.vhosts.get(vhost).into_iter().flat_map(|space| &space.ended).filter_map(|group| self.groups.get(group))
+        self.vhosts
+            .get(vhost)
+            .into_iter()
+            .flat_map(|space| &space.ended)
+            .filter_map(|group| self.groups.get(group))
     }
 
     /// A protocol's store, once a client has needed it.
@@ -439,27 +500,36 @@ impl Catalog {
     }
 
     pub fn stores(&self, vhost: &str) -> impl Iterator<Item = &Arc<Queue>> {
-        let stores = self.vhosts.get(vhost).into_iter().flat_map(|space| space.stores.values());
+        let stores = self
+            .vhosts
+            .get(vhost)
+            .into_iter()
+            .flat_map(|space| space.stores.values());
         stores.filter_map(|group| self.groups.get(group))
     }
 
     /// Returns the queue, or a not-found refusal (404) for the client.
     pub fn expect_queue(&self, vhost: &str, name: &str) -> Result<&Arc<Queue>, Refusal> {
-        self.queue(vhost, name).ok_or_else(|| Refusal::NoQueue(Resource::queue(vhost, name)))
+        self.queue(vhost, name)
+            .ok_or_else(|| Refusal::NoQueue(Resource::queue(vhost, name)))
     }
 
     /// Returns the exchange, or a not-found refusal (404) for the client.
     pub fn expect_exchange(&self, vhost: &str, name: &str) -> Result<&Arc<Exchange>, Refusal> {
-        self.exchange(vhost, name).ok_or_else(|| Refusal::NoExchange(Resource::exchange(vhost, name)))
+        self.exchange(vhost, name)
+            .ok_or_else(|| Refusal::NoExchange(Resource::exchange(vhost, name)))
     }
 
-    /// The distinct queues that a message is routed to, using all its routing keys (its own, CC and BCC).
+    /// The distinct queues that a message is routed to, using all its routing keys (its own, CC and
+    /// BCC).
     ///
-    /// If a delayed exchange delays the message, its hidden queue ([`Queue::is_delay`]) replaces all its targets. A
-    /// recent-history exchange's hidden queue ([`Queue::is_history`]) gets the message in addition to the targets.
+    /// If a delayed exchange delays the message, its hidden queue ([`Queue::is_delay`]) replaces
+    /// all its targets. A recent-history exchange's hidden queue ([`Queue::is_history`]) gets the
+    /// message in addition to the targets.
     ///
-    /// Exchange-to-exchange bindings are followed, visiting each exchange once. If none of an exchange's bindings
-    /// matches, its alternate exchange is used, provided that it exists. The queues are sorted by group.
+    /// Exchange-to-exchange bindings are followed, visiting each exchange once. If none of an
+    /// exchange's bindings matches, its alternate exchange is used, provided that it exists. The
+    /// queues are sorted by group.
     pub fn route(
         &self,
         vhost: &str,
@@ -469,8 +539,9 @@ impl Catalog {
         self.route_with_keys(vhost, exchange, arrival, &mut Vec::new())
     }
 
-    /// Like [`Catalog::route`]. Also adds to `keys` the queues that the message reaches through a de-duplicating exchange, each
-    /// with the key for the first such exchange on its way. A queue that is reached in several ways may be added several times.
+    /// Like [`Catalog::route`]. Also adds to `keys` the queues that the message reaches through a
+    /// de-duplicating exchange, each with the key for the first such exchange on its way. A queue
+    /// that is reached in several ways may be added several times.
     pub fn route_with_keys<'a>(
         &'a self,
         vhost: &str,
@@ -481,8 +552,12 @@ impl Catalog {
         let space = self.vhosts.get(vhost).ok_or(Unroutable::NoExchange)?;
         if exchange.is_empty() {
             arrival.work.take(arrival.routing_keys.len());
-            let named = arrival.routing_keys.iter().filter_map(|key| space.queues.get(*key));
-            // An inbox would give the message to the subscribers of its first key, past their exchange's permissions.
+            let named = arrival
+                .routing_keys
+                .iter()
+                .filter_map(|key| space.queues.get(*key));
+            // An inbox would give the message to the subscribers of its first key, past their
+            // exchange's permissions.
             let mut queues: Vec<_> = named.filter(|queue| !queue.is_inbox()).cloned().collect();
             if queues.len() > 1 {
                 queues.sort_unstable_by_key(|queue| queue.group);
@@ -490,7 +565,10 @@ impl Catalog {
             }
             return Ok(queues);
         }
-        let first = space.exchanges.get(exchange).ok_or(Unroutable::NoExchange)?;
+        let first = space
+            .exchanges
+            .get(exchange)
+            .ok_or(Unroutable::NoExchange)?;
         let mut groups: Vec<GroupId> = Vec::new();
         let mut found: Vec<Target> = Vec::new();
         let mut visited: Vec<&Arc<Exchange>> = vec![first];
@@ -515,8 +593,14 @@ impl Catalog {
         // The keys with which the message reaches exchanges, by their positions in `visited`.
         let mut passed: FxHashMap<usize, DeduplicationKey> = FxHashMap::default();
         while let Some(exchange) = visited.get(next).copied() {
-            let cache = exchange.key_cache.as_ref().filter(|_| self.version() >= version::MESSAGE_GROUPS);
-            let key = passed.get(&next).copied().or_else(|| cache?.key(exchange.id, arrival.headers?));
+            let cache = exchange
+                .key_cache
+                .as_ref()
+                .filter(|_| self.version() >= version::MESSAGE_GROUPS);
+            let key = passed
+                .get(&next)
+                .copied()
+                .or_else(|| cache?.key(exchange.id, arrival.headers?));
             let (known_exchanges, known_groups) = (visited.len(), groups.len());
             next += 1;
             found.clear();
@@ -528,7 +612,10 @@ impl Catalog {
                     Some(group) if arrival.delay_ms().is_some() => found.push(Target::Queue(group)),
                     _ => {
                         matcher.matches(arrival, &mut found);
-                        found.extend(self.filters_on(space, &exchange.name).map(|(store, _)| Target::Queue(store)));
+                        found.extend(
+                            self.filters_on(space, &exchange.name)
+                                .map(|(store, _)| Target::Queue(store)),
+                        );
                         self.narrow_to_filters(arrival, &mut found);
                         if matches!(matcher, Matcher::LocalRandom(_)) {
                             self.choose_local(arrival, &mut found);
@@ -537,7 +624,11 @@ impl Catalog {
                 }
                 Ok(())
             })?;
-            groups.extend(exchange.history_group().filter(|_| !arrival.is_not_stored()));
+            groups.extend(
+                exchange
+                    .history_group()
+                    .filter(|_| !arrival.is_not_stored()),
+            );
             if found.is_empty()
                 && let Some(alternate) = &exchange.alternate
             {
@@ -572,9 +663,15 @@ impl Catalog {
     }
 
     /// The filters that the protocols' stores have on an exchange, in place of bindings.
-    pub fn stored_filters<'a>(&'a self, vhost: &str, exchange: &'a str) -> impl Iterator<Item = &'a Filters> {
+    pub fn stored_filters<'a>(
+        &'a self,
+        vhost: &str,
+        exchange: &'a str,
+    ) -> impl Iterator<Item = &'a Filters> {
         let space = self.vhosts.get(vhost).into_iter();
-        space.flat_map(move |space| self.filters_on(space, exchange)).map(|(_, filters)| filters)
+        space
+            .flat_map(move |space| self.filters_on(space, exchange))
+            .map(|(_, filters)| filters)
     }
 
     fn filters_on<'a>(
@@ -582,7 +679,10 @@ impl Catalog {
         space: &'a VhostContents,
         exchange: &'a str,
     ) -> impl Iterator<Item = (GroupId, &'a Filters)> {
-        let all = space.stores.values().filter_map(|store| Some((*store, self.filters.get(store)?)));
+        let all = space
+            .stores
+            .values()
+            .filter_map(|store| Some((*store, self.filters.get(store)?)));
         all.filter(move |(_, filters)| filters.exchange.as_deref() == Some(exchange))
     }
 
@@ -604,7 +704,10 @@ impl Catalog {
     /// Keeps one random queue among those that are local to the routing node, if there are any.
     fn choose_local(&self, arrival: &RoutingInput<'_>, targets: &mut Vec<Target>) {
         let is_local = |target: &Target| match target {
-            Target::Queue(group) => self.groups.get(group).is_some_and(|queue| queue.is_local(arrival.node)),
+            Target::Queue(group) => self
+                .groups
+                .get(group)
+                .is_some_and(|queue| queue.is_local(arrival.node)),
             Target::Exchange(_) => false,
         };
         targets.retain(is_local);
@@ -624,12 +727,18 @@ impl Catalog {
 
     /// All permissions, sorted by user and then by vhost.
     pub fn permissions(&self) -> impl Iterator<Item = (&UserName, &VhostName, &Arc<Permission>)> {
-        self.permissions.iter().map(|((user, vhost), permission)| (user, vhost, permission))
+        self.permissions
+            .iter()
+            .map(|((user, vhost), permission)| (user, vhost, permission))
     }
 
     /// All topic permissions, sorted by user and then by vhost.
-    pub fn all_topic_permissions(&self) -> impl Iterator<Item = (&UserName, &VhostName, &Arc<TopicPermissions>)> {
-        self.topics.iter().map(|((user, vhost), permissions)| (user, vhost, permissions))
+    pub fn all_topic_permissions(
+        &self,
+    ) -> impl Iterator<Item = (&UserName, &VhostName, &Arc<TopicPermissions>)> {
+        self.topics
+            .iter()
+            .map(|((user, vhost), permissions)| (user, vhost, permissions))
     }
 
     /// The value of a global runtime parameter.
@@ -638,14 +747,24 @@ impl Catalog {
     }
 
     pub fn parameter(&self, vhost: &str, component: &str, name: &str) -> Option<&Arc<Parameter>> {
-        self.parameters.get(&(vhost.into(), component.into(), name.into()))
+        self.parameters
+            .get(&(vhost.into(), component.into(), name.into()))
     }
 
     /// A vhost's runtime parameters of one component, sorted by name.
-    pub fn parameters_of<'a>(&'a self, vhost: &'a str, component: &'a str) -> impl Iterator<Item = &'a Arc<Parameter>> {
+    pub fn parameters_of<'a>(
+        &'a self,
+        vhost: &'a str,
+        component: &'a str,
+    ) -> impl Iterator<Item = &'a Arc<Parameter>> {
         let first = (VhostName::from(vhost), component.to_owned(), String::new());
-        let all = self.parameters.range(first..).map(|(_, parameter)| parameter);
-        all.take_while(move |parameter| *parameter.vhost == *vhost && parameter.component == component)
+        let all = self
+            .parameters
+            .range(first..)
+            .map(|(_, parameter)| parameter);
+        all.take_while(move |parameter| {
+            *parameter.vhost == *vhost && parameter.component == component
+        })
     }
 
     /// The cluster name, if an operator has set one.
@@ -654,28 +773,37 @@ impl Catalog {
         name.as_str().map(str::to_owned)
     }
 
-    /// All runtime parameters, sorted by vhost, component and name. Global ones have an empty vhost and component.
+    /// All runtime parameters, sorted by vhost, component and name. Global ones have an empty vhost
+    /// and component.
     pub fn parameters(&self) -> impl Iterator<Item = (&VhostName, &str, &str, &str)> {
         self.parameters
             .iter()
-            .map(|((vhost, component, name), set)| (vhost, component.as_str(), name.as_str(), set.value.as_str()))
+            .map(|((vhost, component, name), set)| {
+                (vhost, component.as_str(), name.as_str(), set.value.as_str())
+            })
     }
 
     /// A vhost's user policies or operator policies, sorted by name.
     pub fn policies(&self, vhost: &str, operator: bool) -> impl Iterator<Item = &Arc<Policy>> {
         let space = self.vhosts.get(vhost).into_iter();
-        space.flat_map(|space| space.policies.values()).filter(move |policy| policy.set.operator == operator)
+        space
+            .flat_map(|space| space.policies.values())
+            .filter(move |policy| policy.set.operator == operator)
     }
 
     /// The policies that apply to a queue with this type and name, whether or not the queue exists.
     pub fn policies_of_queue(&self, vhost: &str, kind: Kind, name: &str) -> EffectivePolicies {
         let space = self.vhosts.get(vhost);
-        space.map_or_else(EffectivePolicies::default, |space| space.policies_of_queue(kind, name))
+        space.map_or_else(EffectivePolicies::default, |space| {
+            space.policies_of_queue(kind, name)
+        })
     }
 
     /// Nodes that were removed for good; others may have joined under their names.
     pub fn forgotten(&self) -> impl Iterator<Item = (NodeId, &Arc<Forgotten>)> {
-        self.forgotten.iter().map(|(id, forgotten)| (*id, forgotten))
+        self.forgotten
+            .iter()
+            .map(|(id, forgotten)| (*id, forgotten))
     }
 
     /// Whether the node with that data directory was removed for good.
@@ -692,7 +820,8 @@ impl Catalog {
     /// Whether a joining node is already a member, for example one that lost its disk.
     pub fn is_rejoining(&self, node: NodeId, name: &str, data_dir_id: u64) -> bool {
         let known = self.nodes.get(&node).filter(|known| known.name == name);
-        let was_here = |known: &Arc<Node>| known.data_dir_id == data_dir_id || known.process.incarnation > 0;
+        let was_here =
+            |known: &Arc<Node>| known.data_dir_id == data_dir_id || known.process.incarnation > 0;
         known.is_some_and(was_here) && !self.is_forgotten(node, data_dir_id)
     }
 
@@ -711,14 +840,22 @@ impl Catalog {
         self.nodes.iter().map(|(id, node)| (*id, node))
     }
 
-    /// All exchanges of a vhost, sorted by name, including the default exchange. Empty if the vhost does not exist.
+    /// All exchanges of a vhost, sorted by name, including the default exchange. Empty if the vhost
+    /// does not exist.
     pub fn exchanges(&self, vhost: &str) -> impl Iterator<Item = &Arc<Exchange>> {
-        self.vhosts.get(vhost).into_iter().flat_map(|space| space.exchanges.values())
+        self.vhosts
+            .get(vhost)
+            .into_iter()
+            .flat_map(|space| space.exchanges.values())
     }
 
     /// The [listed](Queue::is_listed) queues of a vhost, sorted by name.
     pub fn queues(&self, vhost: &str) -> impl Iterator<Item = &Arc<Queue>> {
-        self.vhosts.get(vhost).into_iter().flat_map(|space| space.queues.values()).filter(|queue| queue.is_listed())
+        self.vhosts
+            .get(vhost)
+            .into_iter()
+            .flat_map(|space| space.queues.values())
+            .filter(|queue| queue.is_listed())
     }
 
     /// The number of listed queues in a vhost, in constant time.
@@ -728,7 +865,9 @@ impl Catalog {
 
     /// The number of exchanges in a vhost, in constant time.
     pub fn exchange_count(&self, vhost: &str) -> usize {
-        self.vhosts.get(vhost).map_or(0, |space| space.exchanges.len())
+        self.vhosts
+            .get(vhost)
+            .map_or(0, |space| space.exchanges.len())
     }
 
     /// All queues of the cluster, sorted by group id.
@@ -736,19 +875,31 @@ impl Catalog {
         self.groups.values()
     }
 
-    /// All bindings of a vhost, sorted by source. Excludes the default exchange's implicit binding to every queue.
+    /// All bindings of a vhost, sorted by source. Excludes the default exchange's implicit binding
+    /// to every queue.
     pub fn bindings(&self, vhost: &str) -> impl Iterator<Item = &Arc<Binding>> {
-        self.vhosts.get(vhost).into_iter().flat_map(|space| space.bindings.values())
+        self.vhosts
+            .get(vhost)
+            .into_iter()
+            .flat_map(|space| space.bindings.values())
     }
 
     /// The bindings whose source is this exchange.
     pub fn bindings_from(&self, vhost: &str, source: &str) -> impl Iterator<Item = &Arc<Binding>> {
         let source = ExchangeName::from(source);
-        self.vhosts.get(vhost).into_iter().flat_map(move |space| space.outgoing(&source))
+        self.vhosts
+            .get(vhost)
+            .into_iter()
+            .flat_map(move |space| space.outgoing(&source))
     }
 
-    /// The bindings from this exchange to other exchanges. Its bindings to queues, which sort first, are not visited.
-    pub fn exchange_bindings_from(&self, vhost: &str, source: &str) -> impl Iterator<Item = &Arc<Binding>> {
+    /// The bindings from this exchange to other exchanges. Its bindings to queues, which sort
+    /// first, are not visited.
+    pub fn exchange_bindings_from(
+        &self,
+        vhost: &str,
+        source: &str,
+    ) -> impl Iterator<Item = &Arc<Binding>> {
         let first = BindingKey {
             destination: Some(Destination::Exchange(ExchangeName::default())),
             ..BindingKey::first(ExchangeName::from(source))
@@ -762,19 +913,35 @@ impl Catalog {
     }
 
     /// The bindings whose destination is this queue or exchange.
-    pub fn bindings_to(&self, vhost: &str, destination: &Destination) -> impl Iterator<Item = &Arc<Binding>> {
-        self.vhosts.get(vhost).into_iter().flat_map(move |space| space.incoming(destination))
+    pub fn bindings_to(
+        &self,
+        vhost: &str,
+        destination: &Destination,
+    ) -> impl Iterator<Item = &Arc<Binding>> {
+        self.vhosts
+            .get(vhost)
+            .into_iter()
+            .flat_map(move |space| space.incoming(destination))
     }
 
-    /// The sessions of this incarnation that own exclusive queues, each once, in order. An inbox has no session.
-    pub fn exclusive_owners(&self, node_incarnation: NodeIncarnation) -> impl Iterator<Item = SessionId> {
-        let first = SessionId { node: node_incarnation.node, incarnation: node_incarnation.incarnation, id: 1 };
+    /// The sessions of this incarnation that own exclusive queues, each once, in order. An inbox
+    /// has no session.
+    pub fn exclusive_owners(
+        &self,
+        node_incarnation: NodeIncarnation,
+    ) -> impl Iterator<Item = SessionId> {
+        let first = SessionId {
+            node: node_incarnation.node,
+            incarnation: node_incarnation.incarnation,
+            id: 1,
+        };
         let mut last = None;
         self.exclusive
             .range((first, 0)..)
             .map(|(owner, _)| *owner)
             .take_while(move |owner| {
-                (owner.node, owner.incarnation) == (node_incarnation.node, node_incarnation.incarnation)
+                (owner.node, owner.incarnation)
+                    == (node_incarnation.node, node_incarnation.incarnation)
             })
             .filter(move |owner| last.replace(*owner) != Some(*owner))
     }
@@ -782,7 +949,10 @@ impl Catalog {
     /// The exclusive queues of a session.
     pub fn exclusive_queues(&self, session: SessionId) -> impl Iterator<Item = &Arc<Queue>> {
         let first = (session, GroupId::MIN);
-        let groups = self.exclusive.range(first..).take_while(move |(owner, _)| *owner == session);
+        let groups = self
+            .exclusive
+            .range(first..)
+            .take_while(move |(owner, _)| *owner == session);
         groups.filter_map(|(_, group)| self.groups.get(group))
     }
 }

@@ -1,5 +1,6 @@
-//! Attributes that only some messages have: an expiry time, a size that counts against a length limit, a deduplication
-//! key, a message group, consumers' annotations. A queue whose messages have none of these uses no memory for them.
+//! Attributes that only some messages have: an expiry time, a size that counts against a length
+//! limit, a deduplication key, a message group, consumers' annotations. A queue whose messages have
+//! none of these uses no memory for them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::{size_of, take};
@@ -16,8 +17,8 @@ pub(super) struct Attributes {
     pub(super) expires_ms: u64,
     /// The message's size for `x-max-length-bytes`; 0 if the queue has no such limit.
     pub(super) size: u32,
-    /// The deduplication key, which no other message in the queue has; 0 if the message has no key, or the queue does
-    /// not deduplicate.
+    /// The deduplication key, which no other message in the queue has; 0 if the message has no key,
+    /// or the queue does not deduplicate.
     pub(super) key: u128,
 }
 
@@ -63,7 +64,10 @@ impl AttributeIndex {
                 self.message_groups = Some(groups);
             }
             (Some(groups), None) => dispose(groups.members_len(), groups),
-            (None, settings) => self.message_groups = settings.map(|settings| Box::new(MessageGroups::new(settings))),
+            (None, settings) => {
+                self.message_groups =
+                    settings.map(|settings| Box::new(MessageGroups::new(settings)))
+            }
         }
     }
 
@@ -83,7 +87,9 @@ impl AttributeIndex {
         if let Some(groups) = &mut self.message_groups {
             groups.mark_ready(seq);
         }
-        let Some(attributes) = self.all.get(seq) else { return };
+        let Some(attributes) = self.all.get(seq) else {
+            return;
+        };
         self.ready_size += u64::from(attributes.size);
         if attributes.expires_ms > 0 {
             let is_new = self.due.insert((attributes.expires_ms, seq));
@@ -109,13 +115,16 @@ impl AttributeIndex {
         self.remove(seq)
     }
 
-    /// Removes a message that stops being ready from the expiry index and from the total ready size.
+    /// Removes a message that stops being ready from the expiry index and from the total ready
+    /// size.
     #[inline]
     fn mark_not_ready(&mut self, seq: u64) {
         if self.all.is_empty() {
             return;
         }
-        let Some(attributes) = self.all.get(seq) else { return };
+        let Some(attributes) = self.all.get(seq) else {
+            return;
+        };
         self.ready_size -= u64::from(attributes.size);
         if attributes.expires_ms > 0 {
             let was_due = self.due.remove(&(attributes.expires_ms, seq));
@@ -123,7 +132,8 @@ impl AttributeIndex {
         }
     }
 
-    /// Removes the attributes of a message that is not ready and leaves the queue. Returns its annotations.
+    /// Removes the attributes of a message that is not ready and leaves the queue. Returns its
+    /// annotations.
     #[inline]
     pub(super) fn remove(&mut self, seq: u64) -> Option<Modified> {
         if let Some(groups) = &mut self.message_groups {
@@ -138,7 +148,9 @@ impl AttributeIndex {
         if self.modified.is_empty() {
             return None;
         }
-        self.modified.remove(&seq).inspect(|old| self.modified_bytes -= old.memory())
+        self.modified
+            .remove(&seq)
+            .inspect(|old| self.modified_bytes -= old.memory())
     }
 
     #[inline]
@@ -148,7 +160,10 @@ impl AttributeIndex {
 
     pub(super) fn set_modified(&mut self, seq: u64, modified: Modified) {
         self.modified_bytes += modified.memory();
-        self.modified_bytes -= self.modified.insert(seq, modified).map_or(0, |old| old.memory());
+        self.modified_bytes -= self
+            .modified
+            .insert(seq, modified)
+            .map_or(0, |old| old.memory());
     }
 
     pub(super) fn all_modified(&self) -> &BTreeMap<u64, Modified> {
@@ -166,8 +181,10 @@ impl AttributeIndex {
             return;
         }
         let (before, unacked) = (take(self), Vec::from_iter(unacked));
-        self.message_groups =
-            before.message_groups.as_ref().map(|groups| Box::new(groups.only(unacked.iter().copied())));
+        self.message_groups = before
+            .message_groups
+            .as_ref()
+            .map(|groups| Box::new(groups.only(unacked.iter().copied())));
         for seq in unacked {
             self.add(seq, before.get(seq));
             if let Some(modified) = before.modified(seq) {
@@ -187,13 +204,16 @@ impl AttributeIndex {
 
     /// Whether the message has expired.
     pub(super) fn has_expired(&self, seq: u64, now_ms: u64) -> bool {
-        let expires = |attributes: &Attributes| attributes.expires_ms > 0 && attributes.expires_ms <= now_ms;
+        let expires =
+            |attributes: &Attributes| attributes.expires_ms > 0 && attributes.expires_ms <= now_ms;
         !self.all.is_empty() && self.all.get(seq).is_some_and(expires)
     }
 
     /// When the message expires, in milliseconds since 1970; `u64::MAX`: never.
     pub(super) fn expires_ms(&self, seq: u64) -> u64 {
-        Some(self.get(seq).expires_ms).filter(|at| *at > 0).unwrap_or(u64::MAX)
+        Some(self.get(seq).expires_ms)
+            .filter(|at| *at > 0)
+            .unwrap_or(u64::MAX)
     }
 
     /// The next ready message that expires, as `(expires_ms, message number)`.
@@ -205,7 +225,8 @@ impl AttributeIndex {
     /// Whether any ready message has expired.
     #[inline]
     pub(super) fn has_due(&self, now_ms: u64) -> bool {
-        self.next_expiry().is_some_and(|(due_ms, _)| due_ms <= now_ms)
+        self.next_expiry()
+            .is_some_and(|(due_ms, _)| due_ms <= now_ms)
     }
 
     /// Whether more than `count` ready messages have expired.
@@ -237,13 +258,20 @@ impl AttributeIndex {
     pub(super) fn memory(&self) -> usize {
         self.all.memory()
             + self.modified_bytes
-            + self.message_groups.as_ref().map_or(0, |groups| groups.memory())
+            + self
+                .message_groups
+                .as_ref()
+                .map_or(0, |groups| groups.memory())
             + (self.due.len() + self.keys.len()) * (size_of::<(u64, u64)>() + TREE_ENTRY)
     }
 
     /// The attributes of a message; defaults if it has none.
     pub(super) fn get(&self, seq: u64) -> Attributes {
-        let attributes = if self.all.is_empty() { None } else { self.all.get(seq) };
+        let attributes = if self.all.is_empty() {
+            None
+        } else {
+            self.all.get(seq)
+        };
         attributes.copied().unwrap_or_default()
     }
 }

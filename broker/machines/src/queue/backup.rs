@@ -1,4 +1,5 @@
-//! A queue's messages in a backup: see `base/backup.rs`. In a backup snapshot, unacked messages are ready.
+//! A queue's messages in a backup: see `base/backup.rs`. In a backup snapshot, unacked messages are
+//! ready.
 
 use warren_proto::queue::Restore;
 use warren_proto::record::Exit;
@@ -22,9 +23,14 @@ impl QueueMachine {
             let acquired = unacked.acquired.saturating_add(1);
             match unacked.is_orphan() {
                 true => drop(queue.attribute_index.remove(seq)),
-                false => {
-                    queue.ready.requeue(seq, Message { log_ref: unacked.log_ref, acquired, failed: unacked.failed })
-                }
+                false => queue.ready.requeue(
+                    seq,
+                    Message {
+                        log_ref: unacked.log_ref,
+                        acquired,
+                        failed: unacked.failed,
+                    },
+                ),
             }
         }
         queue
@@ -32,18 +38,32 @@ impl QueueMachine {
 
     /// Adds a message that has arrived in the queue to the open snapshots.
     #[cold]
-    pub(super) fn add_to_backups(&mut self, log_ref: LogRef, priority: Option<u8>, expires_ms: u64) {
+    pub(super) fn add_to_backups(
+        &mut self,
+        log_ref: LogRef,
+        priority: Option<u8>,
+        expires_ms: u64,
+    ) {
         for queue in self.base.open_backups::<Self>() {
             let seq = queue.ready.push(log_ref, priority);
-            queue.attribute_index.add(seq, Attributes { expires_ms, ..Attributes::default() });
+            queue.attribute_index.add(
+                seq,
+                Attributes {
+                    expires_ms,
+                    ..Attributes::default()
+                },
+            );
             queue.base.live_entries.restore(log_ref.index, 1);
         }
     }
 
     /// The same for a message that has become this dead letter on its arrival.
     pub(super) fn add_dead_letter_to_backups(&mut self, number: u64) {
-        let Some((letter, route)) =
-            self.base.dead_letters.get(number).map(|(letter, route)| (letter.clone(), route.clone()))
+        let Some((letter, route)) = self
+            .base
+            .dead_letters
+            .get(number)
+            .map(|(letter, route)| (letter.clone(), route.clone()))
         else {
             return;
         };
@@ -57,7 +77,9 @@ impl QueueMachine {
     pub(super) fn saved_messages(&self) -> impl Iterator<Item = Saved> + use<> {
         let (mut messages, delayed) = (self.ready.clone(), self.delayed.clone());
         let attributes = self.attribute_index.lookup_copy();
-        delayed.iter().for_each(|(seq, delayed)| messages.requeue(seq, delayed.message));
+        delayed
+            .iter()
+            .for_each(|(seq, delayed)| messages.requeue(seq, delayed.message));
         std::iter::from_fn(move || {
             let (seq, message) = messages.pop()?;
             let state = Restore {
@@ -71,13 +93,21 @@ impl QueueMachine {
         })
     }
 
-    /// Adds a message from a backup. Length limits do not refuse it, because the queue has accepted it before.
+    /// Adds a message from a backup. Length limits do not refuse it, because the queue has accepted
+    /// it before.
     pub(super) fn take_back(&mut self, arrival: &Arrival<'_>, state: &Restore) {
-        let &Arrival { log_ref, payload, ref stored, .. } = arrival;
+        let &Arrival {
+            log_ref,
+            payload,
+            ref stored,
+            ..
+        } = arrival;
         let key = self.unique_key(arrival);
         if key > 0 && self.attribute_index.has_key(key) {
             self.base.totals.diverted += 1;
-            self.base.exits().remove(Leaving::Untracked(1), Exit::Duplicate);
+            self.base
+                .exits()
+                .remove(Leaving::Untracked(1), Exit::Duplicate);
             return;
         }
         let attributes = Attributes {
@@ -99,9 +129,12 @@ impl QueueMachine {
         self.base.live_entries.add();
         self.base.totals.published += 1;
         self.attribute_index.add(seq, attributes);
-        let until_ms = state.delayed_until_ms.min(self.attribute_index.expires_ms(seq));
+        let until_ms = state
+            .delayed_until_ms
+            .min(self.attribute_index.expires_ms(seq));
         if until_ms > self.base.now_ms {
-            self.delayed.insert(seq, DelayedMessage { until_ms, message });
+            self.delayed
+                .insert(seq, DelayedMessage { until_ms, message });
         } else {
             self.ready.requeue(seq, message);
             self.attribute_index.mark_ready(seq);

@@ -1,4 +1,5 @@
-//! What sessions ask of a queue besides publishing and settling: basic.get, purge, and deliveries that they have missed.
+//! What sessions ask of a queue besides publishing and settling: basic.get, purge, and deliveries
+//! that they have missed.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +13,11 @@ impl QueueMachine {
     pub(super) fn deliver(&self, number: u64, unacked: &Unacked) -> Effect {
         let (consumer, delivery_id, get_seq) = match unacked.consumer {
             Unacked::GET => (0, 0, unacked.delivery),
-            slot => (self.base.consumers.get(slot).attach.consumer, unacked.delivery, 0),
+            slot => (
+                self.base.consumers.get(slot).attach.consumer,
+                unacked.delivery,
+                0,
+            ),
         };
         Effect::Deliver {
             session: self.base.sessions[unacked.session].id,
@@ -29,30 +34,44 @@ impl QueueMachine {
         }
     }
 
-    /// Replies with the ready message at `position`, counted from 1, as for a basic.get without acknowledgement, but
-    /// leaves it in the queue.
+    /// Replies with the ready message at `position`, counted from 1, as for a basic.get without
+    /// acknowledgement, but leaves it in the queue.
     pub(super) fn peek(&self, slot: u32, seq: u64, position: u32, out: &mut Vec<Effect>) {
         let skipped = (position as usize).saturating_sub(1);
         let Some((number, log_ref)) = self.ready.messages().nth(skipped) else {
-            return self.base.reply(slot, seq, ReplyKind::GetEmpty(queue::GetEmpty {}), out);
+            return self
+                .base
+                .reply(slot, seq, ReplyKind::GetEmpty(queue::GetEmpty {}), out);
         };
-        let unacked = Unacked { log_ref, delivery: seq, session: slot, consumer: Unacked::GET, ..Unacked::default() };
+        let unacked = Unacked {
+            log_ref,
+            delivery: seq,
+            session: slot,
+            consumer: Unacked::GET,
+            ..Unacked::default()
+        };
         out.push(self.deliver(number, &unacked));
         let ready = self.ready.len() as u64;
-        self.base.reply(slot, seq, ReplyKind::GetOk(queue::GetOk { ready }), out);
+        self.base
+            .reply(slot, seq, ReplyKind::GetOk(queue::GetOk { ready }), out);
     }
 
     pub(super) fn get(&mut self, slot: u32, seq: u64, get: queue::Get, out: &mut Vec<Effect>) {
         self.record_use();
         self.receivers[slot].is_receiver = true;
-        // The previous leader may have answered this command already, or have given the next message to somebody else.
+        // The previous leader may have answered this command already, or have given the next
+        // message to somebody else.
         if self.handover.is_some() || self.receivers[slot].unfenced_term > 0 {
-            return self.base.reply(slot, seq, ReplyKind::GetAgain(queue::GetAgain {}), out);
+            return self
+                .base
+                .reply(slot, seq, ReplyKind::GetAgain(queue::GetAgain {}), out);
         }
         self.expire_all();
         let Some((number, message)) = self.take_next() else {
             self.base.local_totals.got_empty += 1;
-            return self.base.reply(slot, seq, ReplyKind::GetEmpty(queue::GetEmpty {}), out);
+            return self
+                .base
+                .reply(slot, seq, ReplyKind::GetEmpty(queue::GetEmpty {}), out);
         };
         let unacked = Unacked::new(message, slot, Unacked::GET, seq);
         out.push(self.deliver(number, &unacked));
@@ -62,29 +81,50 @@ impl QueueMachine {
             self.acked_by_sessions.insert(number);
         }
         let ready = self.ready.len() as u64;
-        self.base.reply(slot, seq, ReplyKind::GetOk(queue::GetOk { ready }), out);
+        self.base
+            .reply(slot, seq, ReplyKind::GetOk(queue::GetOk { ready }), out);
     }
 
     pub(super) fn purge(&mut self) -> u64 {
         self.expire_all();
         let (leased, promised) = self.take_leased_for_purge();
         let count = (self.ready.len() + self.delayed.len()) as u64;
-        // To update the live entries, iterate over either the remaining or the purged messages, whichever are fewer.
+        // To update the live entries, iterate over either the remaining or the purged messages,
+        // whichever are fewer.
         if count > (self.unacked.len() + self.base.dead_letters.len()) as u64 {
-            let unacked = self.stored_unacked().map(|(_, unacked)| unacked.log_ref.index);
-            let dead_letters = self.base.dead_letters.from(0).map(|(_, letter)| letter.log_ref.index);
+            let unacked = self
+                .stored_unacked()
+                .map(|(_, unacked)| unacked.log_ref.index);
+            let dead_letters = self
+                .base
+                .dead_letters
+                .from(0)
+                .map(|(_, letter)| letter.log_ref.index);
             let leased = leased.iter().map(|(_, message)| message.log_ref.index);
             let kept = &Vec::from_iter(unacked.chain(dead_letters).chain(leased));
-            self.base.exits().remove(Leaving::AllBut { count, kept }, Exit::Purged);
+            self.base
+                .exits()
+                .remove(Leaving::AllBut { count, kept }, Exit::Purged);
         } else {
-            let delayed = self.delayed.iter().map(|(_, delayed)| delayed.message.log_ref);
-            for log_ref in Vec::from_iter(self.ready.messages().map(|(_, log_ref)| log_ref).chain(delayed)) {
-                self.base.exits().remove(Leaving::One(log_ref), Exit::Purged);
+            let delayed = self
+                .delayed
+                .iter()
+                .map(|(_, delayed)| delayed.message.log_ref);
+            for log_ref in Vec::from_iter(
+                self.ready
+                    .messages()
+                    .map(|(_, log_ref)| log_ref)
+                    .chain(delayed),
+            ) {
+                self.base
+                    .exits()
+                    .remove(Leaving::One(log_ref), Exit::Purged);
             }
         }
         self.ready.clear();
         let unacked = self.unacked.iter().map(|(seq, _)| seq);
-        self.attribute_index.keep_only(unacked.chain(leased.iter().map(|(seq, _)| *seq)));
+        self.attribute_index
+            .keep_only(unacked.chain(leased.iter().map(|(seq, _)| *seq)));
         for (seq, message) in leased {
             self.ready.requeue(seq, message);
             self.attribute_index.mark_ready(seq);
@@ -93,8 +133,14 @@ impl QueueMachine {
         count + promised
     }
 
-    /// Repeats the unacked deliveries that a resync asks for. Returns whether some were left out because of its size limit.
-    pub(super) fn repeat_deliveries(&self, slot: u32, request: &queue::Resync, out: &mut Vec<Effect>) -> bool {
+    /// Repeats the unacked deliveries that a resync asks for. Returns whether some were left out
+    /// because of its size limit.
+    pub(super) fn repeat_deliveries(
+        &self,
+        slot: u32,
+        request: &queue::Resync,
+        out: &mut Vec<Effect>,
+    ) -> bool {
         if self.receivers[slot].unacked == 0 {
             return false;
         }
@@ -109,8 +155,19 @@ impl QueueMachine {
         let mut again: Vec<_> = self
             .stored_unacked()
             .filter(|(_, unacked)| unacked.session == slot)
-            .filter(|(_, unacked)| wanted.get(&unacked.consumer).is_some_and(|next| unacked.delivery >= *next))
-            .map(|(number, unacked)| (self.consumer_number(unacked), unacked.delivery, number, unacked))
+            .filter(|(_, unacked)| {
+                wanted
+                    .get(&unacked.consumer)
+                    .is_some_and(|next| unacked.delivery >= *next)
+            })
+            .map(|(number, unacked)| {
+                (
+                    self.consumer_number(unacked),
+                    unacked.delivery,
+                    number,
+                    unacked,
+                )
+            })
             .collect();
         again.sort_unstable_by_key(|(consumer, delivery, _, _)| (*consumer, *delivery));
         let is_partial = request.bytes_max > 0 && keep_oldest(&mut again, request.bytes_max);
@@ -118,28 +175,39 @@ impl QueueMachine {
         for (_, delivery, number, unacked) in again {
             out.push(self.deliver(number, unacked));
             if unacked.consumer == Unacked::GET {
-                self.base.reply(slot, delivery, ReplyKind::GetOk(queue::GetOk { ready }), out);
+                self.base.reply(
+                    slot,
+                    delivery,
+                    ReplyKind::GetOk(queue::GetOk { ready }),
+                    out,
+                );
             }
         }
         is_partial
     }
 
     pub(super) fn consumer_number(&self, unacked: &Unacked) -> u32 {
-        if unacked.consumer == Unacked::GET { 0 } else { self.base.consumers.get(unacked.consumer).attach.consumer }
+        if unacked.consumer == Unacked::GET {
+            0
+        } else {
+            self.base.consumers.get(unacked.consumer).attach.consumer
+        }
     }
 }
 
-/// A delivery to repeat: the numbers of the consumer (0 for basic.get), the delivery and the message.
+/// A delivery to repeat: the numbers of the consumer (0 for basic.get), the delivery and the
+/// message.
 type Repeated<'a> = (u32, u64, u64, &'a Unacked);
 
-/// Cuts `deliveries` down to about `bytes_max`. Keeps the oldest messages, so that no consumer starves, and always
-/// keeps the replies to basic.get. `deliveries` must be sorted by consumer and delivery number. Returns whether any
-/// were removed.
+/// Cuts `deliveries` down to about `bytes_max`. Keeps the oldest messages, so that no consumer
+/// starves, and always keeps the replies to basic.get. `deliveries` must be sorted by consumer and
+/// delivery number. Returns whether any were removed.
 fn keep_oldest(deliveries: &mut Vec<Repeated<'_>>, bytes_max: u64) -> bool {
     let count = deliveries.len();
     let mut by_age = Vec::with_capacity(count);
     for of_consumer in deliveries.chunk_by(|one, other| one.0 == other.0) {
-        // A consumer's deliveries stay in order, so a requeued message counts as no older than those before it.
+        // A consumer's deliveries stay in order, so a requeued message counts as no older than
+        // those before it.
         let mut newest = 0;
         for repeated @ (_, _, message, _) in of_consumer {
             newest = newest.max(*message);

@@ -1,4 +1,5 @@
-//! Delayed retries of quorum queues: requeued messages that become ready again only after some time.
+//! Delayed retries of quorum queues: requeued messages that become ready again only after some
+//! time.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,10 +9,14 @@ use super::disposal::dispose;
 use super::ready::Message;
 
 impl DelayedRetry {
-    /// The delay for a message with this number of failed deliveries; 0 if it is not delayed. `has_failed` says whether
-    /// the last delivery failed.
+    /// The delay for a message with this number of failed deliveries; 0 if it is not delayed.
+    /// `has_failed` says whether the last delivery failed.
     pub(super) fn delay_ms(&self, has_failed: bool, failures: u32) -> u64 {
-        if !(if has_failed { self.failed } else { self.returned }) {
+        if !(if has_failed {
+            self.failed
+        } else {
+            self.returned
+        }) {
             return 0;
         }
         let delay_ms = self.min_ms.saturating_mul(u64::from(failures.max(1)));
@@ -49,7 +54,10 @@ impl DelayedMessages {
             return None;
         }
         self.due.pop_first();
-        let delayed = self.by_seq.remove(&seq).expect("both maps hold the same messages");
+        let delayed = self
+            .by_seq
+            .remove(&seq)
+            .expect("both maps hold the same messages");
         Some((seq, delayed.message))
     }
 

@@ -1,5 +1,5 @@
-//! Frees large trees on another thread. They are no longer part of the machine's state, so the time at which they are
-//! freed cannot affect any replica.
+//! Frees large trees on another thread. They are no longer part of the machine's state, so the time
+//! at which they are freed cannot affect any replica.
 
 /// Collections with fewer records are dropped in place, because starting a thread would cost more.
 const RECORDS_MIN: usize = 100_000;
@@ -33,7 +33,10 @@ mod tests {
         for (records, is_here) in [(RECORDS_MIN - 1, true), (RECORDS_MIN, false)] {
             let (thread_tx, thread_rx) = channel();
             dispose(records, Probe(thread_tx));
-            assert_eq!(thread_rx.recv().expect("it is dropped") == current().id(), is_here);
+            assert_eq!(
+                thread_rx.recv().expect("it is dropped") == current().id(),
+                is_here
+            );
         }
     }
 }

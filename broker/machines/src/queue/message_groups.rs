@@ -1,12 +1,14 @@
 //! Message groups: decides which message is delivered next, if the queue has `x-message-group-by`.
 //!
-//! A message group is *eligible* if it has a ready message, and fewer unsettled ones than its concurrency allows. The eligible
-//! ones wait in a ring for each [`Rank`]. The next delivery is the first ready message of the first message group in the best
-//! ring. A message group whose rank changes goes to the end of its new ring, so equals take turns.
+//! A message group is *eligible* if it has a ready message, and fewer unsettled ones than its
+//! concurrency allows. The eligible ones wait in a ring for each [`Rank`]. The next delivery is the
+//! first ready message of the first message group in the best ring. A message group whose rank
+//! changes goes to the end of its new ring, so equals take turns.
 //!
-//! The *members*, which are the messages in message groups, are all numbered as if they had the default priority. So their
-//! numbers are in the order of their arrival. Messages from before the queue had message groups are no members, and leave
-//! first. A change of `x-message-group-by` begins a *keying*, and older keyings leave first too.
+//! The *members*, which are the messages in message groups, are all numbered as if they had the
+//! default priority. So their numbers are in the order of their arrival. Messages from before the
+//! queue had message groups are no members, and leave first. A change of `x-message-group-by`
+//! begins a *keying*, and older keyings leave first too.
 //!
 //! This is only an index: the queue keeps the messages, and says when one changes its state.
 
@@ -77,8 +79,8 @@ struct Member {
     priority: u8,
 }
 
-/// The hash is only used to find a key, so it may differ between builds. A tenant would need billions of attempts for each key
-/// that collides with another.
+/// The hash is only used to find a key, so it may differ between builds. A tenant would need
+/// billions of attempts for each key that collides with another.
 fn hash(key: &str) -> u32 {
     let mut hasher = DefaultHasher::new();
     hasher.write(key.as_bytes());
@@ -128,15 +130,36 @@ impl MessageGroups {
     }
 
     /// Adds a message that has arrived, with the highest number so far.
-    pub(super) fn add(&mut self, seq: u64, key: Box<str>, priority: u8, now_ms: u64, is_ready: bool) {
-        let slot = self.find(&key, self.keying).unwrap_or_else(|| self.insert(key, self.keying));
+    pub(super) fn add(
+        &mut self,
+        seq: u64,
+        key: Box<str>,
+        priority: u8,
+        now_ms: u64,
+        is_ready: bool,
+    ) {
+        let slot = self
+            .find(&key, self.keying)
+            .unwrap_or_else(|| self.insert(key, self.keying));
         let arrived_s = u32::try_from(now_ms / 1_000).unwrap_or(u32::MAX);
-        self.change(slot, |groups| groups.add_member(seq, Member { slot, arrived_s, priority }, is_ready));
+        self.change(slot, |groups| {
+            groups.add_member(
+                seq,
+                Member {
+                    slot,
+                    arrived_s,
+                    priority,
+                },
+                is_ready,
+            )
+        });
     }
 
     /// An unsettled message becomes ready again.
     pub(super) fn mark_ready(&mut self, seq: u64) {
-        let Some(&member) = self.members.get(seq) else { return };
+        let Some(&member) = self.members.get(seq) else {
+            return;
+        };
         self.change(member.slot, |groups| {
             groups.groups[member.slot].unsettled -= 1;
             groups.add_ready(seq, member);
@@ -145,7 +168,9 @@ impl MessageGroups {
 
     /// A ready message is delivered.
     pub(super) fn mark_unsettled(&mut self, seq: u64) {
-        let Some(&Member { slot, .. }) = self.members.get(seq) else { return };
+        let Some(&Member { slot, .. }) = self.members.get(seq) else {
+            return;
+        };
         self.change(slot, |groups| {
             groups.groups[slot].unsettled += 1;
             groups.remove_ready(seq, slot);
@@ -154,12 +179,19 @@ impl MessageGroups {
 
     /// A message leaves the queue.
     pub(super) fn remove(&mut self, seq: u64, is_ready: bool) {
-        let Some(Member { slot, .. }) = self.members.remove(seq) else { return };
+        let Some(Member { slot, .. }) = self.members.remove(seq) else {
+            return;
+        };
         self.change(slot, |groups| match is_ready {
             true => groups.remove_ready(seq, slot),
             false => groups.groups[slot].unsettled -= 1,
         });
-        if let MessageGroup { ready: 0, unsettled: 0, .. } = self.groups[slot] {
+        if let MessageGroup {
+            ready: 0,
+            unsettled: 0,
+            ..
+        } = self.groups[slot]
+        {
             let key = self.groups.remove(slot).key;
             self.by_key.remove(&(hash(&key), slot));
             self.key_bytes -= key.len();
@@ -168,31 +200,40 @@ impl MessageGroups {
 
     /// A copy with only these messages, all of them unsettled.
     pub(super) fn only(&self, kept: impl Iterator<Item = u64>) -> Self {
-        let mut copy = Self { keying: self.keying, ..Self::new(self.settings.clone()) };
+        let mut copy = Self {
+            keying: self.keying,
+            ..Self::new(self.settings.clone())
+        };
         for (seq, member) in kept.filter_map(|seq| Some((seq, *self.members.get(seq)?))) {
             let MessageGroup { key, keying, .. } = &self.groups[member.slot];
-            let slot = copy.find(key, *keying).unwrap_or_else(|| copy.insert(key.clone(), *keying));
+            let slot = copy
+                .find(key, *keying)
+                .unwrap_or_else(|| copy.insert(key.clone(), *keying));
             copy.add_member(seq, Member { slot, ..member }, false);
         }
         copy
     }
 
-    /// Changes the settings. Message groups that become eligible join their rings in the order of their first messages.
+    /// Changes the settings. Message groups that become eligible join their rings in the order of
+    /// their first messages.
     pub(super) fn configure(&mut self, settings: Grouping) {
         self.keying += u32::from(settings.by != self.settings.by);
         if settings.concurrency == self.settings.concurrency {
             self.settings = settings;
             return;
         }
-        let held_up = self.groups.iter().filter(|(slot, group)| group.ready > 0 && self.rank(*slot).is_none());
+        let held_up = self
+            .groups
+            .iter()
+            .filter(|(slot, group)| group.ready > 0 && self.rank(*slot).is_none());
         let held_up = BTreeMap::from_iter(held_up.map(|(slot, group)| (group.first, slot)));
         let order = Vec::from_iter(self.eligible().chain(held_up.into_values()));
         (self.settings, self.rings) = (settings, BTreeMap::new());
         order.into_iter().for_each(|slot| self.join_ring(slot));
     }
 
-    /// Whether a message's delivery depends on no settlement: it is no member, or the first of an *idle* message group, which
-    /// has no unsettled message.
+    /// Whether a message's delivery depends on no settlement: it is no member, or the first of an
+    /// *idle* message group, which has no unsettled message.
     pub(super) fn is_independent(&self, seq: u64) -> bool {
         self.members
             .get(seq)
@@ -200,17 +241,20 @@ impl MessageGroups {
             .is_none_or(|group| group.unsettled == 0 && group.first == seq)
     }
 
-    /// The first messages of the idle message groups, the best first. Only a message that is taken from one of them changes
-    /// their order.
+    /// The first messages of the idle message groups, the best first. Only a message that is taken
+    /// from one of them changes their order.
     pub(super) fn independent(&self) -> impl Iterator<Item = u64> {
         let rings = self.rings.iter().filter(|(rank, _)| rank.unsettled == 0);
-        rings.flat_map(|(_, first)| self.ring(*first)).map(|slot| self.groups[slot].first)
+        rings
+            .flat_map(|(_, first)| self.ring(*first))
+            .map(|slot| self.groups[slot].first)
     }
 
     /// The member to deliver next. `oldest` is the number of the first ready member.
     fn next(&self, oldest: impl FnOnce() -> Option<u64>) -> Option<u64> {
         let (rank, slot) = self.rings.first_key_value()?;
-        (rank.keying == 0 || self.keying_of(oldest()?) == Some(rank.keying)).then(|| self.groups[*slot].first)
+        (rank.keying == 0 || self.keying_of(oldest()?) == Some(rank.keying))
+            .then(|| self.groups[*slot].first)
     }
 
     fn keying_of(&self, seq: u64) -> Option<u32> {
@@ -218,7 +262,9 @@ impl MessageGroups {
     }
 
     fn is_below_limit(&self, group: &MessageGroup) -> bool {
-        self.settings.concurrency == 0 || group.unsettled < self.settings.concurrency || group.key.is_empty()
+        self.settings.concurrency == 0
+            || group.unsettled < self.settings.concurrency
+            || group.key.is_empty()
     }
 
     /// The slots of the message groups with this key: one for each keying at most.
@@ -231,13 +277,18 @@ impl MessageGroups {
     }
 
     fn find(&self, key: &str, keying: u32) -> Option<u32> {
-        self.slots_of(key).find(|slot| self.groups[*slot].keying == keying)
+        self.slots_of(key)
+            .find(|slot| self.groups[*slot].keying == keying)
     }
 
     fn insert(&mut self, key: Box<str>, keying: u32) -> u32 {
         let hash = hash(&key);
         self.key_bytes += key.len();
-        let slot = self.groups.insert(MessageGroup { key, keying, ..MessageGroup::default() });
+        let slot = self.groups.insert(MessageGroup {
+            key,
+            keying,
+            ..MessageGroup::default()
+        });
         self.by_key.insert((hash, slot));
         slot
     }
@@ -267,24 +318,50 @@ impl MessageGroups {
         group.ready -= 1;
         self.ready_len -= 1;
         if seq != group.first {
-            assert!(self.later.remove(&(slot, seq)), "message {seq} was not ready");
+            assert!(
+                self.later.remove(&(slot, seq)),
+                "message {seq} was not ready"
+            );
         } else if group.ready > 0 {
-            let next = self.later.extract_if((slot, 0)..=(slot, u64::MAX), |_| true).next();
+            let next = self
+                .later
+                .extract_if((slot, 0)..=(slot, u64::MAX), |_| true)
+                .next();
             (_, group.first) = next.expect("the message group has counted it");
-            group.priority = self.members.get(group.first).expect("it is a member").priority;
+            group.priority = self
+                .members
+                .get(group.first)
+                .expect("it is a member")
+                .priority;
         }
     }
 
     /// The numbers of a message group's ready members, ascending.
     fn ready_of(&self, slot: u32) -> impl Iterator<Item = u64> {
-        let (group, later) = (&self.groups[slot], self.later.range((slot, 0)..=(slot, u64::MAX)));
-        (group.ready > 0).then_some(group.first).into_iter().chain(later.map(|(_, seq)| *seq))
+        let (group, later) = (
+            &self.groups[slot],
+            self.later.range((slot, 0)..=(slot, u64::MAX)),
+        );
+        (group.ready > 0)
+            .then_some(group.first)
+            .into_iter()
+            .chain(later.map(|(_, seq)| *seq))
     }
 
     /// `None` if the message group is not eligible.
     fn rank(&self, slot: u32) -> Option<Rank> {
-        let group @ &MessageGroup { keying, priority, unsettled, ready, .. } = &self.groups[slot];
-        (ready > 0 && self.is_below_limit(group)).then_some(Rank { keying, priority: Reverse(priority), unsettled })
+        let group @ &MessageGroup {
+            keying,
+            priority,
+            unsettled,
+            ready,
+            ..
+        } = &self.groups[slot];
+        (ready > 0 && self.is_below_limit(group)).then_some(Rank {
+            keying,
+            priority: Reverse(priority),
+            unsettled,
+        })
     }
 
     /// Changes a message group. It keeps its turn if it keeps its rank.
@@ -292,7 +369,9 @@ impl MessageGroups {
         let before = self.rank(slot);
         change(self);
         if self.rank(slot) != before {
-            before.into_iter().for_each(|rank| self.leave_ring(slot, rank));
+            before
+                .into_iter()
+                .for_each(|rank| self.leave_ring(slot, rank));
             self.join_ring(slot);
         }
     }
@@ -301,7 +380,11 @@ impl MessageGroups {
     fn join_ring(&mut self, slot: u32) {
         let Some(rank) = self.rank(slot) else { return };
         let first = *self.rings.entry(rank).or_insert(slot);
-        let last = if first == slot { slot } else { self.groups[first].previous };
+        let last = if first == slot {
+            slot
+        } else {
+            self.groups[first].previous
+        };
         self.link(last, slot);
         self.link(slot, first);
     }
@@ -323,7 +406,9 @@ impl MessageGroups {
     }
 
     fn ring(&self, first: u32) -> impl Iterator<Item = u32> {
-        std::iter::successors(Some(first), move |slot| Some(self.groups[*slot].next).filter(|next| *next != first))
+        std::iter::successors(Some(first), move |slot| {
+            Some(self.groups[*slot].next).filter(|next| *next != first)
+        })
     }
 
     /// The eligible message groups, the best first.
@@ -331,41 +416,80 @@ impl MessageGroups {
         self.rings.values().flat_map(|first| self.ring(*first))
     }
 
-    /// Writes the members, each message group after its first member, and then the turns. A message group is named by its
-    /// position among the others, which is its slot once it is restored.
+    /// Writes the members, each message group after its first member, and then the turns. A message
+    /// group is named by its position among the others, which is its slot once it is restored.
     pub(super) fn write(&self, out: &mut Writer) {
         let (mut positions, mut written) = (vec![None; self.groups.end()], 0..u32::MAX);
         out.put(self.keying);
         out.list(self.members.iter().map(|(seq, member)| {
-            let (group, position) = (&self.groups[member.slot], &mut positions[member.slot as usize]);
+            let (group, position) = (
+                &self.groups[member.slot],
+                &mut positions[member.slot as usize],
+            );
             let new = position.is_none().then_some((&group.key, group.keying));
             *position = position.or_else(|| written.next());
-            (seq, member.arrived_s, member.priority, position.unwrap_or_default(), new)
+            (
+                seq,
+                member.arrived_s,
+                member.priority,
+                position.unwrap_or_default(),
+                new,
+            )
         }));
         out.list(self.eligible().filter_map(|slot| positions[slot as usize]));
     }
 
-    /// `is_ready` says whether a message is ready, and is `None` for a number that no member can have.
+    /// `is_ready` says whether a message is ready, and is `None` for a number that no member can
+    /// have.
     pub(super) fn read(
         settings: Grouping,
         input: &mut Reader<'_>,
         is_ready: impl Fn(u64) -> Option<bool>,
     ) -> Result<Self, Error> {
         const PART: &str = "message groups";
-        let mut groups = Self { keying: input.take()?, ..Self::new(settings) };
+        let mut groups = Self {
+            keying: input.take()?,
+            ..Self::new(settings)
+        };
         let (mut last_seq, mut last_keying) = (0, 0);
-        while let Some((seq, arrived_s, priority, slot, new)) = input.item::<(_, _, _, _, Option<(&str, _)>)>()? {
+        while let Some((seq, arrived_s, priority, slot, new)) =
+            input.item::<(_, _, _, _, Option<(&str, _)>)>()?
+        {
             if let Some((key, keying)) = new {
-                ensure(groups.find(key, keying).is_none() && groups.insert(key.into(), keying) == slot, PART)?;
+                ensure(
+                    groups.find(key, keying).is_none() && groups.insert(key.into(), keying) == slot,
+                    PART,
+                )?;
             }
             let keying = groups.groups.get(slot).ok_or(Error::Invalid(PART))?.keying;
-            ensure(seq > last_seq && (last_keying..=groups.keying).contains(&keying), PART)?;
-            groups.add_member(seq, Member { slot, arrived_s, priority }, is_ready(seq).ok_or(Error::Invalid(PART))?);
+            ensure(
+                seq > last_seq && (last_keying..=groups.keying).contains(&keying),
+                PART,
+            )?;
+            groups.add_member(
+                seq,
+                Member {
+                    slot,
+                    arrived_s,
+                    priority,
+                },
+                is_ready(seq).ok_or(Error::Invalid(PART))?,
+            );
             (last_seq, last_keying) = (seq, keying);
         }
-        let mut is_missing = Vec::from_iter(groups.groups.iter().map(|(slot, _)| groups.rank(slot).is_some()));
+        let mut is_missing = Vec::from_iter(
+            groups
+                .groups
+                .iter()
+                .map(|(slot, _)| groups.rank(slot).is_some()),
+        );
         while let Some(slot) = input.item::<u32>()? {
-            ensure(is_missing.get_mut(slot as usize).is_some_and(std::mem::take), PART)?;
+            ensure(
+                is_missing
+                    .get_mut(slot as usize)
+                    .is_some_and(std::mem::take),
+                PART,
+            )?;
             groups.join_ring(slot);
         }
         ensure(!is_missing.contains(&true), PART).map(|()| groups)
@@ -392,7 +516,8 @@ pub struct ListedMessageGroup {
     pub unsettled: u64,
     /// When its oldest message arrived, in seconds since 1970.
     pub oldest_s: u64,
-    /// The tag of the consumer that holds the oldest unacked message; empty if that was got with basic.get.
+    /// The tag of the consumer that holds the oldest unacked message; empty if that was got with
+    /// basic.get.
     pub consumer: Option<String>,
 }
 
@@ -405,9 +530,11 @@ impl QueueMachine {
     /// Whether a ready message may be delivered.
     #[inline]
     pub(super) fn has_next(&self) -> bool {
-        self.message_groups().map_or(!self.ready.is_empty(), |groups| {
-            self.ready.len() > groups.ready_len || groups.next(|| self.ready.first_sparse()).is_some()
-        })
+        self.message_groups()
+            .map_or(!self.ready.is_empty(), |groups| {
+                self.ready.len() > groups.ready_len
+                    || groups.next(|| self.ready.first_sparse()).is_some()
+            })
     }
 
     /// Takes the message to deliver next from the ready ones.
@@ -415,7 +542,12 @@ impl QueueMachine {
     pub(super) fn take_next(&mut self) -> Option<(u64, Message)> {
         self.take_ungrouped().or_else(|| {
             let seq = self.message_groups()?.next(|| self.ready.first_sparse())?;
-            Some((seq, self.ready.remove(seq).expect("the first of a message group is ready")))
+            Some((
+                seq,
+                self.ready
+                    .remove(seq)
+                    .expect("the first of a message group is ready"),
+            ))
         })
     }
 
@@ -424,34 +556,57 @@ impl QueueMachine {
     pub(super) fn take_ungrouped(&mut self) -> Option<(u64, Message)> {
         match self.message_groups() {
             Some(groups) if self.ready.len() == groups.ready_len => None,
-            Some(groups) if self.ready.first_sparse().is_some_and(|seq| groups.contains(seq)) => self.ready.pop_other(),
+            Some(groups)
+                if self
+                    .ready
+                    .first_sparse()
+                    .is_some_and(|seq| groups.contains(seq)) =>
+            {
+                self.ready.pop_other()
+            }
             _ => self.ready.pop(),
         }
     }
 
-    /// Whether a new message would go to a consumer at once. `key` is its key, if the queue has message groups.
+    /// Whether a new message would go to a consumer at once. `key` is its key, if the queue has
+    /// message groups.
     pub(super) fn would_deliver(&self, key: Option<&str>) -> bool {
         let is_next = match (self.message_groups(), key) {
             (None, _) => true,
             (Some(_), None) => self.ready.is_empty(),
             (Some(groups), Some(key)) => {
-                let oldest = self.ready.first_sparse().and_then(|seq| groups.keying_of(seq));
-                let own = groups.find(key, groups.keying).map(|slot| &groups.groups[slot]);
-                oldest.is_none_or(|oldest| oldest == groups.keying) && own.is_none_or(|own| groups.is_below_limit(own))
+                let oldest = self
+                    .ready
+                    .first_sparse()
+                    .and_then(|seq| groups.keying_of(seq));
+                let own = groups
+                    .find(key, groups.keying)
+                    .map(|slot| &groups.groups[slot]);
+                oldest.is_none_or(|oldest| oldest == groups.keying)
+                    && own.is_none_or(|own| groups.is_below_limit(own))
             }
         };
         is_next && self.base.consumers.any_credit() && self.handover.is_none()
     }
 
-    /// Removes ready and delayed messages with this key, as many as one entry may. It spares those that the previous leader may
-    /// have delivered.
+    /// Removes ready and delayed messages with this key, as many as one entry may. It spares those
+    /// that the previous leader may have delivered.
     pub(super) fn purge_message_group(&mut self, key: &str) {
         self.expire_all();
-        let is_leased = |seq: &u64| self.handover.as_ref().is_some_and(|handover| handover.leased.contains_key(seq));
-        let purged = self.waiting_with(key).filter(|seq| !is_leased(seq)).take(self.base.config.bounds.expired_max);
+        let is_leased = |seq: &u64| {
+            self.handover
+                .as_ref()
+                .is_some_and(|handover| handover.leased.contains_key(seq))
+        };
+        let purged = self
+            .waiting_with(key)
+            .filter(|seq| !is_leased(seq))
+            .take(self.base.config.bounds.expired_max);
         for seq in Vec::from_iter(purged) {
             let message = self.remove_waiting(seq);
-            self.base.exits().remove(Leaving::One(message.log_ref), Exit::Purged);
+            self.base
+                .exits()
+                .remove(Leaving::One(message.log_ref), Exit::Purged);
         }
     }
 
@@ -460,19 +615,33 @@ impl QueueMachine {
         self.message_groups().into_iter().flat_map(move |groups| {
             let mut slots = Vec::from_iter(groups.slots_of(key));
             slots.sort_by_key(|slot| groups.groups[*slot].keying);
-            let has_key =
-                move |seq: &u64| groups.members.get(*seq).is_some_and(|member| *groups.groups[member.slot].key == *key);
+            let has_key = move |seq: &u64| {
+                groups
+                    .members
+                    .get(*seq)
+                    .is_some_and(|member| *groups.groups[member.slot].key == *key)
+            };
             let delayed = self.delayed.iter().map(|(seq, _)| seq).filter(has_key);
-            slots.into_iter().flat_map(|slot| groups.ready_of(slot)).chain(delayed)
+            slots
+                .into_iter()
+                .flat_map(|slot| groups.ready_of(slot))
+                .chain(delayed)
         })
     }
 
-    /// The `count` message groups with the most messages. Looks at all message groups, and all unsettled messages.
+    /// The `count` message groups with the most messages. Looks at all message groups, and all
+    /// unsettled messages.
     pub(super) fn list_message_groups(&self, count: usize) -> MessageGroupList {
-        let Some(groups) = self.message_groups() else { return MessageGroupList::default() };
+        let Some(groups) = self.message_groups() else {
+            return MessageGroupList::default();
+        };
         let mut largest = BTreeSet::new();
         for (slot, group) in groups.groups.iter().take_while(|_| count > 0) {
-            let place = (Reverse(u64::from(group.ready) + u64::from(group.unsettled)), group.first, slot);
+            let place = (
+                Reverse(u64::from(group.ready) + u64::from(group.unsettled)),
+                group.first,
+                slot,
+            );
             if largest.len() < count || largest.last().is_some_and(|last| place < *last) {
                 largest.insert(place);
             }
@@ -480,27 +649,70 @@ impl QueueMachine {
                 largest.pop_last();
             }
         }
-        let arrived_s = |seq| groups.members.get(seq).map_or(u64::MAX, |member| member.arrived_s.into());
+        let arrived_s = |seq| {
+            groups
+                .members
+                .get(seq)
+                .map_or(u64::MAX, |member| member.arrived_s.into())
+        };
         let mut listed = BTreeMap::from_iter(largest.iter().map(|&(_, _, slot)| {
-            let MessageGroup { ref key, ready, unsettled, first, .. } = groups.groups[slot];
-            let oldest_s = if ready > 0 { arrived_s(first) } else { u64::MAX };
+            let MessageGroup {
+                ref key,
+                ready,
+                unsettled,
+                first,
+                ..
+            } = groups.groups[slot];
+            let oldest_s = if ready > 0 {
+                arrived_s(first)
+            } else {
+                u64::MAX
+            };
             let (ready, unsettled) = (ready.into(), unsettled.into());
-            (slot, ListedMessageGroup { key: key.to_string(), ready, unsettled, oldest_s, consumer: None })
+            (
+                slot,
+                ListedMessageGroup {
+                    key: key.to_string(),
+                    ready,
+                    unsettled,
+                    oldest_s,
+                    consumer: None,
+                },
+            )
         }));
-        let unacked = self.unacked.iter().map(|(seq, unacked)| (seq, Some(unacked.consumer)));
+        let unacked = self
+            .unacked
+            .iter()
+            .map(|(seq, unacked)| (seq, Some(unacked.consumer)));
         for (seq, consumer) in unacked.chain(self.delayed.iter().map(|(seq, _)| (seq, None))) {
-            let Some(group) = groups.members.get(seq).and_then(|member| listed.get_mut(&member.slot)) else { continue };
+            let Some(group) = groups
+                .members
+                .get(seq)
+                .and_then(|member| listed.get_mut(&member.slot))
+            else {
+                continue;
+            };
             group.oldest_s = group.oldest_s.min(arrived_s(seq));
             if group.consumer.is_none() {
                 group.consumer = consumer.map(|slot| self.consumer_tag(slot));
             }
         }
-        let largest = largest.iter().filter_map(|(_, _, slot)| listed.remove(slot)).collect();
-        MessageGroupList { is_held_up: self.is_held_up(), largest }
+        let largest = largest
+            .iter()
+            .filter_map(|(_, _, slot)| listed.remove(slot))
+            .collect();
+        MessageGroupList {
+            is_held_up: self.is_held_up(),
+            largest,
+        }
     }
 
     /// Empty for a basic.get.
     pub(super) fn consumer_tag(&self, slot: u32) -> String {
-        if slot == Unacked::GET { String::new() } else { self.base.consumers.get(slot).attach.tag.clone() }
+        if slot == Unacked::GET {
+            String::new()
+        } else {
+            self.base.consumers.get(slot).attach.tag.clone()
+        }
     }
 }

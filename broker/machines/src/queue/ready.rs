@@ -1,18 +1,18 @@
 //! The ready messages, sorted by priority and then by message number.
 //!
-//! Each priority has a level, which numbers its messages from 1. A level stores its messages in two parts, because most
-//! messages were never delivered and need less memory than requeued ones:
+//! Each priority has a level, which numbers its messages from 1. A level stores its messages in two
+//! parts, because most messages were never delivered and need less memory than requeued ones:
 //!
 //! ```text
 //!   sparse: requeued messages, with delivery counts  <  dense: messages that were never delivered, without gaps
 //! ```
 //!
-//! All numbers in the sparse part are lower than those in the dense part, since messages are taken from the head. A
-//! message that expires in the middle of the dense part leaves a tombstone. If most of the dense part is tombstones,
-//! its first messages move to the sparse part.
+//! All numbers in the sparse part are lower than those in the dense part, since messages are taken
+//! from the head. A message that expires in the middle of the dense part leaves a tombstone. If
+//! most of the dense part is tombstones, its first messages move to the sparse part.
 //!
-//! The highest byte of a message number identifies the level; it is 0 for the default priority. So a queue without
-//! priorities has a single level.
+//! The highest byte of a message number identifies the level; it is 0 for the default priority. So
+//! a queue without priorities has a single level.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -41,7 +41,11 @@ pub(super) struct Message {
 
 impl Message {
     const fn new(log_ref: LogRef) -> Self {
-        Self { log_ref, acquired: 0, failed: 0 }
+        Self {
+            log_ref,
+            acquired: 0,
+            failed: 0,
+        }
     }
 }
 
@@ -56,7 +60,11 @@ pub(super) struct Level {
 
 impl Level {
     const fn new(next_seq: u64) -> Self {
-        Self { sparse: BlockMap::new(), dense: DenseQueue::new(), next_seq }
+        Self {
+            sparse: BlockMap::new(),
+            dense: DenseQueue::new(),
+            next_seq,
+        }
     }
 
     #[inline]
@@ -94,7 +102,10 @@ impl Level {
 
     /// Moves all messages to the sparse part, so that the numbers can go on at `next_seq`.
     fn skip_to(&mut self, next_seq: u64) {
-        assert!(next_seq >= self.next_seq, "message numbers are never reused");
+        assert!(
+            next_seq >= self.next_seq,
+            "message numbers are never reused"
+        );
         while let (seq, Some(log_ref)) = (self.dense_first(), self.dense.pop()) {
             self.sparse.insert(seq, Message::new(log_ref));
         }
@@ -104,7 +115,9 @@ impl Level {
     fn compact(&mut self) {
         while self.dense.is_mostly_tombstones() {
             let seq = self.dense_first();
-            let Some(log_ref) = self.dense.pop() else { return };
+            let Some(log_ref) = self.dense.pop() else {
+                return;
+            };
             self.sparse.insert(seq, Message::new(log_ref));
         }
     }
@@ -129,14 +142,15 @@ impl Level {
         self.next_seq
     }
 
-    /// The number of the first message in the dense (never delivered) part; if that part is empty, the next message's
-    /// number.
+    /// The number of the first message in the dense (never delivered) part; if that part is empty,
+    /// the next message's number.
     #[inline]
     pub(super) fn dense_first(&self) -> u64 {
         self.next_seq - self.dense.span() as u64
     }
 
-    /// The dense part in packed chunks: consecutive messages and tombstones from number [`Level::dense_first`] on.
+    /// The dense part in packed chunks: consecutive messages and tombstones from number
+    /// [`Level::dense_first`] on.
     pub(super) fn dense(&self) -> impl Iterator<Item = Cow<'_, [u8]>> {
         self.dense.packed()
     }
@@ -149,7 +163,9 @@ impl Level {
     /// The messages with this number or a higher one, ascending.
     fn messages_from(&self, from: u64) -> impl Iterator<Item = (u64, Message)> {
         let skipped = from.saturating_sub(self.dense_first());
-        let skipped = usize::try_from(skipped).unwrap_or(usize::MAX).min(self.dense.span());
+        let skipped = usize::try_from(skipped)
+            .unwrap_or(usize::MAX)
+            .min(self.dense.span());
         let dense = (self.dense_first() + skipped as u64..).zip(self.dense.positions_from(skipped));
         self.sparse
             .iter_from(from)
@@ -164,7 +180,8 @@ pub(super) struct Ready {
     /// The priority of messages without the priority property.
     default_priority: u8,
     base: Level,
-    /// The ready messages of each priority other than `default_priority`. A priority's entry stays when it is empty.
+    /// The ready messages of each priority other than `default_priority`. A priority's entry stays
+    /// when it is empty.
     others: BTreeMap<u8, Level>,
     len: usize,
     /// Total size of the messages' publish payloads, in bytes.
@@ -173,7 +190,13 @@ pub(super) struct Ready {
 
 impl Ready {
     pub(super) const fn new(default_priority: u8) -> Self {
-        Self { default_priority, base: Level::new(1), others: BTreeMap::new(), len: 0, bytes: 0 }
+        Self {
+            default_priority,
+            base: Level::new(1),
+            others: BTreeMap::new(),
+            len: 0,
+            bytes: 0,
+        }
     }
 
     /// The byte that identifies this priority in message numbers, shifted to the top byte.
@@ -200,8 +223,8 @@ impl Ready {
         }
     }
 
-    /// Adds a published message after all others of its priority and returns its number. `None` means the default
-    /// priority.
+    /// Adds a published message after all others of its priority and returns its number. `None`
+    /// means the default priority.
     #[inline]
     pub(super) fn push(&mut self, log_ref: LogRef, priority: Option<u8>) -> u64 {
         self.len += 1;
@@ -209,27 +232,35 @@ impl Ready {
         match priority {
             Some(priority) if priority != self.default_priority => {
                 let first = self.priority_byte(priority) + 1;
-                self.others.entry(priority).or_insert_with(|| Level::new(first)).push(log_ref)
+                self.others
+                    .entry(priority)
+                    .or_insert_with(|| Level::new(first))
+                    .push(log_ref)
             }
             _ => self.base.push(log_ref),
         }
     }
 
-    /// Numbers a message as [`Ready::push`] does, but as if it was taken at once, so that it can be requeued. The
-    /// messages before it move to the sparse part.
+    /// Numbers a message as [`Ready::push`] does, but as if it was taken at once, so that it can be
+    /// requeued. The messages before it move to the sparse part.
     pub(super) fn skip(&mut self, log_ref: LogRef, priority: Option<u8>) -> u64 {
         let seq = self.push(log_ref, priority);
-        self.level_mut(seq).expect("the message was added to a level").skip_to(seq + 1);
+        self.level_mut(seq)
+            .expect("the message was added to a level")
+            .skip_to(seq + 1);
         self.remove(seq);
         seq
     }
 
-    /// Whether no message has this number yet, and [`Ready::skip_unused`] would skip it, now or later.
+    /// Whether no message has this number yet, and [`Ready::skip_unused`] would skip it, now or
+    /// later.
     pub(super) fn is_unused_within(&self, seq: u64, len: u32) -> bool {
-        self.level(seq).is_some_and(|level| level.unused_within(len).contains(&seq))
+        self.level(seq)
+            .is_some_and(|level| level.unused_within(len).contains(&seq))
     }
 
-    /// Skips and returns the unused numbers among the first `len` of each priority that were never delivered.
+    /// Skips and returns the unused numbers among the first `len` of each priority that were never
+    /// delivered.
     pub(super) fn skip_unused(&mut self, len: u32) -> Vec<Range<u64>> {
         let levels = std::iter::once(&mut self.base).chain(self.others.values_mut());
         let skip = |level: &mut Level| {
@@ -240,10 +271,15 @@ impl Ready {
         levels.filter_map(skip).collect()
     }
 
-    /// Removes and returns the next message: the one with the lowest number in the highest priority.
+    /// Removes and returns the next message: the one with the lowest number in the highest
+    /// priority.
     #[inline]
     pub(super) fn pop(&mut self) -> Option<(u64, Message)> {
-        let (seq, message) = if self.others.is_empty() { self.base.pop()? } else { self.pop_highest()? };
+        let (seq, message) = if self.others.is_empty() {
+            self.base.pop()?
+        } else {
+            self.pop_highest()?
+        };
         self.len -= 1;
         self.bytes -= u64::from(message.log_ref.len);
         Some((seq, message))
@@ -257,7 +293,8 @@ impl Ready {
         Some((seq, message))
     }
 
-    /// Moves all messages of the default priority to the sparse part, where they can be taken and requeued in any order.
+    /// Moves all messages of the default priority to the sparse part, where they can be taken and
+    /// requeued in any order.
     pub(super) fn make_sparse(&mut self) {
         self.base.skip_to(self.base.next_seq);
     }
@@ -269,7 +306,11 @@ impl Ready {
 
     fn pop_highest(&mut self) -> Option<(u64, Message)> {
         let base = self.default_priority;
-        let highest = self.others.iter_mut().rev().find(|(_, level)| level.len() > 0);
+        let highest = self
+            .others
+            .iter_mut()
+            .rev()
+            .find(|(_, level)| level.len() > 0);
         match highest {
             Some((priority, level)) if *priority > base || self.base.len() == 0 => level.pop(),
             _ => self.base.pop(),
@@ -290,7 +331,10 @@ impl Ready {
         assert!(seq < level.dense_first(), "message {seq} was never taken");
         let before = level.sparse.len();
         level.sparse.insert(seq, message);
-        assert!(level.sparse.len() > before, "message {seq} was ready already");
+        assert!(
+            level.sparse.len() > before,
+            "message {seq} was ready already"
+        );
         self.len += 1;
         self.bytes += u64::from(message.log_ref.len);
     }
@@ -324,34 +368,46 @@ impl Ready {
         self.get(seq).is_some()
     }
 
-    /// Whether the message with this number could have been delivered: it was published, and is not in the dense (never
-    /// delivered) part of its priority.
+    /// Whether the message with this number could have been delivered: it was published, and is not
+    /// in the dense (never delivered) part of its priority.
     pub(super) fn was_delivered(&self, seq: u64) -> bool {
-        self.level(seq).is_some_and(|level| seq < level.dense_first())
+        self.level(seq)
+            .is_some_and(|level| seq < level.dense_first())
     }
 
-    /// Whether this can be a message number: its highest byte names a priority level that this queue has, and the rest,
-    /// which counts that level's messages from 1, is not 0.
+    /// Whether this can be a message number: its highest byte names a priority level that this
+    /// queue has, and the rest, which counts that level's messages from 1, is not 0.
     pub(super) fn is_valid_seq(&self, seq: u64) -> bool {
         seq & !(0xFF << PRIORITY_SHIFT) != 0 && self.level(seq).is_some()
     }
 
-    /// All messages with their numbers: ascending within each priority, but the priorities are not in order.
+    /// All messages with their numbers: ascending within each priority, but the priorities are not
+    /// in order.
     pub(super) fn messages(&self) -> impl Iterator<Item = (u64, LogRef)> {
-        self.levels().flat_map(|(_, level)| level.messages_from(0)).map(|(seq, message)| (seq, message.log_ref))
+        self.levels()
+            .flat_map(|(_, level)| level.messages_from(0))
+            .map(|(seq, message)| (seq, message.log_ref))
     }
 
     /// The log index of each message, or of several in a row with their number.
     pub(super) fn entries(&self) -> impl Iterator<Item = (u64, u32)> {
-        let sparse = self.levels().flat_map(|(_, level)| level.sparse()).map(|(_, message)| (message.log_ref.index, 1));
+        let sparse = self
+            .levels()
+            .flat_map(|(_, level)| level.sparse())
+            .map(|(_, message)| (message.log_ref.index, 1));
         sparse.chain(self.levels().flat_map(|(_, level)| level.dense.entries()))
     }
 
     /// The messages with this number or a higher one, ascending.
     pub(super) fn messages_from(&self, from: u64) -> impl Iterator<Item = (u64, Message)> {
-        let mut levels: Vec<(u64, &Level)> = self.levels().map(|(_, level)| (level.next_seq, level)).collect();
+        let mut levels: Vec<(u64, &Level)> = self
+            .levels()
+            .map(|(_, level)| (level.next_seq, level))
+            .collect();
         levels.sort_by_key(|(next_seq, _)| *next_seq);
-        levels.into_iter().flat_map(move |(_, level)| level.messages_from(from))
+        levels
+            .into_iter()
+            .flat_map(move |(_, level)| level.messages_from(from))
     }
 
     /// The number that the next published message without a priority gets.
@@ -373,29 +429,39 @@ impl Ready {
             let sparse = level.sparse().map(|(_, message)| message.log_ref);
             let sparse = sparse.filter(move |log_ref| log_ref.index >= index);
             // The dense part is in log order, so the search ends at the first older message.
-            let dense = level.dense.newest().take_while(move |log_ref| log_ref.index >= index);
+            let dense = level
+                .dense
+                .newest()
+                .take_while(move |log_ref| log_ref.index >= index);
             sparse.chain(dense)
         })
     }
 
     /// Approximate memory use in bytes.
     pub(super) fn memory(&self) -> usize {
-        let level = |(_, level): (u8, &Level)| size_of::<Level>() + level.sparse.memory() + level.dense.memory();
+        let level = |(_, level): (u8, &Level)| {
+            size_of::<Level>() + level.sparse.memory() + level.dense.memory()
+        };
         self.levels().map(level).sum()
     }
 
     /// The ready messages of each priority: the default priority first, then ascending.
     pub(super) fn levels(&self) -> impl Iterator<Item = (u8, &Level)> {
-        let others = self.others.iter().map(|(priority, level)| (*priority, level));
+        let others = self
+            .others
+            .iter()
+            .map(|(priority, level)| (*priority, level));
         std::iter::once((self.default_priority, &self.base)).chain(others)
     }
 
-    /// Starts to restore the ready messages of one priority from a snapshot. `dense_first` is the number at which its
-    /// dense part starts: the consecutively numbered messages that were never delivered. Returns false if this number
-    /// does not belong to the priority, if the default priority does not come first, or if another one exists already.
+    /// Starts to restore the ready messages of one priority from a snapshot. `dense_first` is the
+    /// number at which its dense part starts: the consecutively numbered messages that were never
+    /// delivered. Returns false if this number does not belong to the priority, if the default
+    /// priority does not come first, or if another one exists already.
     pub(super) fn restore_level(&mut self, priority: u8, dense_first: u64) -> bool {
         let priority_byte = self.priority_byte(priority);
-        if dense_first <= priority_byte || dense_first - priority_byte >= 1 << (PRIORITY_SHIFT - 1) {
+        if dense_first <= priority_byte || dense_first - priority_byte >= 1 << (PRIORITY_SHIFT - 1)
+        {
             return false;
         }
         let level = Level::new(dense_first);
@@ -406,8 +472,8 @@ impl Ready {
         self.others.insert(priority, level).is_none()
     }
 
-    /// Restores a priority's dense part from the chunks that `next_chunk` returns, up to the number `next_seq`. Returns
-    /// `None` if they do not fit, or have too many tombstones.
+    /// Restores a priority's dense part from the chunks that `next_chunk` returns, up to the number
+    /// `next_seq`. Returns `None` if they do not fit, or have too many tombstones.
     pub(super) fn restore_dense<'a>(
         &mut self,
         priority: u8,
@@ -417,10 +483,14 @@ impl Ready {
         let level = self.level_mut(self.priority_byte(priority))?;
         let (mut last_index, mut bytes) = (0, 0);
         while level.next_seq < next_seq {
-            let (span, size) = level.dense.restore(level.next_seq, next_chunk()?, &mut last_index)?;
+            let (span, size) =
+                level
+                    .dense
+                    .restore(level.next_seq, next_chunk()?, &mut last_index)?;
             (level.next_seq, bytes) = (level.next_seq + span as u64, bytes + size);
         }
-        let len = (level.next_seq == next_seq && !level.dense.is_mostly_tombstones()).then(|| level.dense.len())?;
+        let len = (level.next_seq == next_seq && !level.dense.is_mostly_tombstones())
+            .then(|| level.dense.len())?;
         (self.len, self.bytes) = (self.len + len, self.bytes + bytes);
         Some(())
     }

@@ -11,24 +11,50 @@ use crate::base::snapshot::{Error, Positions, Reader, Writer, ensure};
 impl QueueMachine {
     pub(super) fn write(&self, out: &mut Writer, positions: &Positions) {
         out.put((self.last_used_ms, self.next_timeout_ms));
-        out.put((self.lease.messages, self.lease.speculates, self.doubted_term, &self.handover));
+        out.put((
+            self.lease.messages,
+            self.lease.speculates,
+            self.doubted_term,
+            &self.handover,
+        ));
         self.write_messages(out);
-        self.base.session_slots.values().for_each(|slot| out.put(self.receivers[*slot]));
+        self.base
+            .session_slots
+            .values()
+            .for_each(|slot| out.put(self.receivers[*slot]));
         out.list(self.unacked.iter().map(|(seq, unacked)| {
-            let consumer = positions.consumers.get(&unacked.consumer).copied().unwrap_or(Unacked::GET);
-            (seq, Unacked { session: positions.sessions[&unacked.session], consumer, ..*unacked })
+            let consumer = positions
+                .consumers
+                .get(&unacked.consumer)
+                .copied()
+                .unwrap_or(Unacked::GET);
+            (
+                seq,
+                Unacked {
+                    session: positions.sessions[&unacked.session],
+                    consumer,
+                    ..*unacked
+                },
+            )
         }));
         out.list(self.attribute_index.iter());
         out.list(self.attribute_index.all_modified().iter());
         if self.base.stamp().version >= version::MESSAGE_GROUPS {
             out.put(self.message_groups().is_some());
-            self.message_groups().into_iter().for_each(|groups| groups.write(out));
+            self.message_groups()
+                .into_iter()
+                .for_each(|groups| groups.write(out));
         }
     }
 
     pub(super) fn read_all(&mut self, input: &mut Reader<'_>) -> Result<(), Error> {
         (self.last_used_ms, self.next_timeout_ms) = input.take()?;
-        (self.lease.messages, self.lease.speculates, self.doubted_term, self.handover) = input.take()?;
+        (
+            self.lease.messages,
+            self.lease.speculates,
+            self.doubted_term,
+            self.handover,
+        ) = input.take()?;
         self.read_messages(input)?;
         self.read_holders(input)?;
         self.read_attributes(input)?;
@@ -43,10 +69,19 @@ impl QueueMachine {
         if !input.take::<bool>()? {
             return Ok(());
         }
-        let settings = self.base.config.settings.grouping.as_deref().ok_or(Error::Invalid("message groups"))?;
-        let may_be_member = |seq| seq < self.ready.next_seq() && self.ready.was_delivered(seq) && self.has_message(seq);
-        let groups =
-            MessageGroups::read(settings.clone(), input, |seq| may_be_member(seq).then(|| self.ready.contains(seq)))?;
+        let settings = self
+            .base
+            .config
+            .settings
+            .grouping
+            .as_deref()
+            .ok_or(Error::Invalid("message groups"))?;
+        let may_be_member = |seq| {
+            seq < self.ready.next_seq() && self.ready.was_delivered(seq) && self.has_message(seq)
+        };
+        let groups = MessageGroups::read(settings.clone(), input, |seq| {
+            may_be_member(seq).then(|| self.ready.contains(seq))
+        })?;
         self.attribute_index.message_groups = Some(Box::new(groups));
         Ok(())
     }
@@ -54,7 +89,9 @@ impl QueueMachine {
     /// Writes the messages that no session holds.
     fn write_messages(&self, out: &mut Writer) {
         out.put(self.ready.levels().count());
-        self.ready.levels().for_each(|(priority, level)| write_dense(priority, level, out));
+        self.ready
+            .levels()
+            .for_each(|(priority, level)| write_dense(priority, level, out));
         out.list(self.ready.levels().flat_map(|(_, level)| level.sparse()));
         out.list(self.delayed.iter());
     }
@@ -77,8 +114,13 @@ impl QueueMachine {
     /// Reads what [`write_dense`] has written.
     fn read_dense(&mut self, input: &mut Reader<'_>) -> Result<(), Error> {
         let (priority, first, next_seq) = input.take()?;
-        ensure(first <= next_seq && self.ready.restore_level(priority, first), "numbers")?;
-        self.ready.restore_dense(priority, next_seq, || input.take().ok()).ok_or(Error::Invalid("entry"))
+        ensure(
+            first <= next_seq && self.ready.restore_level(priority, first),
+            "numbers",
+        )?;
+        self.ready
+            .restore_dense(priority, next_seq, || input.take().ok())
+            .ok_or(Error::Invalid("entry"))
     }
 
     /// Reads what the queue knows of the sessions, and the messages that they hold.
@@ -88,18 +130,32 @@ impl QueueMachine {
         }
         let consumers = self.base.consumers.in_order();
         for (_, consumer) in &consumers {
-            ensure(consumer.attach.is_suspended == (self.receivers[consumer.session].unfenced_term > 0), "consumer")?;
+            ensure(
+                consumer.attach.is_suspended
+                    == (self.receivers[consumer.session].unfenced_term > 0),
+                "consumer",
+            )?;
         }
         let consumers = consumers.len() as u32;
         while let Some((seq, unacked)) = input.item::<(u64, Unacked)>()? {
-            ensure(self.is_vacant(seq) && self.base.sessions.get(unacked.session).is_some(), "unacked message")?;
+            ensure(
+                self.is_vacant(seq) && self.base.sessions.get(unacked.session).is_some(),
+                "unacked message",
+            )?;
             if unacked.consumer < consumers {
                 let holder = self.base.consumers.get_mut(unacked.consumer);
                 holder.unsettled += 1;
                 ensure(holder.session == unacked.session, "unacked message")?;
-                ensure(unacked.delivery > 0 && unacked.delivery.max(holder.unsettled) <= holder.last_id, "deliveries")?;
+                ensure(
+                    unacked.delivery > 0
+                        && unacked.delivery.max(holder.unsettled) <= holder.last_id,
+                    "deliveries",
+                )?;
             } else {
-                ensure(unacked.consumer == Unacked::GET && unacked.delivered_ms == 0, "unacked message")?;
+                ensure(
+                    unacked.consumer == Unacked::GET && unacked.delivered_ms == 0,
+                    "unacked message",
+                )?;
             }
             self.add_unacked(seq, unacked);
         }
@@ -134,7 +190,8 @@ impl QueueMachine {
     }
 }
 
-/// Writes the messages of one priority that were never delivered. They are most of a long queue, and already packed.
+/// Writes the messages of one priority that were never delivered. They are most of a long queue,
+/// and already packed.
 fn write_dense(priority: u8, level: &Level, out: &mut Writer) {
     out.put((priority, level.dense_first(), level.next_seq()));
     level.dense().for_each(|chunk| out.put_bytes(&chunk));

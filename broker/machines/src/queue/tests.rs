@@ -31,31 +31,52 @@ fn the_machine_answers_as_the_scripts_say() {
     let files = "deliver settle sessions end limits outcomes retry expiry dead_letters \
                  priorities single_active timeouts configure allowances link_credit handover \
                  message_groups recent_keys";
-    files.split(' ').for_each(|name| table::check_file(&format!("queue/tests/cases/{name}.txt")));
+    files
+        .split(' ')
+        .for_each(|name| table::check_file(&format!("queue/tests/cases/{name}.txt")));
 }
 
 /// `purge-group [KEY]`
 fn push_own(batch: &mut BatchWriter, words: &[&str]) {
     assert_eq!(words[0], "purge-group", "no such command");
-    batch.push(&Command::Call { offset: 0, payload: &[], request: words.get(1).unwrap_or(&"").as_bytes() });
+    batch.push(&Command::Call {
+        offset: 0,
+        payload: &[],
+        request: words.get(1).unwrap_or(&"").as_bytes(),
+    });
 }
 
 fn describe_own(kind: &ReplyKind) -> Option<String> {
-    let ReplyKind::Answer(has_more) = kind else { return None };
-    Some(if **has_more == [0] { "done" } else { "more are left" }.to_owned())
+    let ReplyKind::Answer(has_more) = kind else {
+        return None;
+    };
+    Some(
+        if **has_more == [0] {
+            "done"
+        } else {
+            "more are left"
+        }
+        .to_owned(),
+    )
 }
 
 fn summary(machine: &QueueMachine) -> String {
     let groups = machine.list_message_groups(9).largest.into_iter();
-    let groups = groups.map(|group| format!(", '{}' {}+{}", group.key, group.ready, group.unsettled));
-    let keys = Some(machine.base.recent_keys.len()).filter(|len| *len > 0).map(|len| format!(", keys {len}"));
+    let groups =
+        groups.map(|group| format!(", '{}' {}+{}", group.key, group.ready, group.unsettled));
+    let keys = Some(machine.base.recent_keys.len())
+        .filter(|len| *len > 0)
+        .map(|len| format!(", keys {len}"));
     groups.chain(keys).collect()
 }
 
 #[test]
 fn a_snapshot_of_a_newer_build_reports_its_version() {
     let mut machine = QueueMachine::new(Config::default());
-    let newer = Meta { version: version::NEXT, ..meta(1) };
+    let newer = Meta {
+        version: version::NEXT,
+        ..meta(1)
+    };
     machine.apply(&newer, &[], &mut Vec::new());
     let mut chunks = machine.snapshot();
     let restored = QueueMachine::restore(Config::default(), &chunks).expect("its own snapshot");
@@ -63,31 +84,55 @@ fn a_snapshot_of_a_newer_build_reports_its_version() {
     // A section that this build does not know.
     chunks.push(Bytes::from_static(&[200]));
     let error = QueueMachine::restore(Config::default(), &chunks).err();
-    assert!(matches!(error, Some(warren_proto::machine::RestoreError::Version(version::NEXT))));
+    assert!(matches!(
+        error,
+        Some(warren_proto::machine::RestoreError::Version(version::NEXT))
+    ));
 }
 
-/// If the first answer is lost, the next one would otherwise confirm a publish that the queue has not taken.
+/// If the first answer is lost, the next one would otherwise confirm a publish that the queue has
+/// not taken.
 #[test]
 fn what_follows_an_unknown_command_is_refused_in_later_answers_too() {
-    let (mut machine, session) = (QueueMachine::new(Config::default()), SessionId { node: 1, incarnation: 1, id: 1 });
+    let (mut machine, session) = (
+        QueueMachine::new(Config::default()),
+        SessionId {
+            node: 1,
+            incarnation: 1,
+            id: 1,
+        },
+    );
     let mut answers = Vec::new();
-    for (index, first_seq, commands) in [(1, 1, &[Command::Tick, Command::Purge][..]), (2, 3, &[Command::Purge])] {
+    for (index, first_seq, commands) in [
+        (1, 1, &[Command::Tick, Command::Purge][..]),
+        (2, 3, &[Command::Purge]),
+    ] {
         let mut batch = BatchWriter::new(session, first_seq);
         commands.iter().for_each(|command| batch.push(command));
         answers.clear();
         machine.apply(&meta(index), &batch.finish(), &mut answers);
     }
-    assert!(answers.contains(&Effect::Refused { session, range: NumberRange { first: 1, len: 2 } }), "{answers:?}");
+    assert!(
+        answers.contains(&Effect::Refused {
+            session,
+            range: NumberRange { first: 1, len: 2 }
+        }),
+        "{answers:?}"
+    );
 }
 
-/// Snapshots have no field names, so a field that is added to one of these types, or moved, changes their format.
+/// Snapshots have no field names, so a field that is added to one of these types, or moved, changes
+/// their format.
 #[test]
 fn the_types_in_snapshots_keep_their_layout() {
     /// The value that the bytes decode to, with the names of its fields. All bytes must be used.
     fn read<T: serde::Serialize + serde::de::DeserializeOwned>(bytes: &[u8]) -> String {
         let (value, rest) = postcard::take_from_bytes::<T>(bytes).expect("a whole value");
         assert!(rest.is_empty());
-        serde_json::to_string(&value).expect("JSON").replace('"', "") + "\n"
+        serde_json::to_string(&value)
+            .expect("JSON")
+            .replace('"', "")
+            + "\n"
     }
     let layouts = [
         read::<Totals>(&[1; 26]),
@@ -108,8 +153,15 @@ fn the_types_in_snapshots_keep_their_layout() {
 /// Checks the result of `QueueMachine::details` against a scan of all ready and unacked messages.
 fn check_details(machine: &QueueMachine, cached_from: u64) {
     let details = machine.details(cached_from);
-    let ready: Vec<LogRef> = machine.ready.messages().map(|(_, log_ref)| log_ref).collect();
-    let unacked: Vec<LogRef> = machine.stored_unacked().map(|(_, unacked)| unacked.log_ref).collect();
+    let ready: Vec<LogRef> = machine
+        .ready
+        .messages()
+        .map(|(_, log_ref)| log_ref)
+        .collect();
+    let unacked: Vec<LogRef> = machine
+        .stored_unacked()
+        .map(|(_, unacked)| unacked.log_ref)
+        .collect();
     let all = || ready.iter().chain(&unacked);
     let first = all().min_by_key(|log_ref| (log_ref.index, log_ref.offset));
     assert_eq!(details.head.as_ref(), first);
@@ -117,17 +169,26 @@ fn check_details(machine: &QueueMachine, cached_from: u64) {
     let cached = Cached {
         ready: ready.iter().filter(is_cached).count() as u64,
         unacked: unacked.iter().filter(is_cached).count() as u64,
-        bytes: all().filter(is_cached).map(|log_ref| u64::from(log_ref.len)).sum(),
+        bytes: all()
+            .filter(is_cached)
+            .map(|log_ref| u64::from(log_ref.len))
+            .sum(),
     };
     assert_eq!(details.cached, Some(cached));
 }
 
 /// Checks the invariants after a command, and compares all counters with a full recount.
 fn check(machine: &QueueMachine) {
-    let unacked = machine.unacked.iter().map(|(seq, unacked)| (seq, unacked.log_ref));
+    let unacked = machine
+        .unacked
+        .iter()
+        .map(|(seq, unacked)| (seq, unacked.log_ref));
     let mut seqs = BTreeSet::new();
     let mut entries: BTreeMap<u64, u32> = BTreeMap::new();
-    let delayed = machine.delayed.iter().map(|(seq, delayed)| (seq, delayed.message.log_ref));
+    let delayed = machine
+        .delayed
+        .iter()
+        .map(|(seq, delayed)| (seq, delayed.message.log_ref));
     for (seq, log_ref) in machine.ready.messages().chain(unacked).chain(delayed) {
         assert!(seqs.insert(seq), "message {seq} is in two states");
         *entries.entry(log_ref.index).or_default() += 1;
@@ -138,61 +199,164 @@ fn check(machine: &QueueMachine) {
         *entries.entry(dead_letter.log_ref.index).or_default() += 1;
     }
     assert!(
-        machine.unacked.iter().all(|(seq, _)| machine.ready.was_delivered(seq)),
+        machine
+            .unacked
+            .iter()
+            .all(|(seq, _)| machine.ready.was_delivered(seq)),
         "an unacked message is in the dense part"
     );
-    assert!(machine.delayed.iter().all(|(seq, _)| machine.ready.was_delivered(seq)));
-    let first_due = machine.delayed.iter().map(|(_, delayed)| delayed.until_ms).min();
+    assert!(
+        machine
+            .delayed
+            .iter()
+            .all(|(seq, _)| machine.ready.was_delivered(seq))
+    );
+    let first_due = machine
+        .delayed
+        .iter()
+        .map(|(_, delayed)| delayed.until_ms)
+        .min();
     assert_eq!(machine.delayed.first_due(), first_due);
-    assert!(first_due.is_none_or(|due_ms| due_ms > machine.base.now_ms), "the delay has passed");
-    check_details(machine, entries.keys().nth(entries.len() / 2).copied().unwrap_or(0));
-    assert_eq!(machine.base.live_entries.counts().collect::<BTreeMap<_, _>>(), entries, "messages by entry");
+    assert!(
+        first_due.is_none_or(|due_ms| due_ms > machine.base.now_ms),
+        "the delay has passed"
+    );
+    check_details(
+        machine,
+        entries.keys().nth(entries.len() / 2).copied().unwrap_or(0),
+    );
+    assert_eq!(
+        machine
+            .base
+            .live_entries
+            .counts()
+            .collect::<BTreeMap<_, _>>(),
+        entries,
+        "messages by entry"
+    );
     assert_eq!(machine.ready.len(), machine.ready.messages().count());
-    let bytes = |places: &mut dyn Iterator<Item = LogRef>| places.map(|log_ref| u64::from(log_ref.len)).sum::<u64>();
-    assert_eq!(machine.ready.bytes(), bytes(&mut machine.ready.messages().map(|(_, log_ref)| log_ref)));
-    assert_eq!(machine.unacked_bytes, bytes(&mut machine.unacked.iter().map(|(_, unacked)| unacked.log_ref)));
+    let bytes = |places: &mut dyn Iterator<Item = LogRef>| {
+        places.map(|log_ref| u64::from(log_ref.len)).sum::<u64>()
+    };
+    assert_eq!(
+        machine.ready.bytes(),
+        bytes(&mut machine.ready.messages().map(|(_, log_ref)| log_ref))
+    );
+    assert_eq!(
+        machine.unacked_bytes,
+        bytes(&mut machine.unacked.iter().map(|(_, unacked)| unacked.log_ref))
+    );
     assert_eq!(machine.unacked.len(), machine.unacked.iter().count());
     check_unacked(machine);
     check_limits(machine, &seqs);
     let totals = machine.base.totals;
     let held = (seqs.len() + machine.base.dead_letters.len()) as u64;
     let gone: u64 = totals.gone.iter().map(|(_, count)| count).sum();
-    assert_eq!(totals.published + totals.diverted, held + gone, "a message was lost or duplicated: {totals:?}");
+    assert_eq!(
+        totals.published + totals.diverted,
+        held + gone,
+        "a message was lost or duplicated: {totals:?}"
+    );
     let numbered = |level: &ready::Level| (level.next_seq() & !(0xFF << 56)) - 1;
-    let numbers: u64 = machine.ready.levels().map(|(_, level)| numbered(level)).sum();
+    let numbers: u64 = machine
+        .ready
+        .levels()
+        .map(|(_, level)| numbered(level))
+        .sum();
     let has_all = numbers == totals.published;
-    assert!(has_all || numbers >= handover::LEASE_MAX.into(), "only a handover skips numbers");
+    assert!(
+        has_all || numbers >= handover::LEASE_MAX.into(),
+        "only a handover skips numbers"
+    );
 }
 
-/// Checks that nothing exceeds the limits, and that sizes, expiry times and keys are counted correctly.
+/// Checks that nothing exceeds the limits, and that sizes, expiry times and keys are counted
+/// correctly.
 fn check_limits(machine: &QueueMachine, seqs: &BTreeSet<u64>) {
     let attribute_index = &machine.attribute_index;
-    assert!(attribute_index.iter().all(|(seq, _)| seqs.contains(&seq)), "attributes without a message");
-    let ready = || attribute_index.iter().filter(|(seq, _)| machine.ready.contains(*seq));
-    assert_eq!(attribute_index.ready_size(), ready().map(|(_, attributes)| u64::from(attributes.size)).sum::<u64>());
-    let keys: Vec<u128> = attribute_index.iter().map(|(_, attributes)| attributes.key).filter(|key| *key > 0).collect();
-    assert_eq!(keys.len(), attribute_index.keys_len(), "two messages have the same key");
+    assert!(
+        attribute_index.iter().all(|(seq, _)| seqs.contains(&seq)),
+        "attributes without a message"
+    );
+    let ready = || {
+        attribute_index
+            .iter()
+            .filter(|(seq, _)| machine.ready.contains(*seq))
+    };
+    assert_eq!(
+        attribute_index.ready_size(),
+        ready()
+            .map(|(_, attributes)| u64::from(attributes.size))
+            .sum::<u64>()
+    );
+    let keys: Vec<u128> = attribute_index
+        .iter()
+        .map(|(_, attributes)| attributes.key)
+        .filter(|key| *key > 0)
+        .collect();
+    assert_eq!(
+        keys.len(),
+        attribute_index.keys_len(),
+        "two messages have the same key"
+    );
     assert!(keys.iter().all(|key| attribute_index.has_key(*key)));
     let due = ready().filter(|(_, attributes)| attributes.expires_ms > 0);
-    let first_due = due.map(|(seq, attributes)| (attributes.expires_ms, seq)).min();
+    let first_due = due
+        .map(|(seq, attributes)| (attributes.expires_ms, seq))
+        .min();
     assert_eq!(attribute_index.next_expiry(), first_due);
     let has_handover = machine.handover.is_some();
     assert!(
-        has_handover || machine.has_expired_left() || first_due.is_none_or(|(due_ms, _)| due_ms > machine.base.now_ms)
+        has_handover
+            || machine.has_expired_left()
+            || first_due.is_none_or(|(due_ms, _)| due_ms > machine.base.now_ms)
     );
     if machine.base.config.settings.overflow == Overflow::DropHead && !has_handover {
-        assert!(machine.base.config.settings.len_max.is_none_or(|max| machine.ready.len() as u64 <= max));
-        assert!(machine.base.config.settings.bytes_max.is_none_or(|max| attribute_index.ready_size() <= max));
+        assert!(
+            machine
+                .base
+                .config
+                .settings
+                .len_max
+                .is_none_or(|max| machine.ready.len() as u64 <= max)
+        );
+        assert!(
+            machine
+                .base
+                .config
+                .settings
+                .bytes_max
+                .is_none_or(|max| attribute_index.ready_size() <= max)
+        );
     }
-    for (_, unacked) in machine.unacked.iter().filter(|(_, unacked)| unacked.delivered_ms > 0) {
+    for (_, unacked) in machine
+        .unacked
+        .iter()
+        .filter(|(_, unacked)| unacked.delivered_ms > 0)
+    {
         let consumer = machine.base.consumers.get(unacked.consumer);
-        let timeout_ms = consumer.attach.timeout_ms + if consumer.is_link() { timeouts::GRACE_MS } else { 0 };
-        assert!(machine.next_timeout_ms > 0 && machine.next_timeout_ms <= unacked.delivered_ms + timeout_ms);
+        let timeout_ms = consumer.attach.timeout_ms
+            + if consumer.is_link() {
+                timeouts::GRACE_MS
+            } else {
+                0
+            };
+        assert!(
+            machine.next_timeout_ms > 0
+                && machine.next_timeout_ms <= unacked.delivered_ms + timeout_ms
+        );
     }
     if machine.base.config.settings.single_active_consumer {
-        let served = machine.base().consumers().filter(|consumer| !consumer.is_standby).count();
+        let served = machine
+            .base()
+            .consumers()
+            .filter(|consumer| !consumer.is_standby)
+            .count();
         assert!(served <= 1);
-        assert_eq!(machine.base.consumers.active().is_some(), machine.base.consumers.len() > 0);
+        assert_eq!(
+            machine.base.consumers.active().is_some(),
+            machine.base.consumers.len() > 0
+        );
     }
 }
 
@@ -203,33 +367,63 @@ fn check_unacked(machine: &QueueMachine) {
     for (_, unacked) in machine.unacked.iter() {
         *by_session.entry(unacked.session).or_default() += 1;
         if unacked.consumer != Unacked::GET {
-            assert_eq!(machine.base.consumers.get(unacked.consumer).session, unacked.session);
+            assert_eq!(
+                machine.base.consumers.get(unacked.consumer).session,
+                unacked.session
+            );
             let deliveries = by_consumer.entry(unacked.consumer).or_default();
-            assert!(deliveries.insert(unacked.delivery), "two messages have the same delivery id");
+            assert!(
+                deliveries.insert(unacked.delivery),
+                "two messages have the same delivery id"
+            );
         }
     }
-    assert_eq!(machine.base.sessions.iter().count(), machine.base.session_slots.len());
+    assert_eq!(
+        machine.base.sessions.iter().count(),
+        machine.base.session_slots.len()
+    );
     for (id, slot) in &machine.base.session_slots {
         let session = &machine.base.sessions[*slot];
         assert_eq!(session.id, *id);
-        assert_eq!(machine.receivers[*slot].unacked, by_session.get(slot).copied().unwrap_or(0));
+        assert_eq!(
+            machine.receivers[*slot].unacked,
+            by_session.get(slot).copied().unwrap_or(0)
+        );
         for (number, consumer) in &session.consumers {
             let consumer = machine.base.consumers.get(*consumer);
-            assert_eq!((consumer.session, consumer.attach.consumer), (*slot, *number));
+            assert_eq!(
+                (consumer.session, consumer.attach.consumer),
+                (*slot, *number)
+            );
         }
     }
     let consumers = machine.base.consumers.in_order();
     assert_eq!(
         consumers.len(),
-        machine.base.sessions.iter().map(|(_, session)| session.consumers.len()).sum::<usize>()
+        machine
+            .base
+            .sessions
+            .iter()
+            .map(|(_, session)| session.consumers.len())
+            .sum::<usize>()
     );
-    assert_eq!(machine.base.consumers.len(), consumers.iter().filter(|(_, consumer)| consumer.is_counted()).count());
+    assert_eq!(
+        machine.base.consumers.len(),
+        consumers
+            .iter()
+            .filter(|(_, consumer)| consumer.is_counted())
+            .count()
+    );
     let rotation: Vec<u32> = machine.base.consumers.rotation().collect();
     assert_eq!(rotation.len(), machine.base.consumers.rotation_len());
     for (slot, consumer) in &consumers {
         let unacked = by_consumer.get(slot);
         assert_eq!(consumer.unsettled, unacked.map_or(0, BTreeSet::len) as u64);
-        assert!(unacked.and_then(BTreeSet::last).is_none_or(|last| *last <= consumer.last_id));
+        assert!(
+            unacked
+                .and_then(BTreeSet::last)
+                .is_none_or(|last| *last <= consumer.last_id)
+        );
         assert!(
             !consumer.cancelled || consumer.unsettled > 0,
             "a cancelled consumer without unsettled deliveries remains"
@@ -243,11 +437,20 @@ fn check_unacked(machine: &QueueMachine) {
         );
     }
     let attached = || consumers.iter().filter(|(_, consumer)| !consumer.cancelled);
-    assert!(attached().all(|(_, consumer)| !consumer.attach.exclusive) || machine.base.consumers.len() == 1);
-    let priorities: Vec<i64> = rotation.iter().map(|slot| machine.base.consumers.get(*slot).attach.priority).collect();
+    assert!(
+        attached().all(|(_, consumer)| !consumer.attach.exclusive)
+            || machine.base.consumers.len() == 1
+    );
+    let priorities: Vec<i64> = rotation
+        .iter()
+        .map(|slot| machine.base.consumers.get(*slot).attach.priority)
+        .collect();
     assert!(priorities.is_sorted_by(|before, after| before >= after));
     assert!(
-        !machine.has_next() || rotation.is_empty() || machine.has_expired_left() || machine.handover.is_some(),
+        !machine.has_next()
+            || rotation.is_empty()
+            || machine.has_expired_left()
+            || machine.handover.is_some(),
         "a message is ready although a consumer has credit"
     );
 }
@@ -255,18 +458,29 @@ fn check_unacked(machine: &QueueMachine) {
 #[test]
 fn large_messages_wait_until_earlier_ones_are_written() {
     let mut machine = QueueMachine::new(Config::default());
-    let session = SessionId { node: 1, incarnation: 1, id: 1 };
+    let session = SessionId {
+        node: 1,
+        incarnation: 1,
+        id: 1,
+    };
     let mut effects = Vec::new();
     let mut index = 0;
     let mut apply = |machine: &mut QueueMachine, batch: BatchWriter| {
         index += 1;
         machine.apply(&meta(index), &batch.finish(), &mut effects);
-        let delivered = effects.iter().filter(|effect| matches!(effect, Effect::Deliver { .. })).count();
+        let delivered = effects
+            .iter()
+            .filter(|effect| matches!(effect, Effect::Deliver { .. }))
+            .count();
         effects.clear();
         delivered
     };
     let mut batch = BatchWriter::new(session, 1);
-    batch.push(&Command::Attach(queue::Attach { consumer: 1, prefetch: 1_000, ..Default::default() }));
+    batch.push(&Command::Attach(queue::Attach {
+        consumer: 1,
+        prefetch: 1_000,
+        ..Default::default()
+    }));
     let body = Bytes::from(vec![0; 1 << 20]);
     let message = Publish {
         persistent: true,
@@ -288,14 +502,21 @@ fn large_messages_wait_until_earlier_ones_are_written() {
     }
     assert_eq!(apply(&mut machine, batch), 8);
     let mut batch = BatchWriter::new(session, 22);
-    batch.push(&Command::Written(queue::Written { consumer: 1, written: 5 }));
+    batch.push(&Command::Written(queue::Written {
+        consumer: 1,
+        written: 5,
+    }));
     assert_eq!(apply(&mut machine, batch), 5);
 }
 
 #[test]
 fn a_cancelled_consumer_with_an_unsettled_delivery_drops_its_arguments() {
     let mut machine = QueueMachine::new(Config::default());
-    let session = SessionId { node: 1, incarnation: 1, id: 1 };
+    let session = SessionId {
+        node: 1,
+        incarnation: 1,
+        id: 1,
+    };
     let mut batch = BatchWriter::new(session, 1);
     batch.push(&Command::Attach(queue::Attach {
         consumer: 1,
@@ -320,7 +541,10 @@ fn a_cancelled_consumer_with_an_unsettled_delivery_drops_its_arguments() {
     });
     machine.apply(&meta(1), &batch.finish(), &mut Vec::new());
     let mut batch = BatchWriter::new(session, 3);
-    batch.push(&Command::Cancel(queue::Cancel { consumer: 1, ..Default::default() }));
+    batch.push(&Command::Cancel(queue::Cancel {
+        consumer: 1,
+        ..Default::default()
+    }));
     machine.apply(&meta(2), &batch.finish(), &mut Vec::new());
     let (_, consumer) = machine.base.consumers.in_order()[0];
     assert!(consumer.cancelled && consumer.unsettled == 1);
@@ -330,21 +554,40 @@ fn a_cancelled_consumer_with_an_unsettled_delivery_drops_its_arguments() {
 #[test]
 fn messages_that_expire_together_are_removed_in_steps() {
     const COUNT: usize = 2 * EXPIRED_MAX + 5;
-    let session = SessionId { node: 1, incarnation: 1, id: 1 };
+    let session = SessionId {
+        node: 1,
+        incarnation: 1,
+        id: 1,
+    };
     let config = Config {
-        settings: Arguments { dead_letter_exchange: Some("dead".into()), ..Arguments::default() },
+        settings: Arguments {
+            dead_letter_exchange: Some("dead".into()),
+            ..Arguments::default()
+        },
         ..Config::default()
     };
     let mut machine = QueueMachine::new(config.clone());
     let mut effects = Vec::new();
     let mut apply = |machine: &mut QueueMachine, index, time_ms, payload: &Bytes| {
-        machine.apply(&Meta { time_ms, ..meta(index) }, payload, &mut effects);
+        machine.apply(
+            &Meta {
+                time_ms,
+                ..meta(index)
+            },
+            payload,
+            &mut effects,
+        );
         check(machine);
         let is_delivery = |effect: &Effect| matches!(effect, Effect::Deliver { .. });
         effects.drain(..).filter(is_delivery).count()
     };
-    let message =
-        |ttl_ms| Publish { persistent: true, ttl_ms, routing_key: b"q", properties: &[0, 0], ..Publish::default() };
+    let message = |ttl_ms| Publish {
+        persistent: true,
+        ttl_ms,
+        routing_key: b"q",
+        properties: &[0, 0],
+        ..Publish::default()
+    };
     let mut batch = BatchWriter::new(session, 1);
     for _ in 0..COUNT {
         batch.publish(&message(Some(1_000)));
@@ -353,45 +596,78 @@ fn messages_that_expire_together_are_removed_in_steps() {
     apply(&mut machine, 1, 1, &batch.finish());
     assert_eq!(machine.next_deadline(), Some(1_001));
 
-    // Expired messages are removed over several entries, and a consumer gets no delivery until all of them are gone.
+    // Expired messages are removed over several entries, and a consumer gets no delivery until all
+    // of them are gone.
     let mut attach = BatchWriter::new(session, COUNT as u64 + 2);
-    attach.push(&Command::Attach(queue::Attach { consumer: 1, ..Default::default() }));
+    attach.push(&Command::Attach(queue::Attach {
+        consumer: 1,
+        ..Default::default()
+    }));
     let mut got = machine.clone();
     let tick = warren_proto::record::system(&Command::Tick);
     assert_eq!(apply(&mut machine, 2, 2_000, &attach.finish()), 0);
-    assert_eq!((machine.ready.len(), machine.next_deadline()), (EXPIRED_MAX + 6, Some(2_001)));
+    assert_eq!(
+        (machine.ready.len(), machine.next_deadline()),
+        (EXPIRED_MAX + 6, Some(2_001))
+    );
     let restored = QueueMachine::restore(config, &machine.snapshot()).expect("its own snapshot");
     assert_eq!(restored.next_deadline(), machine.next_deadline());
     assert_eq!(apply(&mut machine, 3, 2_001, &tick), 0);
-    assert_eq!((machine.ready.len(), machine.next_deadline()), (6, Some(2_002)));
+    assert_eq!(
+        (machine.ready.len(), machine.next_deadline()),
+        (6, Some(2_002))
+    );
     assert_eq!(apply(&mut machine, 4, 2_002, &tick), 1);
-    assert_eq!((machine.base.dead_letters.len(), machine.next_deadline()), (COUNT, None));
+    assert_eq!(
+        (machine.base.dead_letters.len(), machine.next_deadline()),
+        (COUNT, None)
+    );
 
     // A basic.get removes all expired messages at once, and gets its message in the same entry.
     let mut get = BatchWriter::new(session, COUNT as u64 + 2);
     get.push(&Command::Get(queue::Get::default()));
     assert_eq!(apply(&mut got, 2, 2_000, &get.finish()), 1);
-    assert_eq!((got.base.dead_letters.len(), got.next_deadline()), (COUNT, None));
+    assert_eq!(
+        (got.base.dead_letters.len(), got.next_deadline()),
+        (COUNT, None)
+    );
 }
 
 #[test]
 fn ticks_remove_an_expiry_backlog_in_steps_even_with_a_length_limit() {
     const COUNT: usize = 3 * EXPIRED_MAX + 1;
-    let session = SessionId { node: 1, incarnation: 1, id: 1 };
+    let session = SessionId {
+        node: 1,
+        incarnation: 1,
+        id: 1,
+    };
     let mut machine = QueueMachine::new(Config {
-        settings: Arguments { len_max: Some(COUNT as u64), ..Arguments::default() },
+        settings: Arguments {
+            len_max: Some(COUNT as u64),
+            ..Arguments::default()
+        },
         ..Config::default()
     });
     let publishes = |first: usize, count: usize| {
         let mut batch = BatchWriter::new(session, first as u64);
         for _ in 0..count {
-            batch.publish(&Publish { ttl_ms: Some(1_000), properties: &[0, 0], ..Publish::default() });
+            batch.publish(&Publish {
+                ttl_ms: Some(1_000),
+                properties: &[0, 0],
+                ..Publish::default()
+            });
         }
         batch.finish()
     };
     machine.apply(&meta(1), &publishes(1, COUNT), &mut Vec::new());
-    assert!(!machine.needs_ticks_first(1_999, &|| true) && machine.needs_ticks_first(2_000, &|| true));
-    machine.apply(&meta(2), &warren_proto::record::system(&Command::Tick), &mut Vec::new());
+    assert!(
+        !machine.needs_ticks_first(1_999, &|| true) && machine.needs_ticks_first(2_000, &|| true)
+    );
+    machine.apply(
+        &meta(2),
+        &warren_proto::record::system(&Command::Tick),
+        &mut Vec::new(),
+    );
     check(&machine);
     assert_eq!(machine.ready.len(), COUNT - EXPIRED_MAX);
     assert!(!machine.needs_ticks_first(2_000, &|| true));
@@ -401,28 +677,58 @@ fn ticks_remove_an_expiry_backlog_in_steps_even_with_a_length_limit() {
 
 #[test]
 fn time_without_a_working_leader_does_not_count_towards_the_expiry() {
-    let config =
-        Config { settings: Arguments { expires_ms: Some(10_000), ..Arguments::default() }, ..Config::default() };
+    let config = Config {
+        settings: Arguments {
+            expires_ms: Some(10_000),
+            ..Arguments::default()
+        },
+        ..Config::default()
+    };
     let ends = |entries: &[(u64, u64)]| {
         let mut machine = QueueMachine::new(config.clone());
         let mut effects = Vec::new();
         for (index, &(term, time_ms)) in (1..).zip(entries) {
-            let meta = Meta { term, time_ms, ..meta(index) };
-            machine.apply(&meta, &warren_proto::record::system(&Command::Tick), &mut effects);
-            machine = QueueMachine::restore(config.clone(), &machine.snapshot()).expect("its own snapshot");
+            let meta = Meta {
+                term,
+                time_ms,
+                ..meta(index)
+            };
+            machine.apply(
+                &meta,
+                &warren_proto::record::system(&Command::Tick),
+                &mut effects,
+            );
+            machine = QueueMachine::restore(config.clone(), &machine.snapshot())
+                .expect("its own snapshot");
         }
         machine.base.ended
     };
-    assert!(ends(&[(1, 1_000), (1, 6_000), (1, 11_000)]), "the leader has waited");
-    assert!(!ends(&[(1, 1_000), (1, 6_000), (2, 11_000)]), "a new leader has begun");
+    assert!(
+        ends(&[(1, 1_000), (1, 6_000), (1, 11_000)]),
+        "the leader has waited"
+    );
+    assert!(
+        !ends(&[(1, 1_000), (1, 6_000), (2, 11_000)]),
+        "a new leader has begun"
+    );
     assert!(!ends(&[(1, 1_000), (1, 60_000)]), "the leader was frozen");
-    assert!(!ends(&[(1, 1_000), (1, 10_000), (1, 11_000)]), "the leader was frozen until just before the end");
-    assert!(ends(&[(1, 1_000), (1, 60_000), (1, 65_000), (1, 70_000)]), "the leader has waited after a freeze");
+    assert!(
+        !ends(&[(1, 1_000), (1, 10_000), (1, 11_000)]),
+        "the leader was frozen until just before the end"
+    );
+    assert!(
+        ends(&[(1, 1_000), (1, 60_000), (1, 65_000), (1, 70_000)]),
+        "the leader has waited after a freeze"
+    );
 }
 
 #[test]
 fn messages_of_lost_entries_are_removed_and_their_consumers_go_on() {
-    let session = SessionId { node: 1, incarnation: 1, id: 1 };
+    let session = SessionId {
+        node: 1,
+        incarnation: 1,
+        id: 1,
+    };
     let apply = |machine: &mut QueueMachine, index: u64, payload: Bytes| {
         let mut effects = Vec::new();
         machine.apply(&meta(index), &payload, &mut effects);
@@ -431,39 +737,90 @@ fn messages_of_lost_entries_are_removed_and_their_consumers_go_on() {
     };
     let attach = |seq: u64, consumer: u32| {
         let mut batch = BatchWriter::new(session, seq);
-        batch.push(&Command::Attach(queue::Attach { consumer, prefetch: 1, ..Default::default() }));
+        batch.push(&Command::Attach(queue::Attach {
+            consumer,
+            prefetch: 1,
+            ..Default::default()
+        }));
         batch.finish()
     };
     let entries = [1, 3].map(|first| NumberRange { first, len: 1 });
     let lost = warren_proto::record::system(&Command::EntriesLost(entries.to_vec()));
     // With a retry delay, the consumer's lost message becomes delayed instead of ready.
-    let delay = DelayedRetry { failed: true, returned: true, min_ms: 60_000, max_ms: 60_000 };
+    let delay = DelayedRetry {
+        failed: true,
+        returned: true,
+        min_ms: 60_000,
+        max_ms: 60_000,
+    };
     for delayed_retry in [None, Some(delay)] {
         let mut machine = QueueMachine::new(Config {
             bounds: Default::default(),
             kind: Kind::Quorum,
-            settings: Arguments { delayed_retry, ..Arguments::default() },
+            settings: Arguments {
+                delayed_retry,
+                ..Arguments::default()
+            },
             auto_delete: true,
         });
         for index in 1..=4 {
             let mut batch = BatchWriter::new(session, index);
-            batch.publish(&Publish { ttl_ms: Some(600_000), properties: &[0, 0], ..Publish::default() });
+            batch.publish(&Publish {
+                ttl_ms: Some(600_000),
+                properties: &[0, 0],
+                ..Publish::default()
+            });
             apply(&mut machine, index, batch.finish());
         }
         apply(&mut machine, 5, attach(5, 1));
         let effects = apply(&mut machine, 6, lost.clone());
-        let reply = |seq, kind| Effect::Reply { session, seq, reply: queue::Reply { kind: Some(kind) } };
-        let gap = reply(0, ReplyKind::DeliveriesLost(queue::DeliveriesLost { consumer: 1, first: 1, end: 2 }));
-        assert!(matches!(&effects[..], [first, Effect::Deliver { seq: 2, delivery_id: 2, .. }] if *first == gap));
-        assert_eq!((machine.live(), machine.base.totals.gone[Exit::Lost]), (vec![2..3, 4..5], 2));
+        let reply = |seq, kind| Effect::Reply {
+            session,
+            seq,
+            reply: queue::Reply { kind: Some(kind) },
+        };
+        let gap = reply(
+            0,
+            ReplyKind::DeliveriesLost(queue::DeliveriesLost {
+                consumer: 1,
+                first: 1,
+                end: 2,
+            }),
+        );
+        assert!(
+            matches!(&effects[..], [first, Effect::Deliver { seq: 2, delivery_id: 2, .. }] if *first == gap)
+        );
+        assert_eq!(
+            (machine.live(), machine.base.totals.gone[Exit::Lost]),
+            (vec![2..3, 4..5], 2)
+        );
 
         // A session that has missed all that gets the same answers again.
-        let consumers = vec![queue::ResyncConsumer { consumer: 1, next: 1, ..Default::default() }];
+        let consumers = vec![queue::ResyncConsumer {
+            consumer: 1,
+            next: 1,
+            ..Default::default()
+        }];
         let mut again = Vec::new();
-        machine.resync(&queue::Resync { node: 1, incarnation: 1, id: 1, consumers, ..Default::default() }, &mut again);
+        machine.resync(
+            &queue::Resync {
+                node: 1,
+                incarnation: 1,
+                id: 1,
+                consumers,
+                ..Default::default()
+            },
+            &mut again,
+        );
         assert_eq!(again, [effects[1].clone(), gap]);
-        assert_eq!(apply(&mut machine, 7, attach(5, 1))[0], reply(5, ReplyKind::Attached(Default::default())));
-        assert!(apply(&mut machine, 8, lost.clone()).is_empty(), "a repeated command has no effect");
+        assert_eq!(
+            apply(&mut machine, 7, attach(5, 1))[0],
+            reply(5, ReplyKind::Attached(Default::default()))
+        );
+        assert!(
+            apply(&mut machine, 8, lost.clone()).is_empty(),
+            "a repeated command has no effect"
+        );
     }
 }
 
@@ -472,37 +829,77 @@ fn check_credit(consumer: &Consumer) {
     if consumer.attach.no_ack || consumer.attach.prefetch == 0 {
         assert!((consumer.last_id - consumer.written).min(consumer.unsettled) <= UNWRITTEN_MAX);
     } else {
-        assert!(consumer.unsettled <= u64::from(consumer.attach.prefetch), "over its prefetch limit");
+        assert!(
+            consumer.unsettled <= u64::from(consumer.attach.prefetch),
+            "over its prefetch limit"
+        );
     }
 }
 
 #[test]
 fn after_an_entry_that_was_never_applied_no_other_message_is_lost() {
-    let session = SessionId { node: 1, incarnation: 1, id: 1 };
-    let settings = Arguments { len_max: Some(1), overflow: Overflow::RejectPublish, ..Arguments::default() };
-    let mut machine = QueueMachine::new(Config { settings, auto_delete: true, ..Config::default() });
+    let session = SessionId {
+        node: 1,
+        incarnation: 1,
+        id: 1,
+    };
+    let settings = Arguments {
+        len_max: Some(1),
+        overflow: Overflow::RejectPublish,
+        ..Arguments::default()
+    };
+    let mut machine = QueueMachine::new(Config {
+        settings,
+        auto_delete: true,
+        ..Config::default()
+    });
     let mut effects = Vec::new();
     for index in 1..=7 {
         let mut batch = BatchWriter::new(session, index);
         match index {
-            1 => batch.push(&Command::Attach(queue::Attach { consumer: 1, prefetch: 1, ..Default::default() })),
-            // These numbers meant the messages of entries 2 and 3. Now they would mean those of 3 and 5.
-            4 | 6 => batch.settle(Outcome::Ack, &[NumberRange { first: index / 2 - 1, len: 1 }]),
-            _ => batch.publish(&Publish { properties: &[0, 0], ..Publish::default() }),
+            1 => batch.push(&Command::Attach(queue::Attach {
+                consumer: 1,
+                prefetch: 1,
+                ..Default::default()
+            })),
+            // These numbers meant the messages of entries 2 and 3. Now they would mean those of 3
+            // and 5.
+            4 | 6 => batch.settle(
+                Outcome::Ack,
+                &[NumberRange {
+                    first: index / 2 - 1,
+                    len: 1,
+                }],
+            ),
+            _ => batch.publish(&Publish {
+                properties: &[0, 0],
+                ..Publish::default()
+            }),
         }
         match index {
             2 => machine.base_mut().apply_lost(index),
             _ => machine.apply(&meta(index), &batch.finish(), &mut effects),
         }
-        machine =
-            QueueMachine::restore(machine.base().declared.clone(), &machine.snapshot()).expect("its own snapshot");
+        machine = QueueMachine::restore(machine.base().declared.clone(), &machine.snapshot())
+            .expect("its own snapshot");
     }
-    assert!(!effects.iter().any(|effect| matches!(effect, Effect::Applied { upto: 2.., .. })));
-    let end = warren_proto::record::system(&Command::EntriesLost(vec![NumberRange { first: 2, len: 1 }]));
+    assert!(
+        !effects
+            .iter()
+            .any(|effect| matches!(effect, Effect::Applied { upto: 2.., .. }))
+    );
+    let end = warren_proto::record::system(&Command::EntriesLost(vec![NumberRange {
+        first: 2,
+        len: 1,
+    }]));
     machine.apply(&meta(8), &end, &mut effects);
     assert_eq!(machine.live(), [3..4, 5..6, 7..8]);
     assert_eq!(
-        (machine.base().salvage_since, machine.base().losses.entries, machine.base().sessions().count()),
+        (
+            machine.base().salvage_since,
+            machine.base().losses.entries,
+            machine.base().sessions().count()
+        ),
         (None, 1, 0)
     );
     assert!(std::iter::from_fn(|| machine.ready.pop()).all(|(_, message)| message.acquired > 0));

@@ -1,8 +1,10 @@
-//! Acknowledgement timeouts: the queue cancels a consumer that holds a message for too long, and requeues the message.
+//! Acknowledgement timeouts: the queue cancels a consumer that holds a message for too long, and
+//! requeues the message.
 //!
-//! A link stays. The queue tells its session that the message is overdue, and the session releases it. So the session
-//! always knows what it holds, and a late settlement cannot hit a later delivery. Only if the session does not react,
-//! for example because the message has never reached the client, is the link cancelled like any other consumer.
+//! A link stays. The queue tells its session that the message is overdue, and the session releases
+//! it. So the session always knows what it holds, and a late settlement cannot hit a later
+//! delivery. Only if the session does not react, for example because the message has never reached
+//! the client, is the link cancelled like any other consumer.
 
 use warren_proto::queue::{self, reply::Kind as ReplyKind};
 use warren_proto::record::Outcome;
@@ -20,9 +22,15 @@ impl QueueMachine {
         let now_ms = self.base.now_ms;
         let mut next = u64::MAX;
         let (mut overdue, mut timed_out) = (Vec::new(), Vec::new());
-        for (seq, unacked) in self.unacked.iter().filter(|(_, unacked)| unacked.delivered_ms > 0) {
+        for (seq, unacked) in self
+            .unacked
+            .iter()
+            .filter(|(_, unacked)| unacked.delivered_ms > 0)
+        {
             let consumer = self.base.consumers.get(unacked.consumer);
-            let due_ms = unacked.delivered_ms.saturating_add(consumer.attach.timeout_ms);
+            let due_ms = unacked
+                .delivered_ms
+                .saturating_add(consumer.attach.timeout_ms);
             let is_link = consumer.is_link() && !consumer.cancelled;
             if due_ms > now_ms {
                 next = next.min(due_ms);
@@ -36,7 +44,8 @@ impl QueueMachine {
                 timed_out.push((consumer.order, unacked.consumer));
             }
         }
-        // The grace period starts with the report, even if the queue had no leader when the timeout passed.
+        // The grace period starts with the report, even if the queue had no leader when the timeout
+        // passed.
         for (seq, late_ms) in overdue {
             if let Some(unacked) = self.unacked.get_mut(seq) {
                 unacked.delivered_ms += late_ms;
@@ -64,7 +73,8 @@ impl QueueMachine {
                 consumer: consumer.attach.consumer,
             });
         }
-        let is_timed_out = |unacked: &Unacked| unacked.consumer == slot && unacked.delivered_ms <= latest_ms;
+        let is_timed_out =
+            |unacked: &Unacked| unacked.consumer == slot && unacked.delivered_ms <= latest_ms;
         cancel_consumers(self, &[slot], out, |queue, _| {
             queue.settle_matching(0, u64::MAX, is_timed_out, Outcome::Release)
         });
@@ -79,7 +89,10 @@ impl QueueMachine {
             if unacked.session == slot && unacked.delivered_ms > 0 {
                 let consumer = self.base.consumers.get(unacked.consumer);
                 if consumer.is_link()
-                    && unacked.delivered_ms.saturating_add(consumer.attach.timeout_ms) <= self.base.now_ms
+                    && unacked
+                        .delivered_ms
+                        .saturating_add(consumer.attach.timeout_ms)
+                        <= self.base.now_ms
                 {
                     self.report_overdue(seq, unacked, out);
                 }
@@ -89,6 +102,11 @@ impl QueueMachine {
 
     fn report_overdue(&self, message: u64, unacked: &Unacked, out: &mut Vec<Effect>) {
         let consumer = self.base.consumers.get(unacked.consumer).attach.consumer;
-        self.base.reply(unacked.session, 0, ReplyKind::Overdue(queue::Overdue { consumer, message }), out);
+        self.base.reply(
+            unacked.session,
+            0,
+            ReplyKind::Overdue(queue::Overdue { consumer, message }),
+            out,
+        );
     }
 }

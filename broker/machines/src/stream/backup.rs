@@ -1,4 +1,5 @@
-//! Reads a stream's backup snapshot: its messages, an entry at a time, and then what it knows by name.
+//! Reads a stream's backup snapshot: its messages, an entry at a time, and then what it knows by
+//! name.
 
 use std::task::{Poll, ready};
 
@@ -31,13 +32,24 @@ pub(super) struct StreamReader {
 impl StreamReader {
     pub(super) fn new(snapshot: &StreamMachine) -> Self {
         let records = |names: &Names| {
-            let all = Vec::from_iter(names.iter().map(|(name, number)| NamedNumber { name: name.into(), number }));
+            let all = Vec::from_iter(names.iter().map(|(name, number)| NamedNumber {
+                name: name.into(),
+                number,
+            }));
             Vec::from_iter(all.chunks(NAMES_MAX).map(<[_]>::to_vec))
         };
-        let sequences =
-            records(&snapshot.sequences).into_iter().map(|sequences| SavedNames { sequences, offsets: Vec::new() });
-        let offsets =
-            records(&snapshot.offsets).into_iter().map(|offsets| SavedNames { sequences: Vec::new(), offsets });
+        let sequences = records(&snapshot.sequences)
+            .into_iter()
+            .map(|sequences| SavedNames {
+                sequences,
+                offsets: Vec::new(),
+            });
+        let offsets = records(&snapshot.offsets)
+            .into_iter()
+            .map(|offsets| SavedNames {
+                sequences: Vec::new(),
+                offsets,
+            });
         let (stream, offset) = (snapshot.stream.clone(), snapshot.stream.first());
         let index = stream.entry_before(offset).map(|(index, _)| index);
         Self {
@@ -59,13 +71,20 @@ impl StreamReader {
 impl BackupReader for StreamReader {
     fn seek(&mut self, to: Position) -> bool {
         if (to.messages, to.index) > (self.part.position.messages, self.part.position.index) {
-            (self.index, self.offset, self.part) =
-                (Some(to.index), self.stream.first() + to.messages, OpenPart::at(to));
+            (self.index, self.offset, self.part) = (
+                Some(to.index),
+                self.stream.first() + to.messages,
+                OpenPart::at(to),
+            );
         }
         self.part.position == to
     }
 
-    fn take_part(&mut self, bytes: usize, entry: &mut ReadEntry<'_>) -> Poll<Option<(Part, Option<Position>)>> {
+    fn take_part(
+        &mut self,
+        bytes: usize,
+        entry: &mut ReadEntry<'_>,
+    ) -> Poll<Option<(Part, Option<Position>)>> {
         while self.part.bytes < bytes
             && let Some(index) = self.index
         {
@@ -74,17 +93,43 @@ impl BackupReader for StreamReader {
                     return Poll::Ready(None);
                 };
                 self.part.bytes += own.len();
-                self.part.push(Restore { own: own.into(), messages: Some(0), ..Restore::default() }, NO_MESSAGE);
+                self.part.push(
+                    Restore {
+                        own: own.into(),
+                        messages: Some(0),
+                        ..Restore::default()
+                    },
+                    NO_MESSAGE,
+                );
                 self.index = self.names_at(at + 1);
                 continue;
             }
             // A restored stream has no gaps, so the offsets behind a lost entry move up.
-            let read = if self.stream.is_lost(index) { Some(Default::default()) } else { ready!(entry(index)) };
-            let Some((time_ms, payload)) = read else { return Poll::Ready(None) };
+            let read = if self.stream.is_lost(index) {
+                Some(Default::default())
+            } else {
+                ready!(entry(index))
+            };
+            let Some((time_ms, payload)) = read else {
+                return Poll::Ready(None);
+            };
             let times = MessageTimes::of(&payload, time_ms);
-            for span in self.stream.message_spans(index, &payload).into_iter().filter(|span| span.len > 0) {
-                let (time_ms, messages) = (times.at(span.start), Some(span.messages).filter(|messages| *messages != 1));
-                let mut state = Restore { offset: self.offset, time_ms, messages, ..Restore::default() };
+            for span in self
+                .stream
+                .message_spans(index, &payload)
+                .into_iter()
+                .filter(|span| span.len > 0)
+            {
+                let (time_ms, messages) = (
+                    times.at(span.start),
+                    Some(span.messages).filter(|messages| *messages != 1),
+                );
+                let mut state = Restore {
+                    offset: self.offset,
+                    time_ms,
+                    messages,
+                    ..Restore::default()
+                };
                 let age_start_ms = self.clock_lag.age_start_ms(time_ms);
                 if age_start_ms > time_ms {
                     state.age_start_ms = age_start_ms;

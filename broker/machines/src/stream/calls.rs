@@ -40,21 +40,37 @@ pub type Groups = BTreeMap<String, Group>;
 
 impl StreamMachine {
     /// Makes the change that the session in this slot asks for.
-    pub(super) fn perform(&mut self, slot: u32, request: &Kind, names_bytes: u64, out: &mut Vec<Effect>) {
+    pub(super) fn perform(
+        &mut self,
+        slot: u32,
+        request: &Kind,
+        names_bytes: u64,
+        out: &mut Vec<Effect>,
+    ) {
         let names_max = (self.base.config.bounds.names_max, names_bytes);
         match request {
             Kind::StoreOffset(stored) => self.offsets.set(&stored.name, stored.number, names_max),
-            Kind::ResetOffset(name) if self.offsets.get(name).is_some() => self.offsets.set(name, 0, names_max),
+            Kind::ResetOffset(name) if self.offsets.get(name).is_some() => {
+                self.offsets.set(name, 0, names_max)
+            }
             Kind::Release(turn) => {
                 let member = (self.base.session(slot), turn.consumer);
-                group_of(&self.base, member).inspect(|name| self.groups.release(member, name, turn.number));
+                group_of(&self.base, member)
+                    .inspect(|name| self.groups.release(member, name, turn.number));
             }
-            Kind::Activate(name) => out.extend(self.groups.by_name.get(name).and_then(Group::notice)),
+            Kind::Activate(name) => {
+                out.extend(self.groups.by_name.get(name).and_then(Group::notice))
+            }
             Kind::Truncate(before) => {
                 let dropped = self.stream.truncate(*before);
-                self.base.exits().remove(Leaving::Untracked(dropped), Exit::Purged);
+                self.base
+                    .exits()
+                    .remove(Leaving::Untracked(dropped), Exit::Purged);
             }
-            Kind::ResetOffset(_) | Kind::QueryOffset(_) | Kind::QuerySequence(_) | Kind::Resolve(_) => {}
+            Kind::ResetOffset(_)
+            | Kind::QueryOffset(_)
+            | Kind::QuerySequence(_)
+            | Kind::Resolve(_) => {}
         }
     }
 
@@ -65,18 +81,35 @@ impl StreamMachine {
             Kind::QueryOffset(name) | Kind::ResetOffset(name) => self.offsets.get(name),
             Kind::QuerySequence(name) => self.sequences.get(name),
             Kind::Resolve(from) => offset(self.start_of_chunks(Some(from))),
-            Kind::Activate(name) => self.groups.by_name.get(name).map(|group| group.members.len() as u64),
+            Kind::Activate(name) => self
+                .groups
+                .by_name
+                .get(name)
+                .map(|group| group.members.len() as u64),
             Kind::Truncate(_) => None,
         };
-        let answer =
-            StreamAnswer { value, first: self.stream.first(), last: self.stream.last(), next: self.stream.next() };
-        self.base.reply(slot, seq, ReplyKind::Answer(answer.encode_to_vec().into()), out);
+        let answer = StreamAnswer {
+            value,
+            first: self.stream.first(),
+            last: self.stream.last(),
+            next: self.stream.next(),
+        };
+        self.base.reply(
+            slot,
+            seq,
+            ReplyKind::Answer(answer.encode_to_vec().into()),
+            out,
+        );
     }
 
-    /// Where a reader of chunks starts. Unlike other readers, it does not wait for an offset beyond the end.
+    /// Where a reader of chunks starts. Unlike other readers, it does not wait for an offset beyond
+    /// the end.
     pub(super) fn start_of_chunks(&self, from: Option<&StreamFrom>) -> StreamFrom {
         let from = self.stream.resolve(from, self.base.now_ms);
-        StreamFrom { at: offset(from).map(|offset| At::Offset(offset.min(self.stream.next()))), ..from }
+        StreamFrom {
+            at: offset(from).map(|offset| At::Offset(offset.min(self.stream.next()))),
+            ..from
+        }
     }
 
     pub(super) fn answer_query(&self, query: &Query) -> serde_json::Result<String> {
@@ -94,5 +127,9 @@ impl StreamMachine {
 }
 
 fn offset(from: StreamFrom) -> Option<u64> {
-    if let Some(At::Offset(offset)) = from.at { Some(offset) } else { None }
+    if let Some(At::Offset(offset)) = from.at {
+        Some(offset)
+    } else {
+        None
+    }
 }

@@ -6,8 +6,9 @@
 //!            └──────────────────────────────────────┴────────────────────────────────────────────────┴────────┘
 //! ```
 //!
-//! The member that is due is number `partition`, or 0, modulo the number of members, in the order of their arrival. No other member
-//! gets a turn before the active one has released its own or has ended, so its last stored offset is in the log by then.
+//! The member that is due is number `partition`, or 0, modulo the number of members, in the order
+//! of their arrival. No other member gets a turn before the active one has released its own or has
+//! ended, so its last stored offset is in the log by then.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -44,21 +45,35 @@ pub(super) struct Groups {
 
 impl Groups {
     pub(super) fn join(&mut self, id: MemberId, member: &Member) {
-        let new = || Group { partition: member.partition, ..Group::default() };
-        self.by_name.entry(member.group.clone()).or_insert_with(new).members.push(id);
+        let new = || Group {
+            partition: member.partition,
+            ..Group::default()
+        };
+        self.by_name
+            .entry(member.group.clone())
+            .or_insert_with(new)
+            .members
+            .push(id);
         self.changed.insert(member.group.clone());
     }
 
     pub(super) fn leave(&mut self, id: MemberId, name: &str) {
-        let Some(group) = self.by_name.get_mut(name) else { return };
+        let Some(group) = self.by_name.get_mut(name) else {
+            return;
+        };
         group.members.retain(|member| *member != id);
         group.active.take_if(|active| *active == id);
         self.changed.insert(name.to_owned());
     }
 
-    /// The member has stepped down from the turn with this number. A late or repeated release changes nothing.
+    /// The member has stepped down from the turn with this number. A late or repeated release
+    /// changes nothing.
     pub(super) fn release(&mut self, id: MemberId, name: &str, turn: u64) {
-        if let Some(group) = self.by_name.get_mut(name).filter(|group| group.is_over && group.turn == turn) {
+        if let Some(group) = self
+            .by_name
+            .get_mut(name)
+            .filter(|group| group.is_over && group.turn == turn)
+        {
             group.active.take_if(|active| *active == id);
             self.changed.insert(name.to_owned());
         }
@@ -68,13 +83,19 @@ impl Groups {
     #[inline]
     pub(super) fn take_turns(&mut self, out: &mut Vec<Effect>) {
         while let Some(name) = self.changed.pop_first() {
-            let Some(group) = self.by_name.get_mut(&name).filter(|group| !group.members.is_empty()) else {
+            let Some(group) = self
+                .by_name
+                .get_mut(&name)
+                .filter(|group| !group.members.is_empty())
+            else {
                 self.by_name.remove(&name);
                 continue;
             };
             let due = group.members[group.partition.unwrap_or(0) as usize % group.members.len()];
             match group.active {
-                None => (group.active, group.turn, group.is_over) = (Some(due), group.turn + 1, false),
+                None => {
+                    (group.active, group.turn, group.is_over) = (Some(due), group.turn + 1, false)
+                }
                 Some(active) if active != due && !group.is_over => group.is_over = true,
                 Some(_) => continue,
             }
@@ -82,11 +103,16 @@ impl Groups {
         }
     }
 
-    /// Whether groups from a snapshot have the consumers that have joined them, and each has an active one.
+    /// Whether groups from a snapshot have the consumers that have joined them, and each has an
+    /// active one.
     pub(super) fn is_valid(&self, base: &Base) -> bool {
         self.by_name.iter().all(|(name, group)| {
-            let has_joined = |(session, consumer): &MemberId| group_of(base, (*session, *consumer)) == Some(name);
-            let is_active = group.active.is_some_and(|active| group.members.contains(&active));
+            let has_joined = |(session, consumer): &MemberId| {
+                group_of(base, (*session, *consumer)) == Some(name)
+            };
+            let is_active = group
+                .active
+                .is_some_and(|active| group.members.contains(&active));
             is_active && group.turn <= NUMBER_MAX && group.members.iter().all(has_joined)
         })
     }
@@ -96,9 +122,17 @@ impl Group {
     /// What the active member has to know.
     pub(super) fn notice(&self) -> Option<Effect> {
         let (session, consumer) = self.active?;
-        let turn = Turn { consumer, number: self.turn, is_over: self.is_over };
+        let turn = Turn {
+            consumer,
+            number: self.turn,
+            is_over: self.is_over,
+        };
         let kind = Some(ReplyKind::Answer(turn.encode_to_vec().into()));
-        Some(Effect::Reply { session, seq: 0, reply: queue::Reply { kind } })
+        Some(Effect::Reply {
+            session,
+            seq: 0,
+            reply: queue::Reply { kind },
+        })
     }
 }
 

@@ -1,8 +1,10 @@
-//! The messages of a stream. Each has an offset. Reading does not remove them; retention drops the oldest.
+//! The messages of a stream. Each has an offset. Reading does not remove them; retention drops the
+//! oldest.
 //!
-//! The machine does not track individual messages, only which log entries hold messages, and the offset of the first
-//! message in each chunk. A reader finds an offset by counting messages from the start of its chunk. So even a long
-//! stream takes little memory, and the more messages an entry holds, the less it takes.
+//! The machine does not track individual messages, only which log entries hold messages, and the
+//! offset of the first message in each chunk. A reader finds an offset by counting messages from
+//! the start of its chunk. So even a long stream takes little memory, and the more messages an
+//! entry holds, the less it takes.
 //!
 //! ```text
 //!   offsets  first ............................................ segment ............... next
@@ -10,8 +12,9 @@
 //!            '-- can be dropped, chunk by chunk ----------'        '-- current segment: always kept -'
 //! ```
 //!
-//! Retention follows RabbitMQ's rules but is more precise: the current segment is always kept. An older chunk is
-//! dropped as soon as all its messages are too old, or the chunks after it alone reach the stream's size limit.
+//! Retention follows RabbitMQ's rules but is more precise: the current segment is always kept. An
+//! older chunk is dropped as soon as all its messages are too old, or the chunks after it alone
+//! reach the stream's size limit.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem::size_of;
@@ -33,25 +36,31 @@ const CHUNK_BYTES: u64 = 1 << 20;
 const SEGMENT_BYTES: u64 = 500_000_000;
 
 /// The skipped publishes of an entry that is lost: all of them.
-const LOST: [NumberRange; 1] = [NumberRange { first: 0, len: u32::MAX }];
+const LOST: [NumberRange; 1] = [NumberRange {
+    first: 0,
+    len: u32::MAX,
+}];
 
 /// The index record for consecutive messages of a stream. Retention drops whole chunks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(super) struct Chunk {
     /// The index of the log entry with the chunk's first message.
     pub(super) first_index: u64,
-    /// Bit `n` is set if the entry at `first_index + n` holds messages of the chunk. Bit 0 is always set.
+    /// Bit `n` is set if the entry at `first_index + n` holds messages of the chunk. Bit 0 is
+    /// always set.
     pub(super) entries: u64,
     /// The offset of the chunk's first message.
     pub(super) first_offset: u64,
     /// Total size of the messages' publish payloads, in bytes.
     pub(super) bytes: u64,
-    /// The time of the chunk's last entry in milliseconds since 1970; never earlier than that of the chunk before.
+    /// The time of the chunk's last entry in milliseconds since 1970; never earlier than that of
+    /// the chunk before.
     pub(super) last_ms: u64,
 }
 
 impl Chunk {
-    /// Whether the entry at `index`, which is newer than the chunk's entries, can be added to the chunk.
+    /// Whether the entry at `index`, which is newer than the chunk's entries, can be added to the
+    /// chunk.
     fn has_room_for(&self, index: u64) -> bool {
         let span = index.checked_sub(self.first_index);
         span.is_some_and(|span| span < CHUNK_SPAN) && self.bytes < CHUNK_BYTES
@@ -104,11 +113,16 @@ impl Span {
         self.before + u64::from(self.messages)
     }
 
-    /// The publish payload without the duplicates, from the payload of the entry in which the span was found.
+    /// The publish payload without the duplicates, from the payload of the entry in which the span
+    /// was found.
     #[inline]
     pub fn payload(&self, entry: &Bytes) -> Bytes {
         let whole = entry.slice(self.start as usize..self.start as usize + self.len as usize);
-        if self.duplicates == 0 { whole } else { bundle::without_first(&whole, self.duplicates) }
+        if self.duplicates == 0 {
+            whole
+        } else {
+            bundle::without_first(&whole, self.duplicates)
+        }
     }
 }
 
@@ -147,17 +161,19 @@ pub struct Stream {
     segment_start: u64,
     /// The size of the current segment in bytes.
     segment_bytes: u64,
-    /// For entries with publishes that are not part of the stream, for example duplicates: the positions of these
-    /// publishes in the order of [`publishes`], counted from 0.
+    /// For entries with publishes that are not part of the stream, for example duplicates: the
+    /// positions of these publishes in the order of [`publishes`], counted from 0.
     skipped: BTreeMap<u64, Vec<NumberRange>>,
     /// The number of lost messages in each chunk that has any, by its first index.
     missing: BTreeMap<u64, u64>,
     /// The ranges that no replica has of the payloads of these entries.
     holes: BTreeMap<u64, Vec<Range<usize>>>,
-    /// How many of a bundle's first messages were duplicates, by its entry's index and its place in that entry.
+    /// How many of a bundle's first messages were duplicates, by its entry's index and its place in
+    /// that entry.
     #[serde(skip)]
     duplicates: BTreeMap<(u64, u32), u32>,
-    /// How many messages of the last bundle follow its first one; 0 if the last message is in no bundle.
+    /// How many messages of the last bundle follow its first one; 0 if the last message is in no
+    /// bundle.
     #[serde(skip)]
     last_rest: u32,
     #[serde(skip)]
@@ -170,7 +186,11 @@ impl Stream {
     /// The offset of the oldest message; [`Stream::next`] if the stream is empty.
     #[inline]
     pub fn first(&self) -> u64 {
-        self.chunks.front().map_or(self.next - self.current.messages, |chunk| chunk.first_offset)
+        self.chunks
+            .front()
+            .map_or(self.next - self.current.messages, |chunk| {
+                chunk.first_offset
+            })
     }
 
     /// The offset that the next message gets.
@@ -179,9 +199,12 @@ impl Stream {
         self.next
     }
 
-    /// The offset of the last message, or of the first one in its bundle; [`Stream::next`] if the stream is empty.
+    /// The offset of the last message, or of the first one in its bundle; [`Stream::next`] if the
+    /// stream is empty.
     pub fn last(&self) -> u64 {
-        self.next.saturating_sub(1 + u64::from(self.last_rest)).max(self.first())
+        self.next
+            .saturating_sub(1 + u64::from(self.last_rest))
+            .max(self.first())
     }
 
     /// The number of messages.
@@ -204,7 +227,11 @@ impl Stream {
 
     /// Approximate memory use in bytes.
     pub(super) fn memory(&self) -> usize {
-        let skipped: usize = self.skipped.values().map(|ranges| ranges.len() * size_of::<NumberRange>()).sum();
+        let skipped: usize = self
+            .skipped
+            .values()
+            .map(|ranges| ranges.len() * size_of::<NumberRange>())
+            .sum();
         size_of::<Self>()
             + self.chunks.capacity() * size_of::<Chunk>()
             + skipped
@@ -212,11 +239,15 @@ impl Stream {
     }
 
     pub(super) fn open(&mut self, index: u64) {
-        assert!(self.current.accepted.is_empty(), "the previous entry's messages are in a chunk");
+        assert!(
+            self.current.accepted.is_empty(),
+            "the previous entry's messages are in a chunk"
+        );
         self.current.index = index;
     }
 
-    /// Adds a publish payload of the entry that is being applied. It has `messages`, at least one, after its `duplicates`.
+    /// Adds a publish payload of the entry that is being applied. It has `messages`, at least one,
+    /// after its `duplicates`.
     #[inline]
     pub(super) fn append(&mut self, log_ref: LogRef, messages: u32, duplicates: u32) {
         self.current.accepted.push(log_ref.offset);
@@ -225,13 +256,20 @@ impl Stream {
         self.current.restored_ms = None;
         (self.next, self.last_rest) = (self.next + u64::from(messages), messages - 1);
         if duplicates > 0 {
-            self.duplicates.insert((log_ref.index, log_ref.offset), duplicates);
+            self.duplicates
+                .insert((log_ref.index, log_ref.offset), duplicates);
         }
     }
 
-    /// Adds one from a backup. Returns false unless it can keep its offset: it is the first that the stream ever gets, or
-    /// follows the last one.
-    pub(super) fn append_restored(&mut self, log_ref: LogRef, messages: u32, offset: u64, time_ms: u64) -> bool {
+    /// Adds one from a backup. Returns false unless it can keep its offset: it is the first that
+    /// the stream ever gets, or follows the last one.
+    pub(super) fn append_restored(
+        &mut self,
+        log_ref: LogRef,
+        messages: u32,
+        offset: u64,
+        time_ms: u64,
+    ) -> bool {
         if self.next == 0 && offset < u64::MAX / 4 {
             (self.next, self.segment_start) = (offset, offset);
         }
@@ -243,8 +281,8 @@ impl Stream {
         is_next
     }
 
-    /// Adds the applied entry's messages to a chunk, then drops messages that exceed the retention limits. `payload` is
-    /// the whole entry.
+    /// Adds the applied entry's messages to a chunk, then drops messages that exceed the retention
+    /// limits. `payload` is the whole entry.
     pub(super) fn close(&mut self, payload: &[u8], base: &Base) -> Dropped {
         if !self.current.accepted.is_empty() {
             self.add_entry(payload, &base.config, base.now_ms);
@@ -261,28 +299,41 @@ impl Stream {
                 NumberRange::push(&mut skipped, at);
             }
         }
-        assert!(accepted.next().is_none(), "entry {index} does not hold the messages that were accepted from it");
+        assert!(
+            accepted.next().is_none(),
+            "entry {index} does not hold the messages that were accepted from it"
+        );
         if !skipped.is_empty() {
             self.skipped.insert(index, skipped);
         }
         let bytes = std::mem::take(&mut self.current.bytes);
         let first_offset = self.next - std::mem::take(&mut self.current.messages);
         self.current.accepted.clear();
-        let starts_segment = self.segment_bytes >= config.settings.segment_bytes.unwrap_or(SEGMENT_BYTES);
+        let starts_segment =
+            self.segment_bytes >= config.settings.segment_bytes.unwrap_or(SEGMENT_BYTES);
         if starts_segment {
             (self.segment_start, self.segment_bytes) = (first_offset, 0);
         }
         self.segment_bytes += bytes;
         self.bytes += bytes;
         let time_ms = self.current.restored_ms.unwrap_or(now_ms);
-        let last_ms = self.chunks.back().map_or(time_ms, |chunk| chunk.last_ms.max(time_ms));
+        let last_ms = self
+            .chunks
+            .back()
+            .map_or(time_ms, |chunk| chunk.last_ms.max(time_ms));
         match self.chunks.back_mut() {
             Some(chunk) if !starts_segment && chunk.has_room_for(index) => {
                 chunk.entries |= 1 << (index - chunk.first_index);
                 chunk.bytes += bytes;
                 chunk.last_ms = last_ms;
             }
-            _ => self.chunks.push_back(Chunk { first_index: index, entries: 1, first_offset, bytes, last_ms }),
+            _ => self.chunks.push_back(Chunk {
+                first_index: index,
+                entries: 1,
+                first_offset,
+                bytes,
+                last_ms,
+            }),
         }
     }
 
@@ -291,8 +342,14 @@ impl Stream {
         while let Some(chunk) = self.chunks.front()
             && chunk.first_offset < self.segment_start
         {
-            let is_expired = self.first_due(base).is_some_and(|due_ms| due_ms <= base.now_ms);
-            let is_over_limit = base.config.settings.bytes_max.is_some_and(|max| self.bytes - chunk.bytes >= max);
+            let is_expired = self
+                .first_due(base)
+                .is_some_and(|due_ms| due_ms <= base.now_ms);
+            let is_over_limit = base
+                .config
+                .settings
+                .bytes_max
+                .is_some_and(|max| self.bytes - chunk.bytes >= max);
             let len = self.len();
             let count = match (is_expired, is_over_limit) {
                 (true, _) => &mut dropped.expired,
@@ -306,7 +363,9 @@ impl Stream {
     }
 
     fn drop_first_chunk(&mut self) {
-        let Some(chunk) = self.chunks.pop_front() else { return };
+        let Some(chunk) = self.chunks.pop_front() else {
+            return;
+        };
         self.bytes -= chunk.bytes;
         self.missing.remove(&chunk.first_index);
         self.holes.retain(|index, _| *index >= chunk.end_index());
@@ -324,14 +383,23 @@ impl Stream {
 
     /// When the next chunk becomes too old, in milliseconds since 1970.
     pub(super) fn first_due(&self, base: &Base) -> Option<u64> {
-        let chunk = self.chunks.front().filter(|chunk| chunk.first_offset < self.segment_start)?;
-        base.clock_lag.age_start_ms(chunk.last_ms).checked_add(base.config.settings.age_max_ms?)
+        let chunk = self
+            .chunks
+            .front()
+            .filter(|chunk| chunk.first_offset < self.segment_start)?;
+        base.clock_lag
+            .age_start_ms(chunk.last_ms)
+            .checked_add(base.config.settings.age_max_ms?)
     }
 
     /// Drops the chunks that end at or before this offset. Returns how many messages they had.
     pub(super) fn truncate(&mut self, before: u64) -> u64 {
         let len = self.len();
-        while self.chunks.front().is_some_and(|chunk| chunk.first_offset + self.chunk_len(0) <= before) {
+        while self
+            .chunks
+            .front()
+            .is_some_and(|chunk| chunk.first_offset + self.chunk_len(0) <= before)
+        {
             self.drop_first_chunk();
         }
         len - self.len()
@@ -343,7 +411,10 @@ impl Stream {
             self.drop_first_chunk();
         }
         self.duplicates.clear();
-        self.current = CurrentEntry { index: self.current.index, ..CurrentEntry::default() };
+        self.current = CurrentEntry {
+            index: self.current.index,
+            ..CurrentEntry::default()
+        };
         self.segment_start = self.next;
         self.segment_bytes = 0;
     }
@@ -371,16 +442,22 @@ impl Stream {
             Some(At::TimeMs(time_ms)) => not_before(time_ms),
             Some(At::AgeMs(age_ms)) => not_before(now_ms.saturating_sub(age_ms)),
         };
-        StreamFrom { at: Some(At::Offset(offset)), not_before_ms }
+        StreamFrom {
+            at: Some(At::Offset(offset)),
+            not_before_ms,
+        }
     }
 
     fn chunk_of_index(&self, index: u64) -> Option<usize> {
-        self.chunks.partition_point(|chunk| chunk.first_index <= index).checked_sub(1)
+        self.chunks
+            .partition_point(|chunk| chunk.first_index <= index)
+            .checked_sub(1)
     }
 
     /// Whether the log entry at `index` holds a message of the stream.
     pub(super) fn is_live(&self, index: u64) -> bool {
-        self.chunk_of_index(index).is_some_and(|at| self.chunks[at].holds(index))
+        self.chunk_of_index(index)
+            .is_some_and(|at| self.chunks[at].holds(index))
     }
 
     /// The indexes of the log entries that hold messages of the stream, as ascending ranges.
@@ -392,19 +469,22 @@ impl Stream {
         std::mem::take(&mut self.freed)
     }
 
-    /// Where to start searching for the message at `offset`: the index of a log entry that is at or before it, and the
-    /// offset of that entry's first message. The caller finds the following entries with [`Stream::entry_after`].
-    /// `None` if the message does not exist.
+    /// Where to start searching for the message at `offset`: the index of a log entry that is at or
+    /// before it, and the offset of that entry's first message. The caller finds the following
+    /// entries with [`Stream::entry_after`]. `None` if the message does not exist.
     pub fn entry_before(&self, offset: u64) -> Option<(u64, u64)> {
         if offset < self.first() || offset >= self.next {
             return None;
         }
-        let at = self.chunks.partition_point(|chunk| chunk.first_offset <= offset);
+        let at = self
+            .chunks
+            .partition_point(|chunk| chunk.first_offset <= offset);
         let chunk = self.chunks.get(at.checked_sub(1)?)?;
         Some((chunk.first_index, chunk.first_offset))
     }
 
-    /// The index of the next log entry with messages after the one at `index`, which may itself have been dropped.
+    /// The index of the next log entry with messages after the one at `index`, which may itself
+    /// have been dropped.
     pub fn entry_after(&self, index: u64) -> Option<u64> {
         let at = self.chunk_of_index(index).unwrap_or(0);
         let mut indexes = self.chunks.range(at..).flat_map(|chunk| chunk.indexes());
@@ -413,45 +493,73 @@ impl Stream {
 
     /// Records that no replica has the live entry at `index`. Returns false if that was known.
     pub(super) fn mark_lost(&mut self, index: u64) -> bool {
-        self.skipped.insert(index, LOST.into()).is_none_or(|before| before != LOST)
+        self.skipped
+            .insert(index, LOST.into())
+            .is_none_or(|before| before != LOST)
     }
 
     /// Records that no replica has these ranges of the payload of the entry at `index`.
     pub fn mark_holes(&mut self, index: u64, holes: &[Range<usize>]) {
         if !self.knows_holes(index, holes) {
-            self.holes.entry(index).or_default().extend_from_slice(holes);
+            self.holes
+                .entry(index)
+                .or_default()
+                .extend_from_slice(holes);
         }
     }
 
     pub(super) fn knows_holes(&self, index: u64, holes: &[Range<usize>]) -> bool {
-        self.holes.get(&index).is_some_and(|known| holes.iter().all(|hole| known.contains(hole)))
+        self.holes
+            .get(&index)
+            .is_some_and(|known| holes.iter().all(|hole| known.contains(hole)))
     }
 
     /// The number of offsets in the chunk at this position.
     fn chunk_len(&self, at: usize) -> u64 {
         let end = self.next - self.current.messages;
-        self.chunks.get(at + 1).map_or(end, |next| next.first_offset) - self.chunks[at].first_offset
+        self.chunks
+            .get(at + 1)
+            .map_or(end, |next| next.first_offset)
+            - self.chunks[at].first_offset
     }
 
-    /// Finds out how many messages the chunks with holes or with `lost` entries lack, by counting those that are left.
-    /// `lost` is ascending, and `read` returns an entry's payload.
-    pub fn count_missing(&self, lost: &[u64], mut read: impl FnMut(u64) -> Option<Bytes>) -> Vec<MessagesLost> {
+    /// Finds out how many messages the chunks with holes or with `lost` entries lack, by counting
+    /// those that are left. `lost` is ascending, and `read` returns an entry's payload.
+    pub fn count_missing(
+        &self,
+        lost: &[u64],
+        mut read: impl FnMut(u64) -> Option<Bytes>,
+    ) -> Vec<MessagesLost> {
         let damaged = lost.iter().chain(self.holes.keys());
-        let chunks: BTreeSet<usize> = damaged.filter_map(|index| self.chunk_of_index(*index)).collect();
+        let chunks: BTreeSet<usize> = damaged
+            .filter_map(|index| self.chunk_of_index(*index))
+            .collect();
         let count = |at: usize| {
             let (chunk, mut messages) = (self.chunks[at], self.chunk_len(at));
-            for index in chunk.indexes().filter(|index| lost.binary_search(index).is_err() && !self.is_lost(*index)) {
-                let intact = self.message_spans(index, &read(index)?).into_iter().filter(|span| span.len > 0);
+            for index in chunk
+                .indexes()
+                .filter(|index| lost.binary_search(index).is_err() && !self.is_lost(*index))
+            {
+                let intact = self
+                    .message_spans(index, &read(index)?)
+                    .into_iter()
+                    .filter(|span| span.len > 0);
                 messages -= intact.map(|span| u64::from(span.messages)).sum::<u64>();
             }
-            Some(MessagesLost { index: chunk.first_index, messages })
+            Some(MessagesLost {
+                index: chunk.first_index,
+                messages,
+            })
         };
         chunks.into_iter().filter_map(count).collect()
     }
 
-    /// Records that the chunk with the entry at `index` lacks this many messages. Returns how many of them are new.
+    /// Records that the chunk with the entry at `index` lacks this many messages. Returns how many
+    /// of them are new.
     pub(super) fn set_missing(&mut self, index: u64, messages: u64) -> u64 {
-        let at = self.chunk_of_index(index).filter(|at| (1..=self.chunk_len(*at)).contains(&messages));
+        let at = self
+            .chunk_of_index(index)
+            .filter(|at| (1..=self.chunk_len(*at)).contains(&messages));
         let Some(at) = at else { return 0 };
         let known = self.missing.entry(self.chunks[at].first_index).or_default();
         let added = messages.saturating_sub(*known);
@@ -461,31 +569,57 @@ impl Stream {
 
     /// Whether no replica has the entry at `index`.
     pub fn is_lost(&self, index: u64) -> bool {
-        self.skipped.get(&index).is_some_and(|skipped| *skipped == LOST)
+        self.skipped
+            .get(&index)
+            .is_some_and(|skipped| *skipped == LOST)
     }
 
-    /// The entries after the one at `index` in its chunk, and the offset that follows their last message. A reader
-    /// counts back from there to find the offsets behind a lost entry.
+    /// The entries after the one at `index` in its chunk, and the offset that follows their last
+    /// message. A reader counts back from there to find the offsets behind a lost entry.
     pub fn rest_of_chunk(&self, index: u64) -> (Vec<u64>, u64) {
         let mut chunks = self.chunks.range(self.chunk_of_index(index).unwrap_or(0)..);
-        let rest = chunks.next().into_iter().flat_map(|chunk| chunk.indexes()).filter(|later| *later > index);
-        (rest.collect(), chunks.next().map_or(self.next, |next| next.first_offset))
+        let rest = chunks
+            .next()
+            .into_iter()
+            .flat_map(|chunk| chunk.indexes())
+            .filter(|later| *later > index);
+        (
+            rest.collect(),
+            chunks.next().map_or(self.next, |next| next.first_offset),
+        )
     }
 
-    /// Finds the stream's messages in the payload of the log entry at `index`, in the order of their offsets. Lost ones keep
-    /// their offsets.
+    /// Finds the stream's messages in the payload of the log entry at `index`, in the order of
+    /// their offsets. Lost ones keep their offsets.
     pub fn message_spans(&self, index: u64, payload: &[u8]) -> Vec<Span> {
         let skipped = self.skipped.get(&index).map_or(&[][..], Vec::as_slice);
         let is_accepted = |at: u64| {
             let before = skipped.partition_point(|range| range.first <= at);
-            skipped[..before].last().is_none_or(|range| at - range.first >= u64::from(range.len))
+            skipped[..before]
+                .last()
+                .is_none_or(|range| at - range.first >= u64::from(range.len))
         };
         let (holes, mut next) = (self.holes.get(&index).map_or(&[][..], Vec::as_slice), 0);
-        let accepted = counted_publishes(payload).zip(0..).filter(|(_, at)| is_accepted(*at));
+        let accepted = counted_publishes(payload)
+            .zip(0..)
+            .filter(|(_, at)| is_accepted(*at));
         let span = |((start, len, messages), _): ((u32, u32, u32), u64)| {
-            let duplicates = self.duplicates.get(&(index, start)).map_or(0, |duplicates| messages.min(*duplicates));
-            let len = if is_in_hole(holes, start as usize..start as usize + len as usize) { 0 } else { len };
-            let span = Span { start, len, before: next, messages: messages - duplicates, duplicates };
+            let duplicates = self
+                .duplicates
+                .get(&(index, start))
+                .map_or(0, |duplicates| messages.min(*duplicates));
+            let len = if is_in_hole(holes, start as usize..start as usize + len as usize) {
+                0
+            } else {
+                len
+            };
+            let span = Span {
+                start,
+                len,
+                before: next,
+                messages: messages - duplicates,
+                duplicates,
+            };
             next = span.after();
             span
         };
@@ -502,23 +636,35 @@ impl Stream {
         Ok(())
     }
 
-    /// Whether the parts of a stream from a snapshot agree. Chunk times are not checked: the clock may have been set back.
+    /// Whether the parts of a stream from a snapshot agree. Chunk times are not checked: the clock
+    /// may have been set back.
     pub(super) fn is_valid(&self) -> bool {
         let chunks = || self.chunks.iter();
-        let ascends =
-            |one: &&Chunk, next: &&Chunk| one.end_index() <= next.first_index && one.first_offset < next.first_offset;
+        let ascends = |one: &&Chunk, next: &&Chunk| {
+            one.end_index() <= next.first_index && one.first_offset < next.first_offset
+        };
         let can_be_missing = |(index, messages): (&u64, &u64)| {
-            let at = self.chunks.binary_search_by_key(index, |chunk| chunk.first_index);
+            let at = self
+                .chunks
+                .binary_search_by_key(index, |chunk| chunk.first_index);
             at.is_ok_and(|at| (1..=self.chunk_len(at)).contains(messages))
         };
         self.next.max(self.bytes).max(self.segment_bytes) <= NUMBER_MAX
             && self.segment_start <= self.next
-            && chunks().all(|chunk| chunk.entries & 1 == 1 && (1..NUMBER_MAX).contains(&chunk.first_index))
+            && chunks()
+                .all(|chunk| chunk.entries & 1 == 1 && (1..NUMBER_MAX).contains(&chunk.first_index))
             && chunks().is_sorted_by(ascends)
             && chunks().all(|chunk| chunk.first_offset < self.next)
-            && chunks().try_fold(0_u64, |sum, chunk| sum.checked_add(chunk.bytes)) == Some(self.bytes)
-            && self.skipped.iter().all(|(index, ranges)| self.is_live(*index) && are_ascending(ranges))
-            && self.duplicates.keys().all(|(index, _)| self.is_live(*index))
+            && chunks().try_fold(0_u64, |sum, chunk| sum.checked_add(chunk.bytes))
+                == Some(self.bytes)
+            && self
+                .skipped
+                .iter()
+                .all(|(index, ranges)| self.is_live(*index) && are_ascending(ranges))
+            && self
+                .duplicates
+                .keys()
+                .all(|(index, _)| self.is_live(*index))
             && self.missing.iter().all(can_be_missing)
     }
 }

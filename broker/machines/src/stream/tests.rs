@@ -1,11 +1,14 @@
-//! Compares a stream with a plain list of its messages, for random publishers, start positions and retention limits.
+//! Compares a stream with a plain list of its messages, for random publishers, start positions and
+//! retention limits.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use proptest::prelude::*;
 use warren_proto::queue::{StreamFrom, stream_from::At};
-use warren_proto::record::{BATCH_HEADER_LEN, BatchWriter, Origin, Publish, SessionId, publishes, system};
+use warren_proto::record::{
+    BATCH_HEADER_LEN, BatchWriter, Origin, Publish, SessionId, publishes, system,
+};
 
 use super::*;
 use crate::base::*;
@@ -13,8 +16,8 @@ use crate::queue::tests::table::meta;
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// A session sends a batch with new messages of these body sizes, preceded by its last `again` messages. The first
-    /// sequence number is too high by `gap`.
+    /// A session sends a batch with new messages of these body sizes, preceded by its last `again`
+    /// messages. The first sequence number is too high by `gap`.
     Publish {
         who: usize,
         sizes: Vec<u16>,
@@ -73,7 +76,11 @@ struct World {
 }
 
 fn session(id: u64) -> SessionId {
-    SessionId { node: 1, incarnation: 1, id }
+    SessionId {
+        node: 1,
+        incarnation: 1,
+        id,
+    }
 }
 
 impl World {
@@ -100,18 +107,35 @@ impl World {
 
     fn step(&mut self, step: &Step) {
         match step {
-            Step::Publish { who, sizes, again, gap, dead_letter, damage } => {
+            Step::Publish {
+                who,
+                sizes,
+                again,
+                gap,
+                dead_letter,
+                damage,
+            } => {
                 let (id, sent) = &mut self.sent[*who];
                 let from = sent.len() - again.min(&sent.len());
-                // The test cannot tell which dead letters of a damaged batch, or of one with a gap, are accepted.
+                // The test cannot tell which dead letters of a damaged batch, or of one with a gap,
+                // are accepted.
                 let dead_letter = dead_letter.filter(|_| damage.is_none() && *gap == 0);
                 let new = sizes.iter().map(|size| (*size, dead_letter));
                 let batch_of: Vec<_> = sent[from..].iter().copied().chain(new).collect();
                 let mut batch = BatchWriter::new(*id, from as u64 + 1 + gap);
                 for (size, dead_letter) in &batch_of {
                     let body = [Bytes::from(vec![7; usize::from(*size)])];
-                    let origin = dead_letter.map(|id| Origin { group: 9, id, floor: 0 });
-                    batch.publish(&Publish { origin, properties: &[0, 0], body: &body, ..Publish::default() });
+                    let origin = dead_letter.map(|id| Origin {
+                        group: 9,
+                        id,
+                        floor: 0,
+                    });
+                    batch.publish(&Publish {
+                        origin,
+                        properties: &[0, 0],
+                        body: &body,
+                        ..Publish::default()
+                    });
                 }
                 let mut bytes = batch.finish().to_vec();
                 if let Some(at) = damage {
@@ -123,9 +147,12 @@ impl World {
                     let sent = std::mem::take(sent);
                     let known = sent.len();
                     let start = self.entry.len() as u32;
-                    for (nth, ((offset, len), (_, dead_letter))) in publishes(&bytes).zip(&batch_of).enumerate() {
+                    for (nth, ((offset, len), (_, dead_letter))) in
+                        publishes(&bytes).zip(&batch_of).enumerate()
+                    {
                         let is_new = from + nth >= known
-                            && dead_letter.is_none_or(|dead_letter| self.dead_letters.insert(dead_letter));
+                            && dead_letter
+                                .is_none_or(|dead_letter| self.dead_letters.insert(dead_letter));
                         if is_new {
                             self.take(start + offset, len);
                         }
@@ -139,8 +166,8 @@ impl World {
                     let last_seq = self.machine.base().last_seq(self.sent[*who].0) as usize;
                     let (_, sent) = &mut self.sent[*who];
                     if last_seq > sent.len() {
-                        // The machine counts damaged commands as applied, so the session's numbers no longer match. A
-                        // new session replaces it.
+                        // The machine counts damaged commands as applied, so the session's numbers
+                        // no longer match. A new session replaces it.
                         self.replace(*who);
                     }
                     return;
@@ -164,16 +191,21 @@ impl World {
                 batch.push(&Command::Attach(queue::Attach {
                     consumer: 1,
                     prefetch: 1,
-                    from: Some(StreamFrom { at: Some(*from), not_before_ms: 0 }),
+                    from: Some(StreamFrom {
+                        at: Some(*from),
+                        not_before_ms: 0,
+                    }),
                     ..queue::Attach::default()
                 }));
                 self.entry.extend_from_slice(&batch.finish());
-                self.attached.push((reader, self.messages.len() as u64, *from));
+                self.attached
+                    .push((reader, self.messages.len() as u64, *from));
             }
             Step::SessionDown(who) => {
                 self.finish();
                 let id = self.sent[*who].0;
-                self.entry.extend_from_slice(&system(&Command::SessionDown(id)));
+                self.entry
+                    .extend_from_slice(&system(&Command::SessionDown(id)));
                 self.replace(*who);
             }
             Step::Configure(config) => {
@@ -181,15 +213,16 @@ impl World {
                 self.version += 1;
                 self.config = Config::clone(config);
                 let configure = config.to_proto(self.version);
-                self.entry.extend_from_slice(&system(&Command::Configure(configure)));
+                self.entry
+                    .extend_from_slice(&system(&Command::Configure(configure)));
                 self.finish();
             }
             Step::Snapshot => {
                 self.finish();
                 let chunks = self.restored.snapshot();
                 let declared = self.restored.base().declared.clone();
-                self.restored =
-                    StreamMachine::restore(declared, &chunks).expect("a machine can restore its own snapshot");
+                self.restored = StreamMachine::restore(declared, &chunks)
+                    .expect("a machine can restore its own snapshot");
             }
         }
     }
@@ -200,17 +233,26 @@ impl World {
     }
 
     fn take(&mut self, offset: u32, len: u32) {
-        let begins = self.messages.last().is_none_or(|last| last.index != self.index);
+        let begins = self
+            .messages
+            .last()
+            .is_none_or(|last| last.index != self.index);
         let limit = self.config.settings.segment_bytes.unwrap_or(500_000_000);
         if begins && self.segment.1 >= limit {
             self.segment = (self.messages.len() as u64, 0);
         }
         self.segment.1 += u64::from(len);
-        self.messages.push(Message { index: self.index, offset, len, time_ms: self.time_ms, segment: self.segment.0 });
+        self.messages.push(Message {
+            index: self.index,
+            offset,
+            len,
+            time_ms: self.time_ms,
+            segment: self.segment.0,
+        });
     }
 
-    /// Applies an entry for which the test cannot predict the accepted messages, and adds those that the machine has
-    /// accepted.
+    /// Applies an entry for which the test cannot predict the accepted messages, and adds those
+    /// that the machine has accepted.
     fn apply_unpredicted(&mut self, before: u64) {
         let payload = Bytes::from(std::mem::take(&mut self.entry));
         self.apply(&payload);
@@ -245,13 +287,20 @@ impl World {
     }
 
     fn apply(&mut self, payload: &[u8]) -> Vec<Effect> {
-        let meta = Meta { time_ms: self.time_ms, ..meta(self.index) };
+        let meta = Meta {
+            time_ms: self.time_ms,
+            ..meta(self.index)
+        };
         let (mut effects, mut again) = (Vec::new(), Vec::new());
         self.machine.apply(&meta, payload, &mut effects);
         self.restored.apply(&meta, payload, &mut again);
         assert_eq!(effects, again);
         assert_eq!(self.machine.snapshot(), self.restored.snapshot());
-        assert!(!effects.iter().any(|effect| matches!(effect, Effect::Deliver { .. })));
+        assert!(
+            !effects
+                .iter()
+                .any(|effect| matches!(effect, Effect::Deliver { .. }))
+        );
         effects
     }
 
@@ -269,8 +318,11 @@ impl World {
         let since = |time_ms: u64| {
             // A search for a start time ignores the messages of the entry that is being applied.
             let known = self.messages.iter().zip(0..next);
-            let mut known = known.filter(|(message, at)| *at >= first && message.index < self.index);
-            known.find(|(message, _)| message.time_ms >= time_ms).map(|(_, at)| at)
+            let mut known =
+                known.filter(|(message, at)| *at >= first && message.index < self.index);
+            known
+                .find(|(message, _)| message.time_ms >= time_ms)
+                .map(|(_, at)| at)
         };
         match from {
             At::Next(_) => assert_eq!(offset, next),
@@ -287,13 +339,18 @@ impl World {
                 let not_before_ms = attached.from.map_or(0, |from| from.not_before_ms);
                 match since(time_ms) {
                     None => {
-                        let of_entry = |message: &&Message| message.index == self.index && time_ms <= self.time_ms;
+                        let of_entry = |message: &&Message| {
+                            message.index == self.index && time_ms <= self.time_ms
+                        };
                         let known = &self.messages[..next as usize];
                         let open = known.iter().rev().take_while(of_entry).count() as u64;
                         assert_eq!((offset, not_before_ms), (next - open, 0));
                     }
                     Some(at) => {
-                        assert!(offset <= at, "{offset} is behind the first message in time, {at}");
+                        assert!(
+                            offset <= at,
+                            "{offset} is behind the first message in time, {at}"
+                        );
                         assert_eq!(not_before_ms, time_ms);
                     }
                 }
@@ -312,25 +369,46 @@ impl World {
             let age_ms = self.config.settings.age_max_ms;
             age_ms.is_some_and(|age_ms| message.time_ms + age_ms <= self.time_ms)
         };
-        let mut following_bytes: u64 =
-            self.messages[first as usize..].iter().map(|message| u64::from(message.len)).sum();
+        let mut following_bytes: u64 = self.messages[first as usize..]
+            .iter()
+            .map(|message| u64::from(message.len))
+            .sum();
         assert_eq!(stream.bytes(), following_bytes);
         // Only messages beyond a limit may be dropped, and never those of the current segment.
         if first > self.first {
             let last = &self.messages[first as usize - 1];
-            assert!(first <= segment, "a message of the current segment was dropped");
+            assert!(
+                first <= segment,
+                "a message of the current segment was dropped"
+            );
             assert!(last.segment < segment);
-            let is_over_limit = self.config.settings.bytes_max.is_some_and(|max| following_bytes >= max);
-            assert!(is_expired(last) || is_over_limit, "message {} was dropped without a reason", first - 1);
+            let is_over_limit = self
+                .config
+                .settings
+                .bytes_max
+                .is_some_and(|max| following_bytes >= max);
+            assert!(
+                is_expired(last) || is_over_limit,
+                "message {} was dropped without a reason",
+                first - 1
+            );
         }
         self.first = first;
-        // Messages beyond a limit must be dropped, unless their chunk also holds messages within the limit.
+        // Messages beyond a limit must be dropped, unless their chunk also holds messages within
+        // the limit.
         let mut expected = BTreeMap::<u64, Vec<(u32, u32)>>::new();
         for (offset, message) in (first..).zip(&self.messages[first as usize..]) {
-            expected.entry(message.index).or_default().push((message.offset, message.len));
+            expected
+                .entry(message.index)
+                .or_default()
+                .push((message.offset, message.len));
             following_bytes -= u64::from(message.len);
-            let is_over =
-                is_expired(message) || self.config.settings.bytes_max.is_some_and(|max| following_bytes >= max);
+            let is_over = is_expired(message)
+                || self
+                    .config
+                    .settings
+                    .bytes_max
+                    .is_some_and(|max| following_bytes >= max);
             if message.segment < segment && is_over {
                 let first = &self.messages[first as usize];
                 assert!(
@@ -341,18 +419,26 @@ impl World {
         }
         let live: Vec<u64> = self.machine.live().into_iter().flatten().collect();
         assert!(live.iter().eq(expected.keys()));
-        assert!((0..self.index + 2).all(|index| self.machine.is_live(index) == expected.contains_key(&index)));
+        assert!(
+            (0..self.index + 2)
+                .all(|index| self.machine.is_live(index) == expected.contains_key(&index))
+        );
         // Finds every message in the way in which readers do.
         let mut at = stream.entry_before(first);
         let mut offset = first;
         while let Some((index, start)) = at {
             assert_eq!(start, offset);
             if let Some(payload) = self.payloads.get(&index) {
-                let spans = stream.message_spans(index, payload).into_iter().map(|span| (span.start, span.len));
+                let spans = stream
+                    .message_spans(index, payload)
+                    .into_iter()
+                    .map(|span| (span.start, span.len));
                 assert_eq!(Vec::from_iter(spans), expected[&index], "entry {index}");
             }
             for nth in 0..expected[&index].len() as u64 {
-                let (before, start) = stream.entry_before(offset + nth).expect("the message exists");
+                let (before, start) = stream
+                    .entry_before(offset + nth)
+                    .expect("the message exists");
                 assert!(before <= index && start <= offset + nth);
             }
             offset += expected[&index].len() as u64;
@@ -365,7 +451,9 @@ impl World {
         if let Some(age_ms) = self.config.settings.age_max_ms
             && first < segment
         {
-            assert!(due.is_some_and(|due_ms| due_ms <= self.messages[segment as usize - 1].time_ms + age_ms));
+            assert!(due.is_some_and(
+                |due_ms| due_ms <= self.messages[segment as usize - 1].time_ms + age_ms
+            ));
         }
         let (mut freed, mut again) = (Vec::new(), Vec::new());
         self.machine.take_freed(&mut freed);
@@ -378,13 +466,21 @@ impl World {
 
 fn config() -> impl Strategy<Value = Config> {
     use proptest::option::weighted;
-    (weighted(0.6, 0..2_000u64), weighted(0.5, 1..4_000u64), weighted(0.9, 0..600u64)).prop_map(
-        |(bytes_max, age_max_ms, segment_bytes)| Config {
-            kind: Kind::Stream,
-            settings: Arguments { bytes_max, age_max_ms, segment_bytes, ..Arguments::default() },
-            ..Config::default()
-        },
+    (
+        weighted(0.6, 0..2_000u64),
+        weighted(0.5, 1..4_000u64),
+        weighted(0.9, 0..600u64),
     )
+        .prop_map(|(bytes_max, age_max_ms, segment_bytes)| Config {
+            kind: Kind::Stream,
+            settings: Arguments {
+                bytes_max,
+                age_max_ms,
+                segment_bytes,
+                ..Arguments::default()
+            },
+            ..Config::default()
+        })
 }
 
 fn step() -> impl Strategy<Value = Step> {
@@ -449,7 +545,8 @@ proptest! {
             damaged[at] ^= with;
         }
         if let Ok(mut machine) = StreamMachine::restore(declared, &[Bytes::from(damaged)]) {
-            // The damaged bytes may decode to another valid state. The machine must then apply entries without a panic.
+            // The damaged bytes may decode to another valid state. The machine must then apply
+            // entries without a panic.
             for size in [1_u16, 5, 900] {
                 let mut batch = BatchWriter::new(session(77), 1 + u64::from(size == 5) + 2 * u64::from(size > 5));
                 let body = [Bytes::from(vec![1; usize::from(size)])];
@@ -466,7 +563,10 @@ proptest! {
 fn check_ended(world: &mut World) {
     let mut batch = BatchWriter::new(session(500), 1);
     batch.push(&Command::Delete(queue::Delete::default()));
-    batch.publish(&Publish { properties: &[0, 0], ..Publish::default() });
+    batch.publish(&Publish {
+        properties: &[0, 0],
+        ..Publish::default()
+    });
     let live: Vec<u64> = world.machine.live().into_iter().flatten().collect();
     let effects = world.apply(&batch.finish());
     assert!(effects.contains(&Effect::QueueEnded));
@@ -480,30 +580,46 @@ fn check_ended(world: &mut World) {
 /// The machine's state and its snapshot are much smaller than one record per message.
 #[test]
 fn a_long_stream_needs_few_records() {
-    let config = Config { kind: Kind::Stream, ..Config::default() };
+    let config = Config {
+        kind: Kind::Stream,
+        ..Config::default()
+    };
     let mut machine = StreamMachine::new(config.clone());
     let body = [Bytes::from(vec![1; 100])];
     const ENTRIES: u64 = 20_000;
     for index in 1..=ENTRIES {
         let mut batch = BatchWriter::new(session(1), index);
-        batch.publish(&Publish { properties: &[0, 0], body: &body, ..Publish::default() });
+        batch.publish(&Publish {
+            properties: &[0, 0],
+            body: &body,
+            ..Publish::default()
+        });
         machine.apply(&meta(index), &batch.finish(), &mut Vec::new());
     }
     assert_eq!(machine.stats().ready, ENTRIES);
     let snapshot = machine.snapshot();
     let bytes: usize = snapshot.iter().map(Bytes::len).sum();
-    assert!(bytes < ENTRIES as usize, "{bytes} bytes for {ENTRIES} messages");
+    assert!(
+        bytes < ENTRIES as usize,
+        "{bytes} bytes for {ENTRIES} messages"
+    );
     assert_eq!(machine.live().len(), 1, "one range of entries");
-    let restored = StreamMachine::restore(config, &snapshot).expect("a machine can restore its own snapshot");
+    let restored =
+        StreamMachine::restore(config, &snapshot).expect("a machine can restore its own snapshot");
     assert_eq!(restored.stats(), machine.stats());
 }
 
-/// An entry with an earlier time than the one before does not make its chunk older than its predecessor.
+/// An entry with an earlier time than the one before does not make its chunk older than its
+/// predecessor.
 #[test]
 fn a_snapshot_survives_a_clock_that_was_set_back() {
     let config = Config {
         kind: Kind::Stream,
-        settings: Arguments { age_max_ms: Some(10_000), segment_bytes: Some(1), ..Arguments::default() },
+        settings: Arguments {
+            age_max_ms: Some(10_000),
+            segment_bytes: Some(1),
+            ..Arguments::default()
+        },
         ..Config::default()
     };
     let mut machine = StreamMachine::new(config.clone());
@@ -517,12 +633,21 @@ fn a_snapshot_survives_a_clock_that_was_set_back() {
                 ..Publish::default()
             });
         }
-        let meta = Meta { time_ms, ..meta(index) };
+        let meta = Meta {
+            time_ms,
+            ..meta(index)
+        };
         machine.apply(&meta, &batch.finish(), &mut Vec::new());
     }
-    let times: Vec<u64> = machine.stream.chunks.iter().map(|chunk| chunk.last_ms).collect();
+    let times: Vec<u64> = machine
+        .stream
+        .chunks
+        .iter()
+        .map(|chunk| chunk.last_ms)
+        .collect();
     assert_eq!(times, [90_000, 90_000, 90_000]);
-    let restored = StreamMachine::restore(config, &machine.snapshot()).expect("a machine can restore its own snapshot");
+    let restored = StreamMachine::restore(config, &machine.snapshot())
+        .expect("a machine can restore its own snapshot");
     assert_eq!(restored.snapshot(), machine.snapshot());
 }
 
@@ -531,13 +656,20 @@ fn a_snapshot_survives_a_clock_that_was_set_back() {
 fn an_unlimited_age_has_no_deadline() {
     let config = Config {
         kind: Kind::Stream,
-        settings: Arguments { age_max_ms: Some(u64::MAX), segment_bytes: Some(1), ..Arguments::default() },
+        settings: Arguments {
+            age_max_ms: Some(u64::MAX),
+            segment_bytes: Some(1),
+            ..Arguments::default()
+        },
         ..Config::default()
     };
     let mut machine = StreamMachine::new(config);
     for index in 1..=2 {
         let mut batch = BatchWriter::new(session(1), index);
-        batch.publish(&Publish { properties: &[0, 0], ..Publish::default() });
+        batch.publish(&Publish {
+            properties: &[0, 0],
+            ..Publish::default()
+        });
         machine.apply(&meta(index), &batch.finish(), &mut Vec::new());
     }
     assert_eq!(machine.stream.len(), 2);
@@ -547,16 +679,35 @@ fn an_unlimited_age_has_no_deadline() {
 #[test]
 fn a_resumed_restore_does_not_take_a_refused_message_for_stored() {
     let mut payload = bytes::BytesMut::new();
-    Publish { body: &[Bytes::from_static(b"body")], ..Publish::default() }.encode(&mut payload);
+    Publish {
+        body: &[Bytes::from_static(b"body")],
+        ..Publish::default()
+    }
+    .encode(&mut payload);
     let mut machine = StreamMachine::new(Config::default());
-    // A session restores the messages with these numbers and offsets. Returns the positions of the refused ones, from 1.
+    // A session restores the messages with these numbers and offsets. Returns the positions of the
+    // refused ones, from 1.
     let mut restore = |id: u64, messages: &[(u64, u64)]| {
         let mut batch = BatchWriter::new(session(id), 1);
         for &(number, offset) in messages {
-            let state = Restore { source: 7, number, offset, ..Restore::default() };
-            batch.push(&Command::Restore { offset: 0, payload: &payload, state });
+            let state = Restore {
+                source: 7,
+                number,
+                offset,
+                ..Restore::default()
+            };
+            batch.push(&Command::Restore {
+                offset: 0,
+                payload: &payload,
+                state,
+            });
         }
-        let meta = Meta { index: id, term: 1, time_ms: 1_000, version: version::EXACT_RESTORES };
+        let meta = Meta {
+            index: id,
+            term: 1,
+            time_ms: 1_000,
+            version: version::EXACT_RESTORES,
+        };
         let mut effects = Vec::new();
         machine.apply(&meta, &batch.finish(), &mut effects);
         let refused = effects.iter().filter_map(|effect| match effect {
@@ -579,22 +730,37 @@ fn retention_leaves_out_the_jump_at_the_end_of_a_lag() {
     config.settings.segment_bytes = Some(1);
     let mut machine = StreamMachine::new(config);
     let mut index = 0;
-    // Applies an entry with a message and this lag. Returns the first offset that the stream has afterwards.
+    // Applies an entry with a message and this lag. Returns the first offset that the stream has
+    // afterwards.
     let mut publish = |time_ms: u64, lag_ms: Option<u64>| {
         index += 1;
         let mut batch = BatchWriter::new(session(1), index);
-        batch.publish(&Publish { body: &[Bytes::from_static(b"body")], ..Publish::default() });
-        let payload =
-            [system(&Command::ClockLag(queue::ClockLag { lag_ms, follows_correction: false })), batch.finish()]
-                .concat();
-        let meta = Meta { index, term: 1, time_ms, version: version::CLOCK_LAG };
+        batch.publish(&Publish {
+            body: &[Bytes::from_static(b"body")],
+            ..Publish::default()
+        });
+        let payload = [
+            system(&Command::ClockLag(queue::ClockLag {
+                lag_ms,
+                follows_correction: false,
+            })),
+            batch.finish(),
+        ]
+        .concat();
+        let meta = Meta {
+            index,
+            term: 1,
+            time_ms,
+            version: version::CLOCK_LAG,
+        };
         machine.apply(&meta, &payload, &mut Vec::new());
         machine = machine_from_snapshot(&machine);
         machine.stream.first()
     };
     publish(1_000, Some(0));
     publish(2_000, None);
-    // The first message is really two hours old. The second one may have been published a moment ago.
+    // The first message is really two hours old. The second one may have been published a moment
+    // ago.
     assert_eq!(publish(2 * HOUR_MS, Some(0)), 1);
     assert_eq!(publish(3 * HOUR_MS - 1, Some(0)), 1);
     assert_eq!(publish(3 * HOUR_MS, Some(0)), 3);

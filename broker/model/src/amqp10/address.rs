@@ -6,7 +6,8 @@ use crate::name::percent_decode;
 pub use crate::name::percent_encode as encode;
 use crate::types::short_str::LEN_MAX;
 
-/// The exchange and the routing key that a target address stands for. A queue is reached by the default exchange.
+/// The exchange and the routing key that a target address stands for. A queue is reached by the
+/// default exchange.
 pub fn target(address: &str) -> Option<(Cow<'_, str>, Cow<'_, str>)> {
     let Some(path) = address.strip_prefix("/exchanges/") else {
         return Some((Cow::Borrowed(""), queue(address)?));
@@ -26,9 +27,11 @@ pub fn of_queue(name: &str) -> String {
     format!("/queues/{}", encode(name))
 }
 
-/// Decodes a name or key. `None` if a segment of a URI's path cannot be like that, or the result has over 255 bytes.
+/// Decodes a name or key. `None` if a segment of a URI's path cannot be like that, or the result
+/// has over 255 bytes.
 pub fn decode(segment: &str) -> Option<Cow<'_, str>> {
-    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~%!$&'()*+,;=:@".contains(&byte);
+    let is_allowed =
+        |byte: u8| byte.is_ascii_alphanumeric() || b"-._~%!$&'()*+,;=:@".contains(&byte);
     let name = match segment.contains('%') {
         true => Cow::Owned(percent_decode(segment)?),
         false => Cow::Borrowed(segment),

@@ -7,7 +7,9 @@ use std::collections::BTreeSet;
 use bytes::{Bytes, BytesMut};
 
 use super::address;
-use super::sections::{APPLICATION_PROPERTIES, DATA, HEADER, MESSAGE_ANNOTATIONS, PROPERTIES, Property, Sections};
+use super::sections::{
+    APPLICATION_PROPERTIES, DATA, HEADER, MESSAGE_ANNOTATIONS, PROPERTIES, Property, Sections,
+};
 use super::value::{DEPTH_MAX, Value, Writer};
 use crate::types::properties::raw_ids;
 use crate::types::{Properties, ShortStr, Table, Value as Field};
@@ -16,7 +18,8 @@ use crate::types::{Properties, ShortStr, Table, Value as Field};
 const ENCODED: &str = "amqp-1.0";
 /// A longer string becomes a binary.
 const TEXT_LEN_MAX: usize = 4_096;
-/// How deep a converted value may be nested, so that it is still accepted inside a section or performative.
+/// How deep a converted value may be nested, so that it is still accepted inside a section or
+/// performative.
 const NESTING_MAX: usize = DEPTH_MAX - 8;
 
 /// The entries of a map whose keys are strings or symbols. Empty if the map is malformed.
@@ -25,7 +28,9 @@ pub fn to_table(map: Value<'_>) -> Table {
 }
 
 fn table(map: Value<'_>) -> Table {
-    map.pairs().filter_map(|(key, value)| short(key).zip(to_field(value))).collect()
+    map.pairs()
+        .filter_map(|(key, value)| short(key).zip(to_field(value)))
+        .collect()
 }
 
 /// A list, map or array must have passed [`Value::check`].
@@ -46,7 +51,9 @@ fn to_field(value: Value<'_>) -> Option<Field> {
         Value::Timestamp(_) => Field::Timestamp(seconds(value)?),
         Value::Binary(bytes) => Bytes::copy_from_slice(bytes).into(),
         Value::String(text) | Value::Symbol(text) => text.to_owned().into(),
-        Value::List(items) | Value::Array(items) => Field::Array(items.iter().filter_map(to_field).collect()),
+        Value::List(items) | Value::Array(items) => {
+            Field::Array(items.iter().filter_map(to_field).collect())
+        }
         Value::Map(_) => Field::Table(table(value)),
         Value::Decimal(_) | Value::Char(_) | Value::Uuid(_) | Value::Described(_) => return None,
     })
@@ -60,11 +67,14 @@ fn short(value: Value<'_>) -> Option<ShortStr> {
 }
 
 fn seconds(value: Value<'_>) -> Option<u64> {
-    let Value::Timestamp(time_ms) = value else { return None };
+    let Value::Timestamp(time_ms) = value else {
+        return None;
+    };
     u64::try_from(time_ms / 1_000).ok()
 }
 
-/// The annotations that consumers have added with the outcome `modified`. Their integers become longs.
+/// The annotations that consumers have added with the outcome `modified`. Their integers become
+/// longs.
 pub(crate) fn modified(map: &[u8]) -> impl Iterator<Item = (&str, Value<'_>)> {
     Value::of(map).pairs().filter_map(|(key, value)| {
         let long = value.as_integer().and_then(|number| number.try_into().ok());
@@ -74,7 +84,8 @@ pub(crate) fn modified(map: &[u8]) -> impl Iterator<Item = (&str, Value<'_>)> {
 
 /// Sets a header for each [`modified`] annotation of a simple type.
 pub(crate) fn add_modified(map: &[u8], headers: &mut Table) {
-    let simple = modified(map).filter(|(_, value)| !matches!(value, Value::List(_) | Value::Map(_) | Value::Array(_)));
+    let simple = modified(map)
+        .filter(|(_, value)| !matches!(value, Value::List(_) | Value::Map(_) | Value::Array(_)));
     let added = simple.filter_map(|(name, value)| name.parse().ok().zip(to_field(value)));
     *headers = unique(added.chain(std::mem::take(&mut headers.0)).collect());
 }
@@ -106,13 +117,19 @@ pub fn to_properties(sections: &Sections<'_>) -> Properties {
     };
     let message_id = id(Property::MessageId, "x-message-id");
     let correlation_id = id(Property::CorrelationId, "x-correlation-id");
-    headers.0.extend(sections.annotations.pairs().filter_map(annotation_header));
-    let own = sections.application_properties.pairs().filter_map(|entry| match entry {
-        // Dead-lettering would take these for routing keys, whose permissions nobody has checked.
-        (Value::String("CC"), Value::List(_) | Value::Array(_)) => None,
-        (key @ Value::String(_), value) => short(key).zip(to_field(value)),
-        _ => None,
-    });
+    headers
+        .0
+        .extend(sections.annotations.pairs().filter_map(annotation_header));
+    let own = sections
+        .application_properties
+        .pairs()
+        .filter_map(|entry| match entry {
+            // Dead-lettering would take these for routing keys, whose permissions nobody has
+            // checked.
+            (Value::String("CC"), Value::List(_) | Value::Array(_)) => None,
+            (key @ Value::String(_), value) => short(key).zip(to_field(value)),
+            _ => None,
+        });
     headers.0.extend(own);
     let header = sections.header();
     let text = |property| short(sections.property(property));
@@ -124,10 +141,14 @@ pub fn to_properties(sections: &Sections<'_>) -> Properties {
         priority: header.priority,
         correlation_id,
         reply_to: match sections.property(Property::ReplyTo) {
-            Value::String(to) if to.starts_with("/queues/") => address::queue(to).map(|name| ShortStr::cut(&name)),
+            Value::String(to) if to.starts_with("/queues/") => {
+                address::queue(to).map(|name| ShortStr::cut(&name))
+            }
             other => short(other),
         },
-        expiration: header.ttl_ms.map(|ttl_ms| ShortStr::cut(&ttl_ms.to_string())),
+        expiration: header
+            .ttl_ms
+            .map(|ttl_ms| ShortStr::cut(&ttl_ms.to_string())),
         message_id,
         timestamp: seconds(sections.property(Property::CreationTime)),
         kind: match sections.body.kind() {
@@ -143,10 +164,13 @@ pub fn to_properties(sections: &Sections<'_>) -> Properties {
 fn annotation_header((key, value): (Value<'_>, Value<'_>)) -> Option<(ShortStr, Field)> {
     match (key.as_str()?, value) {
         ("x-cc", _) => Some(("CC".into(), to_field(value)?)),
-        ("x-opt-rabbitmq-received-time", Value::Timestamp(time_ms)) => Some(("timestamp_in_ms".into(), time_ms.into())),
-        ("x-opt-deaths", Value::Array(deaths)) => {
-            Some(("x-death".into(), Field::Array(deaths.iter().map(death).collect())))
+        ("x-opt-rabbitmq-received-time", Value::Timestamp(time_ms)) => {
+            Some(("timestamp_in_ms".into(), time_ms.into()))
         }
+        ("x-opt-deaths", Value::Array(deaths)) => Some((
+            "x-death".into(),
+            Field::Array(deaths.iter().map(death).collect()),
+        )),
         ("x-exchange" | "x-routing-key" | "x-death" | "x-opt-deaths", _) => None,
         (name, _) if name.starts_with("x-basic-") => None,
         _ => short(key).zip(to_field(value)),
@@ -155,12 +179,18 @@ fn annotation_header((key, value): (Value<'_>, Value<'_>)) -> Option<(ShortStr, 
 
 /// Converts an element of `x-opt-deaths` in a dead letter that a client has published again.
 fn death(map: Value<'_>) -> Field {
-    let fields = table(map).0.into_iter().filter_map(|(name, field)| match name.as_str() {
-        "first-time" => Some(("time".into(), field)),
-        "last-time" => None,
-        "ttl" => Some(("original-expiration".into(), field.as_i64()?.to_string().into())),
-        _ => Some((name, field)),
-    });
+    let fields = table(map)
+        .0
+        .into_iter()
+        .filter_map(|(name, field)| match name.as_str() {
+            "first-time" => Some(("time".into(), field)),
+            "last-time" => None,
+            "ttl" => Some((
+                "original-expiration".into(),
+                field.as_i64()?.to_string().into(),
+            )),
+            _ => Some((name, field)),
+        });
     Field::Table(fields.collect())
 }
 
@@ -182,12 +212,19 @@ pub fn put_table(out: &mut Writer<'_>, table: &Table) {
     put_map(out, entries(table), Value::String, NESTING_MAX);
 }
 
-/// A durable message that has only annotations, a creation time in milliseconds since 1970, and an empty body.
+/// A durable message that has only annotations, a creation time in milliseconds since 1970, and an
+/// empty body.
 pub fn annotated_message(annotations: &Table, created_ms: u64) -> BytesMut {
     let mut message = BytesMut::new();
     let out = &mut Writer::new(&mut message);
-    out.described(HEADER).list(|list| list.put(Value::Bool(true)));
-    put_map(out.described(MESSAGE_ANNOTATIONS), entries(annotations), Value::Symbol, NESTING_MAX);
+    out.described(HEADER)
+        .list(|list| list.put(Value::Bool(true)));
+    put_map(
+        out.described(MESSAGE_ANNOTATIONS),
+        entries(annotations),
+        Value::Symbol,
+        NESTING_MAX,
+    );
     out.described(PROPERTIES).list(|list| {
         (0..Property::CreationTime as usize).for_each(|_| list.put(Value::Null));
         list.put(Value::Timestamp(created_ms.cast_signed()));
@@ -225,12 +262,20 @@ fn put_field(out: &mut Writer<'_>, key: Option<Value<'_>>, field: &Field, depth:
         out.put(key);
     }
     match field {
-        Field::Array(fields) => {
-            out.list(|list| fields.iter().for_each(|field| put_field(list, None, field, depth - 1)))
-        }
+        Field::Array(fields) => out.list(|list| {
+            fields
+                .iter()
+                .for_each(|field| put_field(list, None, field, depth - 1))
+        }),
         Field::Table(table) => {
             // A symbol has only ASCII, and clients fail on any other.
-            let key = |name| if str::is_ascii(name) { Value::Symbol(name) } else { Value::String(name) };
+            let key = |name| {
+                if str::is_ascii(name) {
+                    Value::Symbol(name)
+                } else {
+                    Value::String(name)
+                }
+            };
             put_map(out, entries(table), key, depth - 1);
         }
         _ => out.put(simple),
@@ -260,20 +305,25 @@ pub(crate) fn simple(field: &Field) -> Option<Value<'_>> {
 }
 
 fn timestamp<'a>(seconds: u64) -> Option<Value<'a>> {
-    seconds.cast_signed().checked_mul(1_000).map(Value::Timestamp)
+    seconds
+        .cast_signed()
+        .checked_mul(1_000)
+        .map(Value::Timestamp)
 }
 
-/// The sections after the header for a message with these encoded properties: their first bytes, and the end of `body`
-/// that follows those.
+/// The sections after the header for a message with these encoded properties: their first bytes,
+/// and the end of `body` that follows those.
 pub fn to_sections<'a>(encoded: &[u8], body: &'a [u8]) -> (BytesMut, &'a [u8]) {
     let encoded = Bytes::copy_from_slice(encoded);
     let mut properties = Properties::decode(&encoded).unwrap_or_default();
     let headers = properties.headers.take().unwrap_or_default();
     let is_encoded = properties.kind.as_deref() == Some(ENCODED);
     let inner = is_encoded.then(|| Sections::read(body).ok()).flatten();
-    // Only the outer user id was checked against the publisher's login. A body that claims another one stays opaque.
+    // Only the outer user id was checked against the publisher's login. A body that claims another
+    // one stays opaque.
     let user_id = Value::from(properties.user_id.as_ref().map(|user| user.as_bytes()));
-    let inner = inner.filter(|inner| [Value::Null, user_id].contains(&inner.property(Property::UserId)));
+    let inner =
+        inner.filter(|inner| [Value::Null, user_id].contains(&inner.property(Property::UserId)));
     let mut head = BytesMut::with_capacity(128 + encoded.len());
     let out = &mut Writer::new(&mut head);
 
@@ -282,16 +332,31 @@ pub fn to_sections<'a>(encoded: &[u8], body: &'a [u8]) -> (BytesMut, &'a [u8]) {
         "CC" => Some(("x-cc", field)),
         _ => name.starts_with("x-").then_some((name, field)),
     });
-    let annotations = kind.iter().map(|kind| ("x-basic-type", kind)).chain(annotations);
-    put_map(out.described(MESSAGE_ANNOTATIONS), annotations, Value::Symbol, NESTING_MAX);
+    let annotations = kind
+        .iter()
+        .map(|kind| ("x-basic-type", kind))
+        .chain(annotations);
+    put_map(
+        out.described(MESSAGE_ANNOTATIONS),
+        annotations,
+        Value::Symbol,
+        NESTING_MAX,
+    );
     match inner.unwrap_or_default().properties {
         Value::Null => put_properties(out, &properties, raw_ids(&encoded)),
         given => out.described(PROPERTIES).put(given),
     }
-    let own = || entries(&headers).filter(|(name, field)| !name.starts_with("x-") && simple(field).is_some());
+    let own = || {
+        entries(&headers).filter(|(name, field)| !name.starts_with("x-") && simple(field).is_some())
+    };
     match inner.unwrap_or_default().application_properties {
         Value::Null if own().next().is_none() => {}
-        Value::Null => put_map(out.described(APPLICATION_PROPERTIES), own(), Value::String, 0),
+        Value::Null => put_map(
+            out.described(APPLICATION_PROPERTIES),
+            own(),
+            Value::String,
+            0,
+        ),
         given => out.described(APPLICATION_PROPERTIES).put(given),
     }
     if let Some(inner) = inner {
@@ -316,7 +381,10 @@ fn put_properties(out: &mut Writer<'_>, properties: &Properties, ids: [Option<&[
     let reply_to = properties.reply_to.as_deref().map(address::of_queue);
     let fields = [
         message_id,
-        properties.user_id.as_ref().map(|user| Value::Binary(user.as_bytes())),
+        properties
+            .user_id
+            .as_ref()
+            .map(|user| Value::Binary(user.as_bytes())),
         None,
         None,
         reply_to.as_deref().map(Value::String),
@@ -328,6 +396,7 @@ fn put_properties(out: &mut Writer<'_>, properties: &Properties, ids: [Option<&[
         properties.app_id.as_deref().map(Value::String),
     ];
     if let Some(last) = fields.iter().rposition(Option::is_some) {
-        out.described(PROPERTIES).list(|list| fields[..=last].iter().for_each(|field| list.put(*field)));
+        out.described(PROPERTIES)
+            .list(|list| fields[..=last].iter().for_each(|field| list.put(*field)));
     }
 }

@@ -1,4 +1,5 @@
-//! Filter expressions (OASIS, AMQP Filter Expressions 1.0), by which a consumer selects messages of a stream.
+//! Filter expressions (OASIS, AMQP Filter Expressions 1.0), by which a consumer selects messages of
+//! a stream.
 //!
 //! Property filters, application property filters and SQL filters all become a [`condition`].
 //! Where the standard leaves room, RabbitMQ decides.
@@ -13,8 +14,8 @@ mod sql;
 
 /// A parsed filter takes at most about this much memory for each byte of its encoding.
 pub const MEMORY_PER_BYTE: usize = size_of::<Expression>();
-/// A message does not match if the comparison costs more than this. The unit is the time that a stream's reader takes
-/// for one byte, about 2 ns.
+/// A message does not match if the comparison costs more than this. The unit is the time that a
+/// stream's reader takes for one byte, about 2 ns.
 pub const COST_MAX: usize = 16 << 20;
 /// The cost of an operator, of an operand, and of passing an application property.
 const STEP_COST: usize = 16;
@@ -61,7 +62,8 @@ pub fn is_sql(described: Value<'_>) -> bool {
 }
 
 impl Expressions {
-    /// Parses filters that are encoded one after the other. `None` if there is no [valid](is_valid) one.
+    /// Parses filters that are encoded one after the other. `None` if there is no [valid](is_valid)
+    /// one.
     pub fn parse(mut encoded: &[u8]) -> Option<Self> {
         let filters = std::iter::from_fn(|| Value::read(&mut encoded).ok());
         let conditions: Vec<_> = filters.filter_map(parse).flatten().collect();
@@ -69,7 +71,13 @@ impl Expressions {
     }
 
     /// Whether a message matches. Adds the work to `cost`: see [`COST_MAX`].
-    pub fn matches(&self, sections: &Sections<'_>, priority: Option<u8>, now_ms: u64, cost: &mut usize) -> bool {
+    pub fn matches(
+        &self,
+        sections: &Sections<'_>,
+        priority: Option<u8>,
+        now_ms: u64,
+        cost: &mut usize,
+    ) -> bool {
         // These entries may have been converted from headers for this comparison.
         for section in [sections.annotations, sections.application_properties] {
             if let Value::Map(items) = section {
@@ -83,7 +91,10 @@ impl Expressions {
             now_ms,
             cost: Cell::new(0),
         };
-        let is_match = self.0.iter().all(|condition| evaluation.truth(condition) == Some(true));
+        let is_match = self
+            .0
+            .iter()
+            .all(|condition| evaluation.truth(condition) == Some(true));
         *cost += evaluation.cost.get();
         is_match && evaluation.cost.get() <= COST_MAX
     }
@@ -99,29 +110,48 @@ fn parse(described: Value<'_>) -> Option<Vec<Expression>> {
         Value::String(text) if is_sql(described) => return Some(vec![sql::parse(text)?]),
         Value::Map(items) if !(1..=ENTRIES_MAX).contains(&(items.len() / 2)) => return None,
         Value::Map(_) if filter.is(0x173, "amqp:properties-filter") => on_property,
-        Value::Map(_) if filter.is(0x174, "amqp:application-properties-filter") => on_application_property,
+        Value::Map(_) if filter.is(0x174, "amqp:application-properties-filter") => {
+            on_application_property
+        }
         _ => return None,
     };
-    value.pairs().map(|(key, wanted)| condition(key, wanted)).collect()
+    value
+        .pairs()
+        .map(|(key, wanted)| condition(key, wanted))
+        .collect()
 }
 
 fn property_named(name: &str) -> Option<Property> {
-    Property::ALL.iter().find(|field| field.1 == name).map(|field| field.0)
+    Property::ALL
+        .iter()
+        .find(|field| field.1 == name)
+        .map(|field| field.0)
 }
 
 fn on_property(key: Value<'_>, wanted: Value<'_>) -> Option<Expression> {
-    let Value::Symbol(name) = key else { return None };
+    let Value::Symbol(name) = key else {
+        return None;
+    };
     // Unlike SQL filters, these write the names with hyphens.
     let property = property_named(&name.replace('-', "_")).filter(|_| !name.contains('_'))?;
     let has_its_type = match property {
         Property::MessageId | Property::CorrelationId => {
-            matches!(wanted, Value::U64(_) | Value::Uuid(_) | Value::Binary(_) | Value::String(_))
+            matches!(
+                wanted,
+                Value::U64(_) | Value::Uuid(_) | Value::Binary(_) | Value::String(_)
+            )
         }
         Property::UserId => matches!(wanted, Value::Binary(_)),
         Property::ContentType | Property::ContentEncoding => matches!(wanted, Value::Symbol(_)),
-        Property::AbsoluteExpiryTime | Property::CreationTime => matches!(wanted, Value::Timestamp(_)),
+        Property::AbsoluteExpiryTime | Property::CreationTime => {
+            matches!(wanted, Value::Timestamp(_))
+        }
         Property::GroupSequence => matches!(wanted, Value::U32(_)),
-        Property::To | Property::Subject | Property::ReplyTo | Property::GroupId | Property::ReplyToGroupId => {
+        Property::To
+        | Property::Subject
+        | Property::ReplyTo
+        | Property::GroupId
+        | Property::ReplyToGroupId => {
             matches!(wanted, Value::String(_))
         }
     };
@@ -129,28 +159,39 @@ fn on_property(key: Value<'_>, wanted: Value<'_>) -> Option<Expression> {
 }
 
 fn on_application_property(key: Value<'_>, wanted: Value<'_>) -> Option<Expression> {
-    let Value::String(name) = key else { return None };
+    let Value::String(name) = key else {
+        return None;
+    };
     match wanted {
-        Value::Null => Some(Expression::Field(Field::HasApplicationProperty(name.to_owned()))),
+        Value::Null => Some(Expression::Field(Field::HasApplicationProperty(
+            name.to_owned(),
+        ))),
         _ => on_field(Field::ApplicationProperty(name.to_owned()), wanted),
     }
 }
 
-/// The condition that a field has the wanted value. A string can ask for a prefix or a suffix instead.
+/// The condition that a field has the wanted value. A string can ask for a prefix or a suffix
+/// instead.
 fn on_field(field: Field, mut wanted: Value<'_>) -> Option<Expression> {
     let field = Expression::Field(field);
     if let Value::String(text) = wanted
         && let Some(modified) = text.strip_prefix('&')
     {
         match modified.split_once(':') {
-            Some(("p", prefix)) => return Some(Expression::StartsWith(Box::new(field), prefix.to_owned())),
-            Some(("s", suffix)) => return Some(Expression::EndsWith(Box::new(field), suffix.to_owned())),
+            Some(("p", prefix)) => {
+                return Some(Expression::StartsWith(Box::new(field), prefix.to_owned()));
+            }
+            Some(("s", suffix)) => {
+                return Some(Expression::EndsWith(Box::new(field), suffix.to_owned()));
+            }
             _ if modified.starts_with('&') => wanted = Value::String(modified),
             _ => return None,
         }
     }
     Some(match scalar(wanted) {
-        Some(wanted) => Expression::Equal(Box::new([field, Expression::Constant(wanted.into_owned())])),
+        Some(wanted) => {
+            Expression::Equal(Box::new([field, Expression::Constant(wanted.into_owned())]))
+        }
         None => Expression::Constant(Scalar::Bool(false)),
     })
 }
@@ -162,13 +203,13 @@ impl<'a> Evaluation<'a, Field> for Comparison<'a> {
         match field {
             Field::Now => Some(Scalar::Integer(self.now_ms.into())),
             Field::Priority => Some(Scalar::Integer(self.priority.into())),
-            Field::Property(name) => {
-                scalar(*self.properties[*name as usize].get_or_init(|| self.sections.property(*name)))
-            }
+            Field::Property(name) => scalar(
+                *self.properties[*name as usize].get_or_init(|| self.sections.property(*name)),
+            ),
             Field::ApplicationProperty(name) => scalar(self.application_property(name)?),
-            Field::HasApplicationProperty(name) => {
-                self.application_property(name).map(|value| Scalar::Bool(value.is_null() || scalar(value).is_some()))
-            }
+            Field::HasApplicationProperty(name) => self
+                .application_property(name)
+                .map(|value| Scalar::Bool(value.is_null() || scalar(value).is_some())),
         }
     }
 

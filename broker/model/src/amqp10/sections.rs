@@ -6,7 +6,8 @@
 //!                                                       └─────────── passed on byte for byte ──────────────┘
 //! ```
 //!
-//! The head is checked in full when a message arrives. What is inside a body section only matters to applications.
+//! The head is checked in full when a message arrives. What is inside a body section only matters
+//! to applications.
 
 use std::borrow::Cow;
 
@@ -36,8 +37,8 @@ const DESCRIPTORS: [&str; 9] = [
     "amqp:footer:map",
 ];
 
-/// Exchanges and queues decode a head in one step. With these limits, that costs about as much as the properties in
-/// one AMQP 0-9-1 frame can.
+/// Exchanges and queues decode a head in one step. With these limits, that costs about as much as
+/// the properties in one AMQP 0-9-1 frame can.
 const HEAD_LEN_MAX: usize = 1 << 20;
 const HEAD_VALUES_MAX: usize = 1 << 16;
 /// Each delivery in another protocol joins the sections of a body, even if they are all empty.
@@ -92,7 +93,8 @@ pub struct Sections<'a> {
     pub body: Body<'a>,
 }
 
-/// The fields of the header that a publisher decides. As in RabbitMQ, one of the wrong type counts as absent.
+/// The fields of the header that a publisher decides. As in RabbitMQ, one of the wrong type counts
+/// as absent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Header {
     pub durable: bool,
@@ -143,9 +145,13 @@ impl<'a> Sections<'a> {
         if sections.body.0.is_empty() {
             Err(Error::Invalid("message: it has no body"))
         } else if values > HEAD_VALUES_MAX {
-            Err(Error::Invalid("size: more than 65536 values precede the body"))
+            Err(Error::Invalid(
+                "size: more than 65536 values precede the body",
+            ))
         } else if !sections.annotations.pairs().all(is_extension) {
-            Err(Error::Invalid("annotation key: it must be a symbol that starts with x-"))
+            Err(Error::Invalid(
+                "annotation key: it must be a symbol that starts with x-",
+            ))
         } else {
             Ok(sections)
         }
@@ -153,7 +159,10 @@ impl<'a> Sections<'a> {
 
     /// The sections of a message that was checked before, or written by the broker.
     pub fn of(head: &'a [u8], body: &'a [u8]) -> Self {
-        let mut sections = Self { body: Body(body), ..Self::default() };
+        let mut sections = Self {
+            body: Body(body),
+            ..Self::default()
+        };
         let mut rest = head;
         while let Ok((code, section)) = take_section(&mut rest) {
             sections.set(code, section.value(), head.len() - rest.len());
@@ -189,7 +198,10 @@ impl<'a> Sections<'a> {
 
     /// A field of the properties section; null if it is absent.
     pub fn property(&self, property: Property) -> Value<'a> {
-        self.properties.multiple().nth(property as usize).unwrap_or_default()
+        self.properties
+            .multiple()
+            .nth(property as usize)
+            .unwrap_or_default()
     }
 }
 
@@ -219,17 +231,23 @@ impl<'a> Body<'a> {
         joined
     }
 
-    /// A body with the first `len_max` bytes of this one's data or text, and the number of bytes left out. Any other
-    /// body is cut off as it is encoded.
+    /// A body with the first `len_max` bytes of this one's data or text, and the number of bytes
+    /// left out. Any other body is cut off as it is encoded.
     pub fn truncate(self, len_max: usize) -> (BytesMut, usize) {
         if let Some(Value::String(text)) = self.all(VALUE).next() {
             let kept = crate::types::short_str::cut_to(text, len_max);
-            return (Writer::collect(|out| out.described(VALUE).put(kept)), text.len() - kept.len());
+            return (
+                Writer::collect(|out| out.described(VALUE).put(kept)),
+                text.len() - kept.len(),
+            );
         }
         let bytes = self.bytes();
         let (kept, rest) = bytes.split_at(bytes.len().min(len_max));
         match self.kind() {
-            DATA => (Writer::collect(|out| out.described(DATA).put(kept)), rest.len()),
+            DATA => (
+                Writer::collect(|out| out.described(DATA).put(kept)),
+                rest.len(),
+            ),
             _ => (kept.into(), rest.len()),
         }
     }
@@ -241,8 +259,11 @@ fn take_section<'a>(rest: &mut &'a [u8]) -> Result<(u8, Described<'a>), Error> {
         return Err(Error::Invalid("section"));
     };
     let code = match section.descriptor() {
-        Value::U64(code) => u8::try_from(code).ok().filter(|code| (HEADER..=FOOTER).contains(code)),
-        name => (HEADER..=FOOTER).find(|code| name == Value::Symbol(DESCRIPTORS[usize::from(code - HEADER)])),
+        Value::U64(code) => u8::try_from(code)
+            .ok()
+            .filter(|code| (HEADER..=FOOTER).contains(code)),
+        name => (HEADER..=FOOTER)
+            .find(|code| name == Value::Symbol(DESCRIPTORS[usize::from(code - HEADER)])),
     };
     Ok((code.ok_or(Error::Invalid("section"))?, section))
 }
@@ -255,5 +276,7 @@ fn contents(code: u8, section: Described<'_>) -> Result<Value<'_>, Error> {
         DATA => matches!(contents, Value::Binary(_)),
         _ => matches!(contents, Value::Map(_)),
     };
-    is_right.then_some(contents).ok_or(Error::Invalid("type of a section"))
+    is_right
+        .then_some(contents)
+        .ok_or(Error::Invalid("type of a section"))
 }

@@ -1,17 +1,19 @@
 //! The type system (AMQP 1.0, part 1).
 //!
-//! A [`Value`] is a view of encoded bytes. Reading one allocates nothing and does not look into a list, map, array or
-//! described value. [`Value::check`] does, and bounds what a walk through all of it costs. Without that check, malformed
-//! contents only seem to end early.
+//! A [`Value`] is a view of encoded bytes. Reading one allocates nothing and does not look into a
+//! list, map, array or described value. [`Value::check`] does, and bounds what a walk through all
+//! of it costs. Without that check, malformed contents only seem to end early.
 
 use bytes::BytesMut;
 use warren_proto::buffer::Append as _;
 
 /// Maximum nesting of lists, maps, arrays and descriptors.
 pub const DEPTH_MAX: usize = 64;
-/// How many more elements than bytes a value may have. In an array of nulls, an element takes no byte.
+/// How many more elements than bytes a value may have. In an array of nulls, an element takes no
+/// byte.
 const ZERO_WIDTH_MAX: usize = 1_024;
-/// Maximum length of a value's descriptors. An array has them once, but they are read for each element.
+/// Maximum length of a value's descriptors. An array has them once, but they are read for each
+/// element.
 const DESCRIPTORS_LEN_MAX: usize = 260;
 /// Reading this many bytes of a descriptor takes about as long as reading an element.
 const DESCRIPTOR_BYTES_PER_ELEMENT: usize = 32;
@@ -133,7 +135,8 @@ impl<'a> Value<'a> {
         Self::read_data(take_constructor(rest)?, rest)
     }
 
-    /// The value that `bytes` begin with, which were checked or written by the broker; null if there is none.
+    /// The value that `bytes` begin with, which were checked or written by the broker; null if
+    /// there is none.
     pub fn of(mut bytes: &'a [u8]) -> Self {
         Self::read(&mut bytes).unwrap_or_default()
     }
@@ -182,8 +185,8 @@ impl<'a> Value<'a> {
         })
     }
 
-    /// Fails unless everything inside is well-formed, is nested at most [`DEPTH_MAX`] deep, and has about a byte for each
-    /// element. Returns the number of elements at all depths.
+    /// Fails unless everything inside is well-formed, is nested at most [`DEPTH_MAX`] deep, and has
+    /// about a byte for each element. Returns the number of elements at all depths.
     pub fn check(self) -> Result<usize, Error> {
         let max = ZERO_WIDTH_MAX
             + match self {
@@ -201,7 +204,9 @@ impl<'a> Value<'a> {
             *left = left.checked_sub(cost).ok_or(Error::TooMany)?;
             return described.split()?.1.walk(depth, left);
         }
-        let Some(mut items) = self.items() else { return Ok(()) };
+        let Some(mut items) = self.items() else {
+            return Ok(());
+        };
         *left = left.checked_sub(items.len()).ok_or(Error::TooMany)?;
         let is_zero_width = items.data.is_empty();
         while let Some(item) = items.take()? {
@@ -259,7 +264,11 @@ impl<'a> Value<'a> {
 
     /// The entries of a map; none for another type.
     pub fn pairs(self) -> impl Iterator<Item = (Self, Self)> {
-        let map = if let Self::Map(items) = self { items } else { Items::default() };
+        let map = if let Self::Map(items) = self {
+            items
+        } else {
+            Items::default()
+        };
         let mut items = map.iter();
         std::iter::from_fn(move || items.next().zip(items.next()))
     }
@@ -270,7 +279,8 @@ impl<'a> Value<'a> {
         found.map(|(_, value)| value)
     }
 
-    /// The values of a field that may have several: none for null, the elements of an array or list, or the one value.
+    /// The values of a field that may have several: none for null, the elements of an array or
+    /// list, or the one value.
     pub fn multiple(self) -> impl Iterator<Item = Self> {
         let (one, many) = match self {
             Self::Null => (None, Items::default()),
@@ -361,14 +371,22 @@ impl<'a> Items<'a> {
         let count = take_size(code, &mut data)?;
         // Some clients leave out the constructor of an empty array.
         let has_constructor = code >= 0xe0 && !(count == 0 && data.is_empty());
-        let constructor = if has_constructor { take_constructor(&mut data)? } else { &[] };
+        let constructor = if has_constructor {
+            take_constructor(&mut data)?
+        } else {
+            &[]
+        };
         if count as usize > data.len() + ZERO_WIDTH_MAX {
             return Err(Error::TooMany);
         }
         if code & 1 == 1 && count % 2 == 1 {
             return Err(Error::Invalid("map: a key has no value"));
         }
-        Ok(Self { count, constructor, data })
+        Ok(Self {
+            count,
+            constructor,
+            data,
+        })
     }
 
     /// The number of elements. A map has two for each entry.
@@ -510,7 +528,11 @@ impl<'a> Writer<'a> {
     }
 
     /// Writes an array with a map for each item.
-    pub fn maps<T>(&mut self, items: impl IntoIterator<Item = T>, mut fill: impl FnMut(&mut Writer<'_>, T)) {
+    pub fn maps<T>(
+        &mut self,
+        items: impl IntoIterator<Item = T>,
+        mut fill: impl FnMut(&mut Writer<'_>, T),
+    ) {
         self.compound(0xf0, |array| {
             array.out.put_u8(0xd1);
             for item in items {

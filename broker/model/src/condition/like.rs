@@ -19,7 +19,8 @@ enum Token {
 }
 
 impl Like {
-    /// Parses a pattern. The character after `escape` is a literal; an `escape` at the end is ignored.
+    /// Parses a pattern. The character after `escape` is a literal; an `escape` at the end is
+    /// ignored.
     pub(crate) fn new(pattern: &str, escape: Option<char>, dialect: Dialect) -> Self {
         let mut tokens = Vec::with_capacity(pattern.len());
         let mut is_escaped = false;
@@ -31,7 +32,12 @@ impl Like {
             match character {
                 '_' if !is_escaped => tokens.push(Token::One),
                 '%' if !is_escaped => tokens.push(Token::Any),
-                _ => tokens.extend(character.encode_utf8(&mut [0; 4]).bytes().map(Token::Literal)),
+                _ => tokens.extend(
+                    character
+                        .encode_utf8(&mut [0; 4])
+                        .bytes()
+                        .map(Token::Literal),
+                ),
             }
             is_escaped = false;
         }
@@ -44,13 +50,18 @@ impl Like {
         let skip = |at: usize| match (self.1, *text.get(at)?) {
             (Dialect::Jms, b'\n') => None,
             (Dialect::Jms, _) => Some(at + 1),
-            (Dialect::Sql, _) => {
-                Some(at + 1 + text[at + 1..].iter().take(3).take_while(|byte| **byte >> 6 == 2).count())
-            }
+            (Dialect::Sql, _) => Some(
+                at + 1
+                    + text[at + 1..]
+                        .iter()
+                        .take(3)
+                        .take_while(|byte| **byte >> 6 == 2)
+                        .count(),
+            ),
         };
         let (mut in_pattern, mut in_text) = (0, 0);
-        // The positions after the latest `%` and after the bytes that it has matched. Backtracking to an earlier `%`
-        // cannot find a match that extending the latest one does not find.
+        // The positions after the latest `%` and after the bytes that it has matched. Backtracking
+        // to an earlier `%` cannot find a match that extending the latest one does not find.
         let mut backtrack: Option<(usize, usize)> = None;
         let mut steps: usize = 0;
         loop {
@@ -61,7 +72,9 @@ impl Like {
             let matched_to = match self.0.get(in_pattern) {
                 None if in_text == text.len() => return true,
                 None => None,
-                Some(Token::Literal(literal)) => (text.get(in_text) == Some(literal)).then_some(in_text + 1),
+                Some(Token::Literal(literal)) => {
+                    (text.get(in_text) == Some(literal)).then_some(in_text + 1)
+                }
                 Some(Token::One) => skip(in_text),
                 Some(Token::Any) => Some(backtrack.insert((in_pattern + 1, in_text)).1),
             };

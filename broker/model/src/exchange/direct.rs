@@ -5,8 +5,9 @@ use imbl::HashMap;
 use super::{Target, Targets};
 use crate::name::RoutingKey;
 
-/// Targets by routing key. The hash function has a random key for each process, so that clients cannot choose routing
-/// keys that collide. The map is never iterated, so its order does not matter.
+/// Targets by routing key. The hash function has a random key for each process, so that clients
+/// cannot choose routing keys that collide. The map is never iterated, so its order does not
+/// matter.
 #[derive(Clone, Debug, Default)]
 pub struct Direct {
     keys: HashMap<RoutingKey, Targets>,

@@ -1,7 +1,8 @@
-//! The hash and the random numbers of Erlang's runtime, with which RabbitMQ's hash exchanges choose a queue.
+//! The hash and the random numbers of Erlang's runtime, with which RabbitMQ's hash exchanges choose
+//! a queue.
 //!
-//! `erlang:phash2/1` is documented to be the same on every machine and in every release. It is Bob Jenkins' `lookup2`.
-//! The generator `exs1024s` is Vigna's xorshift1024*.
+//! `erlang:phash2/1` is documented to be the same on every machine and in every release. It is Bob
+//! Jenkins' `lookup2`. The generator `exs1024s` is Vigna's xorshift1024*.
 
 const GOLDEN_RATIO: u32 = 0x9e37_79b9;
 /// `phash2/1` keeps these bits.
@@ -18,7 +19,9 @@ pub(super) fn of_binary(bytes: &[u8]) -> u32 {
 
 /// The hash of a list of binaries that is not empty.
 pub(super) fn of_list(texts: &[&str]) -> u32 {
-    let hash = texts.iter().fold(0, |hash, text| add_binary(hash, text.as_bytes()));
+    let hash = texts
+        .iter()
+        .fold(0, |hash, text| add_binary(hash, text.as_bytes()));
     // The end of the list.
     add_words(hash, 2, [2, 0]) & MASK
 }
@@ -40,13 +43,17 @@ fn add_binary(hash: u32, bytes: &[u8]) -> u32 {
         return start;
     }
     let add = |state: [u32; 3], block: &[u8; 12]| {
-        mix(std::array::from_fn(|at| state[at].wrapping_add(u32::from_le_bytes(block.as_chunks().0[at]))))
+        mix(std::array::from_fn(|at| {
+            state[at].wrapping_add(u32::from_le_bytes(block.as_chunks().0[at]))
+        }))
     };
     let (blocks, rest) = bytes.as_chunks();
     let [a, b, c] = blocks.iter().fold([GOLDEN_RATIO, GOLDEN_RATIO, start], add);
     // The lowest byte of the third word is left for the length.
     let mut last = [0; 12];
-    rest.iter().enumerate().for_each(|(at, byte)| last[at + usize::from(at >= 8)] = *byte);
+    rest.iter()
+        .enumerate()
+        .for_each(|(at, byte)| last[at + usize::from(at >= 8)] = *byte);
     add([a, b, c.wrapping_add(bytes.len() as u32)], &last)[2]
 }
 
@@ -62,7 +69,8 @@ fn mix([mut a, mut b, mut c]: [u32; 3]) -> [u32; 3] {
 /// The fractions that `rand:uniform_s/1` draws after `rand:seed_s(exs1024s, {Seed, Seed, Seed})`.
 pub(super) fn fractions(seed: u64) -> impl Iterator<Item = f64> {
     const BITS_21: u64 = (1 << 21) - 1;
-    let [high, middle, low] = [2_097_131, 2_097_133, 2_097_143].map(|prime| (((seed & BITS_21) + 1) * prime) & BITS_21);
+    let [high, middle, low] =
+        [2_097_131, 2_097_133, 2_097_143].map(|prime| (((seed & BITS_21) + 1) * prime) & BITS_21);
     let (mut word, mut state) = (high << 43 | middle << 22 | low << 1 | 1, [0; 16]);
     for slot in state.iter_mut().rev() {
         word ^= word >> 12;

@@ -1,4 +1,5 @@
-//! The filter that keeps federated messages from going too far or in a cycle, as in RabbitMQ's federation plugin.
+//! The filter that keeps federated messages from going too far or in a cycle, as in RabbitMQ's
+//! federation plugin.
 
 use super::{InvalidArguments, Work};
 use crate::types::{Table, Value};
@@ -48,7 +49,9 @@ fn text<'a>(table: &'a Table, name: &str) -> Option<&'a str> {
 pub(super) fn validate_arguments(arguments: &Table) -> Result<(), InvalidArguments> {
     match arguments.get(HOPS_MAX).map(Value::as_i64) {
         None => Err(InvalidArguments(format!("Argument {HOPS_MAX} missing"))),
-        Some(None) => Err(InvalidArguments(format!("Argument {HOPS_MAX} must be of type long"))),
+        Some(None) => Err(InvalidArguments(format!(
+            "Argument {HOPS_MAX} must be of type long"
+        ))),
         Some(Some(_)) => Ok(()),
     }
 }

@@ -1,10 +1,12 @@
-//! Consistent hash and modulus hash exchanges: a hash of the message selects one of the bound targets.
+//! Consistent hash and modulus hash exchanges: a hash of the message selects one of the bound
+//! targets.
 //!
-//! The hash is that of the first routing key. A consistent hash exchange can instead use a header (`hash-header`) or a
-//! property (`hash-property`). Messages without that header or property all go to the same target.
+//! The hash is that of the first routing key. A consistent hash exchange can instead use a header
+//! (`hash-header`) or a property (`hash-property`). Messages without that header or property all go
+//! to the same target.
 //!
-//! Both select what RabbitMQ 4.3 selects with the same bindings, made in the same order. The exception is a header that is
-//! an array, a table or a decimal.
+//! Both select what RabbitMQ 4.3 selects with the same bindings, made in the same order. The
+//! exception is a header that is an array, a table or a decimal.
 
 use super::weighted_targets::{Rank, WeightedTargets};
 use super::{InvalidArguments, InvalidBinding, RoutingInput, Target, erlang_hash};
@@ -14,8 +16,9 @@ use crate::types::{Properties, Table, Value};
 /// The highest weight of a binding. Low enough that the sum of all weights fits in 64 bits.
 const WEIGHT_MAX: u64 = u32::MAX as u64;
 
-/// `x-consistent-hash`: the binding key is a weight, and each target gets a corresponding share of the hashes. A new
-/// queue takes its share evenly from all others; nothing moves between the others.
+/// `x-consistent-hash`: the binding key is a weight, and each target gets a corresponding share of
+/// the hashes. A new queue takes its share evenly from all others; nothing moves between the
+/// others.
 #[derive(Clone, Debug, Default)]
 pub struct ConsistentHash {
     hash_on: HashOn,
@@ -63,8 +66,13 @@ fn argument<'a>(arguments: &'a Table, name: &str) -> Result<Option<&'a str>, Inv
 
 /// Checks the arguments of a consistent hash exchange.
 pub(super) fn validate_arguments(arguments: &Table) -> Result<(), InvalidArguments> {
-    match (argument(arguments, "hash-header")?, argument(arguments, "hash-property")?) {
-        (Some(_), Some(_)) => Err(InvalidArguments("hash-header and hash-property are mutually exclusive".to_owned())),
+    match (
+        argument(arguments, "hash-header")?,
+        argument(arguments, "hash-property")?,
+    ) {
+        (Some(_), Some(_)) => Err(InvalidArguments(
+            "hash-header and hash-property are mutually exclusive".to_owned(),
+        )),
         (None, Some(name)) if Property::from_name(name).is_none() => {
             Err(InvalidArguments(format!("Unsupported property: {name}")))
         }
@@ -77,13 +85,17 @@ pub(super) fn validate_binding(routing_key: &str) -> Result<(), InvalidBinding> 
     let digits = routing_key.strip_prefix(['+', '-']).unwrap_or(routing_key);
     if digits.is_empty() || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
         let key = term::print(&Value::LongStr(routing_key.as_bytes().to_vec().into()));
-        return Err(InvalidBinding(format!("The binding key must be an integer: {key}")));
+        return Err(InvalidBinding(format!(
+            "The binding key must be an integer: {key}"
+        )));
     }
     match weight(routing_key) {
-        0 if routing_key.starts_with('-') || digits.bytes().all(|byte| byte == b'0') => {
-            Err(InvalidBinding("The binding key must be greater than 0".to_owned()))
-        }
-        0 => Err(InvalidBinding(format!("The binding key must not be greater than {WEIGHT_MAX}"))),
+        0 if routing_key.starts_with('-') || digits.bytes().all(|byte| byte == b'0') => Err(
+            InvalidBinding("The binding key must be greater than 0".to_owned()),
+        ),
+        0 => Err(InvalidBinding(format!(
+            "The binding key must not be greater than {WEIGHT_MAX}"
+        ))),
         _ => Ok(()),
     }
 }
@@ -103,7 +115,10 @@ impl ConsistentHash {
             (None, Some(property)) => HashOn::Property(property),
             (None, None) => HashOn::RoutingKey,
         };
-        Self { hash_on, weighted_targets: WeightedTargets::default() }
+        Self {
+            hash_on,
+            weighted_targets: WeightedTargets::default(),
+        }
     }
 
     /// Whether messages with the same routing key can have different targets.
@@ -116,7 +131,8 @@ impl ConsistentHash {
     }
 
     pub(super) fn unbind(&mut self, routing_key: &str, target: &Target, rank: Rank) {
-        self.weighted_targets.remove(target, rank, weight(routing_key));
+        self.weighted_targets
+            .remove(target, rank, weight(routing_key));
     }
 
     pub(super) fn matches(&self, arrival: &RoutingInput<'_>, out: &mut Vec<Target>) {
@@ -130,20 +146,31 @@ impl ConsistentHash {
 
 /// `x-modulus-hash`: the hash of all routing keys modulo the number of targets.
 pub(super) fn by_modulus(targets: &WeightedTargets, arrival: &RoutingInput<'_>) -> Option<Target> {
-    targets.by_modulus(erlang_hash::of_list(arrival.routing_keys).into()).cloned()
+    targets
+        .by_modulus(erlang_hash::of_list(arrival.routing_keys).into())
+        .cloned()
 }
 
 impl HashOn {
     fn hash(&self, arrival: &RoutingInput<'_>) -> u64 {
         let text = match self {
             Self::RoutingKey => {
-                return erlang_hash::of_binary(arrival.routing_keys.first().unwrap_or(&"").as_bytes()).into();
+                return erlang_hash::of_binary(
+                    arrival.routing_keys.first().unwrap_or(&"").as_bytes(),
+                )
+                .into();
             }
             Self::Header(name) => {
-                return hash_of_header(arrival.headers.and_then(|all| all.get(name)).unwrap_or(&Value::Void));
+                return hash_of_header(
+                    arrival
+                        .headers
+                        .and_then(|all| all.get(name))
+                        .unwrap_or(&Value::Void),
+                );
             }
             Self::Property(property) => {
-                // Decoding cannot fail, because the properties were checked when the message was published.
+                // Decoding cannot fail, because the properties were checked when the message was
+                // published.
                 let properties = Properties::decode(arrival.properties).unwrap_or_default();
                 match property {
                     Property::CorrelationId => properties.correlation_id.map(|id| id.to_string()),
@@ -152,12 +179,18 @@ impl HashOn {
                 }
             }
         };
-        text.map_or(erlang_hash::UNDEFINED, |text| erlang_hash::of_binary(text.as_bytes())).into()
+        text.map_or(erlang_hash::UNDEFINED, |text| {
+            erlang_hash::of_binary(text.as_bytes())
+        })
+        .into()
     }
 }
 
 /// An integer is its own hash.
-#[expect(clippy::wildcard_enum_match_arm, reason = "there are seven types of integers")]
+#[expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "there are seven types of integers"
+)]
 fn hash_of_header(value: &Value) -> u64 {
     let hash = match value {
         Value::Void => erlang_hash::UNDEFINED,
@@ -175,9 +208,10 @@ fn hash_of_header(value: &Value) -> u64 {
     hash.into()
 }
 
-/// Jump consistent hash (Lamping and Veach, 2014): maps a hash evenly to a number below `len`. If `len` grows, only the
-/// necessary share of hashes moves, and all of them to the new numbers. The loop jumps to the next length at which the
-/// result would change, about ln(len) times. A division rounds alike on all machines.
+/// Jump consistent hash (Lamping and Veach, 2014): maps a hash evenly to a number below `len`. If
+/// `len` grows, only the necessary share of hashes moves, and all of them to the new numbers. The
+/// loop jumps to the next length at which the result would change, about ln(len) times. A division
+/// rounds alike on all machines.
 fn jump(hash: u64, len: u64) -> u64 {
     let jumps = erlang_hash::fractions(hash).scan(0_u64, |number, fraction| {
         *number = (((*number + 1) as f64 / fraction) as u64).max(*number + 1);
@@ -203,8 +237,12 @@ mod tests {
                     moved += 1;
                 }
             }
-            // When a bucket is added, only its even share of the 500 hashes may change buckets, with some tolerance.
-            assert!(moved <= 2 * 500 / (len + 1) + 30, "{moved} of 500 moved at {len}");
+            // When a bucket is added, only its even share of the 500 hashes may change buckets,
+            // with some tolerance.
+            assert!(
+                moved <= 2 * 500 / (len + 1) + 30,
+                "{moved} of 500 moved at {len}"
+            );
         }
         assert!(jump(u64::MAX, u64::MAX) < u64::MAX);
     }
@@ -225,9 +263,16 @@ mod tests {
             (Value::I32(-7), 829_725),
             (Value::I64((1 << 40) + 5), 606_527),
         ] {
-            assert_eq!(jump(hash_of_header(&header), 1_000_000), bucket, "{header:?}");
+            assert_eq!(
+                jump(hash_of_header(&header), 1_000_000),
+                bucket,
+                "{header:?}"
+            );
         }
-        assert_eq!([&["a"][..], &["a", "b"]].map(erlang_hash::of_list), [53_691_870, 3_094_894]);
+        assert_eq!(
+            [&["a"][..], &["a", "b"]].map(erlang_hash::of_list),
+            [53_691_870, 3_094_894]
+        );
     }
 
     #[test]
@@ -240,7 +285,9 @@ mod tests {
         for key in 0..8_000 {
             let mut out = Vec::new();
             exchange.matches(&RoutingInput::by_key(&[&key.to_string()]), &mut out);
-            let [Target::Queue(number)] = out[..] else { panic!("one queue, not {out:?}") };
+            let [Target::Queue(number)] = out[..] else {
+                panic!("one queue, not {out:?}")
+            };
             counts[number as usize] += 1;
         }
         for (number, due) in [(1, 1_000_i32), (2, 2_000), (3, 5_000)] {
@@ -256,8 +303,14 @@ mod tests {
             ("1.5", "The binding key must be an integer: <<\"1.5\">>"),
             ("0", "The binding key must be greater than 0"),
             ("-3", "The binding key must be greater than 0"),
-            ("4294967296", "The binding key must not be greater than 4294967295"),
-            ("99999999999999999999999", "The binding key must not be greater than 4294967295"),
+            (
+                "4294967296",
+                "The binding key must not be greater than 4294967295",
+            ),
+            (
+                "99999999999999999999999",
+                "The binding key must not be greater than 4294967295",
+            ),
         ] {
             assert_eq!(validate_binding(key), Err(InvalidBinding(text.to_owned())));
             assert_eq!(weight(key), 0);

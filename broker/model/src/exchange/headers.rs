@@ -1,8 +1,9 @@
 //! Headers exchange: compares the message's headers with the binding's arguments.
 //!
-//! `x-match` selects the mode. With `all` (the default), all arguments must match; with `any`, one is enough. Both
-//! ignore arguments whose names start with `x-`. `all-with-x` and `any-with-x` only ignore `x-match` itself. An
-//! argument without a value (void) matches if the header exists. Numbers match by value, whatever their integer type.
+//! `x-match` selects the mode. With `all` (the default), all arguments must match; with `any`, one
+//! is enough. Both ignore arguments whose names start with `x-`. `all-with-x` and `any-with-x` only
+//! ignore `x-match` itself. An argument without a value (void) matches if the header exists.
+//! Numbers match by value, whatever their integer type.
 
 use std::sync::Arc;
 
@@ -15,8 +16,8 @@ use crate::types::{ShortStr, Table, Value};
 /// All distinct sets of binding arguments, each with its targets.
 #[derive(Clone, Debug, Default)]
 pub struct Headers {
-    /// The rules, keyed by their encoded arguments. The same arguments in a different order make a separate rule, which
-    /// matches the same messages.
+    /// The rules, keyed by their encoded arguments. The same arguments in a different order make a
+    /// separate rule, which matches the same messages.
     rules: OrdMap<Arc<[u8]>, (Arc<Rule>, Targets)>,
 }
 
@@ -29,8 +30,8 @@ struct Rule {
     names: usize,
 }
 
-/// A message's headers, sorted by name. If a name occurs several times, only the first one counts, as in
-/// [`Table::get`].
+/// A message's headers, sorted by name. If a name occurs several times, only the first one counts,
+/// as in [`Table::get`].
 struct Index<'a> {
     fields: Vec<&'a (ShortStr, Value)>,
     #[cfg(test)]
@@ -53,7 +54,8 @@ pub(super) fn validate(arguments: &Table) -> Result<(), InvalidBinding> {
     }
 }
 
-/// Parses `x-match` into two flags: whether one matching argument is enough, and whether `x-` names are compared.
+/// Parses `x-match` into two flags: whether one matching argument is enough, and whether `x-` names
+/// are compared.
 fn mode_of(text: &[u8]) -> Option<(bool, bool)> {
     match text {
         b"all" => Some((false, false)),
@@ -72,16 +74,23 @@ impl Rule {
         };
         let (any, with_x) = mode.unwrap_or((false, false));
         let counts = |name: &str| name != "x-match" && (with_x || !name.starts_with("x-"));
-        let mut fields: Vec<_> = arguments.iter().filter(|(name, _)| counts(name)).cloned().collect();
+        let mut fields: Vec<_> = arguments
+            .iter()
+            .filter(|(name, _)| counts(name))
+            .cloned()
+            .collect();
         fields.sort_by(|one, other| one.0.cmp(&other.0));
         let names = fields.chunk_by(|one, other| one.0 == other.0).count();
         Self { any, fields, names }
     }
 
-    /// Whether the message's headers satisfy this binding. The number of comparisons is limited by the number of the
-    /// message's headers, however many arguments the binding has.
+    /// Whether the message's headers satisfy this binding. The number of comparisons is limited by
+    /// the number of the message's headers, however many arguments the binding has.
     fn matches(&self, headers: &Index<'_>) -> bool {
-        let field_matches = |(name, expected_value): &(ShortStr, Value)| match (headers.get(name), expected_value) {
+        let field_matches = |(name, expected_value): &(ShortStr, Value)| match (
+            headers.get(name),
+            expected_value,
+        ) {
             (None, _) => false,
             (Some(_), Value::Void) => true,
             (Some(value), expected_value) => values_match(value, expected_value),
@@ -94,9 +103,12 @@ impl Rule {
         }
         headers.fields.iter().any(|(name, value)| {
             let start = self.fields.partition_point(|(own, _)| own < name);
-            let same = self.fields[start..].iter().take_while(|(own, _)| own == name);
-            same.into_iter()
-                .any(|(_, expected_value)| matches!(expected_value, Value::Void) || values_match(value, expected_value))
+            let same = self.fields[start..]
+                .iter()
+                .take_while(|(own, _)| own == name);
+            same.into_iter().any(|(_, expected_value)| {
+                matches!(expected_value, Value::Void) || values_match(value, expected_value)
+            })
         })
     }
 }
@@ -116,7 +128,10 @@ impl<'a> Index<'a> {
     fn get(&self, name: &ShortStr) -> Option<&'a Value> {
         #[cfg(test)]
         self.looked_up.set(self.looked_up.get() + 1);
-        let at = self.fields.binary_search_by(|(own, _)| own.cmp(name)).ok()?;
+        let at = self
+            .fields
+            .binary_search_by(|(own, _)| own.cmp(name))
+            .ok()?;
         Some(&self.fields[at].1)
     }
 }
@@ -124,8 +139,10 @@ impl<'a> Index<'a> {
 impl Headers {
     pub(super) fn bind(&mut self, arguments: &Table, target: &Target) {
         let key: Arc<[u8]> = Arc::from(&*arguments.to_bytes());
-        let (_, targets) =
-            self.rules.entry(key).or_insert_with(|| (Arc::new(Rule::new(arguments)), Targets::default()));
+        let (_, targets) = self
+            .rules
+            .entry(key)
+            .or_insert_with(|| (Arc::new(Rule::new(arguments)), Targets::default()));
         targets.add(target);
     }
 
@@ -157,8 +174,9 @@ impl Headers {
     }
 }
 
-/// Whether two header values match. RabbitMQ compares decoded values, so numbers of all widths are one type, and so are
-/// strings and byte arrays. Inside arrays and tables the types must be the same as well.
+/// Whether two header values match. RabbitMQ compares decoded values, so numbers of all widths are
+/// one type, and so are strings and byte arrays. Inside arrays and tables the types must be the
+/// same as well.
 fn values_match(one: &Value, other: &Value) -> bool {
     match (Number::of(one), Number::of(other)) {
         (Some(one), Some(other)) => return one == other,
@@ -166,16 +184,22 @@ fn values_match(one: &Value, other: &Value) -> bool {
         _ => return false,
     }
     match (one, other) {
-        (Value::LongStr(one) | Value::ByteArray(one), Value::LongStr(other) | Value::ByteArray(other)) => one == other,
+        (
+            Value::LongStr(one) | Value::ByteArray(one),
+            Value::LongStr(other) | Value::ByteArray(other),
+        ) => one == other,
         (Value::Array(one), Value::Array(other)) => {
-            one.len() == other.len() && one.iter().zip(other).all(|(one, other)| types_and_values_match(one, other))
-        }
-        (Value::Table(one), Value::Table(other)) => {
             one.len() == other.len()
                 && one
                     .iter()
-                    .zip(other.iter())
-                    .all(|(one, other)| one.0 == other.0 && types_and_values_match(&one.1, &other.1))
+                    .zip(other)
+                    .all(|(one, other)| types_and_values_match(one, other))
+        }
+        (Value::Table(one), Value::Table(other)) => {
+            one.len() == other.len()
+                && one.iter().zip(other.iter()).all(|(one, other)| {
+                    one.0 == other.0 && types_and_values_match(&one.1, &other.1)
+                })
         }
         (one, other) => one == other,
     }
@@ -193,7 +217,10 @@ enum Number {
 }
 
 impl Number {
-    #[expect(clippy::wildcard_enum_match_arm, reason = "every other type is no number")]
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "every other type is no number"
+    )]
     fn of(value: &Value) -> Option<Self> {
         Some(match value {
             Value::I8(n) => Self::Integer((*n).into()),
@@ -212,8 +239,15 @@ impl Number {
     /// Converts a float without a fraction to an integer, so that 1.0 matches 1.
     fn float(n: f64) -> Self {
         const EXACT: f64 = 9_007_199_254_740_992.0;
-        #[expect(clippy::cast_possible_truncation, reason = "within the range where every integer is a float")]
-        if n.fract() == 0.0 && n.abs() <= EXACT { Self::Integer(n as i128) } else { Self::Float(n) }
+        #[expect(
+            clippy::cast_possible_truncation,
+            reason = "within the range where every integer is a float"
+        )]
+        if n.fract() == 0.0 && n.abs() <= EXACT {
+            Self::Integer(n as i128)
+        } else {
+            Self::Float(n)
+        }
     }
 }
 
@@ -222,7 +256,10 @@ mod tests {
     use super::*;
 
     fn numbered(names: impl IntoIterator<Item = usize>) -> Table {
-        names.into_iter().map(|n| (ShortStr::cut(&format!("k{n:06}")), Value::Void)).collect()
+        names
+            .into_iter()
+            .map(|n| (ShortStr::cut(&format!("k{n:06}")), Value::Void))
+            .collect()
     }
 
     #[track_caller]
@@ -234,7 +271,11 @@ mod tests {
         let headers = numbered((0..headers).rev());
         let index = Index::new(&headers);
         let matches = rule.matches(&index);
-        assert_eq!((matches, index.looked_up.get()), expected, "{mode} {arguments}");
+        assert_eq!(
+            (matches, index.looked_up.get()),
+            expected,
+            "{mode} {arguments}"
+        );
     }
 
     #[test]
@@ -243,7 +284,8 @@ mod tests {
         check("all", 8_000, 7_999, (false, 0));
         check("all", 100, 8_000, (true, 100));
         check("any", 8_000, 8_000, (true, 1));
-        // With far fewer headers than binding arguments, the arguments are searched, so the header index is not used.
+        // With far fewer headers than binding arguments, the arguments are searched, so the header
+        // index is not used.
         check("any", 8_000, 1, (true, 0));
         check("any", 0, 10, (false, 0));
         check("all", 0, 0, (true, 0));
@@ -254,7 +296,12 @@ mod tests {
         let headers = Table(vec![("a".into(), 1_i32.into()), ("a".into(), 2_i32.into())]);
         let index = Index::new(&headers);
         let matches = |mode: &'static str, expected_value: &[(&'static str, i32)]| {
-            let mut arguments = Table(expected_value.iter().map(|(name, n)| ((*name).into(), (*n).into())).collect());
+            let mut arguments = Table(
+                expected_value
+                    .iter()
+                    .map(|(name, n)| ((*name).into(), (*n).into()))
+                    .collect(),
+            );
             arguments.insert("x-match", mode);
             Rule::new(&arguments).matches(&index)
         };

@@ -1,4 +1,5 @@
-//! `x-jms-topic` exchange: every binding has a JMS selector, and matches messages whose headers fulfil it.
+//! `x-jms-topic` exchange: every binding has a JMS selector, and matches messages whose headers
+//! fulfil it.
 
 use std::sync::Arc;
 
@@ -30,7 +31,9 @@ pub(super) fn validate(arguments: &Table) -> Result<(), InvalidBinding> {
         // As in RabbitMQ, a binding without a selector is allowed but never matches.
         None => return Ok(()),
     };
-    selector.map(drop).map_err(|reason| InvalidBinding(format!("invalid JMS selector: {reason}")))
+    selector
+        .map(drop)
+        .map_err(|reason| InvalidBinding(format!("invalid JMS selector: {reason}")))
 }
 
 impl JmsTopic {
@@ -41,11 +44,13 @@ impl JmsTopic {
         if let Some((_, targets)) = self.selectors.get_mut(&**text) {
             return targets.add(target);
         }
-        // Selectors are checked when a binding is created. One that only a newer build can parse never matches here.
+        // Selectors are checked when a binding is created. One that only a newer build can parse
+        // never matches here.
         if let Ok(selector) = Selector::parse(text) {
             let mut targets = Targets::default();
             targets.add(target);
-            self.selectors.insert(Arc::from(&**text), (Arc::new(selector), targets));
+            self.selectors
+                .insert(Arc::from(&**text), (Arc::new(selector), targets));
         }
     }
 

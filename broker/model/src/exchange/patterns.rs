@@ -1,6 +1,8 @@
-//! Matches routing keys with the binding keys of an inbox's filters: `*` is one word, and `#` as the last word is any number.
+//! Matches routing keys with the binding keys of an inbox's filters: `*` is one word, and `#` as
+//! the last word is any number.
 //!
-//! A topic exchange's trie takes a kilobyte for each word. A device's filters take only their text here.
+//! A topic exchange's trie takes a kilobyte for each word. A device's filters take only their text
+//! here.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -18,7 +20,10 @@ const BYTES_PER_STEP: usize = 16;
 /// Whether the routing key matches the pattern.
 #[inline]
 pub fn matches(pattern: &str, key: &str) -> bool {
-    let (mut wanted, mut words) = (pattern.as_bytes().split(|c| *c == b'.'), key.as_bytes().split(|c| *c == b'.'));
+    let (mut wanted, mut words) = (
+        pattern.as_bytes().split(|c| *c == b'.'),
+        key.as_bytes().split(|c| *c == b'.'),
+    );
     loop {
         match (wanted.next(), words.next()) {
             (Some(b"#"), _) => return wanted.next().is_none(),
@@ -30,17 +35,23 @@ pub fn matches(pattern: &str, key: &str) -> bool {
 
 /// The words before the first wildcard, with which every matching key begins.
 pub fn literal_prefix(pattern: &str) -> &str {
-    let len: usize = pattern.split('.').take_while(|word| !matches!(*word, "*" | "#")).map(|word| word.len() + 1).sum();
+    let len: usize = pattern
+        .split('.')
+        .take_while(|word| !matches!(*word, "*" | "#"))
+        .map(|word| word.len() + 1)
+        .sum();
     &pattern[..len.saturating_sub(1)]
 }
 
 /// A key's first word, and the others if it has any.
 #[inline]
 pub fn first_word(key: &str) -> (&str, Option<&str>) {
-    key.split_once('.').map_or((key, None), |(word, rest)| (word, Some(rest)))
+    key.split_once('.')
+        .map_or((key, None), |(word, rest)| (word, Some(rest)))
 }
 
-/// Calls `visit` once for each of the patterns that the routing key matches. Returns the cost in steps.
+/// Calls `visit` once for each of the patterns that the routing key matches. Returns the cost in
+/// steps.
 #[inline]
 pub fn matching<'a, T>(
     patterns: &'a BTreeMap<RoutingKey, T>,
@@ -52,9 +63,16 @@ pub fn matching<'a, T>(
         found.for_each(|(pattern, value)| visit(pattern, value));
         return patterns.len();
     }
-    // A search may follow one path to its end, and take as long as it would to compare all patterns.
+    // A search may follow one path to its end, and take as long as it would to compare all
+    // patterns.
     let steps_max = SEARCH_STEPS * 2 * key.len() + patterns.len();
-    let mut search = Search { patterns, key, visit: &mut visit, steps: 0, steps_max };
+    let mut search = Search {
+        patterns,
+        key,
+        visit: &mut visit,
+        steps: 0,
+        steps_max,
+    };
     search.walk(&mut String::with_capacity(key.len() + 2), Some(key));
     search.steps
 }
@@ -73,7 +91,9 @@ impl<T> Search<'_, '_, T> {
     /// `path` is empty or ends with a dot, and `rest` has the key's remaining words.
     fn walk(&mut self, path: &mut String, rest: Option<&str>) {
         self.steps += SEARCH_STEPS;
-        let following = self.patterns.range::<str, _>((Bound::Included(path.as_str()), Bound::Unbounded));
+        let following = self
+            .patterns
+            .range::<str, _>((Bound::Included(path.as_str()), Bound::Unbounded));
         let below = following.take_while(|(pattern, _)| pattern.starts_with(path.as_str()));
         if self.steps > self.steps_max || below.clone().nth(1).is_none() {
             for (pattern, value) in below {
@@ -87,7 +107,10 @@ impl<T> Search<'_, '_, T> {
         let len = path.len();
         let (word, rest) = rest.map(first_word).unzip();
         let literal = word.filter(|word| !matches!(*word, "*" | "#"));
-        for wanted in [Some("#"), word.map(|_| "*"), literal].into_iter().flatten() {
+        for wanted in [Some("#"), word.map(|_| "*"), literal]
+            .into_iter()
+            .flatten()
+        {
             path.push_str(wanted);
             if (wanted == "#" || rest == Some(None))
                 && let Some((pattern, value)) = self.patterns.get_key_value(path.as_str())
@@ -127,10 +150,16 @@ mod tests {
     #[test]
     fn deep_patterns_cost_no_more_than_comparing_them() {
         let tail = "a.".repeat(100);
-        let start = |bits: u32| String::from_iter((1..10).map(|at| if bits >> at & 1 == 0 { "a." } else { "*." }));
-        let patterns = (0..1_024).map(|bits| (format!("{}{tail}{}", start(bits), bits % 2).into(), ())).collect();
+        let start = |bits: u32| {
+            String::from_iter((1..10).map(|at| if bits >> at & 1 == 0 { "a." } else { "*." }))
+        };
+        let patterns = (0..1_024)
+            .map(|bits| (format!("{}{tail}{}", start(bits), bits % 2).into(), ()))
+            .collect();
         let mut found = 0;
-        let steps = matching(&patterns, &format!("{}{tail}0", start(0)), |_, ()| found += 1);
+        let steps = matching(&patterns, &format!("{}{tail}0", start(0)), |_, ()| {
+            found += 1
+        });
         assert_eq!(found, 512);
         assert!(steps < 20 * 1_024, "{steps} steps");
     }

@@ -1,8 +1,9 @@
-//! JMS selectors: conditions on a message's headers, in the form in which the JMS client for RabbitMQ writes them into
-//! a binding.
+//! JMS selectors: conditions on a message's headers, in the form in which the JMS client for
+//! RabbitMQ writes them into a binding.
 //!
-//! The client has already parsed the user's SQL expression. It sends an Erlang term, which `x-jms-topic` exchanges
-//! evaluate: `{'and',{'=',{'ident',<<"colour">>},<<"blue">>},{'>',{'ident',<<"weight">>},2}}.`
+//! The client has already parsed the user's SQL expression. It sends an Erlang term, which
+//! `x-jms-topic` exchanges evaluate:
+//! `{'and',{'=',{'ident',<<"colour">>},<<"blue">>},{'>',{'ident',<<"weight">>},2}}.`
 
 use super::Work;
 use crate::condition::{self, Cost, Dialect, Evaluation, ORDERINGS, Operator, Scalar, like::Like};
@@ -31,8 +32,8 @@ impl Selector {
         Expression::of(&erlang::parse_selector(text)?).map(Self)
     }
 
-    /// Whether the headers fulfil the condition. Adds the cost of scanning their texts to `work`; the result is
-    /// meaningless once [`Work::is_too_much`].
+    /// Whether the headers fulfil the condition. Adds the cost of scanning their texts to `work`;
+    /// the result is meaningless once [`Work::is_too_much`].
     pub(super) fn matches(&self, headers: Option<&Table>, work: &Work) -> bool {
         Comparison { headers, work }.truth(&self.0) == Some(true)
     }
@@ -41,7 +42,9 @@ impl Selector {
 impl Expression {
     fn of(term: &Term) -> Result<Self, String> {
         let boxed = |term: &Term| Self::of(term).map(Box::new);
-        let two = |one: &Term, other: &Term| Ok::<_, String>(Box::new([Self::of(one)?, Self::of(other)?]));
+        let two = |one: &Term, other: &Term| {
+            Ok::<_, String>(Box::new([Self::of(one)?, Self::of(other)?]))
+        };
         let not = |expression: Self| Self::Not(Box::new(expression));
         let parts = match term {
             Term::Tuple(parts) => parts.as_slice(),
@@ -51,14 +54,17 @@ impl Expression {
             return Err("a tuple begins with the name of an operation".to_owned());
         };
         Ok(match (name.as_str(), operands) {
-            ("ident", [Term::Text(name)]) => Self::Field(String::from_utf8_lossy(name).into_owned()),
+            ("ident", [Term::Text(name)]) => {
+                Self::Field(String::from_utf8_lossy(name).into_owned())
+            }
             ("not", [of]) => Self::Not(boxed(of)?),
             ("is_null", [of]) => Self::IsNull(boxed(of)?),
             ("not_null", [of]) => not(Self::IsNull(boxed(of)?)),
             ("+", [of]) => Self::of(of)?,
-            ("-", [of]) => {
-                Self::Calculate(Operator::Multiply, Box::new([Self::Constant(Scalar::Float(-1.0)), Self::of(of)?]))
-            }
+            ("-", [of]) => Self::Calculate(
+                Operator::Multiply,
+                Box::new([Self::Constant(Scalar::Float(-1.0)), Self::of(of)?]),
+            ),
             ("+", [one, other]) => Self::Calculate(Operator::Add, two(one, other)?),
             ("-", [one, other]) => Self::Calculate(Operator::Subtract, two(one, other)?),
             ("*", [one, other]) => Self::Calculate(Operator::Multiply, two(one, other)?),
@@ -81,14 +87,19 @@ impl Expression {
         })
     }
 
-    /// Parses `{'between',Value,{'range',From,To}}`. The limits can also appear without the inner tuple.
+    /// Parses `{'between',Value,{'range',From,To}}`. The limits can also appear without the inner
+    /// tuple.
     fn between(of: &Term, range: &[Term]) -> Result<Self, String> {
         let range = match range {
             [Term::Tuple(parts)] => parts.get(1..).unwrap_or_default(),
             ends => ends,
         };
         match range {
-            [from, to] => Ok(Self::Between(Box::new([Self::of(of)?, Self::of(from)?, Self::of(to)?]))),
+            [from, to] => Ok(Self::Between(Box::new([
+                Self::of(of)?,
+                Self::of(from)?,
+                Self::of(to)?,
+            ]))),
             _ => Err("'between' has no range".to_owned()),
         }
     }
@@ -103,7 +114,10 @@ impl<'a> Evaluation<'a, String> for Comparison<'a> {
             Field::LongStr(text) => Some(Scalar::Text(text[..].into())),
             Field::F32(number) => Some(Scalar::Float((*number).into())),
             Field::F64(number) => Some(Scalar::Float(*number)),
-            #[expect(clippy::cast_precision_loss, reason = "numbers beyond 2^53 are compared as well as they can be")]
+            #[expect(
+                clippy::cast_precision_loss,
+                reason = "numbers beyond 2^53 are compared as well as they can be"
+            )]
             other => other.as_i64().map(|number| Scalar::Float(number as f64)),
         }
     }
@@ -124,7 +138,9 @@ fn value(term: &Term) -> Result<Expression, String> {
         Term::Integer(number) => constant(Scalar::Float(*number as f64)),
         Term::Float(number) => constant(Scalar::Float(*number)),
         Term::Text(text) => constant(Scalar::Text(text.clone().into())),
-        Term::Atom(name) if name == "true" || name == "false" => constant(Scalar::Bool(name == "true")),
+        Term::Atom(name) if name == "true" || name == "false" => {
+            constant(Scalar::Bool(name == "true"))
+        }
         Term::Atom(name) => Err(format!("'{name}' is no value")),
         Term::Tuple(_) | Term::List(_) | Term::Call { .. } => Err("a value is expected".to_owned()),
     }
@@ -146,7 +162,11 @@ fn like(operands: &[Term]) -> Result<Like, String> {
         _ => return Err("'like' has no pattern, or its escape is not one character".to_owned()),
     };
     let text = std::str::from_utf8(text).map_err(|error| error.to_string())?;
-    Ok(Like::new(text, escape.copied().map(char::from), Dialect::Jms))
+    Ok(Like::new(
+        text,
+        escape.copied().map(char::from),
+        Dialect::Jms,
+    ))
 }
 
 #[cfg(test)]

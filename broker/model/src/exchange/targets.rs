@@ -6,12 +6,12 @@ use imbl::OrdMap;
 
 use super::Target;
 
-/// The most targets that are stored in an array. Larger sets are stored in a tree, so that a change does not copy
-/// everything.
+/// The most targets that are stored in an array. Larger sets are stored in a tree, so that a change
+/// does not copy everything.
 const FEW: usize = 16;
 
-/// A set of binding targets. Most sets have one target or a few, and are stored in an array of exactly that size.
-/// Clones share their data.
+/// A set of binding targets. Most sets have one target or a few, and are stored in an array of
+/// exactly that size. Clones share their data.
 #[derive(Clone, Debug, Default)]
 pub struct Targets(Inner);
 
@@ -45,7 +45,11 @@ impl Targets {
                     Ok(at) => all[at].1 += 1,
                     Err(at) => all.insert(at, (target.clone(), 1)),
                 }
-                self.0 = if all.len() > FEW { Inner::Many(all.into_iter().collect()) } else { Inner::Few(all.into()) };
+                self.0 = if all.len() > FEW {
+                    Inner::Many(all.into_iter().collect())
+                } else {
+                    Inner::Few(all.into())
+                };
             }
             Inner::Many(many) => *many.entry(target.clone()).or_insert(0) += 1,
         }
@@ -70,10 +74,14 @@ impl Targets {
                 Some(count) if *count > 1 => *count -= 1,
                 Some(_) => {
                     many.remove(target);
-                    // Go back to an array only at half of `FEW`, so that small changes do not convert the set back and
-                    // forth.
+                    // Go back to an array only at half of `FEW`, so that small changes do not
+                    // convert the set back and forth.
                     if many.len() <= FEW / 2 {
-                        self.0 = Inner::Few(many.iter().map(|(own, count)| (own.clone(), *count)).collect());
+                        self.0 = Inner::Few(
+                            many.iter()
+                                .map(|(own, count)| (own.clone(), *count))
+                                .collect(),
+                        );
                     }
                 }
                 None => {}

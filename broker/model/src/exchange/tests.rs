@@ -12,15 +12,21 @@ fn queue(number: u64) -> Target {
     Target::Queue(number)
 }
 
-/// The commands are `new KIND [FIELD]...`, `bind QUEUE KEY [FIELD]...`, `unbind QUEUE KEY [FIELD]...` and `route KEY
-/// [FIELD]...`. The key `-` is the empty key.
+/// The commands are `new KIND [FIELD]...`, `bind QUEUE KEY [FIELD]...`,
+/// `unbind QUEUE KEY [FIELD]...` and `route KEY [FIELD]...`. The key `-` is the empty key.
 #[test]
 fn matchers_route_as_the_table_says() {
     let mut kind = Kind::Direct;
     let mut matcher = Matcher::new(kind, &Table::new());
     cases::check("exchange/tests/matchers.txt", |command| {
         let words: Vec<&str> = command.split_whitespace().collect();
-        let key = |word: &str| if word == "-" { String::new() } else { word.to_owned() };
+        let key = |word: &str| {
+            if word == "-" {
+                String::new()
+            } else {
+                word.to_owned()
+            }
+        };
         match *words.as_slice() {
             ["new", name, ref fields @ ..] => {
                 let arguments = table(fields.iter().copied());
@@ -37,22 +43,33 @@ fn matchers_route_as_the_table_says() {
                 if let Err(error) = validate_binding(kind, &key, &arguments) {
                     return error.0;
                 }
-                matcher.bind(&key, &arguments, &queue(target.parse().expect("a number")), Rank::default());
+                matcher.bind(
+                    &key,
+                    &arguments,
+                    &queue(target.parse().expect("a number")),
+                    Rank::default(),
+                );
                 String::new()
             }
             ["unbind", target, word, ref fields @ ..] => {
                 let target = queue(target.parse().expect("a number"));
-                matcher.unbind(&key(word), &table(fields.iter().copied()), &target, Rank::default());
+                matcher.unbind(
+                    &key(word),
+                    &table(fields.iter().copied()),
+                    &target,
+                    Rank::default(),
+                );
                 String::new()
             }
             ["route", word, ref fields @ ..] => {
-                let names: Vec<_> = routed(&matcher, &key(word), Some(&table(fields.iter().copied())))
-                    .into_iter()
-                    .map(|target| match target {
-                        Target::Queue(number) => number.to_string(),
-                        Target::Exchange(name) => name.to_string(),
-                    })
-                    .collect();
+                let names: Vec<_> =
+                    routed(&matcher, &key(word), Some(&table(fields.iter().copied())))
+                        .into_iter()
+                        .map(|target| match target {
+                            Target::Queue(number) => number.to_string(),
+                            Target::Exchange(name) => name.to_string(),
+                        })
+                        .collect();
                 format!("{word}: {}", names.join(" ")).trim_end().to_owned()
             }
             _ => panic!("unknown command {command}"),
@@ -63,7 +80,10 @@ fn matchers_route_as_the_table_says() {
 fn routed(matcher: &Matcher, key: &str, headers: Option<&Table>) -> BTreeSet<Target> {
     let mut out = Vec::new();
     let keys = [key];
-    let arrival = RoutingInput { headers, ..RoutingInput::by_key(&keys) };
+    let arrival = RoutingInput {
+        headers,
+        ..RoutingInput::by_key(&keys)
+    };
     matcher.matches(&arrival, &mut out);
     out.into_iter().collect()
 }
@@ -74,9 +94,18 @@ fn headers_compare_by_value() {
     let nested = |value| Value::Table(Table(vec![("b".into(), value)]));
     let check = |wanted: Value, value: Value, agrees: bool| {
         let mut matcher = Matcher::new(Kind::Headers, &Table::new());
-        matcher.bind("", &Table(vec![("a".into(), wanted.clone())]), &queue(1), Rank::default());
+        matcher.bind(
+            "",
+            &Table(vec![("a".into(), wanted.clone())]),
+            &queue(1),
+            Rank::default(),
+        );
         let headers = Table(vec![("a".into(), value.clone())]);
-        assert_eq!(!routed(&matcher, "", Some(&headers)).is_empty(), agrees, "{wanted:?} and {value:?}");
+        assert_eq!(
+            !routed(&matcher, "", Some(&headers)).is_empty(),
+            agrees,
+            "{wanted:?} and {value:?}"
+        );
     };
     check(Value::I32(1), Value::I64(1), true);
     check(Value::I8(-1), Value::I16(-1), true);
@@ -92,25 +121,49 @@ fn headers_compare_by_value() {
     check(Value::I32(1), Value::Void, false);
     check(nested(Value::I32(1)), nested(Value::I32(1)), true);
     check(nested(Value::I32(1)), nested(Value::I64(1)), false);
-    check(Value::Array(vec![text("x")]), Value::Array(vec![text("x")]), true);
-    check(Value::Array(vec![text("x")]), Value::Array(vec![text("x"), text("x")]), false);
+    check(
+        Value::Array(vec![text("x")]),
+        Value::Array(vec![text("x")]),
+        true,
+    );
+    check(
+        Value::Array(vec![text("x")]),
+        Value::Array(vec![text("x"), text("x")]),
+        false,
+    );
 }
 
 #[test]
 fn a_message_without_headers_has_empty_headers() {
     let mut matcher = Matcher::new(Kind::Headers, &Table::new());
     matcher.bind("", &Table::new(), &queue(1), Rank::default());
-    matcher.bind("", &table(["x-match=any", "a=1"]), &queue(2), Rank::default());
+    matcher.bind(
+        "",
+        &table(["x-match=any", "a=1"]),
+        &queue(2),
+        Rank::default(),
+    );
     assert_eq!(routed(&matcher, "", None), BTreeSet::from([queue(1)]));
 }
 
-/// With these patterns and this key, a simple implementation would try every way to split the key between two `#`.
+/// With these patterns and this key, a simple implementation would try every way to split the key
+/// between two `#`.
 #[test]
 fn long_keys_are_matched_in_reasonable_time() {
     let mut matcher = Matcher::new(Kind::Topic, &Table::new());
     for n in 0..200 {
-        matcher.bind(&format!("#.a.#.b{n}"), &Table::new(), &queue(n), Rank::default());
-        matcher.bind(&format!("*.#.a.#.b{n}"), &Table::new(), &queue(n), Rank::default());
+        matcher.bind(
+            &format!("#.a.#.b{n}"),
+            &Table::new(),
+            &queue(n),
+            Rank::default(),
+        );
+        matcher.bind(
+            &format!("*.#.a.#.b{n}"),
+            &Table::new(),
+            &queue(n),
+            Rank::default(),
+        );
     }
     let key = "a.".repeat(127);
     for _ in 0..100 {
@@ -124,7 +177,9 @@ fn topic_matches(pattern: &[&str], key: &[&str]) -> bool {
         (None, None) => true,
         (None, Some(_)) => false,
         (Some((&"#", rest)), None) => topic_matches(rest, key),
-        (Some((&"#", rest)), Some((_, later))) => topic_matches(rest, key) || topic_matches(pattern, later),
+        (Some((&"#", rest)), Some((_, later))) => {
+            topic_matches(rest, key) || topic_matches(pattern, later)
+        }
         (Some((&"*", rest)), Some((_, later))) => topic_matches(rest, later),
         (Some((word, rest)), Some((first, later))) => word == first && topic_matches(rest, later),
         (Some(_), None) => false,
@@ -132,10 +187,15 @@ fn topic_matches(pattern: &[&str], key: &[&str]) -> bool {
 }
 
 fn split(key: &str) -> Vec<&str> {
-    if key.is_empty() { Vec::new() } else { key.split('.').collect() }
+    if key.is_empty() {
+        Vec::new()
+    } else {
+        key.split('.').collect()
+    }
 }
 
-/// A simple implementation of headers bindings, to compare with. Only treats identical values as equal.
+/// A simple implementation of headers bindings, to compare with. Only treats identical values as
+/// equal.
 fn headers_match(arguments: &Table, headers: &Table) -> bool {
     let mode = match arguments.get("x-match") {
         Some(Value::LongStr(mode)) => String::from_utf8_lossy(mode).into_owned(),
@@ -148,11 +208,18 @@ fn headers_match(arguments: &Table, headers: &Table) -> bool {
             continue;
         }
         considered += 1;
-        if headers.get(name).is_some_and(|value| *wanted == Value::Void || value == wanted) {
+        if headers
+            .get(name)
+            .is_some_and(|value| *wanted == Value::Void || value == wanted)
+        {
             agreed += 1;
         }
     }
-    if mode.starts_with("any") { agreed > 0 } else { agreed == considered }
+    if mode.starts_with("any") {
+        agreed > 0
+    } else {
+        agreed == considered
+    }
 }
 
 fn words(alphabet: &'static [&'static str]) -> impl Strategy<Value = String> {
@@ -163,7 +230,12 @@ fn fields(names: &'static [&'static str]) -> impl Strategy<Value = Table> {
     let value = prop_oneof![Just("1"), Just("2"), Just("x"), Just("?"), Just("true")];
     prop::collection::btree_map(prop::sample::select(names), value, 0..4).prop_map(|fields| {
         table(
-            fields.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().iter().map(String::as_str),
+            fields
+                .iter()
+                .map(|(name, value)| format!("{name}={value}"))
+                .collect::<Vec<_>>()
+                .iter()
+                .map(String::as_str),
         )
     })
 }
@@ -176,18 +248,35 @@ struct Rule {
 }
 
 fn rule() -> impl Strategy<Value = Rule> {
-    let modes = [None, Some("all"), Some("any"), Some("all-with-x"), Some("any-with-x")];
+    let modes = [
+        None,
+        Some("all"),
+        Some("any"),
+        Some("all-with-x"),
+        Some("any-with-x"),
+    ];
     let target = prop_oneof![
         (0..6u64).prop_map(Target::Queue),
         prop::sample::select(vec!["x", "y"]).prop_map(|name| Target::Exchange(name.into()))
     ];
-    (words(&["a", "b", "", "*", "#"]), fields(&["a", "b", "x-c"]), prop::sample::select(modes.to_vec()), target)
-        .prop_filter("as many # as are allowed", |(key, ..)| topic::validate(key).is_ok())
+    (
+        words(&["a", "b", "", "*", "#"]),
+        fields(&["a", "b", "x-c"]),
+        prop::sample::select(modes.to_vec()),
+        target,
+    )
+        .prop_filter("as many # as are allowed", |(key, ..)| {
+            topic::validate(key).is_ok()
+        })
         .prop_map(|(key, mut arguments, mode, target)| {
             if let Some(mode) = mode {
                 arguments.insert("x-match", Value::LongStr(mode.into()));
             }
-            Rule { key, arguments, target }
+            Rule {
+                key,
+                arguments,
+                target,
+            }
         })
 }
 
@@ -199,14 +288,18 @@ fn expected(kind: Kind, rules: &[Rule], key: &str, headers: &Table) -> BTreeSet<
         Kind::Headers => headers_match(&rule.arguments, headers),
         _ => unreachable!("one of several"),
     };
-    rules.iter().filter(matches).map(|rule| rule.target.clone()).collect()
+    rules
+        .iter()
+        .filter(matches)
+        .map(|rule| rule.target.clone())
+        .collect()
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 400, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Compares the matchers with the simple implementations while bindings are added and removed. Also checks that a
-    /// copy does not change with the original.
+    /// Compares the matchers with the simple implementations while bindings are added and removed.
+    /// Also checks that a copy does not change with the original.
     #[test]
     fn matchers_agree_with_simple_implementations(
         kind in prop::sample::select(vec![Kind::Direct, Kind::Fanout, Kind::Topic, Kind::Headers]),
@@ -239,8 +332,8 @@ proptest! {
         prop_assert_eq!(format!("{matcher:?}"), format!("{:?}", Matcher::new(kind, &Table::new())));
     }
 
-    /// Exchanges that select one target always select a bound one. All nodes with the same bindings select the same
-    /// target, in whatever order the bindings were created.
+    /// Exchanges that select one target always select a bound one. All nodes with the same bindings
+    /// select the same target, in whatever order the bindings were created.
     #[test]
     fn all_nodes_select_the_same_target(
         kind in prop::sample::select(vec![Kind::ConsistentHash, Kind::ModulusHash, Kind::Random]),
@@ -284,7 +377,8 @@ proptest! {
 fn the_hash_uses_the_declared_header_or_property() {
     let found = |arguments: &Table, properties: &crate::types::Properties| {
         let mut matcher = Matcher::new(Kind::ConsistentHash, arguments);
-        (0..64).for_each(|number| matcher.bind("1", &Table::new(), &queue(number), Rank::default()));
+        (0..64)
+            .for_each(|number| matcher.bind("1", &Table::new(), &queue(number), Rank::default()));
         let mut encoded = bytes::BytesMut::new();
         properties.encode(&mut encoded);
         let arrival = RoutingInput {
@@ -305,7 +399,10 @@ fn the_hash_uses_the_declared_header_or_property() {
     assert_eq!(found(&by_header, &with("h", Value::I64(7))), seven);
     assert_ne!(found(&by_header, &with("h", Value::I64(8))), seven);
     // Messages without the hashed header all go to the same target.
-    assert_eq!(found(&by_header, &with("x", Value::I8(7))), found(&by_header, &with("x", Value::I8(8))));
+    assert_eq!(
+        found(&by_header, &with("x", Value::I8(7))),
+        found(&by_header, &with("x", Value::I8(8)))
+    );
 
     let of = |id: &str, seconds| crate::types::Properties {
         message_id: ShortStr::new(id).ok(),
@@ -315,8 +412,14 @@ fn the_hash_uses_the_declared_header_or_property() {
     };
     for name in ["message_id", "correlation_id", "timestamp"] {
         let arguments = table([format!("hash-property={name}").as_str()]);
-        assert_eq!(found(&arguments, &of("one", 1)), found(&arguments, &of("one", 1)));
-        assert_ne!(found(&arguments, &of("one", 1)), found(&arguments, &of("another", 22)));
+        assert_eq!(
+            found(&arguments, &of("one", 1)),
+            found(&arguments, &of("one", 1))
+        );
+        assert_ne!(
+            found(&arguments, &of("one", 1)),
+            found(&arguments, &of("another", 22))
+        );
     }
 }
 
@@ -327,7 +430,12 @@ fn an_expensive_search_is_stopped() {
     for at in 0..100 {
         let mut words = vec!["a"; 110];
         (words[0], words[at + 1], words[109]) = ("#", "*", "b");
-        matcher.bind(&words.join("."), &Table::new(), &queue(at as u64), Rank::default());
+        matcher.bind(
+            &words.join("."),
+            &Table::new(),
+            &queue(at as u64),
+            Rank::default(),
+        );
     }
     matcher.bind("#", &Table::new(), &queue(1_000), Rank::default());
     let work = |keys: &[&str]| {

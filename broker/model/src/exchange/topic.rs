@@ -1,9 +1,10 @@
-//! Topic exchange: compares the words of the routing key with the binding's pattern. `*` matches one word, `#` any
-//! number of words.
+//! Topic exchange: compares the words of the routing key with the binding's pattern. `*` matches
+//! one word, `#` any number of words.
 //!
 //! Words are separated by dots and can be empty. The empty routing key has no words.
 //!
-//! The patterns form a trie. A change copies the nodes on the path to its leaf and shares all others:
+//! The patterns form a trie. A change copies the nodes on the path to its leaf and shares all
+//! others:
 //!
 //! ```text
 //! stock.*.nyse, stock.#      (root) -stock-> ( ) -*-> ( ) -nyse-> (targets)
@@ -18,8 +19,8 @@ use imbl::HashMap;
 use super::{InvalidBinding, Target, Targets, Work};
 use crate::name::RoutingKey;
 
-/// The highest number of `#` in one pattern, as in RabbitMQ. With two, matching takes quadratic time in the length of
-/// the key, and with more it gets worse.
+/// The highest number of `#` in one pattern, as in RabbitMQ. With two, matching takes quadratic
+/// time in the length of the key, and with more it gets worse.
 const HASHES_MAX: usize = 2;
 
 /// The patterns of one exchange.
@@ -30,8 +31,9 @@ pub struct Topic {
 
 #[derive(Clone, Debug, Default)]
 struct Node {
-    /// Children for literal words. The hash function has a random key for each process, so that clients cannot choose
-    /// words that collide. The map is never iterated, so its order does not matter.
+    /// Children for literal words. The hash function has a random key for each process, so that
+    /// clients cannot choose words that collide. The map is never iterated, so its order does not
+    /// matter.
     words: HashMap<RoutingKey, Arc<Node>>,
     star: Option<Arc<Node>>,
     hash: Option<Arc<Node>>,
@@ -52,7 +54,8 @@ pub(super) fn validate(pattern: &str) -> Result<(), InvalidBinding> {
     let hashes = words(pattern).filter(|word| *word == "#").count();
     if hashes > HASHES_MAX {
         return Err(InvalidBinding(format!(
-            "Topic binding key '{pattern}' uses {hashes} '#' wildcards, at most {HASHES_MAX} are allowed"
+            "Topic binding key '{pattern}' uses {hashes} '#' wildcards, at most {HASHES_MAX} are \
+             allowed"
         )));
     }
     Ok(())
@@ -79,24 +82,35 @@ impl Topic {
     pub(super) fn matches(&self, key: &str, work: &Work, out: &mut Vec<Target>) {
         // This allocation is bounded, because a key of 255 bytes has at most 256 words.
         let words: Vec<&str> = words(key).collect();
-        let mut walk = Walk { words: &words, work, out, second: BTreeMap::new() };
+        let mut walk = Walk {
+            words: &words,
+            work,
+            out,
+            second: BTreeMap::new(),
+        };
         walk.node(&self.root, 0, 0);
     }
 }
 
 impl Node {
     fn is_empty(&self) -> bool {
-        self.targets.is_empty() && self.words.is_empty() && self.star.is_none() && self.hash.is_none()
+        self.targets.is_empty()
+            && self.words.is_empty()
+            && self.star.is_none()
+            && self.hash.is_none()
     }
 
-    /// Removes the pattern whose remaining words are `rest`, and all nodes that are no longer needed.
+    /// Removes the pattern whose remaining words are `rest`, and all nodes that are no longer
+    /// needed.
     fn unbind<'a>(&mut self, rest: &mut impl Iterator<Item = &'a str>, target: &Target) {
         match rest.next() {
             None => self.targets.remove(target),
             Some("*") => Self::unbind_child(&mut self.star, rest, target),
             Some("#") => Self::unbind_child(&mut self.hash, rest, target),
             Some(word) => {
-                let Some(child) = self.words.get_mut(word) else { return };
+                let Some(child) = self.words.get_mut(word) else {
+                    return;
+                };
                 let child = Arc::make_mut(child);
                 child.unbind(rest, target);
                 if child.is_empty() {
@@ -106,7 +120,11 @@ impl Node {
         }
     }
 
-    fn unbind_child<'a>(child: &mut Option<Arc<Self>>, rest: &mut impl Iterator<Item = &'a str>, target: &Target) {
+    fn unbind_child<'a>(
+        child: &mut Option<Arc<Self>>,
+        rest: &mut impl Iterator<Item = &'a str>,
+        target: &Target,
+    ) {
         let Some(node) = child else { return };
         let node = Arc::make_mut(node);
         node.unbind(rest, target);
@@ -122,14 +140,16 @@ struct Walk<'a> {
     /// The message's routing cost, to which each visited trie node is added.
     work: &'a Work,
     out: &'a mut Vec<Target>,
-    /// Avoids repeated searches. Maps the address of the trie node after a pattern's second `#` to the earliest word of
-    /// the key from which that node was searched. Every way to match the first `#` leads to this node again, but only
-    /// the words that were not searched yet can give new matches.
+    /// Avoids repeated searches. Maps the address of the trie node after a pattern's second `#` to
+    /// the earliest word of the key from which that node was searched. Every way to match the first
+    /// `#` leads to this node again, but only the words that were not searched yet can give new
+    /// matches.
     second: BTreeMap<usize, usize>,
 }
 
 impl Walk<'_> {
-    /// Searches from `node` with the words from `at` on. `hashes` is the number of `#` on the path to this node.
+    /// Searches from `node` with the words from `at` on. `hashes` is the number of `#` on the path
+    /// to this node.
     fn node(&mut self, node: &Node, at: usize, hashes: usize) {
         if !self.work.take(1) {
             return;

@@ -19,8 +19,8 @@ pub struct Attempt {
     pub annotation: Option<DeliveryAnnotation>,
 }
 
-/// A stored message with its annotations, and with those that its queue's type adds: delivery counts for quorum queues,
-/// the offset for streams.
+/// A stored message with its annotations, and with those that its queue's type adds: delivery
+/// counts for quorum queues, the offset for streams.
 pub struct Content<'a> {
     pub exchange: &'a [u8],
     pub routing_key: &'a [u8],
@@ -30,12 +30,22 @@ pub struct Content<'a> {
 }
 
 impl<'a> Content<'a> {
-    /// Decodes a publish payload that comes from no queue. `sent_ms` is the time, if the consumer is to be told.
+    /// Decodes a publish payload that comes from no queue. `sent_ms` is the time, if the consumer
+    /// is to be told.
     #[inline]
     pub fn read(payload: &'a Bytes, sent_ms: Option<u64>) -> record::Result<Self> {
-        let message = Message { sent_ms, ..Message::read(payload)? };
+        let message = Message {
+            sent_ms,
+            ..Message::read(payload)?
+        };
         let (exchange, routing_key) = (message.stored.exchange, message.stored.routing_key);
-        Ok(Self { exchange, routing_key, payload, message, attempt: Attempt::default() })
+        Ok(Self {
+            exchange,
+            routing_key,
+            payload,
+            message,
+            attempt: Attempt::default(),
+        })
     }
 
     /// Decodes the payload of a delivery from a queue of this kind.
@@ -43,15 +53,28 @@ impl<'a> Content<'a> {
     pub fn of(delivery: &'a Delivery, kind: Kind, sent_ms: Option<u64>) -> record::Result<Self> {
         let content = Self::read(&delivery.payload, sent_ms)?;
         let acquired = delivery.acquired;
-        let failed = delivery.failed.saturating_add(content.message.annotations.failed);
+        let failed = delivery
+            .failed
+            .saturating_add(content.message.annotations.failed);
         let annotation = match kind {
             Kind::Quorum if acquired > 0 => Some(DeliveryAnnotation::Counts { acquired, failed }),
-            // As in RabbitMQ, a dead letter's first delivery shows its earlier failures in both counts.
-            Kind::Quorum if failed > 0 => Some(DeliveryAnnotation::Counts { acquired: failed, failed }),
+            // As in RabbitMQ, a dead letter's first delivery shows its earlier failures in both
+            // counts.
+            Kind::Quorum if failed > 0 => Some(DeliveryAnnotation::Counts {
+                acquired: failed,
+                failed,
+            }),
             Kind::Stream => Some(DeliveryAnnotation::Offset(delivery.seq)),
             Kind::Quorum | Kind::Classic => None,
         };
-        Ok(Self { attempt: Attempt { is_redelivered: delivery.redelivered, failed, annotation }, ..content })
+        Ok(Self {
+            attempt: Attempt {
+                is_redelivered: delivery.redelivered,
+                failed,
+                annotation,
+            },
+            ..content
+        })
     }
 
     /// The encoded properties, see [`crate::types::properties`].

@@ -1,6 +1,7 @@
 //! Finds the key that says to which message group a message belongs.
 //!
-//! Queues do this while they apply their logs, so the result for a stored message must be the same in every build.
+//! Queues do this while they apply their logs, so the result for a stored message must be the same
+//! in every build.
 
 use std::fmt;
 use std::str::FromStr;
@@ -38,10 +39,15 @@ impl FromStr for GroupBy {
     fn from_str(text: &str) -> Result<Self, UnknownGroupBy> {
         match text.strip_prefix("header:") {
             Some(name) if (1..=LEN_MAX).contains(&name.len()) => Ok(Self::Header(name.into())),
-            _ => [Self::RoutingKey, Self::CorrelationId, Self::UserId, Self::GroupId]
-                .into_iter()
-                .find(|known| known.to_string() == text)
-                .ok_or(UnknownGroupBy),
+            _ => [
+                Self::RoutingKey,
+                Self::CorrelationId,
+                Self::UserId,
+                Self::GroupId,
+            ]
+            .into_iter()
+            .find(|known| known.to_string() == text)
+            .ok_or(UnknownGroupBy),
         }
     }
 }
@@ -59,9 +65,13 @@ impl fmt::Display for GroupBy {
 }
 
 impl GroupBy {
-    /// The key of the message in a publish payload; empty if it has none. A number is the same key as its digits.
+    /// The key of the message in a publish payload; empty if it has none. A number is the same key
+    /// as its digits.
     pub fn key(&self, payload: &[u8]) -> Box<str> {
-        Message::read(payload).ok().and_then(|message| self.find(&message)).unwrap_or_default()
+        Message::read(payload)
+            .ok()
+            .and_then(|message| self.find(&message))
+            .unwrap_or_default()
     }
 
     fn find(&self, message: &Message<'_>) -> Option<Box<str>> {
@@ -74,10 +84,14 @@ impl GroupBy {
             Self::RoutingKey => Some(group_key(message.stored.routing_key)),
             // These two types of AMQP 1.0 have no counterpart among headers.
             Self::Header(name) => {
-                match format::own_sections(&message.stored).and_then(|own| own.application_properties.get(name)) {
-                    Some(amqp10::value::Value::Uuid(uuid)) => {
-                        Some(amqp10::convert::urn(uuid).trim_start_matches("urn:uuid:").into())
-                    }
+                match format::own_sections(&message.stored)
+                    .and_then(|own| own.application_properties.get(name))
+                {
+                    Some(amqp10::value::Value::Uuid(uuid)) => Some(
+                        amqp10::convert::urn(uuid)
+                            .trim_start_matches("urn:uuid:")
+                            .into(),
+                    ),
                     Some(amqp10::value::Value::U64(number)) => Some(number.to_string().into()),
                     _ => header(name),
                 }
@@ -89,7 +103,11 @@ impl GroupBy {
             },
             Self::UserId => Some(group_key(message.properties()?.user_id?.as_bytes())),
             Self::GroupId => format::own_sections(&message.stored)
-                .and_then(|sections| Some(group_key(sections.property(Property::GroupId).as_str()?.as_bytes())))
+                .and_then(|sections| {
+                    Some(group_key(
+                        sections.property(Property::GroupId).as_str()?.as_bytes(),
+                    ))
+                })
                 .or_else(|| header("x-group-id")),
         }
     }
@@ -97,10 +115,15 @@ impl GroupBy {
 
 /// The key for a value, as operators see it. The key for a key is that key.
 pub fn group_key(value: &[u8]) -> Box<str> {
-    let text = str::from_utf8(value).map_or_else(|_| value.escape_ascii().to_string(), str::to_owned);
+    let text =
+        str::from_utf8(value).map_or_else(|_| value.escape_ascii().to_string(), str::to_owned);
     if text.len() <= KEY_LEN_MAX {
         return text.into();
     }
     let digest = u128::from_be_bytes(*Sha256::digest(&text).first_chunk().expect("32 bytes"));
-    format!("{}...{digest:032x}", &text[..text.floor_char_boundary(KEY_LEN_MAX / 2)]).into()
+    format!(
+        "{}...{digest:032x}",
+        &text[..text.floor_char_boundary(KEY_LEN_MAX / 2)]
+    )
+    .into()
 }

@@ -1,6 +1,8 @@
-//! RabbitMQ's message interceptors: they tell consumers when a message arrived, at which node, and when it was sent.
+//! RabbitMQ's message interceptors: they tell consumers when a message arrived, at which node, and
+//! when it was sent.
 //!
-//! The arrival is stored in the message's [`Annotations`], so the publisher's bytes stay as they are.
+//! The arrival is stored in the message's [`Annotations`], so the publisher's bytes stay as they
+//! are.
 
 use prost::Message as _;
 use warren_proto::queue::Annotations;

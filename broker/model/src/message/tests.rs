@@ -7,12 +7,20 @@ use super::*;
 
 fn payload(properties: &[u8], annotations: &[u8]) -> BytesMut {
     let mut payload = BytesMut::new();
-    let publish = Publish { properties, annotations, ..Publish::default() };
+    let publish = Publish {
+        properties,
+        annotations,
+        ..Publish::default()
+    };
     publish.encode(&mut payload);
     payload
 }
 
-fn delivered(properties: &[u8], annotations: &Annotations, delivery: Option<DeliveryAnnotation>) -> Bytes {
+fn delivered(
+    properties: &[u8],
+    annotations: &Annotations,
+    delivery: Option<DeliveryAnnotation>,
+) -> Bytes {
     let payload = payload(properties, &annotations.encode_to_vec());
     let message = Message::read(&payload).expect("a message");
     Bytes::copy_from_slice(&message.encoded_properties(delivery))
@@ -22,7 +30,10 @@ fn delivered(properties: &[u8], annotations: &Annotations, delivery: Option<Deli
 fn a_message_without_annotations_is_not_copied() {
     let payload = payload(&[0, 0], &[]);
     let message = Message::read(&payload).expect("a message");
-    assert!(matches!(message.encoded_properties(None), Cow::Borrowed([0, 0])));
+    assert!(matches!(
+        message.encoded_properties(None),
+        Cow::Borrowed([0, 0])
+    ));
 }
 
 #[test]
@@ -55,7 +66,10 @@ fn annotations_change_only_headers_and_expiration() {
 fn different_deduplication_headers_have_different_keys() {
     let key = |value: Option<Value>| {
         let headers = value.map(|value| Table(vec![("x-deduplication-header".into(), value)]));
-        let properties = Properties { headers, ..Properties::default() };
+        let properties = Properties {
+            headers,
+            ..Properties::default()
+        };
         deduplication_key(&payload(&properties.to_bytes(), &[]))
     };
     let text = |text: &'static str| Some(Value::LongStr(text.into()));
@@ -64,11 +78,21 @@ fn different_deduplication_headers_have_different_keys() {
     assert_eq!(key(Some(Value::I8(7))), key(Some(Value::I64(7))));
     let array = || Some(Value::Array(vec![Value::Bool(true)]));
     assert_eq!(key(array()), key(array()));
-    let different = [key(text("a")), key(text("b")), key(text("7")), key(Some(Value::I32(7))), key(array())];
+    let different = [
+        key(text("a")),
+        key(text("b")),
+        key(text("7")),
+        key(Some(Value::I32(7))),
+        key(array()),
+    ];
     let distinct: std::collections::BTreeSet<u128> = different.into_iter().collect();
     assert_eq!(distinct.len(), different.len());
     assert!(!distinct.contains(&0));
-    assert_eq!(deduplication_key(b"x-deduplication-header"), 0, "the name alone is not a header");
+    assert_eq!(
+        deduplication_key(b"x-deduplication-header"),
+        0,
+        "the name alone is not a header"
+    );
 }
 use crate::types::ShortStr;
 
@@ -76,30 +100,46 @@ use crate::types::ShortStr;
 fn expirations_are_decimal_milliseconds() {
     let check = |text: &str, expected: Result<u64, &str>| {
         let read = expiration_ms(text).map_err(|error| error.text);
-        assert_eq!(read, expected.map_err(|term| format!("invalid expiration '{text}': {term}")));
+        assert_eq!(
+            read,
+            expected.map_err(|term| format!("invalid expiration '{text}': {term}"))
+        );
     };
     check("0", Ok(0));
     check("60000", Ok(60_000));
     check("315360000000", Ok(315_360_000_000));
     check("315360000001", Err("{value_too_large,315360000001}"));
-    check("99999999999999999999", Err("{value_too_large,99999999999999999999}"));
+    check(
+        "99999999999999999999",
+        Err("{value_too_large,99999999999999999999}"),
+    );
     check("-0", Ok(0));
     check("-1", Err("{value_negative,-1}"));
     check("", Err("no_integer"));
     check("abc", Err("no_integer"));
     check("10s", Err("{leftover_string,\"s\"}"));
-    check(&"9".repeat(60), Err(&format!("{{value_too_large,{}}}", "9".repeat(60))));
+    check(
+        &"9".repeat(60),
+        Err(&format!("{{value_too_large,{}}}", "9".repeat(60))),
+    );
 }
 
 fn properties(headers: Table) -> (Bytes, Bytes) {
     let encoded = headers.to_bytes();
-    let properties =
-        Properties { headers: Some(headers), app_id: Some(ShortStr::from("app")), ..Properties::default() };
+    let properties = Properties {
+        headers: Some(headers),
+        app_id: Some(ShortStr::from("app")),
+        ..Properties::default()
+    };
     (properties.to_bytes(), encoded)
 }
 
 fn keys(keys: &[&str]) -> Value {
-    Value::Array(keys.iter().map(|key| Value::LongStr(Bytes::copy_from_slice(key.as_bytes()))).collect())
+    Value::Array(
+        keys.iter()
+            .map(|key| Value::LongStr(Bytes::copy_from_slice(key.as_bytes())))
+            .collect(),
+    )
 }
 
 #[test]
@@ -108,7 +148,9 @@ fn bcc_routes_and_is_not_stored() {
     headers.insert("CC", keys(&["a"]));
     headers.insert("BCC", keys(&["b", "c"]));
     let (whole, table) = properties(headers);
-    let copies = copies(&whole, &table).expect("well formed").expect("some keys");
+    let copies = copies(&whole, &table)
+        .expect("well formed")
+        .expect("some keys");
     assert_eq!(copies.routing_keys, ["a", "b", "c"]);
     let stored = Properties::decode(&copies.properties).expect("well formed");
     let headers = stored.headers.expect("CC is left");
@@ -130,14 +172,20 @@ fn cc_must_be_an_array() {
     headers.insert("CC", Value::I32(1));
     let (whole, table) = properties(headers);
     let error = copies(&whole, &table).expect_err("not an array");
-    assert_eq!(error.text, "invalid message: {unacceptable_type_in_header,\"CC\",signedint}");
+    assert_eq!(
+        error.text,
+        "invalid message: {unacceptable_type_in_header,\"CC\",signedint}"
+    );
 }
 
 #[test]
 fn redeliveries_have_delivery_counts() {
     let (whole, _) = properties(Table::new());
     let count = |properties: &Bytes, name| {
-        let headers = Properties::decode(properties).expect("well formed").headers.expect("headers");
+        let headers = Properties::decode(properties)
+            .expect("well formed")
+            .headers
+            .expect("headers");
         headers.get(name).and_then(Value::as_i64)
     };
     let redelivery = |properties: &Bytes, acquired, failed| {
@@ -145,15 +193,30 @@ fn redeliveries_have_delivery_counts() {
         delivered(properties, &Annotations::default(), Some(counts))
     };
     let once = redelivery(&whole, 1, 0);
-    assert_eq!((count(&once, "x-acquired-count"), count(&once, "x-delivery-count")), (Some(1), None));
+    assert_eq!(
+        (
+            count(&once, "x-acquired-count"),
+            count(&once, "x-delivery-count")
+        ),
+        (Some(1), None)
+    );
     let twice = redelivery(&once, 2, 1);
-    assert_eq!((count(&twice, "x-acquired-count"), count(&twice, "x-delivery-count")), (Some(2), Some(1)));
+    assert_eq!(
+        (
+            count(&twice, "x-acquired-count"),
+            count(&twice, "x-delivery-count")
+        ),
+        (Some(2), Some(1))
+    );
 }
 
 #[test]
 fn a_message_groups_key_is_a_bounded_text() {
     let key = |value: Value| {
-        let properties = Properties { headers: Some(Table(vec![("k".into(), value)])), ..Properties::default() };
+        let properties = Properties {
+            headers: Some(Table(vec![("k".into(), value)])),
+            ..Properties::default()
+        };
         group_key::GroupBy::Header("k".into()).key(&payload(&properties.to_bytes(), &[]))
     };
     for (value, text) in [
@@ -166,7 +229,15 @@ fn a_message_groups_key_is_a_bounded_text() {
     ] {
         assert_eq!(&*key(value), text);
     }
-    let [one, other] = ["1", "2"].map(|end| key(format!("a{}{end}", "\u{e9}".repeat(9_000)).into()));
-    assert!(one != other && one.len() <= 128 && one.starts_with("a\u{e9}"), "{one}");
-    assert_eq!(group_key::group_key(one.as_bytes()), one, "an operator can name it");
+    let [one, other] =
+        ["1", "2"].map(|end| key(format!("a{}{end}", "\u{e9}".repeat(9_000)).into()));
+    assert!(
+        one != other && one.len() <= 128 && one.starts_with("a\u{e9}"),
+        "{one}"
+    );
+    assert_eq!(
+        group_key::group_key(one.as_bytes()),
+        one,
+        "an operator can name it"
+    );
 }

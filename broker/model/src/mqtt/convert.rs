@@ -8,11 +8,15 @@ use std::collections::BTreeSet;
 use bytes::{Bytes, BytesMut};
 
 use super::Qos;
-use super::properties::{CONTENT_TYPE, CORRELATION_DATA, Forwarded, RESPONSE_TOPIC, USER_PROPERTY, as_text, put};
+use super::properties::{
+    CONTENT_TYPE, CORRELATION_DATA, Forwarded, RESPONSE_TOPIC, USER_PROPERTY, as_text, put,
+};
 use super::stored::Envelope;
 use super::topic::Mapping;
 use crate::amqp10::convert::{simple, start_data, urn, uuid};
-use crate::amqp10::sections::{APPLICATION_PROPERTIES, DATA, MESSAGE_ANNOTATIONS, PROPERTIES, Property, Sections};
+use crate::amqp10::sections::{
+    APPLICATION_PROPERTIES, DATA, MESSAGE_ANNOTATIONS, PROPERTIES, Property, Sections,
+};
 use crate::amqp10::{Value, Writer, address};
 use crate::types::properties::raw_ids;
 use crate::types::{Properties, ShortStr, Table, Value as Field};
@@ -23,14 +27,17 @@ const REPLY_HEADER: &str = "x-reply-to-topic";
 const CORRELATION_HEADER: &str = "x-correlation-id";
 /// The Content Type of a payload that consists of encoded AMQP 1.0 sections.
 const ENCODED: &str = "message/vnd.rabbitmq.amqp";
-/// Exchanges and queues convert a message in one step. So many User Properties stay below the number of values that the
-/// head of an AMQP 1.0 message may have; further ones are left out.
+/// Exchanges and queues convert a message in one step. So many User Properties stay below the
+/// number of values that the head of an AMQP 1.0 message may have; further ones are left out.
 const USER_MAX: usize = 1 << 14;
 
 /// The first User Property of each name, in their order.
 fn unique_user(forwarded: Forwarded<'_>) -> impl Iterator<Item = (&str, &str)> {
     let mut seen = BTreeSet::new();
-    forwarded.user().take(USER_MAX).filter(move |(name, _)| seen.insert(*name))
+    forwarded
+        .user()
+        .take(USER_MAX)
+        .filter(move |(name, _)| seen.insert(*name))
 }
 
 fn content_type(forwarded: Forwarded<'_>) -> Option<&str> {
@@ -39,16 +46,28 @@ fn content_type(forwarded: Forwarded<'_>) -> Option<&str> {
 
 /// The properties for AMQP 0-9-1, exchanges and operators.
 pub(crate) fn to_properties(envelope: Envelope<'_>) -> Properties {
-    let Envelope { qos, expiry, reply, forwarded, .. } = envelope;
+    let Envelope {
+        qos,
+        expiry,
+        reply,
+        forwarded,
+        ..
+    } = envelope;
     let field = |bytes: &[u8]| Field::LongStr(Bytes::copy_from_slice(bytes));
-    let user = unique_user(forwarded).filter_map(|(name, value)| Some((name.parse().ok()?, field(value.as_bytes()))));
+    let user = unique_user(forwarded)
+        .filter_map(|(name, value)| Some((name.parse().ok()?, field(value.as_bytes()))));
     let mut headers: Table = user.collect();
     if let Some((_, key)) = reply {
         headers.insert(REPLY_HEADER, field(key.as_bytes()));
     }
     let correlation = forwarded.get(CORRELATION_DATA);
-    let correlation_id =
-        correlation.and_then(|data| str::from_utf8(data).ok().filter(|id| !id.contains('\0'))?.parse().ok());
+    let correlation_id = correlation.and_then(|data| {
+        str::from_utf8(data)
+            .ok()
+            .filter(|id| !id.contains('\0'))?
+            .parse()
+            .ok()
+    });
     if let (Some(data), None) = (correlation, &correlation_id) {
         headers.insert(CORRELATION_HEADER, field(data));
     }
@@ -59,7 +78,9 @@ pub(crate) fn to_properties(envelope: Envelope<'_>) -> Properties {
         delivery_mode: Some(if qos == Qos::AtMostOnce { 1 } else { 2 }),
         correlation_id,
         expiration: expiry.map(|expiry| ShortStr::cut(&expiry.ttl_ms().to_string())),
-        timestamp: expiry.map(|expiry| expiry.received_ms / 1_000).filter(|seconds| *seconds > 0),
+        timestamp: expiry
+            .map(|expiry| expiry.received_ms / 1_000)
+            .filter(|seconds| *seconds > 0),
         ..Properties::default()
     }
 }
@@ -71,14 +92,24 @@ pub(crate) fn to_sections(envelope: Envelope<'_>, payload_len: usize) -> BytesMu
     let out = &mut Writer::new(&mut head);
     let (annotations, own): (Vec<_>, Vec<_>) =
         unique_user(forwarded).partition(|(name, _)| name.starts_with("x-") && name.is_ascii());
-    out.described(MESSAGE_ANNOTATIONS)
-        .map(|map| annotations.iter().for_each(|(name, value)| map.symbol_key(name).put(*value)));
-    let reply_to = envelope
-        .reply
-        .map(|(exchange, key)| format!("/exchanges/{}/{}", address::encode(exchange), address::encode(key)));
-    let correlation_id = forwarded
-        .get(CORRELATION_DATA)
-        .map(|data| str::from_utf8(data).ok().and_then(uuid).map_or(Value::Binary(data), Value::Uuid));
+    out.described(MESSAGE_ANNOTATIONS).map(|map| {
+        annotations
+            .iter()
+            .for_each(|(name, value)| map.symbol_key(name).put(*value))
+    });
+    let reply_to = envelope.reply.map(|(exchange, key)| {
+        format!(
+            "/exchanges/{}/{}",
+            address::encode(exchange),
+            address::encode(key)
+        )
+    });
+    let correlation_id = forwarded.get(CORRELATION_DATA).map(|data| {
+        str::from_utf8(data)
+            .ok()
+            .and_then(uuid)
+            .map_or(Value::Binary(data), Value::Uuid)
+    });
     let fields = [
         None,
         None,
@@ -89,46 +120,88 @@ pub(crate) fn to_sections(envelope: Envelope<'_>, payload_len: usize) -> BytesMu
         content_type(forwarded).map(Value::Symbol),
     ];
     if let Some(last) = fields.iter().rposition(Option::is_some) {
-        out.described(PROPERTIES).list(|list| fields[..=last].iter().for_each(|field| list.put(*field)));
+        out.described(PROPERTIES)
+            .list(|list| fields[..=last].iter().for_each(|field| list.put(*field)));
     }
     if !own.is_empty() {
-        out.described(APPLICATION_PROPERTIES)
-            .map(|map| own.iter().for_each(|(name, value)| map.string_key(name).put(*value)));
+        out.described(APPLICATION_PROPERTIES).map(|map| {
+            own.iter()
+                .for_each(|(name, value)| map.string_key(name).put(*value))
+        });
     }
     start_data(&mut head, payload_len);
     head
 }
 
-/// The forwarded properties for a message from AMQP 0-9-1. `published` has the correlation id even if it is not UTF-8.
-pub(crate) fn from_properties(properties: &Properties, published: &Bytes, topics: Mapping) -> Vec<u8> {
+/// The forwarded properties for a message from AMQP 0-9-1. `published` has the correlation id even
+/// if it is not UTF-8.
+pub(crate) fn from_properties(
+    properties: &Properties,
+    published: &Bytes,
+    topics: Mapping,
+) -> Vec<u8> {
     let header = |name| properties.headers.as_ref()?.get(name);
     let correlation = raw_ids(published)[1].or_else(|| match header(CORRELATION_HEADER)? {
         Field::LongStr(data) | Field::ByteArray(data) => Some(&data[..]),
         _ => None,
     });
     let headers = properties.headers.iter().flat_map(Table::iter);
-    let user = headers.filter(|(name, _)| ![REPLY_HEADER, CORRELATION_HEADER].contains(&name.as_str()));
+    let user =
+        headers.filter(|(name, _)| ![REPLY_HEADER, CORRELATION_HEADER].contains(&name.as_str()));
     let user = user.filter_map(|(name, field)| {
-        Some((name.as_str(), field.as_str().map(Value::String).or_else(|| simple(field))?))
+        Some((
+            name.as_str(),
+            field
+                .as_str()
+                .map(Value::String)
+                .or_else(|| simple(field))?,
+        ))
     });
     let reply_key = header(REPLY_HEADER).and_then(Field::as_str);
-    forward(properties.content_type.as_deref(), reply_key, correlation, user, topics)
+    forward(
+        properties.content_type.as_deref(),
+        reply_key,
+        correlation,
+        user,
+        topics,
+    )
 }
 
 /// The forwarded properties for a message from AMQP 1.0 that was published to `exchange`.
 pub(crate) fn from_sections(sections: &Sections<'_>, exchange: &[u8], topics: Mapping) -> Vec<u8> {
-    let content_type =
-        if sections.body.kind() == DATA { sections.property(Property::ContentType).as_str() } else { Some(ENCODED) };
-    // An MQTT client cannot choose the exchange of its response, so an address elsewhere is of no use to it.
-    let reply = sections.property(Property::ReplyTo).as_str().and_then(address::target);
-    let reply_key =
-        reply.filter(|(to, _)| to == "amq.topic" || (!to.is_empty() && to.as_bytes() == exchange)).map(|(_, key)| key);
+    let content_type = if sections.body.kind() == DATA {
+        sections.property(Property::ContentType).as_str()
+    } else {
+        Some(ENCODED)
+    };
+    // An MQTT client cannot choose the exchange of its response, so an address elsewhere is of no
+    // use to it.
+    let reply = sections
+        .property(Property::ReplyTo)
+        .as_str()
+        .and_then(address::target);
+    let reply_key = reply
+        .filter(|(to, _)| to == "amq.topic" || (!to.is_empty() && to.as_bytes() == exchange))
+        .map(|(_, key)| key);
     let id = sections.property(Property::CorrelationId);
     let id_text = text(id).filter(|_| !id.is_null());
-    let correlation = if let Value::Binary(data) = id { Some(data) } else { id_text.as_deref().map(str::as_bytes) };
-    let user = sections.annotations.pairs().chain(sections.application_properties.pairs());
+    let correlation = if let Value::Binary(data) = id {
+        Some(data)
+    } else {
+        id_text.as_deref().map(str::as_bytes)
+    };
+    let user = sections
+        .annotations
+        .pairs()
+        .chain(sections.application_properties.pairs());
     let user = user.filter_map(|(name, value)| Some((name.as_str()?, value)));
-    forward(content_type, reply_key.as_deref(), correlation, user, topics)
+    forward(
+        content_type,
+        reply_key.as_deref(),
+        correlation,
+        user,
+        topics,
+    )
 }
 
 fn forward<'a>(

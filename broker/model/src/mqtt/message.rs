@@ -26,14 +26,39 @@ pub struct Incoming<'a> {
 impl Incoming<'_> {
     /// Encodes it for storage. `exchange` and `topics` are needed to convert a Response Topic.
     pub fn head(&self, exchange: &str, topics: Mapping) -> Head {
-        let Self { qos, retain, client_id, received_ms, properties } = *self;
+        let Self {
+            qos,
+            retain,
+            client_id,
+            received_ms,
+            properties,
+        } = *self;
         let forwarded = Forwarded(&properties.forwarded);
-        let reply_key = forwarded.text(RESPONSE_TOPIC).and_then(|topic| topics.routing_key(topic));
-        let expiry = properties.message_expiry_s.map(|interval_s| Expiry { interval_s, received_ms });
+        let reply_key = forwarded
+            .text(RESPONSE_TOPIC)
+            .and_then(|topic| topics.routing_key(topic));
+        let expiry = properties.message_expiry_s.map(|interval_s| Expiry {
+            interval_s,
+            received_ms,
+        });
         let reply = reply_key.as_deref().map(|key| (exchange, key));
-        let envelope = Envelope { qos, retain, client_id: client_id.as_bytes(), expiry, reply, forwarded };
+        let envelope = Envelope {
+            qos,
+            retain,
+            client_id: client_id.as_bytes(),
+            expiry,
+            reply,
+            forwarded,
+        };
         let (persistent, ttl_ms) = (qos != Qos::AtMostOnce, expiry.map(Expiry::ttl_ms));
-        Head::of_envelope(envelope.encode(), MessageAttributes { persistent, ttl_ms, ..MessageAttributes::default() })
+        Head::of_envelope(
+            envelope.encode(),
+            MessageAttributes {
+                persistent,
+                ttl_ms,
+                ..MessageAttributes::default()
+            },
+        )
     }
 }
 
@@ -54,21 +79,40 @@ pub struct Outgoing {
 }
 
 impl Outgoing {
-    /// `age_ms` returns the milliseconds since a time, or 0 if they are unknown. It is only called for a message that expires.
+    /// `age_ms` returns the milliseconds since a time, or 0 if they are unknown. It is only called
+    /// for a message that expires.
     pub fn of(content: &Content<'_>, topics: Mapping, age_ms: fn(u64) -> u64) -> Self {
-        let Message { stored, annotations, .. } = &content.message;
+        let Message {
+            stored,
+            annotations,
+            ..
+        } = &content.message;
         // The queue decides about a message whose TTL is 0: it is delivered at once or never.
         let left_s = |ttl_ms: u64, received_ms: u64| {
-            let waited_ms = if received_ms == 0 { 0 } else { age_ms(received_ms) };
-            u32::try_from(ttl_ms.max(1_000).saturating_sub(waited_ms).div_ceil(1_000)).unwrap_or(u32::MAX)
+            let waited_ms = if received_ms == 0 {
+                0
+            } else {
+                age_ms(received_ms)
+            };
+            u32::try_from(ttl_ms.max(1_000).saturating_sub(waited_ms).div_ceil(1_000))
+                .unwrap_or(u32::MAX)
         };
-        if let Some(Envelope { qos, retain, client_id, expiry, forwarded, .. }) = format::own_envelope(stored) {
+        if let Some(Envelope {
+            qos,
+            retain,
+            client_id,
+            expiry,
+            forwarded,
+            ..
+        }) = format::own_envelope(stored)
+        {
             let expiry = expiry.filter(|_| !annotations.is_expiration_removed);
             return Self {
                 qos,
                 retain,
                 client_id: content.payload.slice_ref(client_id),
-                expiry_s: expiry.map(|expiry| left_s(u64::from(expiry.interval_s) * 1_000, expiry.received_ms)),
+                expiry_s: expiry
+                    .map(|expiry| left_s(u64::from(expiry.interval_s) * 1_000, expiry.received_ms)),
                 forwarded: content.payload.slice_ref(forwarded.0),
                 payload: content.body(),
             };
@@ -76,30 +120,51 @@ impl Outgoing {
         let forwarded = match format::own_sections(stored) {
             Some(sections) => convert::from_sections(&sections, stored.exchange, topics),
             None => {
-                let (properties, published) =
-                    (content.decoded_properties(), content.message.published(content.payload));
+                let (properties, published) = (
+                    content.decoded_properties(),
+                    content.message.published(content.payload),
+                );
                 convert::from_properties(&properties.unwrap_or_default(), &published, topics)
             }
         };
-        // Only an interceptor records when a message of another protocol has arrived. Its node's clock may have been wrong, so
-        // only the queue lets such a message expire.
+        // Only an interceptor records when a message of another protocol has arrived. Its node's
+        // clock may have been wrong, so only the queue lets such a message expire.
         let ttl_ms = stored.ttl_ms.filter(|_| !annotations.is_expiration_removed);
         Self {
-            qos: if stored.persistent { Qos::ExactlyOnce } else { Qos::AtMostOnce },
+            qos: if stored.persistent {
+                Qos::ExactlyOnce
+            } else {
+                Qos::AtMostOnce
+            },
             retain: false,
             client_id: Bytes::new(),
-            expiry_s: ttl_ms.map(|ttl_ms| left_s(ttl_ms, annotations.received_ms.unwrap_or(0)).max(1)),
+            expiry_s: ttl_ms
+                .map(|ttl_ms| left_s(ttl_ms, annotations.received_ms.unwrap_or(0)).max(1)),
             forwarded: forwarded.into(),
             payload: content.body(),
         }
     }
 }
 
-/// The `qos`, `retain` and `client_id` that [`Outgoing`] would have, without the work of a conversion.
+/// The `qos`, `retain` and `client_id` that [`Outgoing`] would have, without the work of a
+/// conversion.
 pub fn publisher_of<'a>(stored: &warren_proto::record::Stored<'a>) -> (Qos, bool, &'a [u8]) {
     match format::own_envelope(stored) {
-        Some(Envelope { qos, retain, client_id, .. }) => (qos, retain, client_id),
-        None => (if stored.persistent { Qos::ExactlyOnce } else { Qos::AtMostOnce }, false, &[]),
+        Some(Envelope {
+            qos,
+            retain,
+            client_id,
+            ..
+        }) => (qos, retain, client_id),
+        None => (
+            if stored.persistent {
+                Qos::ExactlyOnce
+            } else {
+                Qos::AtMostOnce
+            },
+            false,
+            &[],
+        ),
     }
 }
 

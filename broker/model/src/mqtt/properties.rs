@@ -24,8 +24,8 @@ pub struct Properties {
     pub assigned_client_id: Option<String>,
     pub authentication_method: Option<String>,
     pub reason: Option<String>,
-    /// The encoded properties that pass from a publisher to its subscribers, in their order: Payload Format Indicator,
-    /// Content Type, Response Topic, Correlation Data and User Property.
+    /// The encoded properties that pass from a publisher to its subscribers, in their order:
+    /// Payload Format Indicator, Content Type, Response Topic, Correlation Data and User Property.
     pub forwarded: Bytes,
 }
 
@@ -43,7 +43,9 @@ pub struct Forwarded<'a>(pub &'a [u8]);
 impl<'a> Forwarded<'a> {
     /// The value of the property with this identifier.
     pub fn get(mut self, id: u8) -> Option<&'a [u8]> {
-        std::iter::from_fn(|| self.take()).find(|(other, ..)| *other == id).map(|(.., value)| value)
+        std::iter::from_fn(|| self.take())
+            .find(|(other, ..)| *other == id)
+            .map(|(.., value)| value)
     }
 
     /// The value of a property that is a string.
@@ -54,7 +56,9 @@ impl<'a> Forwarded<'a> {
     /// The User Properties, in their order.
     pub fn user(mut self) -> impl Iterator<Item = (&'a str, &'a str)> {
         let user = std::iter::from_fn(move || self.take()).filter(|(id, ..)| *id == USER_PROPERTY);
-        user.filter_map(|(_, name, value)| str::from_utf8(name).ok().zip(str::from_utf8(value).ok()))
+        user.filter_map(|(_, name, value)| {
+            str::from_utf8(name).ok().zip(str::from_utf8(value).ok())
+        })
     }
 
     /// Takes the next property: its identifier, its name if it is a User Property, and its value.
@@ -68,7 +72,8 @@ impl<'a> Forwarded<'a> {
     }
 }
 
-/// Appends a property that consists of strings or binaries, unless one of them is too long for MQTT.
+/// Appends a property that consists of strings or binaries, unless one of them is too long for
+/// MQTT.
 pub fn put(out: &mut Vec<u8>, id: u8, parts: &[&[u8]]) {
     if parts.iter().all(|part| u16::try_from(part.len()).is_ok()) {
         out.push(id);
@@ -91,8 +96,9 @@ pub fn take_binary<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     rest.split_off(..usize::from(len))
 }
 
-/// Whether a string may have this character. The standard forbids U+0000, and lets a receiver refuse control characters
-/// and noncharacters (section 1.5.4). Some clients do, so one such message would disconnect them again and again.
+/// Whether a string may have this character. The standard forbids U+0000, and lets a receiver
+/// refuse control characters and noncharacters (section 1.5.4). Some clients do, so one such
+/// message would disconnect them again and again.
 #[inline]
 pub fn is_allowed(c: char) -> bool {
     !c.is_control() && !matches!(c, '\u{fdd0}'..='\u{fdef}') && u32::from(c) & 0xfffe != 0xfffe
@@ -101,5 +107,7 @@ pub fn is_allowed(c: char) -> bool {
 /// The bytes as a string, if MQTT allows it.
 #[inline]
 pub fn as_text(bytes: &[u8]) -> Option<&str> {
-    str::from_utf8(bytes).ok().filter(|text| text.chars().all(is_allowed))
+    str::from_utf8(bytes)
+        .ok()
+        .filter(|text| text.chars().all(is_allowed))
 }

@@ -26,7 +26,8 @@ pub(crate) struct Envelope<'a> {
     pub retain: bool,
     pub client_id: &'a [u8],
     pub expiry: Option<Expiry>,
-    /// The exchange and the routing key for the Response Topic. They are stored because queues know no MQTT settings.
+    /// The exchange and the routing key for the Response Topic. They are stored because queues know
+    /// no MQTT settings.
     pub reply: Option<(&'a str, &'a str)>,
     pub forwarded: Forwarded<'a>,
 }
@@ -49,14 +50,20 @@ impl<'a> Envelope<'a> {
     #[inline]
     pub(crate) fn encode(&self) -> Bytes {
         // With the exact capacity, `Bytes` needs no allocation of its own.
-        let reply_len = self.reply.map_or(0, |(exchange, key)| 4 + exchange.len() + key.len());
+        let reply_len = self
+            .reply
+            .map_or(0, |(exchange, key)| 4 + exchange.len() + key.len());
         let optional_len = self.expiry.map_or(0, |_| 12) + reply_len + self.forwarded.0.len();
         let mut out = Vec::with_capacity(3 + self.client_id.len() + optional_len);
         let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
         let present = flag(self.expiry.is_some(), EXPIRES) | flag(self.reply.is_some(), HAS_REPLY);
         out.push(self.qos as u8 | flag(self.retain, RETAIN) | present);
         put_binary(&mut out, self.client_id);
-        if let Some(Expiry { interval_s, received_ms }) = self.expiry {
+        if let Some(Expiry {
+            interval_s,
+            received_ms,
+        }) = self.expiry
+        {
             out.extend_from_slice(&interval_s.to_be_bytes());
             out.extend_from_slice(&received_ms.to_be_bytes());
         }
@@ -80,9 +87,16 @@ impl<'a> Envelope<'a> {
             client_id: take_binary(rest)?,
             expiry: match flags & EXPIRES {
                 0 => None,
-                _ => Some(Expiry { interval_s: rest.try_get_u32().ok()?, received_ms: rest.try_get_u64().ok()? }),
+                _ => Some(Expiry {
+                    interval_s: rest.try_get_u32().ok()?,
+                    received_ms: rest.try_get_u64().ok()?,
+                }),
             },
-            reply: if flags & HAS_REPLY == 0 { None } else { Some((text(rest)?, text(rest)?)) },
+            reply: if flags & HAS_REPLY == 0 {
+                None
+            } else {
+                Some((text(rest)?, text(rest)?))
+            },
             forwarded: Forwarded(rest),
         })
     }

@@ -20,7 +20,8 @@ pub enum Mapping {
 }
 
 impl Mapping {
-    /// The routing key of a valid topic, or the binding key of a valid filter. `None` if it has more than 255 bytes.
+    /// The routing key of a valid topic, or the binding key of a valid filter. `None` if it has
+    /// more than 255 bytes.
     #[inline]
     pub fn routing_key(self, topic: &str) -> Option<String> {
         if topic.len() > LEN_MAX {
@@ -33,7 +34,12 @@ impl Mapping {
             rest = minor;
         }
         for c in rest.chars() {
-            match (c, ESCAPES.iter().find(|(plain, _)| self == Self::Exact && *plain == c)) {
+            match (
+                c,
+                ESCAPES
+                    .iter()
+                    .find(|(plain, _)| self == Self::Exact && *plain == c),
+            ) {
                 ('/', _) => key.push('.'),
                 ('+', _) => key.push('*'),
                 (_, Some((_, escape))) => key.push_str(escape),
@@ -43,8 +49,9 @@ impl Mapping {
         (key.len() <= LEN_MAX).then_some(key)
     }
 
-    /// Replaces `topic` with the topic of a message with this routing key. That is a valid topic unless it is empty:
-    /// `+`, `#` and the characters that no string of MQTT may have are percent-encoded. `*` stays.
+    /// Replaces `topic` with the topic of a message with this routing key. That is a valid topic
+    /// unless it is empty: `+`, `#` and the characters that no string of MQTT may have are
+    /// percent-encoded. `*` stays.
     pub fn topic(self, routing_key: &str, topic: &mut String) {
         topic.clear();
         let mut rest = routing_key.chars();
@@ -56,9 +63,13 @@ impl Mapping {
             match c {
                 '.' => topic.push('/'),
                 '%' if self == Self::Exact => {
-                    let unescape =
-                        |(plain, escape): (char, &str)| Some((plain, rest.as_str().strip_prefix(&escape[1..])?));
-                    let (plain, after) = ESCAPES.into_iter().find_map(unescape).unwrap_or((c, rest.as_str()));
+                    let unescape = |(plain, escape): (char, &str)| {
+                        Some((plain, rest.as_str().strip_prefix(&escape[1..])?))
+                    };
+                    let (plain, after) = ESCAPES
+                        .into_iter()
+                        .find_map(unescape)
+                        .unwrap_or((c, rest.as_str()));
                     topic.push(plain);
                     rest = after.chars();
                 }
@@ -79,16 +90,30 @@ impl Mapping {
             }
             level
         };
-        binding_key.split('.').map(level).collect::<Vec<_>>().join("/")
+        binding_key
+            .split('.')
+            .map(level)
+            .collect::<Vec<_>>()
+            .join("/")
     }
 
     /// Splits `name` at `dot`, if its first level is a version of Sparkplug such as `spBv1.0`.
     #[inline]
-    fn split_version<'a>(self, name: &'a str, dot: &str, separator: char) -> Option<(&'a str, &'a str)> {
+    fn split_version<'a>(
+        self,
+        name: &'a str,
+        dot: &str,
+        separator: char,
+    ) -> Option<(&'a str, &'a str)> {
         let (major, rest) = (self == Self::Sparkplug).then(|| name.split_once(dot))??;
-        let numbers =
-            [major.strip_prefix("spAv").or_else(|| major.strip_prefix("spBv"))?, rest.split(separator).next()?];
-        let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
+        let numbers = [
+            major
+                .strip_prefix("spAv")
+                .or_else(|| major.strip_prefix("spBv"))?,
+            rest.split(separator).next()?,
+        ];
+        let is_number =
+            |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
         numbers.into_iter().all(is_number).then_some((major, rest))
     }
 }

@@ -1,4 +1,5 @@
-//! Reads and writes the elementary types: bits, big-endian integers, and strings with a length prefix.
+//! Reads and writes the elementary types: bits, big-endian integers, and strings with a length
+//! prefix.
 
 use bytes::{Bytes, BytesMut};
 use warren_proto::buffer::Append;
@@ -26,7 +27,8 @@ pub enum Error {
 
 impl From<short_str::Error> for Error {
     fn from(_: short_str::Error) -> Self {
-        // A one-octet length cannot exceed a short string's 255 bytes, so the error must be invalid UTF-8.
+        // A one-octet length cannot exceed a short string's 255 bytes, so the error must be invalid
+        // UTF-8.
         Self::MalformedUtf8
     }
 }
@@ -46,12 +48,22 @@ pub struct Reader<'a> {
 impl<'a> Reader<'a> {
     #[inline]
     pub fn new(source: &'a Bytes) -> Self {
-        Self { source, at: 0, end: source.len(), bits: 0, bit: 0, limits_tables: false }
+        Self {
+            source,
+            at: 0,
+            end: source.len(),
+            bits: 0,
+            bit: 0,
+            limits_tables: false,
+        }
     }
 
     /// A reader that gives up on a table after [`VALUES_MAX`](super::table::VALUES_MAX) values.
     pub fn limited(source: &'a Bytes) -> Self {
-        Self { limits_tables: true, ..Self::new(source) }
+        Self {
+            limits_tables: true,
+            ..Self::new(source)
+        }
     }
 
     #[inline]
@@ -66,7 +78,11 @@ impl<'a> Reader<'a> {
 
     #[inline]
     pub fn finish(&self) -> Result<(), Error> {
-        if self.is_at_end() { Ok(()) } else { Err(Error::Trailing) }
+        if self.is_at_end() {
+            Ok(())
+        } else {
+            Err(Error::Trailing)
+        }
     }
 
     /// Skips the next `len` bytes and returns the offset at which they start.
@@ -161,15 +177,23 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Reads a four-octet length and returns a reader for that many following bytes. `self` skips these bytes.
+    /// Reads a four-octet length and returns a reader for that many following bytes. `self` skips
+    /// these bytes.
     pub fn nested(&mut self) -> Result<Self, Error> {
         let len = self.long()? as usize;
         let at = self.skip(len)?;
-        Ok(Self { at, end: at + len, bits: 0, bit: 0, ..*self })
+        Ok(Self {
+            at,
+            end: at + len,
+            bits: 0,
+            bit: 0,
+            ..*self
+        })
     }
 }
 
-/// Appends a short string. Validated names always fit; longer input is truncated so that the stream stays valid.
+/// Appends a short string. Validated names always fit; longer input is truncated so that the stream
+/// stays valid.
 #[inline]
 pub fn put_short_bytes(out: &mut BytesMut, bytes: &[u8]) {
     let bytes = &bytes[..bytes.len().min(LEN_MAX)];

@@ -9,9 +9,10 @@ use super::{ShortStr, Table, Value as Field};
 pub fn from_json(fields: &Map<String, Json>) -> Result<Table, String> {
     let mut table = Table::new();
     for (name, value) in fields {
-        let name = ShortStr::try_from(name.clone()).map_err(|error| format!("argument '{name}': {error}"))?;
-        // Push instead of `insert`, which would compare each name with all earlier ones. A JSON object's keys are
-        // unique.
+        let name = ShortStr::try_from(name.clone())
+            .map_err(|error| format!("argument '{name}': {error}"))?;
+        // Push instead of `insert`, which would compare each name with all earlier ones. A JSON
+        // object's keys are unique.
         table.0.push((name, field(value)?));
     }
     Ok(table)

@@ -1,4 +1,5 @@
-//! A message's properties. They are encoded as 16 flags that say which are present, followed by their values.
+//! A message's properties. They are encoded as 16 flags that say which are present, followed by
+//! their values.
 
 use std::ops::Range;
 
@@ -33,8 +34,8 @@ mod flag {
 
 /// The properties that the broker itself uses.
 ///
-/// These strings must be UTF-8. For a message's other short strings only the length is checked: they matter only to
-/// clients, some of which put raw bytes into a correlation id.
+/// These strings must be UTF-8. For a message's other short strings only the length is checked:
+/// they matter only to clients, some of which put raw bytes into a correlation id.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PropertySummary {
     pub delivery_mode: Option<u8>,
@@ -47,7 +48,8 @@ pub struct PropertySummary {
     pub headers: Option<Bytes>,
 }
 
-/// Validates a message's properties and extracts those that the broker uses, in one pass without decoding tables.
+/// Validates a message's properties and extracts those that the broker uses, in one pass without
+/// decoding tables.
 pub fn peek_properties(properties: &Bytes) -> Result<PropertySummary, Error> {
     let mut summary = PropertySummary::default();
     walk(properties, |flag, at| {
@@ -65,9 +67,13 @@ pub fn peek_properties(properties: &Bytes) -> Result<PropertySummary, Error> {
     Ok(summary)
 }
 
-/// Replaces the headers (`None` removes them) and, unless `keep_expiration`, removes the expiration, as dead-lettering
-/// requires. All other properties are copied byte for byte.
-pub fn with_headers(properties: &Bytes, headers: Option<&Table>, keep_expiration: bool) -> Result<Bytes, Error> {
+/// Replaces the headers (`None` removes them) and, unless `keep_expiration`, removes the
+/// expiration, as dead-lettering requires. All other properties are copied byte for byte.
+pub fn with_headers(
+    properties: &Bytes,
+    headers: Option<&Table>,
+    keep_expiration: bool,
+) -> Result<Bytes, Error> {
     let mut out = BytesMut::with_capacity(properties.len());
     let mut flags = 0;
     // The new headers are written once, right after the properties that precede them.
@@ -94,9 +100,13 @@ pub fn with_headers(properties: &Bytes, headers: Option<&Table>, keep_expiration
     Ok(out.freeze())
 }
 
-/// Takes the properties that are present in `replacements` from there, and removes the user id unless `keep_user_id`.
-/// All other properties are copied byte for byte.
-pub fn with_replaced(properties: &Bytes, replacements: &Bytes, keep_user_id: bool) -> Result<Bytes, Error> {
+/// Takes the properties that are present in `replacements` from there, and removes the user id
+/// unless `keep_user_id`. All other properties are copied byte for byte.
+pub fn with_replaced(
+    properties: &Bytes,
+    replacements: &Bytes,
+    keep_user_id: bool,
+) -> Result<Bytes, Error> {
     let mut values: [&[u8]; 16] = [&[]; 16];
     let mut flags = 0;
     for encoded in [properties, replacements] {
@@ -139,15 +149,20 @@ pub fn raw_ids(properties: &Bytes) -> [Option<&[u8]>; 2] {
     let mut ids = [None; 2];
     let walked = walk(properties, |flag, at| {
         if matches!(flag, flag::MESSAGE_ID | flag::CORRELATION_ID) {
-            ids[usize::from(flag == flag::CORRELATION_ID)] = Some(&properties[at.start + 1..at.end]);
+            ids[usize::from(flag == flag::CORRELATION_ID)] =
+                Some(&properties[at.start + 1..at.end]);
         }
         Ok(())
     });
     walked.map_or([None; 2], |()| ids)
 }
 
-/// Calls `visit` for each present property, with its flag and its byte range, including any length prefix.
-fn walk(properties: &Bytes, mut visit: impl FnMut(u16, Range<usize>) -> Result<(), Error>) -> Result<(), Error> {
+/// Calls `visit` for each present property, with its flag and its byte range, including any length
+/// prefix.
+fn walk(
+    properties: &Bytes,
+    mut visit: impl FnMut(u16, Range<usize>) -> Result<(), Error>,
+) -> Result<(), Error> {
     let mut reader = Reader::new(properties);
     let mut flags = reader.short()?;
     if flags & flag::MORE != 0 {
@@ -178,11 +193,12 @@ fn short_bytes(properties: &Bytes, at: Range<usize>) -> Bytes {
     properties.slice(at.start + 1..at.end)
 }
 
-/// All properties of a message, decoded: for display, and for the few callers that need all of them.
+/// All properties of a message, decoded: for display, and for the few callers that need all of
+/// them.
 ///
-/// Decoding accepts exactly what [`peek_properties`] accepts; in the strings that `peek_properties` does not check,
-/// bytes that are not UTF-8 become U+FFFD. So a message is relayed with its original bytes and never by re-encoding
-/// this struct.
+/// Decoding accepts exactly what [`peek_properties`] accepts; in the strings that `peek_properties`
+/// does not check, bytes that are not UTF-8 become U+FFFD. So a message is relayed with its
+/// original bytes and never by re-encoding this struct.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Properties {
     pub content_type: Option<ShortStr>,

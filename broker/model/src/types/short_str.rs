@@ -1,4 +1,5 @@
-//! Short strings: UTF-8 of at most 255 bytes, stored as a slice of the buffer that they were read from.
+//! Short strings: UTF-8 of at most 255 bytes, stored as a slice of the buffer that they were read
+//! from.
 
 use std::borrow::Borrow;
 use std::fmt;
@@ -13,8 +14,8 @@ pub const LEN_MAX: usize = 255;
 
 /// Valid UTF-8 of at most [`LEN_MAX`] bytes; a clone shares the bytes.
 ///
-/// Reading it as `str` validates the UTF-8 again (safe Rust has no way to remember that it was checked), so code
-/// that runs per message compares and copies [`ShortStr::as_bytes`].
+/// Reading it as `str` validates the UTF-8 again (safe Rust has no way to remember that it was
+/// checked), so code that runs per message compares and copies [`ShortStr::as_bytes`].
 ///
 /// It compares bytewise, which for UTF-8 is also the order of `str`.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -80,7 +81,8 @@ impl ShortStr {
         self.0.is_empty()
     }
 
-    /// Copies the text into its own allocation. Use it before storing: a slice keeps the whole read buffer alive.
+    /// Copies the text into its own allocation. Use it before storing: a slice keeps the whole read
+    /// buffer alive.
     pub fn detach(&self) -> Self {
         Self(Bytes::copy_from_slice(&self.0))
     }
@@ -92,7 +94,11 @@ pub fn cut_to(text: &str, len_max: usize) -> &str {
 }
 
 fn check_len(len: usize) -> Result<(), Error> {
-    if len > LEN_MAX { Err(Error::TooLong(len)) } else { Ok(()) }
+    if len > LEN_MAX {
+        Err(Error::TooLong(len))
+    } else {
+        Ok(())
+    }
 }
 
 impl Deref for ShortStr {
@@ -121,7 +127,11 @@ impl Borrow<str> for ShortStr {
 /// Converts a string literal. Panics if the literal is too long.
 impl From<&'static str> for ShortStr {
     fn from(text: &'static str) -> Self {
-        assert!(text.len() <= LEN_MAX, "a literal of {} bytes is no short string", text.len());
+        assert!(
+            text.len() <= LEN_MAX,
+            "a literal of {} bytes is no short string",
+            text.len()
+        );
         Self(Bytes::from_static(text.as_bytes()))
     }
 }

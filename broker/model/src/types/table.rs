@@ -9,21 +9,24 @@ pub use super::encoding::Error;
 use super::encoding::{self, Reader};
 use super::short_str::ShortStr;
 
-/// Maximum nesting depth of tables and arrays. It bounds the recursion of all code that walks a table.
+/// Maximum nesting depth of tables and arrays. It bounds the recursion of all code that walks a
+/// table.
 pub const DEPTH_MAX: usize = 256;
 
-/// Maximum number of values in the client properties, or in the arguments of an exchange, a queue, a binding or a
-/// consumer. A decoded value can take 40 times as much memory as it has bytes in a frame.
+/// Maximum number of values in the client properties, or in the arguments of an exchange, a queue,
+/// a binding or a consumer. A decoded value can take 40 times as much memory as it has bytes in a
+/// frame.
 pub const VALUES_MAX: usize = 4_096;
 
 /// A field table. It preserves the order of its fields, and duplicate names.
 ///
-/// Two tables are equal if they hold the same fields, in whatever order: a client's map has no order of its own, and
-/// a binding made twice with the same arguments is one binding.
+/// Two tables are equal if they hold the same fields, in whatever order: a client's map has no
+/// order of its own, and a binding made twice with the same arguments is one binding.
 #[derive(Debug, Clone, Default)]
 pub struct Table(pub Vec<(ShortStr, Value)>);
 
-/// An encoded table, for long-term storage: many small fields take forty times as much memory when decoded.
+/// An encoded table, for long-term storage: many small fields take forty times as much memory when
+/// decoded.
 #[derive(Clone, Debug, Default)]
 pub struct PackedTable(Bytes);
 
@@ -49,7 +52,11 @@ impl PackedTable {
 
 impl From<&Table> for PackedTable {
     fn from(table: &Table) -> Self {
-        Self(if table.is_empty() { Bytes::new() } else { table.to_bytes() })
+        Self(if table.is_empty() {
+            Bytes::new()
+        } else {
+            table.to_bytes()
+        })
     }
 }
 
@@ -101,14 +108,19 @@ impl Table {
         Ok(table)
     }
 
-    /// Decodes up to [`VALUES_MAX`] values in fields without a length prefix, as in the response of `AMQPLAIN`.
+    /// Decodes up to [`VALUES_MAX`] values in fields without a length prefix, as in the response of
+    /// `AMQPLAIN`.
     pub fn decode_fields(bytes: &Bytes) -> Result<Self, Error> {
         let mut values_left = VALUES_MAX;
         read_fields(Reader::new(bytes), DEPTH_MAX, &mut values_left)
     }
 
     pub fn read(reader: &mut Reader<'_>) -> Result<Self, Error> {
-        let mut values_left = if reader.limits_tables { VALUES_MAX } else { usize::MAX };
+        let mut values_left = if reader.limits_tables {
+            VALUES_MAX
+        } else {
+            usize::MAX
+        };
         read_fields(reader.nested()?, DEPTH_MAX, &mut values_left)
     }
 
@@ -131,7 +143,10 @@ impl Table {
 
     /// The first field of that name.
     pub fn get(&self, name: &str) -> Option<&Value> {
-        self.0.iter().find(|(own, _)| own == name).map(|(_, value)| value)
+        self.0
+            .iter()
+            .find(|(own, _)| own == name)
+            .map(|(_, value)| value)
     }
 
     pub fn contains(&self, name: &str) -> bool {
@@ -177,7 +192,12 @@ impl Table {
 
     /// Deep-copies the table. Use it before storing: slices keep the whole read buffer alive.
     pub fn detach(&self) -> Self {
-        Self(self.0.iter().map(|(name, value)| (name.detach(), value.detach())).collect())
+        Self(
+            self.0
+                .iter()
+                .map(|(name, value)| (name.detach(), value.detach()))
+                .collect(),
+        )
     }
 
     /// The fields, stably sorted by name.
@@ -318,14 +338,20 @@ impl Value {
                 out.put_u32(*value);
             }
             Self::LongStr(bytes) | Self::ByteArray(bytes) => encoding::put_long_bytes(out, bytes),
-            Self::Array(values) => put_length_prefixed(out, |out| values.iter().for_each(|value| value.encode(out))),
+            Self::Array(values) => {
+                put_length_prefixed(out, |out| values.iter().for_each(|value| value.encode(out)))
+            }
             Self::Timestamp(seconds) => out.put_u64(*seconds),
             Self::Table(table) => table.encode(out),
             Self::Void => {}
         }
     }
 
-    fn read(reader: &mut Reader<'_>, depth_left: usize, values_left: &mut usize) -> Result<Self, Error> {
+    fn read(
+        reader: &mut Reader<'_>,
+        depth_left: usize,
+        values_left: &mut usize,
+    ) -> Result<Self, Error> {
         *values_left = values_left.checked_sub(1).ok_or(Error::TooManyValues)?;
         Ok(match reader.octet()? {
             b't' => Self::Bool(reader.octet()? != 0),
@@ -338,7 +364,10 @@ impl Value {
             b'l' | b'L' => Self::I64(reader.long_long()?.cast_signed()),
             b'f' => Self::F32(f32::from_bits(reader.long()?)),
             b'd' => Self::F64(f64::from_bits(reader.long_long()?)),
-            b'D' => Self::Decimal { scale: reader.octet()?, value: reader.long()? },
+            b'D' => Self::Decimal {
+                scale: reader.octet()?,
+                value: reader.long()?,
+            },
             b'S' => Self::LongStr(reader.long_str()?),
             b'A' => {
                 let mut nested = reader.nested()?;
@@ -358,11 +387,18 @@ impl Value {
     }
 }
 
-fn read_fields(mut reader: Reader<'_>, depth_left: usize, values_left: &mut usize) -> Result<Table, Error> {
+fn read_fields(
+    mut reader: Reader<'_>,
+    depth_left: usize,
+    values_left: &mut usize,
+) -> Result<Table, Error> {
     let depth_left = depth_left.checked_sub(1).ok_or(Error::TooDeep)?;
     let mut fields = Vec::new();
     while !reader.is_at_end() {
-        fields.push((reader.short_str()?, Value::read(&mut reader, depth_left, values_left)?));
+        fields.push((
+            reader.short_str()?,
+            Value::read(&mut reader, depth_left, values_left)?,
+        ));
     }
     Ok(Table(fields))
 }
@@ -415,10 +451,15 @@ fn put_length_prefixed(out: &mut BytesMut, fill: impl FnOnce(&mut BytesMut)) {
 
 impl PartialEq for Table {
     fn eq(&self, other: &Self) -> bool {
-        // Compare each value only once. Comparing in order and then again sorted would take time exponential in the
-        // nesting depth.
+        // Compare each value only once. Comparing in order and then again sorted would take time
+        // exponential in the nesting depth.
         self.0.len() == other.0.len()
-            && if self.0.iter().zip(&other.0).all(|(one, other)| one.0 == other.0) {
+            && if self
+                .0
+                .iter()
+                .zip(&other.0)
+                .all(|(one, other)| one.0 == other.0)
+            {
                 self.0 == other.0
             } else {
                 self.sorted() == other.sorted()
@@ -474,7 +515,9 @@ impl Ord for Value {
             (Self::I64(one), Self::I64(other)) => one.cmp(other),
             (Self::F32(one), Self::F32(other)) => one.to_bits().cmp(&other.to_bits()),
             (Self::F64(one), Self::F64(other)) => one.to_bits().cmp(&other.to_bits()),
-            (Self::Decimal { scale: a, value: b }, Self::Decimal { scale: c, value: d }) => (a, b).cmp(&(c, d)),
+            (Self::Decimal { scale: a, value: b }, Self::Decimal { scale: c, value: d }) => {
+                (a, b).cmp(&(c, d))
+            }
             (Self::LongStr(one), Self::LongStr(other)) => one.cmp(other),
             (Self::ByteArray(one), Self::ByteArray(other)) => one.cmp(other),
             (Self::Array(one), Self::Array(other)) => one.cmp(other),

@@ -2,7 +2,8 @@
 
 use crate::types::{ShortStr, Value};
 
-/// Formats a value for an error text that puts its own quotes around it: strings appear without Erlang notation.
+/// Formats a value for an error text that puts its own quotes around it: strings appear without
+/// Erlang notation.
 pub fn text(value: &Value) -> String {
     match value {
         Value::LongStr(text) | Value::ByteArray(text) => String::from_utf8_lossy(text).into_owned(),
@@ -18,12 +19,16 @@ pub fn print(value: &Value) -> String {
         Value::F64(n) => format!("{n:?}"),
         Value::Decimal { scale, value } => format!("{{{scale},{value}}}"),
         Value::LongStr(text) | Value::ByteArray(text) if text.is_empty() => "<<>>".to_owned(),
-        Value::LongStr(text) | Value::ByteArray(text) => format!("<<\"{}\">>", String::from_utf8_lossy(text)),
+        Value::LongStr(text) | Value::ByteArray(text) => {
+            format!("<<\"{}\">>", String::from_utf8_lossy(text))
+        }
         Value::Timestamp(seconds) => seconds.to_string(),
         Value::Void => "undefined".to_owned(),
         Value::Array(values) => {
-            let terms: Vec<_> =
-                values.iter().map(|value| format!("{{{},{}}}", value.type_name(), print(value))).collect();
+            let terms: Vec<_> = values
+                .iter()
+                .map(|value| format!("{{{},{}}}", value.type_name(), print(value)))
+                .collect();
             format!("[{}]", terms.join(","))
         }
         Value::Table(table) => {
@@ -33,6 +38,9 @@ pub fn print(value: &Value) -> String {
             let terms: Vec<_> = table.iter().map(field).collect();
             format!("[{}]", terms.join(","))
         }
-        integer => integer.as_i64().map(|number| number.to_string()).unwrap_or_default(),
+        integer => integer
+            .as_i64()
+            .map(|number| number.to_string())
+            .unwrap_or_default(),
     }
 }

@@ -1,17 +1,18 @@
-//! Memory and disk alarms, as in RabbitMQ: while any node of the cluster has an alarm, connections that publish are
-//! blocked.
+//! Memory and disk alarms, as in RabbitMQ: while any node of the cluster has an alarm, connections
+//! that publish are blocked.
 //!
-//! Each node measures its memory and free disk space once a second, and more often as it nears a limit. It reports to
-//! the other nodes as long as it has an alarm. An alarm ends when its node says so, ends, or sends no more reports.
+//! Each node measures its memory and free disk space once a second, and more often as it nears a
+//! limit. It reports to the other nodes as long as it has an alarm. An alarm ends when its node
+//! says so, ends, or sends no more reports.
 //!
-//! Messages that were accepted before an alarm still have to be written. So the faster a node writes, the earlier it
-//! raises its disk alarm: see [`WriteRate`]. A node whose disk fills up anyway restarts once space is free: see
-//! `reserve.rs`.
+//! Messages that were accepted before an alarm still have to be written. So the faster a node
+//! writes, the earlier it raises its disk alarm: see [`WriteRate`]. A node whose disk fills up
+//! anyway restarts once space is free: see `reserve.rs`.
 //!
 //! What a node only keeps for others goes before its disk alarm is raised: see [`share_disk`].
 //!
-//! `boot/serving.rs` forwards changes to the other nodes and to this node's connections, see [`Watch`] and
-//! `session/io.rs`.
+//! `boot/serving.rs` forwards changes to the other nodes and to this node's connections, see
+//! [`Watch`] and `session/io.rs`.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -34,8 +35,8 @@ const INTERVAL_MAX: Duration = Duration::from_secs(1);
 const INTERVAL_MIN: Duration = Duration::from_millis(20);
 /// The interval between two measurements during an alarm.
 const INTERVAL_IN_ALARM: Duration = Duration::from_millis(250);
-/// How fast publishers can fill memory or a disk, in bytes per second. The next measurement comes before they can have
-/// used up what is left.
+/// How fast publishers can fill memory or a disk, in bytes per second. The next measurement comes
+/// before they can have used up what is left.
 const FILL_RATE_MAX: u64 = 2 << 30;
 /// The disk alarm is raised early, leaving this many seconds of writes above the limit.
 const WRITE_MARGIN_S: u64 = 2;
@@ -68,7 +69,10 @@ impl ActiveAlarms {
     }
 
     fn or(self, other: Self) -> Self {
-        Self { memory: self.memory || other.memory, disk: self.disk || other.disk }
+        Self {
+            memory: self.memory || other.memory,
+            disk: self.disk || other.disk,
+        }
     }
 }
 
@@ -90,8 +94,13 @@ impl AlarmsByNode {
 
     /// The alarms of all nodes combined. Removes nodes that have stopped reporting.
     fn cluster(&mut self, now_ms: u64) -> ActiveAlarms {
-        self.nodes.retain(|_, (_, reported_ms)| now_ms < *reported_ms + REPORT_TIMEOUT_MS);
-        self.nodes.values().fold(ActiveAlarms::default(), |cluster, (active, _)| cluster.or(*active))
+        self.nodes
+            .retain(|_, (_, reported_ms)| now_ms < *reported_ms + REPORT_TIMEOUT_MS);
+        self.nodes
+            .values()
+            .fold(ActiveAlarms::default(), |cluster, (active, _)| {
+                cluster.or(*active)
+            })
     }
 }
 
@@ -104,7 +113,8 @@ pub struct Bounds {
     pub data_dir: PathBuf,
 }
 
-/// A node's resources, in bytes. A value that the operating system does not report is `None`, and triggers no alarm.
+/// A node's resources, in bytes. A value that the operating system does not report is `None`, and
+/// triggers no alarm.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Usage {
     pub memory: Option<u64>,
@@ -115,7 +125,10 @@ pub struct Usage {
 impl Usage {
     /// The time until the next measurement. `disk_free` is the limit for free disk space.
     fn next_interval(&self, disk_free: u64) -> Duration {
-        let memory_left = self.memory_max.zip(self.memory).map(|(max, used)| max.checked_sub(used));
+        let memory_left = self
+            .memory_max
+            .zip(self.memory)
+            .map(|(max, used)| max.checked_sub(used));
         let disk_left = self.disk_free.map(|free| free.checked_sub(disk_free));
         let mut interval = INTERVAL_MAX;
         for left in memory_left.into_iter().chain(disk_left) {
@@ -128,18 +141,20 @@ impl Usage {
     }
 }
 
-/// This node's peak write rate, in bytes per second, which decays with [`WriteRate::HALF_LIFE_MS`]. A disk alarm based
-/// on the current rate would end as soon as it had blocked the publishers.
+/// This node's peak write rate, in bytes per second, which decays with [`WriteRate::HALF_LIFE_MS`].
+/// A disk alarm based on the current rate would end as soon as it had blocked the publishers.
 #[derive(Clone, Copy, Debug, Default)]
 struct WriteRate {
-    /// At the last measurement: the number of bytes that were written since the start, and the time in milliseconds.
+    /// At the last measurement: the number of bytes that were written since the start, and the time
+    /// in milliseconds.
     last: Option<(u64, u64)>,
     rate: u64,
 }
 
 impl WriteRate {
     const HALF_LIFE_MS: u64 = 5_000;
-    /// The shortest measuring interval. Over a shorter one, a single flush would count as a high rate.
+    /// The shortest measuring interval. Over a shorter one, a single flush would count as a high
+    /// rate.
     const INTERVAL_MS: u64 = 1_000;
 
     /// Updates the rate. `written` is the number of bytes written since the process started.
@@ -194,7 +209,11 @@ impl State {
 impl Alarms {
     /// Starts without an alarm.
     pub fn new(node: NodeId, bounds: Bounds) -> Self {
-        let Bounds { memory, disk_free, data_dir } = bounds;
+        let Bounds {
+            memory,
+            disk_free,
+            data_dir,
+        } = bounds;
         let state = State {
             memory,
             disk_free,
@@ -205,7 +224,13 @@ impl Alarms {
             usage: Usage::default(),
             cluster: ActiveAlarms::default(),
         };
-        Self { node, data_dir, started: Instant::now(), state: Mutex::new(state), changed: Notify::new() }
+        Self {
+            node,
+            data_dir,
+            started: Instant::now(),
+            state: Mutex::new(state),
+            changed: Notify::new(),
+        }
     }
 
     pub fn memory_watermark(&self) -> Watermark {
@@ -260,17 +285,25 @@ impl Alarms {
     /// The nodes with an alarm.
     pub fn nodes(&self) -> Vec<(NodeId, ActiveAlarms)> {
         let state = self.state();
-        state.by_node.nodes.iter().map(|(node, (active, _))| (*node, *active)).collect()
+        state
+            .by_node
+            .nodes
+            .iter()
+            .map(|(node, (active, _))| (*node, *active))
+            .collect()
     }
 
     /// Records the alarms that another node has reported.
     pub fn report(&self, from: NodeId, alarms: node::Alarms) {
         let node::Alarms { memory, disk } = alarms;
         let now_ms = self.now_ms();
-        self.state().by_node.report(from, ActiveAlarms { memory, disk }, now_ms);
+        self.state()
+            .by_node
+            .report(from, ActiveAlarms { memory, disk }, now_ms);
     }
 
-    /// Ends the alarms of a node whose process has ended. If it still runs, its next report raises them again.
+    /// Ends the alarms of a node whose process has ended. If it still runs, its next report raises
+    /// them again.
     pub fn forget(&self, node: NodeId) {
         self.state().by_node.nodes.remove(&node);
     }
@@ -278,8 +311,11 @@ impl Alarms {
     /// Measures this node's resources and returns its alarms.
     fn measure(&self, reserve: &Reserve) -> ActiveAlarms {
         let memory = self.state().memory;
-        let usage =
-            Usage { memory: resident_bytes(), memory_max: memory.bytes(memory_bytes), disk_free: reserve.free_bytes() };
+        let usage = Usage {
+            memory: resident_bytes(),
+            memory_max: memory.bytes(memory_bytes),
+            disk_free: reserve.free_bytes(),
+        };
         let written = resources::written_bytes();
         let margin_max = resources::disk_bytes(&self.data_dir).unwrap_or(0) / WRITE_MARGIN_PART;
         let now_ms = self.now_ms();
@@ -290,7 +326,11 @@ impl Alarms {
         state.disk_margin = match state.disk_free {
             // A limit of 0 disables the disk alarm, so no margin is added.
             0 => 0,
-            _ => state.write_rate.rate.saturating_mul(WRITE_MARGIN_S).min(margin_max),
+            _ => state
+                .write_rate
+                .rate
+                .saturating_mul(WRITE_MARGIN_S)
+                .min(margin_max),
         };
         let disk_needed = state.disk_needed();
         let exceeds = |(used, max)| used > max;
@@ -320,9 +360,11 @@ impl Alarms {
 /// What has to be reported after a measurement.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Changes {
-    /// This node's alarms, to be sent to the other nodes. `None` if there are none and the others know that.
+    /// This node's alarms, to be sent to the other nodes. `None` if there are none and the others
+    /// know that.
     pub own: Option<ActiveAlarms>,
-    /// The cluster's alarms, to be sent to this node's connections. `None` if they have not changed.
+    /// The cluster's alarms, to be sent to this node's connections. `None` if they have not
+    /// changed.
     pub cluster: Option<ActiveAlarms>,
 }
 
@@ -360,38 +402,62 @@ impl Watch {
         if own != self.reported {
             let disk_needed = self.alarms.disk_needed();
             let disk_free = self.alarms.usage().0.disk_free;
-            tracing::warn!(memory, disk, disk_free, disk_needed, "this node's alarms have changed");
+            tracing::warn!(
+                memory,
+                disk,
+                disk_free,
+                disk_needed,
+                "this node's alarms have changed"
+            );
         }
         let must_report = own.is_any() || own != self.reported;
         self.reported = own;
         let cluster = self.alarms.change();
         match cluster {
             Some(ActiveAlarms { memory, disk }) if memory || disk => {
-                tracing::warn!(memory, disk, "connections that publish are blocked until the alarm ends");
+                tracing::warn!(
+                    memory,
+                    disk,
+                    "connections that publish are blocked until the alarm ends"
+                );
             }
-            Some(_) => tracing::info!("connections that publish are no longer blocked: there is no alarm any more"),
+            Some(_) => tracing::info!(
+                "connections that publish are no longer blocked: there is no alarm any more"
+            ),
             None => {}
         }
-        Changes { own: must_report.then_some(own), cluster }
+        Changes {
+            own: must_report.then_some(own),
+            cluster,
+        }
     }
 }
 
-/// Tells the groups how much space the disk has left, and calls `give_way` for each that has to free some. Never returns.
+/// Tells the groups how much space the disk has left, and calls `give_way` for each that has to
+/// free some. Never returns.
 ///
 /// It runs from the node's start, while [`Watch`] only runs when the node serves clients.
-pub async fn share_disk(alarms: Arc<Alarms>, disk_space: Arc<DiskSpace>, give_way: impl Fn(GroupId)) {
+pub async fn share_disk(
+    alarms: Arc<Alarms>,
+    disk_space: Arc<DiskSpace>,
+    give_way: impl Fn(GroupId),
+) {
     let reserve = Reserve::of(&alarms.data_dir);
     loop {
         let mut interval = INTERVAL_MAX;
         if let Some(free) = reserve.free_bytes() {
             let above_alarm = free.saturating_sub(alarms.disk_needed());
             let usable = reserve.usable_bytes().unwrap_or(free);
-            for group in disk_space.measured(FreeSpace { above_alarm, usable }) {
+            for group in disk_space.measured(FreeSpace {
+                above_alarm,
+                usable,
+            }) {
                 give_way(group);
             }
             // The next measurement comes before publishers can have used up half of the room.
             let filled_ms = above_alarm.saturating_mul(1_000) / FILL_RATE_MAX;
-            interval = Duration::from_millis(filled_ms / 2).clamp(DiskSpace::INTERVAL, INTERVAL_MAX);
+            interval =
+                Duration::from_millis(filled_ms / 2).clamp(DiskSpace::INTERVAL, INTERVAL_MAX);
         }
         tokio::time::sleep(interval).await;
     }
@@ -401,8 +467,14 @@ pub async fn share_disk(alarms: Arc<Alarms>, disk_space: Arc<DiskSpace>, give_wa
 mod tests {
     use super::*;
 
-    const MEMORY: ActiveAlarms = ActiveAlarms { memory: true, disk: false };
-    const DISK: ActiveAlarms = ActiveAlarms { memory: false, disk: true };
+    const MEMORY: ActiveAlarms = ActiveAlarms {
+        memory: true,
+        disk: false,
+    };
+    const DISK: ActiveAlarms = ActiveAlarms {
+        memory: false,
+        disk: true,
+    };
 
     #[test]
     fn one_node_with_an_alarm_is_enough_until_it_stops_reporting() {
@@ -410,7 +482,10 @@ mod tests {
         assert!(!by_node.cluster(0).is_any());
         by_node.report(1, MEMORY, 0);
         by_node.report(2, DISK, 5_000);
-        assert_eq!(by_node.cluster(9_999).reason(), "low on memory & low on disk");
+        assert_eq!(
+            by_node.cluster(9_999).reason(),
+            "low on memory & low on disk"
+        );
         assert_eq!(by_node.cluster(10_000), DISK);
         by_node.report(2, ActiveAlarms::default(), 10_001);
         assert!(!by_node.cluster(10_001).is_any());
@@ -427,7 +502,11 @@ mod tests {
             (10_001 * MIB, 100_000 * MIB, 250),
             (0, 0, 250),
         ] {
-            let usage = Usage { memory: Some(memory_used), memory_max: Some(10_000 * MIB), disk_free: Some(disk_free) };
+            let usage = Usage {
+                memory: Some(memory_used),
+                memory_max: Some(10_000 * MIB),
+                disk_free: Some(disk_free),
+            };
             let interval = usage.next_interval(if disk_free == 0 { 1 } else { 0 });
             assert_eq!(interval, Duration::from_millis(interval_ms), "{usage:?}");
         }
@@ -455,7 +534,11 @@ mod tests {
     #[test]
     fn limits_trigger_alarms() {
         let alarms = |memory, disk_free| {
-            let bounds = Bounds { memory, disk_free, data_dir: std::env::temp_dir() };
+            let bounds = Bounds {
+                memory,
+                disk_free,
+                data_dir: std::env::temp_dir(),
+            };
             Alarms::new(1, bounds)
         };
         let reserve = Reserve::of(&std::env::temp_dir());

@@ -1,9 +1,11 @@
 //! The memory that a node holds for its clients, and its limit.
 //!
-//! Each connection has limits of its own, but many connections together could still fill the node. Above the node's limit,
-//! those that hold more than an equal part of it are slowed down or closed; the others notice nothing.
+//! Each connection has limits of its own, but many connections together could still fill the node.
+//! Above the node's limit, those that hold more than an equal part of it are slowed down or closed;
+//! the others notice nothing.
 //!
-//! Memory that cannot be reclaimed, such as deliveries in the output, is rationed earlier: see [`HeldMemory::share`].
+//! Memory that cannot be reclaimed, such as deliveries in the output, is rationed earlier: see
+//! [`HeldMemory::share`].
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -12,7 +14,8 @@ use prometheus::IntGauge;
 
 use crate::metrics::METRICS;
 
-/// Connections that hold fewer bytes than this are not counted when the node's limit is divided into shares.
+/// Connections that hold fewer bytes than this are not counted when the node's limit is divided
+/// into shares.
 const COUNTED_MIN: usize = 64 << 10;
 
 /// What a node's [`NodeMemory`] is for.
@@ -26,8 +29,8 @@ pub enum Budget {
     Output,
     /// Channels, consumers, unsettled deliveries and cached routes.
     Channels,
-    /// What only makes deliveries faster: the copies of their indexes that leaders need for early deliveries, and the large
-    /// sub-entries that streams have decompressed.
+    /// What only makes deliveries faster: the copies of their indexes that leaders need for early
+    /// deliveries, and the large sub-entries that streams have decompressed.
     Previews,
     /// The messages that transient queues have not paged out.
     Transient,
@@ -72,7 +75,10 @@ struct Inner {
 impl NodeMemory {
     /// Creates an empty count with a limit of `max` bytes.
     pub fn new(max: usize) -> Self {
-        Self::counted_in(IntGauge::new("held", "bytes").expect("the name is valid"), max)
+        Self::counted_in(
+            IntGauge::new("held", "bytes").expect("the name is valid"),
+            max,
+        )
     }
 
     /// Creates the count of one of this process's budgets, which operators can see.
@@ -143,14 +149,16 @@ impl HeldMemory {
         self.bytes
     }
 
-    /// How many bytes a connection may hold; `None` as long as less than half of the node's limit is used.
+    /// How many bytes a connection may hold; `None` as long as less than half of the node's limit
+    /// is used.
     ///
-    /// A connection keeps the larger share that it got when there were fewer connections. So only an eighth of the
-    /// limit is divided: then the shares of hundreds of connections that arrive one after the other still fit into the
-    /// second half of the limit.
+    /// A connection keeps the larger share that it got when there were fewer connections. So only
+    /// an eighth of the limit is divided: then the shares of hundreds of connections that arrive
+    /// one after the other still fit into the second half of the limit.
     pub fn share(&self) -> Option<usize> {
         let NodeMemory(node) = &self.node;
-        let share = || (node.max / 8 / node.holders.load(Ordering::Relaxed).max(1)).max(COUNTED_MIN);
+        let share =
+            || (node.max / 8 / node.holders.load(Ordering::Relaxed).max(1)).max(COUNTED_MIN);
         (node.held() > node.max / 2).then(share)
     }
 
@@ -188,12 +196,19 @@ mod tests {
     fn above_the_limit_only_those_with_the_most_are_concerned() {
         let node = NodeMemory::new(10 << 20);
         let mut all: Vec<HeldMemory> = (0..4).map(|_| HeldMemory::new(node.clone())).collect();
-        let exceeded =
-            |all: &[HeldMemory]| -> Vec<bool> { all.iter().map(|one| one.exceeded_limit().is_some()).collect() };
+        let exceeded = |all: &[HeldMemory]| -> Vec<bool> {
+            all.iter()
+                .map(|one| one.exceeded_limit().is_some())
+                .collect()
+        };
         for (one, bytes) in all.iter_mut().zip([1 << 10, 2 << 20, 4 << 20, 3 << 20]) {
             one.set(bytes);
         }
-        assert_eq!(exceeded(&all), [false; 4], "10 MiB are allowed, and 1 KiB does not count");
+        assert_eq!(
+            exceeded(&all),
+            [false; 4],
+            "10 MiB are allowed, and 1 KiB does not count"
+        );
         all[3].set(5 << 20);
         assert_eq!(exceeded(&all), [false, false, true, true]);
         drop(all.pop());

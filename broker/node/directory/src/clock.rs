@@ -1,11 +1,14 @@
-//! The node's clock: the wall-clock time at process start plus the elapsed time, including system suspend.
+//! The node's clock: the wall-clock time at process start plus the elapsed time, including system
+//! suspend.
 //!
-//! Setting the wall clock causes no jump, and so triggers no deadlines. The node's clock slews towards the wall clock by at
-//! most one part in [`SLEW_DIVISOR`], and not at all if that is [far off](JUMP_MS).
+//! Setting the wall clock causes no jump, and so triggers no deadlines. The node's clock slews
+//! towards the wall clock by at most one part in [`SLEW_DIVISOR`], and not at all if that is [far
+//! off](JUMP_MS).
 //!
-//! Actors measure time with this clock, [`own_ms`]. It may have been wrong at the start, so the nodes compare their clocks
-//! when they connect and then periodically. `clock/agreement.rs` decides what follows: the offset to the agreed time, from
-//! which queues derive theirs (`cluster/src/group/clock.rs`), and which nodes are *skewed*. Those hand the queues that they
+//! Actors measure time with this clock, [`own_ms`]. It may have been wrong at the start, so the
+//! nodes compare their clocks when they connect and then periodically. `clock/agreement.rs` decides
+//! what follows: the offset to the agreed time, from which queues derive theirs
+//! (`cluster/src/group/clock.rs`), and which nodes are *skewed*. Those hand the queues that they
 //! lead to other replicas, see `queue/placement.rs`.
 
 use std::sync::LazyLock;
@@ -26,21 +29,23 @@ pub const QUERY_INTERVAL_MS: u64 = 5_000;
 const SLEW_DIVISOR: i64 = 100;
 /// How often the wall clock is sampled, in milliseconds.
 const SAMPLE_MS: u64 = 100;
-/// A wall clock that is this many milliseconds off, or more, has been set. That is logged, and the node's clock does not
-/// follow, because deadlines would come early for a hundred times as long.
+/// A wall clock that is this many milliseconds off, or more, has been set. That is logged, and the
+/// node's clock does not follow, because deadlines would come early for a hundred times as long.
 const JUMP_MS: u64 = 60_000;
 
-/// The system's uptime in milliseconds when this node's [`Clock`] was started (on first use), and that clock. The
-/// clock's elapsed time is measured from this uptime.
+/// The system's uptime in milliseconds when this node's [`Clock`] was started (on first use), and
+/// that clock. The clock's elapsed time is measured from this uptime.
 static CLOCK: LazyLock<(u64, Clock)> = LazyLock::new(|| (up_ms(), Clock::new(wall_ms())));
 
-/// The longest round trip of a time query whose answer counts. A measurement is off by at most half of this.
+/// The longest round trip of a time query whose answer counts. A measurement is off by at most half
+/// of this.
 const ROUND_TRIP_MAX_MS: u64 = 1_000;
 
 /// How far the agreed time is ahead of this node's clock. The node's directory keeps it up to date.
 pub static OFFSET: LazyLock<SharedClockOffset> = LazyLock::new(SharedClockOffset::disputed);
 
-/// The time that a majority of the nodes agrees on, in milliseconds since 1970; `None` until one has.
+/// The time that a majority of the nodes agrees on, in milliseconds since 1970; `None` until one
+/// has.
 pub fn agreed_ms() -> Option<u64> {
     match OFFSET.get() {
         ClockOffset::Agreed(offset_ms) => Some(own_ms().saturating_add_signed(offset_ms)),
@@ -48,13 +53,15 @@ pub fn agreed_ms() -> Option<u64> {
     }
 }
 
-/// How many milliseconds have passed since the agreed time `since_ms`, without corrections. 0 while no time is agreed.
+/// How many milliseconds have passed since the agreed time `since_ms`, without corrections. 0 while
+/// no time is agreed.
 pub fn age_ms(since_ms: u64) -> u64 {
     let now_ms = agreed_ms().unwrap_or(0);
     now_ms.saturating_sub(OFFSET.corrected_ms(since_ms))
 }
 
-/// The best guess of the time, in milliseconds since 1970: the agreed time, or else this node's. It can jump.
+/// The best guess of the time, in milliseconds since 1970: the agreed time, or else this node's. It
+/// can jump.
 pub fn now_ms() -> u64 {
     agreed_ms().unwrap_or_else(own_ms)
 }
@@ -65,18 +72,23 @@ pub fn own_ms() -> u64 {
     let passed_ms = up_ms().saturating_sub(*start_ms);
     match OFFSET.get() {
         ClockOffset::Agreed(0) => clock.read(passed_ms, wall_ms),
-        // A wall clock that no majority agrees with may be repaired. Slewing towards it would move the other times too.
+        // A wall clock that no majority agrees with may be repaired. Slewing towards it would move
+        // the other times too.
         ClockOffset::Agreed(_) | ClockOffset::Disputed { .. } => clock.time(passed_ms),
     }
 }
 
-/// How far another node's clock is ahead, if it answered `time_ms` to a query that this node sent at `asked_ms`, and
-/// the answer arrived at `answered_ms`. `None` if the round trip took too long, as after a partition or with a frozen
-/// node: the delay would look like skew.
+/// How far another node's clock is ahead, if it answered `time_ms` to a query that this node sent
+/// at `asked_ms`, and the answer arrived at `answered_ms`. `None` if the round trip took too long,
+/// as after a partition or with a frozen node: the delay would look like skew.
 pub fn offset_ms(asked_ms: u64, time_ms: u64, answered_ms: u64) -> Option<i64> {
     let round_trip_ms = answered_ms.checked_sub(asked_ms)?;
     let midpoint_ms = asked_ms + round_trip_ms / 2;
-    (round_trip_ms <= ROUND_TRIP_MAX_MS).then_some(time_ms.cast_signed().saturating_sub(midpoint_ms.cast_signed()))
+    (round_trip_ms <= ROUND_TRIP_MAX_MS).then_some(
+        time_ms
+            .cast_signed()
+            .saturating_sub(midpoint_ms.cast_signed()),
+    )
 }
 
 /// A clock that slews towards the wall clock instead of jumping. Times are in milliseconds.
@@ -93,24 +105,35 @@ struct Clock {
 
 impl Clock {
     fn new(start_ms: u64) -> Self {
-        Self { start_ms, slew_ms: AtomicI64::new(0), sampled_ms: AtomicU64::new(0), off_ms: AtomicI64::new(0) }
+        Self {
+            start_ms,
+            slew_ms: AtomicI64::new(0),
+            sampled_ms: AtomicU64::new(0),
+            off_ms: AtomicI64::new(0),
+        }
     }
 
-    /// The clock's time in milliseconds, `passed_ms` after it was started. Once per sampling interval, this also slews
-    /// the clock towards the wall clock.
+    /// The clock's time in milliseconds, `passed_ms` after it was started. Once per sampling
+    /// interval, this also slews the clock towards the wall clock.
     fn read(&self, passed_ms: u64, wall_ms: impl FnOnce() -> u64) -> u64 {
         let sampled_ms = self.sampled_ms.load(Ordering::Relaxed);
         let since_ms = passed_ms.saturating_sub(sampled_ms);
         // If several threads find a sample due, only one takes it.
         let looks = since_ms >= SAMPLE_MS
-            && self.sampled_ms.compare_exchange(sampled_ms, passed_ms, Ordering::Relaxed, Ordering::Relaxed).is_ok();
+            && self
+                .sampled_ms
+                .compare_exchange(sampled_ms, passed_ms, Ordering::Relaxed, Ordering::Relaxed)
+                .is_ok();
         if looks {
-            let off_ms = wall_ms().cast_signed().saturating_sub(self.time(passed_ms).cast_signed());
-            // Limit each adjustment to that of one sampling interval, even after a long idle time, or concurrent
-            // readers would see a jump.
+            let off_ms = wall_ms()
+                .cast_signed()
+                .saturating_sub(self.time(passed_ms).cast_signed());
+            // Limit each adjustment to that of one sampling interval, even after a long idle time,
+            // or concurrent readers would see a jump.
             let most_ms = SAMPLE_MS.cast_signed() / SLEW_DIVISOR;
             if off_ms.unsigned_abs() < JUMP_MS {
-                self.slew_ms.fetch_add(off_ms.clamp(-most_ms, most_ms), Ordering::Relaxed);
+                self.slew_ms
+                    .fetch_add(off_ms.clamp(-most_ms, most_ms), Ordering::Relaxed);
             }
             self.tell(off_ms);
         }
@@ -146,8 +169,8 @@ mod tests {
         // First the asking node is frozen for 30 s, then the answering one.
         assert_eq!(offset_ms(50_000, 50_010, 80_000), None);
         assert_eq!(offset_ms(50_000, 80_000, 80_010), None);
-        // The query was sent by an earlier incarnation of this node, whose clock was ahead, so the round trip seems
-        // negative.
+        // The query was sent by an earlier incarnation of this node, whose clock was ahead, so the
+        // round trip seems negative.
         assert_eq!(offset_ms(90_000, 50_010, 50_020), None);
     }
 
@@ -172,7 +195,10 @@ mod tests {
                 let wall_ms = (1_000_000_000_000 + passed_ms).saturating_add_signed(jump_ms);
                 let now_ms = clock.read(passed_ms, || wall_ms);
                 let off_ms = now_ms.cast_signed() - (1_000_000_000_000 + passed_ms.cast_signed());
-                assert!((least_ms..=most_ms).contains(&off_ms), "{off_ms} after {passed_ms}");
+                assert!(
+                    (least_ms..=most_ms).contains(&off_ms),
+                    "{off_ms} after {passed_ms}"
+                );
                 assert!(now_ms > last_ms, "it went back by {}", last_ms - now_ms);
                 last_ms = now_ms;
             }

@@ -1,7 +1,7 @@
 //! Panics that end only a part of the node: one queue, one connection, one request.
 //!
-//! A panic anywhere else ends the process: see [`fatal`](crate::fatal). A caller that contains a panic must drop or
-//! rebuild all state that the failed call could have left inconsistent.
+//! A panic anywhere else ends the process: see [`fatal`](crate::fatal). A caller that contains a
+//! panic must drop or rebuild all state that the failed call could have left inconsistent.
 
 use std::any::Any;
 use std::cell::{Cell, RefCell};
@@ -39,7 +39,10 @@ impl Panic {
     fn new(payload: &(dyn Any + Send)) -> Self {
         let text = payload.downcast_ref::<String>().map(String::as_str);
         let text = text.or_else(|| payload.downcast_ref::<&str>().copied());
-        Self { reason: text.unwrap_or("no reason was given").to_owned(), location: LOCATION.take() }
+        Self {
+            reason: text.unwrap_or("no reason was given").to_owned(),
+            location: LOCATION.take(),
+        }
     }
 }
 
@@ -61,11 +64,17 @@ pub async fn contain_future<F: Future>(part: F) -> Result<F::Output, Panic> {
     .await
 }
 
-/// To be called by the process's panic hook. Returns whether the panic is contained, so that the process must not end.
+/// To be called by the process's panic hook. Returns whether the panic is contained, so that the
+/// process must not end.
 pub(crate) fn on_panic(panic: &PanicHookInfo<'_>) -> bool {
     let is_contained = IS_CONTAINED.get();
     if is_contained {
-        LOCATION.set(panic.location().map(ToString::to_string).unwrap_or_default());
+        LOCATION.set(
+            panic
+                .location()
+                .map(ToString::to_string)
+                .unwrap_or_default(),
+        );
     }
     is_contained
 }
@@ -82,7 +91,10 @@ mod tests {
         assert_eq!(panic.reason, "broken by 3");
         let panic = contain(|| panic!("broken")).expect_err("it panics");
         assert_eq!(panic.to_string(), "broken");
-        assert!(!IS_CONTAINED.get(), "later panics of the thread end the process again");
+        assert!(
+            !IS_CONTAINED.get(),
+            "later panics of the thread end the process again"
+        );
     }
 
     #[test]

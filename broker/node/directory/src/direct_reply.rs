@@ -1,18 +1,19 @@
-//! Direct reply-to: a requester consumes from `amq.rabbitmq.reply-to`. Replies are published to a generated name that
-//! the requests carry, and go straight to the requester's channel. There is no queue behind that name, nothing is
-//! stored, and a reply is delivered at most once.
+//! Direct reply-to: a requester consumes from `amq.rabbitmq.reply-to`. Replies are published to a
+//! generated name that the requests carry, and go straight to the requester's channel. There is no
+//! queue behind that name, nothing is stored, and a reply is delivered at most once.
 //!
 //! ```text
 //! publish, reply_to: amq.rabbitmq.reply-to ──▶ rewritten to amq.rabbitmq.reply-to.<token> ──▶ replier
 //! requester's channel ◀── its session ◀── [Registry of its node] ◀── publish with that name as routing key
 //! ```
 //!
-//! The token says where the requester is and contains a secret, so only those who have received a request can reply.
-//! The name becomes invalid when the consumer is cancelled or its channel or connection closes.
+//! The token says where the requester is and contains a secret, so only those who have received a
+//! request can reply. The name becomes invalid when the consumer is cancelled or its channel or
+//! connection closes.
 //!
-//! A reply is *in transit* until a peer link has sent it or the requester's connection has taken it from its mailbox.
-//! The node stops reading the socket of a replier with too many bytes in transit. Otherwise the replier would fill the
-//! peer link, and Raft messages would wait behind its replies.
+//! A reply is *in transit* until a peer link has sent it or the requester's connection has taken it
+//! from its mailbox. The node stops reading the socket of a replier with too many bytes in transit.
+//! Otherwise the replier would fill the peer link, and Raft messages would wait behind its replies.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -27,9 +28,11 @@ use warren_proto::record::SessionId;
 
 /// The queue name that requesters consume from, and set as `reply_to` in their requests.
 pub const QUEUE: &str = "amq.rabbitmq.reply-to";
-/// Prefix of the generated names that repliers publish to. Clients cannot declare a queue with such a name.
+/// Prefix of the generated names that repliers publish to. Clients cannot declare a queue with such
+/// a name.
 const PREFIX: &str = "amq.rabbitmq.reply-to.";
-/// Maximum number of bytes in replies that were not written to a connection's socket yet. Further replies are dropped.
+/// Maximum number of bytes in replies that were not written to a connection's socket yet. Further
+/// replies are dropped.
 pub const UNREAD_MAX: usize = 64 << 20;
 /// Memory that a reply takes up in addition to its bytes.
 const OVERHEAD: usize = 256;
@@ -84,7 +87,8 @@ pub fn is_reply_name(name: &str) -> bool {
     name.starts_with(PREFIX)
 }
 
-/// A reply on its way to the requester. It owns its bytes: slices of a larger buffer would keep that in memory.
+/// A reply on its way to the requester. It owns its bytes: slices of a larger buffer would keep
+/// that in memory.
 #[derive(Debug)]
 pub struct Reply {
     /// Identifies the requester's channel, to which the reply goes.
@@ -93,7 +97,8 @@ pub struct Reply {
     pub vhost: VhostName,
     /// The message, as a publish payload.
     pub payload: Bytes,
-    /// Counts the reply towards the replier's bytes in transit; `None` if the replier is on another node.
+    /// Counts the reply towards the replier's bytes in transit; `None` if the replier is on another
+    /// node.
     pub in_transit: Option<CountGuard>,
 }
 
@@ -119,7 +124,10 @@ impl CountGuard {
     pub fn new(count: &Arc<AtomicUsize>, len: usize) -> Self {
         let bytes = OVERHEAD + len;
         count.fetch_add(bytes, Ordering::Relaxed);
-        Self { count: Arc::clone(count), bytes }
+        Self {
+            count: Arc::clone(count),
+            bytes,
+        }
     }
 
     pub fn bytes(&self) -> usize {
@@ -148,19 +156,25 @@ struct Consumer {
 
 impl Registry {
     fn consumers(&self) -> MutexGuard<'_, FxHashMap<Token, Consumer>> {
-        self.consumers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.consumers
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Whether the requester still consumes replies, in this virtual host.
     pub fn contains(&self, token: &Token, vhost: &str) -> bool {
-        self.consumers().get(token).is_some_and(|consumer| *consumer.vhost == *vhost)
+        self.consumers()
+            .get(token)
+            .is_some_and(|consumer| *consumer.vhost == *vhost)
     }
 
-    /// Finds the requester's channel. `None` if the reply has to be dropped: the requester is gone or has too many
-    /// unread replies.
+    /// Finds the requester's channel. `None` if the reply has to be dropped: the requester is gone
+    /// or has too many unread replies.
     pub fn accept(&self, reply: Reply) -> Option<AcceptedReply> {
         let consumers = self.consumers();
-        let consumer = consumers.get(&reply.token).filter(|consumer| consumer.vhost == reply.vhost)?;
+        let consumer = consumers
+            .get(&reply.token)
+            .filter(|consumer| consumer.vhost == reply.vhost)?;
         let before = consumer.unread.load(Ordering::Relaxed);
         let guard = CountGuard::new(&consumer.unread, reply.payload.len());
         // With nothing unread, a reply of any size is accepted.
@@ -168,7 +182,11 @@ impl Registry {
             tracing::debug!(session = ?reply.token.session, "a reply was dropped: the client does not read");
             return None;
         }
-        Some(AcceptedReply { channel: consumer.channel, reply, guard })
+        Some(AcceptedReply {
+            channel: consumer.channel,
+            reply,
+            guard,
+        })
     }
 }
 
@@ -195,7 +213,10 @@ pub struct RegistryHandle {
 
 impl RegistryHandle {
     pub fn new(registry: Arc<Registry>) -> Self {
-        Self { registry, ..Self::default() }
+        Self {
+            registry,
+            ..Self::default()
+        }
     }
 
     pub fn contains(&self, token: &Token, vhost: &str) -> bool {
@@ -203,9 +224,16 @@ impl RegistryHandle {
     }
 
     pub fn register(&self, token: Token, vhost: VhostName, channel: ChannelId) -> Registration {
-        let consumer = Consumer { vhost, channel, unread: Arc::clone(&self.unread) };
+        let consumer = Consumer {
+            vhost,
+            channel,
+            unread: Arc::clone(&self.unread),
+        };
         self.registry.consumers().insert(token, consumer);
-        Registration { registry: Arc::clone(&self.registry), token }
+        Registration {
+            registry: Arc::clone(&self.registry),
+            token,
+        }
     }
 }
 

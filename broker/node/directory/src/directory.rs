@@ -1,11 +1,14 @@
-//! Where everything is: the mailboxes of this node's actors and sessions, and which node leads each queue.
+//! Where everything is: the mailboxes of this node's actors and sessions, and which node leads each
+//! queue.
 //!
-//! Sessions consult it when they first use a queue and when a leader changes, not for each message: they cache the
-//! [`Leader`] and are notified of every change. Only direct replies, which have no queue, are looked up one by one.
+//! Sessions consult it when they first use a queue and when a leader changes, not for each message:
+//! they cache the [`Leader`] and are notified of every change. Only direct replies, which have no
+//! queue, are looked up one by one.
 //!
-//! This file records where things are, notifies sessions of changes, and forwards messages. Every update may arrive
-//! twice. [`replicas`](warren_replicas::replicas) decides which replicas are on this node. Two protocols between nodes build on
-//! it: `directory/session_ends.rs` ends sessions, and `directory/replies.rs` forwards direct replies.
+//! This file records where things are, notifies sessions of changes, and forwards messages. Every
+//! update may arrive twice. [`replicas`](warren_replicas::replicas) decides which replicas are on
+//! this node. Two protocols between nodes build on it: `directory/session_ends.rs` ends sessions,
+//! and `directory/replies.rs` forwards direct replies.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -55,8 +58,9 @@ pub use round::Round;
 pub use running::{PeerChanges, Running};
 use session_ends::PendingEnds;
 
-/// How many queues may work for one session at a time. What another client sends waits behind all of them on each thread,
-/// for about a tenth of a second. With fewer, a fanout would wait for the disks and not for the processors.
+/// How many queues may work for one session at a time. What another client sends waits behind all
+/// of them on each thread, for about a tenth of a second. With fewer, a fanout would wait for the
+/// disks and not for the processors.
 pub const FANOUT_WIDTH: usize = 256;
 
 /// Events for a connection's actor that do not come from its socket.
@@ -146,7 +150,8 @@ pub struct Directory {
     groups: Mutex<FxHashMap<GroupId, Group>>,
     running: Running,
     backups: BackupLeases,
-    /// Whether this node's view of the metadata has everything that was committed before this incarnation started.
+    /// Whether this node's view of the metadata has everything that was committed before this
+    /// incarnation started.
     up_to_date: AtomicBool,
     stopping: AtomicBool,
     sessions: Mutex<FxHashMap<u64, MailboxRef<SessionEvent>>>,
@@ -167,19 +172,22 @@ pub struct Directory {
 /// Watermarks for a node's ended incarnations.
 #[derive(Clone, Copy, Debug, Default)]
 struct Ended {
-    /// Incarnations up to this one have a successor. That is the only proof of their end that needs no majority.
+    /// Incarnations up to this one have a successor. That is the only proof of their end that needs
+    /// no majority.
     replaced: u64,
     /// According to the failure detector's latest report, the node cannot be reached.
     is_down: bool,
-    /// Incarnations up to this one are marked down in the metadata. One that was only partitioned may return.
+    /// Incarnations up to this one are marked down in the metadata. One that was only partitioned
+    /// may return.
     concluded: u64,
-    /// The latest incarnation that was marked alive, and a session number: that incarnation's sessions with lower
-    /// numbers have ended.
+    /// The latest incarnation that was marked alive, and a session number: that incarnation's
+    /// sessions with lower numbers have ended.
     returned: (u64, u64),
 }
 
-/// A leader's (recovery epoch, term). Of two leaders, the one with the greater tuple is the current one. The term alone
-/// is not enough, because replicas that a forced recovery abandoned may have higher terms.
+/// A leader's (recovery epoch, term). Of two leaders, the one with the greater tuple is the current
+/// one. The term alone is not enough, because replicas that a forced recovery abandoned may have
+/// higher terms.
 pub type LeaderEpoch = (u64, u64);
 
 #[derive(Default)]
@@ -189,13 +197,18 @@ struct Group {
     /// The latest epoch that is known to have had a leader.
     leader_epoch: LeaderEpoch,
     watchers: FxHashSet<SessionId>,
-    /// The nodes that have reported a crashed replica since this node last asked who leads the group.
+    /// The nodes that have reported a crashed replica since this node last asked who leads the
+    /// group.
     crashed: BTreeSet<NodeId>,
 }
 
 impl Directory {
     /// An empty directory for an incarnation of this node.
-    pub fn new(node_incarnation: NodeIncarnation, view: View, transport: Arc<dyn Transport>) -> Self {
+    pub fn new(
+        node_incarnation: NodeIncarnation,
+        view: View,
+        transport: Arc<dyn Transport>,
+    ) -> Self {
         Self {
             node: node_incarnation.node,
             incarnation: node_incarnation.incarnation,
@@ -222,7 +235,10 @@ impl Directory {
 
     /// A node's name, for the log; its id if the metadata do not know it.
     pub fn name_of(&self, node: NodeId) -> String {
-        self.view.catalog().node(node).map_or_else(|| node.to_string(), |known| known.name.clone())
+        self.view
+            .catalog()
+            .node(node)
+            .map_or_else(|| node.to_string(), |known| known.name.clone())
     }
 
     /// Sets the budget for the previews of all leaders on this node. By default there is no limit.
@@ -272,11 +288,18 @@ impl Directory {
     }
 
     /// Like [`Directory::open_session`], for a mailbox that depends on the session's number.
-    pub fn open_session_with(&self, mailbox: impl FnOnce(u64) -> MailboxRef<SessionEvent>) -> SessionId {
+    pub fn open_session_with(
+        &self,
+        mailbox: impl FnOnce(u64) -> MailboxRef<SessionEvent>,
+    ) -> SessionId {
         let mut sessions = self.sessions();
         let id = self.next_session.fetch_add(1, Ordering::Relaxed);
         sessions.insert(id, mailbox(id));
-        SessionId { node: self.node, incarnation: self.incarnation, id }
+        SessionId {
+            node: self.node,
+            incarnation: self.incarnation,
+            id,
+        }
     }
 
     /// Forgets a connection. Events for it are answered with [`SessionGone`] from now on.
@@ -292,14 +315,20 @@ impl Directory {
     /// The mailbox of a session of this node, while it is open.
     pub fn session_mailbox(&self, session: SessionId) -> Option<MailboxRef<SessionEvent>> {
         let is_local = (session.node, session.incarnation) == (self.node, self.incarnation);
-        self.sessions().get(&session.id).filter(|_| is_local).cloned()
+        self.sessions()
+            .get(&session.id)
+            .filter(|_| is_local)
+            .cloned()
     }
 
-    /// Records the failure detector's latest report on a node. If it has restarted since the report before, returns the
-    /// incarnation up to which all have ended.
+    /// Records the failure detector's latest report on a node. If it has restarted since the report
+    /// before, returns the incarnation up to which all have ended.
     pub fn peer_is(&self, node: NodeId, state: PeerState) -> Option<u64> {
         let mut nodes = self.ended.write().unwrap_or_else(PoisonError::into_inner);
-        let (ended, replaced) = (nodes.entry(node).or_default(), state.incarnation().saturating_sub(1));
+        let (ended, replaced) = (
+            nodes.entry(node).or_default(),
+            state.incarnation().saturating_sub(1),
+        );
         ended.is_down = !state.is_up();
         let before = std::mem::replace(&mut ended.replaced, replaced);
         // `leader_is` takes this lock while it holds that of the groups.
@@ -311,7 +340,11 @@ impl Directory {
     }
 
     fn is_down(&self, node: NodeId) -> bool {
-        self.ended.read().unwrap_or_else(PoisonError::into_inner).get(&node).is_some_and(|ended| ended.is_down)
+        self.ended
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
+            .get(&node)
+            .is_some_and(|ended| ended.is_down)
     }
 
     /// Records that the metadata mark the node's incarnations up to this one as down.
@@ -321,7 +354,8 @@ impl Directory {
         ended.concluded = ended.concluded.max(incarnation);
     }
 
-    /// Records that the metadata mark this incarnation as alive, perhaps again. Its sessions below `from` have ended.
+    /// Records that the metadata mark this incarnation as alive, perhaps again. Its sessions below
+    /// `from` have ended.
     pub fn marked_alive(&self, node: NodeId, incarnation: u64, from: u64) {
         let mut ended = self.ended.write().unwrap_or_else(PoisonError::into_inner);
         let ended = ended.entry(node).or_default();
@@ -332,21 +366,25 @@ impl Directory {
     /// Each node's latest incarnation that counts as ended.
     pub fn ended_incarnations(&self) -> Vec<(NodeId, u64)> {
         let ended = self.ended.read().unwrap_or_else(PoisonError::into_inner);
-        let latest = |(node, ended): (&NodeId, &Ended)| (*node, ended.replaced.max(ended.concluded));
+        let latest =
+            |(node, ended): (&NodeId, &Ended)| (*node, ended.replaced.max(ended.concluded));
         ended.iter().map(latest).collect()
     }
 
     /// The same directory, whose events go where these settings say.
     pub fn with_events(self, settings: events::Settings) -> Self {
-        Self { events: events::Events::new(self.view.clone(), settings), ..self }
+        Self {
+            events: events::Events::new(self.view.clone(), settings),
+            ..self
+        }
     }
 
     pub fn events(&self) -> &events::Events {
         &self.events
     }
 
-    /// Whether the session counts as ended because its node went down. Nothing would clean up state that is
-    /// created for it now.
+    /// Whether the session counts as ended because its node went down. Nothing would clean up state
+    /// that is created for it now.
     pub fn has_ended(&self, session: SessionId) -> bool {
         let ended = self.ended.read().unwrap_or_else(PoisonError::into_inner);
         ended.get(&session.node).is_some_and(|ended| {
@@ -356,7 +394,8 @@ impl Directory {
         })
     }
 
-    /// The mailboxes of all open sessions, and the next session number, which is greater than all of theirs.
+    /// The mailboxes of all open sessions, and the next session number, which is greater than all
+    /// of theirs.
     pub fn session_mailboxes(&self) -> (Vec<MailboxRef<SessionEvent>>, u64) {
         let sessions = self.sessions();
         let mailboxes = sessions.values().cloned().collect();
@@ -391,8 +430,8 @@ impl Directory {
         }
     }
 
-    /// Whether this node leads the queue, as far as it knows. If it has a replica and knows of no leader, it asks for one,
-    /// because a dormant queue would elect none.
+    /// Whether this node leads the queue, as far as it knows. If it has a replica and knows of no
+    /// leader, it asks for one, because a dormant queue would elect none.
     pub fn leads(&self, group: GroupId) -> bool {
         let leader = self.groups().get(&group).map(|entry| entry.leader);
         if leader == Some(None) {
@@ -403,7 +442,10 @@ impl Directory {
 
     /// The home node of a transient queue, which acts as its leader.
     fn home(&self, group: GroupId) -> Option<NodeId> {
-        self.view.queue_by_group(group)?.home().map(|home| home.node)
+        self.view
+            .queue_by_group(group)?
+            .home()
+            .map(|home| home.node)
     }
 
     fn resolve_leader(&self, group: &Group) -> Leader {
@@ -414,7 +456,8 @@ impl Directory {
         }
     }
 
-    /// Asks the replicas who leads; the answer comes as [`SessionEvent::Leader`]. See [`LeaderQuery::can_wait`].
+    /// Asks the replicas who leads; the answer comes as [`SessionEvent::Leader`]. See
+    /// [`LeaderQuery::can_wait`].
     pub fn ask(&self, group: GroupId, can_wait: bool) {
         let Some(queue) = self.view.queue_by_group(group) else {
             return;
@@ -425,7 +468,13 @@ impl Directory {
         }
         for replica in queue.replicas() {
             if *replica == self.node {
-                self.deliver(group, Inbound::LeaderQuery { from: self.node, can_wait });
+                self.deliver(
+                    group,
+                    Inbound::LeaderQuery {
+                        from: self.node,
+                        can_wait,
+                    },
+                );
             } else {
                 self.tell(*replica, Kind::LeaderQuery(LeaderQuery { group, can_wait }));
             }
@@ -447,7 +496,9 @@ impl Directory {
                 }
                 Err(Refused::Closed) => Err(NotSent::NoLeader),
             },
-            Leader::Remote(node) => self.post(*node, Port::QUEUE, group, batch).map_err(|_| NotSent::Full),
+            Leader::Remote(node) => self
+                .post(*node, Port::QUEUE, group, batch)
+                .map_err(|_| NotSent::Full),
         }
     }
 
@@ -457,11 +508,14 @@ impl Directory {
             Leader::Unknown => {}
             // If the request is lost, the session's retry timer repeats it.
             Leader::Local(mailbox) => drop(mailbox.offer(Inbound::Resync(request))),
-            Leader::Remote(node) => drop(self.post(*node, Port::RESYNC, group, request.encode_to_vec().into())),
+            Leader::Remote(node) => {
+                drop(self.post(*node, Port::RESYNC, group, request.encode_to_vec().into()))
+            }
         }
     }
 
-    /// Removes the directory's record of the group if no session watches the group and it has no local actor.
+    /// Removes the directory's record of the group if no session watches the group and it has no
+    /// local actor.
     fn forget(&self, group: GroupId) {
         if let Entry::Occupied(entry) = self.groups().entry(group)
             && entry.get().watchers.is_empty()
@@ -498,7 +552,8 @@ impl Directory {
         &self.running
     }
 
-    /// Sends a message to the group's actor on this node. Drops it if there is no actor or its mailbox is full.
+    /// Sends a message to the group's actor on this node. Drops it if there is no actor or its
+    /// mailbox is full.
     pub fn deliver(&self, group: GroupId, message: Inbound) {
         if let Some(mailbox) = self.mailbox(group)
             && matches!(mailbox.offer(message), Err(Refused::Full))
@@ -508,26 +563,32 @@ impl Directory {
         }
     }
 
-    /// Delivers a message that must not be lost, even to a full mailbox. The actor's own activity must bound the number
-    /// of such messages.
+    /// Delivers a message that must not be lost, even to a full mailbox. The actor's own activity
+    /// must bound the number of such messages.
     pub fn deliver_always(&self, group: GroupId, message: Inbound) {
         if let Some(mailbox) = self.mailbox(group) {
             mailbox.force_send(message);
         }
     }
 
-    /// Records the group's leader for an epoch. `None` says nothing: a replica that campaigns and is then removed
-    /// has an epoch that its group may never reach.
+    /// Records the group's leader for an epoch. `None` says nothing: a replica that campaigns and
+    /// is then removed has an epoch that its group may never reach.
     pub fn leader_is(&self, group: GroupId, leader_epoch: LeaderEpoch, leader: Option<NodeId>) {
         let mut groups = self.groups();
-        let Some(entry) = groups.get_mut(&group).filter(|_| leader.is_some()) else { return };
-        // A leader that is elected again is announced again: it may have dropped deliveries in between.
-        if leader_epoch < entry.leader_epoch || (leader_epoch, leader) == (entry.leader_epoch, entry.leader) {
+        let Some(entry) = groups.get_mut(&group).filter(|_| leader.is_some()) else {
+            return;
+        };
+        // A leader that is elected again is announced again: it may have dropped deliveries in
+        // between.
+        if leader_epoch < entry.leader_epoch
+            || (leader_epoch, leader) == (entry.leader_epoch, entry.leader)
+        {
             return;
         }
         entry.leader_epoch = leader_epoch;
         if leader.is_some_and(|node| self.is_down(node)) && self.home(group).is_none() {
-            // No further report would come if that node stayed away, so the sessions must go on asking who leads.
+            // No further report would come if that node stayed away, so the sessions must go on
+            // asking who leads.
             tracing::debug!(group, "a leader is reported whose node is down");
             if entry.leader.take().is_some() {
                 self.notify(group, entry);
@@ -541,17 +602,20 @@ impl Directory {
         }
     }
 
-    /// Records that the group's replica on `node` has crashed and stays down. If a majority of the replicas have
-    /// crashed, notifies the sessions that watch the queue.
+    /// Records that the group's replica on `node` has crashed and stays down. If a majority of the
+    /// replicas have crashed, notifies the sessions that watch the queue.
     pub fn replica_crashed(&self, node: NodeId, group: GroupId) {
         let Some(queue) = self.view.queue_by_group(group) else {
             return;
         };
         let mut groups = self.groups();
-        let Some(entry) = groups.get_mut(&group) else { return };
+        let Some(entry) = groups.get_mut(&group) else {
+            return;
+        };
         entry.crashed.insert(node);
         if entry.leader == Some(node) {
-            // Clearing the leader makes the sessions ask who leads now, and every replica answers that query.
+            // Clearing the leader makes the sessions ask who leads now, and every replica answers
+            // that query.
             entry.leader = None;
             self.notify(group, entry);
         }
@@ -561,15 +625,15 @@ impl Directory {
         let sessions = self.sessions();
         for watcher in &entry.watchers {
             if let Some(mailbox) = sessions.get(&watcher.id) {
-                // The mailbox bound can be ignored: replicas only report a crash when it happens and when they are
-                // asked.
+                // The mailbox bound can be ignored: replicas only report a crash when it happens
+                // and when they are asked.
                 mailbox.force_send(SessionEvent::QueueCrashed { group });
             }
         }
     }
 
-    /// Tells the node `to`, or all nodes, that this node's replica of the group has crashed and stays down, or that it
-    /// has restarted after such a crash (`is_over`).
+    /// Tells the node `to`, or all nodes, that this node's replica of the group has crashed and
+    /// stays down, or that it has restarted after such a crash (`is_over`).
     pub fn announce_crash(&self, group: GroupId, is_over: bool, to: Option<NodeId>) {
         let nodes = match to {
             Some(node) => vec![node],
@@ -577,14 +641,18 @@ impl Directory {
         };
         for node in nodes {
             if node != self.node {
-                self.tell(node, Kind::ReplicaCrashed(ReplicaCrashed { group, is_over }));
+                self.tell(
+                    node,
+                    Kind::ReplicaCrashed(ReplicaCrashed { group, is_over }),
+                );
             } else if !is_over {
                 self.replica_crashed(node, group);
             }
         }
     }
 
-    /// Clears the leader of the groups that an unreachable or sick node led. Their sessions ask for the next leader.
+    /// Clears the leader of the groups that an unreachable or sick node led. Their sessions ask for
+    /// the next leader.
     fn node_down(&self, node: NodeId) {
         let mut groups = self.groups();
         for (group, entry) in groups.iter_mut() {
@@ -595,8 +663,8 @@ impl Directory {
         }
     }
 
-    /// Tells the sessions of the queues that `node` leads to resend, because messages on its peer link may have been
-    /// lost.
+    /// Tells the sessions of the queues that `node` leads to resend, because messages on its peer
+    /// link may have been lost.
     pub fn peer_link_reset(&self, node: NodeId) {
         self.pending_ends.hurry();
         let groups = self.groups();
@@ -614,17 +682,25 @@ impl Directory {
         self.groups().remove(&group)?.mailbox
     }
 
-    /// Tells the sessions that watch a queue that it was deleted. The published catalog must say so already.
+    /// Tells the sessions that watch a queue that it was deleted. The published catalog must say so
+    /// already.
     pub fn queue_ended(&self, group: GroupId) {
-        let watchers = self.groups().get_mut(&group).map(|entry| std::mem::take(&mut entry.watchers));
+        let watchers = self
+            .groups()
+            .get_mut(&group)
+            .map(|entry| std::mem::take(&mut entry.watchers));
         let sessions = self.sessions();
-        for mailbox in watchers.iter().flatten().filter_map(|watcher| sessions.get(&watcher.id)) {
+        for mailbox in watchers
+            .iter()
+            .flatten()
+            .filter_map(|watcher| sessions.get(&watcher.id))
+        {
             mailbox.force_send(SessionEvent::QueueGone { group });
         }
     }
 
-    /// Unregisters the group's actor because this node's replica is removed, while the queue continues on other nodes.
-    /// Returns the actor's mailbox.
+    /// Unregisters the group's actor because this node's replica is removed, while the queue
+    /// continues on other nodes. Returns the actor's mailbox.
     pub fn replica_removed(&self, group: GroupId) -> Option<MailboxRef<Inbound>> {
         self.running.leave(group);
         let mailbox = {
@@ -641,12 +717,15 @@ impl Directory {
         mailbox
     }
 
-    /// Handles a node's report that it has no replica of the group. If that node was recorded as the leader, asks the
-    /// other nodes who leads.
+    /// Handles a node's report that it has no replica of the group. If that node was recorded as
+    /// the leader, asks the other nodes who leads.
     pub fn no_replica(&self, node: NodeId, group: GroupId) {
         {
             let mut groups = self.groups();
-            let Some(entry) = groups.get_mut(&group).filter(|entry| entry.leader == Some(node)) else {
+            let Some(entry) = groups
+                .get_mut(&group)
+                .filter(|entry| entry.leader == Some(node))
+            else {
                 return;
             };
             if self.home(group).is_some() {
@@ -658,7 +737,8 @@ impl Directory {
         self.ask(group, false);
     }
 
-    /// Records that this node's view of the metadata has everything that was committed before this incarnation started.
+    /// Records that this node's view of the metadata has everything that was committed before this
+    /// incarnation started.
     pub fn caught_up(&self) {
         self.up_to_date.store(true, Ordering::Release);
     }
@@ -668,7 +748,8 @@ impl Directory {
         self.up_to_date.load(Ordering::Acquire)
     }
 
-    /// Records that this incarnation ends as soon as its transient queues have handed their dead letters on.
+    /// Records that this incarnation ends as soon as its transient queues have handed their dead
+    /// letters on.
     pub fn set_stopping(&self) {
         self.stopping.store(true, Ordering::Release);
     }
@@ -677,14 +758,17 @@ impl Directory {
         self.stopping.load(Ordering::Acquire)
     }
 
-    /// Tells the watching sessions who leads the group. The mailbox bound can be ignored: one message per change of a
-    /// queue that the session uses.
+    /// Tells the watching sessions who leads the group. The mailbox bound can be ignored: one
+    /// message per change of a queue that the session uses.
     fn notify(&self, group: GroupId, entry: &Group) {
         let leader = self.resolve_leader(entry);
         let sessions = self.sessions();
         for watcher in &entry.watchers {
             if let Some(mailbox) = sessions.get(&watcher.id) {
-                mailbox.force_send(SessionEvent::Leader { group, leader: leader.clone() });
+                mailbox.force_send(SessionEvent::Leader {
+                    group,
+                    leader: leader.clone(),
+                });
             }
         }
     }
@@ -693,8 +777,8 @@ impl Directory {
     pub fn session_events(&self, session: u64, events: Events) -> bool {
         let mailbox = self.sessions().get(&session).cloned();
         match mailbox {
-            // The mailbox bound can be ignored: deliveries are limited by the consumers' credit, other events by the
-            // session's window of unapplied commands.
+            // The mailbox bound can be ignored: deliveries are limited by the consumers' credit,
+            // other events by the session's window of unapplied commands.
             Some(mailbox) => {
                 mailbox.force_send(SessionEvent::Events(events));
                 true
@@ -708,12 +792,19 @@ impl Directory {
         let mut bytes = BytesMut::new();
         bytes.put_u64_le(session.incarnation);
         events.encode(&mut bytes);
-        Envelope { port: Port::SESSION, to: session.id, payload: bytes.freeze() }
+        Envelope {
+            port: Port::SESSION,
+            to: session.id,
+            payload: bytes.freeze(),
+        }
     }
 
-    /// Queues an envelope on the peer link to `node`. Returns the envelope if the peer link is full.
+    /// Queues an envelope on the peer link to `node`. Returns the envelope if the peer link is
+    /// full.
     pub fn post_envelope(&self, node: NodeId, envelope: Envelope) -> Result<(), Envelope> {
-        self.transport.send(node, envelope).map_err(|error| error.into_envelope())
+        self.transport
+            .send(node, envelope)
+            .map_err(|error| error.into_envelope())
     }
 
     /// Builds an envelope and queues it with [`Directory::post_envelope`].
@@ -726,19 +817,28 @@ impl Directory {
         let payload = NodeMessage { kind: Some(kind) }.encode_to_vec().into();
         let is_taken = self.post(node, Port::NODE, 0, payload).is_ok();
         if !is_taken {
-            tracing::debug!(node, "a node message was dropped: the peer link is full or down");
+            tracing::debug!(
+                node,
+                "a node message was dropped: the peer link is full or down"
+            );
         }
         is_taken
     }
 
-    /// Tells `node` that this node leads the group. Returns whether the peer link accepted the message.
+    /// Tells `node` that this node leads the group. Returns whether the peer link accepted the
+    /// message.
     pub fn tell_leader(&self, node: NodeId, group: GroupId, leader_epoch: LeaderEpoch) -> bool {
         self.tell(node, leader_is(group, leader_epoch, self.node))
     }
 
     /// Tells the node `to` that a session does not exist.
     pub fn session_gone(&self, group: GroupId, session: SessionId, to: NodeId) {
-        let gone = SessionGone { group, node: session.node, incarnation: session.incarnation, id: session.id };
+        let gone = SessionGone {
+            group,
+            node: session.node,
+            incarnation: session.incarnation,
+            id: session.id,
+        };
         self.tell(to, Kind::SessionGone(gone));
     }
 
@@ -751,13 +851,22 @@ impl Directory {
 
     /// The nodes that have authenticated to this incarnation.
     pub fn peers(&self) -> Vec<NodeId> {
-        self.transport.peers().into_iter().map(|(node, _)| node).collect()
+        self.transport
+            .peers()
+            .into_iter()
+            .map(|(node, _)| node)
+            .collect()
     }
 }
 
 /// The message that announces a group's leader to another node.
 pub fn leader_is(group: GroupId, (recovery_epoch, term): LeaderEpoch, leader: NodeId) -> Kind {
-    Kind::LeaderAnnouncement(LeaderAnnouncement { group, term, leader, recovery_epoch })
+    Kind::LeaderAnnouncement(LeaderAnnouncement {
+        group,
+        term,
+        leader,
+        recovery_epoch,
+    })
 }
 
 #[cfg(test)]

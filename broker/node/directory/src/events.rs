@@ -6,8 +6,9 @@
 //!  nodes, alarms, bridges┘            └─▶ backlog: those that a queue is bound for ─▶ Tracker ─▶ amq.rabbitmq.event
 //! ```
 //!
-//! Keys and fields are RabbitMQ's. Every node has the cluster's events in its history, and only one of them publishes each.
-//! Whoever reports an event never waits: the backlog drops what it has no room for, and counts that.
+//! Keys and fields are RabbitMQ's. Every node has the cluster's events in its history, and only one
+//! of them publishes each. Whoever reports an event never waits: the backlog drops what it has no
+//! room for, and counts that.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -34,8 +35,9 @@ pub const CONNECTION_CREATED: &str = "connection.created";
 pub const CONNECTION_CLOSED: &str = "connection.closed";
 /// The field that names who has caused an event.
 pub const AUTHOR: &str = "user_who_performed_action";
-/// An event's largest fields are left out until its properties have this size. They then fit into a frame of 8 KiB, which is
-/// the least that RabbitMQ lets a client ask for. Otherwise any client could make events that subscribers cannot read.
+/// An event's largest fields are left out until its properties have this size. They then fit into a
+/// frame of 8 KiB, which is the least that RabbitMQ lets a client ask for. Otherwise any client
+/// could make events that subscribers cannot read.
 pub const PROPERTIES_LEN_MAX: usize = (8 << 10) - 20;
 /// The number of summaries that a node keeps.
 const HISTORY_LEN_MAX: usize = 500;
@@ -95,11 +97,19 @@ struct Backlog {
     has_warned: bool,
 }
 
-/// Converts a JSON object to an event's fields. Those that are null or cannot be converted are left out.
+/// Converts a JSON object to an event's fields. Those that are null or cannot be converted are left
+/// out.
 pub fn fields(object: Json) -> Table {
-    let Json::Object(object) = object else { return Table::new() };
+    let Json::Object(object) = object else {
+        return Table::new();
+    };
     let set = object.into_iter().filter(|(_, value)| !value.is_null());
-    set.flat_map(|field| from_json(&[field].into_iter().collect()).unwrap_or_default().0).collect()
+    set.flat_map(|field| {
+        from_json(&[field].into_iter().collect())
+            .unwrap_or_default()
+            .0
+    })
+    .collect()
 }
 
 /// The same, and one more field, which is a client's table and keeps its types.
@@ -109,22 +119,32 @@ pub fn fields_with(object: Json, name: &'static str, table: Table) -> Table {
     fields
 }
 
-/// The stand-in for the Erlang pid of a connection (`channel` 0) or a channel. Unlike in listings, it has the incarnation: the
-/// end of a connection may be reported after its node has restarted.
+/// The stand-in for the Erlang pid of a connection (`channel` 0) or a channel. Unlike in listings,
+/// it has the incarnation: the end of a connection may be reported after its node has restarted.
 pub fn pid(node: &str, session: SessionId, channel: u16) -> String {
     format!("<{node}.{}.{}.{channel}>", session.incarnation, session.id)
 }
 
 impl Event {
     pub fn new(key: &str, at_ms: u64, fields: Table) -> Self {
-        let mut properties = Properties { headers: Some(fields), ..Properties::default() };
+        let mut properties = Properties {
+            headers: Some(fields),
+            ..Properties::default()
+        };
         properties.shrink_to(PROPERTIES_LEN_MAX);
-        Self { key: key.to_owned(), at_ms, fields: (&properties.headers.unwrap_or_default()).into(), transition: None }
+        Self {
+            key: key.to_owned(),
+            at_ms,
+            fields: (&properties.headers.unwrap_or_default()).into(),
+            transition: None,
+        }
     }
 
     /// Whether it is published even during an alarm. Clients cannot cause many of these.
     fn is_urgent(&self) -> bool {
-        ["alarm.", "node.", "maintenance.", "warren."].iter().any(|prefix| self.key.starts_with(prefix))
+        ["alarm.", "node.", "maintenance.", "warren."]
+            .iter()
+            .any(|prefix| self.key.starts_with(prefix))
     }
 
     /// Its estimated memory, in bytes. Buffers may have twice the room that they use.
@@ -136,7 +156,14 @@ impl Event {
 impl Events {
     pub fn new(view: View, settings: Settings) -> Self {
         let (history, backlogs, has_gap, arrived) = Default::default();
-        Self { view, settings, history, backlogs, has_gap, arrived }
+        Self {
+            view,
+            settings,
+            history,
+            backlogs,
+            has_gap,
+            arrived,
+        }
     }
 
     pub fn settings(&self) -> &Settings {
@@ -154,10 +181,15 @@ impl Events {
 
     /// Whether an event with this key may reach a queue.
     pub fn is_bound(&self, catalog: &Catalog, key: &str) -> bool {
-        let Some(exchange) = catalog.exchange(&self.settings.vhost, EVENT_EXCHANGE) else { return false };
-        // Only the first exchange is asked. A further one may route by the fields, which are not known yet.
+        let Some(exchange) = catalog.exchange(&self.settings.vhost, EVENT_EXCHANGE) else {
+            return false;
+        };
+        // Only the first exchange is asked. A further one may route by the fields, which are not
+        // known yet.
         let mut targets = Vec::new();
-        exchange.routes().matches(&RoutingInput::by_key(&[key]), &mut targets);
+        exchange
+            .routes()
+            .matches(&RoutingInput::by_key(&[key]), &mut targets);
         !targets.is_empty() || exchange.alternate.is_some()
     }
 
@@ -177,7 +209,10 @@ impl Events {
                 self.note_gap();
             }
             if !std::mem::replace(&mut backlog.has_warned, true) {
-                tracing::warn!(bytes = backlog.bytes, "events are dropped, because too many wait to be published");
+                tracing::warn!(
+                    bytes = backlog.bytes,
+                    "events are dropped, because too many wait to be published"
+                );
             }
             return count_dropped("backlog_full", 1);
         }
@@ -190,7 +225,12 @@ impl Events {
     /// Empties the backlog. During an alarm, only the urgent events are taken.
     pub fn take(&self, is_alarmed: bool) -> Vec<Event> {
         let mut events = Vec::new();
-        for backlog in self.backlogs().iter_mut().rev().take(if is_alarmed { 1 } else { 2 }) {
+        for backlog in self
+            .backlogs()
+            .iter_mut()
+            .rev()
+            .take(if is_alarmed { 1 } else { 2 })
+        {
             METRICS.event_backlog.sub(backlog.bytes as i64);
             events.extend(std::mem::take(backlog).events);
         }
@@ -198,7 +238,9 @@ impl Events {
     }
 
     pub fn is_empty(&self) -> bool {
-        self.backlogs().iter().all(|backlog| backlog.events.is_empty())
+        self.backlogs()
+            .iter()
+            .all(|backlog| backlog.events.is_empty())
     }
 
     /// Notes that a connection has started without an event.
@@ -217,18 +259,30 @@ impl Events {
         if history.len() == HISTORY_LEN_MAX {
             history.pop_front();
         }
-        history.push_back(Summary { at_ms: clock::wall_ms(), kind, text });
+        history.push_back(Summary {
+            at_ms: clock::wall_ms(),
+            kind,
+            text,
+        });
     }
 
     /// The latest summaries, oldest first.
     pub fn history(&self) -> Vec<Summary> {
-        self.history.lock().unwrap_or_else(PoisonError::into_inner).iter().cloned().collect()
+        self.history
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .iter()
+            .cloned()
+            .collect()
     }
 }
 
 /// Counts events that may be missing in a queue.
 pub fn count_dropped(reason: &str, count: u64) {
-    METRICS.dropped_events.with_label_values(&[reason]).inc_by(count);
+    METRICS
+        .dropped_events
+        .with_label_values(&[reason])
+        .inc_by(count);
 }
 
 #[cfg(test)]

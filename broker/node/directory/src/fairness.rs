@@ -13,21 +13,23 @@ use warren_host::thread_cpu_ms;
 
 use crate::metrics::METRICS;
 
-/// How long an actor may handle messages before it yields. With shorter turns, a publisher on a transient queue's thread
-/// gets ahead of the queue's consumers.
+/// How long an actor may handle messages before it yields. With shorter turns, a publisher on a
+/// transient queue's thread gets ahead of the queue's consumers.
 const TURN_MS: u64 = 3;
 /// The filter expressions of all streams of a thread get one part in this many of its time.
 const FILTER_PARTS: u32 = 4;
 
 thread_local! {
-    /// Streams take their [`FilterTurn`]s one at a time. Each holds a reference from its request to the end of its rest.
+    /// Streams take their [`FilterTurn`]s one at a time. Each holds a reference from its request to
+    /// the end of its rest.
     static FILTERING: Arc<Semaphore> = Arc::new(Semaphore::new(1));
 }
 
-/// Completes after all runnable tasks of the thread have run and the runtime has checked the sockets.
+/// Completes after all runnable tasks of the thread have run and the runtime has checked the
+/// sockets.
 ///
-/// A plain yield is not enough: it completes as soon as anything else wakes its task, and while any task is runnable,
-/// the runtime checks the sockets only now and then.
+/// A plain yield is not enough: it completes as soon as anything else wakes its task, and while any
+/// task is runnable, the runtime checks the sockets only now and then.
 pub async fn yield_fairly() {
     let state = Arc::new(FairYield::default());
     let waker = Waker::from(Arc::clone(&state));
@@ -56,8 +58,8 @@ impl Wake for FairYield {
     }
 }
 
-/// The time in which an actor has handled messages without a break. Left alone, actix goes on for as long as the mailbox
-/// has any.
+/// The time in which an actor has handled messages without a break. Left alone, actix goes on for
+/// as long as the mailbox has any.
 #[derive(Debug, Default)]
 pub struct Turn {
     began_ms: u64,
@@ -69,11 +71,14 @@ pub struct Turn {
 
 impl Turn {
     pub fn longer_by(extra_ms: u64) -> Self {
-        Self { extra_ms, ..Self::default() }
+        Self {
+            extra_ms,
+            ..Self::default()
+        }
     }
 
-    /// Must be called at the end of a handler that ran from `began_ms` to `now_ms`. After [`TURN_MS`] without a break,
-    /// makes the actor yield before its next message.
+    /// Must be called at the end of a handler that ran from `began_ms` to `now_ms`. After
+    /// [`TURN_MS`] without a break, makes the actor yield before its next message.
     pub fn handled<A>(&mut self, ctx: &mut actix::Context<A>, began_ms: u64, now_ms: u64)
     where
         A: Actor<Context = actix::Context<A>>,
@@ -90,13 +95,19 @@ impl Turn {
     }
 }
 
-/// A stream's turn to evaluate filter expressions. Clients choose what those cost, and one message can take many times
-/// [`TURN_MS`], so the stream pays for the measured time with a rest.
+/// A stream's turn to evaluate filter expressions. Clients choose what those cost, and one message
+/// can take many times [`TURN_MS`], so the stream pays for the measured time with a rest.
 pub struct FilterTurn(OwnedSemaphorePermit);
 
 impl FilterTurn {
     pub async fn wait() -> Self {
-        Self(FILTERING.with(Arc::clone).acquire_owned().await.expect("the semaphore is never closed"))
+        Self(
+            FILTERING
+                .with(Arc::clone)
+                .acquire_owned()
+                .await
+                .expect("the semaphore is never closed"),
+        )
     }
 
     /// Calls `work` at once. The future completes when the stream may ask for its next turn.
@@ -107,7 +118,8 @@ impl FilterTurn {
         self.rest(Duration::from_millis(thread_cpu_ms() - began_ms))
     }
 
-    /// No filter of the thread runs for as long as this one has. The remainder of the rest delays only this stream.
+    /// No filter of the thread runs for as long as this one has. The remainder of the rest delays
+    /// only this stream.
     async fn rest(self, used: Duration) {
         if used.is_zero() {
             return yield_fairly().await;
@@ -155,19 +167,31 @@ mod tests {
         }
     }
 
-    /// The order in which two actors handle their messages, if the first actor's handlers begin and end at these times.
+    /// The order in which two actors handle their messages, if the first actor's handlers begin and
+    /// end at these times.
     fn turns(times_ms: [(u64, u64); 3]) -> String {
         actix_rt::System::new().block_on(async {
             let turns = Rc::new(RefCell::new(String::new()));
             let start = |name| {
                 let turns = Rc::clone(&turns);
-                Worker { name, turns, turn: Turn::default() }.start()
+                Worker {
+                    name,
+                    turns,
+                    turn: Turn::default(),
+                }
+                .start()
             };
             let (busy, quiet) = (start('b'), start('q'));
-            let mut handled: Vec<_> =
-                times_ms.map(|(began_ms, ended_ms)| busy.send(Work { began_ms, ended_ms })).into();
-            handled.push(quiet.send(Work { began_ms: 0, ended_ms: 0 }));
-            futures_util::future::try_join_all(handled).await.expect("they run");
+            let mut handled: Vec<_> = times_ms
+                .map(|(began_ms, ended_ms)| busy.send(Work { began_ms, ended_ms }))
+                .into();
+            handled.push(quiet.send(Work {
+                began_ms: 0,
+                ended_ms: 0,
+            }));
+            futures_util::future::try_join_all(handled)
+                .await
+                .expect("they run");
             turns.take()
         })
     }
@@ -177,7 +201,9 @@ mod tests {
         use futures_util::FutureExt as _;
 
         let mut rest = Box::pin(FilterTurn::wait().await.rest(Duration::from_secs(3_600)));
-        assert!((&mut rest).now_or_never().is_none() && FilterTurn::wait().now_or_never().is_none());
+        assert!(
+            (&mut rest).now_or_never().is_none() && FilterTurn::wait().now_or_never().is_none()
+        );
         // The stream is deleted.
         drop(rest);
         assert!(FilterTurn::wait().now_or_never().is_some());

@@ -1,7 +1,7 @@
 //! Fatal errors: the node exits with a logged reason and an exit status.
 //!
-//! A node ends when its store or the cluster's metadata cannot be trusted. Queues, connections and requests can fail
-//! alone: see [`contain`](crate::contain).
+//! A node ends when its store or the cluster's metadata cannot be trusted. Queues, connections and
+//! requests can fail alone: see [`contain`](crate::contain).
 
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
@@ -16,19 +16,20 @@ use crate::{contain, reset};
 
 /// Exit status of a node whose store failed, cannot be opened, or is corrupt.
 pub const EXIT_STORE: u8 = 74;
-/// Exit status of a node that could not start or stop cleanly, or in which an invariant was violated.
+/// Exit status of a node that could not start or stop cleanly, or in which an invariant was
+/// violated.
 pub const EXIT_BROKEN: u8 = 70;
 
-/// Exit status of a node that was removed from its cluster or cannot be a member of it. Like a configuration error,
-/// this needs an operator.
+/// Exit status of a node that was removed from its cluster or cannot be a member of it. Like a
+/// configuration error, this needs an operator.
 pub const EXIT_FORGOTTEN: u8 = 78;
 /// Exit status of a node whose build is too old for the format version of its cluster or its data.
 pub const EXIT_VERSION: u8 = 76;
 
 static DATA_DIR: OnceLock<PathBuf> = OnceLock::new();
 
-/// From now on, a panic ends the process unless it is [contained](crate::contain), and every fatal error names the
-/// node's data directory.
+/// From now on, a panic ends the process unless it is [contained](crate::contain), and every fatal
+/// error names the node's data directory.
 pub fn watch(data_dir: &Path) {
     // Only tests start a second node in one process. Their logs name the first node's directory.
     let _ = DATA_DIR.set(data_dir.to_path_buf());
@@ -37,7 +38,10 @@ pub fn watch(data_dir: &Path) {
             return;
         }
         let reason = panic.payload_as_str().unwrap_or("no reason was given");
-        let location = panic.location().map(ToString::to_string).unwrap_or_default();
+        let location = panic
+            .location()
+            .map(ToString::to_string)
+            .unwrap_or_default();
         tracing::error!(reason, location, data_dir = %data_dir_text(), "the node stops: a component panicked");
         exit(EXIT_BROKEN)
     }));
@@ -45,12 +49,17 @@ pub fn watch(data_dir: &Path) {
 
 /// Ends the process after a store error: the disk may not hold what was written.
 ///
-/// What was confirmed is in the log; a restart recovers from it. If the disk was only full, the process restarts itself
-/// and waits for space. If the log is damaged, it restarts itself with a new one.
+/// What was confirmed is in the log; a restart recovers from it. If the disk was only full, the
+/// process restarts itself and waits for space. If the log is damaged, it restarts itself with a
+/// new one.
 pub fn stop(reason: &log::Error) -> ! {
     if reason.is_damage() {
         // The next start names the store itself.
-        let cause: &dyn Display = if let log::Error::Damaged { reason, .. } = reason { reason } else { reason };
+        let cause: &dyn Display = if let log::Error::Damaged { reason, .. } = reason {
+            reason
+        } else {
+            reason
+        };
         stop_for_damage(DAMAGE, cause, reason);
     }
     if let log::Error::NoSpace { .. } = reason {
@@ -62,7 +71,8 @@ pub fn stop(reason: &log::Error) -> ! {
     stop_for_store(reason)
 }
 
-/// Records the `cause` in `file`, so that the next start replaces the store, and restarts the process.
+/// Records the `cause` in `file`, so that the next start replaces the store, and restarts the
+/// process.
 fn stop_for_damage(file: &str, cause: &dyn Display, reason: &dyn Display) -> ! {
     // Several threads may find the damage. The others wait here for the end of the process.
     static FIRST: Mutex<()> = Mutex::new(());
@@ -71,7 +81,10 @@ fn stop_for_damage(file: &str, cause: &dyn Display, reason: &dyn Display) -> ! {
         let recorded = store_text(&data_dir.join(file), &cause.to_string());
         tracing::error!(%reason, "the node starts again: its store is damaged or outdated");
         let error = recorded.map_or_else(|error| error, |()| Stage::start_again(None).into());
-        tracing::error!(error = format!("{error:#}"), "the node cannot start again by itself");
+        tracing::error!(
+            error = format!("{error:#}"),
+            "the node cannot start again by itself"
+        );
     }
     stop_for_store(reason)
 }
@@ -81,8 +94,8 @@ fn stop_for_store(reason: &dyn Display) -> ! {
     exit(EXIT_STORE)
 }
 
-/// Ends the process because the cluster has removed or abandoned this node. A node that an operator told to leave
-/// restarts as a stopped node without data instead.
+/// Ends the process because the cluster has removed or abandoned this node. A node that an operator
+/// told to leave restarts as a stopped node without data instead.
 pub fn forgotten(reason: &str) -> ! {
     if let (Stage::Leaves, Some(data_dir)) = (Stage::of_process(), DATA_DIR.get()) {
         // An operator told this node to leave the cluster, so it restarts without its data.
@@ -93,7 +106,8 @@ pub fn forgotten(reason: &str) -> ! {
     exit(EXIT_FORGOTTEN)
 }
 
-/// Ends the process because this node has a membership conflict with an existing cluster of the same name.
+/// Ends the process because this node has a membership conflict with an existing cluster of the
+/// same name.
 pub fn membership_conflict(reason: &dyn Display) -> ! {
     if let Some(data_dir) = DATA_DIR.get().filter(|data_dir| reset::is_blank(data_dir)) {
         tracing::warn!(%reason, "this blank node starts over to join the existing cluster");
@@ -104,25 +118,33 @@ pub fn membership_conflict(reason: &dyn Display) -> ! {
     exit(EXIT_FORGOTTEN)
 }
 
-/// Restarts the process with an incarnation above this one, which the cluster remembers of an earlier process.
+/// Restarts the process with an incarnation above this one, which the cluster remembers of an
+/// earlier process.
 pub fn start_after(incarnation: u64) -> ! {
-    tracing::warn!(incarnation, "the node starts again: its clock is behind, or was ahead at an earlier start");
+    tracing::warn!(
+        incarnation,
+        "the node starts again: its clock is behind, or was ahead at an earlier start"
+    );
     if let Some(data_dir) = DATA_DIR.get() {
         let recorded = store_number(&data_dir.join(INCARNATION), incarnation);
         let error = recorded.map_or_else(|error| error, |()| Stage::start_again(None).into());
-        tracing::error!(error = format!("{error:#}"), "the node cannot start again by itself");
+        tracing::error!(
+            error = format!("{error:#}"),
+            "the node cannot start again by itself"
+        );
     }
     exit(EXIT_BROKEN)
 }
 
-/// Ends the process after a panic of the metadata's replica, which had come to the log entry with the index `entry`.
+/// Ends the process after a panic of the metadata's replica, which had come to the log entry with
+/// the index `entry`.
 pub fn broken_metadata(entry: u64, panic: &contain::Panic) -> ! {
     tracing::error!(
         %panic,
         entry,
         data_dir = %data_dir_text(),
-        "the node stops: the metadata have crashed. If all nodes stop at this entry, start all of them with \
-         cluster.skip_metadata_entries = [{entry}]"
+        "the node stops: the metadata have crashed. If all nodes stop at this entry, start all of \
+         them with cluster.skip_metadata_entries = [{entry}]"
     );
     exit(EXIT_BROKEN)
 }
@@ -141,7 +163,10 @@ pub fn stop_group(reason: &group::Error) -> ! {
 }
 
 fn data_dir_text() -> String {
-    DATA_DIR.get().map(|path| path.display().to_string()).unwrap_or_default()
+    DATA_DIR
+        .get()
+        .map(|path| path.display().to_string())
+        .unwrap_or_default()
 }
 
 #[expect(clippy::exit, reason = "the one place that ends a running node")]

@@ -1,6 +1,7 @@
 //! The process's file descriptor limit, the permissions of its files, and free disk space.
 //!
-//! The store must always be able to open its next file, so clients only get what is left of the limit.
+//! The store must always be able to open its next file, so clients only get what is left of the
+//! limit.
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -10,13 +11,15 @@ use std::path::Path;
 use rustix::fs::Mode;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit, umask};
 
-/// File descriptors that clients cannot use: 512 for the store, 64 for unauthenticated connections to the cluster port,
-/// and the rest for the peer links to other nodes and the node's own files.
+/// File descriptors that clients cannot use: 512 for the store, 64 for unauthenticated connections
+/// to the cluster port, and the rest for the peer links to other nodes and the node's own files.
 const RESERVED: u64 = 672;
-/// Clients get at least this many file descriptors, even if the process's limit is too low for that.
+/// Clients get at least this many file descriptors, even if the process's limit is too low for
+/// that.
 const FOR_CLIENTS_MIN: u64 = 128;
 
-/// How many sockets of each kind may be open, so that together they never use the reserved file descriptors.
+/// How many sockets of each kind may be open, so that together they never use the reserved file
+/// descriptors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sockets {
     /// The maximum number of client connections, over all protocols.
@@ -62,7 +65,10 @@ impl Sockets {
 /// Raises the limit for this process as far as the system lets it. Returns the limit.
 pub fn raise_limit() -> u64 {
     let limit = getrlimit(Resource::Nofile);
-    let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
+    let raised = Rlimit {
+        current: limit.maximum,
+        maximum: limit.maximum,
+    };
     if let Err(error) = setrlimit(Resource::Nofile, raised) {
         tracing::warn!(%error, "the limit for open files cannot be raised");
     }
@@ -70,7 +76,8 @@ pub fn raise_limit() -> u64 {
     if limit < RESERVED + FOR_CLIENTS_MIN {
         tracing::warn!(
             limit,
-            "the limit for open files is too low: the node needs {RESERVED}, and one for each client"
+            "the limit for open files is too low: the node needs {RESERVED}, and one for each \
+             client"
         );
     }
     limit
@@ -80,8 +87,8 @@ fn limit_now() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
-/// From now on, files that this process creates can only be read by its user. Also denies other users access to
-/// `directory`, which holds messages and password hashes.
+/// From now on, files that this process creates can only be read by its user. Also denies other
+/// users access to `directory`, which holds messages and password hashes.
 pub fn keep_private(directory: &Path) -> io::Result<()> {
     umask(Mode::RWXG | Mode::RWXO);
     let mode = fs::metadata(directory)?.permissions().mode();
@@ -98,7 +105,10 @@ mod tests {
     #[test]
     fn the_store_keeps_its_files_whatever_the_limit_is() {
         let limit = raise_limit();
-        assert_eq!(Some(limit), getrlimit(Resource::Nofile).maximum.or(Some(u64::MAX)));
+        assert_eq!(
+            Some(limit),
+            getrlimit(Resource::Nofile).maximum.or(Some(u64::MAX))
+        );
         for (limit, clients) in [(256, 82), (1_024, 221), (65_536, 53_806)] {
             assert_eq!(Sockets::within(limit).clients, clients, "{limit}");
         }

@@ -1,7 +1,9 @@
-//! Actors' mailboxes, with a way to bypass their capacity for messages whose loss would stall something forever.
+//! Actors' mailboxes, with a way to bypass their capacity for messages whose loss would stall
+//! something forever.
 //!
-//! Everything that a client can trigger uses [`Mailbox::offer`]. Each caller of [`Mailbox::force_send`] says what else
-//! bounds its messages. Senders do not depend on actors, so a simulation can substitute its own queues.
+//! Everything that a client can trigger uses [`Mailbox::offer`]. Each caller of
+//! [`Mailbox::force_send`] says what else bounds its messages. Senders do not depend on actors, so
+//! a simulation can substitute its own queues.
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -50,7 +52,10 @@ where
         Ok(self.try_send(message)?)
     }
 
-    #[expect(clippy::disallowed_methods, reason = "the callers bound what they send, each says by what")]
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "the callers bound what they send, each says by what"
+    )]
     fn force_send(&self, message: M) {
         self.do_send(message);
     }
@@ -77,7 +82,10 @@ impl<M> Mailbox<M> for MailboxRef<M> {
 }
 
 /// Sends a message to an actor's address even if its mailbox is full, like [`Mailbox::force_send`].
-#[expect(clippy::disallowed_methods, reason = "the callers bound what they send, each says by what")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the callers bound what they send, each says by what"
+)]
 pub fn force_send_to<A, M>(actor: &Addr<A>, message: M)
 where
     A: Actor + Handler<M>,
@@ -88,8 +96,8 @@ where
     actor.do_send(message);
 }
 
-/// Starts an actor on `arbiter`. `register` publishes its mailbox before the actor runs, because the reply to the
-/// actor's first action may come at once and must find the mailbox.
+/// Starts an actor on `arbiter`. `register` publishes its mailbox before the actor runs, because
+/// the reply to the actor's first action may come at once and must find the mailbox.
 pub fn start_registered<A: Actor<Context = Context<A>>>(
     arbiter: &ArbiterHandle,
     capacity: usize,

@@ -13,9 +13,11 @@ use warren_model::name::{QueueName, UserName, VhostName};
 
 use crate::mailbox::{Mailbox, MailboxRef};
 
-/// The metadata count as stalled after this long without progress: several elections, or a very large entry.
+/// The metadata count as stalled after this long without progress: several elections, or a very
+/// large entry.
 const STALLED_MS: u64 = 5_000;
-/// How often a request checks whether its lagging node has [reached](View::reached) what it requires.
+/// How often a request checks whether its lagging node has [reached](View::reached) what it
+/// requires.
 pub const LAG_POLL_MS: u64 = 50;
 
 /// The change may or may not take effect: no majority answered in time.
@@ -41,7 +43,8 @@ pub struct Submit {
     pub user: Option<UserName>,
 }
 
-/// The declarations that each client of a protocol asks for until they are made, so that a fleet would repeat them for every device.
+/// The declarations that each client of a protocol asks for until they are made, so that a fleet
+/// would repeat them for every device.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Shared {
     Store(VhostName, QueueName),
@@ -55,7 +58,8 @@ pub struct MetadataClient {
     node_incarnation: NodeIncarnation,
     actor: MailboxRef<Submit>,
     next: Arc<AtomicU64>,
-    /// When the replica last had a leader and was not waiting in vain for a change, by [`crate::clock::own_ms`].
+    /// When the replica last had a leader and was not waiting in vain for a change, by
+    /// [`crate::clock::own_ms`].
     advanced_ms: Arc<AtomicU64>,
     leads: Arc<AtomicBool>,
     user: Option<UserName>,
@@ -63,7 +67,11 @@ pub struct MetadataClient {
 
 impl MetadataClient {
     /// Creates a handle on `actor` for this incarnation of the node.
-    pub fn new(view: View, node_incarnation: NodeIncarnation, actor: impl Mailbox<Submit> + 'static) -> Self {
+    pub fn new(
+        view: View,
+        node_incarnation: NodeIncarnation,
+        actor: impl Mailbox<Submit> + 'static,
+    ) -> Self {
         Self {
             view,
             node_incarnation,
@@ -75,9 +83,13 @@ impl MetadataClient {
         }
     }
 
-    /// A handle whose changes are attributed to this user in events. An empty name stands for the broker.
+    /// A handle whose changes are attributed to this user in events. An empty name stands for the
+    /// broker.
     pub fn on_behalf_of(&self, user: &str) -> Self {
-        Self { user: (!user.is_empty()).then(|| user.into()), ..self.clone() }
+        Self {
+            user: (!user.is_empty()).then(|| user.into()),
+            ..self.clone()
+        }
     }
 
     /// This node's view of the metadata.
@@ -94,12 +106,14 @@ impl MetadataClient {
         self.leads.store(leads, Ordering::Relaxed);
     }
 
-    /// Whether this node led the metadata's group at its last tick. Two nodes may say so for a while.
+    /// Whether this node led the metadata's group at its last tick. Two nodes may say so for a
+    /// while.
     pub fn leads(&self) -> bool {
         self.leads.load(Ordering::Relaxed)
     }
 
-    /// Whether changes cannot be made through this node. Does not need the replica's thread, which may be stuck.
+    /// Whether changes cannot be made through this node. Does not need the replica's thread, which
+    /// may be stuck.
     pub fn is_stalled(&self, now_ms: u64) -> bool {
         now_ms.saturating_sub(self.advanced_ms.load(Ordering::Relaxed)) > STALLED_MS
     }
@@ -112,7 +126,8 @@ impl MetadataClient {
         }
     }
 
-    /// Waits until the view shows the changes that other nodes have answered so far. Only a node that lags has to.
+    /// Waits until the view shows the changes that other nodes have answered so far. Only a node
+    /// that lags has to.
     pub async fn catch_up(&self) {
         let required = self.view.required();
         while self.view.served() < required {
@@ -120,16 +135,20 @@ impl MetadataClient {
         }
     }
 
-    /// Makes a change. Resolves when a client that gets the reply sees the change on any reachable node.
+    /// Makes a change. Resolves when a client that gets the reply sees the change on any reachable
+    /// node.
     pub async fn submit(&self, change: Change) -> Result<Outcome, Unavailable> {
         self.ask(change).await.map_err(|_| Unavailable)
     }
 
-    /// Like [`MetadataClient::submit`], for callers that cannot await. The receiver gets the outcome, or is closed
-    /// where `submit` would fail.
+    /// Like [`MetadataClient::submit`], for callers that cannot await. The receiver gets the
+    /// outcome, or is closed where `submit` would fail.
     pub fn ask(&self, change: Change) -> oneshot::Receiver<Outcome> {
         let (answer, outcome) = oneshot::channel();
-        if let Err(refusal) = change.check_size().and_then(|()| change.check_version(self.view.catalog().version())) {
+        if let Err(refusal) = change
+            .check_size()
+            .and_then(|()| change.check_version(self.view.catalog().version()))
+        {
             // The receiver is still here, so this cannot fail.
             let _ = answer.send(Outcome::Refused(refusal));
             return outcome;
@@ -137,13 +156,18 @@ impl MetadataClient {
         let request = self.request();
         let command = Some(change.encode(request));
         let shared = match &change {
-            Change::DeclareStore { vhost, name, .. } => Some(Shared::Store(vhost.clone(), name.clone())),
-            Change::DeclareQueue(queue) if queue.exclusive_owner == Some(self.node_incarnation.inbox_owner()) => {
+            Change::DeclareStore { vhost, name, .. } => {
+                Some(Shared::Store(vhost.clone(), name.clone()))
+            }
+            Change::DeclareQueue(queue)
+                if queue.exclusive_owner == Some(self.node_incarnation.inbox_owner()) =>
+            {
                 Some(Shared::Inbox(queue.vhost.clone(), queue.name.clone()))
             }
             _ => None,
         };
-        // The mailbox bound can be ignored: each channel, admin call and queue leader waits for its answer.
+        // The mailbox bound can be ignored: each channel, admin call and queue leader waits for its
+        // answer.
         self.actor.force_send(Submit {
             request,
             command,
@@ -155,21 +179,31 @@ impl MetadataClient {
         outcome
     }
 
-    /// Like [`MetadataClient::ask`] for what this node's view has already, without a log entry. A request that finds its
-    /// queue or binding there must not be answered before the request that has made it.
+    /// Like [`MetadataClient::ask`] for what this node's view has already, without a log entry. A
+    /// request that finds its queue or binding there must not be answered before the request that
+    /// has made it.
     pub fn put_in_force(&self) -> oneshot::Receiver<Outcome> {
         let (answer, outcome) = oneshot::channel();
         let (request, answer) = (self.request(), Some(answer));
         // The mailbox bound can be ignored: each channel waits for its answer.
-        self.actor.force_send(Submit { request, command: None, answer, is_topology: true, shared: None, user: None });
+        self.actor.force_send(Submit {
+            request,
+            command: None,
+            answer,
+            is_topology: true,
+            shared: None,
+            user: None,
+        });
         outcome
     }
 
-    /// Submits a change without waiting for its outcome. For changes that are submitted again if they get lost.
+    /// Submits a change without waiting for its outcome. For changes that are submitted again if
+    /// they get lost.
     pub fn submit_later(&self, change: Change) {
         let request = self.request();
         let command = Some(change.encode(request));
-        // The mailbox bound can be ignored: these changes follow from node and queue events, not from client traffic.
+        // The mailbox bound can be ignored: these changes follow from node and queue events, not
+        // from client traffic.
         self.actor.force_send(Submit {
             request,
             command,

@@ -1,5 +1,5 @@
-//! Prometheus metrics of what can make a client wait. They count for the whole process. Those of the log and the peer
-//! links are in [`warren_cluster::metrics`].
+//! Prometheus metrics of what can make a client wait. They count for the whole process. Those of
+//! the log and the peer links are in [`warren_cluster::metrics`].
 
 use std::sync::LazyLock;
 
@@ -40,20 +40,38 @@ pub struct Metrics {
 impl Metrics {
     fn new() -> Self {
         let counter = |name, help| register(IntCounter::new(name, help));
-        let gauges = |name, help, label| register(IntGaugeVec::new(Opts::new(name, help), &[label]));
-        let held_seconds = Opts::new("warren_held_seconds_total", "Time for which connections were not read");
+        let gauges =
+            |name, help, label| register(IntGaugeVec::new(Opts::new(name, help), &[label]));
+        let held_seconds = Opts::new(
+            "warren_held_seconds_total",
+            "Time for which connections were not read",
+        );
         Self {
             confirm: Times::new(
                 "warren_confirm_seconds",
-                "Time from reading a publish to its confirm, for the oldest publish that each answer of a queue confirms",
+                "Time from reading a publish to its confirm, for the oldest publish that each \
+                 answer of a queue confirms",
             ),
             handover: Times::new(
                 "warren_handover_seconds",
-                "Time for which a new leader has delivered nothing, to find the holders of early deliveries",
+                "Time for which a new leader has delivered nothing, to find the holders of early \
+                 deliveries",
             ),
-            budget_used: gauges("warren_budget_used_bytes", "Memory that is used of a budget", "budget"),
-            budget_limit: gauges("warren_budget_limit_bytes", "The size of a budget", "budget"),
-            held_connections: gauges("warren_held_connections", "Connections that are not read", "reason"),
+            budget_used: gauges(
+                "warren_budget_used_bytes",
+                "Memory that is used of a budget",
+                "budget",
+            ),
+            budget_limit: gauges(
+                "warren_budget_limit_bytes",
+                "The size of a budget",
+                "budget",
+            ),
+            held_connections: gauges(
+                "warren_held_connections",
+                "Connections that are not read",
+                "reason",
+            ),
             held_seconds: register(CounterVec::new(held_seconds, &["reason"])),
             resent_batches: counter(
                 "warren_resent_batches_total",
@@ -63,7 +81,10 @@ impl Metrics {
                 "warren_discarded_batches_total",
                 "Unconfirmed batches of ended sessions that a leader over its budget has discarded",
             ),
-            mailbox_full: counter("warren_mailbox_full_total", "Messages for which a queue's mailbox had no room"),
+            mailbox_full: counter(
+                "warren_mailbox_full_total",
+                "Messages for which a queue's mailbox had no room",
+            ),
             throttled_proposals: counter(
                 "warren_dead_letter_throttles_total",
                 "Times that a leader limited publishes, because its dead letters piled up",
@@ -80,24 +101,44 @@ impl Metrics {
                 "warren_ended_turns_total",
                 "Times that a busy queue made way for others on its thread",
             ),
-            lost_entries: counter("warren_lost_entries_total", "Log entries of which no replica had an intact copy"),
+            lost_entries: counter(
+                "warren_lost_entries_total",
+                "Log entries of which no replica had an intact copy",
+            ),
             lost_messages: counter(
                 "warren_lost_messages_total",
                 "Messages in the lost log entries, where their number is known",
             ),
             truncated_queues: counter(
                 "warren_truncated_queues_total",
-                "Queues whose only replica has gone on with a store that may have forgotten messages",
+                "Queues whose only replica has gone on with a store that may have forgotten \
+                 messages",
             ),
             crashed_replicas: register(IntGauge::new(
                 "warren_crashed_replicas",
                 "Replicas on this node that have crashed and stay down",
             )),
-            queue_replicas: register(IntGauge::new("warren_replicas", "Replicas of durable queues on this node")),
-            awake_replicas: register(IntGauge::new("warren_awake_replicas", "Those of them that are not dormant")),
-            wake_ups: counter("warren_replica_wake_ups_total", "Times that a replica has got an actor"),
-            sweep_backlog: gauges("warren_sweep_backlog", "Replicas that the sweep has yet to reach", "step"),
-            published_events: counter("warren_events_published_total", "Events that their queues have confirmed"),
+            queue_replicas: register(IntGauge::new(
+                "warren_replicas",
+                "Replicas of durable queues on this node",
+            )),
+            awake_replicas: register(IntGauge::new(
+                "warren_awake_replicas",
+                "Those of them that are not dormant",
+            )),
+            wake_ups: counter(
+                "warren_replica_wake_ups_total",
+                "Times that a replica has got an actor",
+            ),
+            sweep_backlog: gauges(
+                "warren_sweep_backlog",
+                "Replicas that the sweep has yet to reach",
+                "step",
+            ),
+            published_events: counter(
+                "warren_events_published_total",
+                "Events that their queues have confirmed",
+            ),
             dropped_events: register(IntCounterVec::new(
                 Opts::new(
                     "warren_events_dropped_total",
@@ -105,7 +146,10 @@ impl Metrics {
                 ),
                 &["reason"],
             )),
-            event_backlog: register(IntGauge::new("warren_event_backlog_bytes", "Events that wait to be published")),
+            event_backlog: register(IntGauge::new(
+                "warren_event_backlog_bytes",
+                "Events that wait to be published",
+            )),
             tracked_connections: register(IntGauge::new(
                 "warren_tracked_connections",
                 "The cluster's connections whose end is reported even if their node dies",

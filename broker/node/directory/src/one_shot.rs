@@ -1,5 +1,6 @@
-//! A short-lived session that sends a few commands to a queue on behalf of an operator or a bridge. Unlike the
-//! session's internal client, it has no user, counts against no limit, and reaches exclusive and hidden queues.
+//! A short-lived session that sends a few commands to a queue on behalf of an operator or a bridge.
+//! Unlike the session's internal client, it has no user, counts against no limit, and reaches
+//! exclusive and hidden queues.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +28,11 @@ pub enum NoReply {
 }
 
 /// Sends a command to the queue's leader on any node.
-pub async fn ask_queue(directory: Arc<Directory>, group: u64, command: &Command<'_>) -> Result<Reply, NoReply> {
+pub async fn ask_queue(
+    directory: Arc<Directory>,
+    group: u64,
+    command: &Command<'_>,
+) -> Result<Reply, NoReply> {
     let (reply, _) = ask_for_message(directory, group, command).await?;
     Ok(reply)
 }
@@ -42,12 +47,16 @@ pub async fn ask_for_message(
     batch.push(command);
     let has_reply = |events: &Events| events.replies.iter().any(|(_, reply)| reply.kind.is_some());
     let events = ask(directory, group, vec![batch], has_reply, REPLY_TIMEOUT).await?;
-    let reply = events.replies.into_iter().find_map(|(_, reply)| reply.kind).ok_or(NoReply::Unavailable)?;
+    let reply = events
+        .replies
+        .into_iter()
+        .find_map(|(_, reply)| reply.kind)
+        .ok_or(NoReply::Unavailable)?;
     Ok((reply, events.deliveries.into_iter().next()))
 }
 
-/// Sends batches whose commands are numbered from 1, and waits until they are applied. Returns whether the queue has
-/// accepted all.
+/// Sends batches whose commands are numbered from 1, and waits until they are applied. Returns
+/// whether the queue has accepted all.
 pub async fn apply(
     directory: Arc<Directory>,
     group: u64,
@@ -55,7 +64,8 @@ pub async fn apply(
     timeout: Duration,
 ) -> Result<bool, NoReply> {
     let last_seq = batches.last().map_or(0, |batch| batch.next_seq() - 1);
-    let is_applied = move |events: &Events| events.applied >= last_seq || !events.refused.is_empty();
+    let is_applied =
+        move |events: &Events| events.applied >= last_seq || !events.refused.is_empty();
     let events = ask(directory, group, batches, is_applied, timeout).await?;
     Ok(events.refused.is_empty())
 }
@@ -72,7 +82,10 @@ async fn ask(
         let (events_tx, mut events_rx) = mpsc::unbounded_channel();
         let session = directory.open_session(events_tx);
         let (mut leader, mut resend) = (directory.watch(group, session), interval(RESEND_INTERVAL));
-        let batches: Vec<_> = batches.into_iter().map(|batch| batch.with_session(session).finish()).collect();
+        let batches: Vec<_> = batches
+            .into_iter()
+            .map(|batch| batch.with_session(session).finish())
+            .collect();
         let answer = async {
             loop {
                 tokio::select! {
@@ -83,12 +96,15 @@ async fn ask(
                         SessionEvent::QueueGone { .. } => return Err(NoReply::Deleted),
                         SessionEvent::QueueCrashed { .. } => return Err(NoReply::Crashed),
                         SessionEvent::Close { .. } => return Err(NoReply::Unavailable),
-                        // This session belongs to no user or vhost, and has no channels for direct replies.
+                        // This session belongs to no user or vhost, and has no channels for direct
+                        // replies.
                         _ => continue,
                     },
                 }
                 // Ignore a failed send: the commands are resent every `RESEND_INTERVAL`.
-                let _ = batches.iter().try_for_each(|batch| directory.send(group, &leader, batch.clone()));
+                let _ = batches
+                    .iter()
+                    .try_for_each(|batch| directory.send(group, &leader, batch.clone()));
             }
         };
         let answer = timeout(within, answer).await;

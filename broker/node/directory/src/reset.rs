@@ -14,27 +14,31 @@ use std::sync::{Mutex, PoisonError};
 
 use anyhow::Context as _;
 use warren_host::data_dir::{
-    CLOCK, CLUSTER_SIZE, DAMAGE, DIRECTORY, FORMAT, JOINED, LOG, OUTDATED, REBUILD, RECOVERED, REPLACED, SET_ASIDE,
-    remove, store_number,
+    CLOCK, CLUSTER_SIZE, DAMAGE, DIRECTORY, FORMAT, JOINED, LOG, OUTDATED, REBUILD, RECOVERED,
+    REPLACED, SET_ASIDE, remove, store_number,
 };
 
 use crate::stage::Stage;
 
 /// The name of the marker file for a pending reset.
 const MARK: &str = "reset";
-/// The name of the marker file that exists from a reset, or from a failed peer discovery, until the node is in a cluster.
+/// The name of the marker file that exists from a reset, or from a failed peer discovery, until the
+/// node is in a cluster.
 pub const BLANK: &str = "blank";
 
-/// Deletes a node's data. Keeps the incarnation number, because the next incarnation must have a greater one.
+/// Deletes a node's data. Keeps the incarnation number, because the next incarnation must have a
+/// greater one.
 pub fn empty(data_dir: &Path) -> anyhow::Result<()> {
-    std::fs::create_dir_all(data_dir).with_context(|| format!("{} cannot be made", data_dir.display()))?;
+    std::fs::create_dir_all(data_dir)
+        .with_context(|| format!("{} cannot be made", data_dir.display()))?;
     mark(data_dir)?;
     finish(data_dir)
 }
 
 /// Makes the next start delete the node's data.
 pub fn mark(data_dir: &Path) -> anyhow::Result<()> {
-    // Serializes writes of the marker: two threads may learn at the same time that the node has left its cluster.
+    // Serializes writes of the marker: two threads may learn at the same time that the node has
+    // left its cluster.
     static MARKING: Mutex<()> = Mutex::new(());
     let _alone = MARKING.lock().unwrap_or_else(PoisonError::into_inner);
     let path = data_dir.join(MARK);
@@ -44,7 +48,8 @@ pub fn mark(data_dir: &Path) -> anyhow::Result<()> {
     store_number(&path, 1)
 }
 
-/// Completes a reset that this process or an earlier one has begun. To be called before the directory is used.
+/// Completes a reset that this process or an earlier one has begun. To be called before the
+/// directory is used.
 pub fn finish(data_dir: &Path) -> anyhow::Result<()> {
     if !data_dir.join(MARK).exists() {
         return Ok(());
@@ -75,20 +80,21 @@ pub fn mark_blank(data_dir: &Path) -> anyhow::Result<()> {
     store_number(&data_dir.join(BLANK), 1)
 }
 
-/// Whether the node is new or was reset, and is not a member of a cluster yet. If the nodes in its `cluster.seeds` have a
-/// cluster, it joins that one, like a RabbitMQ node with peer discovery.
+/// Whether the node is new or was reset, and is not a member of a cluster yet. If the nodes in its
+/// `cluster.seeds` have a cluster, it joins that one, like a RabbitMQ node with peer discovery.
 pub fn is_blank(data_dir: &Path) -> bool {
     data_dir.join(BLANK).exists()
 }
 
 /// Records that the node is a member of a cluster, by removing the marker file of a blank node.
 pub fn mark_joined(data_dir: &Path) {
-    // Errors are ignored: usually there is no marker file, and a leftover one has no effect on a node that has data.
+    // Errors are ignored: usually there is no marker file, and a leftover one has no effect on a
+    // node that has data.
     let _ = std::fs::remove_file(data_dir.join(BLANK));
 }
 
-/// Restarts a blank node so that it joins a cluster that it has found only after startup. Returns only if the restart
-/// fails.
+/// Restarts a blank node so that it joins a cluster that it has found only after startup. Returns
+/// only if the restart fails.
 pub(crate) fn try_again(data_dir: &Path) -> anyhow::Error {
     match mark(data_dir) {
         Ok(()) => Stage::Serves.enter().into(),
@@ -96,11 +102,11 @@ pub(crate) fn try_again(data_dir: &Path) -> anyhow::Error {
     }
 }
 
-/// Called after the cluster has removed this node: restarts the process with the node stopped and its data deleted.
-/// Returns only if the restart fails.
+/// Called after the cluster has removed this node: restarts the process with the node stopped and
+/// its data deleted. Returns only if the restart fails.
 pub(crate) fn after_leaving(data_dir: &Path) -> anyhow::Error {
-    // This process still has the data files open, so it only writes the reset marker. The restarted process deletes
-    // them.
+    // This process still has the data files open, so it only writes the reset marker. The restarted
+    // process deletes them.
     match mark(data_dir) {
         Ok(()) => Stage::Stopped { failed: None }.enter().into(),
         Err(error) => error,
@@ -118,14 +124,17 @@ mod tests {
         // Remove the files that an earlier test run may have left.
         let _ = std::fs::remove_dir_all(&path);
         let fill = || {
-            std::fs::create_dir_all(path.join(LOG).join("deep")).expect("a temporary directory can be made");
+            std::fs::create_dir_all(path.join(LOG).join("deep"))
+                .expect("a temporary directory can be made");
             for name in [INCARNATION, DIRECTORY, JOINED, RECOVERED, "foreign"] {
                 std::fs::write(path.join(name), "7").expect("it can be written");
             }
         };
         let left = || {
             let names = std::fs::read_dir(&path).expect("it is there");
-            let mut names: Vec<String> = names.filter_map(|entry| entry.ok()?.file_name().into_string().ok()).collect();
+            let mut names: Vec<String> = names
+                .filter_map(|entry| entry.ok()?.file_name().into_string().ok())
+                .collect();
             names.sort();
             names
         };

@@ -1,4 +1,5 @@
-//! The stages of a node's process: serving clients, stopped and waiting for commands, or leaving the cluster.
+//! The stages of a node's process: serving clients, stopped and waiting for commands, or leaving
+//! the cluster.
 //!
 //! ```text
 //!            stop_app                       reset, if others are in the cluster
@@ -7,8 +8,9 @@
 //!      └────────────────────┘ └──────────────────────────────────────┘
 //! ```
 //!
-//! To change its stage the process executes the same program again, with the same arguments (`exec`). It keeps its
-//! process id, which supervisors and containers watch, and starts with no memory, files or ports of the stage before.
+//! To change its stage the process executes the same program again, with the same arguments
+//! (`exec`). It keeps its process id, which supervisors and containers watch, and starts with no
+//! memory, files or ports of the stage before.
 
 use std::ffi::OsString;
 use std::io;
@@ -24,10 +26,12 @@ const VARIABLE: &str = "WARREN_STAGE";
 /// The environment variable with the free disk space, in bytes, at which the process last failed.
 const DISK_FREE: &str = "WARREN_STAGE_DISK_FREE";
 
-/// Whether this process has served clients. Later errors are not reported as a failure of the operator's start command.
+/// Whether this process has served clients. Later errors are not reported as a failure of the
+/// operator's start command.
 static SETTLED: AtomicBool = AtomicBool::new(false);
 
-/// Records that the node serves clients, so that later errors do not count as a failed start command.
+/// Records that the node serves clients, so that later errors do not count as a failed start
+/// command.
 pub fn settle() {
     SETTLED.store(true, Ordering::Relaxed);
 }
@@ -52,11 +56,12 @@ impl Stage {
     /// The stage of this process.
     pub fn of_process() -> Self {
         let told = std::env::var(VARIABLE).ok();
-        told.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default()
+        told.and_then(|text| serde_json::from_str(&text).ok())
+            .unwrap_or_default()
     }
 
-    /// Whether the process has re-executed itself, as for `start_app`, and has not served clients since. An operator
-    /// may then still be waiting for the command's result.
+    /// Whether the process has re-executed itself, as for `start_app`, and has not served clients
+    /// since. An operator may then still be waiting for the command's result.
     pub fn is_awaited() -> bool {
         std::env::var_os(VARIABLE).is_some() && !SETTLED.load(Ordering::Relaxed)
     }
@@ -69,20 +74,24 @@ impl Stage {
         }
     }
 
-    /// Restarts this process in its current stage, as after a failure of its store. If the disk was full, `free` is the free
-    /// space at the time of the failure, in bytes. Returns only if the restart fails.
+    /// Restarts this process in its current stage, as after a failure of its store. If the disk was
+    /// full, `free` is the free space at the time of the failure, in bytes. Returns only if the
+    /// restart fails.
     pub(crate) fn start_again(free: Option<u64>) -> io::Error {
         let mut process = this_process();
         if Self::of_process() == Self::Serves {
-            // Without the stage's environment variable, the new process knows that no operator's command waits for its
-            // result.
+            // Without the stage's environment variable, the new process knows that no operator's
+            // command waits for its result.
             process.env_remove(VARIABLE);
         }
-        process.envs(free.map(|free| (DISK_FREE, free.to_string()))).exec()
+        process
+            .envs(free.map(|free| (DISK_FREE, free.to_string())))
+            .exec()
     }
 }
 
-/// The free disk space, in bytes, at which the process failed, if it restarted because of a full disk.
+/// The free disk space, in bytes, at which the process failed, if it restarted because of a full
+/// disk.
 pub fn failed_with() -> Option<u64> {
     std::env::var(DISK_FREE).ok()?.parse().ok()
 }

@@ -6,13 +6,13 @@
 //! queue's actor: QueueMachine ───────QueueReport────┘
 //! ```
 //!
-//! Each actor counts in its own plain integers. While active, it reports them about once a second, and each report
-//! updates the totals incrementally. So reading totals neither waits for an actor nor iterates over queues, and listing
-//! all queues only reads a table.
+//! Each actor counts in its own plain integers. While active, it reports them about once a second,
+//! and each report updates the totals incrementally. So reading totals neither waits for an actor
+//! nor iterates over queues, and listing all queues only reads a table.
 //!
-//! A node covers the queues that it leads and the connections that it serves. The HTTP API queries all nodes and sums
-//! their rows, see [`RowKind`]; Prometheus does its own aggregation. A queue without a leader is covered by the node
-//! with its best replica, the *stand-in*.
+//! A node covers the queues that it leads and the connections that it serves. The HTTP API queries
+//! all nodes and sums their rows, see [`RowKind`]; Prometheus does its own aggregation. A queue
+//! without a leader is covered by the node with its best replica, the *stand-in*.
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -70,7 +70,10 @@ impl Statistics {
     }
 
     fn clock(&self) -> Clock {
-        Clock { tick: self.tick.load(Ordering::Relaxed), interval_ms: self.interval_ms.load(Ordering::Relaxed).max(1) }
+        Clock {
+            tick: self.tick.load(Ordering::Relaxed),
+            interval_ms: self.interval_ms.load(Ordering::Relaxed).max(1),
+        }
     }
 
     /// Lists a protocol before it has had clients.
@@ -85,7 +88,11 @@ impl Statistics {
 
     /// A client has connected from `address`.
     pub fn connection_opened(&self, session: SessionId, address: IpAddr) {
-        self.clients().connections.entry(session.id).or_default().address = address.to_string();
+        self.clients()
+            .connections
+            .entry(session.id)
+            .or_default()
+            .address = address.to_string();
     }
 
     /// Applies a connection's report.
@@ -100,8 +107,18 @@ impl Statistics {
 
     /// Counts a login attempt on the HTTP API.
     pub fn http_login(&self, address: IpAddr, user: &str, succeeded: bool) {
-        let source = LoginSource { protocol: HTTP.into(), address: address.to_string(), user: user.to_owned() };
-        self.clients().count_logins(source, &Logins { failed: (!succeeded).into(), succeeded: succeeded.into() });
+        let source = LoginSource {
+            protocol: HTTP.into(),
+            address: address.to_string(),
+            user: user.to_owned(),
+        };
+        self.clients().count_logins(
+            source,
+            &Logins {
+                failed: (!succeeded).into(),
+                succeeded: succeeded.into(),
+            },
+        );
     }
 
     /// Resets the login counters.
@@ -124,7 +141,12 @@ impl Statistics {
 }
 
 /// Takes samples on this thread for as long as the node lives.
-pub fn start_sampling(statistics: Arc<Statistics>, alarms: Arc<Alarms>, view: View, interval: Duration) {
+pub fn start_sampling(
+    statistics: Arc<Statistics>,
+    alarms: Arc<Alarms>,
+    view: View,
+    interval: Duration,
+) {
     actix::spawn(watch(statistics, alarms, view, interval));
 }
 

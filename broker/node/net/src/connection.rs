@@ -1,9 +1,10 @@
-//! The driver of a client's connection, for any protocol: an actor that owns the socket, its layers, the mailbox and the
-//! timer around a [`Protocol`] and its [`Session`].
+//! The driver of a client's connection, for any protocol: an actor that owns the socket, its
+//! layers, the mailbox and the timer around a [`Protocol`] and its [`Session`].
 //!
-//! Events are passed on at once. The end of the turn, when batches are sent and the output is written, comes after all
-//! events that were already waiting. So a burst of events costs one message per queue and one write. No handler awaits:
-//! effects run as separate futures, whose results return as events.
+//! Events are passed on at once. The end of the turn, when batches are sent and the output is
+//! written, comes after all events that were already waiting. So a burst of events costs one
+//! message per queue and one write. No handler awaits: effects run as separate futures, whose
+//! results return as events.
 
 use std::io;
 use std::rc::Rc;
@@ -54,7 +55,8 @@ pub struct Port {
     pub service: Service,
 }
 
-/// The limits for a listener's clients, and their way into the node. Listeners with clones of it share these limits.
+/// The limits for a listener's clients, and their way into the node. Listeners with clones of it
+/// share these limits.
 #[derive(Clone)]
 pub struct Service {
     /// Clients are refused while this service has so many connections.
@@ -126,8 +128,8 @@ struct ConnectionActor {
     is_output_over: bool,
     /// The timer for the core's next tick, and when it fires.
     timer: Option<(SpawnHandle, u64)>,
-    /// The connection's slot among those that have not authenticated yet. Released when the client has logged in
-    /// and is no longer [connecting](Protocol::is_connecting).
+    /// The connection's slot among those that have not authenticated yet. Released when the client
+    /// has logged in and is no longer [connecting](Protocol::is_connecting).
     ticket: Option<Ticket>,
     /// The socket's send buffer is full, and a future waits until it has room.
     awaits_writable: bool,
@@ -139,30 +141,53 @@ struct ConnectionActor {
 
 /// Starts the actor of an accepted connection on this thread.
 pub(crate) fn start(port: Arc<Port>, accepted: Accepted) -> io::Result<()> {
-    let Accepted { stream, endpoints, refusal, admitted: (ticket, eviction), counted } = accepted;
+    let Accepted {
+        stream,
+        endpoints,
+        refusal,
+        admitted: (ticket, eviction),
+        counted,
+    } = accepted;
     let socket = Rc::new(TcpStream::from_std(stream)?);
-    if let Err(error) = socket2::SockRef::from(&*socket).set_keepalive(port.service.shared.limits.keepalive) {
+    if let Err(error) =
+        socket2::SockRef::from(&*socket).set_keepalive(port.service.shared.limits.keepalive)
+    {
         tracing::debug!(peer = %endpoints.peer, %error, "SO_KEEPALIVE cannot be set");
     }
     if let Err(error) = socket.set_nodelay(true) {
         tracing::debug!(peer = %endpoints.peer, %error, "TCP_NODELAY cannot be set");
     }
-    let layers = port.layers.iter().map(|new| new()).collect::<io::Result<Vec<_>>>()?;
+    let layers = port
+        .layers
+        .iter()
+        .map(|new| new())
+        .collect::<io::Result<Vec<_>>>()?;
     ConnectionActor::create(|context| {
-        let host = Host::open(Arc::clone(&port.service.shared), context.address().recipient(), endpoints);
-        port.service.connections.insert(host.id(), context.address());
+        let host = Host::open(
+            Arc::clone(&port.service.shared),
+            context.address().recipient(),
+            endpoints,
+        );
+        port.service
+            .connections
+            .insert(host.id(), context.address());
         let mut session = host.session();
-        // The connection is in the registry already, so it hears of all later changes of the alarms.
+        // The connection is in the registry already, so it hears of all later changes of the
+        // alarms.
         session.set_alarms(port.service.shared.alarms.active());
-        layers.iter().for_each(|layer| layer.on_accepted(&mut session));
+        layers
+            .iter()
+            .for_each(|layer| layer.on_accepted(&mut session));
         if let Some(refusal) = refusal {
             session.refuse_open(refusal);
         }
-        context.spawn(fut::wrap_future(eviction).map(|evicted, actor: &mut ConnectionActor, context| {
-            if evicted.is_ok() && !actor.core.session().has_logged_in() {
-                actor.act(context, Session::on_lost);
-            }
-        }));
+        context.spawn(fut::wrap_future(eviction).map(
+            |evicted, actor: &mut ConnectionActor, context| {
+                if evicted.is_ok() && !actor.core.session().has_logged_in() {
+                    actor.act(context, Session::on_lost);
+                }
+            },
+        ));
         let gate = Rc::new(Gate::default());
         context.add_stream(Readiness::new(Rc::clone(&socket), Rc::clone(&gate)));
         ConnectionActor {
@@ -170,7 +195,10 @@ pub(crate) fn start(port: Arc<Port>, accepted: Accepted) -> io::Result<()> {
             has_chosen: false,
             host,
             port,
-            socket: Some(Layered { stream: socket, layers }),
+            socket: Some(Layered {
+                stream: socket,
+                layers,
+            }),
             gate,
             input: BytesMut::new(),
             input_len_peak: 0,
@@ -189,10 +217,18 @@ pub(crate) fn start(port: Arc<Port>, accepted: Accepted) -> io::Result<()> {
 }
 
 impl ConnectionActor {
-    /// Calls `act`. A panic in it ends only this connection, without using the session, which may be inconsistent.
-    fn contained(&mut self, context: &mut Context<Self>, act: impl FnOnce(&mut Self, &mut Context<Self>)) {
+    /// Calls `act`. A panic in it ends only this connection, without using the session, which may
+    /// be inconsistent.
+    fn contained(
+        &mut self,
+        context: &mut Context<Self>,
+        act: impl FnOnce(&mut Self, &mut Context<Self>),
+    ) {
         if let Err(panic) = contain(|| act(self, context)) {
-            let peer = self.socket.as_ref().and_then(|socket| socket.stream.peer_addr().ok());
+            let peer = self
+                .socket
+                .as_ref()
+                .and_then(|socket| socket.stream.peer_addr().ok());
             tracing::error!(?peer, %panic, "a connection has crashed and is closed");
             self.host.on_crashed();
             self.hang_up();
@@ -200,7 +236,8 @@ impl ConnectionActor {
         }
     }
 
-    /// To be called before each event: sets the time, and schedules the end of the turn after all waiting events.
+    /// To be called before each event: sets the time, and schedules the end of the turn after all
+    /// waiting events.
     fn begin(&mut self, context: &mut Context<Self>) {
         if !self.is_end_scheduled {
             self.is_end_scheduled = true;
@@ -229,7 +266,9 @@ impl ConnectionActor {
         self.core.flush(&mut self.host.leaders);
         self.perform(context);
         for group in self.host.leaders.end_turn() {
-            self.act(context, |session| session.on_event(SessionEvent::QueueGone { group }));
+            self.act(context, |session| {
+                session.on_event(SessionEvent::QueueGone { group })
+            });
         }
         self.host.report(&mut *self.core);
         self.follow_relay(context);
@@ -238,7 +277,8 @@ impl ConnectionActor {
             ticket.on_logged_in();
             // A cluster that does not answer one client must not keep the others out for long.
             let is_late = self.host.now_ms() >= session.limits().handshake_timeout_ms;
-            self.ticket.take_if(|_| is_late || !self.core.is_connecting());
+            self.ticket
+                .take_if(|_| is_late || !self.core.is_connecting());
         }
         let (phase, is_over) = (session.phase(), session.is_over());
         if is_over {
@@ -256,7 +296,8 @@ impl ConnectionActor {
             self.hang_up();
         }
         let is_finishing = self.is_input_over && self.core.holds_input();
-        self.gate.set_open(self.core.session_mut().decide_reading() && !is_finishing);
+        self.gate
+            .set_open(self.core.session_mut().decide_reading() && !is_finishing);
         self.gate.set_has_work(self.core.has_unfinished_work());
         self.arm(context);
     }
@@ -283,7 +324,9 @@ impl ConnectionActor {
     }
 
     fn read(&mut self) {
-        let Some(socket) = &mut self.socket else { return };
+        let Some(socket) = &mut self.socket else {
+            return;
+        };
         let mut total = 0;
         let mut is_lost = false;
         // Before the login, the buffer stays small.
@@ -295,7 +338,11 @@ impl ConnectionActor {
         self.read_len = self.read_len.min(read_max);
         // A layer reads in bulk, however little of that is for the protocol.
         let has_layers = !socket.layers.is_empty();
-        let mut reads = 0..if has_layers { 1 + read_max.div_ceil(READ_BULK) } else { usize::MAX };
+        let mut reads = 0..if has_layers {
+            1 + read_max.div_ceil(READ_BULK)
+        } else {
+            usize::MAX
+        };
         while total < read_max && reads.next().is_some() {
             match socket.read(&mut self.input, self.read_len, read_max) {
                 Ok(0) => {
@@ -324,8 +371,12 @@ impl ConnectionActor {
                 }
             }
         }
-        socket.layers.iter_mut().for_each(|layer| layer.report(self.core.session_mut()));
-        self.gate.set_busy(total >= READ_BULK || (has_layers && socket.readiness().is_some()));
+        socket
+            .layers
+            .iter_mut()
+            .for_each(|layer| layer.report(self.core.session_mut()));
+        self.gate
+            .set_busy(total >= READ_BULK || (has_layers && socket.readiness().is_some()));
         if total > 0 {
             self.choose_protocol();
             self.receive(total);
@@ -344,13 +395,15 @@ impl ConnectionActor {
     fn receive(&mut self, read: usize) {
         self.input_len_peak = self.input_len_peak.max(self.input.len());
         self.core.receive(&mut self.input, read);
-        // Only a large frame needs more room than reads do. The buffer for those is kept until the next tick.
+        // Only a large frame needs more room than reads do. The buffer for those is kept until the
+        // next tick.
         if self.input_len_peak > 2 * READ_MAX {
             self.shrink_input();
         }
     }
 
-    /// Frees the buffer if most of it is unused. Budgets only count the bytes that are left, so those must not keep it.
+    /// Frees the buffer if most of it is unused. Budgets only count the bytes that are left, so
+    /// those must not keep it.
     fn shrink_input(&mut self) {
         if self.input.len() <= self.input_len_peak / 2 {
             (self.input, self.input_len_peak) = (BytesMut::from(&self.input[..]), self.input.len());
@@ -362,10 +415,15 @@ impl ConnectionActor {
         self.is_input_over && !self.core.session().has_input_left() && !self.core.holds_input()
     }
 
-    /// Whether the socket is closed or has failed, and the rest of its input is handled or could wait for long.
+    /// Whether the socket is closed or has failed, and the rest of its input is handled or could
+    /// wait for long.
     fn is_socket_spent(&self) -> bool {
         let session = self.core.session();
-        let is_held_up = || session.hold().is_some_and(|hold| hold != Hold::WaitingChannel);
+        let is_held_up = || {
+            session
+                .hold()
+                .is_some_and(|hold| hold != Hold::WaitingChannel)
+        };
         match session.phase() {
             Phase::Running => self.has_handled_all_input() || (self.is_output_over && is_held_up()),
             Phase::Lost => false,
@@ -377,9 +435,11 @@ impl ConnectionActor {
         if self.awaits_writable || self.is_output_over {
             return;
         }
-        let Some(socket) = &mut self.socket else { return };
-        // The output of a lost connection was discarded. A layer may have encoded a part of it already, which must not be
-        // followed by anything.
+        let Some(socket) = &mut self.socket else {
+            return;
+        };
+        // The output of a lost connection was discarded. A layer may have encoded a part of it
+        // already, which must not be followed by anything.
         if !socket.layers.is_empty() && self.core.session().phase() == Phase::Lost {
             return;
         }
@@ -424,7 +484,9 @@ impl ConnectionActor {
     }
 
     fn arm(&mut self, context: &mut Context<Self>) {
-        let Some(due_ms) = self.core.next_tick_ms() else { return };
+        let Some(due_ms) = self.core.next_tick_ms() else {
+            return;
+        };
         if let Some((handle, armed_ms)) = self.timer {
             if armed_ms <= due_ms + TIMER_SLACK_MS {
                 return;
@@ -473,8 +535,8 @@ impl StreamHandler<()> for ConnectionActor {
         });
     }
 
-    /// Keeps the actor running after the socket has closed, because the session may not have ended yet. By default the
-    /// actor would stop here.
+    /// Keeps the actor running after the socket has closed, because the session may not have ended
+    /// yet. By default the actor would stop here.
     fn finished(&mut self, _context: &mut Context<Self>) {}
 }
 
@@ -484,7 +546,8 @@ impl Handler<SessionEvent> for ConnectionActor {
     fn handle(&mut self, event: SessionEvent, context: &mut Context<Self>) {
         self.contained(context, |actor, context| {
             actor.begin(context);
-            if matches!(event, SessionEvent::Events(_)) && actor.core.session().is_output_filling() {
+            if matches!(event, SessionEvent::Events(_)) && actor.core.session().is_output_filling()
+            {
                 actor.write(context);
             }
             actor.host.leaders.observe(&event);
@@ -514,9 +577,14 @@ impl Handler<Describe> for ConnectionActor {
 
     fn handle(&mut self, _: Describe, context: &mut Context<Self>) -> Option<ConnectionInfo> {
         let mut description = None;
-        self.contained(context, |actor, _| description = Some(actor.core.describe()));
+        self.contained(context, |actor, _| {
+            description = Some(actor.core.describe())
+        });
         let mut description = description?;
-        self.socket.iter().flat_map(|socket| &socket.layers).for_each(|layer| layer.describe(&mut description));
+        self.socket
+            .iter()
+            .flat_map(|socket| &socket.layers)
+            .for_each(|layer| layer.describe(&mut description));
         Some(description)
     }
 }

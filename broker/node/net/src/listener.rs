@@ -1,4 +1,5 @@
-//! Accepts clients: connection limit, back-off when the process runs out of descriptors, orderly stop.
+//! Accepts clients: connection limit, back-off when the process runs out of descriptors, orderly
+//! stop.
 
 use std::io;
 use std::net::SocketAddr;
@@ -23,7 +24,8 @@ const INTERNAL_WAIT: Duration = Duration::from_secs(30);
 const BACK_OFF_MIN: Duration = Duration::from_millis(50);
 const BACK_OFF_MAX: Duration = Duration::from_secs(1);
 
-/// Admits the HTTP API's sessions, which have no socket. Listings do not show them, but limits count them.
+/// Admits the HTTP API's sessions, which have no socket. Listings do not show them, but limits
+/// count them.
 #[derive(Clone)]
 pub struct InternalSessions {
     shared: Arc<Shared>,
@@ -32,24 +34,36 @@ pub struct InternalSessions {
 }
 
 impl InternalSessions {
-    /// Creates the admission control for the HTTP API's sessions, which share the limits of `service`'s connections.
+    /// Creates the admission control for the HTTP API's sessions, which share the limits of
+    /// `service`'s connections.
     pub fn new(service: &Service) -> Self {
-        Self { shared: Arc::clone(&service.shared), permits: Arc::new(Semaphore::new(Sockets::of_process().internal)) }
+        Self {
+            shared: Arc::clone(&service.shared),
+            permits: Arc::new(Semaphore::new(Sockets::of_process().internal)),
+        }
     }
 
     /// Another pool of the same size.
     pub fn with_own_permits(&self) -> Self {
-        Self { permits: Arc::new(Semaphore::new(Sockets::of_process().internal)), ..self.clone() }
+        Self {
+            permits: Arc::new(Semaphore::new(Sockets::of_process().internal)),
+            ..self.clone()
+        }
     }
 
     pub fn shared(&self) -> &Arc<Shared> {
         &self.shared
     }
 
-    /// Waits until another session may be opened. The caller keeps the permit as long as it uses the session.
+    /// Waits until another session may be opened. The caller keeps the permit as long as it uses
+    /// the session.
     pub async fn admit(&self) -> io::Result<OwnedSemaphorePermit> {
-        let Ok(Ok(permit)) = timeout(INTERNAL_WAIT, Arc::clone(&self.permits).acquire_owned()).await else {
-            return Err(io::Error::other("too many requests are in progress for the node's limit of open files"));
+        let Ok(Ok(permit)) =
+            timeout(INTERNAL_WAIT, Arc::clone(&self.permits).acquire_owned()).await
+        else {
+            return Err(io::Error::other(
+                "too many requests are in progress for the node's limit of open files",
+            ));
         };
         Ok(permit)
     }
@@ -72,16 +86,24 @@ enum Order {
 }
 
 impl Listener {
-    /// Binds the address and starts accepting clients. Must be called in a tokio runtime, which does the accepting.
+    /// Binds the address and starts accepting clients. Must be called in a tokio runtime, which
+    /// does the accepting.
     pub fn start(address: SocketAddr, port: Port) -> io::Result<Self> {
         let socket = bind(address)?;
         for offer in port.protocols {
-            port.service.shared.directory.statistics().add_protocol(offer.name.label);
+            port.service
+                .shared
+                .directory
+                .statistics()
+                .add_protocol(offer.name.label);
         }
         let (order, mut orders) = watch::channel(Order::Accept);
         let (opened, is_open) = watch::channel(true);
-        let accepting =
-            Arc::new(Accepting { port: Arc::new(port), sockets: Sockets::of_process(), next: AtomicUsize::new(0) });
+        let accepting = Arc::new(Accepting {
+            port: Arc::new(port),
+            sockets: Sockets::of_process(),
+            next: AtomicUsize::new(0),
+        });
         tokio::spawn(async move {
             let mut open = Some(socket);
             while let Some(socket) = open {
@@ -96,10 +118,20 @@ impl Listener {
 
     /// Returns once the port is closed, or open again.
     pub async fn suspend(&self, suspends: bool) {
-        let order = if suspends { Order::Suspend } else { Order::Accept };
-        self.order.send_if_modified(|known| *known != Order::Stop && std::mem::replace(known, order) != order);
+        let order = if suspends {
+            Order::Suspend
+        } else {
+            Order::Accept
+        };
+        self.order.send_if_modified(|known| {
+            *known != Order::Stop && std::mem::replace(known, order) != order
+        });
         // The wait only fails if the listener has stopped, so the error is ignored.
-        let _ = self.is_open.clone().wait_for(|is_open| *is_open != suspends).await;
+        let _ = self
+            .is_open
+            .clone()
+            .wait_for(|is_open| *is_open != suspends)
+            .await;
     }
 
     /// Closes the port for good. The connections stay.
@@ -109,10 +141,17 @@ impl Listener {
     }
 }
 
-/// Waits until a suspended listener is resumed, then binds its port again. `None` if the listener must stop instead.
-async fn open_again(address: SocketAddr, orders: &mut watch::Receiver<Order>) -> Option<TcpListener> {
+/// Waits until a suspended listener is resumed, then binds its port again. `None` if the listener
+/// must stop instead.
+async fn open_again(
+    address: SocketAddr,
+    orders: &mut watch::Receiver<Order>,
+) -> Option<TcpListener> {
     loop {
-        let order = orders.wait_for(|order| *order != Order::Suspend).await.map(|order| *order);
+        let order = orders
+            .wait_for(|order| *order != Order::Suspend)
+            .await
+            .map(|order| *order);
         if !matches!(order, Ok(Order::Accept)) {
             return None;
         }
@@ -128,7 +167,8 @@ async fn open_again(address: SocketAddr, orders: &mut watch::Receiver<Order>) ->
 
 fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = std::net::TcpListener::bind(address)?;
-    // A wave of clients waits in the backlog, so that is as long as the system allows (`net.core.somaxconn`).
+    // A wave of clients waits in the backlog, so that is as long as the system allows
+    // (`net.core.somaxconn`).
     socket2::SockRef::from(&socket).listen(i32::MAX)?;
     socket.set_nonblocking(true)?;
     TcpListener::from_std(socket)
@@ -154,14 +194,17 @@ impl Accepting {
                     back_off = BACK_OFF_MIN;
                     match stream.local_addr() {
                         Ok(local) if self.port.expects_proxy => {
-                            self.greet_proxy(stream, (peer, local), orders.clone()).await
+                            self.greet_proxy(stream, (peer, local), orders.clone())
+                                .await
                         }
                         Ok(local) => self.start(stream, (peer, local)).await,
-                        Err(error) => tracing::warn!(%peer, %error, "an accepted connection was lost"),
+                        Err(error) => {
+                            tracing::warn!(%peer, %error, "an accepted connection was lost")
+                        }
                     }
                 }
-                // Accepting mostly fails for lack of file descriptors. The client waits in the backlog until the next
-                // attempt.
+                // Accepting mostly fails for lack of file descriptors. The client waits in the
+                // backlog until the next attempt.
                 Err(error) => {
                     tracing::warn!(%error, "a connection could not be accepted");
                     sleep(back_off).await;
@@ -171,8 +214,14 @@ impl Accepting {
         }
     }
 
-    /// Reads the PROXY header in the background. Until then the connection counts as one from the proxy's own address.
-    async fn greet_proxy(self: &Arc<Self>, mut stream: TcpStream, socket: proxy::Ends, orders: watch::Receiver<Order>) {
+    /// Reads the PROXY header in the background. Until then the connection counts as one from the
+    /// proxy's own address.
+    async fn greet_proxy(
+        self: &Arc<Self>,
+        mut stream: TcpStream,
+        socket: proxy::Ends,
+        orders: watch::Receiver<Order>,
+    ) {
         let (ticket, eviction) = self.port.service.admission.admit(socket.0.ip()).await;
         let this = Arc::clone(self);
         tokio::spawn(async move {
@@ -192,12 +241,29 @@ impl Accepting {
             Ok(stream) => stream,
             Err(error) => return tracing::warn!(%peer, %error, "an accepted connection was lost"),
         };
-        let Service { connections, connections_max, quotas, admission, .. } = &self.port.service;
-        // The service has a limit of its own, and shares the node's open files with the other services.
-        let limits = [(connections.own_sockets(), *connections_max), (connections.all_sockets(), self.sockets.clients)];
-        let limits = limits.into_iter().chain(quotas.iter().map(|quota| (Arc::weak_count(&quota.sockets), quota.max)));
-        let reached = limits.filter(|(count, max)| count >= max).max_by_key(|(count, max)| count - max);
-        if let Some((count, _)) = reached.filter(|(count, max)| count - max >= self.sockets.refused) {
+        let Service {
+            connections,
+            connections_max,
+            quotas,
+            admission,
+            ..
+        } = &self.port.service;
+        // The service has a limit of its own, and shares the node's open files with the other
+        // services.
+        let limits = [
+            (connections.own_sockets(), *connections_max),
+            (connections.all_sockets(), self.sockets.clients),
+        ];
+        let limits = limits.into_iter().chain(
+            quotas
+                .iter()
+                .map(|quota| (Arc::weak_count(&quota.sockets), quota.max)),
+        );
+        let reached = limits
+            .filter(|(count, max)| count >= max)
+            .max_by_key(|(count, max)| count - max);
+        if let Some((count, _)) = reached.filter(|(count, max)| count - max >= self.sockets.refused)
+        {
             tracing::warn!(%peer, count, "a connection beyond the limit was dropped");
             return;
         }
@@ -208,9 +274,25 @@ impl Accepting {
             Refusal::new(Reason::ClientLimit, text)
         });
         let (port, connected_at_ms) = (Arc::clone(&self.port), clock::wall_ms());
-        let endpoints = Endpoints { peer, local, connected_at_ms };
-        let counted = (connections.count_socket(), quotas.iter().map(|quota| Arc::downgrade(&quota.sockets)).collect());
-        let accepted = Accepted { stream, endpoints, refusal, admitted, counted };
+        let endpoints = Endpoints {
+            peer,
+            local,
+            connected_at_ms,
+        };
+        let counted = (
+            connections.count_socket(),
+            quotas
+                .iter()
+                .map(|quota| Arc::downgrade(&quota.sockets))
+                .collect(),
+        );
+        let accepted = Accepted {
+            stream,
+            endpoints,
+            refusal,
+            admitted,
+            counted,
+        };
         let start = move || {
             if let Err(error) = connection::start(port, accepted) {
                 tracing::warn!(%peer, %error, "an accepted connection was lost");

@@ -1,6 +1,8 @@
-//! The PROXY protocol, versions 1 and 2: a header with which a proxy announces its client's address.
+//! The PROXY protocol, versions 1 and 2: a header with which a proxy announces its client's
+//! address.
 //!
-//! The format is that of HAProxy's `proxy-protocol.txt`. The header comes before everything else, also before TLS.
+//! The format is that of HAProxy's `proxy-protocol.txt`. The header comes before everything else,
+//! also before TLS.
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
@@ -18,9 +20,9 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// The client's address, and the address to which it has connected.
 pub type Ends = (SocketAddr, SocketAddr);
 
-/// Reads the header, and no byte more. Returns the ends that it announces, or those of the socket if the proxy has made
-/// the connection for itself. Returns `None` if there is no valid header; that is logged, except for a health check
-/// that only connects.
+/// Reads the header, and no byte more. Returns the ends that it announces, or those of the socket
+/// if the proxy has made the connection for itself. Returns `None` if there is no valid header;
+/// that is logged, except for a health check that only connects.
 pub async fn accept(stream: &mut (impl AsyncRead + Unpin), socket: Ends) -> Option<Ends> {
     let read = timeout(TIMEOUT, read_header(stream)).await;
     match read.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into())) {
@@ -28,7 +30,9 @@ pub async fn accept(stream: &mut (impl AsyncRead + Unpin), socket: Ends) -> Opti
         Err(error) if error.kind() == ErrorKind::InvalidData => {
             tracing::warn!(peer = %socket.0, %error, "a connection is refused, because proxy_protocol is set");
         }
-        Err(error) => tracing::debug!(peer = %socket.0, %error, "a connection ended before its PROXY header"),
+        Err(error) => {
+            tracing::debug!(peer = %socket.0, %error, "a connection ended before its PROXY header")
+        }
     }
     None
 }
@@ -41,7 +45,8 @@ async fn read_header(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Option
         while !line.ends_with(b"\r\n") && LINE_START.len() + line.len() < LINE_LEN_MAX {
             line.push(stream.read_u8().await?);
         }
-        return parse_line(&line).ok_or_else(|| invalid("its PROXY header of version 1 is malformed"));
+        return parse_line(&line)
+            .ok_or_else(|| invalid("its PROXY header of version 1 is malformed"));
     }
     if !head.starts_with(&SIGNATURE[..LINE_START.len()]) {
         return Err(invalid("it does not begin with a PROXY header"));
@@ -61,7 +66,9 @@ fn parse_line(line: &[u8]) -> Option<Option<Ends>> {
     let end = |ip: &str, port: &str| Some(SocketAddr::new(ip.parse().ok()?, port.parse().ok()?));
     match line.split(' ').collect::<Vec<_>>()[..] {
         ["UNKNOWN", ..] => Some(None),
-        ["TCP4" | "TCP6", from, to, from_port, to_port] => Some(Some((end(from, from_port)?, end(to, to_port)?))),
+        ["TCP4" | "TCP6", from, to, from_port, to_port] => {
+            Some(Some((end(from, from_port)?, end(to, to_port)?)))
+        }
         _ => None,
     }
 }
@@ -84,7 +91,8 @@ where
     let (from, rest) = bytes.split_first_chunk::<N>()?;
     let (to, rest) = rest.split_first_chunk::<N>()?;
     let (from_port, rest) = rest.split_first_chunk()?;
-    let end = |ip: &[u8; N], port: &[u8; 2]| SocketAddr::new((*ip).into(), u16::from_be_bytes(*port));
+    let end =
+        |ip: &[u8; N], port: &[u8; 2]| SocketAddr::new((*ip).into(), u16::from_be_bytes(*port));
     Some((end(from, from_port), end(to, rest.first_chunk()?)))
 }
 
@@ -98,21 +106,46 @@ mod tests {
         let localhost = std::net::Ipv6Addr::LOCALHOST.octets();
         let own: SocketAddr = "10.0.0.1:9".parse().expect("an address");
         for (header, expected) in [
-            (b"PROXY TCP4 192.0.2.1 192.0.2.9 4 5672\r\n".to_vec(), Some("192.0.2.1:4")),
-            (b"PROXY TCP6 2001:db8::1 ::1 4 5672\r\n".to_vec(), Some("[2001:db8::1]:4")),
+            (
+                b"PROXY TCP4 192.0.2.1 192.0.2.9 4 5672\r\n".to_vec(),
+                Some("192.0.2.1:4"),
+            ),
+            (
+                b"PROXY TCP6 2001:db8::1 ::1 4 5672\r\n".to_vec(),
+                Some("[2001:db8::1]:4"),
+            ),
             (b"PROXY UNKNOWN\r\n".to_vec(), Some("10.0.0.1:9")),
-            (b"PROXY TCP4 192.0.2.1 192.0.2.9 65536 5672\r\n".to_vec(), None),
+            (
+                b"PROXY TCP4 192.0.2.1 192.0.2.9 65536 5672\r\n".to_vec(),
+                None,
+            ),
             ([LINE_START, &[b'x'; 200][..]].concat(), None),
             (b"AMQP\0\0\x09\x01".to_vec(), None),
-            (binary(b"\x21\x11\0\x0f\xc0\0\x02\x02\xc0\0\x02\x09\0\x04\0\x05\x04\0\0"), Some("192.0.2.2:4")),
-            (binary(&[b"\x21\x21\0\x24", &localhost[..], &localhost, b"\0\x04\0\x05"].concat()), Some("[::1]:4")),
+            (
+                binary(b"\x21\x11\0\x0f\xc0\0\x02\x02\xc0\0\x02\x09\0\x04\0\x05\x04\0\0"),
+                Some("192.0.2.2:4"),
+            ),
+            (
+                binary(
+                    &[
+                        b"\x21\x21\0\x24",
+                        &localhost[..],
+                        &localhost,
+                        b"\0\x04\0\x05",
+                    ]
+                    .concat(),
+                ),
+                Some("[::1]:4"),
+            ),
             (binary(b"\x20\0\0\0"), Some("10.0.0.1:9")),
             (binary(b"\x21\x11\0\x02ab"), None),
             (binary(b"\x31\x11\0\0"), None),
         ] {
             let bytes = [&header, &b"next"[..]].concat();
             let mut rest = &bytes[..];
-            let peer = accept(&mut rest, (own, own)).await.map(|(peer, _)| peer.to_string());
+            let peer = accept(&mut rest, (own, own))
+                .await
+                .map(|(peer, _)| peer.to_string());
             assert_eq!(peer.as_deref(), expected, "{header:?}");
             assert!(peer.is_none() || rest == b"next", "{header:?}");
         }

@@ -1,7 +1,8 @@
-//! The shell of this node's [`DiskHealth`]: it exchanges the reports with the peers, submits the probes, and publishes
-//! the sick nodes in the directory.
+//! The shell of this node's [`DiskHealth`]: it exchanges the reports with the peers, submits the
+//! probes, and publishes the sick nodes in the directory.
 //!
-//! Nothing here waits for the disk or for an actor. It needs a thread of its own, because a hung disk can block others.
+//! Nothing here waits for the disk or for an actor. It needs a thread of its own, because a hung
+//! disk can block others.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -25,7 +26,12 @@ pub struct DiskWatch {
 impl DiskWatch {
     /// Begins with no sick node. The probes go to `writer`.
     pub fn new(directory: Arc<Directory>, view: View, writer: Arc<dyn Submit>) -> Self {
-        Self { health: Mutex::new(DiskHealth::new(directory.node())), directory, view, writer }
+        Self {
+            health: Mutex::new(DiskHealth::new(directory.node())),
+            directory,
+            view,
+            writer,
+        }
     }
 
     /// Records a peer's report. The next tick publishes its verdict.
@@ -33,7 +39,8 @@ impl DiskWatch {
         self.health().receive(from, report);
     }
 
-    /// Must be called every [`TICK_MS`](warren_cluster::disk_health::TICK_MS), with the writes since the last call.
+    /// Must be called every [`TICK_MS`](warren_cluster::disk_health::TICK_MS), with the writes
+    /// since the last call.
     pub fn tick(&self, sample: Sample) {
         let mut reachable = self.directory.reachable();
         reachable.retain(|node| *node != self.directory.node());
@@ -41,13 +48,24 @@ impl DiskWatch {
         let size = self.view.catalog().nodes().count().max(reachable.len() + 1);
 
         let mut health = self.health();
-        let actions = health.tick(sample, Cluster { size, reachable: &reachable });
+        let actions = health.tick(
+            sample,
+            Cluster {
+                size,
+                reachable: &reachable,
+            },
+        );
         let sick = health.sick_nodes();
         drop(health);
 
         if actions.probe {
-            // Fails only if the writer has stopped. It has then reported why, and the node is shutting down.
-            let _ = self.writer.submit(Request { writes: Vec::new(), sync: true, done: None });
+            // Fails only if the writer has stopped. It has then reported why, and the node is
+            // shutting down.
+            let _ = self.writer.submit(Request {
+                writes: Vec::new(),
+                sync: true,
+                done: None,
+            });
         }
         if let Some(report) = actions.report {
             for peer in reachable {
@@ -71,13 +89,17 @@ impl DiskWatch {
                     node = self.directory.name_of(*node),
                     write_ms = sickness.write_ms,
                     majority_ms = sickness.majority_ms,
-                    "a node's disk is sick: it hangs, or is far slower than the others. The node gives up leading"
+                    "a node's disk is sick: it hangs, or is far slower than the others. The node \
+                     gives up leading"
                 );
             }
         }
         for node in before.keys() {
             if !now.contains_key(node) && self.directory.reachable().contains(node) {
-                tracing::info!(node = self.directory.name_of(*node), "a node's disk is well again, and it may lead");
+                tracing::info!(
+                    node = self.directory.name_of(*node),
+                    "a node's disk is well again, and it may lead"
+                );
             }
         }
     }

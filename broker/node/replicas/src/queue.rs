@@ -1,4 +1,5 @@
-//! The two shells of a queue's state machine: a replica of a Raft group, and a transient queue without a log.
+//! The two shells of a queue's state machine: a replica of a Raft group, and a transient queue
+//! without a log.
 
 use warren_directory::fairness::Turn;
 use warren_machines::base as machine;
@@ -38,22 +39,36 @@ pub use driver::Driver;
 pub use kinds::{Kinds, MachineKind};
 pub use schedule::{Deadline, WakeSchedule};
 
-/// The settings for a new state machine: those from the queue's declaration, since they never change. Policies come
-/// later, through the log.
+/// The settings for a new state machine: those from the queue's declaration, since they never
+/// change. Policies come later, through the log.
 pub fn declared(queue: &Queue) -> machine::Config {
     // These have no arguments.
     if !queue.is_listed() {
-        return machine_config(queue, Arguments { policies: Box::default(), ..queue.settings.clone() });
+        return machine_config(
+            queue,
+            Arguments {
+                policies: Box::default(),
+                ..queue.settings.clone()
+            },
+        );
     }
-    machine_config(queue, Arguments::read(queue.kind, &queue.arguments.unpack()))
+    machine_config(
+        queue,
+        Arguments::read(queue.kind, &queue.arguments.unpack()),
+    )
 }
 
 /// The capacity of a queue's mailbox, in messages, and its actor's turn.
 ///
-/// A protocol's store or inbox can get a message from each device at once. If its mailbox dropped them, and Raft's messages
-/// with them, the devices' repeats would keep it full. With a common turn it would fall behind its thread's connections.
+/// A protocol's store or inbox can get a message from each device at once. If its mailbox dropped
+/// them, and Raft's messages with them, the devices' repeats would keep it full. With a common turn
+/// it would fall behind its thread's connections.
 fn allowance(queue: &Queue) -> (usize, Turn) {
-    if kinds::is_of_protocol(queue) { (1 << 18, Turn::longer_by(25)) } else { (1_024, Turn::default()) }
+    if kinds::is_of_protocol(queue) {
+        (1 << 18, Turn::longer_by(25))
+    } else {
+        (1_024, Turn::default())
+    }
 }
 
 /// The settings now in force, with policies applied.
@@ -62,5 +77,10 @@ pub(crate) fn config(queue: &Queue) -> machine::Config {
 }
 
 fn machine_config(queue: &Queue, settings: Arguments) -> machine::Config {
-    machine::Config { kind: queue.kind, auto_delete: queue.auto_delete, settings, bounds: machine::Bounds::DEFAULT }
+    machine::Config {
+        kind: queue.kind,
+        auto_delete: queue.auto_delete,
+        settings,
+        bounds: machine::Bounds::DEFAULT,
+    }
 }

@@ -1,4 +1,5 @@
-//! Manages this node's replicas: the metadata replica, and the replicas of the queues that are placed on this node.
+//! Manages this node's replicas: the metadata replica, and the replicas of the queues that are
+//! placed on this node.
 //!
 //! ```text
 //! metadata's log ─▶ MetadataReplica ── what should be ─▶ Replicas ── starts, moves, retires, deletes ─▶ queues' actors
@@ -7,10 +8,11 @@
 //!                                                            └──────────── what has become of them ────────┘
 //! ```
 //!
-//! Nothing else starts or ends a replica. Whether one that is running has an actor or is dormant is up to its handle
-//! (`queue/handle.rs`) and the sweep (`replicas/sweep.rs`). The metadata hold the desired state, [`Replicas`] reconciles this node
-//! with it, and the actors are registered in the [`directory`](warren_directory::directory). There is one exception: after a
-//! panic, a transient queue's actor stops itself and asks the metadata to delete the queue, because there is no log to
+//! Nothing else starts or ends a replica. Whether one that is running has an actor or is dormant is
+//! up to its handle (`queue/handle.rs`) and the sweep (`replicas/sweep.rs`). The metadata hold the
+//! desired state, [`Replicas`] reconciles this node with it, and the actors are registered in the
+//! [`directory`](warren_directory::directory). There is one exception: after a panic, a transient
+//! queue's actor stops itself and asks the metadata to delete the queue, because there is no log to
 //! rebuild it from.
 //!
 //! Each group is in exactly one [`State`] on this node, or it is gone:
@@ -24,13 +26,14 @@
 //!                                    Running ◀──────────────────────────────────────────────┘ placed here again
 //! ```
 //!
-//! A replica that is not in the store is [`State::Waiting`] instead of running until this incarnation has joined its cluster.
+//! A replica that is not in the store is [`State::Waiting`] instead of running until this
+//! incarnation has joined its cluster.
 //!
-//! The owner is not involved in elections, which are up to the Raft group, or in membership changes during a move,
-//! which are up to its leader (`queue/placement.rs`).
+//! The owner is not involved in elections, which are up to the Raft group, or in membership changes
+//! during a move, which are up to its leader (`queue/placement.rs`).
 //!
-//! This file is the pure part: events in, effects out, no actor, no clock, no disk. `replicas/owner.rs` performs the
-//! effects, `replicas/actor.rs` is the actor around it all.
+//! This file is the pure part: events in, effects out, no actor, no clock, no disk.
+//! `replicas/owner.rs` performs the effects, `replicas/actor.rs` is the actor around it all.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -51,25 +54,28 @@ mod tests;
 /// The state of a group on this node. A group that is gone has no state.
 #[derive(Clone, Debug)]
 pub enum State {
-    /// The store has no such replica, and the metadata may be outdated. An earlier incarnation may have deleted it with its
-    /// queue. If it began anew, it would help a replica that has missed the deletion to a majority.
+    /// The store has no such replica, and the metadata may be outdated. An earlier incarnation may
+    /// have deleted it with its queue. If it began anew, it would help a replica that has missed
+    /// the deletion to a majority.
     ///
-    /// So a founder has also had no replica before it first joins, and none has to assume that it has lost a log.
+    /// So a founder has also had no replica before it first joins, and none has to assume that it
+    /// has lost a log.
     Waiting(Arc<Queue>),
     /// The replica was started. It may be dormant.
     Running {
-        /// The placement epoch that brought the replica here. Earlier placements, which a restarted node replays, do
-        /// not affect it.
+        /// The placement epoch that brought the replica here. Earlier placements, which a restarted
+        /// node replays, do not affect it.
         placement_epoch: u64,
     },
-    /// The replica was removed from its group, and its data is being deleted. No other replica of the group may start
-    /// here before that is done.
+    /// The replica was removed from its group, and its data is being deleted. No other replica of
+    /// the group may start here before that is done.
     Retiring {
         /// What to do once the data is deleted.
         next: Next,
     },
-    /// The queue was deleted, and its data is being deleted. When this incarnation joins its cluster, it deletes
-    /// leftover data from the store; this state makes it skip the group. After that, the state is not used.
+    /// The queue was deleted, and its data is being deleted. When this incarnation joins its
+    /// cluster, it deletes leftover data from the store; this state makes it skip the group. After
+    /// that, the state is not used.
     Deleting,
 }
 
@@ -80,7 +86,8 @@ pub enum Next {
     Nothing,
     /// The queue was placed here again: a new replica starts.
     Start(Arc<Queue>),
-    /// The queue was deleted: also delete the Raft state that a retired replica leaves for a later one.
+    /// The queue was deleted: also delete the Raft state that a retired replica leaves for a later
+    /// one.
     Delete,
 }
 
@@ -96,7 +103,8 @@ pub struct Stored {
 /// An input to [`Replicas`]: a metadata change, or the completed deletion of a replica's data.
 #[derive(Clone, Debug)]
 pub enum Event {
-    /// A queue's placement according to the metadata. The queue may be new, and the placement may be unchanged.
+    /// A queue's placement according to the metadata. The queue may be new, and the placement may
+    /// be unchanged.
     Placed {
         /// The queue's metadata, including its placement.
         queue: Arc<Queue>,
@@ -109,7 +117,8 @@ pub enum Event {
     Deleted(GroupId),
     /// This incarnation has joined its cluster and applied all earlier metadata changes.
     Joined {
-        /// The groups in the store, each with its queue from the metadata; `None` if they have none.
+        /// The groups in the store, each with its queue from the metadata; `None` if they have
+        /// none.
         stored: Vec<(GroupId, Option<Arc<Queue>>)>,
         /// The groups that a lost entry of the metadata may have declared, or moved to this node.
         undeclared: BTreeSet<GroupId>,
@@ -131,14 +140,16 @@ pub enum Effect {
     Retire(GroupId),
     /// Like [`Effect::Retire`], for a stored replica that has no actor.
     RetireStored(GroupId),
-    /// The queue was deleted: tell its sessions, and have its actor, if there is one, delete all data.
+    /// The queue was deleted: tell its sessions, and have its actor, if there is one, delete all
+    /// data.
     Delete(GroupId),
     /// Delete everything that the store holds of a group without an actor.
     DeleteStored(GroupId),
     /// Tell the operator about a stored replica that stays although the metadata do not know of it.
     ReportUndeclared(GroupId),
-    /// A forced recovery abandoned this node's replica. Tell the queue's other replicas, so that their leader checks
-    /// its sessions again: the abandoned replica may have been the only one to learn that some of them ended.
+    /// A forced recovery abandoned this node's replica. Tell the queue's other replicas, so that
+    /// their leader checks its sessions again: the abandoned replica may have been the only one to
+    /// learn that some of them ended.
     AnnounceAbandoned(Arc<Queue>),
 }
 
@@ -153,7 +164,11 @@ pub struct Replicas {
 impl Replicas {
     /// The state at startup, without any replicas.
     pub fn new(node_incarnation: NodeIncarnation) -> Self {
-        Self { node_incarnation, groups: BTreeMap::new(), has_joined: false }
+        Self {
+            node_incarnation,
+            groups: BTreeMap::new(),
+            has_joined: false,
+        }
     }
 
     /// The group's state on this node; `None` if it is gone.
@@ -167,7 +182,12 @@ impl Replicas {
             Event::Placed { queue, stored } => self.placed(queue, stored, out),
             Event::Configured(queue) => match self.groups.get_mut(&queue.group) {
                 Some(State::Running { .. }) => out.push(Effect::Configure(queue)),
-                Some(State::Waiting(next) | State::Retiring { next: Next::Start(next) }) => *next = queue,
+                Some(
+                    State::Waiting(next)
+                    | State::Retiring {
+                        next: Next::Start(next),
+                    },
+                ) => *next = queue,
                 Some(State::Retiring { .. } | State::Deleting) | None => {}
             },
             Event::Deleted(group) => self.deleted(group, out),
@@ -215,8 +235,10 @@ impl Replicas {
             Some(State::Running { .. }) if is_here => {
                 out.extend((!queue.is_transient()).then(|| Effect::Place(queue)));
             }
-            // A replayed placement removed the replica, but a later one, not applied yet, added it again.
-            Some(State::Running { placement_epoch }) if queue.placement_epoch() < *placement_epoch => {}
+            // A replayed placement removed the replica, but a later one, not applied yet, added it
+            // again.
+            Some(State::Running { placement_epoch })
+                if queue.placement_epoch() < *placement_epoch => {}
             Some(state @ State::Running { .. }) => {
                 let next = Next::Nothing;
                 *state = State::Retiring { next };
@@ -235,7 +257,8 @@ impl Replicas {
 
     /// Whether a forced recovery abandoned the replica that is stored here.
     fn is_abandoned(&self, queue: &Queue, stored: Option<Stored>) -> bool {
-        let survived = queue.recovery_epoch() == 0 || queue.founders().contains(&self.node_incarnation.node);
+        let survived =
+            queue.recovery_epoch() == 0 || queue.founders().contains(&self.node_incarnation.node);
         !survived && stored.is_some_and(|stored| stored.recovery_epoch < queue.recovery_epoch())
     }
 
@@ -245,9 +268,15 @@ impl Replicas {
             return drop(self.groups.insert(queue.group, State::Waiting(queue)));
         }
         // The stored replica may stem from a later placement than the one that is being replayed.
-        let placement_epoch = stored.map_or_else(|| queue.placement_epoch(), |stored| stored.placement_epoch);
-        let before = self.groups.insert(queue.group, State::Running { placement_epoch });
-        assert!(before.is_none(), "a node has one replica of a group at a time");
+        let placement_epoch =
+            stored.map_or_else(|| queue.placement_epoch(), |stored| stored.placement_epoch);
+        let before = self
+            .groups
+            .insert(queue.group, State::Running { placement_epoch });
+        assert!(
+            before.is_none(),
+            "a node has one replica of a group at a time"
+        );
         out.push(Effect::Start(queue));
     }
 
@@ -303,7 +332,9 @@ impl Replicas {
             match state {
                 State::Waiting(queue) => self.start(queue, None, out),
                 State::Deleting => {}
-                State::Running { .. } | State::Retiring { .. } => drop(self.groups.insert(group, state)),
+                State::Running { .. } | State::Retiring { .. } => {
+                    drop(self.groups.insert(group, state))
+                }
             }
         }
     }

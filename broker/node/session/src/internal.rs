@@ -1,12 +1,13 @@
-//! A client within the broker: a session without a socket. The HTTP API, replays, shovels and federation links use it, so
-//! their permissions, limits, error texts and statistics are the same as for any client.
+//! A client within the broker: a session without a socket. The HTTP API, replays, shovels and
+//! federation links use it, so their permissions, limits, error texts and statistics are the same
+//! as for any client.
 //!
 //! ```text
 //!  owner ── Client ──▶ State: Session ◀── task ◀──▶ queues, the metadata, statistics
 //! ```
 //!
-//! The owner starts a request in the [`State`] and waits there for the result. The [`task`] does the IO. It outlives the
-//! owner, so the session ends in order even if an HTTP client disconnects.
+//! The owner starts a request in the [`State`] and waits there for the result. The [`task`] does
+//! the IO. It outlives the owner, so the session ends in order even if an HTTP client disconnects.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::rc::Rc;
@@ -32,7 +33,8 @@ use crate::session::{Answer, Confirm, Reason, Refusal, Request, Tags};
 mod state;
 mod task;
 
-/// The timeout for each reply. A publish that cannot be committed is nacked shortly before this timeout.
+/// The timeout for each reply. A publish that cannot be committed is nacked shortly before this
+/// timeout.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(35);
 
 /// A session with one channel, with confirms. Dropping it ends the session.
@@ -94,8 +96,8 @@ pub enum Queues {
 }
 
 impl Client {
-    /// Opens a session on this thread, for a user whom the caller has authenticated. It ends when that login
-    /// expires. For limits, it counts as one connection with one channel.
+    /// Opens a session on this thread, for a user whom the caller has authenticated. It ends when
+    /// that login expires. For limits, it counts as one connection with one channel.
     pub async fn open(
         shared: &Arc<Shared>,
         (user, peer): (Arc<Principal>, IpAddr),
@@ -104,13 +106,30 @@ impl Client {
     ) -> Result<Self, Refusal> {
         shared.metadata.catch_up().await;
         let alarms = Some(Arc::clone(&shared.alarms));
-        Self { handle: Handle::start(shared, user, peer), alarms, _permit: permit }.enter(vhost, false).await
+        Self {
+            handle: Handle::start(shared, user, peer),
+            alarms,
+            _permit: permit,
+        }
+        .enter(vhost, false)
+        .await
     }
 
-    /// Opens the session that publishes the node's events. Its owner decides what may be published during an alarm.
+    /// Opens the session that publishes the node's events. Its owner decides what may be published
+    /// during an alarm.
     pub async fn open_for_events(shared: &Arc<Shared>, vhost: &str) -> Result<Self, Refusal> {
-        let handle = Handle::start(shared, Arc::new(Principal::broker()), Ipv4Addr::LOCALHOST.into());
-        Self { handle, alarms: None, _permit: None }.enter(vhost, true).await
+        let handle = Handle::start(
+            shared,
+            Arc::new(Principal::broker()),
+            Ipv4Addr::LOCALHOST.into(),
+        );
+        Self {
+            handle,
+            alarms: None,
+            _permit: None,
+        }
+        .enter(vhost, true)
+        .await
     }
 
     async fn enter(self, vhost: &str, is_event_source: bool) -> Result<Self, Refusal> {
@@ -141,8 +160,9 @@ impl Client {
         }
     }
 
-    /// Waits until memory limits and alarms allow it, publishes a message, and returns whether it was routed. The
-    /// message is only safe once [`Client::confirm`] has confirmed it. Sequence numbers start at 1.
+    /// Waits until memory limits and alarms allow it, publishes a message, and returns whether it
+    /// was routed. The message is only safe once [`Client::confirm`] has confirmed it. Sequence
+    /// numbers start at 1.
     pub async fn publish(&mut self, message: &Outgoing) -> Result<bool, Refusal> {
         self.update(|state| state.session.check_body_size(message.body.len() as u64))?;
         self.wait_for_room(message.body.len()).await?;
@@ -163,8 +183,8 @@ impl Client {
         self.wait(State::take_sent).await?
     }
 
-    /// Whether memory limits and alarms allow the next message, of `size` bytes. If not, ask again after a
-    /// [turn](Client::turned).
+    /// Whether memory limits and alarms allow the next message, of `size` bytes. If not, ask again
+    /// after a [turn](Client::turned).
     pub fn has_room(&self, size: usize) -> Result<bool, Refusal> {
         self.handle.with(|state| {
             if state.announce(size) {
@@ -176,7 +196,8 @@ impl Client {
 
     async fn wait_for_room(&self, size: usize) -> Result<(), Refusal> {
         self.has_room(size)?;
-        self.wait(|state| (state.has_room() && self.alarm().is_none()).then_some(())).await
+        self.wait(|state| (state.has_room() && self.alarm().is_none()).then_some(()))
+            .await
     }
 
     /// The alarm that blocks publishers, if there is one.
@@ -185,7 +206,8 @@ impl Client {
         active.is_any().then(|| active.reason())
     }
 
-    /// Waits for the session's next turn, in which confirms, deliveries, room or a failure may arrive.
+    /// Waits for the session's next turn, in which confirms, deliveries, room or a failure may
+    /// arrive.
     pub async fn turned(&self) {
         self.handle.wake_owner.notified().await;
     }
@@ -200,8 +222,8 @@ impl Client {
         self.wait(State::take_confirm).await
     }
 
-    /// Starts the session's only consumer, which moves messages and has to settle them. It has no prefetch limit, but
-    /// the queue sends more only as they are taken.
+    /// Starts the session's only consumer, which moves messages and has to settle them. It has no
+    /// prefetch limit, but the queue sends more only as they are taken.
     pub async fn consume(&mut self, queue: &str, tag: &str) -> Result<(), Refusal> {
         self.update(|state| state.consume(queue, tag, Default::default(), true, None))?;
         self.wait(State::take_reply).await?.map(drop)
@@ -217,30 +239,40 @@ impl Client {
         self.update(|state| state.settle(tags, outcome))
     }
 
-    /// Ends the consumer, requeues all unsettled messages, and closes the session. Unlike a plain close, this does not
-    /// count as a failed delivery of those messages.
+    /// Ends the consumer, requeues all unsettled messages, and closes the session. Unlike a plain
+    /// close, this does not count as a failed delivery of those messages.
     pub async fn requeue_and_close(self) -> Result<(), Refusal> {
         self.update(State::requeue_all)?;
-        self.wait(|state| state.session.is_drained().then_some(())).await?;
+        self.wait(|state| state.session.is_drained().then_some(()))
+            .await?;
         self.close().await
     }
 
-    /// Ends the session. Waits for a limited time until the queues have applied everything that it has sent.
+    /// Ends the session. Waits for a limited time until the queues have applied everything that it
+    /// has sent.
     pub async fn close(self) -> Result<(), Refusal> {
         self.update(|state| {
             state.close();
             Ok(())
         })?;
-        self.wait(|state| state.session.is_over().then_some(())).await
+        self.wait(|state| state.session.is_over().then_some(()))
+            .await
     }
 
     /// Takes what has arrived in the session's [`State`], also after a failure.
     pub fn take<T>(&self, take: impl FnOnce(&mut State) -> Option<T>) -> Option<T> {
-        self.handle.with(take).ok()?.inspect(|_| self.handle.wake_task.notify_one())
+        self.handle
+            .with(take)
+            .ok()?
+            .inspect(|_| self.handle.wake_task.notify_one())
     }
 
-    /// Applies `change` to the session's [`State`] and wakes the background task. Fails if the session has failed.
-    pub fn update<T>(&self, change: impl FnOnce(&mut State) -> Result<T, Refusal>) -> Result<T, Refusal> {
+    /// Applies `change` to the session's [`State`] and wakes the background task. Fails if the
+    /// session has failed.
+    pub fn update<T>(
+        &self,
+        change: impl FnOnce(&mut State) -> Result<T, Refusal>,
+    ) -> Result<T, Refusal> {
         self.handle.wake_task.notify_one();
         self.handle.with(|state| {
             state.check_failure()?;
@@ -253,8 +285,8 @@ impl Client {
         found.ok_or_else(|| unavailable("the cluster does not answer in time"))
     }
 
-    /// Calls `poll` now and after each turn of the session, until `poll` returns `Some` or the session fails. Returns
-    /// `None` on timeout.
+    /// Calls `poll` now and after each turn of the session, until `poll` returns `Some` or the
+    /// session fails. Returns `None` on timeout.
     async fn wait_within<T>(
         &self,
         within: Duration,
@@ -269,7 +301,10 @@ impl Client {
                 return Ok(Some(found));
             }
             self.handle.with(|state| state.check_failure())??;
-            if timeout_at(deadline, self.handle.wake_owner.notified()).await.is_err() {
+            if timeout_at(deadline, self.handle.wake_owner.notified())
+                .await
+                .is_err()
+            {
                 return Ok(None);
             }
         }

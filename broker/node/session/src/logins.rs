@@ -1,7 +1,9 @@
-//! The chain of backends that checks logins, and answers the questions about permissions that need a server.
+//! The chain of backends that checks logins, and answers the questions about permissions that need
+//! a server.
 //!
-//! The first backend that accepts a login decides. One that refuses or fails passes the login on to the next one. One
-//! that is slow does not, or a user whom two backends know could get the rights of either.
+//! The first backend that accepts a login decides. One that refuses or fails passes the login on to
+//! the next one. One that is slow does not, or a user whom two backends know could get the rights
+//! of either.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -9,7 +11,9 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use warren_machines::auth::BackendKind::{Internal, OAuth2};
-use warren_machines::auth::{BackendKind, BackendPair, Credentials, Denial, Principal, Question, Rights, is_token};
+use warren_machines::auth::{
+    BackendKind, BackendPair, Credentials, Denial, Principal, Question, Rights, is_token,
+};
 use warren_machines::metadata::{Catalog, View};
 
 pub use self::gate::{Caching, Gate};
@@ -24,10 +28,11 @@ mod tests;
 /// The default for [`Logins::grace_ms`].
 const GRACE_MS: u64 = 3_600_000;
 
-/// A backend other than the user table. Its [`Gate`] bounds, shares, caches and counts the calls, and runs them on a
-/// thread that serves no client. A call is dropped when its time is up.
+/// A backend other than the user table. Its [`Gate`] bounds, shares, caches and counts the calls,
+/// and runs them on a thread that serves no client. A call is dropped when its time is up.
 pub trait Backend: Send + Sync + 'static {
-    /// Checks the credentials. The answer must not depend on the client's address, because it is cached without that.
+    /// Checks the credentials. The answer must not depend on the client's address, because it is
+    /// cached without that.
     fn authenticate<'a>(
         &'a self,
         credentials: &'a Credentials,
@@ -44,7 +49,11 @@ pub trait Backend: Send + Sync + 'static {
     }
 
     /// Answers for a principal to whom it has given [`Rights::Remote`].
-    fn ask<'a>(&'a self, _inquiry: &'a Inquiry, _trace: &'a Trace) -> BoxFuture<'a, Result<(), Denial>> {
+    fn ask<'a>(
+        &'a self,
+        _inquiry: &'a Inquiry,
+        _trace: &'a Trace,
+    ) -> BoxFuture<'a, Result<(), Denial>> {
         Box::pin(async { Err(Denial::Failed("the backend takes no questions".into())) })
     }
 }
@@ -72,13 +81,18 @@ impl Trace {
     /// Adds a plain sentence, which must have no secret.
     pub fn note(&self, step: impl FnOnce() -> String) {
         if let Some(steps) = &self.0 {
-            steps.lock().unwrap_or_else(PoisonError::into_inner).push(step());
+            steps
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .push(step());
         }
     }
 
     /// Removes the steps so far.
     pub fn take(&self) -> Vec<String> {
-        let take = |steps: &Arc<Mutex<_>>| std::mem::take(&mut *steps.lock().unwrap_or_else(PoisonError::into_inner));
+        let take = |steps: &Arc<Mutex<_>>| {
+            std::mem::take(&mut *steps.lock().unwrap_or_else(PoisonError::into_inner))
+        };
         self.0.as_ref().map(take).unwrap_or_default()
     }
 }
@@ -98,17 +112,27 @@ pub struct Logins {
 impl Default for Logins {
     fn default() -> Self {
         let chain = vec![Internal.into()];
-        Self { http_chain: chain.clone(), chain, gates: BTreeMap::new(), passwords: Arc::default(), grace_ms: GRACE_MS }
+        Self {
+            http_chain: chain.clone(),
+            chain,
+            gates: BTreeMap::new(),
+            passwords: Arc::default(),
+            grace_ms: GRACE_MS,
+        }
     }
 }
 
 impl Logins {
     pub fn chain_for(&self, credentials: &Credentials) -> &[BackendPair] {
-        if credentials.is_http { &self.http_chain } else { &self.chain }
+        if credentials.is_http {
+            &self.http_chain
+        } else {
+            &self.chain
+        }
     }
 
-    /// The principal, if the user table is first in the chain and accepts the credentials without a wait. Otherwise
-    /// [`Logins::log_in`] decides.
+    /// The principal, if the user table is first in the chain and accepts the credentials without a
+    /// wait. Otherwise [`Logins::log_in`] decides.
     pub fn known(&self, catalog: &Catalog, credentials: &Credentials) -> Option<Principal> {
         let user = catalog
             .user(&credentials.user)
@@ -117,16 +141,29 @@ impl Logins {
             .password
             .as_ref()
             .map(|given| catalog.login_attempt(credentials.peer, &credentials.user, &given.0));
-        attempt.is_none_or(|attempt| self.passwords.is_known(&attempt)).then(|| Principal::local(user.name.clone()))
+        attempt
+            .is_none_or(|attempt| self.passwords.is_known(&attempt))
+            .then(|| Principal::local(user.name.clone()))
     }
 
-    /// Tries the chain. The error has each backend's reason, for the log. The caller checks `loopback_users`.
-    pub async fn log_in(&self, view: &View, credentials: &Credentials) -> Result<Principal, String> {
+    /// Tries the chain. The error has each backend's reason, for the log. The caller checks
+    /// `loopback_users`.
+    pub async fn log_in(
+        &self,
+        view: &View,
+        credentials: &Credentials,
+    ) -> Result<Principal, String> {
         let mut chain = self.chain_for(credentials).to_vec();
         let is_alone = chain == [Internal.into()];
-        // The user table slows down those whom it refuses, so it comes last for the users of other backends.
-        let has_password = view.user(&credentials.user).is_some_and(|user| user.password.is_some());
-        let is_token = credentials.password.as_ref().is_some_and(|given| is_token(&given.0))
+        // The user table slows down those whom it refuses, so it comes last for the users of other
+        // backends.
+        let has_password = view
+            .user(&credentials.user)
+            .is_some_and(|user| user.password.is_some());
+        let is_token = credentials
+            .password
+            .as_ref()
+            .is_some_and(|given| is_token(&given.0))
             && chain.iter().any(|pair| pair.authn == OAuth2);
         if credentials.password.is_some() && (is_token || !has_password) {
             chain.retain(|pair| pair.authn != Internal || has_password || !is_token);
@@ -134,7 +171,10 @@ impl Logins {
         }
         let mut reasons = Vec::new();
         for pair in chain {
-            match self.try_pair(view, pair, credentials, &Trace::default()).await {
+            match self
+                .try_pair(view, pair, credentials, &Trace::default())
+                .await
+            {
                 Ok(principal) => return Ok(principal),
                 Err((_, denial)) if is_alone => return Err(denial.to_string()),
                 Err((backend, denial)) => reasons.push(format!("{}: {denial}", backend.name())),
@@ -143,7 +183,8 @@ impl Logins {
         Err(reasons.join("; "))
     }
 
-    /// Tries one entry of the chain. The error names the backend that has not accepted the credentials.
+    /// Tries one entry of the chain. The error names the backend that has not accepted the
+    /// credentials.
     pub async fn try_pair(
         &self,
         view: &View,
@@ -151,24 +192,48 @@ impl Logins {
         credentials: &Credentials,
         trace: &Trace,
     ) -> Result<Principal, (BackendKind, Denial)> {
-        let mut principal =
-            self.call(view, authn, credentials, false, trace).await.map_err(|denial| (authn, denial))?;
-        if authn == BackendKind::Ldap && self.chain_for(credentials).contains(&BackendPair { authn, authz: Internal }) {
-            // Another spelling would give the user another account, or the rights of a later entry of the chain.
-            let is_twin = |name: &str| name != credentials.user && is_same_in_directory(name, &credentials.user);
+        let mut principal = self
+            .call(view, authn, credentials, false, trace)
+            .await
+            .map_err(|denial| (authn, denial))?;
+        if authn == BackendKind::Ldap
+            && self.chain_for(credentials).contains(&BackendPair {
+                authn,
+                authz: Internal,
+            })
+        {
+            // Another spelling would give the user another account, or the rights of a later entry
+            // of the chain.
+            let is_twin = |name: &str| {
+                name != credentials.user && is_same_in_directory(name, &credentials.user)
+            };
             if let Some(twin) = view.catalog().users().find(|user| is_twin(&user.name)) {
-                let reason = format!("the user table has '{}', which LDAP takes for the same name", twin.name);
+                let reason = format!(
+                    "the user table has '{}', which LDAP takes for the same name",
+                    twin.name
+                );
                 return Err((authz, Denial::Refused(reason)));
             }
         }
         if authz != authn {
             trace.note(|| format!("{} says that this is '{}'", authn.name(), principal.name));
-            let credentials = Credentials { user: principal.name.to_string(), ..credentials.clone() };
-            let mut second =
-                self.call(view, authz, &credentials, true, trace).await.map_err(|denial| (authz, denial))?;
-            second.external_tags.retain(|tag| !principal.external_tags.contains(tag));
+            let credentials = Credentials {
+                user: principal.name.to_string(),
+                ..credentials.clone()
+            };
+            let mut second = self
+                .call(view, authz, &credentials, true, trace)
+                .await
+                .map_err(|denial| (authz, denial))?;
+            second
+                .external_tags
+                .retain(|tag| !principal.external_tags.contains(tag));
             principal.external_tags.extend(second.external_tags);
-            principal.expires_ms = principal.expires_ms.into_iter().chain(second.expires_ms).min();
+            principal.expires_ms = principal
+                .expires_ms
+                .into_iter()
+                .chain(second.expires_ms)
+                .min();
             principal.rights = second.rights;
         }
         Ok(principal)
@@ -183,29 +248,41 @@ impl Logins {
         trace: &Trace,
     ) -> Result<Principal, Denial> {
         if backend != Internal {
-            return self.gate(backend)?.log_in(credentials, is_proven, trace).await;
+            return self
+                .gate(backend)?
+                .log_in(credentials, is_proven, trace)
+                .await;
         }
         trace.note(|| match view.user(&credentials.user) {
-            Some(user) if user.password.is_none() => "the user table has this user, without a password".into(),
+            Some(user) if user.password.is_none() => {
+                "the user table has this user, without a password".into()
+            }
             Some(_) => "the user table has this user".into(),
             None => "the user table has no such user".into(),
         });
         if let Some(password) = credentials.password.as_ref().filter(|_| !is_proven) {
-            let attempt = view.catalog().login_attempt(credentials.peer, &credentials.user, &password.0);
+            let attempt =
+                view.catalog()
+                    .login_attempt(credentials.peer, &credentials.user, &password.0);
             self.passwords.expect_users(view.catalog().users().len());
             if !self.passwords.check(attempt).await {
                 return Err(Denial::Refused("invalid credentials".into()));
             }
         }
-        let user = view.user(&credentials.user).ok_or_else(|| Denial::Refused("not found".into()))?;
+        let user = view
+            .user(&credentials.user)
+            .ok_or_else(|| Denial::Refused("not found".into()))?;
         Ok(Principal::local(user.name.clone()))
     }
 
     fn gate(&self, backend: BackendKind) -> Result<&Arc<Gate>, Denial> {
-        self.gates.get(&backend).ok_or_else(|| Denial::Failed("this node does not use the backend".into()))
+        self.gates
+            .get(&backend)
+            .ok_or_else(|| Denial::Failed("this node does not use the backend".into()))
     }
 
-    /// Checks a permission of any principal, and asks its backend if [`Principal::decide`] cannot tell.
+    /// Checks a permission of any principal, and asks its backend if [`Principal::decide`] cannot
+    /// tell.
     pub async fn ask(
         &self,
         view: &View,
@@ -214,7 +291,8 @@ impl Logins {
         question: Question<&str>,
         trace: &Trace,
     ) -> Result<(), Denial> {
-        self.inquire(view, principal, (vhost, question), false, trace).await
+        self.inquire(view, principal, (vhost, question), false, trace)
+            .await
     }
 
     /// The same. A review waits for as long as it takes until the backend has time for it.
@@ -237,7 +315,9 @@ impl Logins {
                     vhost: vhost.to_owned(),
                     question: question.map(ToString::to_string),
                 };
-                self.gate(remote.backend)?.ask(inquiry, is_review, trace).await
+                self.gate(remote.backend)?
+                    .ask(inquiry, is_review, trace)
+                    .await
             }
             _ => Err(Denial::Refused("no permission matches".into())),
         }
@@ -245,7 +325,9 @@ impl Logins {
 
     /// For how long the yes of a principal's backend may be used without asking again.
     pub fn ttl(&self, backend: BackendKind) -> Duration {
-        self.gates.get(&backend).map_or(Duration::ZERO, |gate| gate.ttl())
+        self.gates
+            .get(&backend)
+            .map_or(Duration::ZERO, |gate| gate.ttl())
     }
 
     /// Forgets the cached answers.

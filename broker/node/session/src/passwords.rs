@@ -1,12 +1,15 @@
 //! Verifies and creates deliberately slow password hashes, off the threads that serve clients.
 //!
-//! A hash of [`Algorithm::Argon2id`] takes about 25 ms of processor time; the other algorithms less than a microsecond.
-//! Whatever the algorithm, and whether or not the user exists:
-//! - Verdicts are remembered, also for wrong passwords. So clients that repeat an outdated password delay nobody.
-//! - Other passwords wait in one line for each address and user, the newest first, and a refusal takes a while.
-//! - Several different passwords in one line mean guessing. Then each refusal holds up the line for [`GUESS_PAUSE`],
-//!   and no password is accepted at once any more, or a guesser need not wait for refusals. One that has worked from
-//!   this address before skips the line, and is accepted after that same pause.
+//! A hash of [`Algorithm::Argon2id`] takes about 25 ms of processor time; the other algorithms less
+//! than a microsecond. Whatever the algorithm, and whether or not the user exists:
+//! - Verdicts are remembered, also for wrong passwords. So clients that repeat an outdated password
+//!   delay nobody.
+//! - Other passwords wait in one line for each address and user, the newest first, and a refusal
+//!   takes a while.
+//! - Several different passwords in one line mean guessing. Then each refusal holds up the line for
+//!   [`GUESS_PAUSE`], and no password is accepted at once any more, or a guesser need not wait for
+//!   refusals. One that has worked from this address before skips the line, and is accepted after
+//!   that same pause.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -25,7 +28,8 @@ const REMEMBERED_MAX: usize = 20_000;
 const REFUSAL_FACTOR: u32 = 3;
 /// The assumed duration of a password check until one has been measured.
 const CHECK_TIME: Duration = Duration::from_millis(20);
-/// More different passwords than this in one line are guesses, until no new one has come for [`GUESSES_KEPT`].
+/// More different passwords than this in one line are guesses, until no new one has come for
+/// [`GUESSES_KEPT`].
 const MISTAKES_MAX: usize = 3;
 const GUESSES_KEPT: Duration = Duration::from_secs(10);
 const GUESS_PAUSE: Duration = Duration::from_millis(500);
@@ -46,7 +50,8 @@ pub struct Passwords {
 struct State {
     /// The [`Digests::password`] of successful logins with a slow hash.
     right: Recent,
-    /// The [`Digests::from_address`] of all successful logins. Clients that roam do not push anything out of `right`.
+    /// The [`Digests::from_address`] of all successful logins. Clients that roam do not push
+    /// anything out of `right`.
     right_from: Recent,
     wrong: Recent,
     lines: FxHashMap<Digest, Line>,
@@ -79,7 +84,11 @@ impl Line {
     fn new() -> Self {
         let turns = Arc::new(Notify::new());
         turns.notify_one();
-        Self { turns, tried: Vec::new(), tried_at: Instant::now() }
+        Self {
+            turns,
+            tried: Vec::new(),
+            tried_at: Instant::now(),
+        }
     }
 
     fn is_outdated(&self) -> bool {
@@ -87,7 +96,8 @@ impl Line {
     }
 }
 
-/// A login's turn in its line. It passes to the newest login, so that a backlog of guesses does not hold up its owner.
+/// A login's turn in its line. It passes to the newest login, so that a backlog of guesses does not
+/// hold up its owner.
 struct Turn(Arc<Notify>);
 
 impl Drop for Turn {
@@ -126,10 +136,15 @@ impl State {
 
     /// Whether the password is right, as far as that can be told without a slow hash.
     fn accept(&mut self, attempt: &LoginAttempt, digests: &Digests) -> bool {
-        let is_right = attempt.hash.as_ref().is_some_and(|hash| match hash.algorithm() {
-            Algorithm::Argon2id => self.right.all.contains(&digests.password),
-            Algorithm::Sha256 | Algorithm::Sha512 | Algorithm::Md5 => hash.verify(&attempt.password),
-        });
+        let is_right = attempt
+            .hash
+            .as_ref()
+            .is_some_and(|hash| match hash.algorithm() {
+                Algorithm::Argon2id => self.right.all.contains(&digests.password),
+                Algorithm::Sha256 | Algorithm::Sha512 | Algorithm::Md5 => {
+                    hash.verify(&attempt.password)
+                }
+            });
         if is_right {
             self.right_from.insert(digests.from_address);
         }
@@ -140,7 +155,8 @@ impl State {
     fn enter(&mut self, digests: &Digests) -> Arc<Notify> {
         if self.swept_at.elapsed() > GUESSES_KEPT {
             self.swept_at = Instant::now();
-            self.lines.retain(|_, line| !line.is_outdated() || Arc::strong_count(&line.turns) > 1);
+            self.lines
+                .retain(|_, line| !line.is_outdated() || Arc::strong_count(&line.turns) > 1);
         }
         let line = self.lines.entry(digests.line).or_insert_with(Line::new);
         if line.is_outdated() {
@@ -179,17 +195,32 @@ impl Passwords {
 
     fn digests(&self, attempt: &LoginAttempt) -> Digests {
         let of = |parts: &[&[u8]]| -> Digest {
-            let add = |digest: Sha256, part: &&[u8]| digest.chain_update(part.len().to_le_bytes()).chain_update(part);
+            let add = |digest: Sha256, part: &&[u8]| {
+                digest
+                    .chain_update(part.len().to_le_bytes())
+                    .chain_update(part)
+            };
             let salted = Sha256::new_with_prefix(self.salt);
             parts.iter().fold(salted, add).finalize().into()
         };
         let (user, source) = (attempt.user.as_bytes(), source_of(attempt.peer).to_string());
-        let hash = attempt.hash.as_ref().map_or(&[][..], |hash| hash.as_bytes());
-        let (line, password) = (of(&[source.as_bytes(), user]), of(&[user, hash, &attempt.password]));
-        Digests { line, password, from_address: of(&[&line, &password]) }
+        let hash = attempt
+            .hash
+            .as_ref()
+            .map_or(&[][..], |hash| hash.as_bytes());
+        let (line, password) = (
+            of(&[source.as_bytes(), user]),
+            of(&[user, hash, &attempt.password]),
+        );
+        Digests {
+            line,
+            password,
+            from_address: of(&[&line, &password]),
+        }
     }
 
-    /// Makes room for the passwords of so many users, so that a fleet of devices that returns needs no slow hashes.
+    /// Makes room for the passwords of so many users, so that a fleet of devices that returns needs
+    /// no slow hashes.
     pub fn expect_users(&self, count: usize) {
         self.state().right.extra = count;
     }
@@ -203,8 +234,8 @@ impl Passwords {
 
     /// Whether the password is right.
     ///
-    /// If the future is dropped while it waits in line, there is no check. A check that has begun runs to completion
-    /// and keeps its turn, so a client cannot get extra checks by disconnecting.
+    /// If the future is dropped while it waits in line, there is no check. A check that has begun
+    /// runs to completion and keeps its turn, so a client cannot get extra checks by disconnecting.
     pub async fn check(self: &Arc<Self>, attempt: LoginAttempt) -> bool {
         if self.is_known(&attempt) {
             return true;
@@ -230,19 +261,29 @@ impl Passwords {
         false
     }
 
-    async fn check_in_turn(self: Arc<Self>, attempt: LoginAttempt, digests: Digests, _turn: Turn) -> bool {
+    async fn check_in_turn(
+        self: Arc<Self>,
+        attempt: LoginAttempt,
+        digests: Digests,
+        _turn: Turn,
+    ) -> bool {
         let started = Instant::now();
         if self.state().accept(&attempt, &digests) {
             return true;
         }
-        if let Some(hash) = attempt.hash.clone().filter(|hash| hash.algorithm() == Algorithm::Argon2id) {
+        if let Some(hash) = attempt
+            .hash
+            .clone()
+            .filter(|hash| hash.algorithm() == Algorithm::Argon2id)
+        {
             let _permit = self.checks.acquire().await;
             // Meanwhile, a login from another address may have proved the same password.
             if self.state().accept(&attempt, &digests) {
                 return true;
             }
             let (began, password) = (Instant::now(), attempt.password);
-            let Ok(is_right) = tokio::task::spawn_blocking(move || hash.verify(&password)).await else {
+            let Ok(is_right) = tokio::task::spawn_blocking(move || hash.verify(&password)).await
+            else {
                 return false;
             };
             let mut state = self.state();
@@ -267,7 +308,9 @@ impl Passwords {
     pub async fn hash(algorithm: Algorithm, password: Vec<u8>) -> PasswordHash {
         let hash = move || PasswordHash::new(algorithm, rand::random(), &password);
         match algorithm {
-            Algorithm::Argon2id => tokio::task::spawn_blocking(hash).await.expect("hashing a password cannot fail"),
+            Algorithm::Argon2id => tokio::task::spawn_blocking(hash)
+                .await
+                .expect("hashing a password cannot fail"),
             _ => hash(),
         }
     }
@@ -282,10 +325,19 @@ mod tests {
     const PEER: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
     fn attempt(hash: Option<&PasswordHash>, password: &[u8]) -> LoginAttempt {
-        LoginAttempt { peer: PEER, user: "mole".to_owned(), hash: hash.cloned(), password: password.to_vec() }
+        LoginAttempt {
+            peer: PEER,
+            user: "mole".to_owned(),
+            hash: hash.cloned(),
+            password: password.to_vec(),
+        }
     }
 
-    async fn check(passwords: &Arc<Passwords>, hash: Option<&PasswordHash>, password: &[u8]) -> bool {
+    async fn check(
+        passwords: &Arc<Passwords>,
+        hash: Option<&PasswordHash>,
+        password: &[u8],
+    ) -> bool {
         passwords.check(attempt(hash, password)).await
     }
 
@@ -309,17 +361,26 @@ mod tests {
         let passwords = Arc::new(Passwords::default());
         let hash = Passwords::hash(Algorithm::Sha256, b"secret".to_vec()).await;
         assert!(
-            passwords.is_known(&attempt(Some(&hash), b"secret")) && check(&passwords, Some(&hash), b"secret").await
+            passwords.is_known(&attempt(Some(&hash), b"secret"))
+                && check(&passwords, Some(&hash), b"secret").await
         );
         assert!(
-            !passwords.is_known(&attempt(Some(&hash), b"other")) && !check(&passwords, Some(&hash), b"other").await
+            !passwords.is_known(&attempt(Some(&hash), b"other"))
+                && !check(&passwords, Some(&hash), b"other").await
         );
     }
 
     /// Starts logins with these wrong passwords, and returns when all have arrived.
-    async fn guess(passwords: &Arc<Passwords>, hash: &PasswordHash, wrong: impl Iterator<Item = u32>) {
+    async fn guess(
+        passwords: &Arc<Passwords>,
+        hash: &PasswordHash,
+        wrong: impl Iterator<Item = u32>,
+    ) {
         for number in wrong {
-            let (passwords, attempt) = (passwords.clone(), attempt(Some(hash), &number.to_le_bytes()));
+            let (passwords, attempt) = (
+                passwords.clone(),
+                attempt(Some(hash), &number.to_le_bytes()),
+            );
             tokio::spawn(async move { passwords.check(attempt).await });
         }
         tokio::spawn(async {}).await.expect("tasks run in order");
@@ -377,6 +438,9 @@ mod tests {
             line.tried_at -= 2 * GUESSES_KEPT;
         }
         state.enter(&passwords.digests(&attempt(None, b"")));
-        assert_eq!((state.wrong.all.len(), state.lines.len()), (REMEMBERED_MAX, 1));
+        assert_eq!(
+            (state.wrong.all.len(), state.lines.len()),
+            (REMEMBERED_MAX, 1)
+        );
     }
 }

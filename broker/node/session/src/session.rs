@@ -1,16 +1,18 @@
-//! A client's life in the broker, whatever protocol it speaks: login, limits, requests, the queues' events, the end.
+//! A client's life in the broker, whatever protocol it speaks: login, limits, requests, the queues'
+//! events, the end.
 //!
 //! ```text
 //!  bytes ──▶ Protocol ──requests──▶ Session ──batches──▶ queues, through their leaders
 //!  output ◀──        ◀──Events───          ──Effects──▶ the metadata, other sessions
 //! ```
 //!
-//! A [`Session`] belongs to one user in one virtual host, and checks that user's permissions. It is a plain struct: a
-//! shell [drives](Drive) it in turns, passes in the time and the cluster's events, and performs its [`Effect`]s. During
-//! a turn it sees one unchanging snapshot of the metadata.
+//! A [`Session`] belongs to one user in one virtual host, and checks that user's permissions. It is
+//! a plain struct: a shell [drives](Drive) it in turns, passes in the time and the cluster's
+//! events, and performs its [`Effect`]s. During a turn it sees one unchanging snapshot of the
+//! metadata.
 //!
-//! A *channel* is an ordered sequence of [`Request`]s, publishes and settlements. These are all public methods, and only
-//! the last row is not for protocols:
+//! A *channel* is an ordered sequence of [`Request`]s, publishes and settlements. These are all
+//! public methods, and only the last row is not for protocols:
 //!
 //! | for | methods |
 //! |---|---|
@@ -148,16 +150,18 @@ pub struct Neighbours {
 pub enum Effect {
     /// Propose a change to the metadata group, for this channel.
     Submit(ChannelId, Box<Change>),
-    /// Wait until all nodes route by what this node's catalog has. It is completed as a `Submit` is.
+    /// Wait until all nodes route by what this node's catalog has. It is completed as a `Submit`
+    /// is.
     PutInForce(ChannelId),
-    /// Tell these queues (by group id) that the session has ended. Nothing may be sent to them after that.
+    /// Tell these queues (by group id) that the session has ended. Nothing may be sent to them
+    /// after that.
     EndSession(Vec<u64>),
     /// Delete the session's exclusive queues.
     EndExclusive,
     /// Send a direct reply to its requester.
     Reply(Box<Reply>),
-    /// Ask the other nodes how many connections and channels they count for the session's virtual host and user, before
-    /// the connection (`None`) or this channel is opened.
+    /// Ask the other nodes how many connections and channels they count for the session's virtual
+    /// host and user, before the connection (`None`) or this channel is opened.
     CountConnections(Option<ChannelId>),
     /// Find out who the client is, by the chain of backends.
     LogIn(Box<Credentials>),
@@ -165,9 +169,11 @@ pub enum Effect {
     Renew(BackendPair, Box<Credentials>),
     /// Ask the user's backend for a permission in the session's virtual host.
     Ask(Box<Asking>),
-    /// Wait until all connections of this node have read what their clients had sent. See [`catch_up`].
+    /// Wait until all connections of this node have read what their clients had sent. See
+    /// [`catch_up`].
     CatchUp(ChannelId),
-    /// Ask another node whether the channel that this reply-to name stands for still consumes direct replies.
+    /// Ask another node whether the channel that this reply-to name stands for still consumes
+    /// direct replies.
     AskReply(ChannelId, Token),
 }
 
@@ -196,7 +202,8 @@ pub struct Session {
     /// Includes this session in `counts` while its virtual host is open.
     counted: Option<CountedConnection>,
     ledgers: ledger::Ledgers,
-    /// For a client that forwards messages: the publishes that a queue has refused. They are confirmed all the same.
+    /// For a client that forwards messages: the publishes that a queue has refused. They are
+    /// confirmed all the same.
     pub(crate) misses: Option<VecDeque<(u64, NackCause)>>,
     /// The request that each channel waits for.
     operations: FxHashMap<ChannelId, Operation>,
@@ -217,14 +224,15 @@ pub struct Session {
     replies_in_transit: RepliesInTransit,
     /// The session has declared at least one exclusive queue, which must be deleted when it ends.
     owns_exclusive: bool,
-    /// Cost of this turn: the routing steps of [`Work`](warren_model::exchange::Work), plus one for each queue that a
-    /// message went to, and for each delivery or consumer that a request visited.
+    /// Cost of this turn: the routing steps of [`Work`](warren_model::exchange::Work), plus one for
+    /// each queue that a message went to, and for each delivery or consumer that a request visited.
     work: u32,
     /// The firehose is on for the virtual host, see [`trace`]. Read once per turn.
     is_traced: bool,
     /// What has happened in this turn, if the node publishes events.
     activity: Vec<activity::Activity>,
-    /// The session publishes the node's events: to an internal exchange, also during alarms, and without statistics.
+    /// The session publishes the node's events: to an internal exchange, also during alarms, and
+    /// without statistics.
     pub(crate) is_event_source: bool,
     /// Counters for the node's statistics.
     tally: SessionTally,
@@ -232,14 +240,15 @@ pub struct Session {
     deferred: deferred::Deferred,
     history_reads: HistoryReads,
     routes: Routes,
-    /// Queues that this session knows are deleted, because it had a consumer on them. Routing skips them while the
-    /// metadata still contain them.
+    /// Queues that this session knows are deleted, because it had a consumer on them. Routing skips
+    /// them while the metadata still contain them.
     ended_queues: Vec<u64>,
     view: View,
     catalog: Option<Arc<Catalog>>,
     rng: StdRng,
     next_consumer: u32,
-    /// The number of queues, exchanges and bindings that the session has created. Large ones count several times.
+    /// The number of queues, exchanges and bindings that the session has created. Large ones count
+    /// several times.
     declarations: usize,
     permissions: access::Permissions,
 }
@@ -269,7 +278,10 @@ impl Session {
             ending: life::Ending::No,
             login: opening::Login::default(),
             relay_end: None,
-            principal: Arc::new(Principal { rights: Rights::Scopes(Default::default()), ..Principal::broker() }),
+            principal: Arc::new(Principal {
+                rights: Rights::Scopes(Default::default()),
+                ..Principal::broker()
+            }),
             user: UserName::default(),
             renewal: None,
             vhost: VhostName::default(),
@@ -339,7 +351,8 @@ impl Session {
     /// Begins a turn. The metadata are read anew in it.
     fn begin_turn(&mut self, now_ms: u64) {
         self.now_ms = now_ms;
-        (self.io.has_lease, self.io.has_given_up) = (self.view.lease().is_held(), self.view.has_given_up());
+        (self.io.has_lease, self.io.has_given_up) =
+            (self.view.lease().is_held(), self.view.has_given_up());
         self.io.reached = self.view.served();
         self.catalog = None;
         self.permissions.is_current = false;
@@ -347,7 +360,8 @@ impl Session {
         self.routes.validate(self.view.routing_version());
     }
 
-    /// Ends a turn. Drops its snapshot of the metadata: an idle session would keep outdated metadata in memory.
+    /// Ends a turn. Drops its snapshot of the metadata: an idle session would keep outdated
+    /// metadata in memory.
     pub fn end_turn(&mut self) {
         self.catalog = None;
         self.work = 0;
@@ -373,7 +387,9 @@ impl Session {
 
     /// Adds to the cost of this turn.
     pub fn add_work(&mut self, steps: usize) {
-        self.work = self.work.saturating_add(u32::try_from(steps).unwrap_or(u32::MAX));
+        self.work = self
+            .work
+            .saturating_add(u32::try_from(steps).unwrap_or(u32::MAX));
     }
 
     /// The cost of this turn so far.
@@ -392,7 +408,8 @@ impl Session {
         format!("{prefix}{}", URL_SAFE_NO_PAD.encode(self.random_bytes()))
     }
 
-    /// A random number for the routing of one message: exchanges that choose a binding at random use it.
+    /// A random number for the routing of one message: exchanges that choose a binding at random
+    /// use it.
     pub(crate) fn random_number(&mut self) -> u64 {
         self.rng.next_u64()
     }
@@ -403,18 +420,31 @@ impl Session {
         bytes
     }
 
-    /// Sends a basic.get, or else asks for the queue's counts. A durable queue may answer without a write.
+    /// Sends a basic.get, or else asks for the queue's counts. A durable queue may answer without a
+    /// write.
     fn read(&mut self, queue: &Queue, channel: ChannelId, get: Option<Get>) {
         match get {
-            _ if !queue.is_transient() => self.queues.client(queue.group).read(channel, get, self.now_ms),
+            _ if !queue.is_transient() => {
+                self.queues
+                    .client(queue.group)
+                    .read(channel, get, self.now_ms)
+            }
             Some(get) => self.ask(queue.group, channel, RequestKind::Get, &Command::Get(get)),
             None => self.ask(queue.group, channel, RequestKind::Stat, &Command::Stat),
         }
     }
 
     /// Sends a command that expects a reply to a queue. The reply is passed to `channel`.
-    pub(crate) fn ask(&mut self, group: u64, channel: ChannelId, asked: RequestKind, command: &Command<'_>) {
-        self.queues.client(group).ask(channel, asked, command, self.now_ms);
+    pub(crate) fn ask(
+        &mut self,
+        group: u64,
+        channel: ChannelId,
+        asked: RequestKind,
+        command: &Command<'_>,
+    ) {
+        self.queues
+            .client(group)
+            .ask(channel, asked, command, self.now_ms);
     }
 }
 

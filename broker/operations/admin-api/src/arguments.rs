@@ -1,5 +1,5 @@
-//! Converts field tables and message properties to plain JSON, and JSON to tables. A round trip turns a field type that
-//! JSON lacks into the closest type that JSON has.
+//! Converts field tables and message properties to plain JSON, and JSON to tables. A round trip
+//! turns a field type that JSON lacks into the closest type that JSON has.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json, json};
@@ -11,7 +11,9 @@ pub fn to_json(table: &Table) -> Json {
     let mut fields = Map::new();
     for (name, field) in table.iter() {
         // Of equal names, the broker reads and validates the first.
-        fields.entry(name.to_string()).or_insert_with(|| value(field));
+        fields
+            .entry(name.to_string())
+            .or_insert_with(|| value(field));
     }
     Json::Object(fields)
 }
@@ -30,16 +32,24 @@ pub fn properties_to_json(properties: &Properties) -> Map<String, Json> {
         ("app_id", &properties.app_id),
         ("cluster_id", &properties.cluster_id),
     ];
-    let texts = texts.into_iter().filter_map(|(key, text)| Some((key, text.as_ref()?.as_str().into())));
+    let texts = texts
+        .into_iter()
+        .filter_map(|(key, text)| Some((key, text.as_ref()?.as_str().into())));
     let numbers = [
         ("delivery_mode", properties.delivery_mode.map(u64::from)),
         ("priority", properties.priority.map(u64::from)),
         ("timestamp", properties.timestamp),
     ];
-    let numbers = numbers.into_iter().filter_map(|(key, number)| Some((key, number?.into())));
-    let headers = properties.headers.as_ref().map(|headers| ("headers", to_json(headers)));
+    let numbers = numbers
+        .into_iter()
+        .filter_map(|(key, number)| Some((key, number?.into())));
+    let headers = properties
+        .headers
+        .as_ref()
+        .map(|headers| ("headers", to_json(headers)));
     let all = texts.chain(numbers).chain(headers);
-    all.map(|(key, value): (&str, Json)| (key.to_owned(), value)).collect()
+    all.map(|(key, value): (&str, Json)| (key.to_owned(), value))
+        .collect()
 }
 
 fn value(field: &Field) -> Json {
@@ -70,8 +80,8 @@ impl From<&Table> for Arguments {
     }
 }
 
-/// Returns RabbitMQ's name for an AMQP field's type, and the field's value as JSON. Bytes that are not text show as
-/// U+FFFD.
+/// Returns RabbitMQ's name for an AMQP field's type, and the field's value as JSON. Bytes that are
+/// not text show as U+FFFD.
 fn typed(field: &Field) -> (&'static str, Json) {
     match field {
         Field::Bool(value) => ("bool", json!(value)),
@@ -89,7 +99,10 @@ fn typed(field: &Field) -> (&'static str, Json) {
         Field::ByteArray(bytes) => ("binary", json!(String::from_utf8_lossy(bytes))),
         Field::Timestamp(seconds) => ("timestamp", json!(seconds)),
         Field::Void => ("void", Json::Null),
-        Field::Array(items) => ("array", items.iter().map(|item| json!(typed(item))).collect()),
+        Field::Array(items) => (
+            "array",
+            items.iter().map(|item| json!(typed(item))).collect(),
+        ),
         Field::Table(table) => ("table", json!(Arguments::from(table))),
     }
 }

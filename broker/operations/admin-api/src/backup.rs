@@ -1,8 +1,8 @@
 //! What the tool and a node agree on for a backup and a restore.
 //!
-//! The node begins with a row with the cluster's id and its addresses. Then it answers each binary item of the tool with
-//! one of its own: a line of JSON, which a record of `backup.proto` may follow. It keeps nothing between items, so the tool
-//! can repeat any of them at another node.
+//! The node begins with a row with the cluster's id and its addresses. Then it answers each binary
+//! item of the tool with one of its own: a line of JSON, which a record of `backup.proto` may
+//! follow. It keeps nothing between items, so the tool can repeat any of them at another node.
 
 use serde::{Deserialize, Serialize};
 use warren_machines::backup::Ask;
@@ -16,8 +16,8 @@ pub enum BackupCall {
     Ask(Ask),
 }
 
-/// What to restore. The items are the backup's header, which is answered with a [`PreparedRow`], and parts, which are
-/// answered with `null` once they are committed.
+/// What to restore. The items are the backup's header, which is answered with a [`PreparedRow`],
+/// and parts, which are answered with `null` once they are committed.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct RestoreCall {
@@ -39,7 +39,10 @@ impl RestoreCall {
     /// Whether this queue of the backup is restored. A hidden queue has the name of its exchange.
     pub fn selects(&self, vhost: &str, name: &str, is_hidden: bool) -> bool {
         self.vhost.as_ref().is_none_or(|wanted| wanted == vhost)
-            && self.queue.as_ref().is_none_or(|wanted| wanted == name && !is_hidden)
+            && self
+                .queue
+                .as_ref()
+                .is_none_or(|wanted| wanted == name && !is_hidden)
     }
 }
 

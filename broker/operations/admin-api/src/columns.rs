@@ -2,7 +2,8 @@
 
 use serde_json::{Map, Value};
 
-/// Where a request comes from. RabbitMQ's tools and its HTTP API name and write some fields differently.
+/// Where a request comes from. RabbitMQ's tools and its HTTP API name and write some fields
+/// differently.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Front {
     #[default]
@@ -20,33 +21,55 @@ pub struct Column<T> {
 }
 
 pub const fn both<T>(name: &'static str, value: fn(&T) -> Value) -> Column<T> {
-    Column { name, only: None, value }
+    Column {
+        name,
+        only: None,
+        value,
+    }
 }
 
 pub const fn tool<T>(name: &'static str, value: fn(&T) -> Value) -> Column<T> {
-    Column { name, only: Some(Front::Tool), value }
+    Column {
+        name,
+        only: Some(Front::Tool),
+        value,
+    }
 }
 
 pub const fn http<T>(name: &'static str, value: fn(&T) -> Value) -> Column<T> {
-    Column { name, only: Some(Front::Http), value }
+    Column {
+        name,
+        only: Some(Front::Http),
+        value,
+    }
 }
 
 impl Front {
     /// A JSON document as the field of a row. The tools show its text.
     pub fn document(self, document: Value) -> Value {
-        if self == Self::Tool { document.to_string().into() } else { document }
+        if self == Self::Tool {
+            document.to_string().into()
+        } else {
+            document
+        }
     }
 
     fn shown<T>(self, columns: &[Column<T>]) -> impl Iterator<Item = &Column<T>> {
-        columns.iter().filter(move |column| column.only.is_none_or(|only| only == self))
+        columns
+            .iter()
+            .filter(move |column| column.only.is_none_or(|only| only == self))
     }
 
     /// The names of the columns that this front shows.
     pub fn names<T>(self, columns: &[Column<T>]) -> Vec<String> {
-        self.shown(columns).map(|column| column.name.to_owned()).collect()
+        self.shown(columns)
+            .map(|column| column.name.to_owned())
+            .collect()
     }
 
     pub fn row<T>(self, columns: &[Column<T>], object: &T) -> Map<String, Value> {
-        self.shown(columns).map(|column| (column.name.to_owned(), (column.value)(object))).collect()
+        self.shown(columns)
+            .map(|column| (column.name.to_owned(), (column.value)(object)))
+            .collect()
     }
 }

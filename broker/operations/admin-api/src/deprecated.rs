@@ -16,6 +16,18 @@ pub fn is_permitted(environment: &serde_json::Value, feature: &str) -> bool {
 }
 
 /// The name, the deprecation phase and the state of each deprecated feature on such a node.
-pub fn deprecated(environment: &serde_json::Value) -> [(&'static str, &'static str, &'static str); 6] {
-    DEPRECATED.map(|(name, phase)| (name, phase, if is_permitted(environment, name) { "permitted" } else { "denied" }))
+pub fn deprecated(
+    environment: &serde_json::Value,
+) -> [(&'static str, &'static str, &'static str); 6] {
+    DEPRECATED.map(|(name, phase)| {
+        (
+            name,
+            phase,
+            if is_permitted(environment, name) {
+                "permitted"
+            } else {
+                "denied"
+            },
+        )
+    })
 }

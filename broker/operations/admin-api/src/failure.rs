@@ -1,4 +1,5 @@
-//! Why a request has failed. The command line maps the cause to an exit status, the HTTP API to an HTTP status.
+//! Why a request has failed. The command line maps the cause to an exit status, the HTTP API to an
+//! HTTP status.
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
@@ -6,10 +7,12 @@ pub struct Failure {
     pub text: String,
 }
 
-/// The numbers are codes on the cluster port. Those from 64 on are sysexits, in which the port reports its own errors.
+/// The numbers are codes on the cluster port. Those from 64 on are sysexits, in which the port
+/// reports its own errors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cause {
-    /// A rule forbids the request. rabbitmqctl has another exit status for this than for [`Self::Invalid`].
+    /// A rule forbids the request. rabbitmqctl has another exit status for this than for
+    /// [`Self::Invalid`].
     Refused = 1,
     /// The caller cannot connect to the node, or the connection has broken.
     Unreachable = 2,
@@ -38,14 +41,28 @@ impl Cause {
     /// The cause of a failure that a node has sent.
     pub fn from_code(code: u32) -> Self {
         use Cause::{Denied, Invalid, NoUser, NotFound, Refused, Temporary, Unavailable, Usage};
-        let sent = [Refused, NotFound, Usage, Invalid, NoUser, Unavailable, Temporary, Denied];
-        sent.into_iter().find(|cause| *cause as u32 == code).unwrap_or(Self::Failed)
+        let sent = [
+            Refused,
+            NotFound,
+            Usage,
+            Invalid,
+            NoUser,
+            Unavailable,
+            Temporary,
+            Denied,
+        ];
+        sent.into_iter()
+            .find(|cause| *cause as u32 == code)
+            .unwrap_or(Self::Failed)
     }
 }
 
 impl Failure {
     pub fn new(kind: Cause, text: impl Into<String>) -> Self {
-        Self { kind, text: text.into() }
+        Self {
+            kind,
+            text: text.into(),
+        }
     }
 
     pub fn invalid(text: impl Into<String>) -> Self {
@@ -58,7 +75,10 @@ impl Failure {
 
     /// The failure of a request that needs a majority and does not get one.
     pub fn unavailable() -> Self {
-        Self::new(Cause::Unavailable, "no majority of the cluster answered in time")
+        Self::new(
+            Cause::Unavailable,
+            "no majority of the cluster answered in time",
+        )
     }
 
     /// The failure of a request that a stopped node cannot perform.
@@ -74,6 +94,9 @@ impl Failure {
 
     /// Whether the failure is transient: a retry may succeed later, or once a majority is back.
     pub fn is_retryable(&self) -> bool {
-        matches!(self.kind, Cause::Unreachable | Cause::Unavailable | Cause::Temporary)
+        matches!(
+            self.kind,
+            Cause::Unreachable | Cause::Unavailable | Cause::Temporary
+        )
     }
 }

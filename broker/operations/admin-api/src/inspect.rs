@@ -3,7 +3,8 @@
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-/// Selects the messages to scan. A scan stops after a second and returns the position to continue from.
+/// Selects the messages to scan. A scan stops after a second and returns the position to continue
+/// from.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Scan {
@@ -11,12 +12,14 @@ pub struct Scan {
     pub from: Option<u64>,
     /// Starts this many messages before the end, unless `from` is set.
     pub last: Option<u64>,
-    /// Skips messages published before this time, in milliseconds since 1970. Transient queues record no times and ignore it.
+    /// Skips messages published before this time, in milliseconds since 1970. Transient queues
+    /// record no times and ignore it.
     pub since: u64,
-    /// Reads samples of the arriving messages instead of the stored messages. `from` is then a sample number; without it, the
-    /// answer only says which number comes next.
+    /// Reads samples of the arriving messages instead of the stored messages. `from` is then a
+    /// sample number; without it, the answer only says which number comes next.
     pub tail: bool,
-    /// Case-insensitive search terms. Each must occur in the exchange, routing key, properties, headers or body.
+    /// Case-insensitive search terms. Each must occur in the exchange, routing key, properties,
+    /// headers or body.
     pub search: String,
     /// Matches only dead letters with this origin.
     pub origin: Option<FirstDeath>,
@@ -26,7 +29,8 @@ pub struct Scan {
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(default)]
 pub struct FirstDeath {
-    /// `rejected`, `expired`, `maxlen` or `delivery_limit`; empty for messages that were never dead-lettered.
+    /// `rejected`, `expired`, `maxlen` or `delivery_limit`; empty for messages that were never
+    /// dead-lettered.
     pub reason: String,
     pub queue: String,
     /// The exchange that the dead letters were published to.
@@ -112,14 +116,15 @@ pub struct ReplayRow {
     pub total: u64,
     pub looked_at: u64,
     pub moved: u64,
-    /// Selected messages that stay in the queue because their target does not exist, or might drop them.
+    /// Selected messages that stay in the queue because their target does not exist, or might drop
+    /// them.
     pub left: u64,
     /// Why the replay failed, or why messages stay in the queue.
     pub reason: String,
     /// When the replay started, in milliseconds since 1970.
     pub started_at: u64,
-    /// The body of the request that started the replay, so that another node can resume it. If the request selected
-    /// messages by a list of `digests`, that list is replaced by `true`.
+    /// The body of the request that started the replay, so that another node can resume it. If the
+    /// request selected messages by a list of `digests`, that list is replaced by `true`.
     pub request: Map<String, Value>,
 }
 
@@ -142,8 +147,8 @@ pub struct DeadLetterGroup {
 pub struct EventRow {
     /// When the event was recorded, in milliseconds since 1970.
     pub at: u64,
-    /// `node_down`, `node_up`, `alarm`, `alarm_end`, `leader`, `consumers_lost`, `drain`, `revive`, `member`, `policy`,
-    /// `vhost` or `user`.
+    /// `node_down`, `node_up`, `alarm`, `alarm_end`, `leader`, `consumers_lost`, `drain`, `revive`,
+    /// `member`, `policy`, `vhost` or `user`.
     pub kind: String,
     pub text: String,
 }
@@ -181,7 +186,8 @@ pub struct MessageGroupRow {
     pub unsettled: u64,
     /// The age of its oldest message, in seconds.
     pub oldest_age_s: u64,
-    /// The tag of the consumer that holds its oldest unacknowledged message, `basic.get`, or nothing.
+    /// The tag of the consumer that holds its oldest unacknowledged message, `basic.get`, or
+    /// nothing.
     pub consumer: String,
 }
 
@@ -196,7 +202,8 @@ pub struct SettingRow {
     pub source: String,
     /// The policy's name, if the source is a policy.
     pub policy: String,
-    /// The values for this queue setting that lost to `value`, such as a policy's that a queue argument overrides.
+    /// The values for this queue setting that lost to `value`, such as a policy's that a queue
+    /// argument overrides.
     pub overruled: Vec<OverruledRow>,
 }
 

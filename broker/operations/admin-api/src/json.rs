@@ -4,13 +4,15 @@ use serde::de::DeserializeOwned;
 use serde_json::Deserializer;
 use warren_model::types::table::DEPTH_MAX;
 
-/// The nesting limit: two JSON levels for each level of the deepest field table, plus the enclosing document.
+/// The nesting limit: two JSON levels for each level of the deepest field table, plus the enclosing
+/// document.
 const LEVELS_MAX: usize = 2 * DEPTH_MAX + 32;
 
 /// Parses one JSON value. Trailing data is an error.
 pub fn read<T: DeserializeOwned>(text: &str) -> serde_json::Result<T> {
     let mut reader = Deserializer::from_str(text);
-    // Input nested deeper than `LEVELS_MAX` keeps serde_json's own recursion limit, which then rejects it.
+    // Input nested deeper than `LEVELS_MAX` keeps serde_json's own recursion limit, which then
+    // rejects it.
     if shape(text).levels <= LEVELS_MAX {
         reader.disable_recursion_limit();
     }
@@ -71,7 +73,13 @@ mod tests {
 
     #[test]
     fn brackets_in_strings_nest_nothing() {
-        for (text, expected) in [("[]", 1), (r#"{"a":[{}]}"#, 3), (r#"["[{\"[{","{"]"#, 1), ("]][", 1), ("1", 0)] {
+        for (text, expected) in [
+            ("[]", 1),
+            (r#"{"a":[{}]}"#, 3),
+            (r#"["[{\"[{","{"]"#, 1),
+            ("]][", 1),
+            ("1", 0),
+        ] {
             assert_eq!(shape(text).levels, expected, "{text}");
         }
     }

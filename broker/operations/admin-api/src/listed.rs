@@ -1,5 +1,6 @@
-//! The columns that the command line offers for queues and clients, in their order and separated by spaces. A node
-//! writes these rows in `queues.rs`, `clients.rs` and `sessions.rs` of the crate `warren_admin`.
+//! The columns that the command line offers for queues and clients, in their order and separated by
+//! spaces. A node writes these rows in `queues.rs`, `clients.rs` and `sessions.rs` of the crate
+//! `warren_admin`.
 
 pub const QUEUES: &str = "name durable auto_delete exclusive arguments type policy operator_policy \
     effective_policy_definition pid owner_pid exclusive_consumer_pid exclusive_consumer_tag messages_ready \

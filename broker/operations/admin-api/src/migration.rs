@@ -1,4 +1,5 @@
-//! Requests about moving in from another broker, the source. Each answers with a [`MigrationRow`] for each vhost.
+//! Requests about moving in from another broker, the source. Each answers with a [`MigrationRow`]
+//! for each vhost.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,7 +9,8 @@ pub const PAUSE_MS_DEFAULT: u64 = 30_000;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MigrationRow {
     pub vhost: String,
-    /// `planned`, `copying`, `relaying`, `switching`, `unlocking`, `aborted`, `releasing` or `done`.
+    /// `planned`, `copying`, `relaying`, `switching`, `unlocking`, `aborted`, `releasing` or
+    /// `done`.
     pub state: String,
     /// The source's URL, without secrets.
     pub source: String,
@@ -33,7 +35,8 @@ pub struct MovedRow {
     pub queue: String,
     /// At the source when it was locked.
     pub found: u64,
-    /// Copied during the pause, with the dead letters that the queue has got at the source meanwhile.
+    /// Copied during the pause, with the dead letters that the queue has got at the source
+    /// meanwhile.
     pub moved: u64,
     /// At the source now, or when the migration ended.
     pub left: u64,

@@ -1,9 +1,10 @@
 //! Resolves node names, including RabbitMQ's.
 //!
-//! In RabbitMQ, `rabbit@mq2` is the node `rabbit` on host `mq2`, and `rabbit` is short for `rabbit@` and the local host.
-//! Scripts and playbooks use these names, so a node with a plain name such as `warren2` can also be addressed as
-//! `rabbit@HOST`. A name that matches no node or several nodes is an error: a command such as `purge_queue` must never
-//! reach a node other than the one that was named.
+//! In RabbitMQ, `rabbit@mq2` is the node `rabbit` on host `mq2`, and `rabbit` is short for
+//! `rabbit@` and the local host. Scripts and playbooks use these names, so a node with a plain name
+//! such as `warren2` can also be addressed as `rabbit@HOST`. A name that matches no node or several
+//! nodes is an error: a command such as `purge_queue` must never reach a node other than the one
+//! that was named.
 
 use super::MemberRow;
 
@@ -36,11 +37,26 @@ pub struct Here<'a> {
 
 /// The member that `wanted` refers to on the node `own`. The address is empty for that node itself.
 pub fn find_member(wanted: &str, own: &str, others: &[MemberRow]) -> Option<MemberRow> {
-    let known: Vec<Known<'_>> = others.iter().map(|other| Known::new(&other.name, &other.address)).collect();
+    let known: Vec<Known<'_>> = others
+        .iter()
+        .map(|other| Known::new(&other.name, &other.address))
+        .collect();
     let host = warren_host::process::host_name();
-    let name = find(wanted, Here { host: &host, node: Some(own) }, &known)?;
+    let name = find(
+        wanted,
+        Here {
+            host: &host,
+            node: Some(own),
+        },
+        &known,
+    )?;
     let other = others.iter().find(|other| other.name == name).cloned();
-    other.or_else(|| Some(MemberRow { name: name.to_owned(), address: String::new() }))
+    other.or_else(|| {
+        Some(MemberRow {
+            name: name.to_owned(),
+            address: String::new(),
+        })
+    })
 }
 
 /// The name of the node that `wanted` refers to.
@@ -50,7 +66,10 @@ pub fn find<'a>(wanted: &str, here: Here<'a>, nodes: &[Known<'a>]) -> Option<&'a
         return Some(name);
     }
     let (name, host) = wanted.split_once('@').unwrap_or((wanted, here.host));
-    let is_named = |node: &&str| node.split_once('@').is_some_and(|(own, at)| own == name && is_same(at, host));
+    let is_named = |node: &&str| {
+        node.split_once('@')
+            .is_some_and(|(own, at)| own == name && is_same(at, host))
+    };
     if let Some(found) = names().find(is_named) {
         return Some(found);
     }
@@ -61,49 +80,89 @@ pub fn find<'a>(wanted: &str, here: Here<'a>, nodes: &[Known<'a>]) -> Option<&'a
     if is_local(host) || is_same(host, here.host) {
         return here.node.filter(|node| is_plain(node));
     }
-    let mut there =
-        nodes.iter().filter(|node| is_plain(node.name) && (is_same(node.name, host) || is_same(node.host, host)));
+    let mut there = nodes.iter().filter(|node| {
+        is_plain(node.name) && (is_same(node.name, host) || is_same(node.host, host))
+    });
     match (there.next(), there.next()) {
         (Some(node), None) => Some(node.name),
         _ => None,
     }
 }
 
-/// Whether two host names are the same, one of them possibly without its domain: `mq2` and `mq2.example.com`.
+/// Whether two host names are the same, one of them possibly without its domain: `mq2` and
+/// `mq2.example.com`.
 fn is_same(one: &str, other: &str) -> bool {
     let extends = |long: &str, short: &str| {
-        long.strip_prefix(short).is_some_and(|rest| rest.starts_with('.') && !short.contains('.'))
+        long.strip_prefix(short)
+            .is_some_and(|rest| rest.starts_with('.') && !short.contains('.'))
     };
     let is_address = |host: &str| host.parse::<std::net::IpAddr>().is_ok();
-    one == other || !is_address(one) && !is_address(other) && (extends(one, other) || extends(other, one))
+    one == other
+        || !is_address(one) && !is_address(other) && (extends(one, other) || extends(other, one))
 }
 
 fn is_local(host: &str) -> bool {
-    host == "localhost" || host.parse::<std::net::IpAddr>().is_ok_and(|ip| ip.is_loopback())
+    host == "localhost"
+        || host
+            .parse::<std::net::IpAddr>()
+            .is_ok_and(|ip| ip.is_loopback())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// A test case: the name to resolve, the local node, the nodes of the cluster, and the expected node.
+    /// A test case: the name to resolve, the local node, the nodes of the cluster, and the expected
+    /// node.
     type Case<'a> = (&'a str, Option<&'a str>, &'a [Known<'a>], Option<&'a str>);
 
     #[test]
     fn a_name_resolves_to_one_node_or_none() {
         let ours = [
-            Known { name: "warren1", host: "mq1" },
-            Known { name: "warren2", host: "mq2.example.com" },
-            Known { name: "mq3", host: "10.0.0.3" },
+            Known {
+                name: "warren1",
+                host: "mq1",
+            },
+            Known {
+                name: "warren2",
+                host: "mq2.example.com",
+            },
+            Known {
+                name: "mq3",
+                host: "10.0.0.3",
+            },
         ];
-        let moved = [Known { name: "rabbit@mq1", host: "mq1" }, Known { name: "rabbit@mq2", host: "mq2" }];
-        let one_machine = [Known { name: "warren1", host: "127.0.0.1" }, Known { name: "warren2", host: "127.0.0.1" }];
+        let moved = [
+            Known {
+                name: "rabbit@mq1",
+                host: "mq1",
+            },
+            Known {
+                name: "rabbit@mq2",
+                host: "mq2",
+            },
+        ];
+        let one_machine = [
+            Known {
+                name: "warren1",
+                host: "127.0.0.1",
+            },
+            Known {
+                name: "warren2",
+                host: "127.0.0.1",
+            },
+        ];
         let here = |node| Here { host: "mq1", node };
         let cases: [Case<'_>; 20] = [
             ("warren2", Some("warren1"), &ours, Some("warren2")),
             ("rabbit", Some("warren1"), &ours, Some("warren1")),
             ("rabbit@mq1", Some("warren1"), &ours, Some("warren1")),
-            ("rabbit@mq1.example.com", Some("warren1"), &ours, Some("warren1")),
+            (
+                "rabbit@mq1.example.com",
+                Some("warren1"),
+                &ours,
+                Some("warren1"),
+            ),
             ("rabbit@localhost", Some("warren1"), &ours, Some("warren1")),
             ("rabbit@mq2", Some("warren1"), &ours, Some("warren2")),
             ("rabbit@mq3", Some("warren1"), &ours, Some("mq3")),
@@ -115,7 +174,12 @@ mod tests {
             ("rabbit", None, &ours, None),
             ("rabbit", Some("rabbit@mq1"), &moved, Some("rabbit@mq1")),
             ("rabbit@mq2", Some("rabbit@mq1"), &moved, Some("rabbit@mq2")),
-            ("rabbit@mq2.example.com", Some("rabbit@mq1"), &moved, Some("rabbit@mq2")),
+            (
+                "rabbit@mq2.example.com",
+                Some("rabbit@mq1"),
+                &moved,
+                Some("rabbit@mq2"),
+            ),
             ("rabbit@mq3", Some("rabbit@mq1"), &moved, None),
             ("rabbit@localhost", Some("rabbit@mq1"), &moved, None),
             ("rabbit", Some("hare@mq1"), &[], None),
@@ -123,7 +187,11 @@ mod tests {
             ("rabbit@mq2", Some("warren1"), &one_machine, None),
         ];
         for (wanted, node, nodes, expected) in cases {
-            assert_eq!(find(wanted, here(node), nodes), expected, "{wanted} beside {node:?}");
+            assert_eq!(
+                find(wanted, here(node), nodes),
+                expected,
+                "{wanted} beside {node:?}"
+            );
         }
     }
 }

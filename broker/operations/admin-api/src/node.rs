@@ -20,7 +20,11 @@ impl ProcessRow {
     /// Describes the current process.
     pub fn own(node: &str) -> Self {
         let pid = std::process::id();
-        Self { node: node.to_owned(), pid, started: warren_host::process::started(pid).unwrap_or(0) }
+        Self {
+            node: node.to_owned(),
+            pid,
+            started: warren_host::process::started(pid).unwrap_or(0),
+        }
     }
 
     /// Whether the process runs on this machine.
@@ -64,15 +68,27 @@ pub struct FeatureFlag {
     pub doc_url: String,
 }
 
-/// Those rows of `certificates` that expire within so many days, weeks, months of 30 days, or years of 365.
-pub fn expiring<'a>(certificates: &'a [Value], within: i64, unit: &str) -> Result<Vec<&'a Value>, Failure> {
+/// Those rows of `certificates` that expire within so many days, weeks, months of 30 days, or years
+/// of 365.
+pub fn expiring<'a>(
+    certificates: &'a [Value],
+    within: i64,
+    unit: &str,
+) -> Result<Vec<&'a Value>, Failure> {
     let days = match unit.trim_end_matches('s') {
         "day" => 1,
         "week" => 7,
         "month" => 30,
         "year" => 365,
-        _ => return Err(Failure::invalid("Time unit not recognised. Supported units: days, weeks, months, years.")),
+        _ => {
+            return Err(Failure::invalid(
+                "Time unit not recognised. Supported units: days, weeks, months, years.",
+            ));
+        }
     };
     let within_s = within.saturating_mul(days * 86_400);
-    Ok(certificates.iter().filter(|row| row["expires_in"].as_i64() <= Some(within_s)).collect())
+    Ok(certificates
+        .iter()
+        .filter(|row| row["expires_in"].as_i64() <= Some(within_s))
+        .collect())
 }

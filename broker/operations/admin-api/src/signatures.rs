@@ -1,13 +1,15 @@
 //! The fields of the verbs that destroy something.
 //!
-//! Handlers read an absent field as empty, false or "all". So these verbs are refused if a field is missing, has another
-//! type, or is unknown: it may be a misspelled condition, or one that only a newer build knows.
+//! Handlers read an absent field as empty, false or "all". So these verbs are refused if a field is
+//! missing, has another type, or is unknown: it may be a misspelled condition, or one that only a
+//! newer build knows.
 
 use serde_json::Value;
 
 use super::{Cause, Failure, Request};
 
-/// A field is a text, unless it has a type. Those in brackets are optional. The command line adds `vhost` to most verbs.
+/// A field is a text, unless it has a type. Those in brackets are optional. The command line adds
+/// `vhost` to most verbs.
 fn signature(verb: &str) -> Option<&'static str> {
     Some(match verb {
         "delete_queue" => "vhost queue [if_empty:boolean] [if_unused:boolean] [force:boolean]",
@@ -28,9 +30,13 @@ fn signature(verb: &str) -> Option<&'static str> {
         "clear_parameter" => "[vhost] [component] name",
         "delete_shovel" => "vhost shovel [force:boolean]",
         "close_connections" => {
-            "reason [vhost] [user] [pid] [connection] [limit:number] [global:boolean] [per_connection_delay:number]"
+            "reason [vhost] [user] [pid] [connection] [limit:number] [global:boolean] \
+             [per_connection_delay:number]"
         }
-        "migrate" => "[vhost] [step] [url] [password] [amqp:list] [max_pause:number] [follow:list] [force:boolean]",
+        "migrate" => {
+            "[vhost] [step] [url] [password] [amqp:list] [max_pause:number] [follow:list] \
+             [force:boolean]"
+        }
         _ => return None,
     })
 }
@@ -57,14 +63,22 @@ impl Request {
         let refused = |text| Failure::new(Cause::Usage, format!("{}: {text}", self.verb));
         let fields = signature.split(' ').map(|field| {
             let bare = field.trim_matches(['[', ']']);
-            (bare.split_once(':').unwrap_or((bare, "text")), bare == field)
+            (
+                bare.split_once(':').unwrap_or((bare, "text")),
+                bare == field,
+            )
         });
-        self.only(&Vec::from_iter(fields.clone().map(|((key, _), _)| key))).map_err(|failure| refused(failure.text))?;
+        self.only(&Vec::from_iter(fields.clone().map(|((key, _), _)| key)))
+            .map_err(|failure| refused(failure.text))?;
         for ((key, wanted), is_required) in fields {
             match self.get(key).map(type_of) {
-                None if is_required => return Err(refused(format!("the field '{key}' is missing"))),
+                None if is_required => {
+                    return Err(refused(format!("the field '{key}' is missing")));
+                }
                 Some(found) if found != wanted => {
-                    return Err(refused(format!("the field '{key}' must be a {wanted}, not a {found}")));
+                    return Err(refused(format!(
+                        "the field '{key}' must be a {wanted}, not a {found}"
+                    )));
                 }
                 _ => {}
             }
@@ -79,14 +93,31 @@ mod tests {
 
     #[test]
     fn a_destructive_verb_names_the_field_that_is_wrong() {
-        let delete = || Request::new("delete_queue").with("vhost", "/").with("queue", "q");
+        let delete = || {
+            Request::new("delete_queue")
+                .with("vhost", "/")
+                .with("queue", "q")
+        };
         assert!(delete().with("if_empty", true).check().is_ok());
-        assert!(Request::new("list_queues").with("newer", true).check().is_ok());
+        assert!(
+            Request::new("list_queues")
+                .with("newer", true)
+                .check()
+                .is_ok()
+        );
         for (request, expected) in [
             (delete().with("if_emty", true), "unknown field 'if_emty'"),
-            (delete().with("if_empty", "true"), "'if_empty' must be a boolean, not a text"),
+            (
+                delete().with("if_empty", "true"),
+                "'if_empty' must be a boolean, not a text",
+            ),
             (delete().with("queue", Value::Null), "'queue' is missing"),
-            (Request::new("close_connections").with("reason", "").with("user", 7), "'user' must be a text"),
+            (
+                Request::new("close_connections")
+                    .with("reason", "")
+                    .with("user", 7),
+                "'user' must be a text",
+            ),
         ] {
             let text = request.check().expect_err(expected).text;
             assert!(text.contains(expected), "{text}");

@@ -13,13 +13,25 @@ pub const VHOSTS: &[Column<ListedVhost>] = &[
     tool("name", |of| of.vhost.name.as_str().into()),
     both("description", |of| of.vhost.description.as_str().into()),
     both("tags", |of| of.vhost.tags.clone().into()),
-    both("default_queue_type", |of| of.default_queue_type.as_str().into()),
+    both("default_queue_type", |of| {
+        of.default_queue_type.as_str().into()
+    }),
     http("name", |of| of.vhost.name.as_str().into()),
     both("protected_from_deletion", |of| of.vhost.is_protected.into()),
     http("metadata", |of| of.metadata(of.vhost.is_protected)),
     both("tracing", |of| of.is_traced.into()),
-    tool("cluster_state", |of| of.running.iter().map(|node| json!([node, "running"])).collect()),
-    http("cluster_state", |of| of.nodes.iter().map(|node| (node, of.state_on(node))).collect()),
+    tool("cluster_state", |of| {
+        of.running
+            .iter()
+            .map(|node| json!([node, "running"]))
+            .collect()
+    }),
+    http("cluster_state", |of| {
+        of.nodes
+            .iter()
+            .map(|node| (node, of.state_on(node)))
+            .collect()
+    }),
     tool("metadata", |of| of.metadata(false)),
 ];
 
@@ -30,11 +42,15 @@ pub const EXCHANGES: &[Column<ListedExchange>] = &[
     both("durable", |of| of.exchange.durable.into()),
     both("auto_delete", |of| of.exchange.auto_delete.into()),
     both("internal", |of| of.exchange.internal.into()),
-    tool("arguments", |of| json!(Arguments::from(&of.exchange.arguments.unpack()))),
+    tool("arguments", |of| {
+        json!(Arguments::from(&of.exchange.arguments.unpack()))
+    }),
     http("arguments", |of| to_json(&of.exchange.arguments.unpack())),
     tool("policy", |of| of.policy().unwrap_or_default().into()),
     http("policy", |of| of.policy().into()),
-    tool("effective_policy_definition", |of| of.exchange.policies.definition().into()),
+    tool("effective_policy_definition", |of| {
+        of.exchange.policies.definition().into()
+    }),
     tool("messages_delayed", |of| of.messages_delayed.into()),
 ];
 
@@ -65,9 +81,10 @@ pub struct ListedVhost {
 impl ListedVhost {
     /// Each field of RabbitMQ's `metadata` column is also a separate column.
     fn metadata(&self, shows_protection: bool) -> Value {
-        let Vhost { description, tags, .. } = &*self.vhost;
-        let mut metadata =
-            json!({"description": description, "tags": tags, "default_queue_type": self.default_queue_type});
+        let Vhost {
+            description, tags, ..
+        } = &*self.vhost;
+        let mut metadata = json!({"description": description, "tags": tags, "default_queue_type": self.default_queue_type});
         if shows_protection {
             metadata["protected_from_deletion"] = true.into();
         }
@@ -75,19 +92,28 @@ impl ListedVhost {
     }
 
     fn state_on(&self, node: &String) -> &'static str {
-        if self.running.contains(node) { "running" } else { "nodedown" }
+        if self.running.contains(node) {
+            "running"
+        } else {
+            "nodedown"
+        }
     }
 }
 
 pub struct ListedExchange {
     pub exchange: Arc<Exchange>,
-    /// The number of messages that an `x-delayed-message` exchange is delaying; `None` for other types.
+    /// The number of messages that an `x-delayed-message` exchange is delaying; `None` for other
+    /// types.
     pub messages_delayed: Option<u64>,
 }
 
 impl ListedExchange {
     fn policy(&self) -> Option<&str> {
-        self.exchange.policies.user.as_ref().map(|policy| policy.set.name.as_str())
+        self.exchange
+            .policies
+            .user
+            .as_ref()
+            .map(|policy| policy.set.name.as_str())
     }
 }
 
@@ -100,7 +126,9 @@ pub enum Bound {
 impl Bound {
     pub fn all(catalog: &Catalog, vhost: &str) -> Vec<Self> {
         let implied = catalog.queues(vhost).cloned().map(Self::Implied);
-        implied.chain(catalog.bindings(vhost).cloned().map(Self::Declared)).collect()
+        implied
+            .chain(catalog.bindings(vhost).cloned().map(Self::Declared))
+            .collect()
     }
 
     fn vhost(&self) -> &str {
@@ -111,7 +139,11 @@ impl Bound {
     }
 
     fn source(&self) -> &str {
-        if let Self::Declared(binding) = self { &binding.source } else { "" }
+        if let Self::Declared(binding) = self {
+            &binding.source
+        } else {
+            ""
+        }
     }
 
     pub fn destination(&self) -> &str {
@@ -122,14 +154,26 @@ impl Bound {
     }
 
     fn destination_kind(&self) -> &str {
-        if let Self::Declared(binding) = self { binding.destination.kind() } else { "queue" }
+        if let Self::Declared(binding) = self {
+            binding.destination.kind()
+        } else {
+            "queue"
+        }
     }
 
     pub fn routing_key(&self) -> &str {
-        if let Self::Declared(binding) = self { binding.routing_key.as_str() } else { self.destination() }
+        if let Self::Declared(binding) = self {
+            binding.routing_key.as_str()
+        } else {
+            self.destination()
+        }
     }
 
     pub fn arguments(&self) -> Table {
-        if let Self::Declared(binding) = self { binding.arguments.unpack() } else { Table::new() }
+        if let Self::Declared(binding) = self {
+            binding.arguments.unpack()
+        } else {
+            Table::new()
+        }
     }
 }

@@ -7,15 +7,18 @@ use warren_machines::metadata::{Change, DeclareQueue, Placement, Wish, check_new
 use super::{Admin, Failure, Rows};
 
 impl Admin {
-    /// Declares a queue that goes on with the stored replicas of the group `id`. This node must have one of them.
+    /// Declares a queue that goes on with the stored replicas of the group `id`. This node must
+    /// have one of them.
     ///
     /// # Errors
-    /// If the declaration is invalid, the name or the group is in use, or the stored snapshot is of another type of queue.
+    /// If the declaration is invalid, the name or the group is in use, or the stored snapshot is of
+    /// another type of queue.
     pub(super) async fn adopt_queue(&self, request: &Request) -> Rows {
         let group = request.parse("id")?;
         let is_forced = request.is_set("force");
-        let fields = serde_json::from_str(request.optional("arguments").unwrap_or("{}"))
-            .map_err(|error| Failure::invalid(format!("the arguments must be a JSON object: {error}")))?;
+        let fields = serde_json::from_str(request.optional("arguments").unwrap_or("{}")).map_err(
+            |error| Failure::invalid(format!("the arguments must be a JSON object: {error}")),
+        )?;
         let declare = DeclareQueue {
             vhost: request.name("vhost").into(),
             name: request.name("queue").into(),
@@ -25,12 +28,19 @@ impl Admin {
             arguments: arguments::from_json(&fields).map_err(Failure::invalid)?,
             placement: self.stored_placement(group, is_forced)?,
         };
-        if !(1..=usize::from(u8::MAX)).contains(&declare.name.len()) || declare.name.starts_with("amq.") {
-            return Err(Failure::invalid("a queue's name has 1 to 255 bytes, and does not begin with 'amq.'"));
+        if !(1..=usize::from(u8::MAX)).contains(&declare.name.len())
+            || declare.name.starts_with("amq.")
+        {
+            return Err(Failure::invalid(
+                "a queue's name has 1 to 255 bytes, and does not begin with 'amq.'",
+            ));
         }
-        // Before its first snapshot, nothing shows that a queue is a stream. So no default may decide that.
+        // Before its first snapshot, nothing shows that a queue is a stream. So no default may
+        // decide that.
         if !declare.arguments.contains("x-queue-type") {
-            return Err(Failure::invalid("--arguments must have the queue's x-queue-type: classic, quorum or stream"));
+            return Err(Failure::invalid(
+                "--arguments must have the queue's x-queue-type: classic, quorum or stream",
+            ));
         }
         check_new_queue(&declare).map_err(|refusal| Failure::invalid(refusal.to_string()))?;
 
@@ -39,8 +49,8 @@ impl Admin {
             self.check_snapshot(group, &change)?;
             if self.view.queue_by_group(group).is_some() {
                 return Err(Failure::invalid(
-                    "the queue has other replicas now, and their messages would be dropped: stop its publishers, take \
-                     those messages out, and add --force",
+                    "the queue has other replicas now, and their messages would be dropped: stop \
+                     its publishers, take those messages out, and add --force",
                 ));
             }
         }
@@ -49,9 +59,14 @@ impl Admin {
 
     /// Where the group's replicas are, according to the one on this node.
     fn stored_placement(&self, group: GroupId, is_forced: bool) -> Result<Placement, Failure> {
-        let unreadable = |error| Failure::invalid(format!("the replica of queue {group} cannot be read: {error}"));
+        let unreadable = |error| {
+            Failure::invalid(format!(
+                "the replica of queue {group} cannot be read: {error}"
+            ))
+        };
         let Some(state) = self.io.stored(group).map_err(unreadable)? else {
-            let text = format!("this node stores no queue {group}: ask a node whose log names that id");
+            let text =
+                format!("this node stores no queue {group}: ask a node whose log names that id");
             return Err(Failure::invalid(text));
         };
         let replicas = match self.io.stored_voters(group, &state) {
@@ -70,14 +85,21 @@ impl Admin {
         })
     }
 
-    /// Fails unless the queue that `change` declares can read the group's snapshot. Its replicas would take the snapshot
-    /// of another type for a damaged one.
+    /// Fails unless the queue that `change` declares can read the group's snapshot. Its replicas
+    /// would take the snapshot of another type for a damaged one.
     fn check_snapshot(&self, group: GroupId, change: &Change) -> Result<(), Failure> {
         let catalog = self.view.catalog().dry_run([change].into_iter());
         let catalog = catalog.map_err(|refused| Failure::invalid(refused.1.to_string()))?;
-        let queue = catalog.queue_by_group(group).expect("the change has declared it");
+        let queue = catalog
+            .queue_by_group(group)
+            .expect("the change has declared it");
 
-        let kind = self.info.protocols.kinds.of(queue).map_err(Failure::invalid)?;
+        let kind = self
+            .info
+            .protocols
+            .kinds
+            .of(queue)
+            .map_err(Failure::invalid)?;
         self.io.check_snapshot(group, kind.new_machine(queue, &self.directory)).map_err(|error| {
             let type_name = queue.kind.name();
             Failure::invalid(format!(

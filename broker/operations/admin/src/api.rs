@@ -1,5 +1,5 @@
-//! Queries for the HTTP API beyond the requests of [`protocol`](warren_admin_api). They return the same data as structs
-//! instead of text.
+//! Queries for the HTTP API beyond the requests of [`protocol`](warren_admin_api). They return the
+//! same data as structs instead of text.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -42,7 +42,8 @@ pub struct NodeFacts {
     pub disk_free: u64,
     pub disk_free_min: u64,
     pub disk_alarm: bool,
-    /// What is wrong with the disk, as a sentence, if it hangs or is far slower than those of a majority.
+    /// What is wrong with the disk, as a sentence, if it hangs or is far slower than those of a
+    /// majority.
     pub disk_sickness: Option<String>,
     /// The moving average of the time of a synced write to the log.
     pub sync_us: u64,
@@ -109,7 +110,11 @@ impl Admin {
 
     pub(super) async fn read_all<T: for<'a> Deserialize<'a>>(&self, question: Question) -> Vec<T> {
         let rows = self.rows_of_all(question).await;
-        map_in_turns(rows, |row| warren_admin_api::json::read(&row).ok()).await.into_iter().flatten().collect()
+        map_in_turns(rows, |row| warren_admin_api::json::read(&row).ok())
+            .await
+            .into_iter()
+            .flatten()
+            .collect()
     }
 
     /// Whether every replica of the metadata and of the queues answers, and has its vote.
@@ -117,16 +122,24 @@ impl Admin {
         let mut found = self.replicas_of(Vec::new()).await;
         found.extend(self.replicas_of(vec![GROUP]).await);
         let catalog = self.catalog();
-        let queues = catalog.all_queues().map(|queue| (queue.group, queue.replicas().len()));
-        queues.chain([(GROUP, catalog.nodes().count())]).all(|(group, count)| {
-            let replicas = found.get(&group).into_iter().flatten();
-            replicas.filter(|replica| !replica.may_have_lost_log).count() >= count
-        })
+        let queues = catalog
+            .all_queues()
+            .map(|queue| (queue.group, queue.replicas().len()));
+        queues
+            .chain([(GROUP, catalog.nodes().count())])
+            .all(|(group, count)| {
+                let replicas = found.get(&group).into_iter().flatten();
+                replicas
+                    .filter(|replica| !replica.may_have_lost_log)
+                    .count()
+                    >= count
+            })
     }
 
     /// Whether the metadata have stopped advancing on this node, or it has let its clients go.
     pub fn is_metadata_stalled(&self) -> bool {
-        self.metadata.is_stalled(warren_directory::clock::own_ms()) || self.listeners.is_suspended(Suspension::CutOff)
+        self.metadata.is_stalled(warren_directory::clock::own_ms())
+            || self.listeners.is_suspended(Suspension::CutOff)
     }
 
     /// Waits until this node shows the changes that other nodes have answered so far.
@@ -147,10 +160,15 @@ impl Admin {
         &self.info.name
     }
 
-    /// How many nodes have joined the cluster and started at least once, and how many it is meant to have. Nodes that are
-    /// down count, or none could pass its startup probe while another is down.
+    /// How many nodes have joined the cluster and started at least once, and how many it is meant
+    /// to have. Nodes that are down count, or none could pass its startup probe while another is
+    /// down.
     pub fn size_and_target(&self) -> (usize, usize) {
-        let started = self.catalog().nodes().filter(|(_, known)| known.process.incarnation > 0).count();
+        let started = self
+            .catalog()
+            .nodes()
+            .filter(|(_, known)| known.process.incarnation > 0)
+            .count();
         (started, self.info.target_size.max(1))
     }
 
@@ -200,14 +218,19 @@ impl Admin {
 
 /// Divides the resident memory into what is used of the node's budgets, and the rest.
 pub(super) fn memory_parts(resident: u64) -> Vec<MemoryPart> {
-    let part = |name: &str, bytes, budget| MemoryPart { name: name.to_owned(), bytes, budget };
+    let part = |name: &str, bytes, budget| MemoryPart {
+        name: name.to_owned(),
+        bytes,
+        budget,
+    };
     let budgets = [
         ("connection_readers", Budget::Input),
         ("connection_writers", Budget::Output),
         ("connection_channels", Budget::Channels),
         ("msg_index", Budget::Previews),
     ];
-    let mut parts = Vec::from(budgets.map(|(name, budget)| part(name, budget.used(), Some(budget.limit()))));
+    let mut parts =
+        Vec::from(budgets.map(|(name, budget)| part(name, budget.used(), Some(budget.limit()))));
     let rest = resident.saturating_sub(parts.iter().map(|part| part.bytes).sum());
     parts.push(part("other_system", rest, None));
     parts

@@ -1,5 +1,5 @@
-//! Serves the tool that makes a backup: lists what there is to copy, and passes its steps to the queues' leaders.
-//! `warren_machines::backup` decides the steps.
+//! Serves the tool that makes a backup: lists what there is to copy, and passes its steps to the
+//! queues' leaders. `warren_machines::backup` decides the steps.
 
 use std::time::Duration;
 
@@ -30,7 +30,8 @@ const STEP_TIMEOUT: Duration = Duration::from_millis(PATIENCE_MS / 2);
 /// The pause before a question is repeated that a full link has refused.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// The cluster's time. Without one, the deadlines in a backup would mean nothing, and neither a backup nor a restore runs.
+/// The cluster's time. Without one, the deadlines in a backup would mean nothing, and neither a
+/// backup nor a restore runs.
 fn agreed_ms() -> Result<u64, Failure> {
     let text = "most nodes' clocks do not agree on the time: start the nodes that are down, or set the wrong clock and \
                 restart its node";
@@ -42,7 +43,9 @@ impl Admin {
     pub(super) async fn backup(&self, vhost: Option<String>, tool: &mut AdminAnswer) -> Rows {
         self.greet(tool).await?;
         while let Some(call) = tool.receive_data().await {
-            match serde_json::from_slice(&call).map_err(|error| Failure::new(Cause::Usage, error.to_string()))? {
+            match serde_json::from_slice(&call)
+                .map_err(|error| Failure::new(Cause::Usage, error.to_string()))?
+            {
                 BackupCall::List => self.list_for_backup(vhost.as_deref(), tool).await?,
                 BackupCall::Ask(ask) => self.ask_leaders(ask, tool).await?,
             }
@@ -53,15 +56,27 @@ impl Admin {
     /// Tells the tool where it can go on if this node fails.
     async fn greet(&self, tool: &AdminAnswer) -> Result<(), Failure> {
         let catalog = self.view.catalog();
-        let addresses: Vec<String> = catalog.nodes().map(|(_, node)| node.address.clone()).collect();
-        tool.row(json(&(catalog.cluster_id(), addresses))).await.map_err(|_| tool_is_gone())?;
+        let addresses: Vec<String> = catalog
+            .nodes()
+            .map(|(_, node)| node.address.clone())
+            .collect();
+        tool.row(json(&(catalog.cluster_id(), addresses)))
+            .await
+            .map_err(|_| tool_is_gone())?;
         match self.directory.is_up_to_date() {
             true => Ok(()),
-            false => Err(Failure::new(Cause::Unavailable, "the node is waiting for its cluster")),
+            false => Err(Failure::new(
+                Cause::Unavailable,
+                "the node is waiting for its cluster",
+            )),
         }
     }
 
-    async fn list_for_backup(&self, vhost: Option<&str>, tool: &AdminAnswer) -> Result<(), Failure> {
+    async fn list_for_backup(
+        &self,
+        vhost: Option<&str>,
+        tool: &AdminAnswer,
+    ) -> Result<(), Failure> {
         // A node that lags or was cut off would leave queues out.
         self.submit(Change::NoOp).await?;
         let catalog = self.view.catalog();
@@ -73,10 +88,26 @@ impl Admin {
         let mut queues: Vec<_> = catalog.all_queues().collect();
         queues.retain(|queue| queue.durable && vhost.is_none_or(|vhost| *queue.vhost == *vhost));
         queues.sort_by_key(|queue| role(queue));
-        let (groups, queues): (Vec<u64>, _) = queues.iter().map(|queue| (queue.group, listed(queue))).unzip();
+        let (groups, queues): (Vec<u64>, _) = queues
+            .iter()
+            .map(|queue| (queue.group, listed(queue)))
+            .unzip();
         let version = self.view.catalog().version().into();
-        let header = Header { version, time_ms: agreed_ms()?, definitions: definitions.to_string(), queues };
-        send(tool, &groups, &Record { kind: Some(record::Kind::Header(header)) }.encode_to_vec()).await
+        let header = Header {
+            version,
+            time_ms: agreed_ms()?,
+            definitions: definitions.to_string(),
+            queues,
+        };
+        send(
+            tool,
+            &groups,
+            &Record {
+                kind: Some(record::Kind::Header(header)),
+            }
+            .encode_to_vec(),
+        )
+        .await
     }
 
     async fn ask_leaders(&self, ask: Ask, tool: &AdminAnswer) -> Result<(), Failure> {
@@ -84,15 +115,29 @@ impl Admin {
         if ask.step != Step::Release
             && let Some((node, _)) = self.alarms.nodes().iter().find(|(_, alarms)| alarms.disk)
         {
-            return Err(Failure::new(Cause::Temporary, format!("node {} has a disk alarm", self.name_of(*node))));
+            return Err(Failure::new(
+                Cause::Temporary,
+                format!("node {} has a disk alarm", self.name_of(*node)),
+            ));
         }
         let question = Question::Backup(ask.clone());
         let (rows, record) = match ask.node {
             Some(node) => self.ask_node(node, &question).await.unwrap_or_default(),
             None => (self.rows_of_all(question).await, Bytes::new()),
         };
-        let answers = rows.iter().filter_map(|row| serde_json::from_str(row).ok()).collect();
-        send(tool, &Reply { answers, deleted: self.deleted_among(ask.groups).await? }, &record).await
+        let answers = rows
+            .iter()
+            .filter_map(|row| serde_json::from_str(row).ok())
+            .collect();
+        send(
+            tool,
+            &Reply {
+                answers,
+                deleted: self.deleted_among(ask.groups).await?,
+            },
+            &record,
+        )
+        .await
     }
 
     async fn deleted_among(&self, mut groups: Vec<u64>) -> Result<Vec<u64>, Failure> {
@@ -106,13 +151,18 @@ impl Admin {
         Ok(groups)
     }
 
-    /// Passes a step to the local replicas. Returns a row for each that leads, and the record that was read.
+    /// Passes a step to the local replicas. Returns a row for each that leads, and the record that
+    /// was read.
     pub(super) async fn back_up_here(&self, ask: &Ask) -> (Vec<String>, Bytes) {
         self.directory.renew_backup(ask.backup, own_ms());
         let asked = ask.groups.iter().filter_map(|group| {
             let (answer, answered) = oneshot::channel();
             // The mailbox bound can be ignored: a backup waits for the answer before its next step.
-            self.directory.mailbox(*group)?.force_send(Inbound::Backup { id: ask.backup, step: ask.step, answer });
+            self.directory.mailbox(*group)?.force_send(Inbound::Backup {
+                id: ask.backup,
+                step: ask.step,
+                answer,
+            });
             Some(answered)
         });
         let deadline = Instant::now() + STEP_TIMEOUT;
@@ -137,7 +187,9 @@ impl Admin {
             let call = json(question);
             let forward = node_message::Kind::AdminForward(AdminForward { request, call });
             let is_sent = self.directory.tell(node, forward);
-            if let Ok(answer) = timeout(if is_sent { NODES_TIMEOUT } else { PAUSE }, answers.recv()).await {
+            if let Ok(answer) =
+                timeout(if is_sent { NODES_TIMEOUT } else { PAUSE }, answers.recv()).await
+            {
                 return answer.map(|(_, answer)| (answer.rows, answer.data));
             }
         }
@@ -145,8 +197,14 @@ impl Admin {
     }
 }
 
-async fn send(tool: &AdminAnswer, answer: &(impl Serialize + Sync), record: &[u8]) -> Result<(), Failure> {
-    tool.send_data([json(answer).as_bytes(), b"\n", record].concat().into()).await.map_err(|_| tool_is_gone())
+async fn send(
+    tool: &AdminAnswer,
+    answer: &(impl Serialize + Sync),
+    record: &[u8],
+) -> Result<(), Failure> {
+    tool.send_data([json(answer).as_bytes(), b"\n", record].concat().into())
+        .await
+        .map_err(|_| tool_is_gone())
 }
 
 fn tool_is_gone() -> Failure {
@@ -174,12 +232,16 @@ fn listed(queue: &Queue) -> backup::Queue {
     }
 }
 
-/// Removes from a cluster's definitions all that does not belong to `vhost`, which includes the users.
+/// Removes from a cluster's definitions all that does not belong to `vhost`, which includes the
+/// users.
 fn keep_vhost(definitions: &mut Value, vhost: &str) {
-    keep(definitions, |section, entry| entry[if section == "vhosts" { "name" } else { "vhost" }] == vhost);
+    keep(definitions, |section, entry| {
+        entry[if section == "vhosts" { "name" } else { "vhost" }] == vhost
+    });
 }
 
-/// Keeps the entries of the definitions for which `is_wanted` returns true. It gets the name of the entry's section.
+/// Keeps the entries of the definitions for which `is_wanted` returns true. It gets the name of the
+/// entry's section.
 fn keep(definitions: &mut Value, is_wanted: impl Fn(&str, &Value) -> bool) {
     for (section, entries) in definitions.as_object_mut().into_iter().flatten() {
         if let Value::Array(entries) = entries {

@@ -1,7 +1,7 @@
 //! Shovels and federation links: their parameters, their status, and restarts.
 //!
-//! The metadata say which bridges exist, and the nodes add what they know of those that they run. So each bridge is
-//! listed exactly once, whatever the nodes answer.
+//! The metadata say which bridges exist, and the nodes add what they know of those that they run.
+//! So each bridge is listed exactly once, whatever the nodes answer.
 
 use std::collections::BTreeMap;
 
@@ -15,10 +15,12 @@ use warren_machines::metadata::{Change, Parameter};
 use super::local::Question;
 use super::{Admin, Failure, Rows, utc};
 
-const NO_SHOVEL: &str = "Shovel with the given name was not found on the target node and/or virtual host";
+const NO_SHOVEL: &str =
+    "Shovel with the given name was not found on the target node and/or virtual host";
 const NO_LINK: &str = "Link with the given ID was not found";
 
-/// The columns of `shovel_status`, separated by spaces. After a `=` comes the HTTP API's name for the field, if it differs.
+/// The columns of `shovel_status`, separated by spaces. After a `=` comes the HTTP API's name for
+/// the field, if it differs.
 const SHOVEL_COLUMNS: &str = "name vhost type state source=src_uri destination=dest_uri \
     source_protocol=src_protocol destination_protocol=dest_protocol last_changed=timestamp termination_reason=reason \
     source_queue=src_queue source_exchange=src_exchange source_exchange_key=src_exchange_key \
@@ -65,7 +67,9 @@ impl Listed {
             Job::Link(link) => self.link_fields(link),
         };
         // RabbitMQ writes `2026-12-26 8:52:30`.
-        let timestamp = utc(status.changed_at_ms)[..19].replace("T0", "T").replace('T', " ");
+        let timestamp = utc(status.changed_at_ms)[..19]
+            .replace("T0", "T")
+            .replace('T', " ");
         for (name, value) in [
             ("node", json!(self.node)),
             ("vhost", json!(self.bridge.vhost.as_str())),
@@ -103,9 +107,10 @@ impl Listed {
             "remaining": remaining,
             "remaining_unacked": remaining,
         });
-        for (side, address, connected) in
-            [("src", &shovel.source, &status.source_uri), ("dest", &shovel.destination, &status.destination_uri)]
-        {
+        for (side, address, connected) in [
+            ("src", &shovel.source, &status.source_uri),
+            ("dest", &shovel.destination, &status.destination_uri),
+        ] {
             let first = address.uris.first().map(|uri| uri.shown.as_str());
             for (name, value) in [
                 ("uri", non_empty(connected).or(first)),
@@ -152,9 +157,15 @@ impl Listed {
     /// The row of the command-line tools.
     fn line(&self, columns: &str) -> String {
         let row = self.row();
-        let cell =
-            |(column, field): (&str, &str)| (column.to_owned(), row.get(field).cloned().unwrap_or_else(|| "".into()));
-        let columns = columns.split(' ').map(|name| name.split_once('=').unwrap_or((name, name)));
+        let cell = |(column, field): (&str, &str)| {
+            (
+                column.to_owned(),
+                row.get(field).cloned().unwrap_or_else(|| "".into()),
+            )
+        };
+        let columns = columns
+            .split(' ')
+            .map(|name| name.split_once('=').unwrap_or((name, name)));
         columns.map(cell).collect::<Value>().to_string()
     }
 }
@@ -165,9 +176,12 @@ fn non_empty(text: &str) -> Option<&str> {
 
 /// Joins the bridges with the statuses that nodes have reported, each with its node's name.
 fn join(bridges: Vec<Bridge>, mut reports: Vec<(String, Status)>) -> Vec<Listed> {
-    // Two nodes report a bridge while it moves. The later entry wins: one that has not failed, then the newer one.
+    // Two nodes report a bridge while it moves. The later entry wins: one that has not failed, then
+    // the newer one.
     reports.sort_by_key(|(_, status)| (status.state != State::Failed, status.changed_at_ms));
-    let by_key = reports.into_iter().map(|report| (report.1.key.clone(), report));
+    let by_key = reports
+        .into_iter()
+        .map(|report| (report.1.key.clone(), report));
     let mut reports: BTreeMap<_, _> = by_key.collect();
     let listed = |bridge: Bridge| {
         let (node, mut status) = reports.remove(&bridge.key).unwrap_or_default();
@@ -179,7 +193,11 @@ fn join(bridges: Vec<Bridge>, mut reports: Vec<(String, Status)>) -> Vec<Listed>
         if status.changed_at_ms == 0 {
             status.changed_at_ms = clock::wall_ms();
         }
-        Listed { bridge, node, status }
+        Listed {
+            bridge,
+            node,
+            status,
+        }
     };
     bridges.into_iter().map(listed).collect()
 }
@@ -188,10 +206,16 @@ impl Admin {
     /// Lists the shovels, or else the federation links.
     pub(super) async fn bridge_status(&self, request: &Request, of_shovels: bool) -> Rows {
         let mut listed = self.list_bridges().await;
-        listed.retain(|one| one.is_shovel() == of_shovels && request.selects("vhost", &one.bridge.vhost));
+        listed.retain(|one| {
+            one.is_shovel() == of_shovels && request.selects("vhost", &one.bridge.vhost)
+        });
         listed.retain(|one| one.is_down() || !request.is_set("only_down"));
         let row = |one: &Listed| match request.front {
-            Front::Tool => one.line(if of_shovels { SHOVEL_COLUMNS } else { LINK_COLUMNS }),
+            Front::Tool => one.line(if of_shovels {
+                SHOVEL_COLUMNS
+            } else {
+                LINK_COLUMNS
+            }),
             Front::Http => one.row().to_string(),
         };
         Ok(listed.iter().map(row).collect())
@@ -206,7 +230,12 @@ impl Admin {
         };
         let mut all = bridges(&self.view.catalog()).into_iter();
         let found = all.find(|bridge| request.selects("vhost", &bridge.vhost) && is_named(bridge));
-        found.ok_or_else(|| Failure::new(Cause::NotFound, if shovel.is_some() { NO_SHOVEL } else { NO_LINK }))
+        found.ok_or_else(|| {
+            Failure::new(
+                Cause::NotFound,
+                if shovel.is_some() { NO_SHOVEL } else { NO_LINK },
+            )
+        })
     }
 
     /// With `force`, an internal shovel is deleted too.
@@ -215,15 +244,22 @@ impl Admin {
         if !request.is_set("force") {
             self.check_not_internal(&vhost, &name)?;
         }
-        Ok(Change::ClearParameter { vhost, component: SHOVEL.to_owned(), name })
+        Ok(Change::ClearParameter {
+            vhost,
+            component: SHOVEL.to_owned(),
+            name,
+        })
     }
 
     /// Refuses the deletion of a shovel that is marked as internal.
     pub(super) fn check_not_internal(&self, vhost: &str, name: &str) -> Result<(), Failure> {
         let catalog = self.view.catalog();
-        let value = catalog.parameter(vhost, SHOVEL, name).map_or("", |set| &set.value);
+        let value = catalog
+            .parameter(vhost, SHOVEL, name)
+            .map_or("", |set| &set.value);
         if serde_json::from_str::<Value>(value).is_ok_and(|value| value["internal"] == true) {
-            let text = format!("shovel '{name}' is internal: only delete_shovel --force deletes it");
+            let text =
+                format!("shovel '{name}' is internal: only delete_shovel --force deletes it");
             return Err(Failure::refused(text));
         }
         Ok(())
@@ -236,7 +272,9 @@ impl Admin {
         if !bridges.is_empty() {
             for (node, rows) in self.ask_all(Question::Bridges).await {
                 let name = self.name_of(node);
-                let statuses = rows.iter().filter_map(|row| serde_json::from_str::<Status>(row).ok());
+                let statuses = rows
+                    .iter()
+                    .filter_map(|row| serde_json::from_str::<Status>(row).ok());
                 reports.extend(statuses.map(|status| (name.clone(), status)));
             }
         }
@@ -270,7 +308,9 @@ impl Admin {
         if statuses.is_empty() {
             return Vec::new();
         }
-        let reports = statuses.into_iter().map(|status| (self.own_name().to_owned(), status));
+        let reports = statuses
+            .into_iter()
+            .map(|status| (self.own_name().to_owned(), status));
         let mut listed = join(bridges(&self.catalog()), reports.collect());
         listed.retain(|listed| !listed.node.is_empty());
         listed

@@ -1,7 +1,9 @@
-//! Lets an operator browse a queue's messages. No message is removed, delivered or counted as delivered.
+//! Lets an operator browse a queue's messages. No message is removed, delivered or counted as
+//! delivered.
 //!
-//! The queue's leader reads them from its log in small parts, and its node filters and counts them. Only the results go
-//! over the network. Filtering runs on a blocking thread, because a forwarded scan arrives on the metadata's thread.
+//! The queue's leader reads them from its log in small parts, and its node filters and counts them.
+//! Only the results go over the network. Filtering runs on a blocking thread, because a forwarded
+//! scan arrives on the metadata's thread.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,7 +15,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::{Mutex, oneshot};
-use warren_admin_api::{BrowsedRow, Cause, DeadLetterGroup, DeadLettersRow, FirstDeath, MessageRow, Scan};
+use warren_admin_api::{
+    BrowsedRow, Cause, DeadLetterGroup, DeadLettersRow, FirstDeath, MessageRow, Scan,
+};
 use warren_directory::contain::contain;
 use warren_directory::directory::Inbound;
 use warren_machines::base::{BrowseFrom, BrowsedMessage, BrowsedPart, MessageState};
@@ -28,9 +32,11 @@ use super::definitions::arguments::properties_to_json;
 use super::local::Question;
 use super::{Admin, Failure, Rows, json};
 
-/// After this time a scan returns its results so far. The requesting node does not wait much longer.
+/// After this time a scan returns its results so far. The requesting node does not wait much
+/// longer.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(1);
-/// The memory limit for the message bodies, properties and dead-letter origins in a scan's result, in bytes.
+/// The memory limit for the message bodies, properties and dead-letter origins in a scan's result,
+/// in bytes.
 const SHOWN_BYTES_MAX: usize = 4 << 20;
 const COUNT_MAX: u64 = 500;
 /// The maximum number of search terms. Each takes a pass over every message.
@@ -42,10 +48,11 @@ const KEYS_MAX: usize = 3;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Projection {
-    /// One page ([`BrowsedRow`]) of up to `count` messages, with bodies truncated to `body_max` bytes.
+    /// One page ([`BrowsedRow`]) of up to `count` messages, with bodies truncated to `body_max`
+    /// bytes.
     Messages { count: u64, body_max: u64 },
-    /// The dead letters, counted by origin (the queue, exchange and reason of their first dead-lettering), in one
-    /// [`DeadLettersRow`].
+    /// The dead letters, counted by origin (the queue, exchange and reason of their first
+    /// dead-lettering), in one [`DeadLettersRow`].
     Origins,
 }
 
@@ -67,19 +74,31 @@ impl Contents {
 
     /// A message from a get or a delivery, with the headers that its queue adds for a consumer.
     pub fn of(received: &Received) -> Result<Self, Refusal> {
-        let contents = Self::with_properties(&received.delivery.payload, |_| received.content().decoded_properties());
+        let contents = Self::with_properties(&received.delivery.payload, |_| {
+            received.content().decoded_properties()
+        });
         contents.ok_or_else(|| Refusal::new(Reason::InternalError, "a message cannot be read"))
     }
 
-    fn with_properties(stored: &Bytes, properties: impl Fn(&Message<'_>) -> Option<Properties>) -> Option<Self> {
+    fn with_properties(
+        stored: &Bytes,
+        properties: impl Fn(&Message<'_>) -> Option<Properties>,
+    ) -> Option<Self> {
         let message = Message::read(stored).ok()?;
         let names = [message.stored.exchange, message.stored.routing_key];
         let [exchange, routing_key] = names.map(|name| String::from_utf8_lossy(name).into_owned());
         let (properties, body) = (properties(&message)?, message.body(stored));
-        Some(Self { exchange, routing_key, properties, body, stored: stored.clone() })
+        Some(Self {
+            exchange,
+            routing_key,
+            properties,
+            body,
+            stored: stored.clone(),
+        })
     }
 
-    /// The encoded sections before an AMQP 1.0 message's body. They have more than `properties`, such as the subject.
+    /// The encoded sections before an AMQP 1.0 message's body. They have more than `properties`,
+    /// such as the subject.
     fn sections(&self) -> &[u8] {
         match Stored::decode(&self.stored) {
             Ok(stored) if own_sections(&stored).is_some() => stored.properties,
@@ -106,8 +125,13 @@ impl Contents {
     fn died_at(&self, origin: &FirstDeath) -> u64 {
         let headers = self.properties.headers.as_ref();
         let deaths = headers.and_then(|headers| headers.get("x-death")?.as_array());
-        let mut deaths = deaths.unwrap_or_default().iter().rev().filter_map(Value::as_table);
-        let is_it = |death: &&Table| death.get("queue").and_then(Value::as_str) == Some(&origin.queue);
+        let mut deaths = deaths
+            .unwrap_or_default()
+            .iter()
+            .rev()
+            .filter_map(Value::as_table);
+        let is_it =
+            |death: &&Table| death.get("queue").and_then(Value::as_str) == Some(&origin.queue);
         match deaths.find(is_it).and_then(|death| death.get("time")) {
             Some(Value::Timestamp(seconds)) => *seconds,
             _ => 0,
@@ -118,7 +142,9 @@ impl Contents {
     fn published_properties(&self) -> Map<String, Json> {
         let mut properties = properties_to_json(&self.properties);
         if let Some(Json::Object(headers)) = properties.get_mut("headers") {
-            headers.retain(|name, _| !matches!(name.as_str(), "x-delivery-count" | "x-acquired-count"));
+            headers.retain(|name, _| {
+                !matches!(name.as_str(), "x-delivery-count" | "x-acquired-count")
+            });
             if headers.is_empty() {
                 properties.remove("headers");
             }
@@ -129,13 +155,26 @@ impl Contents {
     /// A hash of exchange, routing key, published properties and body.
     pub fn digest(&self) -> String {
         let properties = Json::Object(self.published_properties()).to_string();
-        let digest = Sha256::new_with_prefix(format!("{}\0{}\0{properties}\0", self.exchange, self.routing_key));
-        URL_SAFE_NO_PAD.encode(&digest.chain_update(self.sections()).chain_update(&self.body).finalize()[..12])
+        let digest = Sha256::new_with_prefix(format!(
+            "{}\0{}\0{properties}\0",
+            self.exchange, self.routing_key
+        ));
+        URL_SAFE_NO_PAD.encode(
+            &digest
+                .chain_update(self.sections())
+                .chain_update(&self.body)
+                .finalize()[..12],
+        )
     }
 
-    /// Whether the message matches the scan's filters. `words` are the scan's search terms, in lower case.
+    /// Whether the message matches the scan's filters. `words` are the scan's search terms, in
+    /// lower case.
     pub fn is_meant(&self, scan: &Scan, words: &[String]) -> bool {
-        if scan.origin.as_ref().is_some_and(|origin| *origin != self.origin()) {
+        if scan
+            .origin
+            .as_ref()
+            .is_some_and(|origin| *origin != self.origin())
+        {
             return false;
         }
         if words.is_empty() {
@@ -143,20 +182,34 @@ impl Contents {
         }
         let properties = Json::Object(properties_to_json(&self.properties)).to_string();
         let [sections, body] = [self.sections(), &self.body].map(String::from_utf8_lossy);
-        let text = [&*self.exchange, &self.routing_key, &properties, &sections, &body].join("\n").to_lowercase();
+        let text = [
+            &*self.exchange,
+            &self.routing_key,
+            &properties,
+            &sections,
+            &body,
+        ]
+        .join("\n")
+        .to_lowercase();
         words.iter().all(|word| text.contains(word))
     }
 }
 
 /// The scan's search terms, in lower case.
 pub fn words(scan: &Scan) -> Vec<String> {
-    scan.search.split_whitespace().map(str::to_lowercase).collect()
+    scan.search
+        .split_whitespace()
+        .map(str::to_lowercase)
+        .collect()
 }
 
 /// Refuses a search with too many terms.
 pub fn check_search(search: &str) -> Result<&str, Failure> {
     if search.split_whitespace().count() > WORDS_MAX {
-        return Err(Failure::new(Cause::Invalid, format!("a search may have {WORDS_MAX} words")));
+        return Err(Failure::new(
+            Cause::Invalid,
+            format!("a search may have {WORDS_MAX} words"),
+        ));
     }
     Ok(search)
 }
@@ -168,9 +221,10 @@ fn row(message: &BrowsedMessage, contents: &Contents, body_max: usize) -> Messag
     // A body that was truncated in the middle of a UTF-8 character still counts as text.
     let (payload, encoding) = match std::str::from_utf8(shown) {
         Ok(text) => (text.to_owned(), "string"),
-        Err(error) if error.error_len().is_none() && shown.len() < body_len => {
-            (String::from_utf8_lossy(&shown[..error.valid_up_to()]).into_owned(), "string")
-        }
+        Err(error) if error.error_len().is_none() && shown.len() < body_len => (
+            String::from_utf8_lossy(&shown[..error.valid_up_to()]).into_owned(),
+            "string",
+        ),
         Err(_) => (BASE64.encode(shown), "base64"),
     };
     let (state, consumer) = match &message.state {
@@ -199,7 +253,10 @@ fn row(message: &BrowsedMessage, contents: &Contents, body_max: usize) -> Messag
 fn memory_of(value: &Json) -> usize {
     let inside = match value {
         Json::Array(items) => items.iter().map(memory_of).sum(),
-        Json::Object(fields) => fields.iter().map(|(name, value)| name.len() + memory_of(value)).sum(),
+        Json::Object(fields) => fields
+            .iter()
+            .map(|(name, value)| name.len() + memory_of(value))
+            .sum(),
         simple => simple.to_string().len(),
     };
     size_of::<Json>() + inside
@@ -207,8 +264,16 @@ fn memory_of(value: &Json) -> usize {
 
 /// Accumulates the result of a scan.
 enum Found {
-    Messages { row: BrowsedRow, count: usize, body_max: usize, bytes: usize },
-    Origins { row: DeadLettersRow, bytes: usize },
+    Messages {
+        row: BrowsedRow,
+        count: usize,
+        body_max: usize,
+        bytes: usize,
+    },
+    Origins {
+        row: DeadLettersRow,
+        bytes: usize,
+    },
 }
 
 impl Found {
@@ -217,20 +282,36 @@ impl Found {
             Projection::Messages { count, body_max } => Self::Messages {
                 row: BrowsedRow::default(),
                 count: usize::try_from(count.min(COUNT_MAX)).unwrap_or(0),
-                body_max: usize::try_from(body_max).unwrap_or(SHOWN_BYTES_MAX).min(SHOWN_BYTES_MAX),
+                body_max: usize::try_from(body_max)
+                    .unwrap_or(SHOWN_BYTES_MAX)
+                    .min(SHOWN_BYTES_MAX),
                 bytes: 0,
             },
-            Projection::Origins => Self::Origins { row: DeadLettersRow::default(), bytes: 0 },
+            Projection::Origins => Self::Origins {
+                row: DeadLettersRow::default(),
+                bytes: 0,
+            },
         }
     }
 
     fn add(&mut self, message: &BrowsedMessage, contents: &Contents) {
         match self {
-            Self::Messages { row: found, body_max, bytes, .. } => {
+            Self::Messages {
+                row: found,
+                body_max,
+                bytes,
+                ..
+            } => {
                 let shown = row(message, contents, *body_max);
                 // A header value of one byte takes far more memory as JSON.
-                let values = contents.properties.headers.as_ref().map_or(0, Table::count_values);
-                *bytes += shown.payload.len() + contents.properties.to_bytes().len() + values * size_of::<Json>();
+                let values = contents
+                    .properties
+                    .headers
+                    .as_ref()
+                    .map_or(0, Table::count_values);
+                *bytes += shown.payload.len()
+                    + contents.properties.to_bytes().len()
+                    + values * size_of::<Json>();
                 *bytes += shown.amqp10.as_ref().map_or(0, memory_of);
                 // JSON escapes most control characters with six bytes.
                 let is_escaped = |byte: &u8| byte.is_ascii_control() && !byte.is_ascii_whitespace();
@@ -243,7 +324,11 @@ impl Found {
                 let known = row.groups.iter().position(|group| group.origin == origin);
                 let place = known.unwrap_or_else(|| {
                     *bytes += origin.reason.len() + origin.queue.len() + origin.exchange.len();
-                    row.groups.push(DeadLetterGroup { origin, oldest: time, ..DeadLetterGroup::default() });
+                    row.groups.push(DeadLetterGroup {
+                        origin,
+                        oldest: time,
+                        ..DeadLetterGroup::default()
+                    });
                     row.groups.len() - 1
                 });
                 let group = &mut row.groups[place];
@@ -260,15 +345,25 @@ impl Found {
 
     fn is_full(&self) -> bool {
         match self {
-            Self::Messages { row, count, bytes, .. } => row.messages.len() >= *count || *bytes >= SHOWN_BYTES_MAX,
+            Self::Messages {
+                row, count, bytes, ..
+            } => row.messages.len() >= *count || *bytes >= SHOWN_BYTES_MAX,
             Self::Origins { bytes, .. } => *bytes >= SHOWN_BYTES_MAX,
         }
     }
 
     fn into_row(self, scanned: u64, next: Option<u64>) -> String {
         match self {
-            Self::Messages { row, .. } => json(&BrowsedRow { scanned, next, ..row }),
-            Self::Origins { row, .. } => json(&DeadLettersRow { scanned, next, ..row }),
+            Self::Messages { row, .. } => json(&BrowsedRow {
+                scanned,
+                next,
+                ..row
+            }),
+            Self::Origins { row, .. } => json(&DeadLettersRow {
+                scanned,
+                next,
+                ..row
+            }),
         }
     }
 }
@@ -282,7 +377,8 @@ struct Scanner {
 }
 
 impl Scanner {
-    /// Adds the matching messages of `part`. If the result fills up, returns the number of the first unscanned message.
+    /// Adds the matching messages of `part`. If the result fills up, returns the number of the
+    /// first unscanned message.
     fn read(&mut self, part: &BrowsedPart) -> Option<u64> {
         for message in &part.messages {
             if self.found.is_full() {
@@ -300,7 +396,8 @@ impl Scanner {
     }
 }
 
-/// Runs the steps of a node's scans on a blocking thread, one at a time, so that they take at most one core.
+/// Runs the steps of a node's scans on a blocking thread, one at a time, so that they take at most
+/// one core.
 #[derive(Default)]
 pub(super) struct Worker(Arc<Mutex<()>>);
 
@@ -313,17 +410,34 @@ impl Worker {
             contain(step)
         });
         let done = running.await.ok()?;
-        done.inspect_err(|panic| tracing::error!(%panic, "a scan of a queue has crashed")).ok()
+        done.inspect_err(|panic| tracing::error!(%panic, "a scan of a queue has crashed"))
+            .ok()
     }
 }
 
 impl Admin {
-    /// Scans a queue's messages. Queries all nodes; only the node of the queue's leader returns a row.
-    pub(super) async fn browse(&self, vhost: &str, queue: &str, scan: Scan, projection: Projection) -> Rows {
+    /// Scans a queue's messages. Queries all nodes; only the node of the queue's leader returns a
+    /// row.
+    pub(super) async fn browse(
+        &self,
+        vhost: &str,
+        queue: &str,
+        scan: Scan,
+        projection: Projection,
+    ) -> Rows {
         let group = self.queue(vhost, queue, Cause::Invalid)?.group;
-        let rows = self.rows_of_all(Question::Browse { group, scan, projection }).await;
+        let rows = self
+            .rows_of_all(Question::Browse {
+                group,
+                scan,
+                projection,
+            })
+            .await;
         if rows.is_empty() {
-            return Err(Failure::new(Cause::Temporary, "the queue's leader did not answer in time"));
+            return Err(Failure::new(
+                Cause::Temporary,
+                "the queue's leader did not answer in time",
+            ));
         }
         Ok(rows)
     }
@@ -332,25 +446,42 @@ impl Admin {
         let (answer_tx, answer) = oneshot::channel();
         let mailbox = self.directory.mailbox(group)?;
         mailbox.force_send(match scan.tail {
-            true => Inbound::Tail { from: scan.from.unwrap_or(u64::MAX), answer: answer_tx },
-            false => Inbound::Browse { from, answer: answer_tx },
+            true => Inbound::Tail {
+                from: scan.from.unwrap_or(u64::MAX),
+                answer: answer_tx,
+            },
+            false => Inbound::Browse {
+                from,
+                answer: answer_tx,
+            },
         });
         tokio::time::timeout(SCAN_TIMEOUT, answer).await.ok()?.ok()
     }
 
     /// Scans the queue's local replica. Returns one row if this node leads the queue, else none.
-    pub(super) async fn browse_here(&self, group: u64, scan: &Scan, projection: Projection) -> Vec<String> {
+    pub(super) async fn browse_here(
+        &self,
+        group: u64,
+        scan: &Scan,
+        projection: Projection,
+    ) -> Vec<String> {
         let began = Instant::now();
         let mut from = match (scan.from, scan.last) {
             (Some(number), _) => BrowseFrom::Number(number),
             (None, Some(count)) => BrowseFrom::End(count),
             (None, None) => BrowseFrom::Number(0),
         };
-        let mut scanner = Scanner { scan: scan.clone(), words: words(scan), found: Found::new(projection), scanned: 0 };
+        let mut scanner = Scanner {
+            scan: scan.clone(),
+            words: words(scan),
+            found: Found::new(projection),
+            scanned: 0,
+        };
         let next = loop {
             let part = match (self.part(group, scan, from).await, from) {
                 (Some(part), _) => part,
-                // The leader has moved during the scan: return the results so far and the position to continue from.
+                // The leader has moved during the scan: return the results so far and the position
+                // to continue from.
                 (None, BrowseFrom::Number(next)) if scanner.scanned > 0 => break Some(next),
                 (None, _) => return Vec::new(),
             };
@@ -364,12 +495,17 @@ impl Admin {
             };
             scanner = advanced;
             match (unscanned, next) {
-                (None, Some(next)) if !scan.tail && began.elapsed() < SCAN_TIMEOUT => from = BrowseFrom::Number(next),
+                (None, Some(next)) if !scan.tail && began.elapsed() < SCAN_TIMEOUT => {
+                    from = BrowseFrom::Number(next)
+                }
                 _ => break unscanned.or(next),
             }
         };
         let Scanner { found, scanned, .. } = scanner;
-        let row = self.scan_worker.run(move || found.into_row(scanned, next)).await;
+        let row = self
+            .scan_worker
+            .run(move || found.into_row(scanned, next))
+            .await;
         row.into_iter().collect()
     }
 }
@@ -378,32 +514,64 @@ impl Admin {
 mod tests {
     use super::*;
 
-    fn contents_of((exchange, key): (&str, &str), properties: &Properties, body: &[u8]) -> Contents {
+    fn contents_of(
+        (exchange, key): (&str, &str),
+        properties: &Properties,
+        body: &[u8],
+    ) -> Contents {
         let (properties, body) = (properties.clone(), Bytes::copy_from_slice(body));
-        Contents { exchange: exchange.into(), routing_key: key.into(), properties, body, stored: Bytes::new() }
+        Contents {
+            exchange: exchange.into(),
+            routing_key: key.into(),
+            properties,
+            body,
+            stored: Bytes::new(),
+        }
     }
 
     fn headers(fields: &[(&str, &str)]) -> Properties {
         let mut headers = Table::new();
         for (name, text) in fields {
-            headers.insert(warren_model::types::ShortStr::cut(name), Value::LongStr((*text).to_owned().into()));
+            headers.insert(
+                warren_model::types::ShortStr::cut(name),
+                Value::LongStr((*text).to_owned().into()),
+            );
         }
-        Properties { headers: Some(headers), ..Properties::default() }
+        Properties {
+            headers: Some(headers),
+            ..Properties::default()
+        }
     }
 
     #[test]
     fn search_covers_all_parts_of_a_message() {
         let properties = headers(&[("customer", "Müller"), ("x-first-death-queue", "orders")]);
         let contents = contents_of(("shop", "order.new"), &properties, b"{\"total\": 12}");
-        for (search, is_found) in
-            [("", true), ("SHOP order", true), ("m\u{fc}ller total", true), ("customer 13", false)]
-        {
-            let scan = Scan { search: search.to_owned(), ..Scan::default() };
-            assert_eq!(contents.is_meant(&scan, &words(&scan)), is_found, "{search}");
+        for (search, is_found) in [
+            ("", true),
+            ("SHOP order", true),
+            ("m\u{fc}ller total", true),
+            ("customer 13", false),
+        ] {
+            let scan = Scan {
+                search: search.to_owned(),
+                ..Scan::default()
+            };
+            assert_eq!(
+                contents.is_meant(&scan, &words(&scan)),
+                is_found,
+                "{search}"
+            );
         }
         for (queue, is_found) in [("orders", true), ("others", false)] {
-            let origin = FirstDeath { queue: queue.to_owned(), ..FirstDeath::default() };
-            let scan = Scan { origin: Some(origin), ..Scan::default() };
+            let origin = FirstDeath {
+                queue: queue.to_owned(),
+                ..FirstDeath::default()
+            };
+            let scan = Scan {
+                origin: Some(origin),
+                ..Scan::default()
+            };
             assert_eq!(contents.is_meant(&scan, &[]), is_found, "{queue}");
         }
     }
@@ -419,11 +587,18 @@ mod tests {
             truncated_bytes: 0,
         };
         let (count, body_max) = (COUNT_MAX, 0);
-        for projection in [Projection::Messages { count, body_max }, Projection::Origins] {
+        for projection in [
+            Projection::Messages { count, body_max },
+            Projection::Origins,
+        ] {
             let mut found = Found::new(projection);
             for number in 0..50 {
                 let queue = format!("{number}{}", "x".repeat(100_000));
-                let contents = contents_of(("e", "k"), &headers(&[("x-first-death-queue", queue.as_str())]), b"");
+                let contents = contents_of(
+                    ("e", "k"),
+                    &headers(&[("x-first-death-queue", queue.as_str())]),
+                    b"",
+                );
                 found.add(&message, &contents);
                 assert!(number > 30 || !found.is_full(), "{projection:?}");
             }

@@ -15,7 +15,10 @@ use super::{Admin, Failure, Rows, author};
 pub(crate) fn unanswered(cause: NoReply) -> Failure {
     match cause {
         NoReply::Deleted => Failure::invalid("the queue was deleted meanwhile"),
-        NoReply::Crashed => Failure::new(Cause::Unavailable, "the queue has crashed: resume it, or delete it"),
+        NoReply::Crashed => Failure::new(
+            Cause::Unavailable,
+            "the queue has crashed: resume it, or delete it",
+        ),
         NoReply::Unavailable => Failure::unavailable(),
     }
 }
@@ -27,16 +30,23 @@ impl Admin {
         Box::pin(outcome.map(|outcome| match outcome {
             Ok(Outcome::Done | Outcome::Queue(_)) => Ok(Vec::new()),
             Ok(Outcome::Refused(refusal)) => Err(match refusal {
-                Refusal::NoUser(user) => Failure::new(Cause::NoUser, format!("User \"{user}\" does not exist")),
-                Refusal::UserExists(user) => Failure::new(Cause::Failed, format!("User \"{user}\" already exists")),
-                Refusal::NoVhost(vhost) => Failure::refused(format!("Virtual host {vhost} does not exist")),
+                Refusal::NoUser(user) => {
+                    Failure::new(Cause::NoUser, format!("User \"{user}\" does not exist"))
+                }
+                Refusal::UserExists(user) => {
+                    Failure::new(Cause::Failed, format!("User \"{user}\" already exists"))
+                }
+                Refusal::NoVhost(vhost) => {
+                    Failure::refused(format!("Virtual host {vhost} does not exist"))
+                }
                 Refusal::NodesBehind { .. } => Failure::new(Cause::Temporary, refusal.to_string()),
                 Refusal::NoParameter => Failure::refused(refusal.to_string()),
                 other => Failure::invalid(other.to_string()),
             }),
             Err(_) => Err(match self.describe_sickness(self.directory.node()) {
                 Some(sickness) => {
-                    let text = format!("{sickness}. The change may have taken effect: ask another node");
+                    let text =
+                        format!("{sickness}. The change may have taken effect: ask another node");
                     Failure::new(Cause::Unavailable, text)
                 }
                 None => Failure::unavailable(),
@@ -44,11 +54,14 @@ impl Admin {
         }))
     }
 
-    /// Until a migration's switch is committed, the messages here are copies that the switch relies on.
+    /// Until a migration's switch is committed, the messages here are copies that the switch relies
+    /// on.
     pub fn check_moved(&self, vhost: &str) -> Result<(), Failure> {
         match self.view.catalog().stage(vhost).has_moved() {
             true => Ok(()),
-            false => Err(Failure::invalid(Refusal::Migrating(vhost.into()).to_string())),
+            false => Err(Failure::invalid(
+                Refusal::Migrating(vhost.into()).to_string(),
+            )),
         }
     }
 
@@ -56,24 +69,41 @@ impl Admin {
         self.check_moved(vhost)?;
         let queue = self.queue(vhost, name, Cause::Invalid)?;
         if queue.kind == Kind::Stream {
-            let text = format!("queue.purge not supported by stream queues {}", queue.resource());
+            let text = format!(
+                "queue.purge not supported by stream queues {}",
+                queue.resource()
+            );
             return Err(Failure::refused(text));
         }
         if let Some(key) = message_group {
             return self.purge_message_group(&queue, key).await;
         }
-        match ask_queue(self.directory.clone(), queue.group, &Command::Purge).await.map_err(unanswered)? {
+        match ask_queue(self.directory.clone(), queue.group, &Command::Purge)
+            .await
+            .map_err(unanswered)?
+        {
             Reply::Purged(_) => Ok(Vec::new()),
             _ => Err(Failure::unavailable()),
         }
     }
 
-    /// Whether no replica can report the queue's contents: all wait to be restored, or a majority has crashed.
+    /// Whether no replica can report the queue's contents: all wait to be restored, or a majority
+    /// has crashed.
     async fn has_no_usable_replica(&self, queue: &Queue) -> bool {
-        let replicas = self.replicas_of(vec![queue.group]).await.remove(&queue.group);
+        let replicas = self
+            .replicas_of(vec![queue.group])
+            .await
+            .remove(&queue.group);
         let replicas = replicas.unwrap_or_default();
-        let waits = |node: &u64| replicas.iter().any(|replica| replica.node == *node && waits_for_leader(replica));
-        let crashed = replicas.iter().filter(|replica| replica.crash.is_some()).count();
+        let waits = |node: &u64| {
+            replicas
+                .iter()
+                .any(|replica| replica.node == *node && waits_for_leader(replica))
+        };
+        let crashed = replicas
+            .iter()
+            .filter(|replica| replica.crash.is_some())
+            .count();
         queue.replicas().iter().all(waits) || 2 * crashed > queue.replicas().len()
     }
 
@@ -81,40 +111,77 @@ impl Admin {
     pub(super) async fn delete_queue(&self, request: &Request) -> Rows {
         let (vhost, name) = (request.name("vhost"), request.name("queue"));
         let [if_unused, if_empty] = ["if_unused", "if_empty"].map(|flag| request.is_set(flag));
-        let delete = queue::Delete { if_unused, if_empty, user: author().to_string() };
+        let delete = queue::Delete {
+            if_unused,
+            if_empty,
+            user: author().to_string(),
+        };
         // Scripts expect a usage error for an unknown queue.
-        let queue = self.hidden_named(vhost, name).map_or_else(|| self.queue(vhost, name, Cause::Usage), Ok)?;
+        let queue = self
+            .hidden_named(vhost, name)
+            .map_or_else(|| self.queue(vhost, name, Cause::Usage), Ok)?;
         let catalog = self.view.catalog();
         let is_left = |node: &u64| !catalog.is_gone(*node);
         let has_nobody = || queue.is_lost() || !queue.replicas().iter().any(is_left);
-        let uncounted = || Ok(vec![json!({"messages": "an unknown number of"}).to_string()]);
+        let uncounted = || {
+            Ok(vec![
+                json!({"messages": "an unknown number of"}).to_string(),
+            ])
+        };
         let discard = async || {
             if if_empty || if_unused {
-                let text = format!("no replica of {} can tell whether it is empty or unused", queue.resource());
+                let text = format!(
+                    "no replica of {} can tell whether it is empty or unused",
+                    queue.resource()
+                );
                 return Err(Failure::refused(text));
             }
-            self.submit(Change::DiscardQueue { group: queue.group }).await?;
+            self.submit(Change::DiscardQueue { group: queue.group })
+                .await?;
             uncounted()
         };
         if !queue.is_transient() && (has_nobody() || self.has_no_usable_replica(&queue).await) {
             return discard().await;
         }
         if queue.is_hidden() {
-            return Err(Failure::refused(format!("'{name}' in vhost '{vhost}' can only be deleted once it is lost")));
+            return Err(Failure::refused(format!(
+                "'{name}' in vhost '{vhost}' can only be deleted once it is lost"
+            )));
         }
         self.check_moved(vhost)?;
-        match ask_queue(self.directory.clone(), queue.group, &Command::Delete(delete)).await {
+        match ask_queue(
+            self.directory.clone(),
+            queue.group,
+            &Command::Delete(delete),
+        )
+        .await
+        {
             Ok(Reply::Deleted(deleted)) => {
-                self.submit(Change::DeleteQueue { group: queue.group }).await?;
+                self.submit(Change::DeleteQueue { group: queue.group })
+                    .await?;
                 Ok(vec![json!({"messages": deleted.count}).to_string()])
             }
             Ok(Reply::DeleteRefused(refused)) => {
-                let why = if refused.in_use { "in use" } else { "not empty" };
-                Err(Failure::refused(format!("queue '{name}' in vhost '{vhost}' {why}")))
+                let why = if refused.in_use {
+                    "in use"
+                } else {
+                    "not empty"
+                };
+                Err(Failure::refused(format!(
+                    "queue '{name}' in vhost '{vhost}' {why}"
+                )))
             }
-            // The queue's leader reports the deletion to the metadata too, and that news can overtake its reply.
-            Err(_) if self.view.catalog().queue_by_group(queue.group).is_none_or(|queue| queue.is_ended()) => {
-                self.submit(Change::DeleteQueue { group: queue.group }).await?;
+            // The queue's leader reports the deletion to the metadata too, and that news can
+            // overtake its reply.
+            Err(_)
+                if self
+                    .view
+                    .catalog()
+                    .queue_by_group(queue.group)
+                    .is_none_or(|queue| queue.is_ended()) =>
+            {
+                self.submit(Change::DeleteQueue { group: queue.group })
+                    .await?;
                 uncounted()
             }
             // The replicas crash one after the other, so the check above may have come too early.
@@ -124,8 +191,8 @@ impl Admin {
     }
 }
 
-/// Whether a replica cannot be elected until a leader has restored it: it may have lost its log, or it is new and was
-/// never added to its group.
+/// Whether a replica cannot be elected until a leader has restored it: it may have lost its log, or
+/// it is new and was never added to its group.
 fn waits_for_leader(replica: &Replica) -> bool {
     (replica.may_have_lost_log && !replica.is_opening())
         || (replica.last_index == Some(0) && !replica.voters.contains(&replica.node))
@@ -137,12 +204,26 @@ mod tests {
 
     #[test]
     fn a_replica_that_was_never_added_to_its_group_waits_for_a_leader() {
-        let replica = |node, last_index| Replica { node, last_index, voters: vec![1], ..Replica::default() };
-        assert!(waits_for_leader(&Replica { may_have_lost_log: true, ..replica(1, Some(0)) }));
+        let replica = |node, last_index| Replica {
+            node,
+            last_index,
+            voters: vec![1],
+            ..Replica::default()
+        };
+        assert!(waits_for_leader(&Replica {
+            may_have_lost_log: true,
+            ..replica(1, Some(0))
+        }));
         assert!(waits_for_leader(&replica(2, Some(0))));
-        assert!(!waits_for_leader(&replica(1, Some(0))), "a voter of a new group");
+        assert!(
+            !waits_for_leader(&replica(1, Some(0))),
+            "a voter of a new group"
+        );
         assert!(!waits_for_leader(&replica(2, Some(7))), "it has entries");
         assert!(!waits_for_leader(&replica(2, None)), "its log is unknown");
-        assert!(!waits_for_leader(&Replica::opening(9, 2)), "it may be intact");
+        assert!(
+            !waits_for_leader(&Replica::opening(9, 2)),
+            "it may be intact"
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! The rows of connections, channels and consumers. The functions `*_fields` write what the command line and the HTTP
-//! API show alike.
+//! The rows of connections, channels and consumers. The functions `*_fields` write what the command
+//! line and the HTTP API show alike.
 
 use std::time::Instant;
 
@@ -70,7 +70,9 @@ pub fn connection_fields(connection: &ConnectionInfo) -> Map<String, Value> {
         "peer_cert_issuer": optional(certificate.map(|peer| &peer.issuer)),
         "peer_cert_validity": optional(certificate.map(|peer| &peer.validity)),
     });
-    let Value::Object(mut fields) = fields else { return Map::new() };
+    let Value::Object(mut fields) = fields else {
+        return Map::new();
+    };
     fields.extend(connection.traffic.to_json());
     fields
 }
@@ -111,10 +113,14 @@ pub fn consumer_fields(queue: &Queue, consumer: &Consumer) -> (Value, Table) {
         // RabbitMQ does not have this field.
         "messages_unacknowledged": consumer.unsettled,
     });
-    (fields, Table::decode(&Bytes::from(consumer.arguments.clone())).unwrap_or_default())
+    (
+        fields,
+        Table::decode(&Bytes::from(consumer.arguments.clone())).unwrap_or_default(),
+    )
 }
 
-/// Lets the thread's other tasks run in between, because it may be the metadata's thread and there may be a fleet.
+/// Lets the thread's other tasks run in between, because it may be the metadata's thread and there
+/// may be a fleet.
 pub async fn map_in_turns<T, U>(items: Vec<T>, convert: impl Fn(T) -> U) -> Vec<U> {
     let mut converted = Vec::with_capacity(items.len());
     for item in items {
@@ -130,21 +136,40 @@ impl Admin {
     }
 
     pub(super) fn consumer_pid(&self, consumer: &Consumer) -> String {
-        channel_pid(&self.name_of(consumer.session.node), consumer.session.id, consumer.channel)
+        channel_pid(
+            &self.name_of(consumer.session.node),
+            consumer.session.id,
+            consumer.channel,
+        )
     }
 
     /// The answer to [`Question::Connections`]. AMQP 1.0 sessions are not listed as channels.
     pub(super) async fn own_connections(&self, with_channels: bool, spans: Spans) -> Vec<String> {
-        let (connections, statistics) = (self.registry.describe().await, self.directory.statistics());
-        let spans = spans.for_rows(connections.iter().map(|connection| 1 + connection.channels.len()).sum());
+        let (connections, statistics) =
+            (self.registry.describe().await, self.directory.statistics());
+        let spans = spans.for_rows(
+            connections
+                .iter()
+                .map(|connection| 1 + connection.channels.len())
+                .sum(),
+        );
         let row = |mut connection: ConnectionInfo| {
             let (id, now) = (connection.session.id, connection.traffic.now);
-            connection.traffic = Reading { now, ..statistics.traffic(id, spans).unwrap_or_default() };
-            connection.channels.retain(|channel| with_channels && channel.amqp10.is_none());
-            connection.device.iter_mut().for_each(|device| device.subscriptions.clear());
+            connection.traffic = Reading {
+                now,
+                ..statistics.traffic(id, spans).unwrap_or_default()
+            };
+            connection
+                .channels
+                .retain(|channel| with_channels && channel.amqp10.is_none());
+            connection
+                .device
+                .iter_mut()
+                .for_each(|device| device.subscriptions.clear());
             for channel in &mut connection.channels {
-                (channel.messages, channel.idle_since_ms) =
-                    statistics.channel(id, channel.number, spans).unwrap_or_default();
+                (channel.messages, channel.idle_since_ms) = statistics
+                    .channel(id, channel.number, spans)
+                    .unwrap_or_default();
             }
             json(&connection)
         };
@@ -153,36 +178,55 @@ impl Admin {
 
     /// The connections of the nodes that answer.
     pub async fn reachable_connections(&self, with_channels: bool) -> Vec<ConnectionInfo> {
-        self.read_all(Question::Connections { with_channels, spans: Spans::default() }).await
+        self.read_all(Question::Connections {
+            with_channels,
+            spans: Spans::default(),
+        })
+        .await
     }
 
     /// A connection in listings.
     pub fn connection_row(&self, connection: ConnectionInfo) -> Value {
         let mut fields = connection_fields(&connection);
-        fields.values_mut().filter(|value| value.is_null()).for_each(|value| *value = "".into());
+        fields
+            .values_mut()
+            .filter(|value| value.is_null())
+            .for_each(|value| *value = "".into());
         let mut row = Value::Object(fields);
         row["pid"] = self.pid(connection.session).into();
         row["protocol"] = connection.protocol_version.into();
         row["protocol_title"] = connection.protocol_title.into();
         row["client_properties"] = json!(Arguments::from(&connection.client_properties));
         row["memory"] = connection.memory.into();
-        for (column, value) in connection.device.into_iter().flat_map(|device| device.columns) {
+        for (column, value) in connection
+            .device
+            .into_iter()
+            .flat_map(|device| device.columns)
+        {
             row[column] = value;
         }
         row
     }
 
     pub(super) async fn list_connections(&self) -> Rows {
-        Ok(map_in_turns(self.reachable_connections(false).await, |connection| {
-            self.connection_row(connection).to_string()
-        })
-        .await)
+        Ok(
+            map_in_turns(self.reachable_connections(false).await, |connection| {
+                self.connection_row(connection).to_string()
+            })
+            .await,
+        )
     }
 
     pub(super) async fn list_amqp10_connections(&self) -> Rows {
-        let is_amqp10 =
-            |row: &String| warren_admin_api::json::read(row).is_ok_and(|row: Value| row["protocol"] == "{1, 0}");
-        Ok(self.list_connections().await?.into_iter().filter(is_amqp10).collect())
+        let is_amqp10 = |row: &String| {
+            warren_admin_api::json::read(row).is_ok_and(|row: Value| row["protocol"] == "{1, 0}")
+        };
+        Ok(self
+            .list_connections()
+            .await?
+            .into_iter()
+            .filter(is_amqp10)
+            .collect())
     }
 
     pub(super) async fn list_channels(&self) -> Rows {
@@ -190,7 +234,12 @@ impl Admin {
         for connection in self.reachable_connections(true).await {
             for channel in &connection.channels {
                 let mut row = channel_fields(&connection, channel);
-                row["pid"] = channel_pid(&connection.node, connection.session.id, channel.number.into()).into();
+                row["pid"] = channel_pid(
+                    &connection.node,
+                    connection.session.id,
+                    channel.number.into(),
+                )
+                .into();
                 row["connection"] = self.pid(connection.session).into();
                 rows.push(row.to_string());
             }
@@ -202,7 +251,12 @@ impl Admin {
         let (catalog, replicas) = (self.view.catalog(), self.replicas_of(Vec::new()).await);
         let mut rows = Vec::new();
         for queue in catalog.queues(vhost) {
-            let Some(leader) = replicas.get(&queue.group).and_then(|found| leader_of(found)) else { continue };
+            let Some(leader) = replicas
+                .get(&queue.group)
+                .and_then(|found| leader_of(found))
+            else {
+                continue;
+            };
             for consumer in &leader.consumers {
                 let (mut row, arguments) = consumer_fields(queue, consumer);
                 row["queue_name"] = queue.name.as_str().into();
@@ -214,24 +268,43 @@ impl Admin {
         Ok(rows)
     }
 
-    /// The cluster's connections. Includes the last known connections of nodes that do not answer, in the state
-    /// [`DOWN`] and without statistics.
-    pub fn connections(&self, with_channels: bool, spans: Spans) -> BoxFuture<'_, Vec<ConnectionInfo>> {
+    /// The cluster's connections. Includes the last known connections of nodes that do not answer,
+    /// in the state [`DOWN`] and without statistics.
+    pub fn connections(
+        &self,
+        with_channels: bool,
+        spans: Spans,
+    ) -> BoxFuture<'_, Vec<ConnectionInfo>> {
         Box::pin(async move {
-            let mut answers = self.ask_all(Question::Connections { with_channels, spans }).await;
+            let mut answers = self
+                .ask_all(Question::Connections {
+                    with_channels,
+                    spans,
+                })
+                .await;
             let read = |row: &String| warren_admin_api::json::read::<ConnectionInfo>(row).ok();
-            let mut all: Vec<_> = answers.iter().flat_map(|(_, rows)| rows).filter_map(read).collect();
+            let mut all: Vec<_> = answers
+                .iter()
+                .flat_map(|(_, rows)| rows)
+                .filter_map(read)
+                .collect();
             answers.retain(|(node, _)| *node != self.directory.node());
             let (catalog, now) = (self.view.catalog(), Instant::now());
             let is_live = |node| catalog.node(node).is_some_and(|known| known.live);
-            let stale_channels = with_channels.then(|| self.last_channels.update(answers.clone(), is_live, now));
+            let stale_channels =
+                with_channels.then(|| self.last_channels.update(answers.clone(), is_live, now));
             let stale = self.last_connections.update(answers, is_live, now);
             for mut connection in stale_channels.unwrap_or(stale).iter().filter_map(read) {
                 for channel in &mut connection.channels {
                     (channel.messages, channel.idle_since_ms) = Default::default();
                 }
                 let traffic = Reading::of(connection.traffic.now);
-                all.push(ConnectionInfo { state: DOWN.to_owned(), flow_reason: String::new(), traffic, ..connection });
+                all.push(ConnectionInfo {
+                    state: DOWN.to_owned(),
+                    flow_reason: String::new(),
+                    traffic,
+                    ..connection
+                });
             }
             all
         })
@@ -239,6 +312,8 @@ impl Admin {
 
     /// The AMQP 1.0 sessions of a connection.
     pub fn sessions(&self, connection: SessionId) -> BoxFuture<'_, Vec<Value>> {
-        Box::pin(self.read_all(Question::Sessions { connection: Some(connection) }))
+        Box::pin(self.read_all(Question::Sessions {
+            connection: Some(connection),
+        }))
     }
 }

@@ -7,7 +7,8 @@ use warren_machines::auth::BackendKind;
 use super::local::Question;
 use super::{Admin, Failure, Rows};
 
-/// Selects the connections to close. A field that is `None` matches all, so one of a newer build must not be ignored.
+/// Selects the connections to close. A field that is `None` matches all, so one of a newer build
+/// must not be ignored.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct ConnectionFilter {
@@ -22,21 +23,41 @@ pub(super) struct ConnectionFilter {
 }
 
 impl Admin {
-    /// Closes the matching connections: with a limit only on this node, as rabbitmqctl does; otherwise on all nodes.
+    /// Closes the matching connections: with a limit only on this node, as rabbitmqctl does;
+    /// otherwise on all nodes.
     pub(super) async fn close_connections(&self, request: &Request) -> Rows {
-        let [pid, vhost, user] = ["pid", "vhost", "user"].map(|key| request.optional(key).map(str::to_owned));
-        let limit = request.parse::<Option<u64>>("limit")?.filter(|limit| *limit > 0);
+        let [pid, vhost, user] =
+            ["pid", "vhost", "user"].map(|key| request.optional(key).map(str::to_owned));
+        let limit = request
+            .parse::<Option<u64>>("limit")?
+            .filter(|limit| *limit > 0);
         // Only an administrator closes the connections of namesakes from other backends.
-        let tenant = request.caller.as_ref().filter(|caller| !caller.has_tag("administrator"));
+        let tenant = request
+            .caller
+            .as_ref()
+            .filter(|caller| !caller.has_tag("administrator"));
         let realm = tenant.map(|tenant| tenant.principal.realm());
-        let (meant, reason) = (ConnectionFilter { pid, vhost, user, realm, limit }, request.name("reason").to_owned());
+        let (meant, reason) = (
+            ConnectionFilter {
+                pid,
+                vhost,
+                user,
+                realm,
+                limit,
+            },
+            request.name("reason").to_owned(),
+        );
         let closed = match limit {
             Some(_) => self.close_here(&meant, &reason).await,
             None => self.rows_of_all(Question::Close { meant, reason }).await,
         };
         match request.optional("pid") {
-            Some(pid) if closed.is_empty() => Err(Failure::invalid(format!("connection {pid} does not exist"))),
-            _ => Ok(vec![serde_json::json!({"connections": closed.len()}).to_string()]),
+            Some(pid) if closed.is_empty() => {
+                Err(Failure::invalid(format!("connection {pid} does not exist")))
+            }
+            _ => Ok(vec![
+                serde_json::json!({"connections": closed.len()}).to_string(),
+            ]),
         }
     }
 
@@ -45,12 +66,24 @@ impl Admin {
         let mut closed = Vec::new();
         for connection in self.registry.describe().await {
             let pid = self.pid(connection.session);
-            let is_meant = meant.pid.as_ref().is_none_or(|wanted| *wanted == pid || *wanted == connection.name)
-                && meant.vhost.as_ref().is_none_or(|vhost| connection.vhost == vhost.as_str())
+            let is_meant = meant
+                .pid
+                .as_ref()
+                .is_none_or(|wanted| *wanted == pid || *wanted == connection.name)
+                && meant
+                    .vhost
+                    .as_ref()
+                    .is_none_or(|vhost| connection.vhost == vhost.as_str())
                 && meant.realm.is_none_or(|realm| connection.realm == realm)
-                && meant.user.as_ref().is_none_or(|user| connection.user == user.as_str());
-            // A connection that is still in its handshake has no vhost yet, so no vhost filter matches it.
-            let is_enough = meant.limit.is_some_and(|limit| closed.len() as u64 >= limit);
+                && meant
+                    .user
+                    .as_ref()
+                    .is_none_or(|user| connection.user == user.as_str());
+            // A connection that is still in its handshake has no vhost yet, so no vhost filter
+            // matches it.
+            let is_enough = meant
+                .limit
+                .is_some_and(|limit| closed.len() as u64 >= limit);
             if is_meant && !is_enough && self.registry.close(connection.session.id, reason) {
                 closed.push(pid);
             }

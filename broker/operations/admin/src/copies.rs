@@ -1,4 +1,5 @@
-//! Collects the answers for a node that has no room to rebuild its store: see [`warren_directory::copies`].
+//! Collects the answers for a node that has no room to rebuild its store: see
+//! [`warren_directory::copies`].
 
 use tokio::sync::watch;
 use warren_admin_api::{Cause, Request};
@@ -28,7 +29,10 @@ impl Admin {
         self.verification.send_if_modified(|latest| {
             let is_new = latest.id != id;
             if is_new {
-                *latest = Verification { id, is_intact: None };
+                *latest = Verification {
+                    id,
+                    is_intact: None,
+                };
             }
             is_new
         });
@@ -39,8 +43,8 @@ impl Admin {
         }
     }
 
-    /// The rows are `null` and the [`copies::Copies`]. There are none while a verification runs: the caller then asks again
-    /// with the same id.
+    /// The rows are `null` and the [`copies::Copies`]. There are none while a verification runs:
+    /// the caller then asks again with the same id.
     pub(super) async fn verify_copies(&self, request: &Request) -> Rows {
         let (asking, id) = (node_id(request.text("node")?), request.parse("id")?);
         let refusal = |why: String| Failure::new(Cause::Temporary, why);
@@ -48,13 +52,26 @@ impl Admin {
             return Err(refusal("the other nodes have no majority".to_owned()));
         }
         let (catalog, found) = (self.catalog(), self.replicas_of(Vec::new()).await);
-        let replica = |group, node| found.get(&group)?.iter().find(|replica| replica.node == node).cloned();
+        let replica = |group, node| {
+            found
+                .get(&group)?
+                .iter()
+                .find(|replica| replica.node == node)
+                .cloned()
+        };
         let copies = copies::find(&catalog, asking, replica).map_err(refusal)?;
         let answers = self.ask_all(Question::Verify { id }).await;
-        let verdict = |node| serde_json::from_str(answers.iter().find(|answer| answer.0 == node)?.1.first()?).ok();
-        Ok(match copies::are_verified(&catalog, asking, verdict).map_err(refusal)? {
-            true => [json(&())].into_iter().chain(copies.iter().map(json)).collect(),
-            false => Vec::new(),
-        })
+        let verdict = |node| {
+            serde_json::from_str(answers.iter().find(|answer| answer.0 == node)?.1.first()?).ok()
+        };
+        Ok(
+            match copies::are_verified(&catalog, asking, verdict).map_err(refusal)? {
+                true => [json(&())]
+                    .into_iter()
+                    .chain(copies.iter().map(json))
+                    .collect(),
+                false => Vec::new(),
+            },
+        )
     }
 }

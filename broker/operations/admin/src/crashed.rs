@@ -14,7 +14,12 @@ const RESUME_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Admin {
     /// Starts the crashed replicas again, and waits until the queue has a leader.
-    pub(super) async fn resume_queue(&self, vhost: &str, name: &str, skipped_entry: Option<u64>) -> Rows {
+    pub(super) async fn resume_queue(
+        &self,
+        vhost: &str,
+        name: &str,
+        skipped_entry: Option<u64>,
+    ) -> Rows {
         let queue = self.replicated(vhost, name)?;
         let group = queue.group;
         match skipped_entry {
@@ -29,8 +34,13 @@ impl Admin {
         }
         let polling = Polling::within(RESUME_TIMEOUT);
         loop {
-            let replicas = self.replicas_of(vec![group]).await.remove(&group).unwrap_or_default();
-            // A leader reports voters only once it has applied its whole log. Until then an entry can still crash it.
+            let replicas = self
+                .replicas_of(vec![group])
+                .await
+                .remove(&group)
+                .unwrap_or_default();
+            // A leader reports voters only once it has applied its whole log. Until then an entry
+            // can still crash it.
             if leader_of(&replicas).is_some_and(|leader| !leader.caught_up_voters.is_empty()) {
                 return Ok(Vec::new());
             }
@@ -43,17 +53,23 @@ impl Admin {
         }
     }
 
-    /// Fails if a replica of the queue may have applied the log entry `entry`. Replicas must stay equal, so an entry
-    /// can only be skipped if none of them has applied it.
+    /// Fails if a replica of the queue may have applied the log entry `entry`. Replicas must stay
+    /// equal, so an entry can only be skipped if none of them has applied it.
     async fn check_not_applied(&self, queue: &Queue, entry: u64) -> Result<(), Failure> {
         let group = queue.group;
-        let replicas = self.replicas_of(vec![group]).await.remove(&group).unwrap_or_default();
+        let replicas = self
+            .replicas_of(vec![group])
+            .await
+            .remove(&group)
+            .unwrap_or_default();
         let mut is_crash = false;
         for node in queue.replicas() {
             let replica = replicas.iter().find(|replica| replica.node == *node);
             let crash = replica.and_then(|replica| replica.crash.as_ref());
             let applied = replica.and_then(|replica| replica.applied);
-            if crash.is_some_and(|crash| crash.entry == Some(entry)) || applied.is_some_and(|applied| applied < entry) {
+            if crash.is_some_and(|crash| crash.entry == Some(entry))
+                || applied.is_some_and(|applied| applied < entry)
+            {
                 is_crash |= crash.is_some();
                 continue;
             }
@@ -63,14 +79,18 @@ impl Admin {
                 (_, None) => "has applied it".to_owned(),
             };
             let text = format!(
-                "entry {entry} can only be skipped if no replica of {} has applied it, but the one on node {} {found}",
+                "entry {entry} can only be skipped if no replica of {} has applied it, but the one \
+                 on node {} {found}",
                 queue.resource(),
                 self.name_of(*node),
             );
             return Err(Failure::new(Cause::Invalid, text));
         }
         if !is_crash {
-            let text = format!("no replica of {} has crashed on entry {entry}", queue.resource());
+            let text = format!(
+                "no replica of {} has crashed on entry {entry}",
+                queue.resource()
+            );
             return Err(Failure::new(Cause::Invalid, text));
         }
         Ok(())

@@ -1,13 +1,15 @@
-//! Definitions: everything that clients and operators declare and set, as one JSON document in RabbitMQ's form.
+//! Definitions: everything that clients and operators declare and set, as one JSON document in
+//! RabbitMQ's form.
 //!
 //! ```text
 //!   catalog ──export──▶ document ──plan──▶ phases of changes ──dry_run──▶ metadata, one phase after the other
 //!                                   '──▶ the first invalid entry ◀─────'     and nothing is changed
 //! ```
 //!
-//! An import is all-or-nothing, and additive. Mutable objects (users, permissions, limits, policies, parameters) are
-//! updated to match the document. Existing queues, exchanges and bindings stay unchanged, as does everything that the
-//! document does not mention. Missing sections and unknown keys are ignored.
+//! An import is all-or-nothing, and additive. Mutable objects (users, permissions, limits,
+//! policies, parameters) are updated to match the document. Existing queues, exchanges and bindings
+//! stay unchanged, as does everything that the document does not mention. Missing sections and
+//! unknown keys are ignored.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -75,8 +77,8 @@ pub(super) struct PlannedChange {
     change: Change,
     /// The entry's label, for error messages.
     entry: String,
-    /// Whether the import continues if the metadata refuse this change, because the same change may have been made
-    /// concurrently.
+    /// Whether the import continues if the metadata refuse this change, because the same change may
+    /// have been made concurrently.
     may_exist: bool,
 }
 
@@ -90,11 +92,14 @@ impl Admin {
         let text = document.to_string();
         let characters: Vec<char> = text.chars().collect();
         let pieces = characters.chunks(CHUNK_LEN);
-        Ok(pieces.map(|piece| json(&piece.iter().collect::<String>())).collect())
+        Ok(pieces
+            .map(|piece| json(&piece.iter().collect::<String>()))
+            .collect())
     }
 
     pub(super) async fn import_definitions(&self, vhost: Option<&str>, text: &str) -> Rows {
-        // Refuse empty input, as rabbitmqctl does. Only at boot does an empty file count as an empty document.
+        // Refuse empty input, as rabbitmqctl does. Only at boot does an empty file count as an
+        // empty document.
         if text.is_empty() {
             return Err(Failure::new(Cause::Invalid, "the definitions are empty"));
         }
@@ -106,8 +111,8 @@ impl Admin {
         Ok(vec![json(&row)])
     }
 
-    /// Imports the whole document or nothing. `first` holds the default user and vhost, if this import may be a new
-    /// cluster's first change.
+    /// Imports the whole document or nothing. `first` holds the default user and vhost, if this
+    /// import may be a new cluster's first change.
     pub(super) async fn import(
         &self,
         vhost: Option<&str>,
@@ -115,15 +120,33 @@ impl Admin {
         first: Option<&DefaultAccount>,
         is_restore: bool,
     ) -> Result<ImportedRow, Failure> {
-        let purpose = if is_restore { Purpose::Restore } else { Purpose::Import };
-        let plan =
-            self.plan_import(Catalog::clone(&self.view.catalog()), vhost, text.to_owned(), first, purpose).await?;
+        let purpose = if is_restore {
+            Purpose::Restore
+        } else {
+            Purpose::Import
+        };
+        let plan = self
+            .plan_import(
+                Catalog::clone(&self.view.catalog()),
+                vhost,
+                text.to_owned(),
+                first,
+                purpose,
+            )
+            .await?;
         for changes in plan.phases.values() {
             self.make(changes).await?;
         }
-        // What existed already may have been made by a request that still waits for the other nodes.
-        self.metadata.put_in_force().await.map_err(|_| Failure::unavailable())?;
-        Ok(ImportedRow { changed: plan.phases.values().flatten().count() as u64, notes: plan.notes })
+        // What existed already may have been made by a request that still waits for the other
+        // nodes.
+        self.metadata
+            .put_in_force()
+            .await
+            .map_err(|_| Failure::unavailable())?;
+        Ok(ImportedRow {
+            changed: plan.phases.values().flatten().count() as u64,
+            notes: plan.notes,
+        })
     }
 
     /// The changes that a document asks for, if `catalog` would take them all.
@@ -137,17 +160,28 @@ impl Admin {
     ) -> Result<Plan, Failure> {
         let refused = |text: String| Failure::new(Cause::Invalid, text);
         let (vhost, first) = (vhost.map(str::to_owned), first.cloned());
-        let home = NodeIncarnation { node: self.directory.node(), incarnation: self.directory.incarnation() };
+        let home = NodeIncarnation {
+            node: self.directory.node(),
+            incarnation: self.directory.incarnation(),
+        };
         let members: Vec<_> = self.nodes().into_keys().collect();
         let lagging = self.view.lagging_peers();
-        let (group_size, default_queue_type) = (self.info.reconciler.group_size, self.info.default_queue_type);
+        let (group_size, default_queue_type) = (
+            self.info.reconciler.group_size,
+            self.info.default_queue_type,
+        );
         let password_hashing = self.info.password_hashing;
-        // A backup is restored as it was: a default length limit, for example, would drop its messages.
-        let rules = if purpose == Purpose::Restore { Rules::default() } else { self.info.rules.clone() };
+        // A backup is restored as it was: a default length limit, for example, would drop its
+        // messages.
+        let rules = if purpose == Purpose::Restore {
+            Rules::default()
+        } else {
+            self.info.rules.clone()
+        };
         let events = self.directory.events().settings().clone();
         let plan = move || {
-            let document =
-                document::read(&text).map_err(|error| refused(format!("the definitions are no JSON: {error}")))?;
+            let document = document::read(&text)
+                .map_err(|error| refused(format!("the definitions are no JSON: {error}")))?;
             let target = Target {
                 vhost: vhost.as_deref(),
                 home,
@@ -164,19 +198,25 @@ impl Admin {
             let plan = import::plan(&catalog, &document, &target).map_err(refused)?;
             dry_run(&catalog, &plan.phases).map(|()| plan)
         };
-        // A large document, or one with plaintext passwords to hash, would block the metadata's thread for too long.
+        // A large document, or one with plaintext passwords to hash, would block the metadata's
+        // thread for too long.
         let planning = tokio::task::spawn_blocking(move || contain(plan));
-        planning.await.map_err(|_| Failure::unavailable())?.map_err(|panic| {
-            tracing::error!(%panic, "an import of definitions has crashed");
-            Failure::new(Cause::Failed, format!("the import has crashed: {panic}"))
-        })?
+        planning
+            .await
+            .map_err(|_| Failure::unavailable())?
+            .map_err(|panic| {
+                tracing::error!(%panic, "an import of definitions has crashed");
+                Failure::new(Cause::Failed, format!("the import has crashed: {panic}"))
+            })?
     }
 
     /// Submits independent changes concurrently.
     async fn make(&self, changes: &[PlannedChange]) -> Result<(), Failure> {
         let metadata = self.metadata.on_behalf_of(&crate::author());
         for changes in changes.chunks(CONCURRENT_CHANGES_MAX) {
-            let asked = changes.iter().map(|planned| metadata.submit(planned.change.clone()));
+            let asked = changes
+                .iter()
+                .map(|planned| metadata.submit(planned.change.clone()));
             for (planned, outcome) in changes.iter().zip(join_all(asked).await) {
                 match outcome {
                     Ok(Outcome::Done | Outcome::Queue(_)) => {}
@@ -188,8 +228,9 @@ impl Admin {
         Ok(())
     }
 
-    /// Imports a file, or a directory's JSON files in name order, at boot before clients are accepted. Retries while
-    /// there is no majority. `first` holds a new cluster's default user and vhost.
+    /// Imports a file, or a directory's JSON files in name order, at boot before clients are
+    /// accepted. Retries while there is no majority. `first` holds a new cluster's default user and
+    /// vhost.
     pub async fn import_file(
         &self,
         path: &Path,
@@ -203,9 +244,15 @@ impl Admin {
             documents.push((path, text));
         }
         let value = format!("\"{}\"", BASE64_STANDARD.encode(hash.finalize()));
-        let is_unchanged = || self.view.catalog().parameter("", "", HASH).is_some_and(|known| known.value == value);
+        let is_unchanged = || {
+            self.view
+                .catalog()
+                .parameter("", "", HASH)
+                .is_some_and(|known| known.value == value)
+        };
         for (path, text) in &documents {
-            // Each attempt compares anew, because another node may have finished the import and serve operators by now.
+            // Each attempt compares anew, because another node may have finished the import and
+            // serve operators by now.
             let attempt = || async {
                 match skip_if_unchanged && is_unchanged() {
                     true => Ok(None),
@@ -222,21 +269,29 @@ impl Admin {
             tracing::info!(path = %path.display(), changed = row.changed, "definitions imported");
         }
         if skip_if_unchanged {
-            let parameter = Parameter { name: HASH.to_owned(), value, ..Parameter::default() };
-            retry(path, || self.submit(Change::SetParameter(parameter.clone()))).await?;
+            let parameter = Parameter {
+                name: HASH.to_owned(),
+                value,
+                ..Parameter::default()
+            };
+            retry(path, || {
+                self.submit(Change::SetParameter(parameter.clone()))
+            })
+            .await?;
         }
         let catalog = self.view.catalog();
         if catalog.users().all(|user| user.password.is_none()) {
             tracing::warn!(
-                "no user can log in with a password: with definitions.path there is no default user, so add one to \
-                 the definitions or with `warrenctl add_user`"
+                "no user can log in with a password: with definitions.path there is no default \
+                 user, so add one to the definitions or with `warrenctl add_user`"
             );
         }
         Ok(())
     }
 }
 
-/// Dry-runs all changes on a copy of the metadata, so that a refusal does not leave a partial import.
+/// Dry-runs all changes on a copy of the metadata, so that a refusal does not leave a partial
+/// import.
 fn dry_run(catalog: &Catalog, phases: &BTreeMap<Phase, Vec<PlannedChange>>) -> Result<(), Failure> {
     let mut changes: Vec<&PlannedChange> = phases.values().flatten().collect();
     while let Err(refused) = catalog.dry_run(changes.iter().map(|planned| &planned.change)) {
@@ -250,9 +305,11 @@ impl PlannedChange {
     /// Decides whether a refusal of this change fails the import.
     fn refused(&self, refusal: Refusal) -> Result<(), Failure> {
         let cause = match refusal {
-            // A retried request gets `Repeated` instead of the original refusal, so it is unknown whether the original
-            // refusal was harmless.
-            Refusal::NotYet { .. } | Refusal::Repeated { .. } | Refusal::MigrationChanged(_) => Cause::Temporary,
+            // A retried request gets `Repeated` instead of the original refusal, so it is unknown
+            // whether the original refusal was harmless.
+            Refusal::NotYet { .. } | Refusal::Repeated { .. } | Refusal::MigrationChanged(_) => {
+                Cause::Temporary
+            }
             Refusal::QueueLimit { .. }
             | Refusal::Migrating(_)
             | Refusal::NameTooLong(_)
@@ -267,7 +324,10 @@ impl PlannedChange {
 }
 
 /// Repeats a step of an import at boot while there is no majority.
-async fn retry<T, F: Future<Output = Result<T, Failure>>>(path: &Path, step: impl Fn() -> F) -> anyhow::Result<T> {
+async fn retry<T, F: Future<Output = Result<T, Failure>>>(
+    path: &Path,
+    step: impl Fn() -> F,
+) -> anyhow::Result<T> {
     loop {
         match step().await {
             Ok(done) => return Ok(done),
@@ -290,7 +350,10 @@ fn files(path: &Path) -> std::io::Result<Vec<PathBuf>> {
     }
     let entries = std::fs::read_dir(path)?.map(|entry| entry.map(|entry| entry.path()));
     let mut files = entries.collect::<std::io::Result<Vec<_>>>()?;
-    files.retain(|path| path.extension().is_some_and(|extension| extension == "json"));
+    files.retain(|path| {
+        path.extension()
+            .is_some_and(|extension| extension == "json")
+    });
     files.sort();
     Ok(files)
 }

@@ -1,6 +1,8 @@
-//! The handler of each verb. Both fronts end here: the cluster port, and the HTTP API with the console.
+//! The handler of each verb. Both fronts end here: the cluster port, and the HTTP API with the
+//! console.
 //!
-//! A verb has the name of rabbitmqctl's command, if there is one. Any verb may fail with [`Cause::Unavailable`].
+//! A verb has the name of rabbitmqctl's command, if there is one. Any verb may fail with
+//! [`Cause::Unavailable`].
 
 use std::future::ready;
 
@@ -13,12 +15,15 @@ use warren_machines::metadata::{Change, GROUP};
 
 use super::browse::Projection;
 use super::local::Question;
-use super::{Admin, Failure, Rows, checks, diagnostics, json, log_line, node, on_behalf_of, redundancy};
+use super::{
+    Admin, Failure, Rows, checks, diagnostics, json, log_line, node, on_behalf_of, redundancy,
+};
 
 /// The user whom events name for the command-line tools, as in RabbitMQ.
 const TOOL_USER: &str = "rmq-cli";
 
-/// A handler at work. It is boxed, because every caller of an `async fn` compiles that function again.
+/// A handler at work. It is boxed, because every caller of an `async fn` compiles that function
+/// again.
 type Handling<'a> = BoxFuture<'a, Rows>;
 
 fn rows<'a>(rows: Vec<String>) -> Handling<'a> {
@@ -42,15 +47,27 @@ impl Admin {
             "redundancy_status" => row(&self.redundancy_status()),
             "check_redundancy" => self.check_redundancy().boxed(),
             "check_synced" => self.check_synced().boxed(),
-            "metadata_store_status" => self.replica_rows(GROUP, self.nodes().into_keys().collect(), request).boxed(),
-            "stream_status" => self.stream_status(request.name("vhost"), request.name("queue")).boxed(),
-            "log_tail" => rows(log_line::recent(request.parse("number")?).iter().map(json).collect()),
-            // The row is a pair: the position for the next request, and the lines that the node still has in memory.
+            "metadata_store_status" => self
+                .replica_rows(GROUP, self.nodes().into_keys().collect(), request)
+                .boxed(),
+            "stream_status" => self
+                .stream_status(request.name("vhost"), request.name("queue"))
+                .boxed(),
+            "log_tail" => rows(
+                log_line::recent(request.parse("number")?)
+                    .iter()
+                    .map(json)
+                    .collect(),
+            ),
+            // The row is a pair: the position for the next request, and the lines that the node
+            // still has in memory.
             "log_tail_stream" => row(&log_line::since(request.parse("position")?)),
             "runtime_thread_stats" => rows(checks::list_threads()),
             "os_env" => row(&diagnostics::variables(warren_config::process_env())),
             "resolve_hostname" => diagnostics::resolve(request).boxed(),
-            "list_node_auth_attempt_stats" => rows(self.login_attempts(request.is_set("by_source"))),
+            "list_node_auth_attempt_stats" => {
+                rows(self.login_attempts(request.is_set("by_source")))
+            }
             "reset_node_auth_attempt_metrics" => rows(self.reset_login_attempts()?),
             "message_size_stats" => self.message_sizes().map(Ok).boxed(),
             "list_policies_that_match" => rows(self.matching_policies(request)?),
@@ -59,30 +76,45 @@ impl Admin {
     }
 
     fn handle<'a>(&'a self, request: &'a Request) -> Result<Handling<'a>, Failure> {
-        let [vhost, queue, user, node] = ["vhost", "queue", "user", "node"].map(|key| request.name(key));
+        let [vhost, queue, user, node] =
+            ["vhost", "queue", "user", "node"].map(|key| request.name(key));
         Ok(match request.verb.as_str() {
             // Users and their permissions.
             "list_users" => rows(self.list_users(request)),
             "add_user" => self.add_user(request).boxed(),
             "change_password" => self.change_password(request).boxed(),
-            "clear_password" => self.submit(Change::ChangePassword { name: user.into(), password: None }),
+            "clear_password" => self.submit(Change::ChangePassword {
+                name: user.into(),
+                password: None,
+            }),
             "authenticate_user" => self.authenticate_user(request).boxed(),
             "explain_login" => self.explain_login(request).boxed(),
-            "clear_auth_backend_cache" => self.rows_of_all(Question::ClearLoginCache).map(Ok).boxed(),
+            "clear_auth_backend_cache" => {
+                self.rows_of_all(Question::ClearLoginCache).map(Ok).boxed()
+            }
             "delete_user" => self.clear(request, Change::DeleteUser { name: user.into() }),
-            "set_user_tags" => self.submit(Change::SetTags { name: user.into(), tags: request.names("tags") }),
+            "set_user_tags" => self.submit(Change::SetTags {
+                name: user.into(),
+                tags: request.names("tags"),
+            }),
             "list_permissions" => rows(self.list_permissions(request)?),
             "set_permissions" => self.set_permissions(vhost, request).boxed(),
             "set_permissions_globally" => self.set_permissions_globally(request).boxed(),
-            "clear_permissions" => {
-                self.clear(request, Change::ClearPermissions { user: user.into(), vhost: vhost.into() })
-            }
+            "clear_permissions" => self.clear(
+                request,
+                Change::ClearPermissions {
+                    user: user.into(),
+                    vhost: vhost.into(),
+                },
+            ),
             "list_topic_permissions" => rows(self.list_topic_permissions(request)?),
             "set_topic_permissions" => self.submit(self.set_topic_permissions(request)?),
             "clear_topic_permissions" => self.clear_topic_permissions(request),
             "list_user_limits" => rows(self.list_user_limits(request)?),
             "set_user_limits" => self.submit(self.set_user_limits(request)?),
-            "clear_user_limits" => self.submit(self.clear_user_limits(user, request.name("limit"))?),
+            "clear_user_limits" => {
+                self.submit(self.clear_user_limits(user, request.name("limit"))?)
+            }
 
             // Virtual hosts, policies, parameters and definitions.
             "list_vhosts" => rows(self.list_vhosts()),
@@ -103,30 +135,45 @@ impl Admin {
             "clear_parameter" => self.submit(self.clear_parameter(request)?),
             "set_cluster_name" => self.submit(node::set_cluster_name(request.text("name")?)),
             "export_definitions" => rows(self.export_definitions(request.optional("vhost"))?),
-            "import_definitions" => self.import_definitions(request.optional("vhost"), request.name("text")).boxed(),
+            "import_definitions" => self
+                .import_definitions(request.optional("vhost"), request.name("text"))
+                .boxed(),
 
             // Queues, exchanges and messages.
             "list_queues" => self.list_queues(request).boxed(),
-            "list_unresponsive_queues" => {
-                self.list_unresponsive(vhost, request.parse("queue_timeout")?, request.is_set("local")).boxed()
-            }
+            "list_unresponsive_queues" => self
+                .list_unresponsive(
+                    vhost,
+                    request.parse("queue_timeout")?,
+                    request.is_set("local"),
+                )
+                .boxed(),
             "list_exchanges" => self.list_exchanges(request).boxed(),
             "list_bindings" => rows(self.list_bindings(vhost)),
-            "purge_queue" => self.purge(vhost, queue, request.optional("message_group")).boxed(),
+            "purge_queue" => self
+                .purge(vhost, queue, request.optional("message_group"))
+                .boxed(),
             "list_message_groups" => self.list_message_groups(request).boxed(),
             "delete_queue" => self.delete_queue(request).boxed(),
             "list_ended_queues" => self.list_ended_queues(request).boxed(),
             "discard_ended_queue" => self.discard_ended_queue(vhost, request.name("id")).boxed(),
             "peek" => self.peek(vhost, queue, request.parse("position")?).boxed(),
-            "explain_queue" => self.explain_queue(vhost, queue, !request.is_set("hides_keys")).boxed(),
+            "explain_queue" => self
+                .explain_queue(vhost, queue, !request.is_set("hides_keys"))
+                .boxed(),
             "list_queue_settings" => rows(self.list_queue_settings(vhost, queue)?),
             "route_message" => rows(self.route(request)?),
             "list_messages" => {
-                let page =
-                    Projection::Messages { count: request.parse("count")?, body_max: request.parse("body_max")? };
-                self.browse(vhost, queue, request.parse("scan")?, page).boxed()
+                let page = Projection::Messages {
+                    count: request.parse("count")?,
+                    body_max: request.parse("body_max")?,
+                };
+                self.browse(vhost, queue, request.parse("scan")?, page)
+                    .boxed()
             }
-            "list_dead_letters" => self.browse(vhost, queue, request.parse("scan")?, Projection::Origins).boxed(),
+            "list_dead_letters" => self
+                .browse(vhost, queue, request.parse("scan")?, Projection::Origins)
+                .boxed(),
             "list_replays" => self.list_replays().boxed(),
             "stop_replay" => self.stop_replay(request.parse("id")?).boxed(),
             "act" => self.act(request).boxed(),
@@ -135,7 +182,10 @@ impl Admin {
             "list_connections" => self.list_connections().boxed(),
             "list_amqp10_connections" => self.list_amqp10_connections().boxed(),
             "list_channels" => self.list_channels().boxed(),
-            "list_sessions" => self.rows_of_all(Question::Sessions { connection: None }).map(Ok).boxed(),
+            "list_sessions" => self
+                .rows_of_all(Question::Sessions { connection: None })
+                .map(Ok)
+                .boxed(),
             "list_links" => self.rows_of_all(Question::Links).map(Ok).boxed(),
             "list_consumers" => self.list_consumers(vhost).boxed(),
             "close_connections" => self.close_connections(request).boxed(),
@@ -149,12 +199,16 @@ impl Admin {
             "quorum_status" => self.quorum_status(request).boxed(),
             "add_member" => self.add_member(vhost, queue, node).boxed(),
             "delete_member" => self.delete_member(vhost, queue, node).boxed(),
-            "transfer_leadership" => self.transfer_leadership(vhost, queue, request.text("node")?).boxed(),
+            "transfer_leadership" => self
+                .transfer_leadership(vhost, queue, request.text("node")?)
+                .boxed(),
             "grow" => self.grow(request).boxed(),
             "shrink" => self.shrink(node, request.is_set("errors_only")).boxed(),
             "rebalance" => self.rebalance(request).boxed(),
             "adopt_queue" => self.adopt_queue(request).boxed(),
-            "resume_queue" => self.resume_queue(vhost, queue, request.parse("skip_entry")?).boxed(),
+            "resume_queue" => self
+                .resume_queue(vhost, queue, request.parse("skip_entry")?)
+                .boxed(),
             "force_shrink_member_to_current_member" => self.force_shrink(vhost, queue).boxed(),
             "check_quorum" => self.check_quorum().boxed(),
             "admit_node" => self.admit_node(request).boxed(),
@@ -184,12 +238,19 @@ impl Admin {
             "set_log_level" => rows(node::set_log_level(request.name("level"))?),
             "set_vm_memory_high_watermark" => rows(self.set_memory_watermark(request)?),
             "set_disk_free_limit" => rows(self.set_disk_free_limit(request)?),
-            "set_consumer_timeout" => rows(self.set_consumer_timeout(request.parse("timeout_ms")?)?),
-            "force_alarm" => rows(self.force_alarm(request.is_set("is_disk"), request.is_set("on"))?),
+            "set_consumer_timeout" => {
+                rows(self.set_consumer_timeout(request.parse("timeout_ms")?)?)
+            }
+            "force_alarm" => {
+                rows(self.force_alarm(request.is_set("is_disk"), request.is_set("on"))?)
+            }
             "trace_on" => rows(self.trace_here(vhost, true)?),
             "trace_off" => rows(self.trace_here(vhost, false)?),
             verb => self.handle_for_protocol(request).unwrap_or_else(|| {
-                Err(Failure::new(Cause::Usage, format!("the node does not understand the call: {verb}")))
+                Err(Failure::new(
+                    Cause::Usage,
+                    format!("the node does not understand the call: {verb}"),
+                ))
             })?,
         })
     }
@@ -221,7 +282,10 @@ impl Admin {
     pub fn perform(&self, request: Request) -> BoxFuture<'_, Result<Vec<Value>, Failure>> {
         Box::pin(async move {
             let rows = self.dispatch(&request).await?;
-            Ok(rows.into_iter().filter_map(|row| warren_admin_api::json::read(&row).ok()).collect())
+            Ok(rows
+                .into_iter()
+                .filter_map(|row| warren_admin_api::json::read(&row).ok())
+                .collect())
         })
     }
 }
@@ -236,7 +300,10 @@ impl AdminHandler for Admin {
             let performed = contain_future(on_behalf_of(TOOL_USER.into(), answer)).await;
             let rows = performed.unwrap_or_else(|panic| {
                 tracing::error!(%panic, "an operator's request has crashed");
-                Err(Failure::new(Cause::Failed, format!("the request has crashed: {panic}")))
+                Err(Failure::new(
+                    Cause::Failed,
+                    format!("the request has crashed: {panic}"),
+                ))
             });
             send_rows(rows, tool).await;
         });

@@ -1,20 +1,27 @@
-//! The node's configuration for `rabbitmqctl environment`, with the names that scripts know from RabbitMQ.
+//! The node's configuration for `rabbitmqctl environment`, with the names that scripts know from
+//! RabbitMQ.
 
 use serde_json::{Value, json};
 use warren_config::{Address, Config};
 use warren_host::resources::Watermark;
 
-/// One object for each application: `rabbit` with RabbitMQ's settings, and `warren` with those that RabbitMQ does not have.
-/// Contains no secrets.
+/// One object for each application: `rabbit` with RabbitMQ's settings, and `warren` with those that
+/// RabbitMQ does not have. Contains no secrets.
 pub fn of(config: &Config) -> Value {
     let listeners = |addresses: &[Address]| -> Vec<Value> {
         let one = |address: &Address| json!([address.host(), address.port()]);
         addresses.iter().map(one).collect()
     };
     let seeds = config.cluster.seeds.iter();
-    let seeds: Vec<String> = seeds.map(|seed| format!("{}={}", seed.name, seed.address)).collect();
+    let seeds: Vec<String> = seeds
+        .map(|seed| format!("{}={}", seed.name, seed.address))
+        .collect();
     let none_is_infinity = |max: u64| {
-        if max == 0 { json!("infinity") } else { json!(max) }
+        if max == 0 {
+            json!("infinity")
+        } else {
+            json!(max)
+        }
     };
     let cert_login_from = match config.tls.cert_name.from {
         warren_machines::auth::CertLogin::DistinguishedName => "distinguished_name",
@@ -96,7 +103,10 @@ mod tests {
         for (name, expected) in [
             ("consumer_timeout", json!(1_800_000)),
             ("heartbeat", json!(60)),
-            ("password_hashing_module", json!("warren_password_hashing_argon2id")),
+            (
+                "password_hashing_module",
+                json!("warren_password_hashing_argon2id"),
+            ),
             ("channel_max", json!(2_047)),
             ("vm_memory_high_watermark", json!(0.6)),
             ("tcp_listeners", json!([["127.0.0.1", 5672]])),
@@ -105,6 +115,9 @@ mod tests {
             assert_eq!(environment["rabbit"][name], expected, "{name}");
         }
         let text = environment.to_string();
-        assert!(!text.contains("0123456789abcdef") && !text.contains("hush"), "{text}");
+        assert!(
+            !text.contains("0123456789abcdef") && !text.contains("hush"),
+            "{text}"
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Explains why a queue's messages are or are not being delivered, and which settings are in effect.
+//! Explains why a queue's messages are or are not being delivered, and which settings are in
+//! effect.
 
 use serde_json::Value;
 use warren_admin_api::{Cause, FindingRow, OverruledRow, SettingRow, Severity};
@@ -64,7 +65,8 @@ struct QueueDiagnostics {
     cut_off: Vec<String>,
     losses: Losses,
     balance: Option<Balance>,
-    /// If all ready messages wait behind unsettled ones: the largest message groups that do, as far as the caller may know.
+    /// If all ready messages wait behind unsettled ones: the largest message groups that do, as far
+    /// as the caller may know.
     held_up: Option<Vec<ListedMessageGroup>>,
 }
 
@@ -108,15 +110,26 @@ fn duration(seconds: f64) -> String {
 fn findings(diagnostics: &QueueDiagnostics) -> Vec<FindingRow> {
     let mut findings = Vec::new();
     let mut add = |severity, finding: String, advice: &str| {
-        findings.push(FindingRow { severity, finding, advice: advice.to_owned() });
+        findings.push(FindingRow {
+            severity,
+            finding,
+            advice: advice.to_owned(),
+        });
     };
     let contents = || match &diagnostics.best_count {
-        Some((node, count)) => format!("{} in the replica on {node}, which may lag", messages(*count, "are")),
+        Some((node, count)) => format!(
+            "{} in the replica on {node}, which may lag",
+            messages(*count, "are")
+        ),
         None => "The number of messages is unknown: no replica can tell it".to_owned(),
     };
     // An idle leader does not notice that it has lost its majority.
     if let Some(QuorumLoss { finding, advice }) = &diagnostics.quorum_loss {
-        add(Severity::Problem, format!("The queue has lost its majority: {finding}"), advice);
+        add(
+            Severity::Problem,
+            format!("The queue has lost its majority: {finding}"),
+            advice,
+        );
         add(Severity::Info, contents(), "");
         return findings;
     }
@@ -124,7 +137,8 @@ fn findings(diagnostics: &QueueDiagnostics) -> Vec<FindingRow> {
         let (finding, advice) = match &diagnostics.crash {
             Some(crash) => (
                 format!("The queue has no leader, and a replica has crashed: {crash}"),
-                "Try again with resume_queue, leave the entry out with its option --skip-entry, or delete the queue",
+                "Try again with resume_queue, leave the entry out with its option --skip-entry, or \
+                 delete the queue",
             ),
             None => (
                 "The queue has no leader at the moment".to_owned(),
@@ -142,7 +156,12 @@ fn findings(diagnostics: &QueueDiagnostics) -> Vec<FindingRow> {
             "That node's log says when. Give the queue more replicas",
         );
     }
-    if let Losses { entries: entries @ 1.., messages: count, .. } = diagnostics.losses {
+    if let Losses {
+        entries: entries @ 1..,
+        messages: count,
+        ..
+    } = diagnostics.losses
+    {
         let noun = if entries == 1 { "entry" } else { "entries" };
         let known = if count > 0 {
             format!("at least {} gone", messages(count, "are"))
@@ -152,7 +171,8 @@ fn findings(diagnostics: &QueueDiagnostics) -> Vec<FindingRow> {
         add(
             Severity::Warning,
             format!(
-                "The queue has lost {entries} log {noun}, wholly or in part, of which no replica had an intact copy: {known}"
+                "The queue has lost {entries} log {noun}, wholly or in part, of which no replica \
+                 had an intact copy: {known}"
             ),
             "The leader's log says when. Check the disks, and give the queue more replicas",
         );
@@ -161,7 +181,8 @@ fn findings(diagnostics: &QueueDiagnostics) -> Vec<FindingRow> {
         add(
             Severity::Problem,
             format!("{sickness}. That node leads the queue, so confirms wait for its disk"),
-            "Check that node's volume. The node hands the queue over when it is used, if the other replicas are a majority",
+            "Check that node's volume. The node hands the queue over when it is used, if the other \
+             replicas are a majority",
         );
     }
     for sickness in &diagnostics.sick_followers {
@@ -174,30 +195,54 @@ fn findings(diagnostics: &QueueDiagnostics) -> Vec<FindingRow> {
     if !diagnostics.cut_off.is_empty() {
         add(
             Severity::Problem,
-            format!("Clients of {} cannot reach the queue's leader", diagnostics.cut_off.join(" and ")),
-            "Let all nodes connect to each other's cluster port. The queue then serves these clients again by itself",
+            format!(
+                "Clients of {} cannot reach the queue's leader",
+                diagnostics.cut_off.join(" and ")
+            ),
+            "Let all nodes connect to each other's cluster port. The queue then serves these \
+             clients again by itself",
         );
     }
     if !diagnostics.alarms.is_empty() {
         add(
             Severity::Problem,
-            format!("Publishers are blocked, because {}", diagnostics.alarms.join(" and ")),
+            format!(
+                "Publishers are blocked, because {}",
+                diagnostics.alarms.join(" and ")
+            ),
             "Consume or delete messages, or give the node more room. Consumers go on meanwhile",
         );
     }
     if diagnostics.dead > 0 {
-        let exchange = diagnostics.settings.dead_letter_exchange.as_deref().unwrap_or_default();
+        let exchange = diagnostics
+            .settings
+            .dead_letter_exchange
+            .as_deref()
+            .unwrap_or_default();
         add(
             Severity::Warning,
-            format!("{} for the dead-letter exchange '{exchange}'", messages(diagnostics.dead, "wait")),
+            format!(
+                "{} for the dead-letter exchange '{exchange}'",
+                messages(diagnostics.dead, "wait")
+            ),
             "Look whether that exchange exists and leads to a queue that has room",
         );
     }
     let limits = [
-        (diagnostics.settings.len_max, diagnostics.ready, "max-length"),
-        (diagnostics.settings.bytes_max, diagnostics.ready_bytes, "max-length-bytes"),
+        (
+            diagnostics.settings.len_max,
+            diagnostics.ready,
+            "max-length",
+        ),
+        (
+            diagnostics.settings.bytes_max,
+            diagnostics.ready_bytes,
+            "max-length-bytes",
+        ),
     ];
-    let full = limits.into_iter().find(|(max, now, _)| max.is_some_and(|max| *now >= max && max > 0));
+    let full = limits
+        .into_iter()
+        .find(|(max, now, _)| max.is_some_and(|max| *now >= max && max > 0));
     if let Some((Some(max), _, limit)) = full
         && !diagnostics.is_stream
     {
@@ -205,7 +250,9 @@ fn findings(diagnostics: &QueueDiagnostics) -> Vec<FindingRow> {
         match diagnostics.settings.overflow {
             Overflow::DropHead => add(
                 Severity::Warning,
-                format!("The queue is full ({limit} {max}): each new message pushes out the oldest one"),
+                format!(
+                    "The queue is full ({limit} {max}): each new message pushes out the oldest one"
+                ),
                 "",
             ),
             Overflow::RejectPublish | Overflow::RejectPublishDlx => add(
@@ -217,21 +264,31 @@ fn findings(diagnostics: &QueueDiagnostics) -> Vec<FindingRow> {
     }
     if diagnostics.is_stream {
         let readers = diagnostics.consumers.len();
-        add(Severity::Info, format!("A stream keeps its messages when they are read; it has {readers} readers"), "");
+        add(
+            Severity::Info,
+            format!("A stream keeps its messages when they are read; it has {readers} readers"),
+            "",
+        );
         return sorted(findings);
     }
     if !diagnostics.missing.is_empty() {
         let missing = diagnostics.missing.join(", ");
         add(
             Severity::Warning,
-            format!("{missing} has a replica and does not answer; the other replicas continue without it"),
+            format!(
+                "{missing} has a replica and does not answer; the other replicas continue without \
+                 it"
+            ),
             "",
         );
     }
     if diagnostics.delayed > 0 {
         add(
             Severity::Info,
-            format!("{} to be delivered again after a delay", messages(diagnostics.delayed, "wait")),
+            format!(
+                "{} to be delivered again after a delay",
+                messages(diagnostics.delayed, "wait")
+            ),
             "The setting delayed-retry-min says for how long",
         );
     }
@@ -242,41 +299,73 @@ fn findings(diagnostics: &QueueDiagnostics) -> Vec<FindingRow> {
 /// Adds the findings about consumers and the delivery rate.
 fn add_pace(diagnostics: &QueueDiagnostics, findings: &mut Vec<FindingRow>) {
     let mut add = |severity, finding: String, advice: &str| {
-        findings.push(FindingRow { severity, finding, advice: advice.to_owned() });
+        findings.push(FindingRow {
+            severity,
+            finding,
+            advice: advice.to_owned(),
+        });
     };
-    let active: Vec<&ConsumerFacts> = diagnostics.consumers.iter().filter(|consumer| !consumer.waits).collect();
+    let active: Vec<&ConsumerFacts> = diagnostics
+        .consumers
+        .iter()
+        .filter(|consumer| !consumer.waits)
+        .collect();
     let is_full = |consumer: &&&ConsumerFacts| {
-        consumer.lacks_link_credit || (consumer.prefetch > 0 && consumer.unsettled >= consumer.prefetch)
+        consumer.lacks_link_credit
+            || (consumer.prefetch > 0 && consumer.unsettled >= consumer.prefetch)
     };
     let full: Vec<&&ConsumerFacts> = active.iter().filter(is_full).collect();
     let most = active.iter().max_by_key(|consumer| consumer.unsettled);
     let is_moving = diagnostics.rate_out > 0.0;
     match (diagnostics.ready, diagnostics.unacked) {
-        (0, 0) => add(Severity::Info, "The queue is empty: nothing waits".to_owned(), ""),
+        (0, 0) => add(
+            Severity::Info,
+            "The queue is empty: nothing waits".to_owned(),
+            "",
+        ),
         (0, unacked) => {
             let whose = most.filter(|consumer| consumer.unsettled > 0);
-            let whose = whose
-                .map_or(String::new(), |consumer| format!("; {} holds {}", consumer.name, grouped(consumer.unsettled)));
-            let finding = format!("{} with consumers and not acknowledged yet{whose}", messages(unacked, "are"));
+            let whose = whose.map_or(String::new(), |consumer| {
+                format!("; {} holds {}", consumer.name, grouped(consumer.unsettled))
+            });
+            let finding = format!(
+                "{} with consumers and not acknowledged yet{whose}",
+                messages(unacked, "are")
+            );
             add(Severity::Info, finding, "");
         }
         (ready, _) if diagnostics.consumers.is_empty() => add(
             Severity::Problem,
-            format!("Nobody consumes: {} and the queue has no consumer", messages(ready, "wait")),
+            format!(
+                "Nobody consumes: {} and the queue has no consumer",
+                messages(ready, "wait")
+            ),
             "Start a consumer, or look why it lost its connection",
         ),
         (ready, _) if let Some(held_up) = &diagnostics.held_up => add(
-            if is_moving { Severity::Info } else { Severity::Warning },
-            format!("{} behind the unsettled ones of message groups{}", messages(ready, "wait"), holders(held_up)),
-            "More consumers would not help: see list_message_groups, and the setting message-group-concurrency",
+            if is_moving {
+                Severity::Info
+            } else {
+                Severity::Warning
+            },
+            format!(
+                "{} behind the unsettled ones of message groups{}",
+                messages(ready, "wait"),
+                holders(held_up)
+            ),
+            "More consumers would not help: see list_message_groups, and the setting \
+             message-group-concurrency",
         ),
         (ready, _)
-            if full.len() == active.len() && !is_moving && full.iter().any(|consumer| consumer.lacks_link_credit) =>
+            if full.len() == active.len()
+                && !is_moving
+                && full.iter().any(|consumer| consumer.lacks_link_credit) =>
         {
             add(
                 Severity::Problem,
                 format!("No consumer has credit; {}", messages(ready, "wait")),
-                "An AMQP 1.0 client must grant link credit and keep its window open: see list_links and list_sessions",
+                "An AMQP 1.0 client must grant link credit and keep its window open: see \
+                 list_links and list_sessions",
             )
         }
         (ready, _) if !full.is_empty() && full.len() == active.len() && !is_moving => {
@@ -291,23 +380,34 @@ fn add_pace(diagnostics: &QueueDiagnostics, findings: &mut Vec<FindingRow>) {
                     "{who} as many unacknowledged messages as the prefetch limit allows; {}",
                     messages(ready, "wait")
                 ),
-                "Look at what the consumer does with its messages: it gets more as soon as it acknowledges",
+                "Look at what the consumer does with its messages: it gets more as soon as it \
+                 acknowledges",
             );
         }
         (ready, _) if is_moving => {
             let left = diagnostics.rate_out - diagnostics.rate_in;
             #[expect(clippy::cast_precision_loss, reason = "for people to look at")]
             let when = match left > 0.0 {
-                true => format!("at this pace the queue is empty in {}", duration(ready as f64 / left)),
+                true => format!(
+                    "at this pace the queue is empty in {}",
+                    duration(ready as f64 / left)
+                ),
                 false => "more arrive than leave".to_owned(),
             };
-            let severity = if left > 0.0 { Severity::Info } else { Severity::Warning };
+            let severity = if left > 0.0 {
+                Severity::Info
+            } else {
+                Severity::Warning
+            };
             let advice = match (left > 0.0, full.len() == active.len()) {
                 (true, _) => "",
                 (false, true) => {
-                    "All consumers are busy up to their prefetch limit or credit: more consumers would help"
+                    "All consumers are busy up to their prefetch limit or credit: more consumers \
+                     would help"
                 }
-                (false, false) => "Consumers have room: publishers are faster than the consumers' connections",
+                (false, false) => {
+                    "Consumers have room: publishers are faster than the consumers' connections"
+                }
             };
             let finding = format!(
                 "{}; {:.0}/s arrive, {:.0}/s are delivered: {when}",
@@ -321,59 +421,125 @@ fn add_pace(diagnostics: &QueueDiagnostics, findings: &mut Vec<FindingRow>) {
             let blocked = active.iter().find(|consumer| consumer.is_blocked);
             let (finding, advice) = match blocked {
                 Some(consumer) => (
-                    format!("{}, and the connection of {} does not read", messages(ready, "wait"), consumer.name),
+                    format!(
+                        "{}, and the connection of {} does not read",
+                        messages(ready, "wait"),
+                        consumer.name
+                    ),
                     "The client is busy or hangs: what it was sent waits in the network",
                 ),
-                None => (format!("{}, and none was delivered in the last seconds", messages(ready, "wait")), ""),
+                None => (
+                    format!(
+                        "{}, and none was delivered in the last seconds",
+                        messages(ready, "wait")
+                    ),
+                    "",
+                ),
             };
             add(Severity::Warning, finding, advice);
         }
     }
     let waiting = diagnostics.consumers.len() - active.len();
     if diagnostics.settings.single_active_consumer && waiting > 0 {
-        let who = active.first().map_or("none", |consumer| consumer.name.as_str());
-        add(Severity::Info, format!("Single active consumer: only {who} is served, {waiting} wait for it to end"), "");
+        let who = active
+            .first()
+            .map_or("none", |consumer| consumer.name.as_str());
+        add(
+            Severity::Info,
+            format!("Single active consumer: only {who} is served, {waiting} wait for it to end"),
+            "",
+        );
     }
 }
 
 /// What the first few of these message groups wait for, as the end of a sentence.
 fn holders(held_up: &[ListedMessageGroup]) -> String {
-    let waiting = held_up.iter().filter(|group| group.ready > 0 && group.unsettled > 0).take(3);
-    String::from_iter(waiting.map(|ListedMessageGroup { key, ready, consumer, .. }| {
-        let cause = match consumer.as_deref() {
-            None => "a delayed retry".to_owned(),
-            Some("") => "a client that has used basic.get".to_owned(),
-            Some(tag) => format!("consumer '{tag}'"),
-        };
-        format!("; {} of '{key}' for {cause}", grouped(*ready))
-    }))
+    let waiting = held_up
+        .iter()
+        .filter(|group| group.ready > 0 && group.unsettled > 0)
+        .take(3);
+    String::from_iter(waiting.map(
+        |ListedMessageGroup {
+             key,
+             ready,
+             consumer,
+             ..
+         }| {
+            let cause = match consumer.as_deref() {
+                None => "a delayed retry".to_owned(),
+                Some("") => "a client that has used basic.get".to_owned(),
+                Some(tag) => format!("consumer '{tag}'"),
+            };
+            format!("; {} of '{key}' for {cause}", grouped(*ready))
+        },
+    ))
 }
 
 /// The balance in a sentence.
-fn sum_up(&Balance { taken_in, waiting, unsettled, on_its_way, gone }: &Balance) -> String {
+fn sum_up(
+    &Balance {
+        taken_in,
+        waiting,
+        unsettled,
+        on_its_way,
+        gone,
+    }: &Balance,
+) -> String {
     let reasons = gone.iter().filter(|(_, count)| *count > 0);
-    let reasons: Vec<String> = reasons.map(|(exit, count)| format!("{} {}", grouped(count), exit.name())).collect();
-    let reasons = if reasons.is_empty() { String::new() } else { format!(" ({})", reasons.join(", ")) };
-    let [taken_in, waiting, unsettled, on_its_way, gone] =
-        [taken_in, waiting, unsettled, on_its_way, gone.iter().map(|(_, count)| count).sum()].map(grouped);
+    let reasons: Vec<String> = reasons
+        .map(|(exit, count)| format!("{} {}", grouped(count), exit.name()))
+        .collect();
+    let reasons = if reasons.is_empty() {
+        String::new()
+    } else {
+        format!(" ({})", reasons.join(", "))
+    };
+    let [taken_in, waiting, unsettled, on_its_way, gone] = [
+        taken_in,
+        waiting,
+        unsettled,
+        on_its_way,
+        gone.iter().map(|(_, count)| count).sum(),
+    ]
+    .map(grouped);
     format!(
-        "{taken_in} taken in = {waiting} waiting + {unsettled} unsettled + {on_its_way} on their way + {gone} gone{reasons}"
+        "{taken_in} taken in = {waiting} waiting + {unsettled} unsettled + {on_its_way} on their \
+         way + {gone} gone{reasons}"
     )
 }
 
 /// Warnings about the messages that were dropped for a reason that their users may not expect.
 fn surprises(balance: Balance) -> impl Iterator<Item = FindingRow> {
     let reasons = [
-        (Exit::DeliveryLimit, "too many deliveries have failed", "Set a dead-letter exchange, or raise delivery-limit"),
-        (Exit::NoRoute, "the exchange led to no queue", "Look whether the exchange exists, and at its bindings"),
-        (Exit::Refused, "a target was full", "Raise its limit, or use the dead-letter strategy at-least-once"),
-        (Exit::Cycle, "dead-lettering went in a cycle", "Look at the bindings of the dead-letter exchange"),
+        (
+            Exit::DeliveryLimit,
+            "too many deliveries have failed",
+            "Set a dead-letter exchange, or raise delivery-limit",
+        ),
+        (
+            Exit::NoRoute,
+            "the exchange led to no queue",
+            "Look whether the exchange exists, and at its bindings",
+        ),
+        (
+            Exit::Refused,
+            "a target was full",
+            "Raise its limit, or use the dead-letter strategy at-least-once",
+        ),
+        (
+            Exit::Cycle,
+            "dead-lettering went in a cycle",
+            "Look at the bindings of the dead-letter exchange",
+        ),
     ];
-    reasons.into_iter().filter(move |(exit, ..)| balance.gone[*exit] > 0).map(move |(exit, why, advice)| FindingRow {
-        severity: Severity::Warning,
-        finding: format!("{} gone because {why}", messages(balance.gone[exit], "are")),
-        advice: advice.to_owned(),
-    })
+    reasons
+        .into_iter()
+        .filter(move |(exit, ..)| balance.gone[*exit] > 0)
+        .map(move |(exit, why, advice)| FindingRow {
+            severity: Severity::Warning,
+            finding: format!("{} gone because {why}", messages(balance.gone[exit], "are")),
+            advice: advice.to_owned(),
+        })
 }
 
 fn sorted(mut findings: Vec<FindingRow>) -> Vec<FindingRow> {
@@ -383,7 +549,10 @@ fn sorted(mut findings: Vec<FindingRow>) -> Vec<FindingRow> {
 
 fn settings(queue: &Queue) -> Vec<SettingRow> {
     let arguments = to_json(&queue.arguments.unpack());
-    let policies = [("policy", &queue.policies.user), ("operator policy", &queue.policies.operator)];
+    let policies = [
+        ("policy", &queue.policies.user),
+        ("operator policy", &queue.policies.operator),
+    ];
     let row = |(name, value): (&str, Value)| {
         let mut said = Vec::new();
         if let Some(value) = arguments.get(format!("x-{name}")) {
@@ -395,39 +564,78 @@ fn settings(queue: &Queue) -> Vec<SettingRow> {
                 said.push((source, policy.set.name.clone(), value.clone()));
             }
         }
-        // Find the source (argument or policy) of the effective value. For two keys any string matches, because an age
-        // can be written in different units, and the locator `balanced` has older names.
+        // Find the source (argument or policy) of the effective value. For two keys any string
+        // matches, because an age can be written in different units, and the locator `balanced` has
+        // older names.
         let has_synonyms = matches!(name, "max-age" | "queue-leader-locator");
         let is_it = |said: &Value| *said == value || (has_synonyms && said.is_string());
         let winner = said.iter().position(|(_, _, said)| is_it(said));
-        let (source, policy, _) =
-            winner.map_or_else(|| ("default", String::new(), Value::Null), |place| said.remove(place));
-        let overruled =
-            said.into_iter().map(|(source, policy, value)| OverruledRow { source: source.to_owned(), policy, value });
-        SettingRow { name: name.to_owned(), value, source: source.to_owned(), policy, overruled: overruled.collect() }
+        let (source, policy, _) = winner.map_or_else(
+            || ("default", String::new(), Value::Null),
+            |place| said.remove(place),
+        );
+        let overruled = said
+            .into_iter()
+            .map(|(source, policy, value)| OverruledRow {
+                source: source.to_owned(),
+                policy,
+                value,
+            });
+        SettingRow {
+            name: name.to_owned(),
+            value,
+            source: source.to_owned(),
+            policy,
+            overruled: overruled.collect(),
+        }
     };
-    queue.settings.effective(queue.kind).into_iter().map(row).collect()
+    queue
+        .settings
+        .effective(queue.kind)
+        .into_iter()
+        .map(row)
+        .collect()
 }
 
 impl Admin {
-    /// Also explains the delayed exchange and the oldest ended queue that have this name. The keys of message groups
-    /// are parts of messages, so not every caller may see them.
+    /// Also explains the delayed exchange and the oldest ended queue that have this name. The keys
+    /// of message groups are parts of messages, so not every caller may see them.
     pub(super) async fn explain_queue(&self, vhost: &str, name: &str, shows_keys: bool) -> Rows {
         let catalog = self.catalog();
-        let delays = catalog.exchange(vhost, name).and_then(|exchange| catalog.queue_by_group(exchange.delay_group()?));
-        let ended = catalog.ended_queues(vhost).find(|queue| *queue.name == *name);
-        let waits =
-            "It goes when its dead letters have a route and room: see list_ended_queues and discard_ended_queue";
+        let delays = catalog
+            .exchange(vhost, name)
+            .and_then(|exchange| catalog.queue_by_group(exchange.delay_group()?));
+        let ended = catalog
+            .ended_queues(vhost)
+            .find(|queue| *queue.name == *name);
+        let waits = "It goes when its dead letters have a route and room: see list_ended_queues and discard_ended_queue";
         let mut found = Vec::new();
         for (queue, severity, subject, advice) in [
-            (catalog.queue(vhost, name), Severity::Info, "Since its declaration", ""),
-            (delays, Severity::Info, "The delayed exchange of this name", ""),
-            (ended, Severity::Warning, "A deleted queue of this name still hands on dead letters", waits),
+            (
+                catalog.queue(vhost, name),
+                Severity::Info,
+                "Since its declaration",
+                "",
+            ),
+            (
+                delays,
+                Severity::Info,
+                "The delayed exchange of this name",
+                "",
+            ),
+            (
+                ended,
+                Severity::Warning,
+                "A deleted queue of this name still hands on dead letters",
+                waits,
+            ),
         ] {
             let Some(queue) = queue else { continue };
             let mut diagnostics = self.diagnostics_of(queue).await;
             if diagnostics.ready > 0
-                && let Ok(list) = self.message_groups(queue, if shows_keys { 20 } else { 0 }).await
+                && let Ok(list) = self
+                    .message_groups(queue, if shows_keys { 20 } else { 0 })
+                    .await
             {
                 diagnostics.held_up = list.is_held_up.then_some(list.largest);
             }
@@ -437,7 +645,11 @@ impl Admin {
             }
             if let Some(balance) = diagnostics.balance {
                 let finding = format!("{subject}: {}", sum_up(&balance));
-                found.extend(surprises(balance).chain([FindingRow { severity, finding, advice: advice.to_owned() }]));
+                found.extend(surprises(balance).chain([FindingRow {
+                    severity,
+                    finding,
+                    advice: advice.to_owned(),
+                }]));
             }
         }
         if found.is_empty() {
@@ -447,7 +659,10 @@ impl Admin {
     }
 
     pub(super) fn list_queue_settings(&self, vhost: &str, name: &str) -> Rows {
-        Ok(settings(&*self.queue(vhost, name, Cause::Invalid)?).iter().map(json).collect())
+        Ok(settings(&*self.queue(vhost, name, Cause::Invalid)?)
+            .iter()
+            .map(json)
+            .collect())
     }
 
     async fn diagnostics_of(&self, queue: &Queue) -> QueueDiagnostics {
@@ -462,12 +677,15 @@ impl Admin {
         let answers = |node: &u64| replicas.iter().any(|replica| replica.node == *node);
         let missing = nodes.iter().filter(|node| !answers(node));
         let alarms = self.alarms.nodes().into_iter();
-        let alarms = alarms.map(|(node, active)| format!("node {} is {}", self.name_of(node), active.reason()));
-        let delete = "delete the queue (delete_queue), and declare it again or restore it from a backup";
+        let alarms = alarms
+            .map(|(node, active)| format!("node {} is {}", self.name_of(node), active.reason()));
+        let delete =
+            "delete the queue (delete_queue), and declare it again or restore it from a backup";
         let last_resort = |survivor| match survivor {
             Some(name) => format!(
-                "run force_shrink_member_to_current_member on {name}, which loses what only the other replicas had. \
-                 The cluster needs its own majority for that: see cluster_status"
+                "run force_shrink_member_to_current_member on {name}, which loses what only the \
+                 other replicas had. The cluster needs its own majority for that: see \
+                 cluster_status"
             ),
             None => delete.to_owned(),
         };
@@ -483,8 +701,11 @@ impl Admin {
             missing: missing.map(|node| self.name_of(*node)).collect(),
             quorum_loss,
             balance: counted_by(replicas).map(|best| best.balance),
-            best_count: counted_by(replicas).map(|best| (self.name_of(best.node), best.lengths.messages)),
-            crash: replicas.iter().find_map(|replica| replica.crash.as_ref().map(ToString::to_string)),
+            best_count: counted_by(replicas)
+                .map(|best| (self.name_of(best.node), best.lengths.messages)),
+            crash: replicas
+                .iter()
+                .find_map(|replica| replica.crash.as_ref().map(ToString::to_string)),
             settings: queue.settings.clone(),
             alarms: alarms.collect(),
             ..QueueDiagnostics::default()
@@ -492,18 +713,29 @@ impl Admin {
         let Some(leader) = leader_of(replicas) else {
             return diagnostics;
         };
-        let rate = |name| counted.iter().map(|(_, metrics)| metrics.messages.rate(name)).sum::<f64>();
+        let rate = |name| {
+            counted
+                .iter()
+                .map(|(_, metrics)| metrics.messages.rate(name))
+                .sum::<f64>()
+        };
         diagnostics.has_leader = true;
         diagnostics.sick_leader = self.describe_sickness(leader.node);
         let followers = nodes.iter().filter(|node| **node != leader.node);
-        diagnostics.sick_followers = followers.filter_map(|node| self.describe_sickness(*node)).collect();
+        diagnostics.sick_followers = followers
+            .filter_map(|node| self.describe_sickness(*node))
+            .collect();
         diagnostics.ready = leader.lengths.messages_ready;
         diagnostics.ready_bytes = leader.gauges.message_bytes_ready;
         diagnostics.unacked = leader.lengths.messages_unacknowledged;
         diagnostics.delayed = leader.gauges.messages_delayed;
         diagnostics.dead = leader.gauges.messages_dlx;
         diagnostics.losses = leader.losses;
-        diagnostics.cut_off = partitions.cut_off_from(leader.node).iter().map(|node| self.name_of(*node)).collect();
+        diagnostics.cut_off = partitions
+            .cut_off_from(leader.node)
+            .iter()
+            .map(|node| self.name_of(*node))
+            .collect();
         diagnostics.rate_in = rate("publish");
         diagnostics.rate_out = rate("deliver_get");
         diagnostics.consumers = self.consumers_of(leader).await;
@@ -516,8 +748,11 @@ impl Admin {
         }
         let connections = self.reachable_connections(false).await;
         let facts = leader.consumers.iter().map(|consumer| {
-            let connection = connections.iter().find(|connection| connection.session == consumer.session);
-            let place = connection.map_or("an ended connection", |connection| connection.name.as_str());
+            let connection = connections
+                .iter()
+                .find(|connection| connection.session == consumer.session);
+            let place =
+                connection.map_or("an ended connection", |connection| connection.name.as_str());
             ConsumerFacts {
                 name: format!("consumer '{}' of {place}", consumer.tag),
                 prefetch: u64::from(consumer.prefetch),
@@ -536,7 +771,12 @@ mod tests {
     use super::*;
 
     fn consumer(prefetch: u64, unsettled: u64) -> ConsumerFacts {
-        ConsumerFacts { name: "c".to_owned(), prefetch, unsettled, ..ConsumerFacts::default() }
+        ConsumerFacts {
+            name: "c".to_owned(),
+            prefetch,
+            unsettled,
+            ..ConsumerFacts::default()
+        }
     }
 
     #[test]
@@ -547,22 +787,38 @@ mod tests {
             consumers: vec![consumer(10, 10)],
             ..QueueDiagnostics::default()
         };
-        let full = Arguments { len_max: Some(1_000), overflow: Overflow::RejectPublish, ..Arguments::default() };
-        let loss = QuorumLoss { finding: "1 of 3 replicas can vote".to_owned(), advice: String::new() };
+        let full = Arguments {
+            len_max: Some(1_000),
+            overflow: Overflow::RejectPublish,
+            ..Arguments::default()
+        };
+        let loss = QuorumLoss {
+            finding: "1 of 3 replicas can vote".to_owned(),
+            advice: String::new(),
+        };
         let cases = [
             (
-                QueueDiagnostics { quorum_loss: Some(loss), ..moving.clone() },
+                QueueDiagnostics {
+                    quorum_loss: Some(loss),
+                    ..moving.clone()
+                },
                 Severity::Problem,
                 "The queue has lost its majority: 1 of 3 replicas can vote",
             ),
             (
-                QueueDiagnostics { consumers: Vec::new(), ..moving.clone() },
+                QueueDiagnostics {
+                    consumers: Vec::new(),
+                    ..moving.clone()
+                },
                 Severity::Problem,
                 "Nobody consumes: 1,200 messages wait and the queue has no consumer",
             ),
             (
                 QueueDiagnostics {
-                    consumers: vec![ConsumerFacts { lacks_link_credit: true, ..consumer(0, 0) }],
+                    consumers: vec![ConsumerFacts {
+                        lacks_link_credit: true,
+                        ..consumer(0, 0)
+                    }],
                     ..moving.clone()
                 },
                 Severity::Problem,
@@ -571,48 +827,92 @@ mod tests {
             (
                 moving.clone(),
                 Severity::Problem,
-                "The only consumer, c, holds as many unacknowledged messages as the prefetch limit allows; 1,200 \
-                 messages wait",
+                "The only consumer, c, holds as many unacknowledged messages as the prefetch limit \
+                 allows; 1,200 messages wait",
             ),
             (
-                QueueDiagnostics { rate_in: 10.0, rate_out: 30.0, ..moving.clone() },
+                QueueDiagnostics {
+                    rate_in: 10.0,
+                    rate_out: 30.0,
+                    ..moving.clone()
+                },
                 Severity::Info,
-                "1,200 messages wait; 10/s arrive, 30/s are delivered: at this pace the queue is empty in 60 seconds",
+                "1,200 messages wait; 10/s arrive, 30/s are delivered: at this pace the queue is \
+                 empty in 60 seconds",
             ),
             (
-                QueueDiagnostics { rate_in: 30.0, rate_out: 10.0, ..moving.clone() },
+                QueueDiagnostics {
+                    rate_in: 30.0,
+                    rate_out: 10.0,
+                    ..moving.clone()
+                },
                 Severity::Warning,
                 "1,200 messages wait; 30/s arrive, 10/s are delivered: more arrive than leave",
             ),
             (
-                QueueDiagnostics { settings: full, rate_out: 1.0, ..moving.clone() },
+                QueueDiagnostics {
+                    settings: full,
+                    rate_out: 1.0,
+                    ..moving.clone()
+                },
                 Severity::Problem,
                 "The queue is full (max-length 1,000) and refuses new messages",
             ),
             (
-                QueueDiagnostics { ready: 0, unacked: 1, ..moving.clone() },
+                QueueDiagnostics {
+                    ready: 0,
+                    unacked: 1,
+                    ..moving.clone()
+                },
                 Severity::Info,
                 "1 message is with consumers and not acknowledged yet; c holds 10",
             ),
-            (QueueDiagnostics { ready: 0, ..moving.clone() }, Severity::Info, "The queue is empty: nothing waits"),
             (
-                QueueDiagnostics { alarms: vec!["node a is low on memory".to_owned()], ready: 0, ..moving },
+                QueueDiagnostics {
+                    ready: 0,
+                    ..moving.clone()
+                },
+                Severity::Info,
+                "The queue is empty: nothing waits",
+            ),
+            (
+                QueueDiagnostics {
+                    alarms: vec!["node a is low on memory".to_owned()],
+                    ready: 0,
+                    ..moving
+                },
                 Severity::Problem,
                 "Publishers are blocked, because node a is low on memory",
             ),
         ];
         for (diagnostics, severity, finding) in cases {
-            let first = findings(&diagnostics).into_iter().next().unwrap_or_default();
-            assert_eq!((first.severity, first.finding.as_str()), (severity, finding));
+            let first = findings(&diagnostics)
+                .into_iter()
+                .next()
+                .unwrap_or_default();
+            assert_eq!(
+                (first.severity, first.finding.as_str()),
+                (severity, finding)
+            );
         }
     }
 
     #[test]
     fn numbers_are_human_readable() {
-        for (number, text) in [(0, "0"), (999, "999"), (1_000, "1,000"), (1_234_567, "1,234,567")] {
+        for (number, text) in [
+            (0, "0"),
+            (999, "999"),
+            (1_000, "1,000"),
+            (1_234_567, "1,234,567"),
+        ] {
             assert_eq!(grouped(number), text);
         }
-        for (seconds, text) in [(0.1, "1 second"), (100.0, "2 minutes"), (7_200.0, "2 hours"), (1e6, "12 days")] {
+        for (seconds, text) in [
+            (0.1, "1 second"),
+            (100.0, "2 minutes"),
+            (7_200.0, "2 hours"),
+            (1e6, "12 days"),
+        ] {
             assert_eq!(duration(seconds), text);
         }
     }

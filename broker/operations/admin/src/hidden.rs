@@ -1,4 +1,5 @@
-//! The hidden queues whose messages are on their way to clients' queues: ended ones, and those of delayed exchanges.
+//! The hidden queues whose messages are on their way to clients' queues: ended ones, and those of
+//! delayed exchanges.
 
 use std::sync::Arc;
 
@@ -13,7 +14,11 @@ impl Admin {
     /// The deleted queues that still hand on dead letters.
     pub fn ended_queues(&self) -> Vec<Arc<Queue>> {
         let catalog = self.catalog();
-        catalog.vhosts().flat_map(|vhost| catalog.ended_queues(&vhost.name)).cloned().collect()
+        catalog
+            .vhosts()
+            .flat_map(|vhost| catalog.ended_queues(&vhost.name))
+            .cloned()
+            .collect()
     }
 
     pub(super) async fn list_ended_queues(&self, request: &Request) -> Rows {
@@ -22,7 +27,9 @@ impl Admin {
         if ended.is_empty() {
             return Ok(Vec::new());
         }
-        let replicas = self.replicas_of(ended.iter().map(|queue| queue.group).collect()).await;
+        let replicas = self
+            .replicas_of(ended.iter().map(|queue| queue.group).collect())
+            .await;
         let rows = ended.iter().map(|queue| {
             let row = QueueRow::new(queue, &replicas, None);
             let mut listed = counts(&row, "messages");
@@ -37,10 +44,17 @@ impl Admin {
 
     /// Removes an ended queue with its dead letters.
     pub(super) async fn discard_ended_queue(&self, vhost: &str, id: &str) -> Rows {
-        let queue = self.catalog().ended_queues(vhost).find(|queue| queue.group.to_string() == id).cloned();
-        let queue =
-            queue.ok_or_else(|| Failure::invalid(format!("vhost '{vhost}' has no ended queue with id {id}")))?;
-        let rows = self.submit(Change::DiscardQueue { group: queue.group }).await?;
+        let queue = self
+            .catalog()
+            .ended_queues(vhost)
+            .find(|queue| queue.group.to_string() == id)
+            .cloned();
+        let queue = queue.ok_or_else(|| {
+            Failure::invalid(format!("vhost '{vhost}' has no ended queue with id {id}"))
+        })?;
+        let rows = self
+            .submit(Change::DiscardQueue { group: queue.group })
+            .await?;
         tracing::warn!(queue = %queue.resource(), "an operator has discarded an ended queue with its dead letters");
         Ok(rows)
     }
@@ -49,7 +63,10 @@ impl Admin {
     pub async fn delayed_counts(&self, exchange: &Exchange) -> Option<Value> {
         let queue = self.view.queue_by_group(exchange.delay_group()?)?;
         let replicas = self.replicas_of(vec![queue.group]).await;
-        Some(counts(&QueueRow::new(&queue, &replicas, None), "messages_delayed"))
+        Some(counts(
+            &QueueRow::new(&queue, &replicas, None),
+            "messages_delayed",
+        ))
     }
 }
 

@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 
 use warren_cluster::NodeId;
 
-/// How long a silent node's last rows stay listed. Older ones say too little about its current clients.
+/// How long a silent node's last rows stay listed. Older ones say too little about its current
+/// clients.
 const AGE_MAX: Duration = Duration::from_secs(300);
 
 /// Each other node's latest answer to one query, and when it arrived.
@@ -16,7 +17,8 @@ const AGE_MAX: Duration = Duration::from_secs(300);
 pub(super) struct LastSeen(Mutex<BTreeMap<NodeId, (Instant, Vec<String>)>>);
 
 impl LastSeen {
-    /// Stores `answers`, and returns the last known rows of the live nodes that did not answer this time.
+    /// Stores `answers`, and returns the last known rows of the live nodes that did not answer this
+    /// time.
     pub(super) fn update(
         &self,
         answers: Vec<(NodeId, Vec<String>)>,
@@ -46,7 +48,10 @@ mod tests {
             (Vec::new(), true, AGE_MAX),
         ] {
             let (seen, start) = (LastSeen::default(), Instant::now());
-            assert!(seen.update(vec![(2, vec!["row".to_owned()])], |_| true, start).is_empty());
+            assert!(
+                seen.update(vec![(2, vec!["row".to_owned()])], |_| true, start)
+                    .is_empty()
+            );
             assert_eq!(seen.update(Vec::new(), |_| true, start), ["row"]);
             assert!(seen.update(answers, |_| is_live, start + age).is_empty());
         }

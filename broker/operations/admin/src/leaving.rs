@@ -1,4 +1,5 @@
-//! Removes a running node from the cluster at its own request (`reset`). Its vote may be needed to agree on the removal.
+//! Removes a running node from the cluster at its own request (`reset`). Its vote may be needed to
+//! agree on the removal.
 
 use std::time::Duration;
 
@@ -11,20 +12,30 @@ use super::local::Question;
 use super::members::{MOVE_TIMEOUT, POLL_INTERVAL};
 use super::{Admin, Failure, Rows};
 
-/// How often the metadata's leader is told that the node leaves. Without these reminders, the leader would add the node
-/// to the Raft group again.
+/// How often the metadata's leader is told that the node leaves. Without these reminders, the
+/// leader would add the node to the Raft group again.
 const REMINDER_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Admin {
-    /// Moves the node's replicas to other nodes, removes it from the metadata's Raft group, then from the cluster.
+    /// Moves the node's replicas to other nodes, removes it from the metadata's Raft group, then
+    /// from the cluster.
     pub(super) async fn remove_running_node(&self, node: NodeId, name: &str) -> Rows {
         tracing::warn!(node = name, "a node leaves the cluster");
-        self.submit(Change::DrainNode { node, draining: true }).await?;
-        let rows = self.move_away(&self.view.catalog(), node, name, true).await?;
+        self.submit(Change::DrainNode {
+            node,
+            draining: true,
+        })
+        .await?;
+        let rows = self
+            .move_away(&self.view.catalog(), node, name, true)
+            .await?;
         self.await_group_removal(node).await?;
         let catalog: std::sync::Arc<Catalog> = self.view.catalog();
         if let Some(known) = catalog.node(node) {
-            self.submit(Change::NodeDown { process: known.process }).await?;
+            self.submit(Change::NodeDown {
+                process: known.process,
+            })
+            .await?;
             self.submit(Change::NodeForgotten { node }).await?;
         }
         Ok(rows)
@@ -35,7 +46,10 @@ impl Admin {
         let until = tokio::time::Instant::now() + MOVE_TIMEOUT;
         let mut reminded = None;
         loop {
-            let group = self.describe_group().await.ok_or_else(Failure::unavailable)?;
+            let group = self
+                .describe_group()
+                .await
+                .ok_or_else(Failure::unavailable)?;
             if !group.voters.contains(&node) && !group.learners.contains(&node) {
                 return Ok(());
             }
@@ -52,10 +66,12 @@ impl Admin {
         }
     }
 
-    /// Tells the local metadata replica that `node` leaves. If it is the leader, it removes `node` from the group.
+    /// Tells the local metadata replica that `node` leaves. If it is the leader, it removes `node`
+    /// from the group.
     pub(super) fn note_leaving(&self, node: NodeId) {
         if let Some(metadata) = self.directory.mailbox(GROUP) {
-            // Bypassing the mailbox's limit is safe: each reminder that the node leaves sends one message.
+            // Bypassing the mailbox's limit is safe: each reminder that the node leaves sends one
+            // message.
             metadata.force_send(Inbound::NodeLeaving(node));
         }
     }

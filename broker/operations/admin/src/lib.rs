@@ -1,7 +1,9 @@
-//! Answers operators' requests, from the command line and from the HTTP API. `dispatch` has the handler of each verb.
+//! Answers operators' requests, from the command line and from the HTTP API. `dispatch` has the
+//! handler of each verb.
 //!
-//! State that only one node has (a queue leader's, a connection's) is collected by querying all nodes in parallel. A
-//! node that does not answer in time is left out of the tools' listings; for the HTTP API, see `last_seen`.
+//! State that only one node has (a queue leader's, a connection's) is collected by querying all
+//! nodes in parallel. A node that does not answer in time is left out of the tools' listings; for
+//! the HTTP API, see `last_seen`.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -97,7 +99,8 @@ pub use warren_admin_api::time::utc;
 
 /// How long to wait for the answers of other nodes.
 const NODES_TIMEOUT: Duration = Duration::from_secs(2);
-/// How many more times that wait is repeated for a listing of connections. The console waits 20 s for a response.
+/// How many more times that wait is repeated for a listing of connections. The console waits 20 s
+/// for a response.
 const EXTENSIONS_MAX: u32 = 4;
 
 tokio::task_local! {
@@ -117,8 +120,8 @@ fn author() -> UserName {
     AUTHOR.try_with(UserName::clone).unwrap_or_default()
 }
 
-/// Runs a request that may query all nodes several times. Once a node has timed out, the request's later queries do not
-/// wait for it.
+/// Runs a request that may query all nodes several times. Once a node has timed out, the request's
+/// later queries do not wait for it.
 pub async fn with_one_timeout<T>(request: impl Future<Output = T>) -> T {
     TIMED_OUT.scope(RefCell::default(), request).await
 }
@@ -167,8 +170,9 @@ struct NodeInfo {
     /// The node's configuration, as `environment` reports it.
     environment: serde_json::Value,
     traces: Traces,
-    /// How long a quorum queue's consumer may leave a delivery unsettled, unless it or its queue sets a timeout; 0: no
-    /// limit. Shared with [`Limits::consumer_timeout_ms`](warren_session::session::Limits).
+    /// How long a quorum queue's consumer may leave a delivery unsettled, unless it or its queue
+    /// sets a timeout; 0: no limit. Shared with
+    /// [`Limits::consumer_timeout_ms`](warren_session::session::Limits).
     consumer_timeout_ms: Arc<AtomicU64>,
     /// How long another node may be silent before it counts as down, in seconds; at least 1.
     silence_s: u64,
@@ -238,13 +242,28 @@ pub struct State {
 impl Admin {
     /// Creates the handler of admin requests. It runs them on the current arbiter.
     pub fn new(config: &Config, parts: Parts) -> Self {
-        let Parts { directory, metadata, transport, alarms, counts, certificates, logins, actions_tx, protocols, io } =
-            parts;
+        let Parts {
+            directory,
+            metadata,
+            transport,
+            alarms,
+            counts,
+            certificates,
+            logins,
+            actions_tx,
+            protocols,
+            io,
+        } = parts;
         let mut names: BTreeMap<NodeId, String> = config
             .cluster
             .seeds
             .iter()
-            .map(|member| (warren_model::name::node_id(&member.name), member.name.clone()))
+            .map(|member| {
+                (
+                    warren_model::name::node_id(&member.name),
+                    member.name.clone(),
+                )
+            })
             .collect();
         names.insert(directory.node(), config.node.name.clone());
         let info = NodeInfo {
@@ -316,7 +335,8 @@ impl Admin {
         self.registry.clone()
     }
 
-    /// This node's current consumer timeout. It applies unless the queue or the consumer sets its own.
+    /// This node's current consumer timeout. It applies unless the queue or the consumer sets its
+    /// own.
     pub fn consumer_timeout_ms(&self) -> Arc<AtomicU64> {
         self.info.consumer_timeout_ms.clone()
     }
@@ -350,7 +370,12 @@ impl Admin {
         let known = catalog.node(node).map(|known| known.name.clone());
         known
             .or_else(|| self.info.names.get(&node).cloned())
-            .or_else(|| catalog.forgotten().find(|(id, _)| *id == node).map(|(_, gone)| gone.name.clone()))
+            .or_else(|| {
+                catalog
+                    .forgotten()
+                    .find(|(id, _)| *id == node)
+                    .map(|(_, gone)| gone.name.clone())
+            })
             .unwrap_or_else(|| node.to_string())
     }
 
@@ -359,7 +384,11 @@ impl Admin {
         let catalog = self.view.catalog();
         let mut names = self.info.names.clone();
         names.retain(|node, _| !catalog.is_gone(*node));
-        names.extend(catalog.nodes().map(|(node, known)| (node, known.name.clone())));
+        names.extend(
+            catalog
+                .nodes()
+                .map(|(node, known)| (node, known.name.clone())),
+        );
         names
     }
 
@@ -367,7 +396,11 @@ impl Admin {
     fn running_ids(&self) -> Vec<NodeId> {
         let mut running = vec![self.directory.node()];
         let peers = self.transport.peers().into_iter();
-        running.extend(peers.filter(|(_, state)| state.is_up()).map(|(node, _)| node));
+        running.extend(
+            peers
+                .filter(|(_, state)| state.is_up())
+                .map(|(node, _)| node),
+        );
         running.sort_by_key(|node| self.name_of(*node));
         running
     }
@@ -376,68 +409,106 @@ impl Admin {
     fn begin_round(&self) -> (u64, mpsc::UnboundedReceiver<(NodeId, AdminRows)>) {
         let request = self.next.fetch_add(1, Ordering::Relaxed);
         let (answers_tx, answers) = mpsc::unbounded_channel();
-        // Remove cancelled queries: when an HTTP client disconnects, its query is dropped before it can clean up.
+        // Remove cancelled queries: when an HTTP client disconnects, its query is dropped before it
+        // can clean up.
         self.rounds().retain(|_, round| !round.is_closed());
         self.rounds().insert(request, answers_tx);
         (request, answers)
     }
 
-    /// Queries every reachable node, including this one. Returns the rows of those that answer in time.
+    /// Queries every reachable node, including this one. Returns the rows of those that answer in
+    /// time.
     fn ask_all(&self, question: local::Question) -> BoxFuture<'_, Vec<(NodeId, Vec<String>)>> {
-        // Every crate that calls an `async fn` compiles it again, and this one includes the answers to all questions.
+        // Every crate that calls an `async fn` compiles it again, and this one includes the answers
+        // to all questions.
         Box::pin(self.gather(question))
     }
 
     async fn gather(&self, question: local::Question) -> Vec<(NodeId, Vec<String>)> {
         let own = self.directory.node();
-        let others: Vec<NodeId> = self.running_ids().into_iter().filter(|node| *node != own).collect();
+        let others: Vec<NodeId> = self
+            .running_ids()
+            .into_iter()
+            .filter(|node| *node != own)
+            .collect();
         let (request, mut answers) = self.begin_round();
         let call = json(&question);
         for node in &others {
-            self.directory.tell(*node, Kind::AdminForward(AdminForward { request, call: call.clone() }));
+            self.directory.tell(
+                *node,
+                Kind::AdminForward(AdminForward {
+                    request,
+                    call: call.clone(),
+                }),
+            );
         }
         let mut gathered = vec![(own, self.answer_locally(&question).await)];
         let mut deadline = tokio::time::Instant::now() + NODES_TIMEOUT;
-        // To describe a fleet of connections takes a node longer. That is waited for while the node is heard.
-        let mut extensions = if matches!(question, local::Question::Connections { .. }) { EXTENSIONS_MAX } else { 0 };
-        let timed_out = TIMED_OUT.try_with(|nodes| nodes.borrow().clone()).unwrap_or_default();
-        let mut awaited: BTreeSet<NodeId> = others.into_iter().filter(|node| !timed_out.contains(node)).collect();
+        // To describe a fleet of connections takes a node longer. That is waited for while the node
+        // is heard.
+        let mut extensions = if matches!(question, local::Question::Connections { .. }) {
+            EXTENSIONS_MAX
+        } else {
+            0
+        };
+        let timed_out = TIMED_OUT
+            .try_with(|nodes| nodes.borrow().clone())
+            .unwrap_or_default();
+        let mut awaited: BTreeSet<NodeId> = others
+            .into_iter()
+            .filter(|node| !timed_out.contains(node))
+            .collect();
         while !awaited.is_empty() {
             match tokio::time::timeout_at(deadline, answers.recv()).await {
                 Ok(Some((node, answer))) => {
                     awaited.remove(&node);
                     gathered.push((node, answer.rows));
                 }
-                Err(_) if extensions > 0 && self.running_ids().iter().any(|node| awaited.contains(node)) => {
+                Err(_)
+                    if extensions > 0
+                        && self.running_ids().iter().any(|node| awaited.contains(node)) =>
+                {
                     (deadline, extensions) = (deadline + NODES_TIMEOUT, extensions - 1);
                 }
                 Ok(None) | Err(_) => break,
             }
         }
         self.rounds().remove(&request);
-        // Record the nodes that did not answer, so that the request's later queries do not wait for them. Outside of
-        // `with_one_timeout` there is no such record, so the error is ignored.
+        // Record the nodes that did not answer, so that the request's later queries do not wait for
+        // them. Outside of `with_one_timeout` there is no such record, so the error is ignored.
         let _ = TIMED_OUT.try_with(|nodes| nodes.borrow_mut().extend(awaited));
         gathered
     }
 
-    /// The future is boxed, so that the many callers do not each hold and compile the answers to all questions.
+    /// The future is boxed, so that the many callers do not each hold and compile the answers to
+    /// all questions.
     fn rows_of_all(&self, question: local::Question) -> BoxFuture<'_, Vec<String>> {
-        Box::pin(async { self.ask_all(question).await.into_iter().flat_map(|(_, rows)| rows).collect() })
+        Box::pin(async {
+            self.ask_all(question)
+                .await
+                .into_iter()
+                .flat_map(|(_, rows)| rows)
+                .collect()
+        })
     }
 }
 
 impl OtherNodes for Admin {
     fn count(&self, vhost: VhostName, user: UserName) -> LocalBoxFuture<'static, LimitUsage> {
         let admin = self.clone();
-        let question = local::Question::Count { vhost: (&vhost).into(), user: (&user).into() };
+        let question = local::Question::Count {
+            vhost: (&vhost).into(),
+            user: (&user).into(),
+        };
         Box::pin(async move {
             let own = admin.directory.node();
             let answers = admin.ask_all(question).await;
             let others = answers.into_iter().filter(|(node, _)| *node != own);
             let counts = others.flat_map(|(_, rows)| rows);
             let read = |row: String| serde_json::from_str::<LimitUsage>(&row).unwrap_or_default();
-            counts.map(read).fold(LimitUsage::default(), |sum, count| sum + count)
+            counts
+                .map(read)
+                .fold(LimitUsage::default(), |sum, count| sum + count)
         })
     }
 }
@@ -445,7 +516,10 @@ impl OtherNodes for Admin {
 impl Forwarded for Admin {
     fn asked(&self, from: NodeId, forward: AdminForward) {
         let Ok(question) = serde_json::from_str::<local::Question>(&forward.call) else {
-            tracing::warn!(from = self.name_of(from), "another node sent an unknown request");
+            tracing::warn!(
+                from = self.name_of(from),
+                "another node sent an unknown request"
+            );
             return;
         };
         let admin = self.clone();

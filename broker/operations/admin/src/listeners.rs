@@ -1,4 +1,5 @@
-//! The listeners that this node has opened, for listings, health checks, `suspend_listeners` and a drain.
+//! The listeners that this node has opened, for listings, health checks, `suspend_listeners` and a
+//! drain.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -38,9 +39,16 @@ impl Listeners {
     /// Begins with the cluster's port, which is open before anybody can ask.
     pub(crate) fn new(config: &Config) -> Self {
         let (open, suspensions, suspending) = Default::default();
-        let this = Self { node: config.node.name.clone(), open, suspensions, suspending };
+        let this = Self {
+            node: config.node.name.clone(),
+            open,
+            suspensions,
+            suspending,
+        };
         let address = config.cluster.listen.to_string();
-        if let (Some(kind), Some((host, _))) = (listeners::named("clustering"), address.rsplit_once(':')) {
+        if let (Some(kind), Some((host, _))) =
+            (listeners::named("clustering"), address.rsplit_once(':'))
+        {
             this.add(kind, host, config.cluster.listen.port(), None);
         }
         this
@@ -50,11 +58,27 @@ impl Listeners {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub fn add(&self, kind: &listeners::Listener, host: impl ToString, port: u16, control: Option<Listener>) {
+    pub fn add(
+        &self,
+        kind: &listeners::Listener,
+        host: impl ToString,
+        port: u16,
+        control: Option<Listener>,
+    ) {
         let (protocol, purpose) = (kind.name().into(), kind.purpose.into());
-        let row = Row { node: self.node.clone(), protocol, interface: host.to_string(), port, purpose };
+        let row = Row {
+            node: self.node.clone(),
+            protocol,
+            interface: host.to_string(),
+            port,
+            purpose,
+        };
         let mut open = self.open();
-        open.push(Open { serves: kind.serves, row, control });
+        open.push(Open {
+            serves: kind.serves,
+            row,
+            control,
+        });
         open.sort_by_key(|open| open.serves);
     }
 
@@ -64,14 +88,20 @@ impl Listeners {
 
     /// The listeners for clients, including suspended ones.
     pub fn for_clients(&self) -> Vec<Listener> {
-        self.open().iter().filter_map(|open| open.control.clone()).collect()
+        self.open()
+            .iter()
+            .filter_map(|open| open.control.clone())
+            .collect()
     }
 
     /// Begins or ends one reason for a suspension. The listeners accept clients while none holds.
     pub async fn suspend(&self, reason: Suspension, holds: bool) {
         let _turn = self.suspending.lock().await;
         self.suspensions[reason as usize].store(holds, Ordering::Release);
-        let suspends = self.suspensions.iter().any(|holds| holds.load(Ordering::Acquire));
+        let suspends = self
+            .suspensions
+            .iter()
+            .any(|holds| holds.load(Ordering::Acquire));
         for listener in self.for_clients() {
             listener.suspend(suspends).await;
         }
@@ -81,7 +111,8 @@ impl Listeners {
         self.suspensions[reason as usize].load(Ordering::Acquire)
     }
 
-    /// Stops the listeners for clients, and removes them from the list. That ends an operator's suspension.
+    /// Stops the listeners for clients, and removes them from the list. That ends an operator's
+    /// suspension.
     pub async fn stop_for_clients(&self) {
         self.suspensions[Suspension::Ordered as usize].store(false, Ordering::Release);
         let stopping = self.for_clients();

@@ -22,27 +22,53 @@ use super::{Admin, Failure, Rows, json};
 const PRODUCT: &str = "Warren";
 
 impl Admin {
-    pub(super) fn queue(&self, vhost: &str, name: &str, cause: Cause) -> Result<Arc<Queue>, Failure> {
-        let missing = || Failure::new(cause, format!("queue '{name}' in vhost '{vhost}' does not exist"));
+    pub(super) fn queue(
+        &self,
+        vhost: &str,
+        name: &str,
+        cause: Cause,
+    ) -> Result<Arc<Queue>, Failure> {
+        let missing = || {
+            Failure::new(
+                cause,
+                format!("queue '{name}' in vhost '{vhost}' does not exist"),
+            )
+        };
         self.view.queue(vhost, name).ok_or_else(missing)
     }
 
-    /// The replicas that the nodes report for these groups, by group. An empty list means all queues.
+    /// The replicas that the nodes report for these groups, by group. An empty list means all
+    /// queues.
     pub(super) async fn replicas_of(&self, groups: Vec<u64>) -> BTreeMap<u64, Vec<Replica>> {
         self.replicas(groups, false).await
     }
 
-    /// Like `replicas_of`. With `in_detail`, includes the statistics that require a scan of the queue's messages.
+    /// Like `replicas_of`. With `in_detail`, includes the statistics that require a scan of the
+    /// queue's messages.
     pub async fn replicas(&self, groups: Vec<u64>, in_detail: bool) -> BTreeMap<u64, Vec<Replica>> {
         let groups = match groups.is_empty() {
-            true => self.view.catalog().all_queues().map(|queue| queue.group).collect(),
+            true => self
+                .view
+                .catalog()
+                .all_queues()
+                .map(|queue| queue.group)
+                .collect(),
             false => groups,
         };
         let mut found: BTreeMap<u64, Vec<Replica>> = BTreeMap::new();
         for part in groups.chunks(REPLICAS_PER_QUESTION) {
-            let rows = self.rows_of_all(Question::Replicas { groups: part.to_vec(), in_detail }).await;
-            for replica in rows.iter().filter_map(|row| warren_admin_api::json::read::<Replica>(row).ok()) {
-                // A vector would reserve room for four replicas, which adds up over thousands of queues.
+            let rows = self
+                .rows_of_all(Question::Replicas {
+                    groups: part.to_vec(),
+                    in_detail,
+                })
+                .await;
+            for replica in rows
+                .iter()
+                .filter_map(|row| warren_admin_api::json::read::<Replica>(row).ok())
+            {
+                // A vector would reserve room for four replicas, which adds up over thousands of
+                // queues.
                 let replicas = found.entry(replica.group).or_default();
                 replicas.reserve_exact(1);
                 replicas.push(replica);
@@ -62,9 +88,16 @@ impl Admin {
     pub(super) async fn stream_status(&self, vhost: &str, name: &str) -> Rows {
         let queue = self.queue_for_status(vhost, name)?;
         if queue.kind != Kind::Stream {
-            return Err(Failure::invalid(format!("{} is not a stream", queue.resource())));
+            return Err(Failure::invalid(format!(
+                "{} is not a stream",
+                queue.resource()
+            )));
         }
-        let replicas = self.replicas_of(vec![queue.group]).await.remove(&queue.group).unwrap_or_default();
+        let replicas = self
+            .replicas_of(vec![queue.group])
+            .await
+            .remove(&queue.group)
+            .unwrap_or_default();
         let rows = queue.replicas().iter().map(|&node| {
             let found = replicas.iter().find(|replica| replica.node == node);
             let is_leader = found.is_some_and(|replica| replica.role == "leader");
@@ -88,20 +121,35 @@ impl Admin {
 
     pub(super) async fn quorum_status(&self, request: &Request) -> Rows {
         let queue = self.queue_for_status(request.name("vhost"), request.name("queue"))?;
-        self.replica_rows(queue.group, queue.nodes().to_vec(), request).await
+        self.replica_rows(queue.group, queue.nodes().to_vec(), request)
+            .await
     }
 
-    /// A status row for each of `nodes`, on which the group's replicas are placed, with rabbitmq-queues' headings.
-    /// A replica whose node does not answer has no numbers: the HTTP API has empty strings in their place.
-    pub(super) async fn replica_rows(&self, group: u64, nodes: Vec<u64>, request: &Request) -> Rows {
-        let replicas = self.replicas_of(vec![group]).await.remove(&group).unwrap_or_default();
+    /// A status row for each of `nodes`, on which the group's replicas are placed, with
+    /// rabbitmq-queues' headings. A replica whose node does not answer has no numbers: the HTTP API
+    /// has empty strings in their place.
+    pub(super) async fn replica_rows(
+        &self,
+        group: u64,
+        nodes: Vec<u64>,
+        request: &Request,
+    ) -> Rows {
+        let replicas = self
+            .replicas_of(vec![group])
+            .await
+            .remove(&group)
+            .unwrap_or_default();
         let leader = leader_of(&replicas);
         // Without a leader, only the placement is known, not the actual membership.
         let membership = |node| {
-            let may_have_lost_log = replicas.iter().any(|replica| replica.node == node && replica.may_have_lost_log);
+            let may_have_lost_log = replicas
+                .iter()
+                .any(|replica| replica.node == node && replica.may_have_lost_log);
             match leader {
                 Some(leader) if leader.learners.contains(&node) => "promotable",
-                Some(leader) if !leader.voters.is_empty() && !leader.voters.contains(&node) => "non_voter",
+                Some(leader) if !leader.voters.is_empty() && !leader.voters.contains(&node) => {
+                    "non_voter"
+                }
                 // A replica that may have lost its log has no vote until it has caught up.
                 _ if may_have_lost_log => "promotable",
                 _ => "voter",
@@ -110,8 +158,16 @@ impl Admin {
         let agreed = self.view.catalog().version();
         let rows = nodes.into_iter().map(|node| {
             let found = replicas.iter().find(|replica| replica.node == node);
-            let unknown = || if request.front == Front::Http { "".into() } else { Value::Null };
-            let of = |read: &dyn Fn(&Replica) -> Option<u64>| found.and_then(read).map_or_else(unknown, Value::from);
+            let unknown = || {
+                if request.front == Front::Http {
+                    "".into()
+                } else {
+                    Value::Null
+                }
+            };
+            let of = |read: &dyn Fn(&Replica) -> Option<u64>| {
+                found.and_then(read).map_or_else(unknown, Value::from)
+            };
             let snapshot = of(&|replica| replica.snapshot_index);
             json!({
                 "Node Name": self.name_of(node),
@@ -136,36 +192,61 @@ impl Admin {
     /// Only the column `messages_delayed` needs a query to other nodes.
     pub(super) async fn list_exchanges(&self, request: &Request) -> Rows {
         let (vhost, catalog) = (request.name("vhost"), self.view.catalog());
-        let delayed: Vec<u64> = catalog.exchanges(vhost).filter_map(|exchange| exchange.delay_group()).collect();
-        let asks = !delayed.is_empty() && request.names("columns").iter().any(|column| column == "messages_delayed");
-        let replicas = if asks { self.replicas_of(delayed).await } else { BTreeMap::new() };
+        let delayed: Vec<u64> = catalog
+            .exchanges(vhost)
+            .filter_map(|exchange| exchange.delay_group())
+            .collect();
+        let asks = !delayed.is_empty()
+            && request
+                .names("columns")
+                .iter()
+                .any(|column| column == "messages_delayed");
+        let replicas = if asks {
+            self.replicas_of(delayed).await
+        } else {
+            BTreeMap::new()
+        };
         let held = |group| Some(counted_by(replicas.get(&group)?)?.lengths.messages);
         let all = catalog.exchanges(vhost).cloned();
-        let listed =
-            all.map(|exchange| ListedExchange { messages_delayed: exchange.delay_group().and_then(held), exchange });
-        Ok(listed.map(|exchange| json(&request.front.row(EXCHANGES, &exchange))).collect())
+        let listed = all.map(|exchange| ListedExchange {
+            messages_delayed: exchange.delay_group().and_then(held),
+            exchange,
+        });
+        Ok(listed
+            .map(|exchange| json(&request.front.row(EXCHANGES, &exchange)))
+            .collect())
     }
 
     pub(super) fn list_bindings(&self, vhost: &str) -> Vec<String> {
-        Bound::all(&self.view.catalog(), vhost).iter().map(|bound| json(&Front::Tool.row(BINDINGS, bound))).collect()
+        Bound::all(&self.view.catalog(), vhost)
+            .iter()
+            .map(|bound| json(&Front::Tool.row(BINDINGS, bound)))
+            .collect()
     }
 
     pub(super) fn list_vhosts(&self) -> Vec<String> {
-        self.view.catalog().vhosts().map(|vhost| json(&Front::Tool.row(VHOSTS, &self.listed_vhost(vhost)))).collect()
+        self.view
+            .catalog()
+            .vhosts()
+            .map(|vhost| json(&Front::Tool.row(VHOSTS, &self.listed_vhost(vhost))))
+            .collect()
     }
 
     pub fn listed_vhost(&self, vhost: &Arc<Vhost>) -> ListedVhost {
         let own_type = Some(vhost.default_queue_type.as_str()).filter(|name| !name.is_empty());
         ListedVhost {
             vhost: vhost.clone(),
-            default_queue_type: own_type.unwrap_or_else(|| self.info.default_queue_type.name()).to_owned(),
+            default_queue_type: own_type
+                .unwrap_or_else(|| self.info.default_queue_type.name())
+                .to_owned(),
             is_traced: self.info.traces.contains(&vhost.name),
             nodes: self.nodes().into_values().collect(),
             running: self.running(),
         }
     }
 
-    /// The certificates that the node shows clients or other nodes. `expires_in` is in seconds, and negative afterwards.
+    /// The certificates that the node shows clients or other nodes. `expires_in` is in seconds, and
+    /// negative afterwards.
     pub(super) fn list_certificates(&self) -> Vec<String> {
         let now_s = clock::wall_ms().cast_signed() / 1_000;
         let rows = self.certificates.iter().filter_map(|credentials| {
@@ -202,7 +283,8 @@ impl Admin {
         let memory_used = usage.memory.or_else(resident_bytes).unwrap_or(0);
         let own = catalog.node(self.directory.node());
         let load = resources::load();
-        let (is_running, (size, target)) = (self.started.load(Ordering::Acquire), self.size_and_target());
+        let (is_running, (size, target)) =
+            (self.started.load(Ordering::Acquire), self.size_and_target());
         json!({
             "node": self.info.name,
             "product_name": PRODUCT,
@@ -250,7 +332,8 @@ impl Admin {
     }
 
     pub(super) async fn cluster_status(&self) -> Rows {
-        let (quorum_loss, facts) = futures_util::future::join(self.metadata_quorum_loss(), self.node_facts()).await;
+        let (quorum_loss, facts) =
+            futures_util::future::join(self.metadata_quorum_loss(), self.node_facts()).await;
         let version = |facts: NodeFacts| {
             let version = json!({
                 "product_name": PRODUCT,
@@ -265,10 +348,22 @@ impl Admin {
         let running: Vec<String> = self.running();
         let mut members: Vec<String> = self.nodes().into_values().collect();
         members.sort();
-        let unheard: Vec<String> = members.iter().filter(|name| !running.contains(name)).cloned().collect();
+        let unheard: Vec<String> = members
+            .iter()
+            .filter(|name| !running.contains(name))
+            .cloned()
+            .collect();
         let (name, catalog) = (&self.info.name, self.view.catalog());
-        let state = |draining| if draining { "marked for maintenance" } else { "not under maintenance" };
-        let maintenance = catalog.nodes().map(|(_, node)| (&node.name, state(node.draining)));
+        let state = |draining| {
+            if draining {
+                "marked for maintenance"
+            } else {
+                "not under maintenance"
+            }
+        };
+        let maintenance = catalog
+            .nodes()
+            .map(|(_, node)| (&node.name, state(node.draining)));
         Ok(vec![json(&json!({
             "node": name,
             "cluster_name": self.cluster_name(),

@@ -15,8 +15,8 @@ use super::browse::Projection;
 use super::closing::ConnectionFilter;
 use super::{Admin, NODES_TIMEOUT, json, log_line, sessions};
 
-/// The replicas of so many queues are described at a time. A node does that well within its time limit, and its answer
-/// delays little else on the peer link.
+/// The replicas of so many queues are described at a time. A node does that well within its time
+/// limit, and its answer delays little else on the peer link.
 pub(super) const REPLICAS_PER_QUESTION: usize = 1_024;
 
 /// A question from one node to another.
@@ -32,29 +32,36 @@ pub(super) enum Question {
     },
     /// Announces that `node` is about to leave the cluster. The answer has no rows.
     Leaves { node: u64 },
-    /// Asks whether the node's metadata show `node` in this maintenance state: one row if they do, otherwise none.
+    /// Asks whether the node's metadata show `node` in this maintenance state: one row if they do,
+    /// otherwise none.
     Drains { node: u64, draining: bool },
     /// Tells the node to restart its crashed replica of `group`. The answer has no rows.
     Resume { group: u64 },
-    /// Tells the node to read its whole store, unless it has for this id. One row: null until it is done, then whether it could.
+    /// Tells the node to read its whole store, unless it has for this id. One row: null until it is
+    /// done, then whether it could.
     Verify { id: u64 },
     /// Asks for the node's status and resource usage: one row of [`NodeFacts`](super::NodeFacts).
     Node,
     /// Asks which peers the node hears: one row, its part of [`Partitions`](super::Partitions).
     Peers,
-    /// Asks for the node's client connections, with the samples of their statistics that `spans` selects.
+    /// Asks for the node's client connections, with the samples of their statistics that `spans`
+    /// selects.
     Connections { with_channels: bool, spans: Spans },
     /// Asks for the AMQP 1.0 sessions of this connection, or of all the node's connections.
     Sessions { connection: Option<SessionId> },
     /// Asks for the node's AMQP 1.0 links.
     Links,
     /// Tells the node to close the matching connections. The answer has a row for each.
-    Close { meant: ConnectionFilter, reason: String },
+    Close {
+        meant: ConnectionFilter,
+        reason: String,
+    },
     /// Tells the node to start or stop tracing `vhost`. The answer has no rows.
     Trace { vhost: String, on: bool },
     /// Tells the node to forget what its login backends have answered. The answer has no rows.
     ClearLoginCache,
-    /// Asks for the cluster events that the node has recorded, as [`EventRow`](warren_admin_api::EventRow)s.
+    /// Asks for the cluster events that the node has recorded, as
+    /// [`EventRow`](warren_admin_api::EventRow)s.
     Events,
     /// Asks for the latest warnings and errors in the node's log: one row, with the node's name.
     Warnings,
@@ -64,19 +71,29 @@ pub(super) enum Question {
     StopReplay { id: u32 },
     /// Tells the node to keep a copy of a dead-letter replay's progress. The answer has no rows.
     ReplayProgress { row: Box<ReplayRow> },
-    /// Asks for the [`Status`](warren_bridge::Status) of each shovel and federation link that the node runs.
+    /// Asks for the [`Status`](warren_bridge::Status) of each shovel and federation link that the
+    /// node runs.
     Bridges,
-    /// Tells the node to restart this shovel or federation link, if it runs it. The answer has no rows.
+    /// Tells the node to restart this shovel or federation link, if it runs it. The answer has no
+    /// rows.
     RestartBridge { key: String },
-    /// Asks for the progress of this vhost's migration: one row, which is null unless the node drives it.
+    /// Asks for the progress of this vhost's migration: one row, which is null unless the node
+    /// drives it.
     Migration { vhost: String },
-    /// Asks the node to scan a queue's messages if it leads the queue. [`Projection`] selects the kind of result.
-    Browse { group: u64, scan: Scan, projection: Projection },
+    /// Asks the node to scan a queue's messages if it leads the queue. [`Projection`] selects the
+    /// kind of result.
+    Browse {
+        group: u64,
+        scan: Scan,
+        projection: Projection,
+    },
     /// Asks for the largest message groups of a queue: one row if the node leads it.
     MessageGroups { group: u64, count: usize },
-    /// Tells the node to perform this encoded request with a protocol's verb. A failure has no rows.
+    /// Tells the node to perform this encoded request with a protocol's verb. A failure has no
+    /// rows.
     Protocol { request: String },
-    /// Asks those of these queues that the node leads to perform a step of a backup: one row for each.
+    /// Asks those of these queues that the node leads to perform a step of a backup: one row for
+    /// each.
     Backup(Ask),
     /// Asks for the part of the node's statistics that [`RowKind`] selects.
     Statistics(RowKind, Spans),
@@ -98,16 +115,27 @@ impl Admin {
 
     pub(super) async fn answer_locally(&self, question: &Question) -> Vec<String> {
         match question {
-            Question::Replicas { groups, in_detail } => {
-                self.own_replicas(groups, *in_detail).await.iter().map(json).collect()
-            }
+            Question::Replicas { groups, in_detail } => self
+                .own_replicas(groups, *in_detail)
+                .await
+                .iter()
+                .map(json)
+                .collect(),
             Question::Leaves { node } => {
                 self.note_leaving(*node);
                 Vec::new()
             }
             Question::Drains { node, draining } => {
-                let is_shown = self.view.catalog().node(*node).is_some_and(|known| known.draining == *draining);
-                if is_shown { vec![json(draining)] } else { Vec::new() }
+                let is_shown = self
+                    .view
+                    .catalog()
+                    .node(*node)
+                    .is_some_and(|known| known.draining == *draining);
+                if is_shown {
+                    vec![json(draining)]
+                } else {
+                    Vec::new()
+                }
             }
             Question::Resume { group } => {
                 // The mailbox bound can be ignored: one message per admin call.
@@ -117,7 +145,10 @@ impl Admin {
             Question::Verify { id } => vec![json(&self.verify_here(*id))],
             Question::Peers => vec![self.heard_peers()],
             Question::Node => vec![json(&self.own_facts())],
-            Question::Connections { with_channels, spans } => self.own_connections(*with_channels, *spans).await,
+            Question::Connections {
+                with_channels,
+                spans,
+            } => self.own_connections(*with_channels, *spans).await,
             Question::Close { meant, reason } => self.close_here(meant, reason).await,
             Question::Trace { vhost, on } => {
                 self.info.traces.set(vhost.as_str().into(), *on);
@@ -129,7 +160,9 @@ impl Admin {
             }
             Question::Events => self.own_events(),
             Question::Warnings => {
-                vec![json(&serde_json::json!({"node": self.info.name, "warnings": log_line::warnings()}))]
+                vec![json(
+                    &serde_json::json!({"node": self.info.name, "warnings": log_line::warnings()}),
+                )]
             }
             Question::Replays => self.replays.rows(),
             Question::ReplayProgress { row } => {
@@ -148,13 +181,24 @@ impl Admin {
                 self.bridges.restart(key);
                 Vec::new()
             }
-            Question::Browse { group, scan, projection } => self.browse_here(*group, scan, *projection).await,
-            Question::MessageGroups { group, count } => {
-                self.query_here::<MessageGroupList>(*group, count).await.iter().map(json).collect()
-            }
+            Question::Browse {
+                group,
+                scan,
+                projection,
+            } => self.browse_here(*group, scan, *projection).await,
+            Question::MessageGroups { group, count } => self
+                .query_here::<MessageGroupList>(*group, count)
+                .await
+                .iter()
+                .map(json)
+                .collect(),
             Question::Protocol { request } => {
-                let Ok(request) = Request::decode(request) else { return Vec::new() };
-                let Some(Ok(handling)) = self.handle_for_protocol(&request) else { return Vec::new() };
+                let Ok(request) = Request::decode(request) else {
+                    return Vec::new();
+                };
+                let Some(Ok(handling)) = self.handle_for_protocol(&request) else {
+                    return Vec::new();
+                };
                 handling.await.unwrap_or_default()
             }
             Question::Backup(ask) => self.back_up_here(ask).await.0,
@@ -168,10 +212,17 @@ impl Admin {
             Question::Count { vhost, user } => vec![json(&self.counts.count(vhost, user))],
             Question::Sessions { connection } => {
                 let mut described = self.registry.describe().await;
-                described.retain(|one| connection.is_none_or(|connection| connection == one.session));
+                described
+                    .retain(|one| connection.is_none_or(|connection| connection == one.session));
                 described.iter().flat_map(sessions::sessions).collect()
             }
-            Question::Links => self.registry.describe().await.iter().flat_map(sessions::links).collect(),
+            Question::Links => self
+                .registry
+                .describe()
+                .await
+                .iter()
+                .flat_map(sessions::links)
+                .collect(),
         }
     }
 
@@ -183,12 +234,20 @@ impl Admin {
             }
             return replicas;
         }
-        let mailboxes = Vec::from_iter(groups.iter().filter_map(|group| self.directory.mailbox(*group)));
+        let mailboxes = Vec::from_iter(
+            groups
+                .iter()
+                .filter_map(|group| self.directory.mailbox(*group)),
+        );
         let mut waiting = Vec::with_capacity(mailboxes.len());
         for mailbox in mailboxes {
             let (answer_tx, answer) = oneshot::channel();
-            // The mailbox bound can be ignored: one message per group and admin call, and few calls run concurrently.
-            mailbox.force_send(Inbound::Describe { in_detail, answer: answer_tx });
+            // The mailbox bound can be ignored: one message per group and admin call, and few calls
+            // run concurrently.
+            mailbox.force_send(Inbound::Describe {
+                in_detail,
+                answer: answer_tx,
+            });
             waiting.push(answer);
         }
         let deadline = tokio::time::Instant::now() + NODES_TIMEOUT / 2;

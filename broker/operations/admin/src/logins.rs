@@ -6,7 +6,9 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 use warren_admin_api::Request;
 use warren_directory::clock;
-use warren_machines::auth::{Credentials, Denial, Password, Principal, Question, Rights, may_connect_from};
+use warren_machines::auth::{
+    Credentials, Denial, Password, Principal, Question, Rights, may_connect_from,
+};
 use warren_machines::metadata::Access::{Configure, Read, Write};
 use warren_machines::metadata::Catalog;
 use warren_session::logins::Trace;
@@ -17,8 +19,11 @@ use super::{Admin, Failure, Rows};
 const VHOSTS_MAX: usize = 50;
 
 fn credentials(request: &Request) -> Result<Credentials, Failure> {
-    let peer = request.parse::<Option<IpAddr>>("from")?.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST));
-    let password = (!request.is_set("certificate")).then(|| Password(request.name("password").into()));
+    let peer = request
+        .parse::<Option<IpAddr>>("from")?
+        .unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST));
+    let password =
+        (!request.is_set("certificate")).then(|| Password(request.name("password").into()));
     Ok(Credentials {
         peer,
         user: request.name("user").to_owned(),
@@ -52,14 +57,23 @@ fn permissions(principal: &Principal, catalog: &Catalog) -> Vec<String> {
         }
         Rights::All | Rights::Local => {
             for vhost in catalog.vhosts().map(|vhost| &vhost.name) {
-                let Some(permission) = catalog.permission(&principal.name, vhost) else { continue };
-                let [configure, write, read] = [Configure, Write, Read].map(|access| permission.text(access));
-                lines.push(format!("vhost '{vhost}': configure '{configure}', write '{write}', read '{read}'"));
-                for (exchange, keys) in
-                    catalog.topic_permissions(&principal.name, vhost).iter().flat_map(|all| all.iter())
+                let Some(permission) = catalog.permission(&principal.name, vhost) else {
+                    continue;
+                };
+                let [configure, write, read] =
+                    [Configure, Write, Read].map(|access| permission.text(access));
+                lines.push(format!(
+                    "vhost '{vhost}': configure '{configure}', write '{write}', read '{read}'"
+                ));
+                for (exchange, keys) in catalog
+                    .topic_permissions(&principal.name, vhost)
+                    .iter()
+                    .flat_map(|all| all.iter())
                 {
                     let [write, read] = [Write, Read].map(|access| keys.text(access));
-                    lines.push(format!("vhost '{vhost}', topics of '{exchange}': write '{write}', read '{read}'"));
+                    lines.push(format!(
+                        "vhost '{vhost}', topics of '{exchange}': write '{write}', read '{read}'"
+                    ));
                 }
             }
         }
@@ -70,20 +84,42 @@ fn permissions(principal: &Principal, catalog: &Catalog) -> Vec<String> {
 impl Admin {
     pub(super) async fn authenticate_user(&self, request: &Request) -> Rows {
         let credentials = credentials(request)?;
-        let wrong = |_| Failure::invalid(format!("Error: failed to authenticate user \"{}\"", credentials.user));
-        self.logins.log_in(&self.view, &credentials).await.map(|_| Vec::new()).map_err(wrong)
+        let wrong = |_| {
+            Failure::invalid(format!(
+                "Error: failed to authenticate user \"{}\"",
+                credentials.user
+            ))
+        };
+        self.logins
+            .log_in(&self.view, &credentials)
+            .await
+            .map(|_| Vec::new())
+            .map_err(wrong)
     }
 
-    /// One row with `backends`, and with `user` and `checks` if the login is accepted. No answer comes from the cache.
+    /// One row with `backends`, and with `user` and `checks` if the login is accepted. No answer
+    /// comes from the cache.
     pub(super) async fn explain_login(&self, request: &Request) -> Rows {
-        let (credentials, trace, mut backends) = (credentials(request)?, Trace::recording(), Vec::new());
+        let (credentials, trace, mut backends) =
+            (credentials(request)?, Trace::recording(), Vec::new());
         for pair in self.logins.chain_for(&credentials) {
-            let outcome =
-                self.logins.try_pair(&self.view, *pair, &credentials, &trace).await.map_err(|(_, denial)| denial);
-            backends.push(finding(&pair.to_string(), "accepted", outcome.as_ref().map(drop), &trace));
+            let outcome = self
+                .logins
+                .try_pair(&self.view, *pair, &credentials, &trace)
+                .await
+                .map_err(|(_, denial)| denial);
+            backends.push(finding(
+                &pair.to_string(),
+                "accepted",
+                outcome.as_ref().map(drop),
+                &trace,
+            ));
             let Ok(principal) = outcome else { continue };
             if !may_connect_from(&principal.name, credentials.peer, &self.info.loopback_users) {
-                let denial = Denial::Refused(format!("user '{}' can only connect via localhost", principal.name));
+                let denial = Denial::Refused(format!(
+                    "user '{}' can only connect via localhost",
+                    principal.name
+                ));
                 backends.push(finding("loopback_users", "", Err(&denial), &trace));
                 break;
             }
@@ -94,21 +130,34 @@ impl Admin {
                 "expires_in_s": principal.expires_ms.map(|at_ms| at_ms.saturating_sub(clock::now_ms()) / 1_000),
                 "permissions": permissions(&principal, &catalog),
             });
-            let checks = self.check_permissions(request, &principal, credentials.peer).await?;
-            return Ok(vec![json!({"backends": backends, "user": user, "checks": checks}).to_string()]);
+            let checks = self
+                .check_permissions(request, &principal, credentials.peer)
+                .await?;
+            return Ok(vec![
+                json!({"backends": backends, "user": user, "checks": checks}).to_string(),
+            ]);
         }
         Ok(vec![json!({"backends": backends}).to_string()])
     }
 
     /// Checks the objects that the request names, or else the virtual hosts.
-    async fn check_permissions(&self, request: &Request, who: &Principal, peer: IpAddr) -> Result<Vec<Value>, Failure> {
-        let exchange = request.optional("exchange").map(|name| if name.is_empty() { "amq.default" } else { name });
+    async fn check_permissions(
+        &self,
+        request: &Request,
+        who: &Principal,
+        peer: IpAddr,
+    ) -> Result<Vec<Value>, Failure> {
+        let exchange = request
+            .optional("exchange")
+            .map(|name| if name.is_empty() { "amq.default" } else { name });
         let mut questions = vec![Question::Vhost(peer)];
         if let Some(queue) = request.optional("queue") {
             questions.extend([Configure, Write, Read].map(|access| Question::Queue(access, queue)));
         }
         if let Some(exchange) = exchange {
-            questions.extend([Configure, Write, Read].map(|access| Question::Exchange(access, exchange)));
+            questions.extend(
+                [Configure, Write, Read].map(|access| Question::Exchange(access, exchange)),
+            );
         }
         if let Some((exchange, key)) = exchange.zip(request.optional("routing_key")) {
             questions.extend([Write, Read].map(|access| Question::Topic(access, exchange, key)));
@@ -116,10 +165,15 @@ impl Admin {
         let catalog = self.view.catalog();
         let mut vhosts: Vec<&str> = catalog.vhosts().map(|vhost| vhost.name.as_str()).collect();
         vhosts.sort_unstable();
-        if let Some(named) = request.optional("vhost").or_else(|| (questions.len() > 1).then_some("/")) {
+        if let Some(named) = request
+            .optional("vhost")
+            .or_else(|| (questions.len() > 1).then_some("/"))
+        {
             vhosts.retain(|vhost| *vhost == named);
             if vhosts.is_empty() {
-                return Err(Failure::invalid(format!("Virtual host '{named}' does not exist")));
+                return Err(Failure::invalid(format!(
+                    "Virtual host '{named}' does not exist"
+                )));
             }
         }
         let mut checks = Vec::new();
@@ -137,15 +191,25 @@ impl Admin {
         Ok(checks)
     }
 
-    async fn check_permission(&self, who: &Principal, vhost: &str, question: Question<&str>) -> Value {
+    async fn check_permission(
+        &self,
+        who: &Principal,
+        vhost: &str,
+        question: Question<&str>,
+    ) -> Value {
         let subject = match question {
             Question::Vhost(_) => format!("enter vhost '{vhost}'"),
             Question::Queue(access, name) => format!("{access} queue '{name}'"),
             Question::Exchange(access, name) => format!("{access} exchange '{name}'"),
-            Question::Topic(access, exchange, key) => format!("{access} topic '{key}' in exchange '{exchange}'"),
+            Question::Topic(access, exchange, key) => {
+                format!("{access} topic '{key}' in exchange '{exchange}'")
+            }
         };
         let trace = Trace::recording();
-        let outcome = self.logins.ask(&self.view, who, vhost, question, &trace).await;
+        let outcome = self
+            .logins
+            .ask(&self.view, who, vhost, question, &trace)
+            .await;
         finding(&subject, "allowed", outcome.as_ref().copied(), &trace)
     }
 }

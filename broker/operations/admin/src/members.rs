@@ -1,5 +1,6 @@
-//! Calls that set the placement and the preferred leader of queues. Each states a [`Wish`], to which the reconciler keeps
-//! from then on, and makes the first move at once. Each queue's leader performs the membership change or leader transfer.
+//! Calls that set the placement and the preferred leader of queues. Each states a [`Wish`], to
+//! which the reconciler keeps from then on, and makes the first move at once. Each queue's leader
+//! performs the membership change or leader transfer.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -44,7 +45,10 @@ struct Selection {
 impl Selection {
     /// An absent pattern matches every name.
     fn of(request: &Request) -> Result<Self, Failure> {
-        Ok(Self { vhost: pattern(request.text("vhost_pattern")?)?, queue: pattern(request.text("queue_pattern")?)? })
+        Ok(Self {
+            vhost: pattern(request.text("vhost_pattern")?)?,
+            queue: pattern(request.text("queue_pattern")?)?,
+        })
     }
 
     fn holds(&self, queue: &Queue) -> bool {
@@ -63,7 +67,9 @@ pub(super) struct Polling {
 
 impl Polling {
     pub(super) fn within(timeout: Duration) -> Self {
-        Self { until: Instant::now() + timeout }
+        Self {
+            until: Instant::now() + timeout,
+        }
     }
 
     /// Waits for the next check. Fails with the text `late` if the time is up.
@@ -87,14 +93,27 @@ pub(super) struct Move {
 impl Move {
     /// A move to `wanted` that keeps the wish, and the leader if it can.
     pub(super) fn to(catalog: &Catalog, queue: &Arc<Queue>, wanted: Vec<NodeId>) -> Self {
-        Self { queue: queue.clone(), leader: catalog.leader_among(queue, &wanted), wanted, wish: queue.wish().clone() }
+        Self {
+            queue: queue.clone(),
+            leader: catalog.leader_among(queue, &wanted),
+            wanted,
+            wish: queue.wish().clone(),
+        }
     }
 
     /// Adds replicas, which the queue is to keep from now on.
     fn grow(catalog: &Catalog, queue: &Arc<Queue>, wanted: Vec<NodeId>, rules: &Rules) -> Self {
         let mut change = Self::to(catalog, queue, wanted);
-        change.wish.excluded.retain(|node| !change.wanted.contains(node));
-        if change.wanted.len() > change.wish.size.map_or_else(|| rules.declared_size_of(queue), |size| size as usize) {
+        change
+            .wish
+            .excluded
+            .retain(|node| !change.wanted.contains(node));
+        if change.wanted.len()
+            > change
+                .wish
+                .size
+                .map_or_else(|| rules.declared_size_of(queue), |size| size as usize)
+        {
             change.wish.size = Some(change.wanted.len() as u32);
         }
         change
@@ -102,18 +121,37 @@ impl Move {
 
     /// Takes the queue off `node`, and keeps it off. `None` if no replica would be left.
     fn shrink(catalog: &Catalog, queue: &Arc<Queue>, node: NodeId) -> Option<Self> {
-        let mut change =
-            Self::to(catalog, queue, queue.wanted().iter().copied().filter(|other| *other != node).collect());
+        let mut change = Self::to(
+            catalog,
+            queue,
+            queue
+                .wanted()
+                .iter()
+                .copied()
+                .filter(|other| *other != node)
+                .collect(),
+        );
         change.wish.excluded.push(node);
         (!change.wanted.is_empty()).then_some(change)
     }
 
     fn pinned(self) -> Self {
-        Self { wish: Wish { is_pinned: true, ..self.wish }, ..self }
+        Self {
+            wish: Wish {
+                is_pinned: true,
+                ..self.wish
+            },
+            ..self
+        }
     }
 
     fn change(&self) -> Change {
-        let Self { queue, wanted, leader, wish } = self;
+        let Self {
+            queue,
+            wanted,
+            leader,
+            wish,
+        } = self;
         Change::PlaceQueue {
             group: queue.group,
             replicas: wanted.clone(),
@@ -136,9 +174,19 @@ impl Admin {
     /// Resolves a name to a cluster member. Also accepts `rabbit@HOST`.
     pub(super) fn node_named(&self, name: &str) -> Result<NodeId, Failure> {
         let names = self.nodes();
-        let named = |name: &str| names.iter().find(|(_, own)| *own == name).map(|(node, _)| *node);
+        let named = |name: &str| {
+            names
+                .iter()
+                .find(|(_, own)| *own == name)
+                .map(|(node, _)| *node)
+        };
         let found = named(name).or_else(|| named(&self.find_node(name).ok()?.name));
-        found.ok_or_else(|| Failure::new(Cause::Usage, format!("node {name} is not a member of the cluster")))
+        found.ok_or_else(|| {
+            Failure::new(
+                Cause::Usage,
+                format!("node {name} is not a member of the cluster"),
+            )
+        })
     }
 
     fn running_node(&self, name: &str) -> Result<NodeId, Failure> {
@@ -152,18 +200,22 @@ impl Admin {
     pub(super) fn replicated(&self, vhost: &str, name: &str) -> Result<Arc<Queue>, Failure> {
         let queue = self.queue_for_status(vhost, name)?;
         if queue.is_transient() {
-            let text = format!("queue '{name}' in vhost '{vhost}' is transient: it has no replicas");
+            let text =
+                format!("queue '{name}' in vhost '{vhost}' is transient: it has no replicas");
             return Err(Failure::invalid(text));
         }
         Ok(queue)
     }
 
-    /// A protocol's store, or the ended queue `amq.ended.ID`. Only the commands for replicas and `delete_queue` know
-    /// these names.
+    /// A protocol's store, or the ended queue `amq.ended.ID`. Only the commands for replicas and
+    /// `delete_queue` know these names.
     pub(super) fn hidden_named(&self, vhost: &str, name: &str) -> Option<Arc<Queue>> {
         let catalog = self.view.catalog();
         match name.strip_prefix("amq.ended.") {
-            Some(id) => catalog.ended_queues(vhost).find(|queue| queue.group.to_string() == id).cloned(),
+            Some(id) => catalog
+                .ended_queues(vhost)
+                .find(|queue| queue.group.to_string() == id)
+                .cloned(),
             None => catalog.store(vhost, name).cloned(),
         }
     }
@@ -172,17 +224,25 @@ impl Admin {
         let queue = self.replicated(vhost, name)?;
         let node = self.running_node(node)?;
         let wanted = with(&queue, node).unwrap_or_else(|| queue.wanted().to_vec());
-        self.place(&Move::grow(&self.view.catalog(), &queue, wanted, &self.info.reconciler).pinned(), false).await
+        self.place(
+            &Move::grow(&self.view.catalog(), &queue, wanted, &self.info.reconciler).pinned(),
+            false,
+        )
+        .await
     }
 
     pub(super) async fn delete_member(&self, vhost: &str, name: &str, node: &str) -> Rows {
         let queue = self.replicated(vhost, name)?;
         // A node outside the cluster, such as a forgotten one, has no replica to delete.
-        let node = self.node_named(node).ok().filter(|node| queue.wanted().contains(node));
+        let node = self
+            .node_named(node)
+            .ok()
+            .filter(|node| queue.wanted().contains(node));
         let Some(node) = node else {
             return Ok(Vec::new());
         };
-        let mut change = Move::shrink(&self.view.catalog(), &queue, node).ok_or_else(|| Failure::refused(LAST_NODE))?;
+        let mut change = Move::shrink(&self.view.catalog(), &queue, node)
+            .ok_or_else(|| Failure::refused(LAST_NODE))?;
         change.wish.size = Some(change.wanted.len() as u32);
         self.place(&change.pinned(), true).await
     }
@@ -199,33 +259,62 @@ impl Admin {
             return Err(Failure::refused(text));
         }
         if let Some(sickness) = self.describe_sickness(node) {
-            return Err(Failure::refused(format!("{sickness}. It leads nothing until the disk is well")));
+            return Err(Failure::refused(format!(
+                "{sickness}. It leads nothing until the disk is well"
+            )));
         }
-        let (group, stay) = (queue.group, Move::to(&self.view.catalog(), &queue, queue.wanted().to_vec()));
-        self.place(&Move { leader: node, ..stay }.pinned(), false).await?;
+        let (group, stay) = (
+            queue.group,
+            Move::to(&self.view.catalog(), &queue, queue.wanted().to_vec()),
+        );
+        self.place(
+            &Move {
+                leader: node,
+                ..stay
+            }
+            .pinned(),
+            false,
+        )
+        .await?;
         let polling = Polling::within(MOVE_TIMEOUT);
         loop {
-            let replicas = self.replicas_of(vec![group]).await.remove(&group).unwrap_or_default();
+            let replicas = self
+                .replicas_of(vec![group])
+                .await
+                .remove(&group)
+                .unwrap_or_default();
             if leader_of(&replicas).is_some_and(|leader| leader.node == node) {
                 return Ok(Vec::new());
             }
-            polling.pause("the node does not lead the queue yet; it will once it has caught up").await?;
+            polling
+                .pause("the node does not lead the queue yet; it will once it has caught up")
+                .await?;
         }
     }
 
-    /// Adds a replica of each selected queue on `node`, or replicas on running nodes until each has `count`.
+    /// Adds a replica of each selected queue on `node`, or replicas on running nodes until each has
+    /// `count`.
     pub(super) async fn grow(&self, request: &Request) -> Rows {
         let only_even = match request.text("strategy")? {
             "" | "all" => false,
             "even" => true,
-            other => return Err(Failure::invalid(format!("strategy must be all or even, not {other}"))),
+            other => {
+                return Err(Failure::invalid(format!(
+                    "strategy must be all or even, not {other}"
+                )));
+            }
         };
-        let node = request.optional("node").map(|node| self.running_node(node)).transpose()?;
+        let node = request
+            .optional("node")
+            .map(|node| self.running_node(node))
+            .transpose()?;
         let count = request.parse::<Option<usize>>("count")?.unwrap_or(0);
         let (selection, catalog) = (Selection::of(request)?, self.view.catalog());
         let (usable, mut planned) = (self.usable_nodes(&catalog), Catalog::clone(&catalog));
         let fits = |queue: &Queue| !only_even || queue.wanted().len().is_multiple_of(2);
-        let chosen = catalog.all_queues().filter(|queue| selection.holds(queue) && fits(queue));
+        let chosen = catalog
+            .all_queues()
+            .filter(|queue| selection.holds(queue) && fits(queue));
         let moves = chosen.filter_map(|queue| {
             let wanted = match node {
                 Some(node) => with(queue, node)?,
@@ -233,9 +322,14 @@ impl Admin {
                 None => planned.filled(&[], queue.wanted().to_vec(), count, &usable),
             };
             let grows = wanted.len() > queue.wanted().len();
-            grows.then(|| Move::grow(&planned, queue, wanted, &self.info.reconciler).count_in(&mut planned))
+            grows.then(|| {
+                Move::grow(&planned, queue, wanted, &self.info.reconciler).count_in(&mut planned)
+            })
         });
-        Ok(move_rows(&self.place_all(moves.collect(), false).await, request.is_set("errors_only")))
+        Ok(move_rows(
+            &self.place_all(moves.collect(), false).await,
+            request.is_set("errors_only"),
+        ))
     }
 
     pub(super) async fn shrink(&self, node: &str, errors_only: bool) -> Rows {
@@ -248,8 +342,12 @@ impl Admin {
         for queue in catalog.all_queues().filter(there) {
             match Move::shrink(&planned, queue, node) {
                 Some(mut change) => {
-                    // That undoes a `grow`. Below its declared size, the queue is to get a replica elsewhere.
-                    let size = change.wanted.len().max(self.info.reconciler.declared_size_of(queue));
+                    // That undoes a `grow`. Below its declared size, the queue is to get a replica
+                    // elsewhere.
+                    let size = change
+                        .wanted
+                        .len()
+                        .max(self.info.reconciler.declared_size_of(queue));
                     change.wish.size = change.wish.size.map(|chosen| chosen.min(size as u32));
                     moves.push(change.count_in(&mut planned));
                 }
@@ -260,19 +358,27 @@ impl Admin {
         Ok(rows)
     }
 
-    /// Spreads leaders evenly: while a node leads more than its share, its queue with the shortest log is transferred
-    /// to the replica whose node leads the fewest.
+    /// Spreads leaders evenly: while a node leads more than its share, its queue with the shortest
+    /// log is transferred to the replica whose node leads the fewest.
     pub(super) async fn rebalance(&self, request: &Request) -> Rows {
         if self.balancing.swap(true, Ordering::Acquire) {
             return Err(Failure::new(Cause::Temporary, "a rebalance is in progress"));
         }
         let _guard = RebalanceGuard(&self.balancing);
-        let (selection, kind) = (Selection::of(request)?, Kind::from_name(request.name("kind")));
+        let (selection, kind) = (
+            Selection::of(request)?,
+            Kind::from_name(request.name("kind")),
+        );
         let catalog = self.view.catalog();
         let running = self.running_ids();
-        let nodes: Vec<NodeId> = running.into_iter().filter(|node| self.may_lead(*node)).collect();
+        let nodes: Vec<NodeId> = running
+            .into_iter()
+            .filter(|node| self.may_lead(*node))
+            .collect();
         let replicas = self.replicas_of(Vec::new()).await;
-        let chosen = |queue: &&Arc<Queue>| selection.holds(queue) && kind.is_none_or(|kind| kind == queue.kind);
+        let chosen = |queue: &&Arc<Queue>| {
+            selection.holds(queue) && kind.is_none_or(|kind| kind == queue.kind)
+        };
         let mut led: Vec<LeaderAssignment> = Vec::new();
         for queue in catalog.all_queues().filter(chosen) {
             let found = replicas.get(&queue.group).map_or(&[][..], Vec::as_slice);
@@ -287,7 +393,10 @@ impl Admin {
         balance(&mut led, &nodes);
         let other = |led: &&LeaderAssignment| led.queue.preferred_leader() != led.leader;
         let stay = |queue: &Arc<Queue>| Move::to(&catalog, queue, queue.wanted().to_vec());
-        let moves = led.iter().filter(other).map(|led| Move { leader: led.leader, ..stay(&led.queue) });
+        let moves = led.iter().filter(other).map(|led| Move {
+            leader: led.leader,
+            ..stay(&led.queue)
+        });
         self.place_all(moves.collect(), false).await;
         let count = |node: NodeId, kind: Kind| {
             let of = |led: &&LeaderAssignment| led.leader == node && led.queue.kind == kind;
@@ -326,7 +435,10 @@ impl Admin {
             }
             if Instant::now() > until {
                 // The node keeps leading the queues that no other node can take over.
-                tracing::warn!(led, "this node is draining, but still leads queues that no other node can lead");
+                tracing::warn!(
+                    led,
+                    "this node is draining, but still leads queues that no other node can lead"
+                );
                 return Ok(Vec::new());
             }
             // With many queues, most of the time is left to the sweep, which also describes them.
@@ -334,13 +446,14 @@ impl Admin {
         }
     }
 
-    /// Waits until this node's transient queues have handed their dead letters on, or have made no progress for `patience`.
+    /// Waits until this node's transient queues have handed their dead letters on, or have made no
+    /// progress for `patience`.
     pub async fn await_transient_dead_letters(&self, patience: Duration) {
         self.directory.set_stopping();
         let (catalog, own) = (self.view.catalog(), self.directory.node());
-        let here = catalog
-            .all_queues()
-            .filter(|queue| queue.may_have_dead_letters && queue.home().is_some_and(|home| home.node == own));
+        let here = catalog.all_queues().filter(|queue| {
+            queue.may_have_dead_letters && queue.home().is_some_and(|home| home.node == own)
+        });
         // A queue that has not answered yet counts as having many.
         let mut left: BTreeMap<u64, u64> = here.map(|queue| (queue.group, u64::MAX)).collect();
         let mut since = Instant::now();
@@ -348,12 +461,19 @@ impl Admin {
             if since.elapsed() > patience {
                 return tracing::error!(
                     queues = left.len(),
-                    "dead letters of transient queues end with this node: their targets do not answer"
+                    "dead letters of transient queues end with this node: their targets do not \
+                     answer"
                 );
             }
             tokio::time::sleep(POLL_INTERVAL).await;
-            for queue in self.own_replicas(&Vec::from_iter(left.keys().copied()), false).await {
-                if let Some(least) = left.get_mut(&queue.group).filter(|least| queue.gauges.messages_dlx < **least) {
+            for queue in self
+                .own_replicas(&Vec::from_iter(left.keys().copied()), false)
+                .await
+            {
+                if let Some(least) = left
+                    .get_mut(&queue.group)
+                    .filter(|least| queue.gauges.messages_dlx < **least)
+                {
                     (*least, since) = (queue.gauges.messages_dlx, Instant::now());
                 }
             }
@@ -362,20 +482,30 @@ impl Admin {
     }
 
     fn may_lead(&self, node: NodeId) -> bool {
-        let is_draining = self.view.catalog().node(node).is_some_and(|known| known.draining);
+        let is_draining = self
+            .view
+            .catalog()
+            .node(node)
+            .is_some_and(|known| known.draining);
         !is_draining && !self.directory.is_skewed(node) && !self.directory.is_sick(node)
     }
 
     /// The number of queues led by this node that another node could take over.
     async fn led_here(&self) -> usize {
         let (own, catalog) = (self.directory.node(), self.view.catalog());
-        let groups = catalog.all_queues().filter(|queue| queue.replicas().contains(&own)).map(|queue| queue.group);
+        let groups = catalog
+            .all_queues()
+            .filter(|queue| queue.replicas().contains(&own))
+            .map(|queue| queue.group);
         let here = self.own_replicas(&Vec::from_iter(groups), false).await;
         let may_lead = |node: &NodeId| *node != own && self.may_lead(*node);
-        // A sick node leaves its dormant leaders asleep: each would need a write. They hand over when they wake.
+        // A sick node leaves its dormant leaders asleep: each would need a write. They hand over
+        // when they wake.
         let is_left_asleep = |replica: &Replica| replica.is_dormant && self.directory.is_sick(own);
         let goes = |replica: &&Replica| {
-            replica.role == "leader" && !is_left_asleep(replica) && replica.caught_up_voters.iter().any(may_lead)
+            replica.role == "leader"
+                && !is_left_asleep(replica)
+                && replica.caught_up_voters.iter().any(may_lead)
         };
         here.iter().filter(goes).count()
     }
@@ -386,7 +516,10 @@ impl Admin {
         let replicas = self.replicas_of(Vec::new()).await;
         let catalog = self.view.catalog();
         let mut critical = Vec::new();
-        for queue in catalog.all_queues().filter(|queue| queue.replicas().contains(&own)) {
+        for queue in catalog
+            .all_queues()
+            .filter(|queue| queue.replicas().contains(&own))
+        {
             let found = replicas.get(&queue.group).map_or(&[][..], Vec::as_slice);
             let goes_on = leader_of(found).is_some_and(|leader| has_quorum_without(leader, &[own]));
             // A queue with a single replica is unreplicated on purpose, so it is not reported.
@@ -401,33 +534,60 @@ impl Admin {
         let group = change.queue.group;
         self.submit(change.change()).await?;
         let polling = Polling::within(MOVE_TIMEOUT);
-        let is_leaving = |node: &NodeId| change.queue.replicas().contains(node) && !change.wanted.contains(node);
-        while waits && self.view.queue_by_group(group).is_some_and(|queue| queue.replicas().iter().any(is_leaving)) {
-            polling.pause("the queue has not moved yet; it will once its replicas can be reached").await?;
+        let is_leaving =
+            |node: &NodeId| change.queue.replicas().contains(node) && !change.wanted.contains(node);
+        while waits
+            && self
+                .view
+                .queue_by_group(group)
+                .is_some_and(|queue| queue.replicas().iter().any(is_leaving))
+        {
+            polling
+                .pause("the queue has not moved yet; it will once its replicas can be reached")
+                .await?;
         }
         Ok(Vec::new())
     }
 
-    /// Changes the placement of several queues. Returns each move, with its failure if it has failed.
-    pub(super) async fn place_all(&self, moves: Vec<Move>, waits: bool) -> Vec<(Move, Option<Failure>)> {
+    /// Changes the placement of several queues. Returns each move, with its failure if it has
+    /// failed.
+    pub(super) async fn place_all(
+        &self,
+        moves: Vec<Move>,
+        waits: bool,
+    ) -> Vec<(Move, Option<Failure>)> {
         let mut results = Vec::new();
         for batch in moves.chunks(BATCH) {
-            results.extend(futures_util::future::join_all(batch.iter().map(|change| self.place(change, waits))).await);
+            results.extend(
+                futures_util::future::join_all(
+                    batch.iter().map(|change| self.place(change, waits)),
+                )
+                .await,
+            );
         }
-        moves.into_iter().zip(results.into_iter().map(Result::err)).collect()
+        moves
+            .into_iter()
+            .zip(results.into_iter().map(Result::err))
+            .collect()
     }
 }
 
 pub(super) fn move_rows(placed: &[(Move, Option<Failure>)], errors_only: bool) -> Vec<String> {
-    let results = placed.iter().map(|(change, failure)| (change, failure.as_ref().map(|failure| &*failure.text)));
+    let results = placed
+        .iter()
+        .map(|(change, failure)| (change, failure.as_ref().map(|failure| &*failure.text)));
     let shown = results.filter(|(_, error)| error.is_some() || !errors_only);
-    shown.map(|(change, error)| move_row(&change.queue, change.wanted.len(), error)).collect()
+    shown
+        .map(|(change, error)| move_row(&change.queue, change.wanted.len(), error))
+        .collect()
 }
 
 /// The result of changing one queue's replicas. `size` is the target number of replicas.
 fn move_row(queue: &Queue, size: usize, error: Option<&str>) -> String {
     let result = error.map_or_else(|| "ok".to_owned(), |error| format!("error: {error}"));
-    json(&json!({"vhost": queue.vhost.as_str(), "name": queue.name.as_str(), "size": size, "result": result}))
+    json(
+        &json!({"vhost": queue.vhost.as_str(), "name": queue.name.as_str(), "size": size, "result": result}),
+    )
 }
 
 /// The queue's replicas with one on `node`; `None` if it has one there.
@@ -437,7 +597,11 @@ fn with(queue: &Queue, node: NodeId) -> Option<Vec<NodeId>> {
 
 /// Whether the group that `leader` leads would still have a quorum without `nodes`.
 pub(super) fn has_quorum_without(leader: &Replica, nodes: &[NodeId]) -> bool {
-    let others = leader.caught_up_voters.iter().filter(|other| !nodes.contains(other)).count();
+    let others = leader
+        .caught_up_voters
+        .iter()
+        .filter(|other| !nodes.contains(other))
+        .count();
     !leader.voters.iter().any(|voter| nodes.contains(voter)) || 2 * others > leader.voters.len()
 }
 
@@ -473,7 +637,12 @@ fn balance(led: &mut [LeaderAssignment], nodes: &[NodeId]) {
         if own <= share && !is_draining {
             continue;
         }
-        let others = led.queue.wanted().iter().copied().filter(|node| nodes.contains(node));
+        let others = led
+            .queue
+            .wanted()
+            .iter()
+            .copied()
+            .filter(|node| nodes.contains(node));
         let least = others.min_by_key(|node| (counts.get(node).copied().unwrap_or(0), *node));
         if let Some(least) = least
             && least != led.leader

@@ -18,22 +18,63 @@ impl Admin {
         let queue = self.queue(request.name("vhost"), request.name("queue"), Cause::Invalid)?;
         let count = request.parse::<Option<usize>>("count")?.unwrap_or(LISTED);
         if count > LISTED_MAX {
-            return Err(Failure::invalid(format!("count must be at most {LISTED_MAX}, not {count}")));
+            return Err(Failure::invalid(format!(
+                "count must be at most {LISTED_MAX}, not {count}"
+            )));
         }
         let now_s = clock::now_ms() / 1_000;
-        let row = |ListedMessageGroup { key, ready, unsettled, oldest_s, consumer }| {
-            let consumer = consumer.map(|tag| if tag.is_empty() { "basic.get".to_owned() } else { tag });
+        let row = |ListedMessageGroup {
+                       key,
+                       ready,
+                       unsettled,
+                       oldest_s,
+                       consumer,
+                   }| {
+            let consumer = consumer.map(|tag| {
+                if tag.is_empty() {
+                    "basic.get".to_owned()
+                } else {
+                    tag
+                }
+            });
             let oldest_age_s = now_s.saturating_sub(oldest_s);
-            json(&MessageGroupRow { key, ready, unsettled, oldest_age_s, consumer: consumer.unwrap_or_default() })
+            json(&MessageGroupRow {
+                key,
+                ready,
+                unsettled,
+                oldest_age_s,
+                consumer: consumer.unwrap_or_default(),
+            })
         };
-        Ok(self.message_groups(&queue, count).await?.largest.into_iter().map(row).collect())
+        Ok(self
+            .message_groups(&queue, count)
+            .await?
+            .largest
+            .into_iter()
+            .map(row)
+            .collect())
     }
 
     /// Asks the queue's leader for its `count` largest message groups.
-    pub(super) async fn message_groups(&self, queue: &Queue, count: usize) -> Result<MessageGroupList, Failure> {
+    pub(super) async fn message_groups(
+        &self,
+        queue: &Queue,
+        count: usize,
+    ) -> Result<MessageGroupList, Failure> {
         check_grouped(queue)?;
-        let found = self.read_all(Question::MessageGroups { group: queue.group, count }).await.pop();
-        found.ok_or_else(|| Failure::new(Cause::Temporary, "the queue's leader did not answer in time"))
+        let found = self
+            .read_all(Question::MessageGroups {
+                group: queue.group,
+                count,
+            })
+            .await
+            .pop();
+        found.ok_or_else(|| {
+            Failure::new(
+                Cause::Temporary,
+                "the queue's leader did not answer in time",
+            )
+        })
     }
 
     /// The queue removes the messages in steps, between which it does its other work.
@@ -46,6 +87,16 @@ impl Admin {
 }
 
 fn check_grouped(queue: &Queue) -> Result<(), Failure> {
-    let text = || format!("{} has no message groups: it needs x-message-group-by, or a policy", queue.resource());
-    queue.settings.grouping.as_ref().map(drop).ok_or_else(|| Failure::invalid(text()))
+    let text = || {
+        format!(
+            "{} has no message groups: it needs x-message-group-by, or a policy",
+            queue.resource()
+        )
+    };
+    queue
+        .settings
+        .grouping
+        .as_ref()
+        .map(drop)
+        .ok_or_else(|| Failure::invalid(text()))
 }

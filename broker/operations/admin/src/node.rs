@@ -15,7 +15,10 @@ use crate::log_level;
 impl Admin {
     pub(super) fn check_started(&self) -> Rows {
         let waiting = || Failure::new(Cause::Temporary, "the node is waiting for its cluster");
-        self.started.load(Ordering::Acquire).then(Vec::new).ok_or_else(waiting)
+        self.started
+            .load(Ordering::Acquire)
+            .then(Vec::new)
+            .ok_or_else(waiting)
     }
 
     /// Ends the process.
@@ -25,7 +28,8 @@ impl Admin {
         ProcessRow::own(&self.info.name)
     }
 
-    /// Stops the node. Its process restarts for that, and the caller repeats the request until the stopped node answers.
+    /// Stops the node. Its process restarts for that, and the caller repeats the request until the
+    /// stopped node answers.
     pub(super) fn stop_app(&self) -> Rows {
         tracing::warn!("an operator stops the node, but keeps its process running");
         self.give(Order::Stop);
@@ -35,7 +39,8 @@ impl Admin {
     /// The node's configuration: an object of settings for each application.
     pub(super) fn environment(&self) -> Value {
         let mut environment = self.info.environment.clone();
-        environment["rabbit"]["consumer_timeout"] = self.info.consumer_timeout_ms.load(Ordering::Relaxed).into();
+        environment["rabbit"]["consumer_timeout"] =
+            self.info.consumer_timeout_ms.load(Ordering::Relaxed).into();
         environment
     }
 
@@ -48,12 +53,14 @@ impl Admin {
         Ok(Vec::new())
     }
 
-    /// The request has `bytes`, or `thousandths` of the machine's memory; more than 1,000 is possible.
+    /// The request has `bytes`, or `thousandths` of the machine's memory; more than 1,000 is
+    /// possible.
     pub(super) fn set_disk_free_limit(&self, request: &Request) -> Rows {
         let unknown = || Failure::refused("the machine does not say how much memory it has");
         self.alarms.set_disk_free(match request.parse("bytes")? {
             Some(bytes) => bytes,
-            None => (memory_bytes().ok_or_else(unknown)? / 1_000).saturating_mul(request.parse("thousandths")?),
+            None => (memory_bytes().ok_or_else(unknown)? / 1_000)
+                .saturating_mul(request.parse("thousandths")?),
         });
         Ok(Vec::new())
     }
@@ -65,10 +72,13 @@ impl Admin {
         Ok(Vec::new())
     }
 
-    /// Sets the timeout for new consumers of quorum queues, until the node's next start; 0: no limit.
+    /// Sets the timeout for new consumers of quorum queues, until the node's next start; 0: no
+    /// limit.
     pub(super) fn set_consumer_timeout(&self, timeout_ms: u64) -> Rows {
         tracing::warn!(timeout_ms, "an operator has set the consumer timeout");
-        self.info.consumer_timeout_ms.store(timeout_ms, Ordering::Relaxed);
+        self.info
+            .consumer_timeout_ms
+            .store(timeout_ms, Ordering::Relaxed);
         Ok(Vec::new())
     }
 
@@ -84,7 +94,8 @@ impl Admin {
         Ok(Vec::new())
     }
 
-    /// Passes an operator's order to stop or exit to the main task. Only the first order takes effect.
+    /// Passes an operator's order to stop or exit to the main task. Only the first order takes
+    /// effect.
     fn give(&self, order: Order) {
         self.orders.send_if_modified(|given| {
             let counts = given.is_none();
@@ -96,7 +107,10 @@ impl Admin {
     }
 
     pub(super) async fn suspend_listeners(&self, suspends: bool) -> Rows {
-        tracing::warn!(suspends, "an operator suspends or resumes this node's listeners for clients");
+        tracing::warn!(
+            suspends,
+            "an operator suspends or resumes this node's listeners for clients"
+        );
         self.listeners.suspend(Suspension::Ordered, suspends).await;
         Ok(Vec::new())
     }
@@ -104,7 +118,9 @@ impl Admin {
     /// The name that was set with `set_cluster_name`, or else the configured one.
     pub fn cluster_name(&self) -> String {
         let catalog = self.view.catalog();
-        catalog.cluster_name().unwrap_or_else(|| self.info.cluster.clone())
+        catalog
+            .cluster_name()
+            .unwrap_or_else(|| self.info.cluster.clone())
     }
 
     /// The global parameter `cluster_tags`. As in rabbitmqctl, an empty list if there are no tags.
@@ -117,7 +133,11 @@ impl Admin {
 }
 
 pub(super) fn set_cluster_name(name: &str) -> Change {
-    Change::SetParameter(Parameter { name: "cluster_name".to_owned(), value: json(&name), ..Parameter::default() })
+    Change::SetParameter(Parameter {
+        name: "cluster_name".to_owned(),
+        value: json(&name),
+        ..Parameter::default()
+    })
 }
 
 pub(super) fn set_log_level(level: &str) -> Rows {

@@ -1,4 +1,5 @@
-//! Shows a ready message to an operator. The message stays in its queue, and no delivery is counted.
+//! Shows a ready message to an operator. The message stays in its queue, and no delivery is
+//! counted.
 
 use serde_json::{Map, Value, json};
 use warren_admin_api::Cause;
@@ -18,18 +19,32 @@ impl Admin {
     pub(super) async fn peek(&self, vhost: &str, name: &str, position: u32) -> Rows {
         let refused = |text: &str| Failure::new(Cause::Refused, text);
         let queue = self.view.queue(vhost, name);
-        let missing = || refused(&format!("Target queue was not found in virtual host '{vhost}'"));
+        let missing = || {
+            refused(&format!(
+                "Target queue was not found in virtual host '{vhost}'"
+            ))
+        };
         let queue = queue.ok_or_else(missing)?;
         if queue.kind == Kind::Stream {
             return Err(refused("Cannot peek into a stream"));
         }
-        let get = Command::Get(queue::Get { no_ack: true, peek_position: position, is_acked_by_session: false });
-        match ask_for_message(self.directory.clone(), queue.group, &get).await.map_err(crate::changes::unanswered)? {
+        let get = Command::Get(queue::Get {
+            no_ack: true,
+            peek_position: position,
+            is_acked_by_session: false,
+        });
+        match ask_for_message(self.directory.clone(), queue.group, &get)
+            .await
+            .map_err(crate::changes::unanswered)?
+        {
             (Reply::GetOk(_), Some(delivery)) => {
-                let message = Message::read(&delivery.payload).map_err(|_| refused("the message cannot be read"))?;
+                let message = Message::read(&delivery.payload)
+                    .map_err(|_| refused("the message cannot be read"))?;
                 Ok(vec![json(&fields(&message, &delivery))])
             }
-            (Reply::GetEmpty(_), _) => Err(refused("Target queue does not have a message at that position")),
+            (Reply::GetEmpty(_), _) => Err(refused(
+                "Target queue does not have a message at that position",
+            )),
             _ => Err(Failure::unavailable()),
         }
     }
@@ -40,15 +55,25 @@ fn fields(message: &Message<'_>, delivery: &Delivery) -> Map<String, Value> {
     let text = |bytes: &[u8]| json!(String::from_utf8_lossy(bytes));
     let mut fields = properties_to_json(&message.properties().unwrap_or_default());
     if let Some(Value::Object(headers)) = fields.remove("headers") {
-        fields.extend(headers.into_iter().map(|(name, value)| (format!("header.{name}"), value)));
+        fields.extend(
+            headers
+                .into_iter()
+                .map(|(name, value)| (format!("header.{name}"), value)),
+        );
     }
-    fields.extend(super::sections::to_json(&delivery.payload, SHOWN).map(|sections| ("amqp10".to_owned(), sections)));
+    fields.extend(
+        super::sections::to_json(&delivery.payload, SHOWN)
+            .map(|sections| ("amqp10".to_owned(), sections)),
+    );
     let body = message.body(&delivery.payload);
     let shown = body.get(..SHOWN).unwrap_or(&body);
     fields.extend([
         ("header.x-delivery-count".to_owned(), json!(delivery.failed)),
         ("exchange".to_owned(), text(message.stored.exchange)),
-        ("routing_keys".to_owned(), json!([text(message.stored.routing_key)])),
+        (
+            "routing_keys".to_owned(),
+            json!([text(message.stored.routing_key)]),
+        ),
         (format!("payload (max {SHOWN} bytes)"), text(shown)),
     ]);
     fields

@@ -38,7 +38,11 @@ macro_rules! verb {
         $crate::verb!($name, $handler, None)
     };
     ($name:literal, $handler:expr, $signature:expr) => {
-        Verb { name: $name, signature: $signature, handle: |admin, request| Box::pin($handler(admin, request)) }
+        Verb {
+            name: $name,
+            signature: $signature,
+            handle: |admin, request| Box::pin($handler(admin, request)),
+        }
     };
 }
 
@@ -48,8 +52,15 @@ impl Admin {
         &'a self,
         request: &'a Request,
     ) -> Option<Result<BoxFuture<'a, Rows>, Failure>> {
-        let verb = self.info.protocols.verbs.iter().find(|verb| verb.name == request.verb)?;
-        let checked = verb.signature.map_or(Ok(()), |signature| request.check_fields(signature));
+        let verb = self
+            .info
+            .protocols
+            .verbs
+            .iter()
+            .find(|verb| verb.name == request.verb)?;
+        let checked = verb
+            .signature
+            .map_or(Ok(()), |signature| request.check_fields(signature));
         Some(checked.map(|()| (verb.handle)(self, request)))
     }
 
@@ -58,32 +69,76 @@ impl Admin {
         self.info.sections.get()
     }
 
-    /// Has every reachable node perform a protocol's verb. Returns the rows of those that succeed in time.
-    pub async fn perform_everywhere<T: DeserializeOwned + Send + 'static>(&self, request: &Request) -> Vec<T> {
-        self.read_all(Question::Protocol { request: request.encode() }).await
+    /// Has every reachable node perform a protocol's verb. Returns the rows of those that succeed
+    /// in time.
+    pub async fn perform_everywhere<T: DeserializeOwned + Send + 'static>(
+        &self,
+        request: &Request,
+    ) -> Vec<T> {
+        self.read_all(Question::Protocol {
+            request: request.encode(),
+        })
+        .await
     }
 
     /// Asks a queue's machine. `None` unless this node leads its queue.
-    pub async fn query_here<T: DeserializeOwned>(&self, group: u64, question: &(impl Serialize + Sync)) -> Option<T> {
+    pub async fn query_here<T: DeserializeOwned>(
+        &self,
+        group: u64,
+        question: &(impl Serialize + Sync),
+    ) -> Option<T> {
         let (answer_tx, answer) = oneshot::channel();
         // The mailbox bound can be ignored: one message per admin call.
-        self.directory.mailbox(group)?.force_send(Inbound::Query { question: json(question), answer: answer_tx });
-        serde_json::from_str(&tokio::time::timeout(NODES_TIMEOUT / 2, answer).await.ok()?.ok()?).ok()
+        self.directory.mailbox(group)?.force_send(Inbound::Query {
+            question: json(question),
+            answer: answer_tx,
+        });
+        serde_json::from_str(
+            &tokio::time::timeout(NODES_TIMEOUT / 2, answer)
+                .await
+                .ok()?
+                .ok()?,
+        )
+        .ok()
     }
 
-    /// The first message from this number on, with at most `body_max` bytes of its body. `None` unless this node leads the
-    /// queue.
-    pub async fn message_here(&self, group: u64, number: u64, body_max: u64) -> Option<Option<MessageRow>> {
-        let scan = Scan { from: Some(number), ..Scan::default() };
-        let rows = self.browse_here(group, &scan, Projection::Messages { count: 1, body_max }).await;
-        Some(warren_admin_api::json::read::<BrowsedRow>(rows.first()?).ok()?.messages.into_iter().next())
+    /// The first message from this number on, with at most `body_max` bytes of its body. `None`
+    /// unless this node leads the queue.
+    pub async fn message_here(
+        &self,
+        group: u64,
+        number: u64,
+        body_max: u64,
+    ) -> Option<Option<MessageRow>> {
+        let scan = Scan {
+            from: Some(number),
+            ..Scan::default()
+        };
+        let rows = self
+            .browse_here(group, &scan, Projection::Messages { count: 1, body_max })
+            .await;
+        Some(
+            warren_admin_api::json::read::<BrowsedRow>(rows.first()?)
+                .ok()?
+                .messages
+                .into_iter()
+                .next(),
+        )
     }
 
     /// Calls a queue's machine on any node, and returns its answer.
     pub async fn call_machine(&self, group: u64, request: &[u8]) -> Result<bytes::Bytes, Failure> {
-        match ask_queue(self.directory.clone(), group, &Command::Call { offset: 0, payload: &[], request })
-            .await
-            .map_err(crate::changes::unanswered)?
+        match ask_queue(
+            self.directory.clone(),
+            group,
+            &Command::Call {
+                offset: 0,
+                payload: &[],
+                request,
+            },
+        )
+        .await
+        .map_err(crate::changes::unanswered)?
         {
             Reply::Answer(answer) => Ok(answer),
             _ => Err(Failure::unavailable()),
@@ -92,7 +147,10 @@ impl Admin {
 
     /// The nodes that a new queue may be placed on, and its usual number of replicas.
     pub fn places(&self) -> (Vec<u64>, usize) {
-        (self.nodes().into_keys().collect(), self.info.reconciler.group_size)
+        (
+            self.nodes().into_keys().collect(),
+            self.info.reconciler.group_size,
+        )
     }
 
     /// This node's id.

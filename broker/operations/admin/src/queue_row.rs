@@ -1,5 +1,5 @@
-//! A queue's row, for the command line and the HTTP API. It is written as JSON directly, without a `Value` in between,
-//! because lists have thousands of them.
+//! A queue's row, for the command line and the HTTP API. It is written as JSON directly, without a
+//! `Value` in between, because lists have thousands of them.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -30,8 +30,16 @@ pub struct Nodes {
 impl Nodes {
     pub(super) fn new(admin: &Admin, partitions: &Partitions) -> Self {
         let names = admin.nodes();
-        let partitioned = names.keys().copied().filter(|node| !partitions.cut_off_from(*node).is_empty()).collect();
-        Self { names, running: admin.running_ids(), partitioned }
+        let partitioned = names
+            .keys()
+            .copied()
+            .filter(|node| !partitions.cut_off_from(*node).is_empty())
+            .collect();
+        Self {
+            names,
+            running: admin.running_ids(),
+            partitioned,
+        }
     }
 
     pub async fn query(admin: &Admin) -> Self {
@@ -39,10 +47,15 @@ impl Nodes {
     }
 
     pub fn name(&self, node: NodeId) -> Cow<'_, str> {
-        self.names.get(&node).map_or_else(|| node.to_string().into(), Cow::from)
+        self.names
+            .get(&node)
+            .map_or_else(|| node.to_string().into(), Cow::from)
     }
 
-    pub(super) fn sorted_names<'a>(&self, nodes: impl IntoIterator<Item = &'a NodeId>) -> Vec<Cow<'_, str>> {
+    pub(super) fn sorted_names<'a>(
+        &self,
+        nodes: impl IntoIterator<Item = &'a NodeId>,
+    ) -> Vec<Cow<'_, str>> {
         let mut names: Vec<_> = nodes.into_iter().map(|node| self.name(*node)).collect();
         names.sort_unstable();
         names
@@ -65,31 +78,61 @@ pub struct QueueRow<'a> {
     /// The status of the queue's replicas; empty if they were not queried.
     pub replicas: &'a [Replica],
     pub leader: Option<NodeId>,
-    /// Without a leader, these are the counts of another replica, or none if no replica answers, so that the queue does
-    /// not read as empty.
+    /// Without a leader, these are the counts of another replica, or none if no replica answers, so
+    /// that the queue does not read as empty.
     pub metrics: Option<Cow<'a, QueueMetrics>>,
 }
 
 impl<'a> QueueRow<'a> {
-    /// Combines the live status of the replicas, which takes precedence, with what a leader has `reported` earlier.
-    pub fn new(queue: &'a Queue, replicas: &'a Replicas, reported: Option<&'a (NodeId, QueueMetrics)>) -> Self {
+    /// Combines the live status of the replicas, which takes precedence, with what a leader has
+    /// `reported` earlier.
+    pub fn new(
+        queue: &'a Queue,
+        replicas: &'a Replicas,
+        reported: Option<&'a (NodeId, QueueMetrics)>,
+    ) -> Self {
         let Some(replicas) = replicas.get(&queue.group) else {
-            let leader = reported.filter(|(_, metrics)| metrics.stand_in_at.is_none()).map(|(node, _)| *node);
+            let leader = reported
+                .filter(|(_, metrics)| metrics.stand_in_at.is_none())
+                .map(|(node, _)| *node);
             let metrics = reported.map(|(_, metrics)| Cow::Borrowed(metrics));
-            return Self { queue, replicas: &[], leader, metrics };
+            return Self {
+                queue,
+                replicas: &[],
+                leader,
+                metrics,
+            };
         };
         let leader = leader_of(replicas);
         let metrics = counted_by(replicas).map(|replica| {
             // If no replica is the leader, ignore the statistics of the former leader.
-            let mut metrics = leader.and(reported).map(|(_, metrics)| metrics.clone()).unwrap_or_default();
-            let QueueGauges { messages_ram, message_bytes_ram, memory, .. } = metrics.gauges;
-            metrics.gauges = QueueGauges { messages_ram, message_bytes_ram, memory, ..replica.gauges };
+            let mut metrics = leader
+                .and(reported)
+                .map(|(_, metrics)| metrics.clone())
+                .unwrap_or_default();
+            let QueueGauges {
+                messages_ram,
+                message_bytes_ram,
+                memory,
+                ..
+            } = metrics.gauges;
+            metrics.gauges = QueueGauges {
+                messages_ram,
+                message_bytes_ram,
+                memory,
+                ..replica.gauges
+            };
             metrics.lengths.now = replica.lengths;
             metrics.balance = replica.balance;
             metrics.utilisation = replica.utilisation;
             Cow::Owned(metrics)
         });
-        Self { queue, replicas, leader: leader.map(|leader| leader.node), metrics }
+        Self {
+            queue,
+            replicas,
+            leader: leader.map(|leader| leader.node),
+            metrics,
+        }
     }
 
     /// Where the counts come from: the `leader`, another `replica`, which may lag, or `nowhere`.
@@ -106,26 +149,50 @@ impl<'a> QueueRow<'a> {
         leader_of(self.replicas).map_or(&[], |leader| &leader.consumers)
     }
 
-    /// `running`, `partitioned` (the leader cannot serve the clients of some node), `minority` (no leader can be
-    /// elected), `crashed` (most replicas have crashed), or `down`.
+    /// `running`, `partitioned` (the leader cannot serve the clients of some node), `minority` (no
+    /// leader can be elected), `crashed` (most replicas have crashed), or `down`.
     fn state(&self, nodes: &Nodes) -> &'static str {
         let placed = self.queue.nodes();
-        let crashed = self.replicas.iter().filter(|replica| replica.crash.is_some()).count();
-        let is_online = !self.replicas.is_empty() || placed.iter().any(|node| nodes.running.contains(node));
+        let crashed = self
+            .replicas
+            .iter()
+            .filter(|replica| replica.crash.is_some())
+            .count();
+        let is_online =
+            !self.replicas.is_empty() || placed.iter().any(|node| nodes.running.contains(node));
         match self.leader {
             None if 2 * crashed > placed.len() => "crashed",
-            // Report `minority` even with a leader: an idle queue's leader does not step down on quorum loss.
-            _ if is_online && !Votes::count(placed, &nodes.running, self.replicas).is_majority() => "minority",
+            // Report `minority` even with a leader: an idle queue's leader does not step down on
+            // quorum loss.
+            _ if is_online
+                && !Votes::count(placed, &nodes.running, self.replicas).is_majority() =>
+            {
+                "minority"
+            }
             Some(leader) if nodes.partitioned.contains(&leader) => "partitioned",
             Some(_) => "running",
             None => "down",
         }
     }
 
-    /// The fields that are wanted, as a JSON object. With `has_nulls`, absent names and tags are written as null
-    /// instead of omitted. RabbitMQ omits them in lists, and rabbitmqadmin 1 relies on that.
-    pub fn to_json(&self, nodes: &Nodes, extent: Extent, has_nulls: bool, is_wanted: &dyn Fn(&str) -> bool) -> String {
-        let (queue, mut row) = (self.queue, Object { text: Vec::with_capacity(1_024), has_nulls, is_wanted });
+    /// The fields that are wanted, as a JSON object. With `has_nulls`, absent names and tags are
+    /// written as null instead of omitted. RabbitMQ omits them in lists, and rabbitmqadmin 1 relies
+    /// on that.
+    pub fn to_json(
+        &self,
+        nodes: &Nodes,
+        extent: Extent,
+        has_nulls: bool,
+        is_wanted: &dyn Fn(&str) -> bool,
+    ) -> String {
+        let (queue, mut row) = (
+            self.queue,
+            Object {
+                text: Vec::with_capacity(1_024),
+                has_nulls,
+                is_wanted,
+            },
+        );
         row.put("name", queue.name.as_str());
         row.put("vhost", queue.vhost.as_str());
         row.put("type", queue.kind.name());
@@ -135,31 +202,76 @@ impl<'a> QueueRow<'a> {
         row.put("internal", false);
         row.put("internal_owner", false);
         row.put_with("arguments", || to_json(&queue.arguments.unpack()));
-        row.put_name("policy", queue.policies.user.as_ref().map(|policy| &policy.set.name));
-        row.put_name("operator_policy", queue.policies.operator.as_ref().map(|policy| &policy.set.name));
-        row.put_with("effective_policy_definition", || queue.policies.definition());
+        row.put_name(
+            "policy",
+            queue.policies.user.as_ref().map(|policy| &policy.set.name),
+        );
+        row.put_name(
+            "operator_policy",
+            queue
+                .policies
+                .operator
+                .as_ref()
+                .map(|policy| &policy.set.name),
+        );
+        row.put_with("effective_policy_definition", || {
+            queue.policies.definition()
+        });
         match queue.settings.delivery_limit {
             _ if queue.kind != Kind::Quorum => {}
             Some(limit) => row.put("delivery_limit", limit),
             None => row.put("delivery_limit", "unlimited"),
         }
-        let (leader, members) = (self.leader.map(|node| nodes.name(node)), || nodes.sorted_names(queue.nodes()));
-        row.put_with("node", || leader.clone().or_else(|| members().into_iter().next()).unwrap_or_default());
+        let (leader, members) = (self.leader.map(|node| nodes.name(node)), || {
+            nodes.sorted_names(queue.nodes())
+        });
+        row.put_with("node", || {
+            leader
+                .clone()
+                .or_else(|| members().into_iter().next())
+                .unwrap_or_default()
+        });
         row.put_with("state", || self.state(nodes));
         row.put_with("members", members);
-        row.put_with("online", || nodes.sorted_names(queue.nodes().iter().filter(|node| nodes.running.contains(node))));
+        row.put_with("online", || {
+            nodes.sorted_names(
+                queue
+                    .nodes()
+                    .iter()
+                    .filter(|node| nodes.running.contains(node)),
+            )
+        });
         row.put_some("leader", leader.as_deref());
-        row.put_some("counts_from", (extent != Extent::Identity).then(|| self.counts_from()));
-        let Some(metrics) = self.metrics.as_ref().filter(|_| extent != Extent::Identity) else { return row.end() };
-        metrics.lengths.fields().for_each(|(name, field)| row.put(name, field));
+        row.put_some(
+            "counts_from",
+            (extent != Extent::Identity).then(|| self.counts_from()),
+        );
+        let Some(metrics) = self.metrics.as_ref().filter(|_| extent != Extent::Identity) else {
+            return row.end();
+        };
+        metrics
+            .lengths
+            .fields()
+            .for_each(|(name, field)| row.put(name, field));
         if extent == Extent::Totals {
             return row.end();
         }
         // To clients, a missing `message_stats` means that the queue was never used.
         if !metrics.messages.is_empty() && row.begin("message_stats") {
-            let of_channels = |name: &str| ["confirm", "return_", "drop_"].iter().any(|start| name.starts_with(start));
-            let mut stats = Object { text: Vec::with_capacity(512), has_nulls, is_wanted: &|name| !of_channels(name) };
-            metrics.messages.fields().for_each(|(name, field)| stats.put(name, field));
+            let of_channels = |name: &str| {
+                ["confirm", "return_", "drop_"]
+                    .iter()
+                    .any(|start| name.starts_with(start))
+            };
+            let mut stats = Object {
+                text: Vec::with_capacity(512),
+                has_nulls,
+                is_wanted: &|name| !of_channels(name),
+            };
+            metrics
+                .messages
+                .fields()
+                .for_each(|(name, field)| stats.put(name, field));
             row.text.extend_from_slice(stats.end().as_bytes());
         }
         // All messages of a durable queue survive a restart, whatever their delivery mode.
@@ -169,12 +281,21 @@ impl<'a> QueueRow<'a> {
         row.put("messages_delayed", gauges.messages_delayed);
         row.put("messages_dlx", gauges.messages_dlx);
         row.put("message_groups", gauges.message_groups);
-        row.put("messages_persistent", if_durable(metrics.lengths.now.messages));
+        row.put(
+            "messages_persistent",
+            if_durable(metrics.lengths.now.messages),
+        );
         row.put("messages_ram", gauges.messages_ram);
         row.put("message_bytes", gauges.message_bytes());
         row.put("message_bytes_ready", gauges.message_bytes_ready);
-        row.put("message_bytes_unacknowledged", gauges.message_bytes_unacknowledged);
-        row.put("message_bytes_persistent", if_durable(gauges.message_bytes()));
+        row.put(
+            "message_bytes_unacknowledged",
+            gauges.message_bytes_unacknowledged,
+        );
+        row.put(
+            "message_bytes_persistent",
+            if_durable(gauges.message_bytes()),
+        );
         row.put("message_bytes_ram", gauges.message_bytes_ram);
         row.put("message_bytes_dlx", gauges.message_bytes_dlx);
         row.put("memory", gauges.memory);
@@ -183,10 +304,19 @@ impl<'a> QueueRow<'a> {
         row.put("consumer_capacity", metrics.utilisation);
         row.put_some("head_message_timestamp", metrics.head_timestamp);
         let is_idle = metrics.idle_since_ms > 0 && is_wanted("idle_since");
-        row.put_some("idle_since", is_idle.then(|| utc(metrics.idle_since_ms)).as_deref());
-        let tag = |matches: fn(&&Consumer) -> bool| self.consumers().iter().find(matches).map(|found| &found.tag);
+        row.put_some(
+            "idle_since",
+            is_idle.then(|| utc(metrics.idle_since_ms)).as_deref(),
+        );
+        let tag = |matches: fn(&&Consumer) -> bool| {
+            self.consumers()
+                .iter()
+                .find(matches)
+                .map(|found| &found.tag)
+        };
         row.put_name("exclusive_consumer_tag", tag(|consumer| consumer.exclusive));
-        let active = tag(|consumer| !consumer.waits).filter(|_| queue.settings.single_active_consumer);
+        let active =
+            tag(|consumer| !consumer.waits).filter(|_| queue.settings.single_active_consumer);
         row.put_name("single_active_consumer_tag", active);
         row.end()
     }
@@ -197,14 +327,26 @@ pub struct ShownBalance(pub Balance);
 
 impl Serialize for ShownBalance {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let Balance { taken_in, waiting, unsettled, on_its_way, gone } = self.0;
+        let Balance {
+            taken_in,
+            waiting,
+            unsettled,
+            on_its_way,
+            gone,
+        } = self.0;
         let mut map = serializer.serialize_map(None)?;
-        for (name, count) in
-            [("taken_in", taken_in), ("waiting", waiting), ("unsettled", unsettled), ("on_its_way", on_its_way)]
-        {
+        for (name, count) in [
+            ("taken_in", taken_in),
+            ("waiting", waiting),
+            ("unsettled", unsettled),
+            ("on_its_way", on_its_way),
+        ] {
             map.serialize_entry(name, &count)?;
         }
-        let gone = gone.iter().filter(|(_, count)| *count > 0).map(|(exit, count)| (exit.name(), count));
+        let gone = gone
+            .iter()
+            .filter(|(_, count)| *count > 0)
+            .map(|(exit, count)| (exit.name(), count));
         map.serialize_entry("gone", &BTreeMap::from_iter(gone))?;
         map.end()
     }
@@ -215,9 +357,13 @@ type DetailField = (&'static str, fn(&Details) -> Option<u64>);
 
 /// These fields replace those of the same name in [`QueueRow::to_json`], which are estimates.
 pub const DETAIL_FIELDS: [DetailField; 7] = [
-    ("messages_ram", |details| Some(details.cached?.ready + details.cached?.unacked)),
+    ("messages_ram", |details| {
+        Some(details.cached?.ready + details.cached?.unacked)
+    }),
     ("messages_ready_ram", |details| Some(details.cached?.ready)),
-    ("messages_unacknowledged_ram", |details| Some(details.cached?.unacked)),
+    ("messages_unacknowledged_ram", |details| {
+        Some(details.cached?.unacked)
+    }),
     ("message_bytes_ram", |details| Some(details.cached?.bytes)),
     ("head_message_timestamp", |details| details.head_timestamp),
     ("head_message_age_ms", |details| details.head_age_ms),
@@ -236,7 +382,8 @@ impl Object<'_> {
     fn begin(&mut self, name: &str) -> bool {
         let is_wanted = (self.is_wanted)(name);
         if is_wanted {
-            self.text.extend_from_slice(if self.text.is_empty() { b"{\"" } else { b",\"" });
+            self.text
+                .extend_from_slice(if self.text.is_empty() { b"{\"" } else { b",\"" });
             self.text.extend_from_slice(name.as_bytes());
             self.text.extend_from_slice(b"\":");
         }

@@ -17,29 +17,51 @@ const METADATA_COLUMNS: &str = "name durable auto_delete exclusive arguments typ
     effective_policy_definition owner_pid members delivery_limit";
 
 fn asks_leaders(columns: &[String]) -> bool {
-    !columns.iter().all(|column| METADATA_COLUMNS.split(' ').any(|known| known == column))
+    !columns
+        .iter()
+        .all(|column| METADATA_COLUMNS.split(' ').any(|known| known == column))
 }
 
 /// Whether the queues' leaders have to scan their messages for these columns.
 fn asks_in_detail(columns: &[String]) -> bool {
-    columns.iter().any(|column| DETAIL_FIELDS.iter().any(|(name, _)| name == column))
+    columns
+        .iter()
+        .any(|column| DETAIL_FIELDS.iter().any(|(name, _)| name == column))
 }
 
 impl Admin {
     pub(super) async fn list_queues(&self, request: &Request) -> Rows {
-        let (catalog, vhost, columns) = (self.view.catalog(), request.name("vhost"), &request.names("columns"));
-        // A node that waits for its cluster may not have applied the declarations that it has stored.
+        let (catalog, vhost, columns) = (
+            self.view.catalog(),
+            request.name("vhost"),
+            &request.names("columns"),
+        );
+        // A node that waits for its cluster may not have applied the declarations that it has
+        // stored.
         if catalog.queue_count(vhost) == 0 && !self.directory.is_up_to_date() {
             self.check_started()?;
         }
-        let [local, online, offline] = ["local", "online", "offline"].map(|flag| request.is_set(flag));
+        let [local, online, offline] =
+            ["local", "online", "offline"].map(|flag| request.is_set(flag));
         let (replicas, partitions) = match local || online != offline || asks_leaders(columns) {
-            true => join(self.replicas(Vec::new(), asks_in_detail(columns)), self.partitions()).await,
+            true => {
+                join(
+                    self.replicas(Vec::new(), asks_in_detail(columns)),
+                    self.partitions(),
+                )
+                .await
+            }
             false => Default::default(),
         };
         let mut nodes = Nodes::new(self, &partitions);
-        nodes.names.extend(catalog.forgotten().map(|(node, gone)| (node, gone.name.clone())));
-        let rows = catalog.queues(vhost).map(|queue| QueueRow::new(queue, &replicas, None));
+        nodes.names.extend(
+            catalog
+                .forgotten()
+                .map(|(node, gone)| (node, gone.name.clone())),
+        );
+        let rows = catalog
+            .queues(vhost)
+            .map(|queue| QueueRow::new(queue, &replicas, None));
         let rows = rows.filter(|row| match local {
             true => row.leader == Some(self.directory.node()),
             // Every queue either has a leader or is offline, so both flags together select all.
@@ -48,11 +70,20 @@ impl Admin {
         let rows = rows.map(|row| {
             // Here a replica is online only if it has answered.
             nodes.running = row.replicas.iter().map(|replica| replica.node).collect();
-            let shared = row.to_json(&nodes, Extent::Everything, false, &|name| columns.iter().any(|one| one == name));
+            let shared = row.to_json(&nodes, Extent::Everything, false, &|name| {
+                columns.iter().any(|one| one == name)
+            });
             let shared: Value = warren_admin_api::json::read(&shared).unwrap_or_default();
-            // A missing value is an empty string, as in rabbitmqctl. 0 would read as an empty queue.
-            let value = |column| self.queue_column(&row, &nodes, &shared, column).unwrap_or_else(|| "".into());
-            let mut listed: Value = columns.iter().map(|column| (column, value(column))).collect();
+            // A missing value is an empty string, as in rabbitmqctl. 0 would read as an empty
+            // queue.
+            let value = |column| {
+                self.queue_column(&row, &nodes, &shared, column)
+                    .unwrap_or_else(|| "".into())
+            };
+            let mut listed: Value = columns
+                .iter()
+                .map(|column| (column, value(column)))
+                .collect();
             if row.leader.is_none() && asks_leaders(columns) {
                 listed["counts_from"] = row.counts_from().into();
             }
@@ -61,25 +92,47 @@ impl Admin {
         Ok(rows.collect())
     }
 
-    /// A column that only the command line has, or shows in its own way; else the field of the `shared` row.
-    fn queue_column(&self, row: &QueueRow<'_>, nodes: &Nodes, shared: &Value, column: &str) -> Option<Value> {
+    /// A column that only the command line has, or shows in its own way; else the field of the
+    /// `shared` row.
+    fn queue_column(
+        &self,
+        row: &QueueRow<'_>,
+        nodes: &Nodes,
+        shared: &Value,
+        column: &str,
+    ) -> Option<Value> {
         let queue = row.queue;
         let informed = counted_by(row.replicas);
-        let exclusive = || informed?.consumers.iter().find(|consumer| consumer.exclusive);
+        let exclusive = || {
+            informed?
+                .consumers
+                .iter()
+                .find(|consumer| consumer.exclusive)
+        };
         // Scripts that monitor mirrored queues get the followers as mirrors.
         let mirrors = |members: &[NodeId]| {
-            let followers = nodes.sorted_names(members.iter().filter(|node| Some(**node) != row.leader));
+            let followers =
+                nodes.sorted_names(members.iter().filter(|node| Some(**node) != row.leader));
             followers.iter().map(|node| format!("<{node}>")).collect()
         };
         Some(match column {
             "arguments" => json!(Arguments::from(&queue.arguments.unpack())),
-            "pid" => pid(&row.leader.map(|node| nodes.name(node)).unwrap_or_default(), queue.group).into(),
+            "pid" => pid(
+                &row.leader.map(|node| nodes.name(node)).unwrap_or_default(),
+                queue.group,
+            )
+            .into(),
             "owner_pid" => self.pid(queue.exclusive_owner?).into(),
             "exclusive_consumer_pid" => self.consumer_pid(exclusive()?).into(),
             "exclusive_consumer_tag" => exclusive()?.tag.as_str().into(),
             "disk_reads" => informed?.reads.into(),
             "disk_writes" => (informed?.published * u64::from(!queue.is_transient())).into(),
-            "crash_reason" => row.replicas.iter().find_map(|replica| replica.crash.as_ref())?.to_string().into(),
+            "crash_reason" => row
+                .replicas
+                .iter()
+                .find_map(|replica| replica.crash.as_ref())?
+                .to_string()
+                .into(),
             "online" => json!(nodes.sorted_names(&nodes.running)),
             "mirror_pids" | "slave_pids" => mirrors(queue.nodes()),
             "synchronised_mirror_pids" | "synchronised_slave_pids" => mirrors(&nodes.running),
@@ -92,12 +145,23 @@ impl Admin {
     }
 
     /// Lists the queues for which no leader answers within the timeout.
-    pub(super) async fn list_unresponsive(&self, vhost: &str, timeout_ms: u64, local: bool) -> Rows {
+    pub(super) async fn list_unresponsive(
+        &self,
+        vhost: &str,
+        timeout_ms: u64,
+        local: bool,
+    ) -> Rows {
         let (catalog, own) = (self.view.catalog(), self.directory.node());
-        let mut silent: Vec<_> = catalog.queues(vhost).filter(|queue| !local || queue.nodes().contains(&own)).collect();
-        let until = tokio::time::Instant::now() + Duration::from_millis(timeout_ms).max(NODES_TIMEOUT);
+        let mut silent: Vec<_> = catalog
+            .queues(vhost)
+            .filter(|queue| !local || queue.nodes().contains(&own))
+            .collect();
+        let until =
+            tokio::time::Instant::now() + Duration::from_millis(timeout_ms).max(NODES_TIMEOUT);
         while !silent.is_empty() {
-            let replicas = self.replicas_of(silent.iter().map(|queue| queue.group).collect()).await;
+            let replicas = self
+                .replicas_of(silent.iter().map(|queue| queue.group).collect())
+                .await;
             silent.retain(|queue| QueueRow::new(queue, &replicas, None).leader.is_none());
             if tokio::time::Instant::now() >= until {
                 break;

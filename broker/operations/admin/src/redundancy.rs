@@ -1,5 +1,5 @@
-//! What keeps the cluster from surviving the loss of a node or a zone, as this node sees it. The log, the console, the
-//! metrics and `warrenctl redundancy_status` all show these findings.
+//! What keeps the cluster from surviving the loss of a node or a zone, as this node sees it. The
+//! log, the console, the metrics and `warrenctl redundancy_status` all show these findings.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +14,8 @@ use super::{Admin, Failure, Rows, json};
 
 /// The fewest replicas that survive the loss of one.
 const SAFE_SIZE: usize = 3;
-/// A finding is logged once it has lasted for so many polls, so that a node's restart makes no noise.
+/// A finding is logged once it has lasted for so many polls, so that a node's restart makes no
+/// noise.
 const LASTING_POLLS: u32 = 5;
 
 /// The kinds of findings, the most urgent first.
@@ -50,16 +51,27 @@ pub struct Findings(BTreeMap<(Kind, String), Finding>);
 impl Findings {
     /// How many groups the findings of this kind concern.
     pub fn count(&self, kind: Kind) -> u64 {
-        self.0.values().filter(|finding| finding.kind == kind).map(|finding| finding.groups as u64).sum()
+        self.0
+            .values()
+            .filter(|finding| finding.kind == kind)
+            .map(|finding| finding.groups as u64)
+            .sum()
     }
 
     /// Adds so many queues like the given one, or a finding about the whole cluster.
     fn add(&mut self, kind: Kind, cause: String, queues: Option<(&Queue, usize)>) {
         let example = queues.map(|(queue, _)| queue.resource().to_string());
-        let new = Finding { kind, groups: 0, example, text: String::new() };
+        let new = Finding {
+            kind,
+            groups: 0,
+            example,
+            text: String::new(),
+        };
         let finding = self.0.entry((kind, cause.clone())).or_insert(new);
         finding.groups += queues.map_or(1, |(_, count)| count);
-        let Finding { groups, example, .. } = &*finding;
+        let Finding {
+            groups, example, ..
+        } = &*finding;
         let what = match kind {
             Kind::QueuesWithoutMajority => "No majority",
             Kind::UnderReplicated => "Too few replicas",
@@ -79,20 +91,39 @@ impl Findings {
 pub(super) struct Warnings(BTreeMap<(Kind, String), (u32, String)>);
 
 impl Warnings {
-    /// Returns the findings to report now, and the ends of those that were reported, each as an event's kind and text.
+    /// Returns the findings to report now, and the ends of those that were reported, each as an
+    /// event's kind and text.
     pub(super) fn poll(&mut self, findings: &Findings, heard: &str) -> Vec<(&'static str, String)> {
-        let due = |kind| if kind == Kind::NoMajority { 1 } else { LASTING_POLLS };
+        let due = |kind| {
+            if kind == Kind::NoMajority {
+                1
+            } else {
+                LASTING_POLLS
+            }
+        };
         let (before, mut news) = (std::mem::take(&mut self.0), Vec::new());
-        for (key, finding) in findings.0.iter().filter(|((kind, _), _)| *kind != Kind::Moving) {
-            let polls = before.get(key).map_or(1, |(polls, _)| polls.saturating_add(1));
+        for (key, finding) in findings
+            .0
+            .iter()
+            .filter(|((kind, _), _)| *kind != Kind::Moving)
+        {
+            let polls = before
+                .get(key)
+                .map_or(1, |(polls, _)| polls.saturating_add(1));
             news.extend((polls == due(key.0)).then(|| ("redundancy", finding.text.clone())));
             self.0.insert(key.clone(), (polls, finding.text.clone()));
         }
         let has_ended = |key: &(Kind, String)| !self.0.contains_key(key);
-        for ((kind, _), (_, text)) in before.iter().filter(|(key, (polls, _))| *polls >= due(key.0) && has_ended(key)) {
+        for ((kind, _), (_, text)) in before
+            .iter()
+            .filter(|(key, (polls, _))| *polls >= due(key.0) && has_ended(key))
+        {
             match kind {
                 Kind::NoMajority if findings.count(*kind) > 0 => {}
-                Kind::NoMajority => news.push(("redundancy_end", format!("The majority is back, with {heard}"))),
+                Kind::NoMajority => news.push((
+                    "redundancy_end",
+                    format!("The majority is back, with {heard}"),
+                )),
                 _ => news.push(("redundancy_end", format!("This has ended: {text}"))),
             }
         }
@@ -103,16 +134,32 @@ impl Warnings {
 impl Admin {
     /// The names of the nodes, sorted and separated by commas.
     pub(super) fn names_of(&self, nodes: impl IntoIterator<Item = NodeId>) -> String {
-        Vec::from_iter(BTreeSet::from_iter(nodes.into_iter().map(|node| self.name_of(node)))).join(", ")
+        Vec::from_iter(BTreeSet::from_iter(
+            nodes.into_iter().map(|node| self.name_of(node)),
+        ))
+        .join(", ")
     }
 
     /// Asks no other node, and costs no more for many queues than for a few.
     pub fn redundancy(&self) -> Findings {
-        let (catalog, running, rules) = (self.view.catalog(), self.running_ids(), &self.info.reconciler);
-        let (members, mut findings) = (Vec::from_iter(self.nodes().into_keys()), Findings::default());
-        let unheard = |nodes: &[NodeId]| self.names_of(nodes.iter().copied().filter(|node| !running.contains(node)));
+        let (catalog, running, rules) = (
+            self.view.catalog(),
+            self.running_ids(),
+            &self.info.reconciler,
+        );
+        let (members, mut findings) = (
+            Vec::from_iter(self.nodes().into_keys()),
+            Findings::default(),
+        );
+        let unheard = |nodes: &[NodeId]| {
+            self.names_of(nodes.iter().copied().filter(|node| !running.contains(node)))
+        };
         if !reaches_majority(&members, &running) {
-            let text = format!("Node {} has no majority: it does not hear {}", self.info.name, unheard(&members));
+            let text = format!(
+                "Node {} has no majority: it does not hear {}",
+                self.info.name,
+                unheard(&members)
+            );
             findings.add(Kind::NoMajority, text, None);
         }
         if let Some(zone) = self.crowded_zone(&catalog, &members) {
@@ -124,67 +171,124 @@ impl Admin {
         }
         let is_paused = catalog.is_reconciliation_paused();
         if is_paused {
-            findings.add(Kind::Paused, "Reconciliation is paused until resume_reconciliation".to_owned(), None);
+            findings.add(
+                Kind::Paused,
+                "Reconciliation is paused until resume_reconciliation".to_owned(),
+                None,
+            );
         }
-        let new =
-            self.names_of(catalog.nodes().filter(|(_, known)| known.awaits_share && known.live).map(|(node, _)| node));
+        let new = self.names_of(
+            catalog
+                .nodes()
+                .filter(|(_, known)| known.awaits_share && known.live)
+                .map(|(node, _)| node),
+        );
         if !new.is_empty() && rules.is_enabled && !is_paused {
             let usable = self.usable_nodes(&catalog);
-            let away = self.names_of(members.iter().copied().filter(|node| !usable.contains(node)));
-            let why = if away.is_empty() { away } else { format!("; down or drained: {away}") };
-            findings.add(Kind::Moving, format!("Yet to get a share of the replicas and leaders: {new}{why}"), None);
+            let away = self.names_of(
+                members
+                    .iter()
+                    .copied()
+                    .filter(|node| !usable.contains(node)),
+            );
+            let why = if away.is_empty() {
+                away
+            } else {
+                format!("; down or drained: {away}")
+            };
+            findings.add(
+                Kind::Moving,
+                format!("Yet to get a share of the replicas and leaders: {new}{why}"),
+                None,
+            );
         }
         // Nobody expects redundancy of a node that was never meant to have company.
-        let is_single = members.len() == 1 && self.info.target_size <= 1 && catalog.forgotten().next().is_none();
-        let size_max = if is_single { 1 } else { members.len().max(SAFE_SIZE) };
+        let is_single = members.len() == 1
+            && self.info.target_size <= 1
+            && catalog.forgotten().next().is_none();
+        let size_max = if is_single {
+            1
+        } else {
+            members.len().max(SAFE_SIZE)
+        };
         for (queue, count) in catalog.layouts() {
             let (replicas, size) = (queue.wanted(), rules.size_of(queue).min(size_max));
             let mut add = |kind, cause| findings.add(kind, cause, Some((queue, count)));
-            let up = replicas.iter().filter(|node| running.contains(node)).count();
-            if !reaches_majority(queue.replicas(), &running) && !reaches_majority(replicas, &running) {
-                add(Kind::QueuesWithoutMajority, format!("no answer from {}", unheard(queue.replicas())));
+            let up = replicas
+                .iter()
+                .filter(|node| running.contains(node))
+                .count();
+            if !reaches_majority(queue.replicas(), &running)
+                && !reaches_majority(replicas, &running)
+            {
+                add(
+                    Kind::QueuesWithoutMajority,
+                    format!("no answer from {}", unheard(queue.replicas())),
+                );
             }
             if up < size.min(replicas.len()) {
-                add(Kind::UnderReplicated, format!("no answer from {}", unheard(replicas)));
+                add(
+                    Kind::UnderReplicated,
+                    format!("no answer from {}", unheard(replicas)),
+                );
             } else if replicas.len() < size {
                 let free = members.iter().filter(|node| !replicas.contains(node));
-                let why = match free.clone().find(|node| !queue.wish().excluded.contains(node)) {
+                let why = match free
+                    .clone()
+                    .find(|node| !queue.wish().excluded.contains(node))
+                {
                     None if free.count() == 0 => "add a node",
                     None => "an operator has taken them off the other nodes",
                     Some(_) if !rules.is_enabled => "cluster.reconcile is off",
                     Some(_) if is_paused => "reconciliation is paused",
-                    Some(_) => "more are added when a node in a suitable zone is up, not drained, and has disk space",
+                    Some(_) => {
+                        "more are added when a node in a suitable zone is up, not drained, and has \
+                         disk space"
+                    }
                 };
                 let nodes = self.names_of(replicas.iter().copied());
-                add(Kind::UnderReplicated, format!("{} of {size}, on {nodes}; {why}", replicas.len()));
+                add(
+                    Kind::UnderReplicated,
+                    format!("{} of {size}, on {nodes}; {why}", replicas.len()),
+                );
             }
             if let Some(zone) = self.crowded_zone(&catalog, replicas) {
-                add(Kind::ZoneMajority, format!("half of the replicas or more are in {zone}"));
+                add(
+                    Kind::ZoneMajority,
+                    format!("half of the replicas or more are in {zone}"),
+                );
             }
             match unheard(replicas) {
                 _ if queue.moves().is_none() => {}
-                away if away.is_empty() => add(Kind::Moving, "they catch up with their leaders".to_owned()),
+                away if away.is_empty() => {
+                    add(Kind::Moving, "they catch up with their leaders".to_owned())
+                }
                 away => add(Kind::Moving, format!("they wait for {away}")),
             }
         }
         findings
     }
 
-    /// Names the zone that has several of these voters, and without which the others are no majority. `None` also in a
-    /// cluster that has only one zone.
+    /// Names the zone that has several of these voters, and without which the others are no
+    /// majority. `None` also in a cluster that has only one zone.
     fn crowded_zone(&self, catalog: &Catalog, voters: &[NodeId]) -> Option<String> {
         let is_crowded = |count: usize| count > 1 && 2 * count >= voters.len();
-        let zones = voters.iter().filter(|node| is_crowded(catalog.count_in_zone_of(**node, voters)));
+        let zones = voters
+            .iter()
+            .filter(|node| is_crowded(catalog.count_in_zone_of(**node, voters)));
         let zone = zones.filter_map(|node| catalog.zone(*node)).min()?;
-        let (inside, outside): (Vec<_>, Vec<_>) =
-            catalog.nodes().map(|(node, _)| node).partition(|node| catalog.zone(*node) == Some(zone));
+        let (inside, outside): (Vec<_>, Vec<_>) = catalog
+            .nodes()
+            .map(|(node, _)| node)
+            .partition(|node| catalog.zone(*node) == Some(zone));
         (!outside.is_empty()).then(|| format!("zone {zone} ({})", self.names_of(inside)))
     }
 
     /// One row: the findings, and each node's zone and share.
     pub(super) fn redundancy_status(&self) -> serde_json::Value {
         let (catalog, running) = (self.view.catalog(), self.running_ids());
-        let by_name = BTreeMap::from_iter(self.nodes().into_iter().map(|(node, name)| (name, node)));
+        let by_name =
+            BTreeMap::from_iter(self.nodes().into_iter().map(|(node, name)| (name, node)));
         let nodes = by_name.into_iter().map(|(name, node)| {
             let (zone, load) = (catalog.zone(node).unwrap_or_default(), catalog.load(node));
             let running = running.contains(&node);
@@ -196,18 +300,38 @@ impl Admin {
     /// Fails while there is any finding, or a replica that is not opened or restored yet.
     pub(super) async fn check_redundancy(&self) -> Rows {
         self.check_started()?;
-        let mut texts = Vec::from_iter(self.redundancy().0.into_values().map(|finding| finding.text));
+        let mut texts = Vec::from_iter(
+            self.redundancy()
+                .0
+                .into_values()
+                .map(|finding| finding.text),
+        );
         if texts.is_empty() {
             let replicas = self.replicas_of(Vec::new()).await.into_values().flatten();
-            let late = Vec::from_iter(replicas.filter(|replica| replica.may_have_lost_log).map(|replica| replica.node));
+            let late = Vec::from_iter(
+                replicas
+                    .filter(|replica| replica.may_have_lost_log)
+                    .map(|replica| replica.node),
+            );
             let (count, nodes) = (late.len(), self.names_of(BTreeSet::from_iter(late)));
-            texts.extend((count > 0).then(|| format!("Replicas yet to be opened or restored: {count}, on {nodes}")));
+            texts
+                .extend((count > 0).then(|| {
+                    format!("Replicas yet to be opened or restored: {count}, on {nodes}")
+                }));
         }
-        if texts.is_empty() { Ok(Vec::new()) } else { Err(Failure::new(Cause::Unavailable, texts.join("\n"))) }
+        if texts.is_empty() {
+            Ok(Vec::new())
+        } else {
+            Err(Failure::new(Cause::Unavailable, texts.join("\n")))
+        }
     }
 }
 
 /// The change that pauses the reconciler, or resumes it. Moves that have begun go on.
 pub(super) fn pause(pauses: bool) -> Change {
-    Change::SetParameter(Parameter { name: PAUSE_PARAMETER.to_owned(), value: json(&pauses), ..Parameter::default() })
+    Change::SetParameter(Parameter {
+        name: PAUSE_PARAMETER.to_owned(),
+        value: json(&pauses),
+        ..Parameter::default()
+    })
 }

@@ -1,7 +1,8 @@
 //! The progress of replays, and requests to stop them.
 //!
-//! A replay runs on the node that received the request. That node sends its progress to all others, which keep a copy
-//! in memory. If only copies of a running replay are left, its node has died, and the replay is reported as interrupted.
+//! A replay runs on the node that received the request. That node sends its progress to all others,
+//! which keep a copy in memory. If only copies of a running replay are left, its node has died, and
+//! the replay is reported as interrupted.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -32,7 +33,10 @@ impl Replays {
     }
 
     pub(super) fn rows(&self) -> Vec<String> {
-        self.all().values().map(|replay| json(&replay.row)).collect()
+        self.all()
+            .values()
+            .map(|replay| json(&replay.row))
+            .collect()
     }
 
     fn row(&self, id: u32) -> Option<ReplayRow> {
@@ -45,8 +49,8 @@ impl Replays {
         }
     }
 
-    /// Stores another node's progress. A running replay is stored as interrupted: while its node answers, that node's own row
-    /// takes precedence in [`merge`].
+    /// Stores another node's progress. A running replay is stored as interrupted: while its node
+    /// answers, that node's own row takes precedence in [`merge`].
     pub(super) fn insert_copy(&self, mut row: ReplayRow) {
         if row.state == ReplayState::Running {
             row.state = ReplayState::Interrupted;
@@ -56,9 +60,19 @@ impl Replays {
 
     fn insert(&self, row: ReplayRow) {
         let mut all = self.all();
-        all.insert(row.id, Replay { row, shall_stop: false });
-        let history = all.values().filter(|replay| replay.row.state != ReplayState::Running);
-        let history: Vec<(u64, u32)> = history.map(|replay| (replay.row.started_at, replay.row.id)).collect();
+        all.insert(
+            row.id,
+            Replay {
+                row,
+                shall_stop: false,
+            },
+        );
+        let history = all
+            .values()
+            .filter(|replay| replay.row.state != ReplayState::Running);
+        let history: Vec<(u64, u32)> = history
+            .map(|replay| (replay.row.started_at, replay.row.id))
+            .collect();
         if history.len() > HISTORY_MAX
             && let Some((_, oldest)) = history.iter().min()
         {
@@ -69,7 +83,13 @@ impl Replays {
 
 /// Keeps the most recent row of each replay.
 fn merge(mut rows: Vec<ReplayRow>) -> Vec<ReplayRow> {
-    rows.sort_by_key(|row| (row.id, row.state == ReplayState::Interrupted, std::cmp::Reverse(row.moved)));
+    rows.sort_by_key(|row| {
+        (
+            row.id,
+            row.state == ReplayState::Interrupted,
+            std::cmp::Reverse(row.moved),
+        )
+    });
     rows.dedup_by_key(|row| row.id);
     rows
 }
@@ -77,7 +97,9 @@ fn merge(mut rows: Vec<ReplayRow>) -> Vec<ReplayRow> {
 impl Admin {
     pub(super) async fn list_replays(&self) -> Rows {
         let rows = self.rows_of_all(Question::Replays).await;
-        let rows = rows.iter().filter_map(|row| warren_admin_api::json::read(row).ok());
+        let rows = rows
+            .iter()
+            .filter_map(|row| warren_admin_api::json::read(row).ok());
         Ok(merge(rows.collect()).iter().map(json).collect())
     }
 
@@ -93,7 +115,9 @@ impl Admin {
         actix_rt::spawn(async move {
             while let Some(row) = admin.replays.row(id) {
                 let has_ended = row.state != ReplayState::Running;
-                admin.rows_of_all(Question::ReplayProgress { row: Box::new(row) }).await;
+                admin
+                    .rows_of_all(Question::ReplayProgress { row: Box::new(row) })
+                    .await;
                 if has_ended {
                     break;
                 }
@@ -119,7 +143,10 @@ mod tests {
 
     #[test]
     fn a_replay_is_interrupted_only_if_its_node_does_not_report_it() {
-        let own = |moved| ReplayRow { moved, ..ReplayRow::default() };
+        let own = |moved| ReplayRow {
+            moved,
+            ..ReplayRow::default()
+        };
         let copy = |moved| {
             let replays = Replays::default();
             replays.insert_copy(own(moved));

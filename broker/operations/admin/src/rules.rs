@@ -17,14 +17,33 @@ pub struct Rules {
 
 impl Rules {
     pub fn of(config: &Config) -> Self {
-        let hashed = |User { name, password, tags, .. }: &User| {
-            let hash =
-                || PasswordHash::new(config.users.password_hashing, rand::random(), password.reveal().as_bytes());
-            AddUser { name: name.as_str().into(), password: (!password.is_empty()).then(hash), tags: tags.clone() }
+        let hashed = |User {
+                          name,
+                          password,
+                          tags,
+                          ..
+                      }: &User| {
+            let hash = || {
+                PasswordHash::new(
+                    config.users.password_hashing,
+                    rand::random(),
+                    password.reveal().as_bytes(),
+                )
+            };
+            AddUser {
+                name: name.as_str().into(),
+                password: (!password.is_empty()).then(hash),
+                tags: tags.clone(),
+            }
         };
         Self {
             defaults: config.defaults.clone(),
-            users: config.defaults.users.iter().map(|rule| hashed(&rule.value)).collect(),
+            users: config
+                .defaults
+                .users
+                .iter()
+                .map(|rule| hashed(&rule.value))
+                .collect(),
             passwords: config.users.password_rules.clone(),
             queues: config.queues.clone(),
         }
@@ -32,13 +51,33 @@ impl Rules {
 
     /// What a new vhost with this name begins with.
     pub fn defaults(&self, vhost: &str) -> VhostDefaults {
-        let limits = self.defaults.vhost_limits.iter().find(|rule| rule.matches(vhost));
-        let policies = self.defaults.operator_policies.iter().filter(|rule| rule.matches(vhost));
-        let users = self.defaults.users.iter().zip(&self.users).filter(|(rule, _)| rule.matches(vhost));
+        let limits = self
+            .defaults
+            .vhost_limits
+            .iter()
+            .find(|rule| rule.matches(vhost));
+        let policies = self
+            .defaults
+            .operator_policies
+            .iter()
+            .filter(|rule| rule.matches(vhost));
+        let users = self
+            .defaults
+            .users
+            .iter()
+            .zip(&self.users)
+            .filter(|(rule, _)| rule.matches(vhost));
         VhostDefaults {
             limits: limits.map(|rule| rule.value.clone()).unwrap_or_default(),
-            policies: policies.map(|rule| SetPolicy { vhost: vhost.into(), ..rule.value.clone() }).collect(),
-            users: users.map(|(rule, user)| (user.clone(), rule.value.permissions.clone())).collect(),
+            policies: policies
+                .map(|rule| SetPolicy {
+                    vhost: vhost.into(),
+                    ..rule.value.clone()
+                })
+                .collect(),
+            users: users
+                .map(|(rule, user)| (user.clone(), rule.value.permissions.clone()))
+                .collect(),
         }
     }
 }

@@ -1,4 +1,5 @@
-//! The sections of AMQP 1.0 messages as JSON, to show and to publish them. Times are in milliseconds since 1970.
+//! The sections of AMQP 1.0 messages as JSON, to show and to publish them. Times are in
+//! milliseconds since 1970.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -6,18 +7,21 @@ use bytes::{Bytes, BytesMut};
 use serde_json::{Map, Value as Json, json};
 use warren_model::amqp10::convert::urn;
 use warren_model::amqp10::sections::{
-    APPLICATION_PROPERTIES, DATA, FOOTER, HEADER, MESSAGE_ANNOTATIONS, PROPERTIES, Property, SEQUENCE, VALUE,
+    APPLICATION_PROPERTIES, DATA, FOOTER, HEADER, MESSAGE_ANNOTATIONS, PROPERTIES, Property,
+    SEQUENCE, VALUE,
 };
 use warren_model::amqp10::{Value, Writer};
 use warren_model::message::format::own_sections;
 use warren_model::types::short_str::cut_to;
 use warren_proto::record::Stored;
 
-/// How many bytes, and how many values, of a body are decoded. As JSON, they take many times as much memory.
+/// How many bytes, and how many values, of a body are decoded. As JSON, they take many times as
+/// much memory.
 const DECODED_MAX: usize = 64 << 10;
 
-/// The sections of a publish payload as they were published; `None` for a message of another protocol. `value` has a
-/// body that is not data. Of one with more than `len_max` bytes, only the start of a string is shown.
+/// The sections of a publish payload as they were published; `None` for a message of another
+/// protocol. `value` has a body that is not data. Of one with more than `len_max` bytes, only the
+/// start of a string is shown.
 pub fn to_json(payload: &[u8], len_max: usize) -> Option<Json> {
     let sections = own_sections(&Stored::decode(payload).ok()?)?;
     let (header, body, len_max) = (sections.header(), sections.body, len_max.min(DECODED_MAX));
@@ -32,17 +36,27 @@ pub fn to_json(payload: &[u8], len_max: usize) -> Option<Json> {
     };
     let (kind, value): (_, Option<Json>) = match body.kind() {
         DATA => ("data", None),
-        SEQUENCE => ("amqp-sequence", body.all(SEQUENCE).map(&mut decode).collect()),
+        SEQUENCE => (
+            "amqp-sequence",
+            body.all(SEQUENCE).map(&mut decode).collect(),
+        ),
         _ => ("amqp-value", body.all(VALUE).next().and_then(&mut decode)),
     };
-    let header =
-        [("durable", json!(header.durable)), ("priority", json!(header.priority)), ("ttl", json!(header.ttl_ms))];
-    let properties = Property::ALL.map(|(property, name)| (name, show(sections.property(property))));
+    let header = [
+        ("durable", json!(header.durable)),
+        ("priority", json!(header.priority)),
+        ("ttl", json!(header.ttl_ms)),
+    ];
+    let properties =
+        Property::ALL.map(|(property, name)| (name, show(sections.property(property))));
     Some(without_nulls([
         ("header", without_nulls(header)),
         ("message_annotations", show(sections.annotations)),
         ("properties", without_nulls(properties)),
-        ("application_properties", show(sections.application_properties)),
+        (
+            "application_properties",
+            show(sections.application_properties),
+        ),
         ("body", kind.into()),
         ("value", value.into()),
         ("footer", body.all(FOOTER).next().and_then(decode).into()),
@@ -50,7 +64,10 @@ pub fn to_json(payload: &[u8], len_max: usize) -> Option<Json> {
 }
 
 fn without_nulls<const N: usize>(fields: [(&str, Json); N]) -> Json {
-    fields.into_iter().filter(|(_, value)| !value.is_null()).collect()
+    fields
+        .into_iter()
+        .filter(|(_, value)| !value.is_null())
+        .collect()
 }
 
 /// The value must have passed [`Value::check`].
@@ -63,7 +80,9 @@ pub(super) fn show(value: Value<'_>) -> Json {
         Value::Char(code) => json!(char::from_u32(code)),
         Value::Uuid(bytes) => urn(bytes).into(),
         Value::Decimal(bytes) => BASE64.encode(bytes).into(),
-        Value::Binary(bytes) => str::from_utf8(bytes).map_or_else(|_| BASE64.encode(bytes).into(), Json::from),
+        Value::Binary(bytes) => {
+            str::from_utf8(bytes).map_or_else(|_| BASE64.encode(bytes).into(), Json::from)
+        }
         Value::String(text) | Value::Symbol(text) => text.into(),
         Value::List(items) | Value::Array(items) => items.iter().map(show).collect(),
         Value::Map(_) => {
@@ -80,8 +99,8 @@ pub(super) fn show(value: Value<'_>) -> Json {
     }
 }
 
-/// Encodes a message whose sections are given as [`to_json`] shows them. `payload` becomes a data section, or a string
-/// if `body` is `amqp-value`.
+/// Encodes a message whose sections are given as [`to_json`] shows them. `payload` becomes a data
+/// section, or a string if `body` is `amqp-value`.
 pub fn from_json(mut sections: Map<String, Json>, payload: &[u8]) -> Result<Bytes, String> {
     let mut take = |name: &str| match sections.remove(name) {
         None => Ok(Map::new()),
@@ -90,19 +109,36 @@ pub fn from_json(mut sections: Map<String, Json>, payload: &[u8]) -> Result<Byte
     };
     let mut message = BytesMut::new();
     let out = &mut Writer::new(&mut message);
-    put_fields(out, HEADER, &["durable", "priority", "ttl"], &take("header")?)?;
-    put_map(out.described(MESSAGE_ANNOTATIONS), &take("message_annotations")?, Value::Symbol);
-    put_fields(out, PROPERTIES, &Property::ALL.map(|(_, name)| name), &take("properties")?)?;
+    put_fields(
+        out,
+        HEADER,
+        &["durable", "priority", "ttl"],
+        &take("header")?,
+    )?;
+    put_map(
+        out.described(MESSAGE_ANNOTATIONS),
+        &take("message_annotations")?,
+        Value::Symbol,
+    );
+    put_fields(
+        out,
+        PROPERTIES,
+        &Property::ALL.map(|(_, name)| name),
+        &take("properties")?,
+    )?;
     let own = take("application_properties")?;
-    if own.values().any(|value| value.is_array() || value.is_object()) {
+    if own
+        .values()
+        .any(|value| value.is_array() || value.is_object())
+    {
         return Err("application_properties must have simple values".to_owned());
     }
     put_map(out.described(APPLICATION_PROPERTIES), &own, Value::String);
     match sections.remove("body").as_ref().map(Json::as_str) {
         None | Some(Some("data")) => out.described(DATA).put(payload),
-        Some(Some("amqp-value")) => {
-            out.described(VALUE).put(str::from_utf8(payload).map_err(|_| "an amqp-value must be text")?)
-        }
+        Some(Some("amqp-value")) => out
+            .described(VALUE)
+            .put(str::from_utf8(payload).map_err(|_| "an amqp-value must be text")?),
         Some(_) => return Err("body must be data or amqp-value".to_owned()),
     }
     match sections.keys().next() {
@@ -112,14 +148,20 @@ pub fn from_json(mut sections: Map<String, Json>, payload: &[u8]) -> Result<Byte
 }
 
 /// Writes a section that is a list of the fields `names`.
-fn put_fields(out: &mut Writer<'_>, code: u8, names: &[&str], given: &Map<String, Json>) -> Result<(), String> {
+fn put_fields(
+    out: &mut Writer<'_>,
+    code: u8,
+    names: &[&str],
+    given: &Map<String, Json>,
+) -> Result<(), String> {
     let mut fields = vec![Value::Null; names.len()];
     for (name, value) in given {
         let at = names.iter().position(|known| known == name);
         let at = at.ok_or_else(|| format!("there is no field {name}"))?;
         fields[at] = field(name, value).ok_or_else(|| format!("{name} cannot be {value}"))?;
     }
-    out.described(code).list(|list| fields.into_iter().for_each(|field| list.put(field)));
+    out.described(code)
+        .list(|list| fields.into_iter().for_each(|field| list.put(field)));
     Ok(())
 }
 
@@ -167,7 +209,10 @@ mod tests {
     use super::*;
 
     fn encode(sections: &Json) -> Result<Bytes, String> {
-        from_json(sections.as_object().cloned().expect("an object"), "größer".as_bytes())
+        from_json(
+            sections.as_object().cloned().expect("an object"),
+            "größer".as_bytes(),
+        )
     }
 
     #[test]
@@ -182,8 +227,13 @@ mod tests {
         let message = encode(&sections).expect("valid sections");
         let Incoming { head, body, .. } = Incoming::read(&message).expect("a message");
         let mut payload = BytesMut::new();
-        Publish { format: head.format, properties: &head.properties, body: &[body], ..Publish::default() }
-            .encode(&mut payload);
+        Publish {
+            format: head.format,
+            properties: &head.properties,
+            body: &[body],
+            ..Publish::default()
+        }
+        .encode(&mut payload);
         sections["value"] = "grö".into();
         assert_eq!(to_json(&payload, 5), Some(sections));
     }
@@ -191,8 +241,14 @@ mod tests {
     #[test]
     fn mistakes_are_named() {
         for (sections, text) in [
-            (json!({"header": {"priority": 256}}), "priority cannot be 256"),
-            (json!({"properties": {"title": "t"}}), "there is no field title"),
+            (
+                json!({"header": {"priority": 256}}),
+                "priority cannot be 256",
+            ),
+            (
+                json!({"properties": {"title": "t"}}),
+                "there is no field title",
+            ),
             (json!({"footer": {}}), "footer cannot be published"),
             (json!({"body": 1}), "body must be data or amqp-value"),
         ] {

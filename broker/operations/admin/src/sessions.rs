@@ -1,5 +1,5 @@
-//! The rows of AMQP 1.0 sessions and links, with the fields of RabbitMQ's HTTP API. Windows and ids count transfer
-//! frames.
+//! The rows of AMQP 1.0 sessions and links, with the fields of RabbitMQ's HTTP API. Windows and ids
+//! count transfer frames.
 
 use serde_json::{Value as Json, json};
 use warren_model::amqp10::Value;
@@ -7,7 +7,8 @@ use warren_session::session::describe::{ConnectionInfo, LinkInfo};
 
 use super::sections::show;
 
-/// A filter with more values is shown without them. As JSON, they take many times the memory that the client pays for.
+/// A filter with more values is shown without them. As JSON, they take many times the memory that
+/// the client pays for.
 const FILTER_VALUES_MAX: usize = 64;
 
 pub(super) fn sessions(connection: &ConnectionInfo) -> impl Iterator<Item = String> {
@@ -33,8 +34,13 @@ pub(super) fn sessions(connection: &ConnectionInfo) -> impl Iterator<Item = Stri
 pub(super) fn links(connection: &ConnectionInfo) -> Vec<String> {
     let mut rows = Vec::new();
     for channel in &connection.channels {
-        let Some(session) = &channel.amqp10 else { continue };
-        for (direction, links) in [("incoming", &session.incoming_links), ("outgoing", &session.outgoing_links)] {
+        let Some(session) = &channel.amqp10 else {
+            continue;
+        };
+        for (direction, links) in [
+            ("incoming", &session.incoming_links),
+            ("outgoing", &session.outgoing_links),
+        ] {
             for link in links {
                 let row = json!({
                     "connection": connection.name,

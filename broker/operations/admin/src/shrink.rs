@@ -1,8 +1,9 @@
-//! Checks, from one node's view, whether a forced recovery of a queue from that node's replica is allowed.
+//! Checks, from one node's view, whether a forced recovery of a queue from that node's replica is
+//! allowed.
 //!
-//! It is allowed only after quorum loss, and only from a replica that has all entries known to be committed.
-//! Unreachable replicas that are still running are fenced off by the group, and messages that they confirm meanwhile
-//! are lost.
+//! It is allowed only after quorum loss, and only from a replica that has all entries known to be
+//! committed. Unreachable replicas that are still running are fenced off by the group, and messages
+//! that they confirm meanwhile are lost.
 
 use warren_admin_api::Cause;
 use warren_cluster::NodeId;
@@ -21,7 +22,9 @@ pub(super) enum Refusal {
     LostHere,
     #[error("node {0} has a more recent replica: run the command there")]
     HeldElsewhere(NodeId),
-    #[error("node {0} has not opened its replica yet, which may be the most recent: try again later")]
+    #[error(
+        "node {0} has not opened its replica yet, which may be the most recent: try again later"
+    )]
     Opening(NodeId),
 }
 
@@ -37,13 +40,22 @@ impl Refusal {
 
 /// Whether a majority of these replicas is on reachable nodes.
 pub(super) fn reaches_majority(replicas: &[NodeId], running: &[NodeId]) -> bool {
-    let heard = replicas.iter().filter(|node| running.contains(node)).count();
+    let heard = replicas
+        .iter()
+        .filter(|node| running.contains(node))
+        .count();
     2 * heard > replicas.len()
 }
 
-/// Checks that a queue may be recovered from the replica on node `own`. `replicas`: the queue's placement. `running`:
-/// the reachable nodes, including this one. `known`: the replicas that those nodes report.
-pub(super) fn check(own: NodeId, replicas: &[NodeId], running: &[NodeId], known: &[Replica]) -> Result<(), Refusal> {
+/// Checks that a queue may be recovered from the replica on node `own`. `replicas`: the queue's
+/// placement. `running`: the reachable nodes, including this one. `known`: the replicas that those
+/// nodes report.
+pub(super) fn check(
+    own: NodeId,
+    replicas: &[NodeId],
+    running: &[NodeId],
+    known: &[Replica],
+) -> Result<(), Refusal> {
     if !replicas.contains(&own) {
         return Err(Refusal::NotHere);
     }
@@ -57,7 +69,8 @@ pub(super) fn check(own: NodeId, replicas: &[NodeId], running: &[NodeId], known:
     let is_intact = |replica: &&Replica| replica.may_survive();
     let here = known.iter().find(|replica| replica.node == own);
     let here = here.filter(is_intact).ok_or(Refusal::LostHere)?;
-    // If another survivor has committed entries that this replica lacks, the recovery must start from that one.
+    // If another survivor has committed entries that this replica lacks, the recovery must start
+    // from that one.
     let is_ahead = |other: &&Replica| other.commit > here.last_index;
     match known.iter().filter(is_intact).find(is_ahead) {
         Some(other) => Err(Refusal::HeldElsewhere(other.node)),
@@ -70,13 +83,19 @@ mod tests {
     use super::*;
 
     fn replica(node: NodeId, last_index: u64, commit: u64) -> Replica {
-        Replica { node, last_index: Some(last_index), commit: Some(commit), ..Replica::default() }
+        Replica {
+            node,
+            last_index: Some(last_index),
+            commit: Some(commit),
+            ..Replica::default()
+        }
     }
 
     #[test]
     fn an_intact_survivor_may_recover() {
         assert_eq!(check(1, &[1, 2, 3], &[1, 4], &[replica(1, 9, 7)]), Ok(()));
-        // Two of five replicas survive, and node 1 has every entry that node 2 knows to be committed.
+        // Two of five replicas survive, and node 1 has every entry that node 2 knows to be
+        // committed.
         let both = [replica(1, 9, 7), replica(2, 12, 9)];
         assert_eq!(check(1, &[1, 2, 3, 4, 5], &[1, 2], &both), Ok(()));
     }
@@ -85,7 +104,10 @@ mod tests {
     fn recovery_is_refused_while_a_majority_runs() {
         let here = [replica(1, 9, 7)];
         for running in [&[1, 2][..], &[1, 2, 3], &[2, 3]] {
-            assert_eq!(check(1, &[1, 2, 3], running, &here), Err(Refusal::MajorityRuns));
+            assert_eq!(
+                check(1, &[1, 2, 3], running, &here),
+                Err(Refusal::MajorityRuns)
+            );
         }
         // Half of the replicas are not a majority.
         assert_eq!(check(1, &[1, 2], &[1], &here), Ok(()));
@@ -93,20 +115,42 @@ mod tests {
 
     #[test]
     fn only_votes_make_a_majority() {
-        let lost = |node| Replica { may_have_lost_log: true, ..replica(node, 12, 12) };
+        let lost = |node| Replica {
+            may_have_lost_log: true,
+            ..replica(node, 12, 12)
+        };
         let all = [1, 2, 3];
-        assert_eq!(check(1, &all, &all, &[replica(1, 9, 7), lost(2), lost(3)]), Ok(()));
-        assert_eq!(check(1, &all, &[1, 2], &[replica(1, 9, 7), lost(2)]), Ok(()));
-        assert_eq!(check(1, &all, &all, &[replica(1, 9, 7), lost(2)]), Err(Refusal::MajorityRuns));
+        assert_eq!(
+            check(1, &all, &all, &[replica(1, 9, 7), lost(2), lost(3)]),
+            Ok(())
+        );
+        assert_eq!(
+            check(1, &all, &[1, 2], &[replica(1, 9, 7), lost(2)]),
+            Ok(())
+        );
+        assert_eq!(
+            check(1, &all, &all, &[replica(1, 9, 7), lost(2)]),
+            Err(Refusal::MajorityRuns)
+        );
         // One of two voters restores the other. A learner does not replace it.
-        let partner = Replica { is_pair: true, voters: vec![1, 2], ..replica(1, 9, 7) };
-        assert_eq!(check(1, &[1, 2], &all, &[partner.clone(), lost(2)]), Err(Refusal::MajorityRuns));
+        let partner = Replica {
+            is_pair: true,
+            voters: vec![1, 2],
+            ..replica(1, 9, 7)
+        };
+        assert_eq!(
+            check(1, &[1, 2], &all, &[partner.clone(), lost(2)]),
+            Err(Refusal::MajorityRuns)
+        );
         assert_eq!(check(1, &all, &[1, 3], &[partner]), Ok(()));
     }
 
     #[test]
     fn recovery_is_refused_after_log_loss() {
-        let fresh = Replica { may_have_lost_log: true, ..replica(1, 0, 0) };
+        let fresh = Replica {
+            may_have_lost_log: true,
+            ..replica(1, 0, 0)
+        };
         assert_eq!(check(1, &[1, 2, 3], &[1], &[fresh]), Err(Refusal::LostHere));
         assert_eq!(check(1, &[1, 2, 3], &[1], &[]), Err(Refusal::LostHere));
         assert_eq!(check(4, &[1, 2, 3], &[4], &[]), Err(Refusal::NotHere));
@@ -116,9 +160,20 @@ mod tests {
     fn only_the_most_up_to_date_survivor_may_recover() {
         let both = [replica(1, 9, 7), replica(2, 12, 10)];
         let all = [1, 2, 3, 4, 5];
-        assert_eq!(check(1, &all, &[1, 2], &both), Err(Refusal::HeldElsewhere(2)));
+        assert_eq!(
+            check(1, &all, &[1, 2], &both),
+            Err(Refusal::HeldElsewhere(2))
+        );
         assert_eq!(check(2, &all, &[1, 2], &both), Ok(()));
-        assert_eq!(check(1, &all, &[1, 2], &[replica(1, 9, 7), Replica::opening(9, 2)]), Err(Refusal::Opening(2)));
+        assert_eq!(
+            check(
+                1,
+                &all,
+                &[1, 2],
+                &[replica(1, 9, 7), Replica::opening(9, 2)]
+            ),
+            Err(Refusal::Opening(2))
+        );
     }
 
     #[test]

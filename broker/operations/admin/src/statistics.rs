@@ -17,20 +17,28 @@ impl Admin {
     pub async fn queue_metrics(&self, groups: Vec<GroupId>, spans: Spans) -> Reported {
         let mut best = Reported::default();
         let rank = |metrics: &QueueMetrics| metrics.stand_in_at.unwrap_or(u64::MAX);
-        for (node, metrics) in self.statistics::<QueueMetrics>(RowKind::Queues(groups), spans).await {
-            if best.get(&metrics.group).is_none_or(|(_, known)| rank(known) < rank(&metrics)) {
+        for (node, metrics) in self
+            .statistics::<QueueMetrics>(RowKind::Queues(groups), spans)
+            .await
+        {
+            if best
+                .get(&metrics.group)
+                .is_none_or(|(_, known)| rank(known) < rank(&metrics))
+            {
                 best.insert(metrics.group, (node, metrics));
             }
         }
         best
     }
 
-    /// Finds out which queues without a leader this node stands in for. Nodes that hear each other choose alike.
+    /// Finds out which queues without a leader this node stands in for. Nodes that hear each other
+    /// choose alike.
     pub(super) async fn choose_stand_ins(&self) {
         let groups = self.own_statistics().leaderless();
         if !groups.is_empty() {
             for (group, (node, _)) in self.queue_metrics(groups, Spans::default()).await {
-                self.own_statistics().choose(group, node == self.directory.node());
+                self.own_statistics()
+                    .choose(group, node == self.directory.node());
             }
         }
     }
@@ -42,7 +50,9 @@ impl Admin {
             return 0;
         }
         let listed = catalog.all_queues().filter(|queue| queue.is_listed());
-        listed.filter(|queue| !queue.nodes().iter().any(|node| running.contains(node))).count()
+        listed
+            .filter(|queue| !queue.nodes().iter().any(|node| running.contains(node)))
+            .count()
     }
 
     /// Resets the counters of login attempts on `node`.
@@ -50,14 +60,23 @@ impl Admin {
         self.rows_of_all(Question::ForgetLogins { node }).await;
     }
 
-    /// The rows of all nodes that answer in time, each with its node. [`RowKind`] specifies their type.
-    pub async fn statistics<T: DeserializeOwned>(&self, kind: RowKind, spans: Spans) -> Vec<(NodeId, T)> {
+    /// The rows of all nodes that answer in time, each with its node. [`RowKind`] specifies their
+    /// type.
+    pub async fn statistics<T: DeserializeOwned>(
+        &self,
+        kind: RowKind,
+        spans: Spans,
+    ) -> Vec<(NodeId, T)> {
         let mut answers = self.ask_all(Question::Statistics(kind, spans)).await;
         answers.sort_by_key(|(node, _)| *node);
         let mut all = Vec::with_capacity(answers.iter().map(|(_, rows)| rows.len()).sum());
         for (node, rows) in answers {
-            // A node with another version may send different rows: skip those that cannot be parsed.
-            all.extend(rows.iter().filter_map(|row| Some((node, serde_json::from_str(row).ok()?))));
+            // A node with another version may send different rows: skip those that cannot be
+            // parsed.
+            all.extend(
+                rows.iter()
+                    .filter_map(|row| Some((node, serde_json::from_str(row).ok()?))),
+            );
         }
         all
     }
@@ -65,7 +84,9 @@ impl Admin {
 
 /// The row of the login attempts with a protocol, from one source or from all.
 pub fn login_row(protocol: &str, source: Option<&LoginSource>, logins: Logins) -> Value {
-    let mut row = json!(source.map(|source| json!({"remote_address": source.address, "username": source.user})));
+    let mut row = json!(
+        source.map(|source| json!({"remote_address": source.address, "username": source.user}))
+    );
     row["protocol"] = protocol.into();
     row["auth_attempts"] = (logins.failed + logins.succeeded).into();
     row["auth_attempts_failed"] = logins.failed.into();

@@ -1,6 +1,7 @@
 //! Counts the votes of a group's replicas, and names the way out if they are no majority.
 //!
-//! A node that runs is no vote yet: a replica that may have lost its log only votes once a majority has restored it.
+//! A node that runs is no vote yet: a replica that may have lost its log only votes once a majority
+//! has restored it.
 
 use warren_cluster::NodeId;
 use warren_machines::metadata::GROUP;
@@ -25,18 +26,28 @@ pub(super) struct QuorumLoss {
 }
 
 impl Votes {
-    /// `known` are the replicas that have answered. `placed` counts as the voters if no intact replica knows them.
+    /// `known` are the replicas that have answered. `placed` counts as the voters if no intact
+    /// replica knows them.
     pub(super) fn count(placed: &[NodeId], running: &[NodeId], known: &[Replica]) -> Self {
         let informed = Replica::best_informed(known).filter(|replica| !replica.voters.is_empty());
         let voters = informed.map_or(placed, |replica| &replica.voters);
-        let (mut voteless, absent): (Vec<NodeId>, _) = voters.iter().partition(|node| running.contains(node));
+        let (mut voteless, absent): (Vec<NodeId>, _) =
+            voters.iter().partition(|node| running.contains(node));
         // In a group of two, a replica that has lost its log votes for its intact partner.
         let is_pair = informed.is_some_and(|replica| replica.is_pair);
         let lacks_vote = |replica: &Replica| {
             replica.is_repairing || (replica.may_have_lost_log && !is_pair && !replica.is_opening())
         };
-        voteless.retain(|node| known.iter().any(|replica| replica.node == *node && lacks_vote(replica)));
-        Self { voters: voters.len(), absent, voteless }
+        voteless.retain(|node| {
+            known
+                .iter()
+                .any(|replica| replica.node == *node && lacks_vote(replica))
+        });
+        Self {
+            voters: voters.len(),
+            absent,
+            voteless,
+        }
     }
 
     /// Whether a majority of the voters can vote.
@@ -46,8 +57,9 @@ impl Votes {
 }
 
 impl Admin {
-    /// `None` if the replicas that have answered have a majority of votes. `last_resort` gets the name of the node with
-    /// the most recent intact replica, if there is one, and says how to go on without the others.
+    /// `None` if the replicas that have answered have a majority of votes. `last_resort` gets the
+    /// name of the node with the most recent intact replica, if there is one, and says how to go on
+    /// without the others.
     pub(super) fn quorum_loss(
         &self,
         placed: &[NodeId],
@@ -55,14 +67,31 @@ impl Admin {
         last_resort: impl FnOnce(Option<String>) -> String,
     ) -> Option<QuorumLoss> {
         let answering: Vec<NodeId> = known.iter().map(|replica| replica.node).collect();
-        let Votes { voters, absent, voteless } =
-            Some(Votes::count(placed, &answering, known)).filter(|votes| !votes.is_majority())?;
-        let is_foreign = |node: &NodeId| known.iter().any(|replica| replica.foreign_nodes.contains(node));
-        let repairs = |node: &NodeId| known.iter().any(|replica| replica.node == *node && replica.is_repairing);
+        let Votes {
+            voters,
+            absent,
+            voteless,
+        } = Some(Votes::count(placed, &answering, known)).filter(|votes| !votes.is_majority())?;
+        let is_foreign = |node: &NodeId| {
+            known
+                .iter()
+                .any(|replica| replica.foreign_nodes.contains(node))
+        };
+        let repairs = |node: &NodeId| {
+            known
+                .iter()
+                .any(|replica| replica.node == *node && replica.is_repairing)
+        };
         let why = |node: &NodeId| match self.name_of(*node) {
-            name if repairs(node) => format!("{name} cannot read a part of its log, and looks for a copy"),
-            name if voteless.contains(node) => format!("{name} has no vote until a majority has restored its replica"),
-            name if is_foreign(node) => format!("{name} has the data of another cluster than this node"),
+            name if repairs(node) => {
+                format!("{name} cannot read a part of its log, and looks for a copy")
+            }
+            name if voteless.contains(node) => {
+                format!("{name} has no vote until a majority has restored its replica")
+            }
+            name if is_foreign(node) => {
+                format!("{name} has the data of another cluster than this node")
+            }
             name => format!("{name} does not answer"),
         };
         let mut reasons: Vec<String> = absent.iter().chain(&voteless).map(why).collect();
@@ -70,13 +99,18 @@ impl Admin {
         let intact = known.iter().filter(|replica| replica.may_survive());
         let survivor = intact.max_by_key(|replica| (replica.commit, replica.last_index));
         let last_resort = last_resort(survivor.map(|replica| self.name_of(replica.node)));
-        let names = absent.iter().map(|node| self.name_of(*node)).collect::<Vec<_>>().join(", ");
+        let names = absent
+            .iter()
+            .map(|node| self.name_of(*node))
+            .collect::<Vec<_>>()
+            .join(", ");
         let advice = if absent.iter().any(is_foreign) {
             "Start each node with its own volume".to_owned()
         } else if absent.is_empty() && voteless.iter().any(repairs) {
-            "If this lasts, see the node's log and check its disk. To give up what the disk cannot read, stop the node, \
-             create the file `rebuild` in its data directory, and start it. If the log names entries of the metadata \
-             that no node has, see cluster.skip_metadata_entries in the guide on recovery"
+            "If this lasts, see the node's log and check its disk. To give up what the disk cannot \
+             read, stop the node, create the file `rebuild` in its data directory, and start it. \
+             If the log names entries of the metadata that no node has, see \
+             cluster.skip_metadata_entries in the guide on recovery"
                 .to_owned()
         } else if absent.is_empty() {
             format!("If this lasts, {last_resort}")
@@ -85,7 +119,11 @@ impl Admin {
         } else {
             format!("Start {names}, and look again. If that is impossible, {last_resort}")
         };
-        let finding = format!("{} of {voters} replicas can vote; {}", voters - reasons.len(), reasons.join("; "));
+        let finding = format!(
+            "{} of {voters} replicas can vote; {}",
+            voters - reasons.len(),
+            reasons.join("; ")
+        );
         Some(QuorumLoss { finding, advice })
     }
 
@@ -95,12 +133,16 @@ impl Admin {
         let nodes: Vec<NodeId> = self.nodes().into_keys().collect();
         let last_resort = |survivor| match survivor {
             Some(name) => format!(
-                "stop all nodes and run `warrenctl recover_lost_majority --survivors {name}` on {name}, which says what \
-                 may be lost"
+                "stop all nodes and run `warrenctl recover_lost_majority --survivors {name}` on \
+                 {name}, which says what may be lost"
             ),
-            None => "begin a new cluster with empty data directories, and restore a backup".to_owned(),
+            None => {
+                "begin a new cluster with empty data directories, and restore a backup".to_owned()
+            }
         };
         let QuorumLoss { finding, advice } = self.quorum_loss(&nodes, &known, last_resort)?;
-        Some(format!("The cluster's metadata have no majority: {finding}. {advice}"))
+        Some(format!(
+            "The cluster's metadata have no majority: {finding}. {advice}"
+        ))
     }
 }

@@ -31,18 +31,33 @@ impl fmt::Display for Place {
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// An unknown option. The error omits the value, because the key may be the misspelt name of a secret.
+    /// An unknown option. The error omits the value, because the key may be the misspelt name of a
+    /// secret.
     #[error("{place}: there is no option {key}; {known}")]
-    Unknown { place: Place, key: String, known: String },
+    Unknown {
+        place: Place,
+        key: String,
+        known: String,
+    },
     #[error("{place}: {key}{}: {reason}", shown(value))]
-    Value { place: Place, key: String, value: String, reason: String },
+    Value {
+        place: Place,
+        key: String,
+        value: String,
+        reason: String,
+    },
     #[error("{path}:{line}: {reason}")]
-    Syntax { path: String, line: usize, reason: String },
+    Syntax {
+        path: String,
+        line: usize,
+        reason: String,
+    },
     #[error("{path}: cannot be read: {error}")]
     Unreadable { path: String, error: io::Error },
     #[error("{0}")]
     Usage(String),
-    /// RabbitMQ's configuration or data ask for what Warren cannot do. The text has a line for each reason.
+    /// RabbitMQ's configuration or data ask for what Warren cannot do. The text has a line for each
+    /// reason.
     #[error("{0}The node does not start with this configuration.")]
     Refused(String),
     /// Not an error: the output of `--help`, `--version` or `--print-config`.
@@ -51,13 +66,21 @@ pub enum Error {
 }
 
 fn shown(value: &str) -> String {
-    if value.is_empty() { String::new() } else { format!(" = {value}") }
+    if value.is_empty() {
+        String::new()
+    } else {
+        format!(" = {value}")
+    }
 }
 
 impl Error {
     /// The exit status to end with.
     pub fn exit_code(&self) -> u8 {
-        if matches!(self, Self::Help(_)) { 0 } else { EXIT_CONFIG }
+        if matches!(self, Self::Help(_)) {
+            0
+        } else {
+            EXIT_CONFIG
+        }
     }
 }
 
@@ -66,5 +89,9 @@ pub type Conflict = (String, String);
 
 /// Fails with the key and the reason unless the constraint holds.
 pub fn require(holds: bool, key: &str, reason: impl Into<String>) -> Result<(), Conflict> {
-    if holds { Ok(()) } else { Err((key.to_owned(), reason.into())) }
+    if holds {
+        Ok(())
+    } else {
+        Err((key.to_owned(), reason.into()))
+    }
 }

@@ -36,7 +36,8 @@ pub enum Spelling {
     Words(&'static [(&'static str, &'static str)]),
     /// A limit for which our 0 means that there is none.
     Count,
-    /// How a queue's leader is chosen. RabbitMQ takes a word that it does not know for `client-local`.
+    /// How a queue's leader is chosen. RabbitMQ takes a word that it does not know for
+    /// `client-local`.
     Locator,
     /// The name of a log level.
     Level,
@@ -84,8 +85,8 @@ macro_rules! fields {
 
 pub use {fields, sections};
 
-/// Adds the options of a field to those of its struct. An option has its name and its help from the innermost field, and
-/// its section from the outermost one.
+/// Adds the options of a field to those of its struct. An option has its name and its help from the
+/// innermost field, and its section from the outermost one.
 pub fn add<S: 'static, T: 'static>(
     all: &mut Vec<Opt<S>>,
     field: &'static str,
@@ -93,15 +94,44 @@ pub fn add<S: 'static, T: 'static>(
     reach: fn(&mut S) -> &mut T,
     options: impl Into<Vec<Opt<T>>>,
 ) {
-    for Opt { name, shape, help, secret, range, rabbitmq, set, .. } in options.into() {
-        let (name, help) = if name.is_empty() { (field.to_owned(), docs[0].trim()) } else { (name, help) };
+    for Opt {
+        name,
+        shape,
+        help,
+        secret,
+        range,
+        rabbitmq,
+        set,
+        ..
+    } in options.into()
+    {
+        let (name, help) = if name.is_empty() {
+            (field.to_owned(), docs[0].trim())
+        } else {
+            (name, help)
+        };
         let set: Setter<S> = Box::new(move |owner, value| set(reach(owner), value));
-        all.push(Opt { section: field, name, shape, help, secret, range, rabbitmq, set });
+        all.push(Opt {
+            section: field,
+            name,
+            shape,
+            help,
+            secret,
+            range,
+            rabbitmq,
+            set,
+        });
     }
 }
 
 pub fn prefixed<T>(prefix: &str, options: Vec<Opt<T>>) -> Vec<Opt<T>> {
-    options.into_iter().map(|option| Opt { name: format!("{prefix}{}", option.name), ..option }).collect()
+    options
+        .into_iter()
+        .map(|option| Opt {
+            name: format!("{prefix}{}", option.name),
+            ..option
+        })
+        .collect()
 }
 
 impl<T> From<Opt<T>> for Vec<Opt<T>> {
@@ -112,28 +142,48 @@ impl<T> From<Opt<T>> for Vec<Opt<T>> {
 
 impl<T> Opt<T> {
     /// An option that has no name yet.
-    pub fn new(shape: &str, parse: impl Fn(&Value) -> Result<T, String> + Send + Sync + 'static) -> Self {
-        let set: Setter<T> = Box::new(move |field, value| parse(value).map(|parsed| *field = parsed));
+    pub fn new(
+        shape: &str,
+        parse: impl Fn(&Value) -> Result<T, String> + Send + Sync + 'static,
+    ) -> Self {
+        let set: Setter<T> =
+            Box::new(move |field, value| parse(value).map(|parsed| *field = parsed));
         let (name, shape) = (String::new(), shape.to_owned());
-        Self { section: "", name, shape, help: "", secret: false, range: 0..=0, rabbitmq: Vec::new(), set }
+        Self {
+            section: "",
+            name,
+            shape,
+            help: "",
+            secret: false,
+            range: 0..=0,
+            rabbitmq: Vec::new(),
+            set,
+        }
     }
 
     pub fn shape(self, shape: &str) -> Self {
-        Self { shape: shape.to_owned(), ..self }
+        Self {
+            shape: shape.to_owned(),
+            ..self
+        }
     }
 
     pub fn secret(self) -> Self {
-        Self { secret: true, ..self }
+        Self {
+            secret: true,
+            ..self
+        }
     }
 
-    /// Adds a key of `rabbitmq.conf` that sets this option. Keys that mean the same are separated by spaces. The key of a
-    /// later call wins, or the lower value if both are limits.
+    /// Adds a key of `rabbitmq.conf` that sets this option. Keys that mean the same are separated
+    /// by spaces. The key of a later call wins, or the lower value if both are limits.
     pub fn rabbitmq(mut self, keys: &'static str, spelling: Spelling) -> Self {
         self.rabbitmq.push((keys, spelling));
         self
     }
 
-    /// Whether its keys begin with a dot, because they lie below the key of a listener, such as `ssl_options`.
+    /// Whether its keys begin with a dot, because they lie below the key of a listener, such as
+    /// `ssl_options`.
     pub fn is_of_erlang_tls(&self) -> bool {
         self.rabbitmq.iter().any(|(keys, _)| keys.starts_with('.'))
     }

@@ -1,6 +1,7 @@
 //! Plugins of RabbitMQ whose features are built into Warren.
 //!
-//! Install scripts enable these plugins and then check that they are enabled, so they are listed under their names.
+//! Install scripts enable these plugins and then check that they are enabled, so they are listed
+//! under their names.
 
 use std::collections::BTreeSet;
 
@@ -15,42 +16,70 @@ pub(crate) const EVENT_EXCHANGE: &str = "rabbitmq_event_exchange";
 pub const BUILT_IN: [(&str, &str); 35] = [
     ("rabbitmq_amqp1_0", "AMQP 1.0"),
     ("rabbitmq_auth_backend_cache", "A cache for login backends"),
-    ("rabbitmq_auth_backend_http", "Logins through an HTTP service"),
+    (
+        "rabbitmq_auth_backend_http",
+        "Logins through an HTTP service",
+    ),
     ("rabbitmq_auth_backend_ldap", "Logins through LDAP"),
     ("rabbitmq_auth_backend_oauth2", "Logins with OAuth 2 tokens"),
-    ("rabbitmq_auth_mechanism_ssl", "Login by a client's certificate (EXTERNAL)"),
-    ("rabbitmq_consistent_hash_exchange", "Exchanges of type x-consistent-hash"),
-    ("rabbitmq_delayed_message_exchange", "Exchanges of type x-delayed-message"),
+    (
+        "rabbitmq_auth_mechanism_ssl",
+        "Login by a client's certificate (EXTERNAL)",
+    ),
+    (
+        "rabbitmq_consistent_hash_exchange",
+        "Exchanges of type x-consistent-hash",
+    ),
+    (
+        "rabbitmq_delayed_message_exchange",
+        "Exchanges of type x-delayed-message",
+    ),
     (EVENT_EXCHANGE, "The exchange amq.rabbitmq.event"),
     ("rabbitmq_exchange_federation", "Federated exchanges"),
     ("rabbitmq_federation", "Federation"),
     ("rabbitmq_federation_common", "Upstreams of federation"),
     ("rabbitmq_federation_management", "Management of federation"),
     ("rabbitmq_federation_prometheus", "Metrics of federation"),
-    ("rabbitmq_jms_topic_exchange", "Exchanges of type x-jms-topic"),
+    (
+        "rabbitmq_jms_topic_exchange",
+        "Exchanges of type x-jms-topic",
+    ),
     ("rabbitmq_management", "Management"),
     ("rabbitmq_management_agent", "Management of this node"),
-    ("rabbitmq_message_deduplication", "De-duplication of messages"),
+    (
+        "rabbitmq_message_deduplication",
+        "De-duplication of messages",
+    ),
     ("rabbitmq_mqtt", "MQTT"),
     ("rabbitmq_peer_discovery_common", "Peer discovery"),
-    ("rabbitmq_peer_discovery_k8s", "Peer discovery among the pods of a StatefulSet"),
+    (
+        "rabbitmq_peer_discovery_k8s",
+        "Peer discovery among the pods of a StatefulSet",
+    ),
     ("rabbitmq_prometheus", "Metrics"),
     ("rabbitmq_queue_federation", "Federated queues"),
     ("rabbitmq_random_exchange", "Exchanges of type x-random"),
-    ("rabbitmq_recent_history_exchange", "Exchanges of type x-recent-history"),
+    (
+        "rabbitmq_recent_history_exchange",
+        "Exchanges of type x-recent-history",
+    ),
     ("rabbitmq_sharding", "Exchanges of type x-modulus-hash"),
     ("rabbitmq_shovel", "Dynamic shovels"),
     ("rabbitmq_shovel_management", "Management of shovels"),
     ("rabbitmq_shovel_prometheus", "Metrics of shovels"),
     ("rabbitmq_stomp", "STOMP"),
     ("rabbitmq_stream", "The stream protocol"),
-    ("rabbitmq_stream_management", "Management of the stream protocol"),
+    (
+        "rabbitmq_stream_management",
+        "Management of the stream protocol",
+    ),
     ("rabbitmq_web_dispatch", "HTTP for management and metrics"),
     ("rabbitmq_web_mqtt", "MQTT over WebSocket"),
     ("rabbitmq_web_stomp", "STOMP over WebSocket"),
 ];
 
-/// Plugins that open ports or show clients each other's doings, and so are off unless the operator enables them.
+/// Plugins that open ports or show clients each other's doings, and so are off unless the operator
+/// enables them.
 pub const ON_REQUEST: [&str; 7] = [
     EVENT_EXCHANGE,
     "rabbitmq_mqtt",
@@ -76,9 +105,12 @@ pub fn is_built_in(name: &str) -> bool {
 
 /// Whether this plugin is built in, and does its work if these are the `enabled` ones.
 pub fn is_active(name: &str, enabled: &BTreeSet<String>) -> bool {
-    let is_implied = [name.replacen("rabbitmq_", "rabbitmq_web_", 1), format!("{name}_management")]
-        .iter()
-        .any(|extension| enabled.contains(extension));
+    let is_implied = [
+        name.replacen("rabbitmq_", "rabbitmq_web_", 1),
+        format!("{name}_management"),
+    ]
+    .iter()
+    .any(|extension| enabled.contains(extension));
     is_built_in(name) && (!ON_REQUEST.contains(&name) || enabled.contains(name) || is_implied)
 }
 
@@ -86,12 +118,22 @@ pub fn is_active(name: &str, enabled: &BTreeSet<String>) -> bool {
 pub fn listed(text: &str) -> BTreeSet<String> {
     let code = erlang::without_comments(text);
     let names = code.split(|c: char| !c.is_ascii_alphanumeric() && c != '_' && c != '-');
-    names.filter(|name| !name.is_empty()).map(str::to_owned).collect()
+    names
+        .filter(|name| !name.is_empty())
+        .map(str::to_owned)
+        .collect()
 }
 
-/// Which of `management` and `prometheus` get no port with these plugins. A plugin also enables the one that it extends.
+/// Which of `management` and `prometheus` get no port with these plugins. A plugin also enables the
+/// one that it extends.
 pub fn closed_ports(enabled: &BTreeSet<String>) -> Vec<&'static str> {
-    let all = [("management", &["_management", "_top", "_tracing"][..]), ("prometheus", &["_prometheus"])];
+    let all = [
+        ("management", &["_management", "_top", "_tracing"][..]),
+        ("prometheus", &["_prometheus"]),
+    ];
     let is_enabled = |ending: &&str| enabled.iter().any(|name| name.ends_with(ending));
-    all.into_iter().filter(|(_, endings)| !endings.iter().any(is_enabled)).map(|(section, _)| section).collect()
+    all.into_iter()
+        .filter(|(_, endings)| !endings.iter().any(is_enabled))
+        .map(|(section, _)| section)
+        .collect()
 }

@@ -7,8 +7,8 @@ use crate::sections::Config;
 use crate::sections::settings::{Note, OPTIONS, Setting};
 use crate::values::Value;
 
-/// The file that sets what `settings` set, each with its place in a comment. It leaves out `[rabbitmq]`, so a node with
-/// this file reads nothing of RabbitMQ's.
+/// The file that sets what `settings` set, each with its place in a comment. It leaves out
+/// `[rabbitmq]`, so a node with this file reads nothing of RabbitMQ's.
 pub(super) fn toml(settings: &[Setting], notes: &[Note], shows_secrets: bool) -> String {
     let mut text = String::new();
     for note in notes {
@@ -16,14 +16,21 @@ pub(super) fn toml(settings: &[Setting], notes: &[Note], shows_secrets: bool) ->
     }
     let mut section = "";
     for option in OPTIONS.iter().filter(|option| option.section != "rabbitmq") {
-        let Some(setting) = settings.iter().rfind(|setting| std::ptr::eq(setting.option, option)) else {
+        let Some(setting) = settings
+            .iter()
+            .rfind(|setting| std::ptr::eq(setting.option, option))
+        else {
             continue;
         };
         if std::mem::replace(&mut section, option.section) != option.section {
             let _ = writeln!(text, "\n[{section}]");
         }
         let _ = match option.secret && !shows_secrets {
-            true => write!(text, "# {} is only shown by --print-config=with-secrets", option.name),
+            true => write!(
+                text,
+                "# {} is only shown by --print-config=with-secrets",
+                option.name
+            ),
             false => write!(text, "{} = {}", option.name, value(setting)),
         };
         let _ = match &setting.place {
@@ -34,11 +41,15 @@ pub(super) fn toml(settings: &[Setting], notes: &[Note], shows_secrets: bool) ->
     text.trim().to_owned()
 }
 
-/// The setting's value in TOML. Text from a variable or a flag gets the first type that the option accepts.
+/// The setting's value in TOML. Text from a variable or a flag gets the first type that the option
+/// accepts.
 fn value(setting: &Setting) -> toml::Value {
     let given = &setting.value;
-    let typed =
-        [given.integer().map(Value::Integer), given.boolean().map(Value::Boolean), given.loose_text().map(Value::Text)];
+    let typed = [
+        given.integer().map(Value::Integer),
+        given.boolean().map(Value::Boolean),
+        given.loose_text().map(Value::Text),
+    ];
     let is_accepted = |value: &Value| (setting.option.set)(&mut Config::default(), value).is_ok();
     match typed.into_iter().flatten().find(is_accepted) {
         Some(Value::Integer(number)) => number.into(),

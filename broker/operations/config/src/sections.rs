@@ -6,8 +6,9 @@
 //! name: Type = default => parser().rabbitmq("its key in rabbitmq.conf", how the value is translated),
 //! ```
 //!
-//! The names of the section and the field give the key in the file, the variable and the flag. A field without a default
-//! has that of its type. A field that is a struct stands for all the options of that struct.
+//! The names of the section and the field give the key in the file, the variable and the flag. A
+//! field without a default has that of its type. A field that is a struct stands for all the
+//! options of that struct.
 
 use std::path::PathBuf;
 
@@ -37,22 +38,44 @@ pub mod tls;
 /// Minimum length of the cluster's secret, in bytes. A shorter one can be guessed.
 pub const SECRET_LEN_MIN: usize = 16;
 
-const LOCATORS: &[(&str, LeaderLocator)] =
-    &[("client-local", LeaderLocator::ClientLocal), ("balanced", LeaderLocator::Balanced)];
-const QUEUE_TYPES: &[(&str, QueueType)] =
-    &[("classic", QueueType::Classic), ("quorum", QueueType::Quorum), ("stream", QueueType::Stream)];
-const QUEUE_MODULES: &[(&str, &str)] =
-    &[("rabbit_classic_queue", "classic"), ("rabbit_quorum_queue", "quorum"), ("rabbit_stream_queue", "stream")];
+const LOCATORS: &[(&str, LeaderLocator)] = &[
+    ("client-local", LeaderLocator::ClientLocal),
+    ("balanced", LeaderLocator::Balanced),
+];
+const QUEUE_TYPES: &[(&str, QueueType)] = &[
+    ("classic", QueueType::Classic),
+    ("quorum", QueueType::Quorum),
+    ("stream", QueueType::Stream),
+];
+const QUEUE_MODULES: &[(&str, &str)] = &[
+    ("rabbit_classic_queue", "classic"),
+    ("rabbit_quorum_queue", "quorum"),
+    ("rabbit_stream_queue", "stream"),
+];
 const CERT_LOGINS: &[(&str, CertLogin)] = &[
     ("distinguished_name", CertLogin::DistinguishedName),
     ("common_name", CertLogin::CommonName),
-    ("subject_alternative_name", CertLogin::SubjectAlternativeName),
+    (
+        "subject_alternative_name",
+        CertLogin::SubjectAlternativeName,
+    ),
 ];
-pub const SAN_TYPES: &[(&str, SanType)] =
-    &[("dns", SanType::Dns), ("email", SanType::Email), ("ip", SanType::Ip), ("uri", SanType::Uri)];
-const ALGORITHMS: &[(&str, Algorithm)] =
-    &[("argon2id", Algorithm::Argon2id), ("sha256", Algorithm::Sha256), ("sha512", Algorithm::Sha512)];
-const MODES: &[(&str, Mode)] = &[("off", Mode::Off), ("if-absent", Mode::IfAbsent), ("overwrite", Mode::Overwrite)];
+pub const SAN_TYPES: &[(&str, SanType)] = &[
+    ("dns", SanType::Dns),
+    ("email", SanType::Email),
+    ("ip", SanType::Ip),
+    ("uri", SanType::Uri),
+];
+const ALGORITHMS: &[(&str, Algorithm)] = &[
+    ("argon2id", Algorithm::Argon2id),
+    ("sha256", Algorithm::Sha256),
+    ("sha512", Algorithm::Sha512),
+];
+const MODES: &[(&str, Mode)] = &[
+    ("off", Mode::Off),
+    ("if-absent", Mode::IfAbsent),
+    ("overwrite", Mode::Overwrite),
+];
 
 sections! {
     /// A node's whole configuration. `Debug` redacts secrets, so it may be logged.
@@ -109,8 +132,8 @@ sections! {
         /// A new node joins the cluster of the other seeds
         /// Otherwise a node with an empty data directory bootstraps a new cluster.
         join: bool => switch(),
-        /// The shared secret that authenticates nodes and warrenctl
-        /// At least [`SECRET_LEN_MIN`] bytes, except in a cluster of one that only listens on loopback.
+        /// The shared secret that authenticates nodes and warrenctl At least [`SECRET_LEN_MIN`]
+        /// bytes, except in a cluster of one that only listens on loopback.
         secret: Secret => text("TEXT").secret(),
         /// The file that holds the secret
         secret_file: Option<PathBuf> => optional("FILE"),
@@ -129,7 +152,8 @@ sections! {
             .rabbitmq("quorum_queue.continuous_membership_reconciliation.trigger_interval", Same),
         /// How many queues the cluster moves at a time
         reconcile_moves_max: usize = 8 => number("N", 1..=256),
-        /// The replicas of a node that is down for this long are replaced, if there is a spare node; 0: never
+        /// The replicas of a node that is down for this long are replaced, if there is a spare
+        /// node; 0: never
         replace_after_ms: u64 = 1_800_000 => number("MS", 0..=315_360_000_000),
         /// Which node leads a new durable queue: client-local or balanced
         /// The queue's arguments or a policy may override it.
@@ -311,7 +335,8 @@ sections! {
     pub struct Definitions {
         /// Definitions in JSON that are imported at every start; empty: none
         path: Option<PathBuf> => optional("FILE").rabbitmq(
-            "management.load_definitions definitions.local.path definitions.local_path load_definitions",
+            "management.load_definitions definitions.local.path definitions.local_path \
+             load_definitions",
             Words(&[("none", "")]),
         ),
         /// Whether a start skips unchanged definitions
@@ -349,21 +374,25 @@ sections! {
 
     /// What shovels and federation links have in common.
     pub struct Bridge {
-        /// For connections to other brokers, unless their URIs say otherwise. Bridges do not listen.
+        /// For connections to other brokers, unless their URIs say otherwise. Bridges do not
+        /// listen.
         tls: TlsSettings = TlsSettings::verifying() =>
             tls::options("tls_", &["fail_if_no_peer_cert", "honor_cipher_order", "dh_file"]),
     }
 
-    /// A node that crosses its limit for memory or for the disk of `data_dir` blocks publishers on all nodes.
+    /// A node that crosses its limit for memory or for the disk of `data_dir` blocks publishers on
+    /// all nodes.
     pub struct Limits {
         /// Published bytes in flight at which a connection's socket is no longer read
         unapplied_bytes_max: u64 = 16 << 20 => bytes(64 << 10..=4 << 30),
         /// Recent log entries that a queue's leader keeps in memory
         queue_cached_bytes_max: u64 = 2 << 20 => bytes(64 << 10..=1 << 30),
-        /// While more replicas than this are awake, an idle one falls dormant after a second, and not after 30
+        /// While more replicas than this are awake, an idle one falls dormant after a second, and
+        /// not after 30
         idle_replicas_max: usize = 128 => number("N", 0..=1_000_000),
-        /// Limit for each category of memory held for clients: a fraction of RAM (0.15) or a size (1GiB)
-        /// The categories are: unread deliveries; channels and consumers; queues, exchanges and bindings; an MQTT store.
+        /// Limit for each category of memory held for clients: a fraction of RAM (0.15) or a size
+        /// (1GiB) The categories are: unread deliveries; channels and consumers; queues, exchanges
+        /// and bindings; an MQTT store.
         client_memory_max: Watermark = Watermark::Part(150) => memory(),
         /// Memory use above which publishers are blocked: a fraction of RAM (0.6) or a size (2GiB)
         memory_high_watermark: Watermark = Watermark::Part(600) => memory(),
@@ -381,7 +410,8 @@ sections! {
     }
 
     pub struct Runtime {
-        /// Threads that run actors, and as many again for each of MQTT, STOMP and the stream protocol; 0: one per processor
+        /// Threads that run actors, and as many again for each of MQTT, STOMP and the stream
+        /// protocol; 0: one per processor
         workers: usize => number("N", 0..=256),
     }
 
@@ -421,7 +451,8 @@ fn queue_rules() -> Vec<Opt<QueueRules>> {
         transient_nonexclusive => switch().rabbitmq("deprecated_features.permit.transient_nonexcl_queues", Switch),
         /// Whether a quorum queue may be redeclared as classic
         relaxed_redeclaration => switch().rabbitmq(
-            "quorum_queue.property_equivalence.relaxed_checks_on_redeclaration quorum_relaxed_checks_on_redeclaration",
+            "quorum_queue.property_equivalence.relaxed_checks_on_redeclaration \
+             quorum_relaxed_checks_on_redeclaration",
             Switch,
         ),
     })
@@ -463,13 +494,21 @@ impl Limits {
 }
 
 fn in_bytes(limit: Watermark) -> usize {
-    limit.bytes(memory_bytes).and_then(|bytes| usize::try_from(bytes).ok()).unwrap_or(usize::MAX)
+    limit
+        .bytes(memory_bytes)
+        .and_then(|bytes| usize::try_from(bytes).ok())
+        .unwrap_or(usize::MAX)
 }
 
 impl Users {
     /// What the default user may configure, write and read.
     pub fn default_permissions(&self) -> [String; 3] {
-        [&self.default_configure, &self.default_write, &self.default_read].map(String::clone)
+        [
+            &self.default_configure,
+            &self.default_write,
+            &self.default_read,
+        ]
+        .map(String::clone)
     }
 
     /// The credentials for the ANONYMOUS mechanism; `None` if it is not offered.
@@ -496,17 +535,26 @@ impl Cluster {
     /// The configured name that clients and operators see.
     pub fn shown_name(&self) -> String {
         let is_set = !self.display_name.is_empty();
-        if is_set { &self.display_name } else { &self.name }.clone()
+        if is_set {
+            &self.display_name
+        } else {
+            &self.name
+        }
+        .clone()
     }
 
-    /// The shared secret that authenticates peer links and `warrenctl`. A cluster of one without a secret uses a
-    /// placeholder; it then listens only on loopback.
+    /// The shared secret that authenticates peer links and `warrenctl`. A cluster of one without a
+    /// secret uses a placeholder; it then listens only on loopback.
     pub fn shared_secret(&self) -> &str {
-        if self.secret.is_empty() { "alone" } else { self.secret.reveal() }
+        if self.secret.is_empty() {
+            "alone"
+        } else {
+            self.secret.reveal()
+        }
     }
 
-    /// This node's advertised address: its entry in `seeds`, or else `listen`. A wildcard host is replaced by the host
-    /// in the node's name, as in `rabbit@mq1`, if there is one.
+    /// This node's advertised address: its entry in `seeds`, or else `listen`. A wildcard host is
+    /// replaced by the host in the node's name, as in `rabbit@mq1`, if there is one.
     pub fn advertised_address(&self, own: &str) -> Address {
         let said = self.address_of(own).unwrap_or(&self.listen);
         let named = own.split_once('@').filter(|_| said.is_unspecified());
@@ -516,6 +564,9 @@ impl Cluster {
 
     /// Where other nodes reach the node called `name`.
     pub fn address_of(&self, name: &str) -> Option<&Address> {
-        self.seeds.iter().find(|member| member.name == name).map(|member| &member.address)
+        self.seeds
+            .iter()
+            .find(|member| member.name == name)
+            .map(|member| &member.address)
     }
 }

@@ -1,4 +1,5 @@
-//! Where settings come from: the file, the environment, the flags. Each yields the same [`Setting`]s.
+//! Where settings come from: the file, the environment, the flags. Each yields the same
+//! [`Setting`]s.
 
 use std::{collections::BTreeMap, ffi::OsString, sync::LazyLock};
 
@@ -12,8 +13,12 @@ use crate::sections::settings::{OPTIONS, Setting, find};
 use crate::values::Value;
 
 /// Each option's command-line flag, such as `amqp-heartbeat-s`, in the order of [`OPTIONS`].
-static FLAGS: LazyLock<Vec<String>> =
-    LazyLock::new(|| OPTIONS.iter().map(|option| option.key().replace(['.', '_'], "-")).collect());
+static FLAGS: LazyLock<Vec<String>> = LazyLock::new(|| {
+    OPTIONS
+        .iter()
+        .map(|option| option.key().replace(['.', '_'], "-"))
+        .collect()
+});
 
 /// The environment variable that names the configuration file if `--config` is not given.
 pub const CONFIG_VARIABLE: &str = "WARREN_CONFIG";
@@ -26,7 +31,8 @@ const RABBITMQ_VARIABLES: [(&str, &str); 4] = [
     ("RABBITMQ_DEFAULT_VHOST", "users.default_vhost"),
 ];
 
-/// Variables of our scripts. They are not options, but processes started by the scripts inherit them.
+/// Variables of our scripts. They are not options, but processes started by the scripts inherit
+/// them.
 const SCRIPT_VARIABLES: [&str; 8] = [
     "WARREN_MQTT_BASE",
     "WARREN_STOMP_BASE",
@@ -40,8 +46,17 @@ const SCRIPT_VARIABLES: [&str; 8] = [
 
 /// The settings of a file, in its order.
 pub(super) fn file(path: &str, text: &str) -> Result<Vec<Setting>, Error> {
-    let line_at = |offset: usize| 1 + text.bytes().take(offset).filter(|byte| *byte == b'\n').count();
-    let place = |offset| Place::File { path: path.to_owned(), line: line_at(offset) };
+    let line_at = |offset: usize| {
+        1 + text
+            .bytes()
+            .take(offset)
+            .filter(|byte| *byte == b'\n')
+            .count()
+    };
+    let place = |offset| Place::File {
+        path: path.to_owned(),
+        line: line_at(offset),
+    };
     let document = DeTable::parse(text).map_err(|error| Error::Syntax {
         path: path.to_owned(),
         line: line_at(error.span().map_or(0, |span| span.start)),
@@ -50,19 +65,47 @@ pub(super) fn file(path: &str, text: &str) -> Result<Vec<Setting>, Error> {
 
     let mut sections: Vec<&str> = OPTIONS.iter().map(|option| option.section).collect();
     sections.dedup();
-    let unknown = |at, key, known| Error::Unknown { place: place(at), key, known };
+    let unknown = |at, key, known| Error::Unknown {
+        place: place(at),
+        key,
+        known,
+    };
     let mut settings = Vec::new();
     for (section, body) in document.get_ref() {
         let (at, section) = (section.span().start, section.get_ref().as_ref());
-        let Some(table) = body.get_ref().as_table().filter(|_| sections.contains(&section)) else {
-            let key = if body.get_ref().is_table() { format!("[{section}]") } else { section.to_owned() };
-            return Err(unknown(at, key, format!("the sections are {}", sections.join(", "))));
+        let Some(table) = body
+            .get_ref()
+            .as_table()
+            .filter(|_| sections.contains(&section))
+        else {
+            let key = if body.get_ref().is_table() {
+                format!("[{section}]")
+            } else {
+                section.to_owned()
+            };
+            return Err(unknown(
+                at,
+                key,
+                format!("the sections are {}", sections.join(", ")),
+            ));
         };
         for (name, given) in table {
             let (at, key) = (name.span().start, format!("{section}.{}", name.get_ref()));
-            let known = || format!("[{section}] has {}", listed(section, |option| option.name.clone()));
+            let known = || {
+                format!(
+                    "[{section}] has {}",
+                    listed(section, |option| option.name.clone())
+                )
+            };
             let option = find(&key).ok_or_else(|| unknown(at, key, known()))?;
-            settings.push((at, Setting { option, value: value(given.get_ref()), place: place(at) }));
+            settings.push((
+                at,
+                Setting {
+                    option,
+                    value: value(given.get_ref()),
+                    place: place(at),
+                },
+            ));
         }
     }
     settings.sort_by_key(|(at, _)| *at);
@@ -71,7 +114,12 @@ pub(super) fn file(path: &str, text: &str) -> Result<Vec<Setting>, Error> {
 
 /// The options of a section, for error messages.
 fn listed(section: &str, spell: fn(&Opt<Config>) -> String) -> String {
-    OPTIONS.iter().filter(|option| option.section == section).map(spell).collect::<Vec<_>>().join(", ")
+    OPTIONS
+        .iter()
+        .filter(|option| option.section == section)
+        .map(spell)
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 fn value(given: &DeValue<'_>) -> Value {
@@ -81,10 +129,14 @@ fn value(given: &DeValue<'_>) -> Value {
             .map_or(Value::Other("a number too large"), Value::Integer),
         DeValue::Array(items) => {
             let texts = items.iter().map(|item| match item.get_ref() {
-                DeValue::Integer(number) if number.radix() == 10 => Some(number.as_str().to_owned()),
+                DeValue::Integer(number) if number.radix() == 10 => {
+                    Some(number.as_str().to_owned())
+                }
                 other => other.as_str().map(str::to_owned),
             });
-            texts.collect::<Option<_>>().map_or(Value::Other("a list not of texts"), Value::List)
+            texts
+                .collect::<Option<_>>()
+                .map_or(Value::Other("a list not of texts"), Value::List)
         }
         DeValue::Float(number) => Value::Fraction(number.as_str().to_owned()),
         DeValue::Boolean(value) => Value::Boolean(*value),
@@ -94,40 +146,57 @@ fn value(given: &DeValue<'_>) -> Value {
 }
 
 fn setting(option: &'static Opt<Config>, variable: &str, text: &str) -> Setting {
-    Setting { option, value: Value::Untyped(text.to_owned()), place: Place::Variable(variable.to_owned()) }
+    Setting {
+        option,
+        value: Value::Untyped(text.to_owned()),
+        place: Place::Variable(variable.to_owned()),
+    }
 }
 
 /// The settings of [`RABBITMQ_VARIABLES`]. They override the file; our own variables override them.
 pub(super) fn rabbitmq_variables(env: &BTreeMap<String, String>) -> impl Iterator<Item = Setting> {
-    RABBITMQ_VARIABLES.into_iter().filter_map(|(variable, key)| Some(setting(find(key)?, variable, env.get(variable)?)))
+    RABBITMQ_VARIABLES
+        .into_iter()
+        .filter_map(|(variable, key)| Some(setting(find(key)?, variable, env.get(variable)?)))
 }
 
 /// The settings of our own variables.
 pub(super) fn environment(env: &BTreeMap<String, String>) -> Result<Vec<Setting>, Error> {
     let mut settings = Vec::new();
     for (variable, text) in env {
-        let Some(section) = section_of(variable, text) else { continue };
+        let Some(section) = section_of(variable, text) else {
+            continue;
+        };
         let Some(option) = OPTIONS.iter().find(|option| option.variable() == *variable) else {
             let known = format!("there are {}", listed(section, Opt::variable));
-            return Err(Error::Unknown { place: Place::Variable(variable.clone()), key: "of this name".into(), known });
+            return Err(Error::Unknown {
+                place: Place::Variable(variable.clone()),
+                key: "of this name".into(),
+                known,
+            });
         };
         settings.push(setting(option, variable, text));
     }
     Ok(settings)
 }
 
-/// The section that `variable` belongs to by its prefix, so that a misspelt option is reported. `None` for our scripts'
-/// variables, and for those that Kubernetes sets for a service named like a section.
+/// The section that `variable` belongs to by its prefix, so that a misspelt option is reported.
+/// `None` for our scripts' variables, and for those that Kubernetes sets for a service named like a
+/// section.
 fn section_of(variable: &str, text: &str) -> Option<&'static str> {
     let rest = variable.strip_prefix("WARREN_")?;
     let section = OPTIONS
         .iter()
         .map(|option| option.section)
-        .find(|section| rest.strip_prefix(section.to_uppercase().as_str()).is_some_and(|tail| tail.starts_with('_')))?;
+        .find(|section| {
+            rest.strip_prefix(section.to_uppercase().as_str())
+                .is_some_and(|tail| tail.starts_with('_'))
+        })?;
     let of_service = rest.ends_with("_SERVICE_HOST")
         || rest.contains("_SERVICE_PORT")
         || (rest.ends_with("_PORT")
-            && (text.contains("://") || !OPTIONS.iter().any(|option| option.variable() == variable)))
+            && (text.contains("://")
+                || !OPTIONS.iter().any(|option| option.variable() == variable)))
         || rest.contains("_TCP");
     (!SCRIPT_VARIABLES.contains(&variable) && !of_service).then_some(section)
 }
@@ -147,18 +216,32 @@ pub(super) struct Flags {
 
 /// Parses the command-line flags. `args` excludes the program's name.
 pub(super) fn flags(args: impl IntoIterator<Item = OsString>) -> Result<Flags, Error> {
-    let mut matches = command().try_get_matches_from(args).map_err(|error| match error.kind() {
-        ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => Error::Help(error.to_string()),
-        _ => Error::Usage(error.to_string().trim_end().trim_start_matches("error: ").to_owned()),
-    })?;
+    let mut matches = command()
+        .try_get_matches_from(args)
+        .map_err(|error| match error.kind() {
+            ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => Error::Help(error.to_string()),
+            _ => Error::Usage(
+                error
+                    .to_string()
+                    .trim_end()
+                    .trim_start_matches("error: ")
+                    .to_owned(),
+            ),
+        })?;
     let mut settings = Vec::new();
     for (option, flag) in OPTIONS.iter().zip(FLAGS.iter()) {
         if let Some(text) = matches.remove_one::<String>(flag) {
-            settings.push(Setting { option, value: Value::Untyped(text), place: Place::Flag(format!("--{flag}")) });
+            settings.push(Setting {
+                option,
+                value: Value::Untyped(text),
+                place: Place::Flag(format!("--{flag}")),
+            });
         }
     }
     Ok(Flags {
-        print: matches.remove_one::<String>("print-config").map(|how| how == "with-secrets"),
+        print: matches
+            .remove_one::<String>("print-config")
+            .map(|how| how == "with-secrets"),
         is_check: matches.get_flag("check-config"),
         is_rabbitmq_server: false,
         config: matches.remove_one("config"),
@@ -172,8 +255,9 @@ pub fn command() -> Command {
         .version(env!("CARGO_PKG_VERSION"))
         .about("A node of a Warren cluster: an AMQP broker whose durable queues are Raft groups")
         .after_help(
-            "Each option is also a key of the file (--amqp-heartbeat-s: heartbeat_s in [amqp]) \
-             and a variable (WARREN_AMQP_HEARTBEAT_S). Flags override variables, variables override the file.\n\
+            "Each option is also a key of the file (--amqp-heartbeat-s: heartbeat_s in [amqp]) and \
+             a variable (WARREN_AMQP_HEARTBEAT_S). Flags override variables, variables override \
+             the file.\n\
              To look into a running cluster, use warrenctl, or 'warren ctl'.",
         )
         .no_binary_name(true);
@@ -201,7 +285,10 @@ pub fn command() -> Command {
             .help("Says what becomes of each of RabbitMQ's keys, and ends with 78 if the node would refuse to start"),
     );
     for (option, flag) in OPTIONS.iter().zip(FLAGS.iter()) {
-        let arg = Arg::new(flag.as_str()).long(flag.as_str()).value_name(option.shape.as_str()).help(option.help);
+        let arg = Arg::new(flag.as_str())
+            .long(flag.as_str())
+            .value_name(option.shape.as_str())
+            .help(option.help);
         command = command.arg(arg.action(ArgAction::Set).allow_negative_numbers(true));
     }
     command

@@ -6,13 +6,18 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::{Config, Error, LogFormat, Secret, Value, sections::settings::OPTIONS, sources, values::size};
+use super::{
+    Config, Error, LogFormat, Secret, Value, sections::settings::OPTIONS, sources, values::size,
+};
 
 const LONG: &str = "0123456789abcdef";
 
-/// Loads a configuration with fake files: `file.toml` holds `file`, and `secret` holds sixteen bytes and a newline.
+/// Loads a configuration with fake files: `file.toml` holds `file`, and `secret` holds sixteen
+/// bytes and a newline.
 fn load(file: &str, env: &[(&str, &str)], args: &[&str]) -> Result<Config, Error> {
-    let env = env.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
+    let env = env
+        .iter()
+        .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
     let args = args.iter().map(OsString::from);
     Config::load_with(args, env, |path| match path.to_str() {
         Some("file.toml") => Ok(file.to_owned()),
@@ -37,7 +42,10 @@ fn the_default_file_is_read_if_it_exists() {
         let config = Config::load_with([], env.iter().cloned(), read).expect("legal");
         config.node.name
     };
-    assert_eq!((name(&[]), name(&named)), ("usual".to_owned(), "other".to_owned()));
+    assert_eq!(
+        (name(&[]), name(&named)),
+        ("usual".to_owned(), "other".to_owned())
+    );
     let closed = |_: &Path| Err(io::Error::from(io::ErrorKind::PermissionDenied));
     let error = Config::load_with([], [], closed).expect_err("the file exists but cannot be read");
     assert!(error.to_string().contains(super::DEFAULT_FILE), "{error}");
@@ -45,8 +53,14 @@ fn the_default_file_is_read_if_it_exists() {
 
 #[test]
 fn defaults_apply_without_settings() {
-    assert_eq!(load("", &[], &[]).expect("defaults are legal"), Config::default());
-    assert_eq!(from_file("").expect("an empty file is legal"), Config::default());
+    assert_eq!(
+        load("", &[], &[]).expect("defaults are legal"),
+        Config::default()
+    );
+    assert_eq!(
+        from_file("").expect("an empty file is legal"),
+        Config::default()
+    );
 }
 
 #[test]
@@ -54,12 +68,17 @@ fn the_example_file_documents_every_option_at_its_default() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../deploy/warren.toml");
     let text = std::fs::read_to_string(path).expect("deploy/warren.toml is part of the tree");
 
-    let settings = sources::file("warren.toml", &text).expect("it parses, and every key in it is known");
-    let there: BTreeSet<String> = settings.iter().map(|setting| setting.option.key()).collect();
+    let settings =
+        sources::file("warren.toml", &text).expect("it parses, and every key in it is known");
+    let there: BTreeSet<String> = settings
+        .iter()
+        .map(|setting| setting.option.key())
+        .collect();
     let all: BTreeSet<String> = OPTIONS.iter().map(super::options::Opt::key).collect();
     assert_eq!(there, all);
 
-    // Start with every field changed: ending up with the defaults then shows that the file sets every field.
+    // Start with every field changed: ending up with the defaults then shows that the file sets
+    // every field.
     let mut config = everything_changed();
     for setting in &settings {
         (setting.option.set)(&mut config, &setting.value).expect("every value fits");
@@ -67,8 +86,13 @@ fn the_example_file_documents_every_option_at_its_default() {
     assert_eq!(config, Config::default());
 
     let lines: Vec<&str> = text.lines().collect();
-    for (i, line) in lines.iter().enumerate().filter(|(_, line)| line.contains(" = ") && !line.starts_with('#')) {
-        let documented = i > 0 && (lines[i - 1].starts_with('#') || lines[i - 1].starts_with("default_"));
+    for (i, line) in lines
+        .iter()
+        .enumerate()
+        .filter(|(_, line)| line.contains(" = ") && !line.starts_with('#'))
+    {
+        let documented =
+            i > 0 && (lines[i - 1].starts_with('#') || lines[i - 1].starts_with("default_"));
         // These are explained once, in `[tls]`.
         let documented = documented || line.trim_start_matches("websocket_").starts_with("tls_");
         assert!(documented, "no comment above: {line}");
@@ -84,7 +108,10 @@ const OTHERS: &[(&str, &str)] = &[
     ("cluster.display_name", "Our shop"),
     ("cluster.target_size", "3"),
     ("cluster.listen", "0.0.0.0:1"),
-    ("cluster.seeds", "rabbit@a.b=[::1]:2, c=host-3.example:65535"),
+    (
+        "cluster.seeds",
+        "rabbit@a.b=[::1]:2, c=host-3.example:65535",
+    ),
     ("cluster.join", "true"),
     ("cluster.secret", LONG),
     ("cluster.secret_file", "secret"),
@@ -342,16 +369,24 @@ pub(crate) fn protocols() -> Vec<Box<dyn crate::protocols::Section>> {
 /// Every option's key with such a value. The TLS options have the same values in all sections.
 fn others() -> impl Iterator<Item = (String, &'static str)> {
     OPTIONS.iter().map(|option| {
-        let listed = OTHERS.iter().find(|(key, _)| *key == option.key()).map(|(_, text)| *text);
-        let text =
-            listed.unwrap_or_else(|| match option.name.trim_start_matches("websocket_").trim_start_matches("tls_") {
-                "cert_file" | "key_file" | "key_password" | "ca_file" | "crl_paths" | "ciphers" | "dh_file"
-                | "depth" => "1",
+        let listed = OTHERS
+            .iter()
+            .find(|(key, _)| *key == option.key())
+            .map(|(_, text)| *text);
+        let text = listed.unwrap_or_else(|| {
+            match option
+                .name
+                .trim_start_matches("websocket_")
+                .trim_start_matches("tls_")
+            {
+                "cert_file" | "key_file" | "key_password" | "ca_file" | "crl_paths" | "ciphers"
+                | "dh_file" | "depth" => "1",
                 "verify_peer" | "fail_if_no_peer_cert" | "honor_cipher_order" => "true",
                 "crl_check" => "peer",
                 "versions" => "tlsv1.3",
                 _ => panic!("the table lacks {}", option.key()),
-            });
+            }
+        });
         (option.key(), text)
     })
 }
@@ -359,7 +394,10 @@ fn others() -> impl Iterator<Item = (String, &'static str)> {
 fn everything_changed() -> Config {
     let mut config = Config::default();
     for (key, text) in others() {
-        let option = OPTIONS.iter().find(|option| option.key() == key).expect("the table names options");
+        let option = OPTIONS
+            .iter()
+            .find(|option| option.key() == key)
+            .expect("the table names options");
         let before = config.clone();
         (option.set)(&mut config, &Value::Untyped(text.to_owned())).expect("the value fits");
         assert_ne!(config, before, "{key} sets nothing");
@@ -377,12 +415,22 @@ fn every_option_can_be_given_by_variable_and_by_flag() {
         .map(|(key, text)| (key.replace('.', "_"), text))
         .collect();
 
-    let env = given.iter().map(|(key, text)| (format!("WARREN_{}", key.to_uppercase()), (*text).to_owned()));
+    let env = given
+        .iter()
+        .map(|(key, text)| (format!("WARREN_{}", key.to_uppercase()), (*text).to_owned()));
     let missing = |_: &Path| Err(io::Error::from(io::ErrorKind::NotFound));
-    assert_eq!(Config::load_with([], env, missing).expect("legal"), expected);
+    assert_eq!(
+        Config::load_with([], env, missing).expect("legal"),
+        expected
+    );
 
-    let args = given.iter().flat_map(|(key, text)| [format!("--{}", key.replace('_', "-")), (*text).to_owned()]);
-    assert_eq!(Config::load_with(args.map(OsString::from), [], missing).expect("legal"), expected);
+    let args = given
+        .iter()
+        .flat_map(|(key, text)| [format!("--{}", key.replace('_', "-")), (*text).to_owned()]);
+    assert_eq!(
+        Config::load_with(args.map(OsString::from), [], missing).expect("legal"),
+        expected
+    );
 }
 
 #[test]
@@ -391,15 +439,37 @@ fn values_are_parsed_by_their_type() {
     assert_eq!(config.cluster.seeds[0].address.to_string(), "[::1]:2");
     assert_eq!(config.cluster.seeds[0].address.host(), "::1");
     assert_eq!(config.cluster.seeds[1].address.port(), 65535);
-    assert_eq!(config.amqp.listen.iter().map(ToString::to_string).collect::<Vec<_>>(), ["[::]:5671", "localhost:5673"]);
+    assert_eq!(
+        config
+            .amqp
+            .listen
+            .iter()
+            .map(ToString::to_string)
+            .collect::<Vec<_>>(),
+        ["[::]:5671", "localhost:5673"]
+    );
     assert_eq!(config.amqp.frame_max, 4096);
     assert_eq!(config.users.loopback_users, ["x", "y"]);
     assert_eq!(config.log.format, LogFormat::Json);
     assert_eq!(config.node.data_dir, PathBuf::from("d"));
-    for (text, bytes) in [("0", 0), ("1kB", 1_000), ("2 MiB", 2 << 20), ("50MB", 50_000_000), ("1TiB", 1 << 40)] {
+    for (text, bytes) in [
+        ("0", 0),
+        ("1kB", 1_000),
+        ("2 MiB", 2 << 20),
+        ("50MB", 50_000_000),
+        ("1TiB", 1 << 40),
+    ] {
         assert_eq!(size(text), Ok(bytes));
     }
-    for text in ["", "x", "-1", "1.5GiB", "1mib", "9999999999TiB", "99999999999999999999999"] {
+    for text in [
+        "",
+        "x",
+        "-1",
+        "1.5GiB",
+        "1mib",
+        "9999999999TiB",
+        "99999999999999999999999",
+    ] {
         assert!(size(text).is_err(), "{text}");
     }
 }
@@ -418,7 +488,14 @@ fn flags_override_variables_override_the_file() {
         ("WARREN_USERS_DEFAULT_PASS", "ours"),
     ];
     let config = load(file, &env, &["--amqp-heartbeat-s=3"]).expect("legal");
-    assert_eq!((config.amqp.heartbeat_s, config.amqp.channel_max, config.amqp.frame_max), (3, 2, 8192));
+    assert_eq!(
+        (
+            config.amqp.heartbeat_s,
+            config.amqp.channel_max,
+            config.amqp.frame_max
+        ),
+        (3, 2, 8192)
+    );
     assert_eq!(config.users.default_user, "borrowed");
     assert_eq!(config.users.default_pass, Secret::new("ours"));
     assert_eq!(config.users.default_vhost, "/b");
@@ -428,37 +505,85 @@ fn flags_override_variables_override_the_file() {
 #[test]
 fn faults_name_the_place_the_key_and_the_value() {
     let cases = [
-        ("[amqp]\n\nheartbeat = 60", "file.toml:3: there is no option amqp.heartbeat; [amqp] has listen, "),
-        ("[amqp]\nheartbeat_s = 99999", "file.toml:2: amqp.heartbeat_s = 99999: must be 0 to 65535"),
-        ("[amqp]\nheartbeat_s = \"60\"", "file.toml:2: amqp.heartbeat_s = \"60\": must be a whole number"),
-        ("[amqp]\nheartbeat_s = 1.5", "file.toml:2: amqp.heartbeat_s = 1.5: must be a whole number"),
+        (
+            "[amqp]\n\nheartbeat = 60",
+            "file.toml:3: there is no option amqp.heartbeat; [amqp] has listen, ",
+        ),
+        (
+            "[amqp]\nheartbeat_s = 99999",
+            "file.toml:2: amqp.heartbeat_s = 99999: must be 0 to 65535",
+        ),
+        (
+            "[amqp]\nheartbeat_s = \"60\"",
+            "file.toml:2: amqp.heartbeat_s = \"60\": must be a whole number",
+        ),
+        (
+            "[amqp]\nheartbeat_s = 1.5",
+            "file.toml:2: amqp.heartbeat_s = 1.5: must be a whole number",
+        ),
         (
             "[limits]\nmemory_high_watermark = 1.5",
-            "file.toml:2: limits.memory_high_watermark = 1.5: must be a part from 0.0 to 1.0, or a size such as 2GiB",
+            "file.toml:2: limits.memory_high_watermark = 1.5: must be a part from 0.0 to 1.0, or a \
+             size such as 2GiB",
         ),
         (
             "[limits]\nmemory_high_watermark = 60",
-            "file.toml:2: limits.memory_high_watermark = 60: must be a part from 0.0 to 1.0, or a size of 1MB or more",
+            "file.toml:2: limits.memory_high_watermark = 60: must be a part from 0.0 to 1.0, or a \
+             size of 1MB or more",
         ),
-        ("[amqp]\nlisten = \"h:1\"", "file.toml:2: amqp.listen = \"h:1\": must be a list"),
-        ("[amqp]\nlisten = [\"nowhere\"]", "file.toml:2: amqp.listen = [\"nowhere\"]: nowhere is not HOST:PORT"),
-        ("amqp.listen = [\"h:0\"]", "file.toml:1: amqp.listen = [\"h:0\"]: h:0: the port must be 1 to 65535"),
-        ("[amqp]\nframe_max = \"1KiB\"", "file.toml:2: amqp.frame_max = \"1KiB\": must be 4096 to 16777216"),
-        ("[node]\nname = \"a b\"", "file.toml:2: node.name = \"a b\": a name has 1 to 255 letters"),
-        ("[ampq]\nx = 1", "file.toml:1: there is no option [ampq]; the sections are node, cluster, amqp"),
-        ("name = \"x\"", "file.toml:1: there is no option name; the sections are"),
-        ("[log]\nfilter = \"=[\"", "file.toml:2: log.filter = \"=[\": "),
-        ("[log]\nformat = \"xml\"", "file.toml:2: log.format = \"xml\": must be text or json"),
+        (
+            "[amqp]\nlisten = \"h:1\"",
+            "file.toml:2: amqp.listen = \"h:1\": must be a list",
+        ),
+        (
+            "[amqp]\nlisten = [\"nowhere\"]",
+            "file.toml:2: amqp.listen = [\"nowhere\"]: nowhere is not HOST:PORT",
+        ),
+        (
+            "amqp.listen = [\"h:0\"]",
+            "file.toml:1: amqp.listen = [\"h:0\"]: h:0: the port must be 1 to 65535",
+        ),
+        (
+            "[amqp]\nframe_max = \"1KiB\"",
+            "file.toml:2: amqp.frame_max = \"1KiB\": must be 4096 to 16777216",
+        ),
+        (
+            "[node]\nname = \"a b\"",
+            "file.toml:2: node.name = \"a b\": a name has 1 to 255 letters",
+        ),
+        (
+            "[ampq]\nx = 1",
+            "file.toml:1: there is no option [ampq]; the sections are node, cluster, amqp",
+        ),
+        (
+            "name = \"x\"",
+            "file.toml:1: there is no option name; the sections are",
+        ),
+        (
+            "[log]\nfilter = \"=[\"",
+            "file.toml:2: log.filter = \"=[\": ",
+        ),
+        (
+            "[log]\nformat = \"xml\"",
+            "file.toml:2: log.format = \"xml\": must be text or json",
+        ),
         (
             "[limits]\nunapplied_bytes_max = \"64KiB\"",
             "file.toml:2: limits.unapplied_bytes_max = \"64KiB\": must not be",
         ),
-        ("[tls]\nverify_peer = \"true\"", "file.toml:2: tls.verify_peer = \"true\": must be true or false"),
+        (
+            "[tls]\nverify_peer = \"true\"",
+            "file.toml:2: tls.verify_peer = \"true\": must be true or false",
+        ),
         (
             "[tls]\ncert_login_from = \"uid\"",
-            "file.toml:2: tls.cert_login_from = \"uid\": must be distinguished_name, common_name or subject_alternative_name",
+            "file.toml:2: tls.cert_login_from = \"uid\": must be distinguished_name, common_name \
+             or subject_alternative_name",
         ),
-        ("[tls]\nlisten = [\"h:5671\"]\nkey_file = \"k\"", "default: tls.cert_file: must be given with tls.listen"),
+        (
+            "[tls]\nlisten = [\"h:5671\"]\nkey_file = \"k\"",
+            "default: tls.cert_file: must be given with tls.listen",
+        ),
         (
             "[tls]\nlisten = [\"h:1\"]\ncert_file = \"c\"\nverify_peer = true",
             "default: tls.ca_file: must be given with tls.verify_peer",
@@ -469,19 +594,47 @@ fn faults_name_the_place_the_key_and_the_value() {
         ),
         (
             "[cluster]\ntls_cert_file = \"c\"\ntls_ca_file = \"ca\"",
-            "default: cluster.tls_key_file: cluster.tls_cert_file, tls_key_file and tls_ca_file go together",
+            "default: cluster.tls_key_file: cluster.tls_cert_file, tls_key_file and tls_ca_file go \
+             together",
         ),
         ("[node]\nname = \"a\"\nname = \"b\"", "file.toml:3: "),
         ("[node\n", "file.toml:1: "),
-        ("[cluster]\nseeds = [\"a\"]", "file.toml:2: cluster.seeds = [\"a\"]: a is not NAME=HOST:PORT"),
-        ("[cluster]\nseeds = [\"a=h:1\"]", "file.toml:2: cluster.seeds = [\"a=h:1\"]: must name every node"),
-        ("[cluster]\njoin = true", "cluster.seeds must name a node of the cluster to join"),
-        ("[cluster]\nseeds = [\"a=h:1\", \"a=h:2\"]", "the name a stands twice"),
-        ("[cluster]\nseeds = [\"a=h:1\", \"b=h:1\"]", "the address h:1 stands twice"),
-        ("[cluster]\nsecret = \"hush\"", "file.toml:2: cluster.secret = ***: the secret must have 16 bytes or more"),
-        ("[cluster]\nseeds = [\"warren=h:1\", \"b=h:2\"]", "default: cluster.secret: the secret must have 16 bytes"),
-        ("[cluster]\nlisten = \"0.0.0.0:7101\"", "default: cluster.secret: the secret must have 16 bytes"),
-        ("[cluster]\nsecret_file = \"gone\"", "file.toml:2: cluster.secret_file = \"gone\": cannot be read: "),
+        (
+            "[cluster]\nseeds = [\"a\"]",
+            "file.toml:2: cluster.seeds = [\"a\"]: a is not NAME=HOST:PORT",
+        ),
+        (
+            "[cluster]\nseeds = [\"a=h:1\"]",
+            "file.toml:2: cluster.seeds = [\"a=h:1\"]: must name every node",
+        ),
+        (
+            "[cluster]\njoin = true",
+            "cluster.seeds must name a node of the cluster to join",
+        ),
+        (
+            "[cluster]\nseeds = [\"a=h:1\", \"a=h:2\"]",
+            "the name a stands twice",
+        ),
+        (
+            "[cluster]\nseeds = [\"a=h:1\", \"b=h:1\"]",
+            "the address h:1 stands twice",
+        ),
+        (
+            "[cluster]\nsecret = \"hush\"",
+            "file.toml:2: cluster.secret = ***: the secret must have 16 bytes or more",
+        ),
+        (
+            "[cluster]\nseeds = [\"warren=h:1\", \"b=h:2\"]",
+            "default: cluster.secret: the secret must have 16 bytes",
+        ),
+        (
+            "[cluster]\nlisten = \"0.0.0.0:7101\"",
+            "default: cluster.secret: the secret must have 16 bytes",
+        ),
+        (
+            "[cluster]\nsecret_file = \"gone\"",
+            "file.toml:2: cluster.secret_file = \"gone\": cannot be read: ",
+        ),
         (
             "[cluster]\nsecret_file = \"secret\"\nsecret = \"hush\"",
             "file.toml:2: cluster.secret_file = \"secret\": cluster.secret is given too",
@@ -489,7 +642,10 @@ fn faults_name_the_place_the_key_and_the_value() {
     ];
     for (file, expected) in cases {
         let error = from_file(file).expect_err(file);
-        assert!(error.to_string().contains(expected), "{file:?} gives {error}");
+        assert!(
+            error.to_string().contains(expected),
+            "{file:?} gives {error}"
+        );
         assert!(!error.to_string().contains("hush"), "{error}");
         assert_eq!(error.exit_code(), 78);
     }
@@ -498,15 +654,27 @@ fn faults_name_the_place_the_key_and_the_value() {
 #[test]
 fn faults_of_variables_and_flags_name_them() {
     let variables = [
-        ("WARREN_AMQP_HEARTBEAT_S", "x", "WARREN_AMQP_HEARTBEAT_S: amqp.heartbeat_s = x: must be a whole number"),
+        (
+            "WARREN_AMQP_HEARTBEAT_S",
+            "x",
+            "WARREN_AMQP_HEARTBEAT_S: amqp.heartbeat_s = x: must be a whole number",
+        ),
         (
             "WARREN_AMQP_HEARTBEAT",
             "60",
             "WARREN_AMQP_HEARTBEAT: there is no option of this name; there are WARREN_AMQP_LISTEN",
         ),
-        ("WARREN_CLUSTER_SECRET", "hush", "WARREN_CLUSTER_SECRET: cluster.secret = ***: the secret must have"),
+        (
+            "WARREN_CLUSTER_SECRET",
+            "hush",
+            "WARREN_CLUSTER_SECRET: cluster.secret = ***: the secret must have",
+        ),
         ("WARREN_CONFIG", "gone.toml", "gone.toml: cannot be read: "),
-        ("RABBITMQ_DEFAULT_USER", "", "RABBITMQ_DEFAULT_USER: users.default_user: must not be empty"),
+        (
+            "RABBITMQ_DEFAULT_USER",
+            "",
+            "RABBITMQ_DEFAULT_USER: users.default_user: must not be empty",
+        ),
     ];
     for (name, value, expected) in variables {
         let error = load("", &[(name, value)], &[]).expect_err(name);
@@ -514,8 +682,14 @@ fn faults_of_variables_and_flags_name_them() {
         assert_eq!(error.exit_code(), 78);
     }
     let flags: [(&[&str], &str); 4] = [
-        (&["--amqp-heartbeat-s", "-1"], "--amqp-heartbeat-s: amqp.heartbeat_s = -1: must be 0 to 65535"),
-        (&["--amqp-heartbeat-s=70000"], "--amqp-heartbeat-s: amqp.heartbeat_s = 70000: must be 0 to 65535"),
+        (
+            &["--amqp-heartbeat-s", "-1"],
+            "--amqp-heartbeat-s: amqp.heartbeat_s = -1: must be 0 to 65535",
+        ),
+        (
+            &["--amqp-heartbeat-s=70000"],
+            "--amqp-heartbeat-s: amqp.heartbeat_s = 70000: must be 0 to 65535",
+        ),
         (&["--heartbeat", "1"], "--heartbeat"),
         (&["--config"], "--config"),
     ];
@@ -543,10 +717,16 @@ fn unrelated_variables_are_ignored() {
 
 #[test]
 fn help_names_every_flag_and_is_no_fault() {
-    let Err(error @ Error::Help(_)) = load("", &[], &["--help"]) else { panic!("--help ends the start") };
+    let Err(error @ Error::Help(_)) = load("", &[], &["--help"]) else {
+        panic!("--help ends the start")
+    };
     assert_eq!(error.exit_code(), 0);
     for option in OPTIONS.iter() {
-        assert!(error.to_string().contains(&format!("--{}", option.key().replace(['.', '_'], "-"))));
+        assert!(
+            error
+                .to_string()
+                .contains(&format!("--{}", option.key().replace(['.', '_'], "-")))
+        );
     }
     assert!(matches!(load("", &[], &["--version"]), Err(Error::Help(_))));
 }
@@ -565,17 +745,29 @@ fn the_secret_file_is_read_without_its_line_end() {
     let file = "[cluster]\nsecret_file = \"secret\"\nseeds = [\"warren=h:1\", \"b=h:2\"]";
     let config = from_file(file).expect("legal");
     assert_eq!(config.cluster.secret.reveal(), LONG);
-    assert_eq!(config.cluster.address_of("b").map(ToString::to_string).as_deref(), Some("h:2"));
+    assert_eq!(
+        config
+            .cluster
+            .address_of("b")
+            .map(ToString::to_string)
+            .as_deref(),
+        Some("h:2")
+    );
     assert!(config.cluster.address_of("c").is_none());
 }
 
 #[test]
 fn a_secret_in_a_configuration_file_that_others_can_read_is_refused() {
-    let path = std::env::temp_dir().join(format!("warren-inline-secret-{}.toml", std::process::id()));
+    let path =
+        std::env::temp_dir().join(format!("warren-inline-secret-{}.toml", std::process::id()));
     let load_file = |secret: &str, mode: u32, env: Option<(String, String)>| {
-        fs::write(&path, format!("[cluster]\nsecret = \"{secret}\"")).expect("the directory can be written");
+        fs::write(&path, format!("[cluster]\nsecret = \"{secret}\""))
+            .expect("the directory can be written");
         fs::set_permissions(&path, fs::Permissions::from_mode(mode)).expect("it is ours");
-        Config::load([OsString::from("--config"), path.clone().into_os_string()], env)
+        Config::load(
+            [OsString::from("--config"), path.clone().into_os_string()],
+            env,
+        )
     };
     let error = load_file(LONG, 0o640, None).expect_err("the group can read it");
     let (error, advice) = (error.to_string(), format!("chmod go= {}", path.display()));
@@ -592,7 +784,13 @@ fn a_secret_that_others_can_read_is_refused() {
     use std::os::unix::fs::PermissionsExt as _;
     let path = std::env::temp_dir().join(format!("warren-secret-{}", std::process::id()));
     std::fs::write(&path, "hush").expect("the directory can be written");
-    for (mode, is_good) in [(0o600, true), (0o400, true), (0o640, false), (0o644, false), (0o602, false)] {
+    for (mode, is_good) in [
+        (0o600, true),
+        (0o400, true),
+        (0o640, false),
+        (0o644, false),
+        (0o602, false),
+    ] {
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).expect("it is ours");
         let checked = super::check_secret(&path);
         assert_eq!(checked.is_ok(), is_good, "{mode:o}: {checked:?}");

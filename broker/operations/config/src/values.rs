@@ -59,9 +59,12 @@ impl Value {
     pub(super) fn list(&self) -> Result<Vec<String>, String> {
         match self {
             Self::List(items) => Ok(items.clone()),
-            Self::Untyped(text) => {
-                Ok(text.split(',').map(str::trim).filter(|item| !item.is_empty()).map(str::to_owned).collect())
-            }
+            Self::Untyped(text) => Ok(text
+                .split(',')
+                .map(str::trim)
+                .filter(|item| !item.is_empty())
+                .map(str::to_owned)
+                .collect()),
             _ => Err("must be a list of texts: [\"..\", \"..\"]".into()),
         }
     }
@@ -89,7 +92,10 @@ pub struct Address {
 
 impl Address {
     pub(super) fn loopback(port: u16) -> Self {
-        Self { host: "127.0.0.1".into(), port }
+        Self {
+            host: "127.0.0.1".into(),
+            port,
+        }
     }
 
     /// The host, without the brackets of an IPv6 address.
@@ -104,13 +110,19 @@ impl Address {
     /// Resolves the address with the system's resolver.
     pub fn resolve(&self) -> anyhow::Result<SocketAddr> {
         let text = self.to_string();
-        let mut found = text.to_socket_addrs().with_context(|| format!("the address {text} cannot be looked up"))?;
-        found.next().with_context(|| format!("the address {text} is unknown"))
+        let mut found = text
+            .to_socket_addrs()
+            .with_context(|| format!("the address {text} cannot be looked up"))?;
+        found
+            .next()
+            .with_context(|| format!("the address {text} is unknown"))
     }
 
     /// Whether the host is a wildcard address, such as `0.0.0.0`.
     pub fn is_unspecified(&self) -> bool {
-        self.host.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified())
+        self.host
+            .parse::<IpAddr>()
+            .is_ok_and(|ip| ip.is_unspecified())
     }
 
     /// Whether the host is `localhost` or a loopback address.
@@ -139,7 +151,10 @@ impl FromStr for Address {
         if port == 0 {
             return Err(format!("{text}: the port must be 1 to 65535"));
         }
-        let host = match host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
+        let host = match host
+            .strip_prefix('[')
+            .and_then(|rest| rest.strip_suffix(']'))
+        {
             Some(inner) if inner.parse::<std::net::Ipv6Addr>().is_ok() => inner,
             Some(_) => return Err(wrong()),
             None => host,
@@ -149,7 +164,10 @@ impl FromStr for Address {
         if host.is_empty() || host.len() > 253 || bare_v6 || !host.chars().all(legal) {
             return Err(wrong());
         }
-        Ok(Self { host: host.to_owned(), port })
+        Ok(Self {
+            host: host.to_owned(),
+            port,
+        })
     }
 }
 
@@ -164,9 +182,14 @@ impl FromStr for Member {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let (name, address) = text.split_once('=').ok_or_else(|| format!("{text} is not NAME=HOST:PORT"))?;
+        let (name, address) = text
+            .split_once('=')
+            .ok_or_else(|| format!("{text} is not NAME=HOST:PORT"))?;
         check_name(name)?;
-        Ok(Self { name: name.to_owned(), address: address.parse()? })
+        Ok(Self {
+            name: name.to_owned(),
+            address: address.parse()?,
+        })
     }
 }
 
@@ -179,7 +202,8 @@ pub(super) fn check_name(name: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// A string that is redacted in `Debug` output. It is serialised only when `warrenctl` sends a password to a node.
+/// A string that is redacted in `Debug` output. It is serialised only when `warrenctl` sends a
+/// password to a node.
 #[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Secret(String);
@@ -222,7 +246,8 @@ const WATERMARK_BYTES_MIN: u64 = 1_000_000;
 /// The filter for a log level with its RabbitMQ name.
 pub fn log_directives(level: &str) -> Option<&'static str> {
     Some(match level {
-        // Debug messages of libraries would hide those of the broker. A target matches by its prefix.
+        // Debug messages of libraries would hide those of the broker. A target matches by its
+        // prefix.
         "debug" => "info,warren=debug",
         "info" | "notice" => "info",
         "warning" => "warn",
@@ -235,35 +260,53 @@ pub fn log_directives(level: &str) -> Option<&'static str> {
 /// A memory limit. A number with a decimal point is a fraction: `0.6`, `1.0`.
 pub(super) fn watermark(text: &str) -> Result<Watermark, String> {
     if !text.contains('.') {
-        // Refuse tiny sizes: `60` probably means 60 %. 0 is allowed, as a way to block all publishers.
+        // Refuse tiny sizes: `60` probably means 60 %. 0 is allowed, as a way to block all
+        // publishers.
         return match size(text)? {
-            1..WATERMARK_BYTES_MIN => Err("must be a part from 0.0 to 1.0, or a size of 1MB or more".into()),
+            1..WATERMARK_BYTES_MIN => {
+                Err("must be a part from 0.0 to 1.0, or a size of 1MB or more".into())
+            }
             bytes => Ok(Watermark::Bytes(bytes)),
         };
     }
-    let part = text.parse::<f64>().ok().filter(|part| (0.0..=1.0).contains(part));
+    let part = text
+        .parse::<f64>()
+        .ok()
+        .filter(|part| (0.0..=1.0).contains(part));
     let part = part.ok_or("must be a part from 0.0 to 1.0, or a size such as 2GiB")?;
-    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "at most a thousand")]
+    #[expect(
+        clippy::cast_possible_truncation,
+        clippy::cast_sign_loss,
+        reason = "at most a thousand"
+    )]
     Ok(Watermark::Part((part * 1_000.0).round() as u16))
 }
 
-/// Parses a size: bytes, or a number with KiB, MiB, GiB, TiB (powers of 1,024) or kB, MB, GB, TB (powers of 1,000).
+/// Parses a size: bytes, or a number with KiB, MiB, GiB, TiB (powers of 1,024) or kB, MB, GB, TB
+/// (powers of 1,000).
 pub(super) fn size(text: &str) -> Result<u64, String> {
     let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();
     let (number, unit) = text.split_at(digits);
     let unit = match unit.trim_start() {
         "" | "B" => "",
         unit @ ("kB" | "KB" | "MB" | "GB" | "TB" | "KiB" | "MiB" | "GiB" | "TiB") => unit,
-        _ => return Err("must be a number of bytes, or one with KiB, MiB, GiB, TiB, kB, MB, GB or TB".into()),
+        _ => {
+            return Err(
+                "must be a number of bytes, or one with KiB, MiB, GiB, TiB, kB, MB, GB or TB"
+                    .into(),
+            );
+        }
     };
-    let number: u64 = number.parse().map_err(|_| "must be a size such as 16MiB".to_owned())?;
+    let number: u64 = number
+        .parse()
+        .map_err(|_| "must be a size such as 16MiB".to_owned())?;
     rabbitmq_size(&format!("{number}{unit}"))
         .filter(|bytes| *bytes <= i64::MAX as u64)
         .ok_or_else(|| "is too large".to_owned())
 }
 
-/// Parses a size with RabbitMQ's units, ignoring case: `k`, `kiB`, `M`, `Mi`, `MiB`, ... are powers of 1,024; `kB`, `MB`,
-/// ... are powers of 1,000.
+/// Parses a size with RabbitMQ's units, ignoring case: `k`, `kiB`, `M`, `Mi`, `MiB`, ... are powers
+/// of 1,024; `kB`, `MB`, ... are powers of 1,000.
 pub fn rabbitmq_size(text: &str) -> Option<u64> {
     let text = text.trim().to_ascii_lowercase();
     let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();

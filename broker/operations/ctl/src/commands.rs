@@ -1,4 +1,5 @@
-//! Every command. [`help`](super::help) sorts them by topic, and [`command`](super::command) explains the entries.
+//! Every command. [`help`](super::help) sorts them by topic, and [`command`](super::command)
+//! explains the entries.
 
 use std::sync::OnceLock;
 
@@ -20,7 +21,12 @@ pub fn register(protocols: Vec<Commands>) {
 }
 
 fn of_protocols() -> Vec<Command> {
-    PROTOCOLS.get().into_iter().flatten().flat_map(|commands| commands()).collect()
+    PROTOCOLS
+        .get()
+        .into_iter()
+        .flatten()
+        .flat_map(|commands| commands())
+        .collect()
 }
 
 pub(super) fn all() -> Vec<Command> {
@@ -42,5 +48,8 @@ pub(super) fn all() -> Vec<Command> {
 }
 
 pub(super) fn named(name: &str) -> Command {
-    all().into_iter().find(|command| command.plan.name == name).expect("the name is that of a command")
+    all()
+        .into_iter()
+        .find(|command| command.plan.name == name)
+        .expect("the name is that of a command")
 }

@@ -18,11 +18,13 @@ pub fn command() -> clap::Command {
     line.subcommand_required(true)
         .arg_required_else_help(true)
         .before_help(overview)
-        .help_template("{about}\n\n{usage-heading} {usage}\n\n{before-help}Options:\n{options}{after-help}")
+        .help_template(
+            "{about}\n\n{usage-heading} {usage}\n\n{before-help}Options:\n{options}{after-help}",
+        )
 }
 
-/// Parses the command line. `args` starts with the program's name. A command's options may precede its name, as in
-/// `rabbitmq-plugins --offline enable rabbitmq_mqtt`.
+/// Parses the command line. `args` starts with the program's name. A command's options may precede
+/// its name, as in `rabbitmq-plugins --offline enable rabbitmq_mqtt`.
 pub(super) fn read(mut args: Vec<OsString>) -> Result<(Common, Plan), Exit> {
     let line = command();
     if let [_, .., help, topic] = args.as_slice()
@@ -35,16 +37,20 @@ pub(super) fn read(mut args: Vec<OsString>) -> Result<(Common, Plan), Exit> {
     if let Some(at) = command_at(&line, &args) {
         args[1..=at].rotate_right(1);
     }
-    let is_own = args.first().is_some_and(|program| program.to_string_lossy().ends_with(line.get_name()));
-    let matches = line.try_get_matches_from(args).map_err(|error| ended(error, is_own))?;
+    let is_own = args
+        .first()
+        .is_some_and(|program| program.to_string_lossy().ends_with(line.get_name()));
+    let matches = line
+        .try_get_matches_from(args)
+        .map_err(|error| ended(error, is_own))?;
     let common = Common::from_arg_matches(&matches).map_err(|error| ended(error, is_own))?;
     let (name, given) = matches.subcommand().expect("the parser requires a command");
     let plan = commands::named(name).read(given, &common);
     Ok((common, plan))
 }
 
-/// The end of a command line that names nothing to do. `is_own`: the program has not the name of one of RabbitMQ's tools,
-/// whose version scripts compare.
+/// The end of a command line that names nothing to do. `is_own`: the program has not the name of
+/// one of RabbitMQ's tools, whose version scripts compare.
 fn ended(mut error: clap::Error, is_own: bool) -> Exit {
     // The parser suggests all that is vaguely similar, and the most similar last.
     if let Some(ContextValue::Strings(similar)) = error.get(ContextKind::SuggestedSubcommand) {
@@ -60,12 +66,16 @@ fn ended(mut error: clap::Error, is_own: bool) -> Exit {
 
 /// The index of the command's name in `args`; `None` if it is missing or unknown.
 fn command_at(line: &clap::Command, args: &[OsString]) -> Option<usize> {
-    // Whether the word is a global option that takes the next word as its value. `None` for a command's own option,
-    // which may or may not take a value.
+    // Whether the word is a global option that takes the next word as its value. `None` for a
+    // command's own option, which may or may not take a value.
     let takes_value = |word: &str| {
         let is_it = |arg: &&clap::Arg| {
-            let long = arg.get_long().is_some_and(|long| word.strip_prefix("--") == Some(long));
-            long || arg.get_short().is_some_and(|short| word == format!("-{short}"))
+            let long = arg
+                .get_long()
+                .is_some_and(|long| word.strip_prefix("--") == Some(long));
+            long || arg
+                .get_short()
+                .is_some_and(|short| word == format!("-{short}"))
         };
         let known = line.get_arguments().find(is_it);
         known.map(|arg| arg.get_action().takes_values())
@@ -74,7 +84,11 @@ fn command_at(line: &clap::Command, args: &[OsString]) -> Option<usize> {
     for (at, word) in args.iter().enumerate().skip(1) {
         let word = word.to_str()?;
         if word.starts_with('-') {
-            before = if word.contains('=') { Some(false) } else { takes_value(word) };
+            before = if word.contains('=') {
+                Some(false)
+            } else {
+                takes_value(word)
+            };
             continue;
         }
         match before {

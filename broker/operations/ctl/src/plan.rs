@@ -49,15 +49,29 @@ impl Plan {
 
     fn choose_columns(&mut self, all: Vec<String>) -> Result<(), Exit> {
         let words = self.request.names("columns").join(",");
-        let wanted: Vec<_> =
-            words.split(',').map(|name| name.trim().to_owned()).filter(|name| !name.is_empty()).collect();
-        let unknown: Vec<&str> = wanted.iter().filter(|name| !all.contains(name)).map(String::as_str).collect();
+        let wanted: Vec<_> = words
+            .split(',')
+            .map(|name| name.trim().to_owned())
+            .filter(|name| !name.is_empty())
+            .collect();
+        let unknown: Vec<&str> = wanted
+            .iter()
+            .filter(|name| !all.contains(name))
+            .map(String::as_str)
+            .collect();
         if !unknown.is_empty() {
-            let text = format!("Info key(s) {} are not supported; there are {}", unknown.join(","), all.join(" "));
+            let text = format!(
+                "Info key(s) {} are not supported; there are {}",
+                unknown.join(","),
+                all.join(" ")
+            );
             return Err(Exit::usage(&text));
         }
         let choices = [wanted, self.columns.names.clone()];
-        self.columns.names = choices.into_iter().find(|names| !names.is_empty()).unwrap_or(all);
+        self.columns.names = choices
+            .into_iter()
+            .find(|names| !names.is_empty())
+            .unwrap_or(all);
         // The node may leave out what is expensive and not shown.
         self.request.set("columns", self.columns.names.clone());
         Ok(())
@@ -65,7 +79,9 @@ impl Plan {
 
     /// Fills a template from the request, or else from `row`.
     pub(super) fn fill(&self, template: &str, row: &Value) -> String {
-        fill(template, |key| self.request.get(key).or_else(|| row.get(key)))
+        fill(template, |key| {
+            self.request.get(key).or_else(|| row.get(key))
+        })
     }
 
     /// Uses another banner if `applies`.
@@ -77,7 +93,12 @@ impl Plan {
     }
 
     /// If the flag is set, the request selects nothing by `key`, and has another banner.
-    pub(super) fn all_if(&mut self, flag: &str, key: &str, banner: &'static str) -> Result<(), Exit> {
+    pub(super) fn all_if(
+        &mut self,
+        flag: &str,
+        key: &str,
+        banner: &'static str,
+    ) -> Result<(), Exit> {
         if self.request.is_set(flag) {
             self.request.set(key, Value::Null);
         }

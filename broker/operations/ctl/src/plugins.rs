@@ -1,16 +1,19 @@
 //! The commands of rabbitmq-plugins.
 //!
-//! Built-in plugins need no loading. `enable` and `disable` only record the operator's choice in a file in RabbitMQ's
-//! format, `[rabbitmq_management,rabbitmq_mqtt].`, so that a playbook finds its changes when it runs again. The server
-//! logs which of them it lacks, and starts without the HTTP API or the metrics if the file lacks their plugins. Without
-//! the file, all built-in plugins count as explicitly enabled, except those that RabbitMQ enables as dependencies.
-//! MQTT, STOMP and the stream protocol are off unless the file names them.
+//! Built-in plugins need no loading. `enable` and `disable` only record the operator's choice in a
+//! file in RabbitMQ's format, `[rabbitmq_management,rabbitmq_mqtt].`, so that a playbook finds its
+//! changes when it runs again. The server logs which of them it lacks, and starts without the HTTP
+//! API or the metrics if the file lacks their plugins. Without the file, all built-in plugins count
+//! as explicitly enabled, except those that RabbitMQ enables as dependencies. MQTT, STOMP and the
+//! stream protocol are off unless the file names them.
 
 use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 use warren_admin_api::Cause;
-use warren_config::plugins::{BUILT_IN, IMPLICIT, ON_REQUEST, closed_ports, is_active, is_built_in, listed};
+use warren_config::plugins::{
+    BUILT_IN, IMPLICIT, ON_REQUEST, closed_ports, is_active, is_built_in, listed,
+};
 use warren_model::RABBITMQ_VERSION;
 use warren_model::pattern::Pattern;
 
@@ -26,11 +29,23 @@ const TIMEOUT_S: u64 = 10;
 pub(super) fn commands() -> Vec<Command> {
     let mode = || {
         [
-            arg("--offline", "Runs the command offline, without calling the node"),
-            arg("--online", "Accepted for scripts: online mode is the default").conflicts_with("offline"),
+            arg(
+                "--offline",
+                "Runs the command offline, without calling the node",
+            ),
+            arg(
+                "--online",
+                "Accepted for scripts: online mode is the default",
+            )
+            .conflicts_with("offline"),
         ]
     };
-    let names = || [arg("[PLUGIN]...", "").required_unless_present("all"), arg("--all", "")];
+    let names = || {
+        [
+            arg("[PLUGIN]...", "").required_unless_present("all"),
+            arg("--all", ""),
+        ]
+    };
     let commands = [
         command("list", "Lists the built-in and the enabled plugins")
             .arg("[PATTERN] (.*)", "Regular expression for the names")
@@ -59,7 +74,9 @@ pub(super) fn commands() -> Vec<Command> {
             }),
         command("directories", "Shows the path of the file with the enabled plugins").args(mode()),
     ];
-    commands.map(|command| command.verb("status").timeout_s(TIMEOUT_S)).into()
+    commands
+        .map(|command| command.verb("status").timeout_s(TIMEOUT_S))
+        .into()
 }
 
 /// The explicitly enabled plugins.
@@ -79,7 +96,8 @@ impl EnabledPlugins {
     pub(super) fn read(text: Option<&str>) -> Self {
         let Some(text) = text else {
             let names = BUILT_IN.iter().map(|(name, _)| *name);
-            let explicit = names.filter(|name| !IMPLICIT.contains(name) && !ON_REQUEST.contains(name));
+            let explicit =
+                names.filter(|name| !IMPLICIT.contains(name) && !ON_REQUEST.contains(name));
             return Self(explicit.map(str::to_owned).collect());
         };
         Self(listed(text))
@@ -92,45 +110,75 @@ impl EnabledPlugins {
 
     /// The explicitly enabled and the active plugins.
     fn with_built_in(&self) -> BTreeSet<&str> {
-        self.active().chain(self.0.iter().map(String::as_str)).collect()
+        self.active()
+            .chain(self.0.iter().map(String::as_str))
+            .collect()
     }
 
     fn active(&self) -> impl Iterator<Item = &str> {
-        BUILT_IN.iter().map(|(name, _)| *name).filter(|name| is_active(name, &self.0))
+        BUILT_IN
+            .iter()
+            .map(|(name, _)| *name)
+            .filter(|name| is_active(name, &self.0))
     }
 }
 
-/// The result of a command that needs no call to a node; `None` for the others. `file` is the path of the file with the
-/// enabled plugins.
+/// The result of a command that needs no call to a node; `None` for the others. `file` is the path
+/// of the file with the enabled plugins.
 pub(super) fn result_without_node(
     plan: &Plan,
     node: &str,
     file: &str,
     before: &EnabledPlugins,
 ) -> Option<PluginChange> {
-    let (names, all, mut next) = (plan.request.names("plugin"), plan.request.is_set("all"), before.clone());
-    let unchanged = |result: Result<String, Exit>| Some(PluginChange { exit: result.into(), file: None });
+    let (names, all, mut next) = (
+        plan.request.names("plugin"),
+        plan.request.is_set("all"),
+        before.clone(),
+    );
+    let unchanged = |result: Result<String, Exit>| {
+        Some(PluginChange {
+            exit: result.into(),
+            file: None,
+        })
+    };
     match plan.name {
         "enable" => {
             next.0.extend(names.iter().cloned());
-            next.0.extend(BUILT_IN.iter().filter(|_| all).map(|(name, _)| (*name).to_owned()));
+            next.0.extend(
+                BUILT_IN
+                    .iter()
+                    .filter(|_| all)
+                    .map(|(name, _)| (*name).to_owned()),
+            );
         }
         "disable" => next.0.retain(|name| !all && !names.contains(name)),
         "set" => next.0 = names.iter().cloned().collect(),
-        "is_enabled" if plan.request.is_set("offline") => return unchanged(are_enabled(plan, before, "")),
+        "is_enabled" if plan.request.is_set("offline") => {
+            return unchanged(are_enabled(plan, before, ""));
+        }
         "directories" => {
             let text = format!(
-                "Plugin archives directory: (none: plugins are built in)\nPlugin expansion directory: (none)\n\
+                "Plugin archives directory: (none: plugins are built in)\n\
+                 Plugin expansion directory: (none)\n\
                  Enabled plugins file: {file}"
             );
-            let json = json!({"enabled_plugins_file": file, "plugins_dir": "", "plugins_expand_dir": ""});
+            let json =
+                json!({"enabled_plugins_file": file, "plugins_dir": "", "plugins_expand_dir": ""});
             return unchanged(Ok(plan.style.result(&text, &json)));
         }
         _ => return None,
     }
-    let verb = if plan.name == "disable" { "Disabling" } else { "Enabling" };
+    let verb = if plan.name == "disable" {
+        "Disabling"
+    } else {
+        "Enabling"
+    };
     let exit = Exit::success(changed(verb, &names, plan.style, node, before, &next));
-    Some(PluginChange { exit, file: (next != *before).then(|| next.text()) })
+    Some(PluginChange {
+        exit,
+        file: (next != *before).then(|| next.text()),
+    })
 }
 
 /// The output of `enable`, `disable` and `set`.
@@ -146,7 +194,8 @@ fn changed(
     let added: Vec<&String> = next.0.difference(&before.0).collect();
     let removed: Vec<&String> = before.0.difference(&next.0).collect();
     if style.is_json() {
-        let row = json!({"mode": "online", "enabled": added, "disabled": removed, "set": configured});
+        let row =
+            json!({"mode": "online", "enabled": added, "disabled": removed, "set": configured});
         return format!("{row}\n");
     }
     let mut text = String::new();
@@ -154,10 +203,17 @@ fn changed(
         text.push_str(&format!("{verb} plugins on node {node}:\n"));
         text.extend(names.iter().map(|name| format!("{name}\n")));
     }
-    let missing: Vec<&str> = next.0.iter().map(String::as_str).filter(|name| !is_built_in(name)).collect();
+    let missing: Vec<&str> = next
+        .0
+        .iter()
+        .map(String::as_str)
+        .filter(|name| !is_built_in(name))
+        .collect();
     if !missing.is_empty() {
         let missing = missing.join(", ");
-        text.push_str(&format!("WARNING - plugins currently enabled but missing: {missing}\n\n"));
+        text.push_str(&format!(
+            "WARNING - plugins currently enabled but missing: {missing}\n\n"
+        ));
     }
     text.push_str("The following plugins have been configured:\n");
     text.extend(configured.iter().map(|name| format!("  {name}\n")));
@@ -168,16 +224,26 @@ fn changed(
             text.extend(names.iter().map(|name| format!("  {name}\n")));
         }
     }
-    let stays: Vec<&str> = removed.iter().map(|name| name.as_str()).filter(|name| is_active(name, &next.0)).collect();
+    let stays: Vec<&str> = removed
+        .iter()
+        .map(|name| name.as_str())
+        .filter(|name| is_active(name, &next.0))
+        .collect();
     if !stays.is_empty() {
-        text.push_str(&format!("Built in, and there all the same: {}\n", stays.join(", ")));
+        text.push_str(&format!(
+            "Built in, and there all the same: {}\n",
+            stays.join(", ")
+        ));
     }
     if closed_ports(&before.0) != closed_ports(&next.0) {
-        text.push_str("The ports of the HTTP API and the metrics open or close at the node's next start.\n");
+        text.push_str(
+            "The ports of the HTTP API and the metrics open or close at the node's next start.\n",
+        );
     }
     if before.active().ne(next.active()) {
         text.push_str(
-            "MQTT, STOMP, the stream protocol and the event exchange start or stop at the node's next start.\n",
+            "MQTT, STOMP, the stream protocol and the event exchange start or stop at the node's \
+             next start.\n",
         );
     }
     if added.is_empty() && removed.is_empty() {
@@ -187,11 +253,24 @@ fn changed(
 }
 
 /// The row is the node's status. There is none if the node does not answer.
-fn list(&Shown { invocation, request, style, first, .. }: &Shown<'_>) -> Result<String, Exit> {
+fn list(
+    &Shown {
+        invocation,
+        request,
+        style,
+        first,
+        ..
+    }: &Shown<'_>,
+) -> Result<String, Exit> {
     let pattern = request.name("pattern");
-    let pattern = Pattern::new(pattern).map_err(|_| Exit::usage(&format!("{pattern} is not a valid pattern")))?;
+    let pattern = Pattern::new(pattern)
+        .map_err(|_| Exit::usage(&format!("{pattern} is not a valid pattern")))?;
     let (enabled, answers) = (&invocation.enabled_plugins, !first.is_null());
-    let listed = |name| Listed { name, is_explicit: enabled.0.contains(name), runs: answers && is_built_in(name) };
+    let listed = |name| Listed {
+        name,
+        is_explicit: enabled.0.contains(name),
+        runs: answers && is_built_in(name),
+    };
     let mut rows: Vec<Listed<'_>> = enabled.with_built_in().into_iter().map(listed).collect();
     rows.retain(|row| pattern.matches(row.name) && (row.is_explicit || !request.is_set("enabled")));
     Ok(if style.is_json() {
@@ -199,7 +278,13 @@ fn list(&Shown { invocation, request, style, first, .. }: &Shown<'_>) -> Result<
     } else if request.is_set("minimal") {
         rows.iter().map(|row| format!("{}\n", row.name)).collect()
     } else {
-        table(&rows, request.is_set("verbose"), style, first["node"].as_str().unwrap_or(&invocation.called), answers)
+        table(
+            &rows,
+            request.is_set("verbose"),
+            style,
+            first["node"].as_str().unwrap_or(&invocation.called),
+            answers,
+        )
     })
 }
 
@@ -239,20 +324,28 @@ fn table(rows: &[Listed<'_>], verbose: bool, style: Style, node: &str, answers: 
         } else {
             format!("[failed to contact {node} - status not shown]")
         };
-        text = format!(" Configured: E = explicitly enabled; e = implicitly enabled\n | Status: {state}\n |/\n");
+        text = format!(
+            " Configured: E = explicitly enabled; e = implicitly enabled\n | Status: {state}\n |/\n"
+        );
     }
     let width = rows.iter().map(|row| row.name.len()).max().unwrap_or(0);
     for row in rows {
-        let (configured, runs) = (if row.is_explicit { 'E' } else { 'e' }, if row.runs { '*' } else { ' ' });
+        let (configured, runs) = (
+            if row.is_explicit { 'E' } else { 'e' },
+            if row.runs { '*' } else { ' ' },
+        );
         let name = row.name;
         if verbose {
             let known = BUILT_IN.iter().find(|(known, _)| *known == name);
             let about = known.map_or("not part of this program", |(_, about)| about);
             text.push_str(&format!(
-                "[{configured}{runs}] {name}\n     Version:     \t{RABBITMQ_VERSION}\n     Dependencies:\t[]\n     Description: \t{about}\n"
+                "[{configured}{runs}] {name}\n     Version:     \t{RABBITMQ_VERSION}\n     \
+                 Dependencies:\t[]\n     Description: \t{about}\n"
             ));
         } else {
-            text.push_str(&format!("[{configured}{runs}] {name:<width$} {RABBITMQ_VERSION}\n"));
+            text.push_str(&format!(
+                "[{configured}{runs}] {name:<width$} {RABBITMQ_VERSION}\n"
+            ));
         }
     }
     text
@@ -260,17 +353,30 @@ fn table(rows: &[Listed<'_>], verbose: bool, style: Style, node: &str, answers: 
 
 fn are_enabled(plan: &Plan, enabled: &EnabledPlugins, place: &str) -> Result<String, Exit> {
     let names = plan.request.names("plugin");
-    let missing: Vec<&str> = names.iter().map(String::as_str).filter(|name| !is_active(name, &enabled.0)).collect();
+    let missing: Vec<&str> = names
+        .iter()
+        .map(String::as_str)
+        .filter(|name| !is_active(name, &enabled.0))
+        .collect();
     let told = |names: &[&str], negation: &str| match names {
         [name] => format!("Plugin {name} is {negation}enabled{place}"),
-        several => format!("Plugins {} are {negation}enabled{place}", several.join(", ")),
+        several => format!(
+            "Plugins {} are {negation}enabled{place}",
+            several.join(", ")
+        ),
     };
     if missing.is_empty() {
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
         let text = told(&names, "");
-        return Ok(plan.style.result(&text, &json!({"result": "ok", "message": text})));
+        return Ok(plan
+            .style
+            .result(&text, &json!({"result": "ok", "message": text})));
     }
     let there: Vec<&str> = enabled.active().collect();
-    let text = format!("{}. Enabled plugins and dependencies: {}", told(&missing, "not "), there.join(", "));
+    let text = format!(
+        "{}. Enabled plugins and dependencies: {}",
+        told(&missing, "not "),
+        there.join(", ")
+    );
     Err(Exit::error(Cause::Unavailable, &text))
 }

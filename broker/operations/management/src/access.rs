@@ -14,7 +14,8 @@ use super::request::Call;
 use super::response::Response;
 use super::routes::Route;
 
-/// How many questions one request may have in flight: a small part of what a backend takes from all clients.
+/// How many questions one request may have in flight: a small part of what a backend takes from all
+/// clients.
 const QUESTIONS_MAX: usize = 8;
 /// The time for all of them. The console waits 20 s for a response.
 const QUESTIONS_TIMEOUT: Duration = Duration::from_secs(15);
@@ -46,11 +47,14 @@ impl Access {
             Self::Management => "For users with any management tag.",
             Self::Vhost => "For users with any management tag and access to the virtual host.",
             Self::VhostOrMonitoring => {
-                "For users with access to the virtual host and any management tag, or with the tag monitoring."
+                "For users with access to the virtual host and any management tag, or with the tag \
+                 monitoring."
             }
             Self::Monitoring => "For users with the tag monitoring or administrator.",
             Self::Policymaker => "For users with the tag policymaker or administrator.",
-            Self::PolicymakerOrMonitoring => "For users with the tag monitoring, policymaker or administrator.",
+            Self::PolicymakerOrMonitoring => {
+                "For users with the tag monitoring, policymaker or administrator."
+            }
             Self::Administrator => "For users with the tag administrator.",
         }
     }
@@ -62,8 +66,12 @@ impl Access {
         }
         let refused = match self {
             Self::Monitoring if !is_monitor(user) => Some("Not monitor user"),
-            Self::Policymaker if !is_policymaker(user) => Some("User not authorised to access object"),
-            Self::PolicymakerOrMonitoring if !is_policymaker(user) && !is_monitor(user) => Some("Not monitor user"),
+            Self::Policymaker if !is_policymaker(user) => {
+                Some("User not authorised to access object")
+            }
+            Self::PolicymakerOrMonitoring if !is_policymaker(user) && !is_monitor(user) => {
+                Some("Not monitor user")
+            }
             Self::Administrator if !is_administrator(user) => Some("Not administrator user"),
             _ => None,
         };
@@ -80,30 +88,58 @@ impl Access {
 }
 
 impl Api {
-    /// Checks that the user's tags and permissions suffice for the call. A backend that has to be asked is asked here
-    /// about every virtual host that the response may show, so that [`Caller::may_see`] need not wait.
+    /// Checks that the user's tags and permissions suffice for the call. A backend that has to be
+    /// asked is asked here about every virtual host that the response may show, so that
+    /// [`Caller::may_see`] need not wait.
     pub(super) async fn authorize(&self, route: &Route, call: &mut Call) -> Result<(), Response> {
-        let in_path = call.names.iter().filter(|(key, _)| *key == "vhost").map(|(_, vhost)| vhost.as_str());
-        let named: Vec<String> = in_path.chain(call.header("x-vhost")).map(str::to_owned).collect();
+        let in_path = call
+            .names
+            .iter()
+            .filter(|(key, _)| *key == "vhost")
+            .map(|(_, vhost)| vhost.as_str());
+        let named: Vec<String> = in_path
+            .chain(call.header("x-vhost"))
+            .map(str::to_owned)
+            .collect();
         let needs_all = call.name("vhost").is_empty() && route.shows_vhosts();
-        let Some(user) = call.login.as_mut().map(|login| &mut login.user) else { return Ok(()) };
+        let Some(user) = call.login.as_mut().map(|login| &mut login.user) else {
+            return Ok(());
+        };
         route.access.check_tags(user)?;
         let catalog = self.admin.catalog();
         if is_remote(user) && !is_administrator(user) {
             let all = catalog.vhosts().map(|vhost| vhost.name.to_string());
-            let asking = self.allowed_vhosts(user, all.filter(|vhost| needs_all || named.contains(vhost)).collect());
+            let asking = self.allowed_vhosts(
+                user,
+                all.filter(|vhost| needs_all || named.contains(vhost))
+                    .collect(),
+            );
             let allowed = tokio::time::timeout(QUESTIONS_TIMEOUT, asking).await;
-            user.allowed_vhosts = allowed.map_err(|_| backend_failed("too slow for the number of virtual hosts"))??;
+            user.allowed_vhosts = allowed
+                .map_err(|_| backend_failed("too slow for the number of virtual hosts"))??;
         }
-        if route.access.needs_vhost(user) && !named.iter().all(|vhost| user.may_see(vhost, &catalog)) {
+        if route.access.needs_vhost(user)
+            && !named.iter().all(|vhost| user.may_see(vhost, &catalog))
+        {
             return Err(Response::missing("Not Found"));
         }
         Ok(())
     }
 
-    async fn allowed_vhosts(&self, user: &Caller, vhosts: Vec<String>) -> Result<BTreeSet<String>, Response> {
-        let ask = |vhost: String| async move { (self.check(user, &vhost, Question::Vhost(user.peer)).await, vhost) };
-        let mut answers = stream::iter(vhosts).map(ask).buffer_unordered(QUESTIONS_MAX);
+    async fn allowed_vhosts(
+        &self,
+        user: &Caller,
+        vhosts: Vec<String>,
+    ) -> Result<BTreeSet<String>, Response> {
+        let ask = |vhost: String| async move {
+            (
+                self.check(user, &vhost, Question::Vhost(user.peer)).await,
+                vhost,
+            )
+        };
+        let mut answers = stream::iter(vhosts)
+            .map(ask)
+            .buffer_unordered(QUESTIONS_MAX);
         let (mut allowed, mut failure) = (BTreeSet::new(), None);
         while let Some((answer, vhost)) = answers.next().await {
             match answer {
@@ -113,27 +149,62 @@ impl Api {
             }
         }
         // Some services answer with an error for the virtual hosts of other users.
-        failure.filter(|_| allowed.is_empty()).map_or(Ok(allowed), |reason| Err(backend_failed(&reason)))
+        failure
+            .filter(|_| allowed.is_empty())
+            .map_or(Ok(allowed), |reason| Err(backend_failed(&reason)))
     }
 
     /// Fails unless the user may read the queue.
-    pub(super) async fn check_read(&self, user: &Caller, vhost: &str, queue: &str) -> Result<(), Response> {
-        self.check_all(user, vhost, &[Question::Queue(metadata::Access::Read, queue)]).await
+    pub(super) async fn check_read(
+        &self,
+        user: &Caller,
+        vhost: &str,
+        queue: &str,
+    ) -> Result<(), Response> {
+        self.check_all(
+            user,
+            vhost,
+            &[Question::Queue(metadata::Access::Read, queue)],
+        )
+        .await
     }
 
     /// Fails unless the user may enter the virtual host, and has all these permissions there.
-    pub async fn check_all(&self, user: &Caller, vhost: &str, all: &[Question<&str>]) -> Result<(), Response> {
+    pub async fn check_all(
+        &self,
+        user: &Caller,
+        vhost: &str,
+        all: &[Question<&str>],
+    ) -> Result<(), Response> {
         for question in [Question::Vhost(user.peer)].iter().chain(all) {
-            self.check(user, vhost, *question).await.map_err(|denial| match denial {
-                Denial::Failed(reason) => backend_failed(&reason),
-                Denial::Refused(_) | Denial::Disclosed(_) => Response::not_authorised("Access refused."),
-            })?;
+            self.check(user, vhost, *question)
+                .await
+                .map_err(|denial| match denial {
+                    Denial::Failed(reason) => backend_failed(&reason),
+                    Denial::Refused(_) | Denial::Disclosed(_) => {
+                        Response::not_authorised("Access refused.")
+                    }
+                })?;
         }
         Ok(())
     }
 
-    async fn check(&self, user: &Caller, vhost: &str, question: Question<&str>) -> Result<(), Denial> {
-        self.admin.logins().ask(self.admin.view(), &user.principal, vhost, question, &Trace::default()).await
+    async fn check(
+        &self,
+        user: &Caller,
+        vhost: &str,
+        question: Question<&str>,
+    ) -> Result<(), Denial> {
+        self.admin
+            .logins()
+            .ask(
+                self.admin.view(),
+                &user.principal,
+                vhost,
+                question,
+                &Trace::default(),
+            )
+            .await
     }
 }
 
@@ -168,5 +239,7 @@ pub(super) fn may_list(user: &Caller, vhost: &str, catalog: &Catalog) -> bool {
 /// The authenticated user, or 401.
 pub fn user_of(call: &Call) -> Result<&Caller, Response> {
     let login = call.login.as_ref();
-    login.map(|login| &login.user).ok_or_else(|| Response::not_authorised("Not management user"))
+    login
+        .map(|login| &login.user)
+        .ok_or_else(|| Response::not_authorised("Not management user"))
 }

@@ -13,11 +13,13 @@ use super::response::{Handled, Response};
 use super::vhosts::limit_value;
 use super::{Api, verbs};
 
-/// The password hash that the request body sets, through `password` or `password_hash`. `None` clears the user's
-/// password.
+/// The password hash that the request body sets, through `password` or `password_hash`. `None`
+/// clears the user's password.
 async fn password(api: &Api, fields: &Fields) -> Result<Option<PasswordHash>, Response> {
     match (fields.get("password"), fields.get("password_hash")) {
-        (Some(_), Some(_)) => Err(Response::bad_request("both_password_and_password_hash_are_provided")),
+        (Some(_), Some(_)) => Err(Response::bad_request(
+            "both_password_and_password_hash_are_provided",
+        )),
         (None, None) => Ok(None),
         (Some(_), None) => {
             let password = fields.text("password")?;
@@ -32,10 +34,9 @@ async fn password(api: &Api, fields: &Fields) -> Result<Option<PasswordHash>, Re
             let name = fields.text("hashing_algorithm")?;
             let algorithm = match name {
                 "" => None,
-                name => Some(
-                    Algorithm::from_name(name)
-                        .ok_or_else(|| Response::bad_request(format!("{name} is not a known hashing_algorithm")))?,
-                ),
+                name => Some(Algorithm::from_name(name).ok_or_else(|| {
+                    Response::bad_request(format!("{name} is not a known hashing_algorithm"))
+                })?),
             };
             let read = PasswordHash::imported(algorithm, hash);
             read.map_err(|_| Response::bad_request("password_hash is not base64"))
@@ -52,13 +53,29 @@ pub(super) async fn put_user(api: Rc<Api>, call: Call) -> Handled {
     let (tags, password) = (fields.list("tags")?, password(&api, &fields).await?);
     let is_new = api.admin.view().user(&name).is_none();
     if is_new {
-        api.admin.submit(Change::AddUser(AddUser { name, password, tags })).await?;
+        api.admin
+            .submit(Change::AddUser(AddUser {
+                name,
+                password,
+                tags,
+            }))
+            .await?;
     } else {
-        api.admin.submit(Change::ChangePassword { name: name.clone(), password }).await?;
+        api.admin
+            .submit(Change::ChangePassword {
+                name: name.clone(),
+                password,
+            })
+            .await?;
         api.admin.submit(Change::SetTags { name, tags }).await?;
     }
     if fields.get("limits").is_some() {
-        api.admin.perform(call.request("set_user_limits").with("definition", fields.object("limits")?)).await?;
+        api.admin
+            .perform(
+                call.request("set_user_limits")
+                    .with("definition", fields.object("limits")?),
+            )
+            .await?;
     }
     Ok(Response::put(is_new))
 }
@@ -67,28 +84,35 @@ pub(super) async fn delete_users(api: Rc<Api>, call: Call) -> Handled {
     let fields = call.fields()?;
     fields.need(&["users"])?;
     for user in fields.list("users")? {
-        api.admin.perform(call.request("delete_user").with("user", user)).await?;
+        api.admin
+            .perform(call.request("delete_user").with("user", user))
+            .await?;
     }
     Ok(Response::done())
 }
 
 /// Responds with a user's topic permissions in a virtual host: a list, with one entry per exchange.
 pub(super) async fn topic_permission(api: Rc<Api>, call: Call) -> Handled {
-    let rows = api.rows(&call, call.request("list_topic_permissions")).await?;
+    let rows = api
+        .rows(&call, call.request("list_topic_permissions"))
+        .await?;
     if rows.is_empty() {
         return Err(Response::not_found());
     }
     verbs::listed(&call, rows, "user").await
 }
 
-/// Administrators may list the limits of all users. Monitors may query any single user, others only themselves.
+/// Administrators may list the limits of all users. Monitors may query any single user, others only
+/// themselves.
 pub(super) async fn limits(api: Rc<Api>, call: Call) -> Handled {
     let (asking, named) = (user_of(&call)?, call.name("user"));
     if named.is_empty() && !is_administrator(asking) {
         return Err(Response::not_authorised("Not administrator user"));
     }
     if !named.is_empty() && !is_monitor(asking) && !asking.is(BackendKind::Internal, named) {
-        return Err(Response::not_authorised("User not authorised to access object"));
+        return Err(Response::not_authorised(
+            "User not authorised to access object",
+        ));
     }
     verbs::list(api, call, "list_user_limits", "user").await
 }
@@ -96,5 +120,9 @@ pub(super) async fn limits(api: Rc<Api>, call: Call) -> Handled {
 pub(super) async fn set_limit(api: Rc<Api>, call: Call) -> Handled {
     api.check_path(&call)?;
     let limits = json!({call.name("limit"): limit_value(&call, USER_LIMITS)?});
-    api.change(&call, call.request("set_user_limits").with("definition", limits)).await
+    api.change(
+        &call,
+        call.request("set_user_limits").with("definition", limits),
+    )
+    .await
 }

@@ -1,6 +1,8 @@
-//! Performs `warrenctl`'s actions with the handlers of the HTTP API, so that both do exactly the same.
+//! Performs `warrenctl`'s actions with the handlers of the HTTP API, so that both do exactly the
+//! same.
 //!
-//! The tool has proved that it knows the cluster's secret, so the user needs neither a password nor a management tag.
+//! The tool has proved that it knows the cluster's secret, so the user needs neither a password nor
+//! a management tag.
 
 use std::net::Ipv4Addr;
 use std::rc::Rc;
@@ -33,20 +35,31 @@ pub(super) async fn serve(api: Rc<Api>, mut actions_rx: Receiver) {
     }
 }
 
-/// The request has the names of the HTTP path and the `body`. The response's body, if there is one, is the only row.
+/// The request has the names of the HTTP path and the `body`. The response's body, if there is one,
+/// is the only row.
 async fn perform(api: Rc<Api>, request: Request) -> Rows {
     let name = request.name("user");
     let no_user = || Failure::new(Cause::NoUser, format!("User \"{name}\" does not exist"));
     let named = |key| Some((key, request.optional(key)?.to_owned()));
     let (catalog, peer) = (api.admin.catalog(), Ipv4Addr::LOCALHOST.into());
-    let user = Caller::new(Principal::local(catalog.user(name).ok_or_else(no_user)?.name.clone()), peer, &catalog);
+    let user = Caller::new(
+        Principal::local(catalog.user(name).ok_or_else(no_user)?.name.clone()),
+        peer,
+        &catalog,
+    );
     let call = Call {
         peer,
         headers: hyper::HeaderMap::new(),
-        names: ["vhost", "source", "queue", "exchange"].into_iter().filter_map(named).collect(),
+        names: ["vhost", "source", "queue", "exchange"]
+            .into_iter()
+            .filter_map(named)
+            .collect(),
         query: Vec::new(),
         body: request.name("body").to_owned().into(),
-        login: Some(Login { user, account: None }),
+        login: Some(Login {
+            user,
+            account: None,
+        }),
         outlet: ChunkSink::default(),
     };
     let mut replay_rx = None;
@@ -62,11 +75,20 @@ async fn perform(api: Rc<Api>, request: Request) -> Rows {
             replay_rx = Some(ended_rx);
             Box::pin(replay::begin_and_report(api.clone(), call, ended_tx))
         }
-        other => return Err(Failure::new(Cause::Usage, format!("the node does not understand the call: {other}"))),
+        other => {
+            return Err(Failure::new(
+                Cause::Usage,
+                format!("the node does not understand the call: {other}"),
+            ));
+        }
     };
     let answer = match outage::run(api, name.into(), handler).await {
         Ok(answer) => answer,
-        Err(answer) => return Err(answer.failure.map_or_else(Failure::unavailable, |failure| *failure)),
+        Err(answer) => {
+            return Err(answer
+                .failure
+                .map_or_else(Failure::unavailable, |failure| *failure));
+        }
     };
     if let Some(ended_rx) = replay_rx {
         replay::await_end(ended_rx).await?;

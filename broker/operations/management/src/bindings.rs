@@ -1,4 +1,5 @@
-//! Bindings. A `properties_key` identifies a binding among those with the same source and destination.
+//! Bindings. A `properties_key` identifies a binding among those with the same source and
+//! destination.
 //!
 //! | routing key and arguments | `properties_key` |
 //! |---|---|
@@ -43,23 +44,34 @@ const IN_PATH: &AsciiSet = &IN_FORM.remove(b'~');
 
 /// Form encoding, which writes a space as `+`.
 fn escaped(text: &str) -> String {
-    utf8_percent_encode(text, IN_FORM).to_string().replace("%20", "+")
+    utf8_percent_encode(text, IN_FORM)
+        .to_string()
+        .replace("%20", "+")
 }
 
 fn in_path(text: &str) -> String {
     utf8_percent_encode(text, IN_PATH).to_string()
 }
 
-/// The id of a binding in URLs, built from its routing key and arguments. It is the same on every node.
+/// The id of a binding in URLs, built from its routing key and arguments. It is the same on every
+/// node.
 fn properties_key(routing_key: &str, arguments: &Table) -> String {
     if arguments.is_empty() {
-        return if routing_key.is_empty() { "~".to_owned() } else { escaped(routing_key) };
+        return if routing_key.is_empty() {
+            "~".to_owned()
+        } else {
+            escaped(routing_key)
+        };
     }
     let mut fields = Arguments::from(arguments).0;
     fields.sort_by(|one, other| one.0.cmp(&other.0));
     let text = serde_json::to_string(&fields).expect("arguments are plain data");
     let digest = Sha256::digest(text);
-    format!("{}~{}", escaped(routing_key), URL_SAFE_NO_PAD.encode(&digest[..4]))
+    format!(
+        "{}~{}",
+        escaped(routing_key),
+        URL_SAFE_NO_PAD.encode(&digest[..4])
+    )
 }
 
 async fn answer(call: &Call, rows: Vec<Bound>) -> Handled {
@@ -68,19 +80,24 @@ async fn answer(call: &Call, rows: Vec<Bound>) -> Handled {
 
 pub(super) async fn list(api: Rc<Api>, call: Call) -> Handled {
     let catalog = api.admin.catalog();
-    let rows = queues::vhosts(&catalog, &call)?.iter().flat_map(|vhost| Bound::all(&catalog, vhost)).collect();
+    let rows = queues::vhosts(&catalog, &call)?
+        .iter()
+        .flat_map(|vhost| Bound::all(&catalog, vhost))
+        .collect();
     answer(&call, rows).await
 }
 
 pub(super) async fn of_queue(api: Rc<Api>, call: Call) -> Handled {
     let catalog = api.admin.catalog();
-    // RabbitMQ answers 200 for a missing queue, and `rabbitmqadmin bindings delete --idempotently` relies on that.
+    // RabbitMQ answers 200 for a missing queue, and `rabbitmqadmin bindings delete --idempotently`
+    // relies on that.
     let Ok(queue) = queues::known(&catalog, &call) else {
         return answer(&call, Vec::new()).await;
     };
     let destination = Destination::Queue(queue.name.clone());
     let others = catalog.bindings_to(&queue.vhost, &destination);
-    let rows = std::iter::once(Bound::Implied(queue.clone())).chain(others.cloned().map(Bound::Declared));
+    let rows =
+        std::iter::once(Bound::Implied(queue.clone())).chain(others.cloned().map(Bound::Declared));
     answer(&call, rows.collect()).await
 }
 
@@ -89,7 +106,11 @@ pub(super) async fn of_source(api: Rc<Api>, call: Call) -> Handled {
     let (vhost, exchange) = (call.name("vhost"), call.exchange("exchange"));
     let rows = match exchange {
         "" => catalog.queues(vhost).cloned().map(Bound::Implied).collect(),
-        exchange => catalog.bindings_from(vhost, exchange).cloned().map(Bound::Declared).collect(),
+        exchange => catalog
+            .bindings_from(vhost, exchange)
+            .cloned()
+            .map(Bound::Declared)
+            .collect(),
     };
     answer(&call, rows).await
 }
@@ -115,11 +136,21 @@ fn found(api: &Api, call: &Call) -> Vec<Bound> {
     let (vhost, source) = (call.name("vhost"), call.exchange("source"));
     let destination = destination(call);
     if source.is_empty() {
-        let Destination::Queue(queue) = &destination else { return Vec::new() };
-        return catalog.queue(vhost, queue).cloned().map(Bound::Implied).into_iter().collect();
+        let Destination::Queue(queue) = &destination else {
+            return Vec::new();
+        };
+        return catalog
+            .queue(vhost, queue)
+            .cloned()
+            .map(Bound::Implied)
+            .into_iter()
+            .collect();
     }
     let all = catalog.bindings_to(vhost, &destination);
-    all.filter(|binding| *binding.source == *source).cloned().map(Bound::Declared).collect()
+    all.filter(|binding| *binding.source == *source)
+        .cloned()
+        .map(Bound::Declared)
+        .collect()
 }
 
 pub(super) async fn between(api: Rc<Api>, call: Call) -> Handled {
@@ -129,17 +160,28 @@ pub(super) async fn between(api: Rc<Api>, call: Call) -> Handled {
 
 fn named(api: &Api, call: &Call) -> Result<Bound, Response> {
     let wanted = call.name("properties");
-    let found = found(api, call).into_iter().find(|bound| key_of(bound) == wanted);
+    let found = found(api, call)
+        .into_iter()
+        .find(|bound| key_of(bound) == wanted);
     found.ok_or_else(Response::not_found)
 }
 
-/// Like [`unbind`], but the body has the routing key and arguments, as for [`bind`]. They are compared as JSON, which
-/// does not keep the types that a `properties_key` depends on.
+/// Like [`unbind`], but the body has the routing key and arguments, as for [`bind`]. They are
+/// compared as JSON, which does not keep the types that a `properties_key` depends on.
 pub(super) async fn unbind_by_body(api: Rc<Api>, mut call: Call) -> Handled {
     let fields = call.fields()?;
-    let (routing_key, arguments) = (fields.text("routing_key")?, Value::Object(fields.object("arguments")?));
-    let is_meant = |bound: &&Bound| bound.routing_key() == routing_key && to_json(&bound.arguments()) == arguments;
-    let key = found(&api, &call).iter().find(is_meant).map(key_of).ok_or_else(Response::not_found)?;
+    let (routing_key, arguments) = (
+        fields.text("routing_key")?,
+        Value::Object(fields.object("arguments")?),
+    );
+    let is_meant = |bound: &&Bound| {
+        bound.routing_key() == routing_key && to_json(&bound.arguments()) == arguments
+    };
+    let key = found(&api, &call)
+        .iter()
+        .find(is_meant)
+        .map(key_of)
+        .ok_or_else(Response::not_found)?;
     call.names.push(("properties", key));
     Box::pin(unbind(api, call)).await
 }
@@ -160,11 +202,23 @@ pub(super) async fn bind(api: Rc<Api>, call: Call) -> Handled {
     let (name, routing_key) = (short(destination.name())?, short(routing_key)?);
     let destination = match destination {
         Destination::Queue(_) => Destination::Queue(QueueName::from(&*without_line_breaks(&name))),
-        Destination::Exchange(_) => Destination::Exchange(ExchangeName::from(&*without_line_breaks(&name))),
+        Destination::Exchange(_) => {
+            Destination::Exchange(ExchangeName::from(&*without_line_breaks(&name)))
+        }
     };
     let location = format!("{}/{}", in_path(&name), in_path(&key));
     let (key, arguments) = (routing_key.as_str(), &arguments);
-    api.ask(&call, Request::Bind { source: &source, destination, key, arguments, is_bound: true }).await?;
+    api.ask(
+        &call,
+        Request::Bind {
+            source: &source,
+            destination,
+            key,
+            arguments,
+            is_bound: true,
+        },
+    )
+    .await?;
     Ok(Response::put(true).with("location", location))
 }
 
@@ -174,7 +228,17 @@ pub(super) async fn unbind(api: Rc<Api>, call: Call) -> Handled {
     };
     let (destination, arguments) = (binding.destination.clone(), binding.arguments.unpack());
     let (key, arguments) = (binding.routing_key.as_str(), &arguments);
-    api.ask(&call, Request::Bind { source: &binding.source, destination, key, arguments, is_bound: false }).await?;
+    api.ask(
+        &call,
+        Request::Bind {
+            source: &binding.source,
+            destination,
+            key,
+            arguments,
+            is_bound: false,
+        },
+    )
+    .await?;
     Ok(Response::done())
 }
 
@@ -195,7 +259,11 @@ mod tests {
             ("a\0b", "a%00b"),
             ("ä/+", "%C3%A4%2F%2B"),
         ] {
-            assert_eq!(properties_key(routing_key, &none), expected, "{routing_key}");
+            assert_eq!(
+                properties_key(routing_key, &none),
+                expected,
+                "{routing_key}"
+            );
         }
         assert_eq!(in_path("a+b%7Ec"), "a%2Bb%257Ec");
         assert_eq!(in_path("~ x"), "~%20x");

@@ -1,4 +1,5 @@
-//! Response bodies. A large one is streamed while its handler writes it, so it is never in memory as a whole.
+//! Response bodies. A large one is streamed while its handler writes it, so it is never in memory
+//! as a whole.
 //!
 //! Bodies are compressed for clients that accept gzip: lists shrink to less than a tenth.
 
@@ -27,15 +28,18 @@ use super::response::{Handled, Response};
 pub(super) const CHUNK_LEN: usize = 64 << 10;
 /// The minimum body size for compression, in bytes.
 const COMPRESSED_MIN: usize = 1 << 10;
-/// How long a client may take to read an expensive response, which holds a [`Permit`] that other requests may need.
+/// How long a client may take to read an expensive response, which holds a [`Permit`] that other
+/// requests may need.
 const READ_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A one-chunk buffer for a streamed response. The handler is suspended until the chunk is taken (back-pressure).
+/// A one-chunk buffer for a streamed response. The handler is suspended until the chunk is taken
+/// (back-pressure).
 #[derive(Clone, Debug, Default)]
 pub(super) struct ChunkSink(Rc<RefCell<Option<Bytes>>>);
 
 impl ChunkSink {
-    /// Sends a chunk and waits until it is taken. Needs no waker: the task that polls the handler also takes the chunk.
+    /// Sends a chunk and waits until it is taken. Needs no waker: the task that polls the handler
+    /// also takes the chunk.
     pub(super) async fn pass_on(&self, piece: impl Into<Bytes>) {
         self.0.replace(Some(piece.into()));
         let taken = |_: &mut Context<'_>| match *self.0.borrow() {
@@ -45,17 +49,17 @@ impl ChunkSink {
         poll_fn(taken).await;
     }
 
-    /// Runs a handler until it sends a chunk or finishes. Returns the chunk as a response, or else the handler's own
-    /// response, and whether the handler has finished.
+    /// Runs a handler until it sends a chunk or finishes. Returns the chunk as a response, or else
+    /// the handler's own response, and whether the handler has finished.
     async fn next(
         &self,
         mut handler: Pin<&mut (dyn Future<Output = Handled> + '_)>,
     ) -> Result<(Response, bool), Response> {
         let next = |context: &mut Context<'_>| match handler.as_mut().poll(context) {
             Poll::Ready(answered) => Poll::Ready(answered.map(|answer| (answer, true))),
-            Poll::Pending => {
-                self.0.take().map_or(Poll::Pending, |piece| Poll::Ready(Ok((Response::text(piece), false))))
-            }
+            Poll::Pending => self.0.take().map_or(Poll::Pending, |piece| {
+                Poll::Ready(Ok((Response::text(piece), false)))
+            }),
         };
         poll_fn(next).await
     }
@@ -79,13 +83,20 @@ impl fmt::Debug for Rest {
 }
 
 /// Runs a handler until it finishes or sends the first chunk of a streamed response.
-pub(super) async fn run_until_first_chunk(mut handler: LocalBoxFuture<'static, Handled>, sink: ChunkSink) -> Handled {
+pub(super) async fn run_until_first_chunk(
+    mut handler: LocalBoxFuture<'static, Handled>,
+    sink: ChunkSink,
+) -> Handled {
     let (mut answer, is_last) = sink.next(handler.as_mut()).await?;
     if !is_last {
         let rest = stream::try_unfold(Some((handler, sink)), |running| async {
-            let Some((mut handler, sink)) = running else { return Ok(None) };
-            let (piece, is_last) =
-                sink.next(handler.as_mut()).await.map_err(|_| io::Error::other("the handler failed"))?;
+            let Some((mut handler, sink)) = running else {
+                return Ok(None);
+            };
+            let (piece, is_last) = sink
+                .next(handler.as_mut())
+                .await
+                .map_err(|_| io::Error::other("the handler failed"))?;
             Ok(Some((piece.body, (!is_last).then_some((handler, sink)))))
         });
         answer.rest = Some(Rest::Streamed(rest.boxed_local()));
@@ -93,10 +104,15 @@ pub(super) async fn run_until_first_chunk(mut handler: LocalBoxFuture<'static, H
     Ok(answer)
 }
 
-/// Runs a handler to completion and returns its document in gzip format. Yields to other requests between chunks.
-pub(super) async fn compress(handler: impl Future<Output = Handled>, outlet: &ChunkSink) -> Result<Bytes, Response> {
+/// Runs a handler to completion and returns its document in gzip format. Yields to other requests
+/// between chunks.
+pub(super) async fn compress(
+    handler: impl Future<Output = Handled>,
+    outlet: &ChunkSink,
+) -> Result<Bytes, Response> {
     let mut handler = pin!(handler);
-    // The gzip encoder is created only for the first chunk, so that a waiting request holds no encoder memory.
+    // The gzip encoder is created only for the first chunk, so that a waiting request holds no
+    // encoder memory.
     let mut gzip = None;
     loop {
         let (piece, is_last) = outlet.next(handler.as_mut()).await?;
@@ -115,12 +131,14 @@ fn encoder() -> GzEncoder<Vec<u8>> {
     GzEncoder::new(Vec::new(), Compression::fast())
 }
 
-/// Reads a document chunk by chunk. The chunks are copies: a slice would keep the whole document in memory after the
-/// response's permit is released.
+/// Reads a document chunk by chunk. The chunks are copies: a slice would keep the whole document in
+/// memory after the response's permit is released.
 fn chunks_of(mut document: impl io::Read + 'static) -> Chunks {
     let next = move || {
         let mut piece = Vec::new();
-        let read = (&mut document).take(CHUNK_LEN as u64).read_to_end(&mut piece);
+        let read = (&mut document)
+            .take(CHUNK_LEN as u64)
+            .read_to_end(&mut piece);
         read.map(|len| (len > 0).then(|| piece.into())).transpose()
     };
     stream::iter(std::iter::from_fn(next)).boxed_local()
@@ -128,14 +146,19 @@ fn chunks_of(mut document: impl io::Read + 'static) -> Chunks {
 
 fn gzipped(chunks: Chunks) -> Chunks {
     let gzipped = stream::try_unfold(Some((chunks, encoder())), |unfinished| async {
-        let Some((mut chunks, mut gzip)) = unfinished else { return Ok(None) };
+        let Some((mut chunks, mut gzip)) = unfinished else {
+            return Ok(None);
+        };
         while gzip.get_ref().len() < CHUNK_LEN / 4 {
             match chunks.try_next().await? {
                 Some(piece) => gzip.write_all(&piece)?,
                 None => return Ok(Some((gzip.finish()?.into(), None))),
             }
         }
-        Ok(Some((std::mem::take(gzip.get_mut()).into(), Some((chunks, gzip)))))
+        Ok(Some((
+            std::mem::take(gzip.get_mut()).into(),
+            Some((chunks, gzip)),
+        )))
     });
     gzipped.boxed_local()
 }
@@ -146,23 +169,34 @@ pub(super) struct Body {
     /// The number of bytes that are left, if it is known.
     len: Option<usize>,
     pub(super) is_compressed: bool,
-    /// The semaphore permit that limits concurrent expensive responses, and the deadline for reading this response.
+    /// The semaphore permit that limits concurrent expensive responses, and the deadline for
+    /// reading this response.
     permit: Option<(Rc<Permit>, Instant)>,
 }
 
 impl Body {
     /// The body is compressed if it is large enough and the client accepts gzip.
     pub(super) fn new(first: Bytes, rest: Option<Rest>, client: &HeaderMap) -> Self {
-        let is_compressed = (rest.is_some() || first.len() >= COMPRESSED_MIN) && accepts_gzip(client);
+        let is_compressed =
+            (rest.is_some() || first.len() >= COMPRESSED_MIN) && accepts_gzip(client);
         let (len, first) = (first.len(), io::Cursor::new(first));
         let (chunks, len) = match (rest, is_compressed) {
             (None, false) | (Some(Rest::Compressed), true) => (chunks_of(first), Some(len)),
             (None, true) => (gzipped(chunks_of(first)), None),
             (Some(Rest::Compressed), false) => (chunks_of(GzDecoder::new(first)), None),
-            (Some(Rest::Streamed(rest)), false) => (chunks_of(first).chain(rest).boxed_local(), None),
-            (Some(Rest::Streamed(rest)), true) => (gzipped(chunks_of(first).chain(rest).boxed_local()), None),
+            (Some(Rest::Streamed(rest)), false) => {
+                (chunks_of(first).chain(rest).boxed_local(), None)
+            }
+            (Some(Rest::Streamed(rest)), true) => {
+                (gzipped(chunks_of(first).chain(rest).boxed_local()), None)
+            }
         };
-        Self { chunks, len, is_compressed, permit: None }
+        Self {
+            chunks,
+            len,
+            is_compressed,
+            permit: None,
+        }
     }
 
     /// Holds `permit` until the last chunk is taken or the connection ends.
@@ -173,8 +207,14 @@ impl Body {
 }
 
 /// The items of a header whose values are comma-separated lists.
-pub(super) fn listed<'a>(headers: &'a HeaderMap, name: &'static str) -> impl Iterator<Item = &'a str> {
-    let values = headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok());
+pub(super) fn listed<'a>(
+    headers: &'a HeaderMap,
+    name: &'static str,
+) -> impl Iterator<Item = &'a str> {
+    let values = headers
+        .get_all(name)
+        .into_iter()
+        .filter_map(|value| value.to_str().ok());
     values.flat_map(|value| value.split(',')).map(str::trim)
 }
 
@@ -190,11 +230,20 @@ impl hyper::body::Body for Body {
     type Data = Bytes;
     type Error = io::Error;
 
-    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<io::Result<Frame<Bytes>>>> {
-        if self.permit.as_ref().is_some_and(|(_, deadline)| Instant::now() >= *deadline) {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
+        if self
+            .permit
+            .as_ref()
+            .is_some_and(|(_, deadline)| Instant::now() >= *deadline)
+        {
             return Poll::Ready(Some(Err(io::ErrorKind::TimedOut.into())));
         }
-        let Some(piece) = ready!(self.chunks.poll_next_unpin(context)?) else { return Poll::Ready(None) };
+        let Some(piece) = ready!(self.chunks.poll_next_unpin(context)?) else {
+            return Poll::Ready(None);
+        };
         self.len = self.len.map(|len| len - piece.len());
         Poll::Ready(Some(Ok(Frame::data(piece))))
     }
@@ -204,7 +253,9 @@ impl hyper::body::Body for Body {
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.len.map(|len| SizeHint::with_exact(len as u64)).unwrap_or_default()
+        self.len
+            .map(|len| SizeHint::with_exact(len as u64))
+            .unwrap_or_default()
     }
 }
 
@@ -217,7 +268,8 @@ mod tests {
     use super::*;
     use crate::permits::Permits;
 
-    /// Streams `pieces` chunks of 1,000 digits each. Returns the content length, if known, and the bytes sent.
+    /// Streams `pieces` chunks of 1,000 digits each. Returns the content length, if known, and the
+    /// bytes sent.
     async fn read(pieces: usize, accept: &'static str) -> (Option<u64>, Vec<u8>) {
         let outlet = ChunkSink::default();
         let pass = outlet.clone();
@@ -228,7 +280,9 @@ mod tests {
             }
             Ok(Response::text("7".repeat(1_000)))
         };
-        let answer = run_until_first_chunk(Box::pin(handler), outlet).await.expect("it does not fail");
+        let answer = run_until_first_chunk(Box::pin(handler), outlet)
+            .await
+            .expect("it does not fail");
         let mut client = HeaderMap::new();
         client.insert(ACCEPT_ENCODING, HeaderValue::from_static(accept));
         let body = Body::new(answer.body, answer.rest, &client);
@@ -240,7 +294,11 @@ mod tests {
     #[tokio::test]
     async fn long_answers_arrive_whole() {
         for (pieces, len) in [(1, Some(1_000)), (2, None), (300, None)] {
-            assert_eq!(read(pieces, "br").await, (len, vec![b'7'; pieces * 1_000]), "{pieces}");
+            assert_eq!(
+                read(pieces, "br").await,
+                (len, vec![b'7'; pieces * 1_000]),
+                "{pieces}"
+            );
         }
         let (_, compressed) = read(300, "br, gzip;q=0.5").await;
         assert!(compressed.len() < 5_000, "{}", compressed.len());
@@ -259,10 +317,14 @@ mod tests {
             };
             let gzip = compress(handler, &outlet).await.expect("it does not fail");
             for (accept, expected) in [("gzip", gzip.clone()), ("br", "7".repeat(len).into())] {
-                let client = HeaderMap::from_iter([(ACCEPT_ENCODING, HeaderValue::from_static(accept))]);
+                let client =
+                    HeaderMap::from_iter([(ACCEPT_ENCODING, HeaderValue::from_static(accept))]);
                 let body = Body::new(gzip.clone(), Some(Rest::Compressed), &client);
                 assert_eq!(body.is_compressed, accept == "gzip");
-                assert_eq!(body.collect().await.expect("the whole body").to_bytes(), expected);
+                assert_eq!(
+                    body.collect().await.expect("the whole body").to_bytes(),
+                    expected
+                );
             }
         }
     }
@@ -281,7 +343,12 @@ mod tests {
 
     #[test]
     fn accept_encoding_is_parsed() {
-        for (header, expected) in [("gzip", true), ("deflate, GZIP;q=0.1", true), ("gzip;q=0", false), ("br", false)] {
+        for (header, expected) in [
+            ("gzip", true),
+            ("deflate, GZIP;q=0.1", true),
+            ("gzip;q=0", false),
+            ("br", false),
+        ] {
             let mut client = HeaderMap::new();
             client.insert(ACCEPT_ENCODING, HeaderValue::from_static(header));
             assert_eq!(accepts_gzip(&client), expected, "{header}");

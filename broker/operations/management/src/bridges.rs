@@ -11,7 +11,9 @@ use super::response::{Handled, Response};
 
 pub(super) async fn shovel(api: Rc<Api>, call: Call) -> Handled {
     let (catalog, vhost, name) = (api.admin.catalog(), call.name("vhost"), call.name("shovel"));
-    let parameter = catalog.parameter(vhost, SHOVEL, name).ok_or_else(Response::not_found)?;
+    let parameter = catalog
+        .parameter(vhost, SHOVEL, name)
+        .ok_or_else(Response::not_found)?;
     let value = without_secrets(serde_json::from_str(&parameter.value).unwrap_or_default());
     let row = json!({"value": value, "vhost": vhost, "component": SHOVEL, "name": name});
     Ok(Response::json(&row))
@@ -19,7 +21,12 @@ pub(super) async fn shovel(api: Rc<Api>, call: Call) -> Handled {
 
 /// As in RabbitMQ, deleting a missing shovel succeeds.
 pub(super) async fn delete_shovel(api: Rc<Api>, call: Call) -> Handled {
-    if api.admin.catalog().parameter(call.name("vhost"), SHOVEL, call.name("shovel")).is_some() {
+    if api
+        .admin
+        .catalog()
+        .parameter(call.name("vhost"), SHOVEL, call.name("shovel"))
+        .is_some()
+    {
         api.admin.perform(call.request("delete_shovel")).await?;
     }
     Ok(Response::done())

@@ -1,5 +1,5 @@
-//! Short-lived caches of queries and responses that take a pass over many queues, so that ten monitors cost little more
-//! than one. Requests that arrive during such a pass wait for its result.
+//! Short-lived caches of queries and responses that take a pass over many queues, so that ten
+//! monitors cost little more than one. Requests that arrive during such a pass wait for its result.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -16,36 +16,39 @@ use super::body::{self, ChunkSink};
 use super::response::{Handled, Response};
 use super::{console, metrics, queues, statistics};
 
-/// A query's result is kept for this multiple of the query's duration, up to [`AGE_MAX`], so that a small cluster's
-/// statistics stay fresh.
+/// A query's result is kept for this multiple of the query's duration, up to [`AGE_MAX`], so that a
+/// small cluster's statistics stay fresh.
 const AGE_FACTOR: u32 = 5;
 const AGE_MAX: Duration = Duration::from_secs(2);
 /// How long statistics are kept at least. Equal to the interval at which queues report them.
 const STATISTICS_AGE: Duration = Duration::from_secs(1);
 /// Responses about at most this many queues are cheap, and are not cached.
 pub(super) const UNCACHED_QUEUES_MAX: usize = 500;
-/// How long a response is cached. Less than the interval at which statistics are sampled, so that a monitor that polls
-/// once per interval never gets the same response twice.
+/// How long a response is cached. Less than the interval at which statistics are sampled, so that a
+/// monitor that polls once per interval never gets the same response twice.
 const LIFETIME: Duration = Duration::from_millis(4_750);
 const ENTRIES_MAX: usize = 16;
 
 pub(super) struct Caches {
-    /// The nodes' status, for the listeners in the overview. Cached, because collecting it reads files in `/proc`.
+    /// The nodes' status, for the listeners in the overview. Cached, because collecting it reads
+    /// files in `/proc`.
     pub(super) node_facts: Rc<CachedQuery<Vec<NodeFacts>>>,
     pub(super) replicas: Rc<CachedQuery<Replicas>>,
     pub(super) leaders: Rc<CachedQuery<statistics::Reported>>,
     pub(super) console: Rc<CachedQuery<console::queues::Snapshot>>,
     pub(super) queue_lists: Cache<queues::ListKey>,
     pub(super) scrapes: Cache<metrics::ScrapeKey>,
-    /// Lets only one Prometheus scrape of many queues be rendered at a time: each takes memory, and scrapes need no
-    /// credentials.
+    /// Lets only one Prometheus scrape of many queues be rendered at a time: each takes memory, and
+    /// scrapes need no credentials.
     pub(super) scraping: Mutex<()>,
 }
 
 impl Caches {
     pub(super) fn new() -> Self {
         Self {
-            node_facts: CachedQuery::new(|_, cost| (cost * AGE_FACTOR).clamp(STATISTICS_AGE, AGE_MAX)),
+            node_facts: CachedQuery::new(|_, cost| {
+                (cost * AGE_FACTOR).clamp(STATISTICS_AGE, AGE_MAX)
+            }),
             replicas: CachedQuery::new(|_, cost| (cost * AGE_FACTOR).min(AGE_MAX)),
             leaders: CachedQuery::new(|_, cost| (cost * AGE_FACTOR).clamp(STATISTICS_AGE, AGE_MAX)),
             console: CachedQuery::new(console::queues::Snapshot::lifetime),
@@ -55,7 +58,8 @@ impl Caches {
         }
     }
 
-    /// Clears the cached queue data, so that the next request sees a change just made through this API.
+    /// Clears the cached queue data, so that the next request sees a change just made through this
+    /// API.
     pub(super) fn invalidate(&self) {
         self.replicas.forget();
         self.leaders.forget();
@@ -77,33 +81,53 @@ pub(super) struct CachedQuery<T> {
 
 impl<T: 'static> CachedQuery<T> {
     fn new(lifetime: fn(&T, Duration) -> Duration) -> Rc<Self> {
-        Rc::new(Self { lifetime, last: RefCell::default(), generation: Cell::default(), querying: Mutex::default() })
+        Rc::new(Self {
+            lifetime,
+            last: RefCell::default(),
+            generation: Cell::default(),
+            querying: Mutex::default(),
+        })
     }
 
     /// The last result if it is fresh, or else that of `query`.
     pub(super) async fn get(&self, query: impl Future<Output = T>) -> Rc<T> {
         let _querying = self.querying.lock().await;
         let (began, generation) = (Instant::now(), self.generation.get());
-        if let Some((result, _, served)) = self.last.borrow_mut().as_mut().filter(|(_, until, _)| *until > began) {
+        if let Some((result, _, served)) = self
+            .last
+            .borrow_mut()
+            .as_mut()
+            .filter(|(_, until, _)| *until > began)
+        {
             *served = began;
             return result.clone();
         }
         let (result, now) = (Rc::new(query.await), Instant::now());
         if generation == self.generation.get() {
-            self.last.replace(Some((result.clone(), now + (self.lifetime)(&result, now - began), now)));
+            self.last.replace(Some((
+                result.clone(),
+                now + (self.lifetime)(&result, now - began),
+                now,
+            )));
         }
         result
     }
 
-    /// Like [`Self::get`], but serves the last result at once if it `will_do`, and refreshes it in the background.
-    /// `will_do` also gets the time since that result was last served as fresh.
+    /// Like [`Self::get`], but serves the last result at once if it `will_do`, and refreshes it in
+    /// the background. `will_do` also gets the time since that result was last served as fresh.
     pub(super) async fn get_or_stale(
         self: &Rc<Self>,
         will_do: impl Fn(&T, Duration) -> bool,
         query: impl Future<Output = T> + 'static,
     ) -> Rc<T> {
-        let last = self.last.borrow().clone().filter(|(result, _, served)| will_do(result, served.elapsed()));
-        let Some((result, ..)) = last else { return self.get(query).await };
+        let last = self
+            .last
+            .borrow()
+            .clone()
+            .filter(|(result, _, served)| will_do(result, served.elapsed()));
+        let Some((result, ..)) = last else {
+            return self.get(query).await;
+        };
         if self.querying.try_lock().is_ok() {
             let cached = self.clone();
             actix_rt::spawn(async move {
@@ -121,8 +145,9 @@ impl<T: 'static> CachedQuery<T> {
     }
 }
 
-/// A cache of HTTP responses. A body is compressed while it is rendered and stored only in that form, so a slow reader
-/// holds little memory. The key must contain everything that the response depends on, including what the user may see.
+/// A cache of HTTP responses. A body is compressed while it is rendered and stored only in that
+/// form, so a slow reader holds little memory. The key must contain everything that the response
+/// depends on, including what the user may see.
 pub(super) struct Cache<K> {
     /// The cached responses, oldest first.
     entries: RefCell<VecDeque<Entry<K>>>,
@@ -136,13 +161,23 @@ struct Entry<K> {
 
 impl<K: PartialEq> Cache<K> {
     pub(super) fn new() -> Self {
-        Self { entries: RefCell::default() }
+        Self {
+            entries: RefCell::default(),
+        }
     }
 
-    /// The cached response for `key`, or else that of `render`, which writes to `outlet`. Errors are not cached.
-    pub(super) async fn get(&self, key: K, outlet: &ChunkSink, render: impl Future<Output = Handled>) -> Handled {
+    /// The cached response for `key`, or else that of `render`, which writes to `outlet`. Errors
+    /// are not cached.
+    pub(super) async fn get(
+        &self,
+        key: K,
+        outlet: &ChunkSink,
+        render: impl Future<Output = Handled>,
+    ) -> Handled {
         let slot = self.slot(key, Instant::now());
-        let gzip = slot.get_or_try_init(|| body::compress(render, outlet)).await?;
+        let gzip = slot
+            .get_or_try_init(|| body::compress(render, outlet))
+            .await?;
         Ok(Response::compressed(gzip.clone()))
     }
 
@@ -156,7 +191,11 @@ impl<K: PartialEq> Cache<K> {
             entries.pop_front();
         }
         let gzip = Rc::new(OnceCell::new());
-        entries.push_back(Entry { key, created: now, gzip: gzip.clone() });
+        entries.push_back(Entry {
+            key,
+            created: now,
+            gzip: gzip.clone(),
+        });
         gzip
     }
 }
@@ -170,7 +209,9 @@ mod tests {
     #[tokio::test]
     async fn requests_with_the_same_key_share_one_rendering() {
         let (cache, outlet, renderings) = (Cache::new(), ChunkSink::default(), Cell::new(0));
-        let failed = cache.get(1, &outlet, async { Err(Response::not_found()) }).await;
+        let failed = cache
+            .get(1, &outlet, async { Err(Response::not_found()) })
+            .await;
         assert_eq!(failed.expect_err("the handler's error").status, 404);
         let render = async || {
             renderings.set(renderings.get() + 1);

@@ -1,4 +1,5 @@
-//! The session in which the HTTP API executes a user's requests, and the checks that a protocol's encoding would make.
+//! The session in which the HTTP API executes a user's requests, and the checks that a protocol's
+//! encoding would make.
 
 use warren_machines::auth::Caller;
 use warren_model::message::Invalid;
@@ -14,16 +15,30 @@ const PROPERTIES_OFFSET: usize = 12;
 /// Opens a session of the requesting user.
 pub(super) async fn open(api: &Api, user: &Caller, vhost: &str) -> Result<Client, Refusal> {
     let sessions = &api.budget_of(user).sessions;
-    let closed = |error| Refusal::new(Reason::InternalError, format!("the node does not serve clients: {error}"));
+    let closed = |error| {
+        Refusal::new(
+            Reason::InternalError,
+            format!("the node does not serve clients: {error}"),
+        )
+    };
     let permit = sessions.admit().await.map_err(closed)?;
-    Client::open(sessions.shared(), (user.principal.clone(), user.peer), vhost, Some(permit)).await
+    Client::open(
+        sessions.shared(),
+        (user.principal.clone(), user.peer),
+        vhost,
+        Some(permit),
+    )
+    .await
 }
 
 /// Converts a name or property to a short string, or refuses it if it is too long to be stored.
 pub(super) fn short(text: &str) -> Result<ShortStr, Refusal> {
     ShortStr::new(text).map_err(|_| {
         let shown: String = text.chars().take(32).collect();
-        Refusal::new(Reason::PreconditionFailed, format!("'{shown}...' is longer than 255 bytes"))
+        Refusal::new(
+            Reason::PreconditionFailed,
+            format!("'{shown}...' is longer than 255 bytes"),
+        )
     })
 }
 
@@ -35,7 +50,8 @@ pub(super) fn check_arguments(arguments: &Table, limits: &Limits) -> Result<(), 
     Ok(())
 }
 
-/// Refuses what an AMQP client could neither send nor receive, because it does not fit into one frame.
+/// Refuses what an AMQP client could neither send nor receive, because it does not fit into one
+/// frame.
 pub(super) fn check_encoded_len(what: &str, len: usize, limits: &Limits) -> Result<(), Refusal> {
     let max = (limits.frame_max as usize).saturating_sub(PROPERTIES_OFFSET);
     if len <= max {

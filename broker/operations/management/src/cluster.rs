@@ -10,7 +10,9 @@ use warren_admin_api::{Listener, Request, deprecated};
 use warren_cluster::NodeId;
 use warren_config::plugins::BUILT_IN;
 use warren_directory::contain::contain_future;
-use warren_directory::statistics::{HTTP, Host, LoginSource, Logins, Reading, RowKind, Spans, Sums};
+use warren_directory::statistics::{
+    HTTP, Host, LoginSource, Logins, Reading, RowKind, Spans, Sums,
+};
 use warren_machines::auth::{Algorithm, PasswordHash};
 use warren_model::RABBITMQ_VERSION;
 use warren_model::exchange::Kind;
@@ -24,20 +26,28 @@ use super::{Api, list, statistics};
 
 /// A placeholder, because clients parse Erlang's major version.
 pub(super) const ERLANG_VERSION: &str = "27";
-const ERLANG_FULL_VERSION: &str = concat!("Warren ", env!("CARGO_PKG_VERSION"), ", which needs no Erlang");
+const ERLANG_FULL_VERSION: &str = concat!(
+    "Warren ",
+    env!("CARGO_PKG_VERSION"),
+    ", which needs no Erlang"
+);
 const CRYPTO: &str = "OpenSSL";
 /// The reported retention periods for samples, in seconds.
 const RETENTION: [u64; 4] = [600, 3_600, 28_800, 86_400];
 
 fn exchange_types() -> Value {
     let kind = |kind: Kind| json!({"name": kind.name(), "description": "", "enabled": true});
-    let kinds = Kind::ALL.into_iter().filter(|kind| *kind != Kind::FederationUpstream);
+    let kinds = Kind::ALL
+        .into_iter()
+        .filter(|kind| *kind != Kind::FederationUpstream);
     kinds.map(kind).collect()
 }
 
 /// The HTTP listeners, as RabbitMQ's web contexts.
 fn contexts(listeners: &[Listener]) -> Value {
-    let http = listeners.iter().filter(|listener| listener.protocol.starts_with("http"));
+    let http = listeners
+        .iter()
+        .filter(|listener| listener.protocol.starts_with("http"));
     let context = |listener: &Listener| {
         let (node, port) = (&listener.node, listener.port.to_string());
         json!({
@@ -63,7 +73,8 @@ fn listener(listener: &Listener) -> Value {
     })
 }
 
-/// With the parameter `vhost`, which RabbitMQ does not have, the totals are those of one virtual host.
+/// With the parameter `vhost`, which RabbitMQ does not have, the totals are those of one virtual
+/// host.
 pub(super) async fn overview(api: Rc<Api>, call: Call) -> Handled {
     let (user, catalog) = (user_of(&call)?, api.admin.catalog());
     let spans = statistics::spans(&call)?;
@@ -73,26 +84,41 @@ pub(super) async fn overview(api: Rc<Api>, call: Call) -> Handled {
         .vhosts()
         .filter(|vhost| is_meant(vhost.name.as_str()) && may_list(user, &vhost.name, &catalog))
         .collect();
-    let queues: usize = seen.iter().map(|vhost| catalog.queue_count(&vhost.name)).sum();
-    let exchanges: usize = seen.iter().map(|vhost| catalog.exchange_count(&vhost.name)).sum();
+    let queues: usize = seen
+        .iter()
+        .map(|vhost| catalog.queue_count(&vhost.name))
+        .sum();
+    let exchanges: usize = seen
+        .iter()
+        .map(|vhost| catalog.exchange_count(&vhost.name))
+        .sum();
     let nodes = api.caches.node_facts.get(api.admin.node_facts());
     let (nodes, metrics) = join(nodes, api.admin.statistics::<Sums>(RowKind::Node, spans)).await;
     let mut totals = Sums::default();
     metrics.iter().for_each(|(_, node)| totals.add(node));
     if !is_monitor(user) || only.is_some() {
         let vhosts = api.vhost_metrics(spans).await;
-        totals = Sums { churn: totals.churn, ..Sums::default() };
-        seen.iter().filter_map(|vhost| vhosts.get(vhost.name.as_str())).for_each(|vhost| totals.add(vhost));
+        totals = Sums {
+            churn: totals.churn,
+            ..Sums::default()
+        };
+        seen.iter()
+            .filter_map(|vhost| vhosts.get(vhost.name.as_str()))
+            .for_each(|vhost| totals.add(vhost));
     }
     if !is_monitor(user) {
         // Count only the connections that the user may see.
         let mut own = api.admin.connections(false, Spans::default()).await;
-        own.retain(|connection| is_meant(connection.vhost.as_str()) && user.is(connection.realm, &connection.user));
+        own.retain(|connection| {
+            is_meant(connection.vhost.as_str()) && user.is(connection.realm, &connection.user)
+        });
         totals.clients.connections = own.len() as u64;
         totals.clients.channels = own.iter().map(|connection| connection.channel_count).sum();
         totals.clients.consumers = totals.queues.consumers;
     }
-    let tags = catalog.global_parameter("cluster_tags").filter(Value::is_object);
+    let tags = catalog
+        .global_parameter("cluster_tags")
+        .filter(Value::is_object);
     let mut overview = fields(json!({
         "management_version": RABBITMQ_VERSION,
         "rabbitmq_version": RABBITMQ_VERSION,
@@ -125,12 +151,20 @@ pub(super) async fn overview(api: Rc<Api>, call: Call) -> Handled {
         },
     }));
     if is_monitor(user) {
-        let listeners: Vec<Listener> = nodes.iter().flat_map(|node| node.listeners.clone()).collect();
+        let listeners: Vec<Listener> = nodes
+            .iter()
+            .flat_map(|node| node.listeners.clone())
+            .collect();
         overview.insert("node".to_owned(), api.admin.own_name().into());
-        overview.insert("listeners".to_owned(), listeners.iter().map(listener).collect());
+        overview.insert(
+            "listeners".to_owned(),
+            listeners.iter().map(listener).collect(),
+        );
         overview.insert("contexts".to_owned(), contexts(&listeners));
     }
-    Ok(Response::json(&list::Columns::of(&call).of_row(Value::Object(overview))))
+    Ok(Response::json(
+        &list::Columns::of(&call).of_row(Value::Object(overview)),
+    ))
 }
 
 /// A node's name and, if it responds, its status and statistics.
@@ -138,11 +172,23 @@ type Node = (String, Option<(NodeFacts, Sums)>);
 
 async fn all_nodes(api: &Api, call: &Call) -> Result<Vec<Node>, Response> {
     let spans = statistics::spans(call)?;
-    let (facts, metrics) = join(api.admin.node_facts(), api.admin.statistics::<Sums>(RowKind::Node, spans)).await;
-    let by_name: BTreeMap<_, _> = api.admin.nodes().into_iter().map(|(node, name)| (name, node)).collect();
+    let (facts, metrics) = join(
+        api.admin.node_facts(),
+        api.admin.statistics::<Sums>(RowKind::Node, spans),
+    )
+    .await;
+    let by_name: BTreeMap<_, _> = api
+        .admin
+        .nodes()
+        .into_iter()
+        .map(|(node, name)| (name, node))
+        .collect();
     let of = |(name, node): (String, NodeId)| {
         let facts = facts.iter().find(|facts| facts.name == name).cloned();
-        let sums = metrics.iter().find(|(of, _)| *of == node).map(|(_, sums)| sums.clone());
+        let sums = metrics
+            .iter()
+            .find(|(of, _)| *of == node)
+            .map(|(_, sums)| sums.clone());
         (name, facts.map(|facts| (facts, sums.unwrap_or_default())))
     };
     Ok(by_name.into_iter().map(of).collect())
@@ -152,12 +198,14 @@ fn node_row((name, known): &Node) -> Value {
     let Some((facts, metrics)) = known else {
         return json!({"name": name, "type": "disc", "running": false, "being_drained": false});
     };
-    let applications = [("rabbit", "RabbitMQ"), ("warren", "Warren")].into_iter().chain(BUILT_IN);
-    let application =
-        |(name, description)| json!({"name": name, "description": description, "version": RABBITMQ_VERSION});
+    let applications = [("rabbit", "RabbitMQ"), ("warren", "Warren")]
+        .into_iter()
+        .chain(BUILT_IN);
+    let application = |(name, description)| json!({"name": name, "description": description, "version": RABBITMQ_VERSION});
     let plugins: Vec<&str> = BUILT_IN.iter().map(|(name, _)| *name).collect();
     let mechanisms = ["PLAIN", "AMQPLAIN", "EXTERNAL", "ANONYMOUS"];
-    let mechanisms = mechanisms.map(|name| json!({"name": name, "description": "", "enabled": true}));
+    let mechanisms =
+        mechanisms.map(|name| json!({"name": name, "description": "", "enabled": true}));
     let mut row = fields(json!({
         "name": name,
         "type": "disc",
@@ -217,7 +265,13 @@ fn node_row((name, known): &Node) -> Value {
 }
 
 pub(super) async fn nodes(api: Rc<Api>, call: Call) -> Handled {
-    list::answer(&call, all_nodes(&api, &call).await?, |(name, _)| name.as_str(), node_row).await
+    list::answer(
+        &call,
+        all_nodes(&api, &call).await?,
+        |(name, _)| name.as_str(),
+        node_row,
+    )
+    .await
 }
 
 async fn named(api: &Api, call: &Call) -> Result<Node, Response> {
@@ -232,7 +286,9 @@ pub(super) async fn node(api: Rc<Api>, call: Call) -> Handled {
     if call.is_set("memory") {
         row.insert("memory".to_owned(), memory_of(&node));
     }
-    Ok(Response::json(&list::Columns::of(&call).of_row(Value::Object(row))))
+    Ok(Response::json(
+        &list::Columns::of(&call).of_row(Value::Object(row)),
+    ))
 }
 
 /// RabbitMQ's memory breakdown. The categories that Warren does not measure are 0.
@@ -267,7 +323,10 @@ fn memory_of((_, known): &Node) -> Value {
         "allocated_unused",
         "reserved_unallocated",
     ];
-    let mut memory: Map<String, Value> = parts.into_iter().map(|part| (part.to_owned(), 0.into())).collect();
+    let mut memory: Map<String, Value> = parts
+        .into_iter()
+        .map(|part| (part.to_owned(), 0.into()))
+        .collect();
     for part in &facts.memory_parts {
         memory.insert(part.name.clone(), part.bytes.into());
     }
@@ -298,7 +357,9 @@ pub(super) async fn relative_memory(api: Rc<Api>, call: Call) -> Handled {
 pub(super) async fn whoami(_: Rc<Api>, call: Call) -> Handled {
     let user = user_of(&call)?;
     let (name, is_internal) = (&user.principal.name, user.principal.is_local());
-    Ok(Response::json(&json!({"name": name, "tags": user.tags, "is_internal_user": is_internal})))
+    Ok(Response::json(
+        &json!({"name": name, "tags": user.tags, "is_internal_user": is_internal}),
+    ))
 }
 
 pub(super) async fn name(api: Rc<Api>, _: Call) -> Handled {
@@ -311,50 +372,88 @@ pub(super) async fn version(_: Rc<Api>, _: Call) -> Handled {
 
 /// What the console's header shows. It asks no other node.
 pub(super) async fn about(api: Rc<Api>, _: Call) -> Handled {
-    Ok(Response::json(&json!({"cluster_name": api.admin.cluster_name(), "version": env!("CARGO_PKG_VERSION")})))
+    Ok(Response::json(
+        &json!({"cluster_name": api.admin.cluster_name(), "version": env!("CARGO_PKG_VERSION")}),
+    ))
 }
 
 pub(super) async fn extensions(_: Rc<Api>, _: Call) -> Handled {
     Ok(Response::text("[]"))
 }
 
-/// An empty list, for features that Warren lacks. Monitors request these lists and treat 404 as a failure.
+/// An empty list, for features that Warren lacks. Monitors request these lists and treat 404 as a
+/// failure.
 pub(super) async fn nothing(api: Rc<Api>, call: Call) -> Handled {
     let vhost = call.name("vhost");
     if !vhost.is_empty() {
-        api.admin.catalog().vhost(vhost).ok_or_else(Response::not_found)?;
+        api.admin
+            .catalog()
+            .vhost(vhost)
+            .ok_or_else(Response::not_found)?;
     }
     list::answer(&call, Vec::<Value>::new(), |_| "", Value::clone).await
 }
 
 pub(super) async fn deprecated_features(api: Rc<Api>, call: Call) -> Handled {
-    let environment = api.admin.perform(call.request("environment")).await?.pop().unwrap_or_default();
+    let environment = api
+        .admin
+        .perform(call.request("environment"))
+        .await?
+        .pop()
+        .unwrap_or_default();
     let row = |(name, phase, state): &(&str, &str, &str)| json!({"name": name, "deprecation_phase": phase, "state": state, "desc": "", "doc_url": "", "provided_by": "rabbit"});
-    list::answer(&call, deprecated(&environment).to_vec(), |feature| feature.0, row).await
+    list::answer(
+        &call,
+        deprecated(&environment).to_vec(),
+        |feature| feature.0,
+        row,
+    )
+    .await
 }
 
 /// The id of the node named in the request's path.
 fn node_id(api: &Api, call: &Call) -> Result<NodeId, Response> {
     let nodes = api.admin.nodes();
-    let named = nodes.into_iter().find(|(_, name)| name == call.name("node"));
+    let named = nodes
+        .into_iter()
+        .find(|(_, name)| name == call.name("node"));
     named.map(|(node, _)| node).ok_or_else(Response::not_found)
 }
 
 async fn logins(api: &Api, call: &Call) -> Result<Vec<(LoginSource, Logins)>, Response> {
-    let (node, rows) = (node_id(api, call)?, api.admin.statistics(RowKind::Logins, Spans::default()).await);
-    Ok(rows.into_iter().filter_map(|(of, row)| (of == node).then_some(row)).collect())
+    let (node, rows) = (
+        node_id(api, call)?,
+        api.admin
+            .statistics(RowKind::Logins, Spans::default())
+            .await,
+    );
+    Ok(rows
+        .into_iter()
+        .filter_map(|(of, row)| (of == node).then_some(row))
+        .collect())
 }
 
 pub(super) async fn auth_attempts(api: Rc<Api>, call: Call) -> Handled {
     let sources = logins(&api, &call).await?;
     let row = |protocol| login_row(protocol, None, Logins::with_protocol(protocol, &sources));
-    let served = api.admin.own_statistics().protocols().into_iter().map(|(label, _)| label);
-    Ok(Response::json(&std::iter::once(HTTP).chain(served).map(row).collect()))
+    let served = api
+        .admin
+        .own_statistics()
+        .protocols()
+        .into_iter()
+        .map(|(label, _)| label);
+    Ok(Response::json(
+        &std::iter::once(HTTP).chain(served).map(row).collect(),
+    ))
 }
 
 pub(super) async fn auth_attempts_by_source(api: Rc<Api>, call: Call) -> Handled {
     let sources = logins(&api, &call).await?.into_iter();
-    Ok(Response::json(&sources.map(|(source, logins)| login_row(&source.protocol, Some(&source), logins)).collect()))
+    Ok(Response::json(
+        &sources
+            .map(|(source, logins)| login_row(&source.protocol, Some(&source), logins))
+            .collect(),
+    ))
 }
 
 pub(super) async fn reset_auth_attempts(api: Rc<Api>, call: Call) -> Handled {
@@ -364,7 +463,11 @@ pub(super) async fn reset_auth_attempts(api: Rc<Api>, call: Call) -> Handled {
 }
 
 pub(super) async fn hash_password(_: Rc<Api>, call: Call) -> Handled {
-    let hash = PasswordHash::new(Algorithm::Sha256, rand::random(), call.name("password").as_bytes());
+    let hash = PasswordHash::new(
+        Algorithm::Sha256,
+        rand::random(),
+        call.name("password").as_bytes(),
+    );
     Ok(Response::json(&json!({"ok": hash.to_base64()})))
 }
 
@@ -382,7 +485,10 @@ pub(super) async fn rebalance(api: Rc<Api>, _: Call) -> Handled {
     actix_rt::spawn(async move {
         match contain_future(api.admin.perform(Request::new("rebalance"))).await {
             Ok(Ok(_)) => {}
-            Ok(Err(failure)) => tracing::warn!(reason = failure.text, "the leaders of queues were not rebalanced"),
+            Ok(Err(failure)) => tracing::warn!(
+                reason = failure.text,
+                "the leaders of queues were not rebalanced"
+            ),
             Err(panic) => tracing::error!(%panic, "the rebalancing of leaders has crashed"),
         }
     });

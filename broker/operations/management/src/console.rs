@@ -1,8 +1,9 @@
 //! The web console: the files of the folder `console`, embedded in the binary.
 //!
-//! They are served unchanged at `/`. The page is self-contained: it calls the same node's HTTP API with the user's
-//! token, and its content security policy allows no other source of scripts, styles or data. The endpoints that
-//! it needs beyond RabbitMQ's API are under `/api/warren`, with their handlers in the submodules.
+//! They are served unchanged at `/`. The page is self-contained: it calls the same node's HTTP API
+//! with the user's token, and its content security policy allows no other source of scripts, styles
+//! or data. The endpoints that it needs beyond RabbitMQ's API are under `/api/warren`, with their
+//! handlers in the submodules.
 
 use std::io::Write as _;
 use std::sync::{LazyLock, OnceLock};
@@ -41,7 +42,9 @@ static FOLDER: Dir<'_> = include_dir!("$CARGO_MANIFEST_DIR/console");
 static FILES: LazyLock<Vec<File>> = LazyLock::new(|| files_below(&FOLDER));
 
 fn files_below(folder: &'static Dir<'_>) -> Vec<File> {
-    let own = folder.files().filter_map(|file| Some(File::new(file.path().to_str()?, file.contents())));
+    let own = folder
+        .files()
+        .filter_map(|file| Some(File::new(file.path().to_str()?, file.contents())));
     own.chain(folder.dirs().flat_map(files_below)).collect()
 }
 
@@ -49,10 +52,16 @@ impl File {
     fn new(path: &'static str, content: &'static [u8]) -> Self {
         let digest = Sha256::digest(content);
         let etag = format!("W/\"{}\"", URL_SAFE_NO_PAD.encode(&digest[..12]));
-        Self { path, content, etag, gzip: OnceLock::new() }
+        Self {
+            path,
+            content,
+            etag,
+            gzip: OnceLock::new(),
+        }
     }
 
-    /// The content in gzip format. It is compressed once, on first use, so the best level is affordable.
+    /// The content in gzip format. It is compressed once, on first use, so the best level is
+    /// affordable.
     fn gzip(&self) -> Bytes {
         let compress = || {
             let mut gzip = GzEncoder::new(Vec::new(), Compression::best());
@@ -89,10 +98,13 @@ pub(super) fn get(path: &str, headers: &HeaderMap) -> Option<Response> {
         .with("content-type", file.content_type())
         .with("etag", &file.etag)
         .with("x-content-type-options", "nosniff");
-    // Only the HTML page needs the content security policy, which also covers everything that the page loads.
+    // Only the HTML page needs the content security policy, which also covers everything that the
+    // page loads.
     let is_page = file.path == "index.html";
     Some(if is_page {
-        answer.with("content-security-policy", POLICY).with("referrer-policy", "no-referrer")
+        answer
+            .with("content-security-policy", POLICY)
+            .with("referrer-policy", "no-referrer")
     } else {
         answer
     })
@@ -110,7 +122,9 @@ mod tests {
 
     fn with(name: &'static str, value: &str) -> HeaderMap {
         let value = HeaderValue::from_str(value).expect("a plain text");
-        [(hyper::header::HeaderName::from_static(name), value)].into_iter().collect()
+        [(hyper::header::HeaderName::from_static(name), value)]
+            .into_iter()
+            .collect()
     }
 
     fn header<'a>(answer: &'a Response, wanted: &str) -> Option<&'a str> {
@@ -128,7 +142,10 @@ mod tests {
                 if path.is_dir() {
                     folders.push(path);
                 } else {
-                    let name = path.strip_prefix(&root).expect("it is below").to_string_lossy();
+                    let name = path
+                        .strip_prefix(&root)
+                        .expect("it is below")
+                        .to_string_lossy();
                     found.insert(name.into_owned());
                 }
             }
@@ -140,7 +157,10 @@ mod tests {
     #[test]
     fn a_matching_etag_gets_304() {
         let first = get("/app.js", &HeaderMap::new()).expect("a script");
-        assert_eq!(header(&first, "content-type"), Some("text/javascript; charset=utf-8"));
+        assert_eq!(
+            header(&first, "content-type"),
+            Some("text/javascript; charset=utf-8")
+        );
         let etag = header(&first, "etag").expect("a tag");
         let again = get("/app.js", &with("if-none-match", etag)).expect("a script");
         assert_eq!((again.status, again.body.len()), (304, 0));
@@ -159,16 +179,25 @@ mod tests {
 
     #[test]
     fn unknown_paths_are_not_served() {
-        for path in ["", "/nope", "/../Cargo.toml", "/index.html/", "/cli/rabbitmqadmin"] {
+        for path in [
+            "",
+            "/nope",
+            "/../Cargo.toml",
+            "/index.html/",
+            "/cli/rabbitmqadmin",
+        ] {
             assert!(get(path, &HeaderMap::new()).is_none(), "{path}");
         }
     }
 
-    /// The page references every file that its first view needs, so that a browser fetches them in parallel.
+    /// The page references every file that its first view needs, so that a browser fetches them in
+    /// parallel.
     #[test]
     fn the_first_view_is_small() {
         let page = include_str!("../console/index.html");
-        let is_first = |file: &&File| file.path == "index.html" || page.contains(&format!("\"{}\"", file.path));
+        let is_first = |file: &&File| {
+            file.path == "index.html" || page.contains(&format!("\"{}\"", file.path))
+        };
         let first: Vec<&File> = FILES.iter().filter(is_first).collect();
         assert!(first.len() > 10, "{} files", first.len());
         let sum: usize = first.iter().map(|file| file.gzip().len()).sum();
@@ -183,7 +212,10 @@ mod tests {
                     None => [folder, import.trim_start_matches("./")].join("/"),
                 };
                 let path = path.trim_start_matches('/');
-                assert!(first.iter().any(|file| file.path == path), "{name} needs {path}");
+                assert!(
+                    first.iter().any(|file| file.path == path),
+                    "{name} needs {path}"
+                );
             }
         }
     }

@@ -10,37 +10,54 @@ use super::request::Call;
 use super::response::{Handled, Response};
 
 fn vhost(api: &Api, call: &Call) -> Result<Option<String>, Response> {
-    let vhost = Some(call.name("vhost")).filter(|_| call.names.iter().any(|(key, _)| *key == "vhost"));
+    let vhost =
+        Some(call.name("vhost")).filter(|_| call.names.iter().any(|(key, _)| *key == "vhost"));
     match vhost {
-        Some(vhost) if !api.admin.view().vhost_exists(vhost) => Err(Response::bad_request("vhost_not_found")),
+        Some(vhost) if !api.admin.view().vhost_exists(vhost) => {
+            Err(Response::bad_request("vhost_not_found"))
+        }
         vhost => Ok(vhost.map(str::to_owned)),
     }
 }
 
 pub(super) async fn export(api: Rc<Api>, call: Call) -> Handled {
     let vhost = vhost(&api, &call)?;
-    let pieces = api.admin.perform(Request::new("export_definitions").with("vhost", vhost)).await?;
+    let pieces = api
+        .admin
+        .perform(Request::new("export_definitions").with("vhost", vhost))
+        .await?;
     let text: String = pieces.iter().filter_map(|piece| piece.as_str()).collect();
     let answer = Response::text(text);
     let Some(name) = call.query("download") else {
         return Ok(answer);
     };
-    let name: String = name.chars().filter(|char| !char.is_control() && !matches!(char, '"' | '\\')).collect();
-    Ok(answer.with("content-disposition", format!("attachment; filename=\"{name}\"")))
+    let name: String = name
+        .chars()
+        .filter(|char| !char.is_control() && !matches!(char, '"' | '\\'))
+        .collect();
+    Ok(answer.with(
+        "content-disposition",
+        format!("attachment; filename=\"{name}\""),
+    ))
 }
 
 pub(super) async fn import(api: Rc<Api>, call: Call) -> Handled {
     let vhost = vhost(&api, &call)?;
     let kind = call.header("content-type").unwrap_or_default();
     let body = match boundary(kind) {
-        Some(boundary) => {
-            part(&call.body, &boundary).ok_or_else(|| Response::bad_request("the form has no part 'file'"))?
-        }
+        Some(boundary) => part(&call.body, &boundary)
+            .ok_or_else(|| Response::bad_request("the form has no part 'file'"))?,
         None => &call.body,
     };
     let text = std::str::from_utf8(body).map_err(|_| Response::bad_request("not_json"))?;
-    let definitions = if vhost.is_some() { confine_to_vhost(text) } else { text.to_owned() };
-    api.admin.perform(call.request("import_definitions").with("text", definitions)).await?;
+    let definitions = if vhost.is_some() {
+        confine_to_vhost(text)
+    } else {
+        text.to_owned()
+    };
+    api.admin
+        .perform(call.request("import_definitions").with("text", definitions))
+        .await?;
     api.caches.invalidate();
     Ok(Response::done())
 }
@@ -51,13 +68,16 @@ fn boundary(kind: &str) -> Option<String> {
     if !kind.trim().eq_ignore_ascii_case("multipart/form-data") {
         return None;
     }
-    let mut parameters = parameters.split(';').filter_map(|parameter| parameter.trim().split_once('='));
+    let mut parameters = parameters
+        .split(';')
+        .filter_map(|parameter| parameter.trim().split_once('='));
     let (_, boundary) = parameters.find(|(name, _)| name.eq_ignore_ascii_case("boundary"))?;
     Some(boundary.trim_matches('"').to_owned())
 }
 
 fn find(text: &[u8], wanted: &[u8]) -> Option<usize> {
-    text.windows(wanted.len()).position(|window| window == wanted)
+    text.windows(wanted.len())
+        .position(|window| window == wanted)
 }
 
 /// The content of the part `file`.

@@ -38,9 +38,13 @@ fn description(prefix: &str) -> Value {
 }
 
 fn operation(route: &Route) -> Value {
-    let names = route.path.split('/').filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
-    let parameters =
-        names.map(|name| json!({"name": name, "in": "path", "required": true, "schema": {"type": "string"}}));
+    let names = route
+        .path
+        .split('/')
+        .filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
+    let parameters = names.map(
+        |name| json!({"name": name, "in": "path", "required": true, "schema": {"type": "string"}}),
+    );
     let mut operation = json!({
         "summary": route.summary,
         "description": route.access.describe(),
@@ -48,8 +52,12 @@ fn operation(route: &Route) -> Value {
         "responses": {"default": {"description": "An error is an object with the texts error and reason."}},
     });
     // Generated clients and API explorers cannot send a body unless it is declared.
-    if route.method == Method::PUT || route.method == Method::POST || route.path.ends_with("/replicas/delete") {
-        operation["requestBody"] = json!({"content": {"application/json": {"schema": {"type": "object"}}}});
+    if route.method == Method::PUT
+        || route.method == Method::POST
+        || route.path.ends_with("/replicas/delete")
+    {
+        operation["requestBody"] =
+            json!({"content": {"application/json": {"schema": {"type": "object"}}}});
     }
     if route.access != Access::Anybody {
         operation["security"] = json!([{"basic": []}, {"bearer": []}]);
@@ -73,7 +81,11 @@ mod tests {
         assert!(operation["requestBody"].is_object());
         assert!(description["paths"]["/queues"]["get"]["requestBody"].is_null());
         let paths = description["paths"].as_object().expect("an object");
-        let count: usize = paths.values().filter_map(Value::as_object).map(Map::len).sum();
+        let count: usize = paths
+            .values()
+            .filter_map(Value::as_object)
+            .map(Map::len)
+            .sum();
         assert_eq!(count, routes::all().count());
     }
 }

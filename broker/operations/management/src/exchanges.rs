@@ -19,9 +19,14 @@ use super::{Api, list, queues, statistics};
 pub(super) async fn list(api: Rc<Api>, call: Call) -> Handled {
     let catalog = api.admin.catalog();
     let vhosts = queues::vhosts(&catalog, &call)?;
-    let exchanges: Vec<&Arc<Exchange>> = vhosts.iter().flat_map(|vhost| catalog.exchanges(vhost)).collect();
+    let exchanges: Vec<&Arc<Exchange>> = vhosts
+        .iter()
+        .flat_map(|vhost| catalog.exchanges(vhost))
+        .collect();
     let vhost = Some(call.name("vhost")).filter(|vhost| !vhost.is_empty());
-    let metrics = api.exchange_metrics(vhost, None, statistics::spans(&call)?).await;
+    let metrics = api
+        .exchange_metrics(vhost, None, statistics::spans(&call)?)
+        .await;
     let row = |exchange: &&Arc<Exchange>| row(exchange, &metrics);
     list::answer(&call, exchanges, |exchange| exchange.name.as_str(), row).await
 }
@@ -29,20 +34,39 @@ pub(super) async fn list(api: Rc<Api>, call: Call) -> Handled {
 pub(super) async fn one(api: Rc<Api>, call: Call) -> Handled {
     let catalog = api.admin.catalog();
     let (vhost, name) = (call.name("vhost"), call.exchange("exchange"));
-    let exchange = catalog.exchange(vhost, name).ok_or_else(Response::not_found)?;
+    let exchange = catalog
+        .exchange(vhost, name)
+        .ok_or_else(Response::not_found)?;
     let spans = statistics::spans(&call)?;
     let metrics = api.exchange_metrics(Some(vhost), Some(name), spans).await;
     let mut row = fields(row(exchange, &metrics));
-    row.extend(api.admin.delayed_counts(exchange).await.map(fields).unwrap_or_default());
+    row.extend(
+        api.admin
+            .delayed_counts(exchange)
+            .await
+            .map(fields)
+            .unwrap_or_default(),
+    );
     row.insert("incoming".to_owned(), json!([]));
     row.insert("outgoing".to_owned(), json!([]));
-    Ok(Response::json(&list::Columns::of(&call).of_row(Value::Object(row))))
+    Ok(Response::json(
+        &list::Columns::of(&call).of_row(Value::Object(row)),
+    ))
 }
 
 fn row(exchange: &Arc<Exchange>, metrics: &statistics::Exchanges) -> Value {
     let metrics = metrics.get(&(exchange.vhost.clone(), exchange.name.clone()));
-    let mut row = Front::Http.row(EXCHANGES, &ListedExchange { exchange: exchange.clone(), messages_delayed: None });
-    row.insert("message_stats".to_owned(), metrics.cloned().unwrap_or_default().to_json().into());
+    let mut row = Front::Http.row(
+        EXCHANGES,
+        &ListedExchange {
+            exchange: exchange.clone(),
+            messages_delayed: None,
+        },
+    );
+    row.insert(
+        "message_stats".to_owned(),
+        metrics.cloned().unwrap_or_default().to_json().into(),
+    );
     row.into()
 }
 
@@ -50,7 +74,9 @@ pub(super) async fn put(api: Rc<Api>, call: Call) -> Handled {
     let (vhost, name) = (call.name("vhost"), call.exchange("exchange"));
     let fields = call.fields()?;
     let catalog = api.admin.catalog();
-    catalog.vhost(vhost).ok_or_else(|| Response::missing("vhost_not_found"))?;
+    catalog
+        .vhost(vhost)
+        .ok_or_else(|| Response::missing("vhost_not_found"))?;
     let is_new = catalog.exchange(vhost, name).is_none();
     let kind = match fields.text("type")? {
         "" => "direct",
@@ -72,9 +98,12 @@ pub(super) async fn put(api: Rc<Api>, call: Call) -> Handled {
 pub(super) async fn delete(api: Rc<Api>, call: Call) -> Handled {
     let name = call.exchange("exchange");
     let catalog = api.admin.catalog();
-    catalog.exchange(call.name("vhost"), name).ok_or_else(Response::not_found)?;
+    catalog
+        .exchange(call.name("vhost"), name)
+        .ok_or_else(Response::not_found)?;
     call.check_body("delete")?;
     let if_unused = call.is_set("if-unused");
-    api.ask(&call, Request::DeleteExchange { name, if_unused }).await?;
+    api.ask(&call, Request::DeleteExchange { name, if_unused })
+        .await?;
     Ok(Response::done())
 }

@@ -33,7 +33,8 @@ fn queue_row(queue: &Queue) -> Value {
     })
 }
 
-/// Fails while nothing can be declared through this node: it has no majority, or is stuck in an entry.
+/// Fails while nothing can be declared through this node: it has no majority, or is stuck in an
+/// entry.
 fn check_metadata(api: &Api) -> Handled {
     if api.admin.is_metadata_stalled() {
         return failed("The metadata do not advance on this node", json!({}));
@@ -65,8 +66,15 @@ async fn check_alarms(api: &Api, node: Option<&str>) -> Handled {
     if alarms.is_empty() {
         return ok();
     }
-    let place = if node.is_some() { "on the node" } else { "in the cluster" };
-    failed(format!("There are alarms in effect {place}"), json!({"alarms": alarms}))
+    let place = if node.is_some() {
+        "on the node"
+    } else {
+        "in the cluster"
+    };
+    failed(
+        format!("There are alarms in effect {place}"),
+        json!({"alarms": alarms}),
+    )
 }
 
 pub(super) async fn alarms(api: Rc<Api>, _: Call) -> Handled {
@@ -102,7 +110,10 @@ pub(super) async fn has_room(api: Rc<Api>, _: Call) -> Handled {
     if facts.connections < facts.connections_max {
         return ok();
     }
-    failed("The node has reached its limit of connections", json!({"connections": facts.connections}))
+    failed(
+        "The node has reached its limit of connections",
+        json!({"connections": facts.connections}),
+    )
 }
 
 pub(super) async fn is_complete(api: Rc<Api>, _: Call) -> Handled {
@@ -117,12 +128,24 @@ pub(super) async fn is_complete(api: Rc<Api>, _: Call) -> Handled {
 }
 
 pub(super) async fn port(api: Rc<Api>, call: Call) -> Handled {
-    let port: u16 = call.name("port").parse().map_err(|_| Response::bad_request("Invalid port"))?;
-    let ports: Vec<u16> = api.admin.own_facts().listeners.iter().map(|listener| listener.port).collect();
+    let port: u16 = call
+        .name("port")
+        .parse()
+        .map_err(|_| Response::bad_request("Invalid port"))?;
+    let ports: Vec<u16> = api
+        .admin
+        .own_facts()
+        .listeners
+        .iter()
+        .map(|listener| listener.port)
+        .collect();
     if ports.contains(&port) {
         return Ok(Response::json(&json!({"status": "ok", "port": port})));
     }
-    failed("No active listener", json!({"missing": port, "ports": ports}))
+    failed(
+        "No active listener",
+        json!({"missing": port, "ports": ports}),
+    )
 }
 
 /// Maps RabbitMQ's protocol aliases to the names used in listings.
@@ -135,16 +158,27 @@ fn protocol(name: &str) -> &str {
 
 pub(super) async fn protocols(api: Rc<Api>, call: Call) -> Handled {
     let listeners = api.admin.own_facts().listeners;
-    let active: Vec<&str> = listeners.iter().map(|listener| listener.protocol.as_str()).collect();
+    let active: Vec<&str> = listeners
+        .iter()
+        .map(|listener| listener.protocol.as_str())
+        .collect();
     let wanted = call.name("protocols").split(',').map(str::trim);
-    let missing: Vec<&str> = wanted.filter(|name| !active.contains(&protocol(&name.to_lowercase()))).collect();
+    let missing: Vec<&str> = wanted
+        .filter(|name| !active.contains(&protocol(&name.to_lowercase())))
+        .collect();
     if missing.is_empty() {
-        return Ok(Response::json(&json!({"status": "ok", "protocols": active})));
+        return Ok(Response::json(
+            &json!({"status": "ok", "protocols": active}),
+        ));
     }
-    failed("No active listener", json!({"missing": missing, "protocols": active}))
+    failed(
+        "No active listener",
+        json!({"missing": missing, "protocols": active}),
+    )
 }
 
-/// The health check for virtual hosts. They are part of the metadata, and have no processes that could be down.
+/// The health check for virtual hosts. They are part of the metadata, and have no processes that
+/// could be down.
 pub(super) async fn virtual_hosts(api: Rc<Api>, _: Call) -> Handled {
     check_metadata(&api)
 }
@@ -155,14 +189,19 @@ pub(super) async fn always(_: Rc<Api>, _: Call) -> Handled {
 
 pub(super) async fn is_critical(api: Rc<Api>, _: Call) -> Handled {
     if api.admin.nodes().len() == 1 {
-        return Ok(Response::text(r#"{"status":"ok","reason":"single node cluster"}"#));
+        return Ok(Response::text(
+            r#"{"status":"ok","reason":"single node cluster"}"#,
+        ));
     }
     let critical = api.admin.critical_queues().await;
     if critical.is_empty() {
         return ok();
     }
     let queues: Vec<Value> = critical.iter().map(|queue| queue_row(queue)).collect();
-    failed("There are queues that would lose their quorum if the node is shut down", json!({"queues": queues}))
+    failed(
+        "There are queues that would lose their quorum if the node is shut down",
+        json!({"queues": queues}),
+    )
 }
 
 pub(super) async fn certificates(api: Rc<Api>, call: Call) -> Handled {
@@ -195,26 +234,41 @@ pub(super) async fn leaders(api: Rc<Api>, call: Call) -> Handled {
     let mut meant: Vec<&Arc<Queue>> = catalog.all_queues().filter(is_meant).collect();
     if !call.name("pattern").is_empty() {
         let pattern = Pattern::new(call.name("pattern"));
-        let pattern = pattern.map_err(|error| Response::bad_request(format!("not a pattern: {error}")))?;
-        meant = list::matching("pattern", meant, |queue| list::try_match(&pattern, &queue.name)).await?;
+        let pattern =
+            pattern.map_err(|error| Response::bad_request(format!("not a pattern: {error}")))?;
+        meant = list::matching("pattern", meant, |queue| {
+            list::try_match(&pattern, &queue.name)
+        })
+        .await?;
     }
     let leaders = api.leaders_of(&call, &meant).await?;
     let replicas = api.replicas_of(&meant, &leaders, |_| false).await;
     let queues: Vec<Value> = meant
         .into_iter()
-        .filter(|queue| QueueRow::new(queue, &replicas, leaders.get(&queue.group)).leader.is_none())
+        .filter(|queue| {
+            QueueRow::new(queue, &replicas, leaders.get(&queue.group))
+                .leader
+                .is_none()
+        })
         .map(|queue| queue_row(queue))
         .collect();
     if queues.is_empty() {
         return ok();
     }
-    failed("There are quorum queues without an elected leader", json!({"queues": queues}))
+    failed(
+        "There are quorum queues without an elected leader",
+        json!({"queues": queues}),
+    )
 }
 
 /// The legacy check: the node is running and has no resource alarm.
 pub(super) async fn node(api: Rc<Api>, call: Call) -> Handled {
     let node = call.name("node");
-    let node = if node.is_empty() { api.admin.own_name() } else { node };
+    let node = if node.is_empty() {
+        api.admin.own_name()
+    } else {
+        node
+    };
     if !api.admin.nodes().values().any(|known| known == node) {
         return Err(Response::not_found());
     }
@@ -226,7 +280,10 @@ pub(super) async fn node(api: Rc<Api>, call: Call) -> Handled {
 
 pub(super) async fn aliveness(api: Rc<Api>, call: Call) -> Handled {
     let vhost = call.name("vhost");
-    api.admin.catalog().vhost(vhost).ok_or_else(Response::not_found)?;
+    api.admin
+        .catalog()
+        .vhost(vhost)
+        .ok_or_else(Response::not_found)?;
     api.client(&call, vhost).await?.close().await?;
     check_metadata(&api)
 }

@@ -5,13 +5,16 @@
 //!                                                      └── client: a session of the requesting user
 //! ```
 //!
-//! Every node answers for the whole cluster. [`Admin`] queries the other nodes in parallel; if one does not answer in
-//! time, its rows have no statistics. The API runs on its own thread, so that monitoring does not slow down messaging.
+//! Every node answers for the whole cluster. [`Admin`] queries the other nodes in parallel; if one
+//! does not answer in time, its rows have no statistics. The API runs on its own thread, so that
+//! monitoring does not slow down messaging.
 //!
-//! The web console uses the same API, see [`console`]. Metrics for Prometheus have ports of their own, see [`metrics`].
+//! The web console uses the same API, see [`console`]. Metrics for Prometheus have ports of their
+//! own, see [`metrics`].
 //!
-//! Each endpoint is one line of the table in [`routes`], which names a verb of [`verbs`] or a handler of its own.
-//! Message statistics come from [`statistics`], which sums the counters of all nodes.
+//! Each endpoint is one line of the table in [`routes`], which names a verb of [`verbs`] or a
+//! handler of its own. Message statistics come from [`statistics`], which sums the counters of all
+//! nodes.
 
 use warren_admin::Admin;
 use warren_admin::definitions::arguments::from_json;
@@ -74,13 +77,19 @@ pub struct Api {
     rules: HttpRules,
     caches: Caches,
     budget: Budget,
-    /// For users whose requests may wait for a login backend, so that a slow backend holds up nobody else.
+    /// For users whose requests may wait for a login backend, so that a slow backend holds up
+    /// nobody else.
     remote_budget: Budget,
     provider: Option<Provider>,
 }
 
 impl Api {
-    fn new(config: &Config, admin: Admin, sessions: InternalSessions, provider: Option<Provider>) -> Self {
+    fn new(
+        config: &Config,
+        admin: Admin,
+        sessions: InternalSessions,
+        provider: Option<Provider>,
+    ) -> Self {
         let rules = config.management.rules.clone();
         Self {
             admin,
@@ -94,14 +103,19 @@ impl Api {
     }
 
     fn budget_of(&self, user: &Caller) -> &Budget {
-        if access::is_remote(user) { &self.remote_budget } else { &self.budget }
+        if access::is_remote(user) {
+            &self.remote_budget
+        } else {
+            &self.budget
+        }
     }
 
     fn limits(&self) -> &Limits {
         &self.budget.sessions.shared().limits
     }
 
-    /// Converts the `arguments` field of a request to declare or bind into an AMQP table, and checks its size.
+    /// Converts the `arguments` field of a request to declare or bind into an AMQP table, and
+    /// checks its size.
     fn arguments(&self, fields: &Fields) -> Result<Table, Response> {
         let arguments = from_json(&fields.object("arguments")?).map_err(Response::bad_request)?;
         client::check_arguments(&arguments, self.limits())?;
@@ -110,7 +124,10 @@ impl Api {
 
     /// Opens a session as the requesting user.
     async fn client(&self, call: &Call, vhost: &str) -> Result<Client, Refusal> {
-        let login = call.login.as_ref().ok_or_else(|| Refusal::new(Reason::AccessRefused, "nobody is logged in"))?;
+        let login = call
+            .login
+            .as_ref()
+            .ok_or_else(|| Refusal::new(Reason::AccessRefused, "nobody is logged in"))?;
         client::open(self, &login.user, vhost).await
     }
 

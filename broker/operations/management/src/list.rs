@@ -22,8 +22,8 @@ const MATCH_STEPS_MAX: usize = 64 << 10;
 /// How long a request works before yielding to other requests.
 const SLICE: Duration = Duration::from_millis(2);
 
-/// The name of the row at each position. Rows are known by their positions, so that all lists share one compiled copy
-/// of this module.
+/// The name of the row at each position. Rows are known by their positions, so that all lists share
+/// one compiled copy of this module.
 type Names<'a, 'name> = &'a dyn Fn(usize) -> &'name str;
 
 /// Renders the row at a position. It may skip the fields outside the given columns.
@@ -58,19 +58,31 @@ fn page(call: &Call) -> Result<Option<Page>, Response> {
     };
     let (page, page_size) = (number("page")?, number("page_size")?);
     let Some(page) = page else { return Ok(None) };
-    let within = |number: i64, max: usize| usize::try_from(number).ok().filter(|number| (1..=max).contains(number));
-    match (within(page, usize::MAX), within(page_size.unwrap_or(PAGE_SIZE as i64), PAGE_SIZE_MAX)) {
+    let within = |number: i64, max: usize| {
+        usize::try_from(number)
+            .ok()
+            .filter(|number| (1..=max).contains(number))
+    };
+    match (
+        within(page, usize::MAX),
+        within(page_size.unwrap_or(PAGE_SIZE as i64), PAGE_SIZE_MAX),
+    ) {
         (Some(number), Some(size)) => Ok(Some(Page { number, size })),
         _ => {
             let size = page_size.map_or_else(|| "undefined".to_owned(), |size| size.to_string());
-            let text = format!("Invalid pagination parameters: page number {page}, page size {size}");
+            let text =
+                format!("Invalid pagination parameters: page number {page}, page size {size}");
             Err(Response::error(400, "invalid_pagination_parameters", text))
         }
     }
 }
 
 /// Keeps the positions of the rows that match the parameters `name` and `use_regex`, ignoring case.
-pub(super) async fn search(call: &Call, mut items: Vec<usize>, name: Names<'_, '_>) -> Result<Vec<usize>, Response> {
+pub(super) async fn search(
+    call: &Call,
+    mut items: Vec<usize>,
+    name: Names<'_, '_>,
+) -> Result<Vec<usize>, Response> {
     let Some(wanted) = call.query("name").filter(|wanted| !wanted.is_empty()) else {
         return Ok(items);
     };
@@ -80,23 +92,31 @@ pub(super) async fn search(call: &Call, mut items: Vec<usize>, name: Names<'_, '
         return Ok(items);
     }
     let pattern = Pattern::new(&format!("(?i){wanted}"));
-    let pattern = pattern.map_err(|error| Response::bad_request(format!("name is no regular expression: {error}")))?;
+    let pattern = pattern.map_err(|error| {
+        Response::bad_request(format!("name is no regular expression: {error}"))
+    })?;
     matching("name", items, |item| try_match(&pattern, name(*item))).await
 }
 
 /// Matches a client's expression against one name; `None` if that takes too long.
 pub(super) fn try_match(pattern: &Pattern, name: &str) -> Option<bool> {
-    pattern.try_match(name, MATCH_STEPS_MAX).map(|(is_match, _)| is_match)
+    pattern
+        .try_match(name, MATCH_STEPS_MAX)
+        .map(|(is_match, _)| is_match)
 }
 
-/// Keeps the items that match the client's regular expression in `parameter`. Yields to other requests meanwhile, and
-/// fails after [`MATCH_BUDGET`] or when `is_match` gives up.
+/// Keeps the items that match the client's regular expression in `parameter`. Yields to other
+/// requests meanwhile, and fails after [`MATCH_BUDGET`] or when `is_match` gives up.
 pub(super) async fn matching<T>(
     parameter: &str,
     items: Vec<T>,
     is_match: impl Fn(&T) -> Option<bool>,
 ) -> Result<Vec<T>, Response> {
-    let too_slow = || Response::bad_request(format!("the regular expression in {parameter} takes too long"));
+    let too_slow = || {
+        Response::bad_request(format!(
+            "the regular expression in {parameter} takes too long"
+        ))
+    };
     let mut kept = Vec::new();
     let (mut spent, mut resumed) = (Duration::ZERO, Instant::now());
     for item in items {
@@ -126,7 +146,8 @@ impl Columns {
         let path = |column: &str| column.split('.').map(str::to_owned).collect();
         Self(text.map(|text| {
             // Each column copies its value, so one that repeats or lies within another must go.
-            let mut paths: Vec<(usize, Vec<String>)> = text.split(',').map(path).enumerate().collect();
+            let mut paths: Vec<(usize, Vec<String>)> =
+                text.split(',').map(path).enumerate().collect();
             paths.sort_by(|one, other| one.1.cmp(&other.1));
             paths.dedup_by(|later, earlier| later.1.starts_with(&earlier.1));
             paths.sort_unstable_by_key(|(at, _)| *at);
@@ -137,7 +158,9 @@ impl Columns {
     /// Whether the top-level field `name`, or a part of it, is wanted.
     pub(super) fn has(&self, name: &str) -> bool {
         let starts_there = |path: &Vec<String>| path.first().is_some_and(|first| first == name);
-        self.0.as_ref().is_none_or(|columns| columns.iter().any(starts_there))
+        self.0
+            .as_ref()
+            .is_none_or(|columns| columns.iter().any(starts_there))
     }
 
     pub(super) fn of_row(&self, row: Value) -> Value {
@@ -161,7 +184,9 @@ fn put(kept: &mut Map<String, Value>, path: &[String], value: Value) {
         [] => {}
         [last] => drop(kept.insert(last.clone(), value)),
         [first, rest @ ..] => {
-            let inner = kept.entry(first.clone()).or_insert_with(|| Value::Object(Map::new()));
+            let inner = kept
+                .entry(first.clone())
+                .or_insert_with(|| Value::Object(Map::new()));
             if let Value::Object(inner) = inner {
                 put(inner, rest, value);
             }
@@ -198,21 +223,36 @@ impl Key {
 
 /// The positions, sorted by their keys. Those with equal keys keep their order.
 pub(super) fn sorted(mut keyed: Vec<(Key, usize)>, is_reversed: bool) -> Vec<usize> {
-    keyed.sort_by(|(one, _), (other, _)| if is_reversed { other.compare(one) } else { one.compare(other) });
+    keyed.sort_by(|(one, _), (other, _)| {
+        if is_reversed {
+            other.compare(one)
+        } else {
+            one.compare(other)
+        }
+    });
     keyed.into_iter().map(|(_, at)| at).collect()
 }
 
-/// Responds with `items`, in the given order unless the query sorts them. The name filter applies to `name`.
+/// Responds with `items`, in the given order unless the query sorts them. The name filter applies
+/// to `name`.
 pub(super) async fn answer<T>(
     call: &Call,
     items: Vec<T>,
     name: impl Fn(&T) -> &str,
     row: impl Fn(&T) -> Value,
 ) -> Handled {
-    answer_sorted(call, items.len(), &|at| name(&items[at]), &|_, _| None, &|at, _| Row::Value(row(&items[at]))).await
+    answer_sorted(
+        call,
+        items.len(),
+        &|at| name(&items[at]),
+        &|_, _| None,
+        &|at, _| Row::Value(row(&items[at])),
+    )
+    .await
 }
 
-/// Responds with `total` rows, like [`answer`]. `key` returns common sort keys without building the row.
+/// Responds with `total` rows, like [`answer`]. `key` returns common sort keys without building the
+/// row.
 pub(super) async fn answer_sorted(
     call: &Call,
     total: usize,
@@ -236,7 +276,8 @@ pub(super) async fn answer_sorted(
             let mut slice = Slice::new();
             for item in items {
                 slice.pause().await;
-                let key = key(item, &path).unwrap_or_else(|| Key::of(&row(item, &column).into_value(), &path));
+                let key = key(item, &path)
+                    .unwrap_or_else(|| Key::of(&row(item, &column).into_value(), &path));
                 keyed.push((key, item));
             }
             items = sorted(keyed, is_reversed);
@@ -244,7 +285,9 @@ pub(super) async fn answer_sorted(
     }
     let columns = Columns::of(call);
     let Some(Page { number, size }) = page else {
-        return Ok(Response::text(rows(call, Vec::new(), &items, &columns, row).await));
+        return Ok(Response::text(
+            rows(call, Vec::new(), &items, &columns, row).await,
+        ));
     };
     let filtered = items.len();
     let from = (number - 1).saturating_mul(size);
@@ -283,34 +326,48 @@ pub(super) async fn answer_nested<T>(
     head.pop();
     let head = format!(r#"{head}{comma}"{field}":"#);
     let all = Vec::from_iter(0..items.len());
-    let mut text = rows(call, head.into_bytes(), &all, &Columns(None), &|at, _| Row::Value(row(&items[at]))).await;
+    let mut text = rows(call, head.into_bytes(), &all, &Columns(None), &|at, _| {
+        Row::Value(row(&items[at]))
+    })
+    .await;
     text.push(b'}');
     Ok(Response::text(text))
 }
 
-/// Appends the rows to `text` as a JSON array and streams full chunks. Returns the unsent remainder.
-async fn rows(call: &Call, mut text: Vec<u8>, items: &[usize], columns: &Columns, row: Render<'_>) -> Vec<u8> {
+/// Appends the rows to `text` as a JSON array and streams full chunks. Returns the unsent
+/// remainder.
+async fn rows(
+    call: &Call,
+    mut text: Vec<u8>,
+    items: &[usize],
+    columns: &Columns,
+    row: Render<'_>,
+) -> Vec<u8> {
     text.push(b'[');
     let mut slice = Slice::new();
     for (at, item) in items.iter().enumerate() {
         slice.pause().await;
         if text.len() >= CHUNK_LEN {
             let next = Vec::with_capacity(CHUNK_LEN + CHUNK_LEN / 8);
-            call.outlet.pass_on(std::mem::replace(&mut text, next)).await;
+            call.outlet
+                .pass_on(std::mem::replace(&mut text, next))
+                .await;
         }
         if at > 0 {
             text.push(b',');
         }
         match row(*item, columns) {
             Row::Json(row) if columns.0.is_none() => text.extend_from_slice(row.as_bytes()),
-            row => serde_json::to_writer(&mut text, &columns.of_row(row.into_value())).expect("it writes to memory"),
+            row => serde_json::to_writer(&mut text, &columns.of_row(row.into_value()))
+                .expect("it writes to memory"),
         }
     }
     text.push(b']');
     text
 }
 
-/// The time since a request last yielded to the others. Rows differ too much in size to count them instead.
+/// The time since a request last yielded to the others. Rows differ too much in size to count them
+/// instead.
 pub(super) struct Slice(Instant);
 
 impl Slice {

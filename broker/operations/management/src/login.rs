@@ -1,6 +1,7 @@
 //! Authentication: Basic, a provider's bearer tokens, and the console's.
 //!
-//! Every request logs in anew. The chain caches what is expensive, and slows down guessing, as for AMQP.
+//! Every request logs in anew. The chain caches what is expensive, and slows down guessing, as for
+//! AMQP.
 
 use std::cell::Cell;
 use std::net::IpAddr;
@@ -9,7 +10,9 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use warren_directory::clock;
-use warren_machines::auth::{BackendKind, Caller, Credentials, Denial, Password, Principal, may_connect_from};
+use warren_machines::auth::{
+    BackendKind, Caller, Credentials, Denial, Password, Principal, may_connect_from,
+};
 use warren_machines::metadata::User;
 use warren_session::logins::Trace;
 
@@ -21,13 +24,15 @@ use super::sign_in::{self, sealed};
 #[derive(Clone, Debug)]
 pub(super) struct Login {
     pub(super) user: Caller,
-    /// The user's entry, if the user table alone has accepted a password. It is read before the password is checked.
-    /// Otherwise, if the password changes meanwhile, the old one could get a token that is bound to the new one.
+    /// The user's entry, if the user table alone has accepted a password. It is read before the
+    /// password is checked. Otherwise, if the password changes meanwhile, the old one could get a
+    /// token that is bound to the new one.
     pub(super) account: Option<Arc<User>>,
 }
 
 impl Api {
-    /// Authenticates a request by its `Authorization` header. As in RabbitMQ, backends are told the virtual host of its path.
+    /// Authenticates a request by its `Authorization` header. As in RabbitMQ, backends are told the
+    /// virtual host of its path.
     pub(super) async fn log_in(
         &self,
         peer: IpAddr,
@@ -37,43 +42,93 @@ impl Api {
     ) -> Result<Login, Response> {
         let Some(header) = header else {
             let scheme = if takes_basic { "Basic" } else { "Bearer" };
-            return Err(refused().with("www-authenticate", format!(r#"{scheme} realm="RabbitMQ Management""#)));
+            return Err(refused().with(
+                "www-authenticate",
+                format!(r#"{scheme} realm="RabbitMQ Management""#),
+            ));
         };
         if let Some(token) = bearer(header) {
-            return Ok(Login { user: self.admit(self.check_bearer(peer, vhost, token).await?, peer)?, account: None });
+            return Ok(Login {
+                user: self.admit(self.check_bearer(peer, vhost, token).await?, peer)?,
+                account: None,
+            });
         }
         let (name, password) = basic(header).ok_or_else(refused)?;
         if !takes_basic {
-            return Err(Response::not_authorised("HTTP access denied: basic auth disabled"));
+            return Err(Response::not_authorised(
+                "HTTP access denied: basic auth disabled",
+            ));
         }
         let account = self.admin.view().user(&name);
-        let outcome = self.admin.logins().log_in(self.admin.view(), &credentials(peer, vhost, &name, &password)).await;
-        let counted = outcome.as_ref().map_or(name.as_str(), |principal| principal.name.as_str());
-        self.admin.own_statistics().http_login(peer, counted, outcome.is_ok());
+        let outcome = self
+            .admin
+            .logins()
+            .log_in(
+                self.admin.view(),
+                &credentials(peer, vhost, &name, &password),
+            )
+            .await;
+        let counted = outcome
+            .as_ref()
+            .map_or(name.as_str(), |principal| principal.name.as_str());
+        self.admin
+            .own_statistics()
+            .http_login(peer, counted, outcome.is_ok());
         let principal = outcome.map_err(|reason| refused_because(peer, &reason))?;
-        Ok(Login { account: account.filter(|_| principal.is_only_local()), user: self.admit(principal, peer)? })
+        Ok(Login {
+            account: account.filter(|_| principal.is_only_local()),
+            user: self.admit(principal, peer)?,
+        })
     }
 
-    async fn check_bearer(&self, peer: IpAddr, vhost: Option<&str>, token: &str) -> Result<Principal, Response> {
+    async fn check_bearer(
+        &self,
+        peer: IpAddr,
+        vhost: Option<&str>,
+        token: &str,
+    ) -> Result<Principal, Response> {
         let catalog = self.admin.catalog();
         if let Some((user, _)) = sign_in::verify(&catalog, token, clock::now_ms()) {
-            let is_in_chain = self.admin.logins().http_chain.contains(&BackendKind::Internal.into());
-            return is_in_chain.then(|| Principal::local(user.name.clone())).ok_or_else(refused);
+            let is_in_chain = self
+                .admin
+                .logins()
+                .http_chain
+                .contains(&BackendKind::Internal.into());
+            return is_in_chain
+                .then(|| Principal::local(user.name.clone()))
+                .ok_or_else(refused);
         }
-        if let Some(sealed::Token { sign_in, authn, user, secret }) = sealed::open(&catalog, token) {
+        if let Some(sealed::Token {
+            sign_in,
+            authn,
+            user,
+            secret,
+        }) = sealed::open(&catalog, token)
+        {
             sign_in.check(&catalog, clock::now_ms())?;
-            let principal = self.try_backend(authn, &credentials(peer, vhost, &user, &secret)).await?;
-            return (principal.user_key() == sign_in.user_key).then_some(principal).ok_or_else(refused);
+            let principal = self
+                .try_backend(authn, &credentials(peer, vhost, &user, &secret))
+                .await?;
+            return (principal.user_key() == sign_in.user_key)
+                .then_some(principal)
+                .ok_or_else(refused);
         }
         // A stranger learns nothing about the provider's health.
-        let outcome =
-            self.try_backend(BackendKind::OAuth2, &credentials(peer, None, "", token)).await.map_err(|_| refused());
-        let counted = outcome.as_ref().map_or("", |principal| principal.name.as_str());
-        self.admin.own_statistics().http_login(peer, counted, outcome.is_ok());
+        let outcome = self
+            .try_backend(BackendKind::OAuth2, &credentials(peer, None, "", token))
+            .await
+            .map_err(|_| refused());
+        let counted = outcome
+            .as_ref()
+            .map_or("", |principal| principal.name.as_str());
+        self.admin
+            .own_statistics()
+            .http_login(peer, counted, outcome.is_ok());
         outcome
     }
 
-    /// Tries only the entries of the chain whose logins `authn` checks, so that no other server sees the secret.
+    /// Tries only the entries of the chain whose logins `authn` checks, so that no other server
+    /// sees the secret.
     pub(super) async fn try_backend(
         &self,
         authn: BackendKind,
@@ -81,7 +136,10 @@ impl Api {
     ) -> Result<Principal, Response> {
         let (logins, mut last) = (self.admin.logins(), None);
         for pair in logins.http_chain.iter().filter(|pair| pair.authn == authn) {
-            match logins.try_pair(self.admin.view(), *pair, credentials, &Trace::default()).await {
+            match logins
+                .try_pair(self.admin.view(), *pair, credentials, &Trace::default())
+                .await
+            {
                 Ok(principal) => return Ok(principal),
                 Err(_) if matches!(last, Some(Denial::Failed(_))) => {}
                 Err((_, denial)) => last = Some(denial),
@@ -100,13 +158,20 @@ impl Api {
             return Err(refused());
         }
         if !may_connect_from(&principal.name, peer, &self.limits().loopback_users) {
-            return Err(Response::not_authorised("User can only log in via localhost"));
+            return Err(Response::not_authorised(
+                "User can only log in via localhost",
+            ));
         }
         Ok(Caller::new(principal, peer, &self.admin.catalog()))
     }
 }
 
-pub(super) fn credentials(peer: IpAddr, vhost: Option<&str>, user: &str, secret: &str) -> Credentials {
+pub(super) fn credentials(
+    peer: IpAddr,
+    vhost: Option<&str>,
+    user: &str,
+    secret: &str,
+) -> Credentials {
     Credentials {
         peer,
         user: user.to_owned(),
@@ -139,7 +204,8 @@ fn refused_because(peer: IpAddr, reason: &str) -> Response {
     refused()
 }
 
-/// 503, for a user who has proved who it is. The reason may name internal servers, so only the log has it.
+/// 503, for a user who has proved who it is. The reason may name internal servers, so only the log
+/// has it.
 pub(super) fn backend_failed(reason: &str) -> Response {
     if may_log() {
         tracing::warn!(%reason, "a login backend has failed a request to the HTTP API");

@@ -23,7 +23,8 @@ use super::response::{Handled, Response};
 
 /// How many messages one request may get. All of them stay in memory until the response is written.
 const COUNT_MAX: i64 = 10_000;
-/// The limit for the total size of the bodies and properties that one request gets. The message that exceeds it is the last.
+/// The limit for the total size of the bodies and properties that one request gets. The message
+/// that exceeds it is the last.
 const BYTES_MAX: usize = 64 << 20;
 
 fn in_full(refusal: Refusal) -> Response {
@@ -34,8 +35,12 @@ pub(super) async fn publish(api: Rc<Api>, call: Call) -> Handled {
     let (vhost, exchange) = (call.name("vhost"), call.exchange("exchange"));
     let fields = call.fields()?;
     let catalog = api.admin.catalog();
-    catalog.vhost(vhost).ok_or_else(|| Response::missing("vhost_not_found"))?;
-    catalog.exchange(vhost, exchange).ok_or_else(|| Response::missing("exchange_not_found"))?;
+    catalog
+        .vhost(vhost)
+        .ok_or_else(|| Response::missing("vhost_not_found"))?;
+    catalog
+        .exchange(vhost, exchange)
+        .ok_or_else(|| Response::missing("exchange_not_found"))?;
     let is_amqp10 = fields.get("amqp10").is_some();
     let described_by = if is_amqp10 { "amqp10" } else { "properties" };
     fields.need(&["routing_key", described_by, "payload", "payload_encoding"])?;
@@ -46,9 +51,15 @@ pub(super) async fn publish(api: Rc<Api>, call: Call) -> Handled {
         "string" => payload.clone().into(),
         "base64" => {
             let decoded = BASE64.decode(payload);
-            decoded.map_err(|_| Response::bad_request("payload is not base64"))?.into()
+            decoded
+                .map_err(|_| Response::bad_request("payload is not base64"))?
+                .into()
         }
-        other => return Err(Response::bad_request(format!("unsupported_encoding {other}"))),
+        other => {
+            return Err(Response::bad_request(format!(
+                "unsupported_encoding {other}"
+            )));
+        }
     };
     let given = fields.object("properties")?;
     let (properties, body) = if !is_amqp10 {
@@ -57,7 +68,9 @@ pub(super) async fn publish(api: Rc<Api>, call: Call) -> Handled {
         let message = sections::from_json(fields.object("amqp10")?, &body);
         (None, message.map_err(Response::bad_request)?)
     } else {
-        return Err(Response::bad_request("a message has either properties or amqp10"));
+        return Err(Response::bad_request(
+            "a message has either properties or amqp10",
+        ));
     };
     let routing_key = fields.text("routing_key")?;
     let mut client = api.client(&call, vhost).await.map_err(in_full)?;
@@ -74,7 +87,10 @@ pub(super) async fn publish(api: Rc<Api>, call: Call) -> Handled {
     let routed = client.publish(&message).await.map_err(in_full)?;
     if let Confirm::Nack { .. } = client.confirm().await.map_err(in_full)? {
         return Err(if api.admin.has_majority() {
-            in_full(Refusal::new(Reason::PreconditionFailed, "a queue refused the message"))
+            in_full(Refusal::new(
+                Reason::PreconditionFailed,
+                "a queue refused the message",
+            ))
         } else {
             Response::unavailable("the message was not confirmed")
         });
@@ -88,15 +104,21 @@ fn properties(fields: &Fields) -> Result<Properties, Response> {
     let text = |key: &str| match fields.get(key) {
         None => Ok(None),
         Some(Value::String(text)) => Ok(Some(short(text)?)),
-        Some(other) => Err(Response::bad_request(format!("{key} must be a string, not {other}"))),
+        Some(other) => Err(Response::bad_request(format!(
+            "{key} must be a string, not {other}"
+        ))),
     };
     let number = |key: &str, max: u64| match fields.get(key) {
         None => Ok(None),
         Some(value) if value.as_u64().is_some_and(|number| number <= max) => Ok(value.as_u64()),
-        Some(other) => Err(Response::bad_request(format!("{key} must be an integer from 0 to {max}, not {other}"))),
+        Some(other) => Err(Response::bad_request(format!(
+            "{key} must be an integer from 0 to {max}, not {other}"
+        ))),
     };
-    let octet =
-        |key: &str| number(key, u8::MAX.into()).map(|number| number.and_then(|number| u8::try_from(number).ok()));
+    let octet = |key: &str| {
+        number(key, u8::MAX.into())
+            .map(|number| number.and_then(|number| u8::try_from(number).ok()))
+    };
     let headers = match fields.get("headers") {
         None => None,
         Some(_) => Some(from_json(&fields.object("headers")?).map_err(Response::bad_request)?),
@@ -119,8 +141,8 @@ fn properties(fields: &Fields) -> Result<Properties, Response> {
     })
 }
 
-/// How fetched messages are settled; `None` if the queue removes each message as it is fetched. Parses `ackmode`, or the
-/// flag `requeue` that many older scripts send instead.
+/// How fetched messages are settled; `None` if the queue removes each message as it is fetched.
+/// Parses `ackmode`, or the flag `requeue` that many older scripts send instead.
 fn settlement(fields: &Fields) -> Result<Option<Settlement>, Response> {
     match fields.text("ackmode")? {
         // Unlike a rejection, this does not count as a failed delivery.
@@ -128,11 +150,13 @@ fn settlement(fields: &Fields) -> Result<Option<Settlement>, Response> {
         "ack_requeue_false" => Ok(None),
         "reject_requeue_true" => Ok(Some(Settlement::Reject)),
         "reject_requeue_false" => Ok(Some(Settlement::Discard)),
-        "" if fields.get("requeue").is_some() => Ok(fields.flag("requeue")?.then_some(Settlement::Release)),
+        "" if fields.get("requeue").is_some() => {
+            Ok(fields.flag("requeue")?.then_some(Settlement::Release))
+        }
         "" => Err(Response::bad_request("ackmode must not be empty")),
         other => Err(Response::bad_request(format!(
-            "Invalid ackmode value: {other}. Valid values are: ack_requeue_true, ack_requeue_false, \
-             reject_requeue_true, reject_requeue_false"
+            "Invalid ackmode value: {other}. Valid values are: ack_requeue_true, \
+             ack_requeue_false, reject_requeue_true, reject_requeue_false"
         ))),
     }
 }
@@ -141,8 +165,12 @@ pub(super) async fn get(api: Rc<Api>, call: Call) -> Handled {
     let (vhost, queue) = (call.name("vhost"), call.name("queue"));
     let fields = call.fields()?;
     let catalog = api.admin.catalog();
-    catalog.vhost(vhost).ok_or_else(|| Response::missing("vhost_not_found"))?;
-    catalog.queue(vhost, queue).ok_or_else(|| Response::missing("queue_not_found"))?;
+    catalog
+        .vhost(vhost)
+        .ok_or_else(|| Response::missing("vhost_not_found"))?;
+    catalog
+        .queue(vhost, queue)
+        .ok_or_else(|| Response::missing("queue_not_found"))?;
     match fields.get("requeue") {
         Some(_) => fields.need(&["count", "encoding"])?,
         None => fields.need(&["count", "ackmode", "encoding"])?,
@@ -154,12 +182,22 @@ pub(super) async fn get(api: Rc<Api>, call: Call) -> Handled {
     let is_text = match fields.text("encoding")? {
         "auto" => true,
         "base64" => false,
-        _ => return Err(Response::bad_request("Unsupported encoding. Please use auto or base64.")),
+        _ => {
+            return Err(Response::bad_request(
+                "Unsupported encoding. Please use auto or base64.",
+            ));
+        }
     };
     let mut client = api.client(&call, vhost).await.map_err(in_full)?;
     let mut fetched = Fetched::new(api.limits().unread.clone());
     for _ in 0..count {
-        let Some(got) = client.get(queue, settlement.is_none()).await.map_err(in_full)? else { break };
+        let Some(got) = client
+            .get(queue, settlement.is_none())
+            .await
+            .map_err(in_full)?
+        else {
+            break;
+        };
         fetched.add(
             &Contents::of(&got).map_err(in_full)?,
             (got.delivery.redelivered, got.message_count),
@@ -178,8 +216,8 @@ pub(super) async fn get(api: Rc<Api>, call: Call) -> Handled {
     fetched.write(&call.outlet).await
 }
 
-/// The messages that one HTTP request has fetched. Until the client has read them, their memory counts towards the
-/// node's unread output.
+/// The messages that one HTTP request has fetched. Until the client has read them, their memory
+/// counts towards the node's unread output.
 struct Fetched {
     messages: Vec<Shown>,
     /// The total size of the messages in bytes, which is checked against [`BYTES_MAX`].
@@ -191,17 +229,28 @@ struct Fetched {
 struct Shown {
     /// The start of the message's JSON object: the fields before `payload`.
     head: String,
-    /// The message body. It is not JSON-escaped yet, because escaping can make it six times as long.
+    /// The message body. It is not JSON-escaped yet, because escaping can make it six times as
+    /// long.
     payload: String,
     encoding: &'static str,
 }
 
 impl Fetched {
     fn new(unread: NodeMemory) -> Self {
-        Self { messages: Vec::new(), len: 0, unread: HeldMemory::new(unread) }
+        Self {
+            messages: Vec::new(),
+            len: 0,
+            unread: HeldMemory::new(unread),
+        }
     }
 
-    fn add(&mut self, got: &Contents, (redelivered, message_count): (bool, u64), is_text: bool, truncate: usize) {
+    fn add(
+        &mut self,
+        got: &Contents,
+        (redelivered, message_count): (bool, u64),
+        is_text: bool,
+        truncate: usize,
+    ) {
         let shown = got.body.slice(..got.body.len().min(truncate));
         let text = std::str::from_utf8(&shown).ok().filter(|_| is_text);
         let (payload, encoding) = match text {
@@ -224,12 +273,21 @@ impl Fetched {
         head.pop();
         head.shrink_to_fit();
         self.len += head.len() + got.body.len();
-        self.unread.set(self.unread.bytes() + head.len() + payload.len());
-        self.messages.push(Shown { head, payload, encoding });
+        self.unread
+            .set(self.unread.bytes() + head.len() + payload.len());
+        self.messages.push(Shown {
+            head,
+            payload,
+            encoding,
+        });
     }
 
     fn is_full(&self) -> bool {
-        self.len > BYTES_MAX || self.unread.share().is_some_and(|share| self.unread.bytes() > share)
+        self.len > BYTES_MAX
+            || self
+                .unread
+                .share()
+                .is_some_and(|share| self.unread.bytes() > share)
     }
 
     /// Responds with the messages as a JSON array, and streams full chunks.
@@ -278,7 +336,10 @@ mod tests {
             stored: bytes::Bytes::new(),
             exchange: String::new(),
             routing_key: "k".to_owned(),
-            properties: Properties { headers: Some(headers), ..Properties::default() },
+            properties: Properties {
+                headers: Some(headers),
+                ..Properties::default()
+            },
             body: Bytes::copy_from_slice(body.as_bytes()),
         }
     }
@@ -306,7 +367,9 @@ mod tests {
         }
         let outlet = ChunkSink::default();
         let sink = outlet.clone();
-        let answer = run_until_first_chunk(Box::pin(async move { fetched.write(&sink).await }), outlet).await;
+        let answer =
+            run_until_first_chunk(Box::pin(async move { fetched.write(&sink).await }), outlet)
+                .await;
         let answer = answer.expect("it does not fail");
         assert!(answer.body.len() < 7 * CHUNK_LEN);
         let body = Body::new(answer.body, answer.rest, &hyper::HeaderMap::new());

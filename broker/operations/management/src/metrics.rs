@@ -1,5 +1,5 @@
-//! Metrics of this node for Prometheus. Most names are RabbitMQ's, so that its dashboards and alert rules work.
-//! Those of Warren's own waits and budgets begin with `warren_`.
+//! Metrics of this node for Prometheus. Most names are RabbitMQ's, so that its dashboards and alert
+//! rules work. Those of Warren's own waits and budgets begin with `warren_`.
 //!
 //! | path | content |
 //! |---|---|
@@ -7,9 +7,9 @@
 //! | `/metrics/per-object` | a series for each queue, exchange, connection and channel |
 //! | `/metrics/detailed?family=F&vhost=V&queue=REGEX` | per-object series that match the filters, with another prefix |
 //!
-//! A node reports only the queues that it leads or stands in for, and the connections that it serves; cluster totals are
-//! the sum over all nodes. Only `queue_info` also lists followers.
-//! A scrape queries no other node, and no queue but the protocols' stores.
+//! A node reports only the queues that it leads or stands in for, and the connections that it
+//! serves; cluster totals are the sum over all nodes. Only `queue_info` also lists followers. A
+//! scrape queries no other node, and no queue but the protocols' stores.
 
 use std::borrow::Borrow;
 use std::collections::BTreeSet;
@@ -42,20 +42,32 @@ mod families;
 mod text;
 
 /// The `le` labels for the buckets of [`SIZES`], and `+Inf`. Dashboards compare them as text.
-const SIZE_TEXTS: [&str; SIZES.len() + 1] =
-    ["100.0", "1000.0", "10000.0", "100000.0", "1e+06", "1e+07", "5e+07", "1e+08", "+Inf"];
-/// RabbitMQ's names for queue types and dead-letter strategies, indexed like the arrays in the statistics.
-const QUEUE_TYPES: [&str; 3] = ["rabbit_classic_queue", "rabbit_quorum_queue", "rabbit_stream_queue"];
+const SIZE_TEXTS: [&str; SIZES.len() + 1] = [
+    "100.0", "1000.0", "10000.0", "100000.0", "1e+06", "1e+07", "5e+07", "1e+08", "+Inf",
+];
+/// RabbitMQ's names for queue types and dead-letter strategies, indexed like the arrays in the
+/// statistics.
+const QUEUE_TYPES: [&str; 3] = [
+    "rabbit_classic_queue",
+    "rabbit_quorum_queue",
+    "rabbit_stream_queue",
+];
 const STRATEGIES: [&str; 3] = ["disabled", "at_most_once", "at_least_once"];
 /// Requesting any of these families also returns `queue_info`.
-const WITH_INFO: [&str; 3] = ["queue_coarse_metrics", "queue_consumer_count", "queue_metrics"];
+const WITH_INFO: [&str; 3] = [
+    "queue_coarse_metrics",
+    "queue_consumer_count",
+    "queue_metrics",
+];
 /// Erlang's code for a distribution link that is up.
 const LINK_IS_UP: u64 = 3;
-/// The maximum number of parameters of a scrape. They stay in memory until the client has read the response.
+/// The maximum number of parameters of a scrape. They stay in memory until the client has read the
+/// response.
 const PARAMETERS_MAX: usize = 1_000;
 /// The maximum length of the regular expression in the parameter `queue`, in bytes.
 const FILTER_LEN_MAX: usize = 1_024;
-/// The memory limit for the compiled regular expression of the parameter `queue`, and for the cache of its matcher.
+/// The memory limit for the compiled regular expression of the parameter `queue`, and for the cache
+/// of its matcher.
 const FILTER_BYTES_MAX: usize = 256 << 10;
 
 /// The endpoint and the parameters of a scrape.
@@ -70,12 +82,17 @@ pub(super) struct Selection {
     families: Option<Vec<String>>,
     /// An empty list selects all virtual hosts.
     vhosts: Vec<String>,
-    /// The queues that match the parameter `queue`, set by [`Self::find_queues`]. `None` selects all.
+    /// The queues that match the parameter `queue`, set by [`Self::find_queues`]. `None` selects
+    /// all.
     queues: Option<BTreeSet<GroupId>>,
 }
 
 impl Selection {
-    pub(super) fn read(path: &str, parameters: &[(String, String)], per_object: bool) -> Result<Self, Response> {
+    pub(super) fn read(
+        path: &str,
+        parameters: &[(String, String)],
+        per_object: bool,
+    ) -> Result<Self, Response> {
         let (endpoint, per_object) = match path.trim_end_matches('/') {
             "" if per_object => ("per-object", true),
             "" => ("aggregated", false),
@@ -112,19 +129,31 @@ impl Selection {
             return Ok(());
         };
         let filter = queue_filter(text)?;
-        let queues: Vec<_> = catalog.all_queues().filter(|queue| self.has_vhost(&queue.vhost)).collect();
-        let found = list::matching("queue", queues, |queue| Some(filter.is_match(queue.name.as_bytes()))).await?;
+        let queues: Vec<_> = catalog
+            .all_queues()
+            .filter(|queue| self.has_vhost(&queue.vhost))
+            .collect();
+        let found = list::matching("queue", queues, |queue| {
+            Some(filter.is_match(queue.name.as_bytes()))
+        })
+        .await?;
         self.queues = Some(found.iter().map(|queue| queue.group).collect());
         Ok(())
     }
 
     fn has_queue(&self, queue: &Queue) -> bool {
-        self.has_vhost(&queue.vhost) && self.queues.as_ref().is_none_or(|queues| queues.contains(&queue.group))
+        self.has_vhost(&queue.vhost)
+            && self
+                .queues
+                .as_ref()
+                .is_none_or(|queues| queues.contains(&queue.group))
     }
 
     /// Whether the metrics that belong to these families are selected.
     fn has(&self, families: &[&str]) -> bool {
-        self.families.as_ref().is_none_or(|named| named.iter().any(|named| families.contains(&named.as_str())))
+        self.families
+            .as_ref()
+            .is_none_or(|named| named.iter().any(|named| families.contains(&named.as_str())))
     }
 
     /// Whether a metric of the table is selected, with a series for each object.
@@ -140,14 +169,17 @@ impl Selection {
 /// Compiles the parameter `queue`, which anybody can send. Like RabbitMQ, it matches bytes.
 fn queue_filter(text: &str) -> Result<RegexSet, Response> {
     if text.len() > FILTER_LEN_MAX {
-        return Err(Response::bad_request(format!("queue may have {FILTER_LEN_MAX} bytes")));
+        return Err(Response::bad_request(format!(
+            "queue may have {FILTER_LEN_MAX} bytes"
+        )));
     }
-    // The size limit does not bound the time for case folding, which takes milliseconds for each large Unicode class.
+    // The size limit does not bound the time for case folding, which takes milliseconds for each
+    // large Unicode class.
     if enables_unicode(text) {
         return Err(Response::bad_request("queue may not have the flag u"));
     }
-    // Use a `RegexSet`, which has no capture groups. A `Regex` would need memory for each group in each state while it
-    // matches.
+    // Use a `RegexSet`, which has no capture groups. A `Regex` would need memory for each group in
+    // each state while it matches.
     RegexSetBuilder::new([text])
         .unicode(false)
         .size_limit(FILTER_BYTES_MAX)
@@ -156,17 +188,22 @@ fn queue_filter(text: &str) -> Result<RegexSet, Response> {
         .map_err(|error| Response::bad_request(format!("queue is no regular expression: {error}")))
 }
 
-/// Whether a regular expression sets the flag `u`, as `(?iu)` does. After the flag `x`, white space may precede the `?`.
+/// Whether a regular expression sets the flag `u`, as `(?iu)` does. After the flag `x`, white space
+/// may precede the `?`.
 fn enables_unicode(text: &str) -> bool {
     text.match_indices('?').any(|(at, _)| {
-        let flags = text[at + 1..].split([':', ')', '-']).next().unwrap_or_default();
+        let flags = text[at + 1..]
+            .split([':', ')', '-'])
+            .next()
+            .unwrap_or_default();
         text[..at].ends_with(|before: char| before == '(' || before.is_whitespace())
             && flags.contains('u')
             && flags.chars().all(|flag| "imsxuRU".contains(flag))
     })
 }
 
-/// Renders the selected metrics. Per-object scrapes of many queues are cached and rendered one at a time.
+/// Renders the selected metrics. Per-object scrapes of many queues are cached and rendered one at a
+/// time.
 pub(super) async fn write(api: Rc<Api>, wanted: Selection, outlet: ChunkSink) -> Handled {
     let queues = api.admin.own_statistics().queue_sum().gauges.queues;
     if !wanted.per_object || queues <= UNCACHED_QUEUES_MAX as u64 {
@@ -181,13 +218,33 @@ pub(super) async fn write(api: Rc<Api>, wanted: Selection, outlet: ChunkSink) ->
 }
 
 async fn render(api: Rc<Api>, mut wanted: Selection, outlet: ChunkSink) -> Handled {
-    let (admin, catalog, statistics) = (&api.admin, api.admin.catalog(), api.admin.own_statistics());
+    let (admin, catalog, statistics) =
+        (&api.admin, api.admin.catalog(), api.admin.own_statistics());
     wanted.find_queues(&catalog).await?;
     let (sums, queues) = (statistics.node(Spans::default()), statistics.queue_sum());
-    let node = Node { admin: admin.clone(), facts: admin.own_facts(), redundancy: admin.redundancy(), sums, queues };
+    let node = Node {
+        admin: admin.clone(),
+        facts: admin.own_facts(),
+        redundancy: admin.redundancy(),
+        sums,
+        queues,
+    };
     let is_detailed = wanted.endpoint == "detailed";
-    let text = Text::new(if is_detailed { "rabbitmq_detailed_" } else { "rabbitmq_" }, outlet);
-    let mut scrape = Scrape { node: &node, catalog: &catalog, statistics, wanted: &wanted, text };
+    let text = Text::new(
+        if is_detailed {
+            "rabbitmq_detailed_"
+        } else {
+            "rabbitmq_"
+        },
+        outlet,
+    );
+    let mut scrape = Scrape {
+        node: &node,
+        catalog: &catalog,
+        statistics,
+        wanted: &wanted,
+        text,
+    };
     scrape.identity();
     scrape.put(NODE, &[(String::new(), &node)]).await;
     match wanted.endpoint {
@@ -209,7 +266,11 @@ async fn render(api: Rc<Api>, mut wanted: Selection, outlet: ChunkSink) -> Handl
 type Labelled<T> = [(String, T)];
 
 /// The labels for an item's exchange and queue, and its counters.
-type NamedItem<'a> = (Option<(&'a str, &'a str)>, Option<(&'a str, &'a str)>, Messages);
+type NamedItem<'a> = (
+    Option<(&'a str, &'a str)>,
+    Option<(&'a str, &'a str)>,
+    Messages,
+);
 
 struct Scrape<'a> {
     node: &'a Node,
@@ -222,11 +283,15 @@ struct Scrape<'a> {
 impl Scrape<'_> {
     /// Writes the selected metrics of a table, with a series for each object.
     async fn put<T>(&mut self, table: Table<T>, objects: &Labelled<impl Borrow<T>>) {
-        for (_, metrics) in table.iter().filter(|(families, _)| self.wanted.has(families)) {
+        for (_, metrics) in table
+            .iter()
+            .filter(|(families, _)| self.wanted.has(families))
+        {
             for metric in *metrics {
                 self.text.metric(metric.name, metric.help);
                 for (labels, object) in objects {
-                    self.text.series_of("", labels, (metric.read)(object.borrow()));
+                    self.text
+                        .series_of("", labels, (metric.read)(object.borrow()));
                     self.text.pass_on().await;
                 }
             }
@@ -236,19 +301,39 @@ impl Scrape<'_> {
     /// Like [`Self::put`], but an aggregated scrape gets only the `sum`.
     async fn put_or_sum<T>(&mut self, table: Table<T>, objects: &Labelled<T>, sum: T) {
         let sum = [(String::new(), sum)];
-        self.put(table, if self.wanted.per_object { objects } else { &sum }).await;
+        self.put(
+            table,
+            if self.wanted.per_object {
+                objects
+            } else {
+                &sum
+            },
+        )
+        .await;
     }
 
-    /// Like [`Self::put`], but an aggregated scrape gets one series, which `combine` makes of the objects' values.
-    async fn put_or_combine<T>(&mut self, table: Table<T>, objects: &Labelled<T>, combine: fn(u64, u64) -> u64) {
+    /// Like [`Self::put`], but an aggregated scrape gets one series, which `combine` makes of the
+    /// objects' values.
+    async fn put_or_combine<T>(
+        &mut self,
+        table: Table<T>,
+        objects: &Labelled<T>,
+        combine: fn(u64, u64) -> u64,
+    ) {
         if self.wanted.per_object {
             return self.put(table, objects).await;
         }
-        for metric in table.iter().filter(|(families, _)| self.wanted.has(families)).flat_map(|(_, metrics)| *metrics) {
-            let combined = objects.iter().fold(0, |all, (_, object)| match (metric.read)(object) {
-                Number::Integer(value) => combine(all, value),
-                Number::Float(_) | Number::Missing => all,
-            });
+        for metric in table
+            .iter()
+            .filter(|(families, _)| self.wanted.has(families))
+            .flat_map(|(_, metrics)| *metrics)
+        {
+            let combined = objects
+                .iter()
+                .fold(0, |all, (_, object)| match (metric.read)(object) {
+                    Number::Integer(value) => combine(all, value),
+                    Number::Float(_) | Number::Missing => all,
+                });
             self.text.metric(metric.name, metric.help);
             self.text.series("", combined);
         }
@@ -256,25 +341,41 @@ impl Scrape<'_> {
 
     /// Writes the metrics that protocols add. They belong to no family.
     async fn of_protocols(&mut self) {
-        for protocol in super::protocols::all().iter().filter(|_| self.wanted.has(&[])) {
-            for VhostMetric { name, help, values, combine } in (protocol.metrics)(&self.node.admin).await {
+        for protocol in super::protocols::all()
+            .iter()
+            .filter(|_| self.wanted.has(&[]))
+        {
+            for VhostMetric {
+                name,
+                help,
+                values,
+                combine,
+            } in (protocol.metrics)(&self.node.admin).await
+            {
                 self.text.metric(name, help);
                 if self.wanted.per_object {
-                    values.iter().for_each(|(vhost, value)| self.text.series(&labels(&[("vhost", vhost)]), *value));
+                    values.iter().for_each(|(vhost, value)| {
+                        self.text.series(&labels(&[("vhost", vhost)]), *value)
+                    });
                 } else {
-                    self.text.series("", values.iter().map(|(_, value)| *value).fold(0, combine));
+                    self.text
+                        .series("", values.iter().map(|(_, value)| *value).fold(0, combine));
                 }
             }
         }
     }
 
-    /// Writes `identity_info` and `build_info`. Every dashboard joins on them, so each must appear exactly once.
+    /// Writes `identity_info` and `build_info`. Every dashboard joins on them, so each must appear
+    /// exactly once.
     fn identity(&mut self) {
         let admin = &self.node.admin;
         let identity = labels(&[
             ("rabbitmq_node", admin.own_name()),
             ("rabbitmq_cluster", &admin.cluster_name()),
-            ("rabbitmq_cluster_permanent_id", admin.catalog().cluster_id()),
+            (
+                "rabbitmq_cluster_permanent_id",
+                admin.catalog().cluster_id(),
+            ),
             ("rabbitmq_endpoint", self.wanted.endpoint),
         ]);
         let build = labels(&[
@@ -285,7 +386,8 @@ impl Scrape<'_> {
             ("product_name", "RabbitMQ"),
             ("product_version", RABBITMQ_VERSION),
         ]);
-        self.text.metric("rabbitmq_identity_info", "The node and its cluster");
+        self.text
+            .metric("rabbitmq_identity_info", "The node and its cluster");
         self.text.series(&identity, 1);
         self.text.metric("rabbitmq_build_info", "The version");
         self.text.series(&build, 1);
@@ -301,34 +403,55 @@ impl Scrape<'_> {
                 "msg_index" => "message_index",
                 name => name,
             };
-            self.text.metric(&format!("memory_{name}_bytes"), "A part of the resident memory");
+            self.text.metric(
+                &format!("memory_{name}_bytes"),
+                "A part of the resident memory",
+            );
             self.text.series("", part.bytes);
         }
     }
 
-    /// Writes the metrics of no family: waits, peers, and the message counters by protocol, queue type and size.
+    /// Writes the metrics of no family: waits, peers, and the message counters by protocol, queue
+    /// type and size.
     async fn ungrouped(&mut self) {
         self.text.append(&warren_directory::metrics::text());
-        self.text.metric("erlang_vm_dist_node_state", "3 for each node that this one hears");
-        for peer in self.node.admin.running().iter().filter(|peer| **peer != self.node.facts.name) {
+        self.text.metric(
+            "erlang_vm_dist_node_state",
+            "3 for each node that this one hears",
+        );
+        for peer in self
+            .node
+            .admin
+            .running()
+            .iter()
+            .filter(|peer| **peer != self.node.facts.name)
+        {
             self.text.series(&labels(&[("peer", peer)]), LINK_IS_UP);
         }
-        let (mut protocols, mut delivered, mut dead_lettered) = (Vec::new(), Vec::new(), Vec::new());
-        self.text.metric("message_size_bytes", "Payload of messages from publishers");
+        let (mut protocols, mut delivered, mut dead_lettered) =
+            (Vec::new(), Vec::new(), Vec::new());
+        self.text
+            .metric("message_size_bytes", "Payload of messages from publishers");
         for (protocol, totals) in self.statistics.protocols() {
             let (protocol, mut count) = (("protocol", protocol), 0);
             for (bound, within) in SIZE_TEXTS.iter().zip(totals.tally.sizes) {
                 count += within;
-                self.text.series_of("_bucket", &labels(&[protocol, ("le", bound)]), count.into());
+                self.text
+                    .series_of("_bucket", &labels(&[protocol, ("le", bound)]), count.into());
             }
-            self.text.series_of("_count", &labels(&[protocol]), count.into());
-            self.text.series_of("_sum", &labels(&[protocol]), totals.tally.bytes.into());
+            self.text
+                .series_of("_count", &labels(&[protocol]), count.into());
+            self.text
+                .series_of("_sum", &labels(&[protocol]), totals.tally.bytes.into());
             protocols.push((labels(&[protocol]), totals));
-            let kinds = QUEUE_TYPES.iter().map(|kind| labels(&[protocol, ("queue_type", kind)]));
+            let kinds = QUEUE_TYPES
+                .iter()
+                .map(|kind| labels(&[protocol, ("queue_type", kind)]));
             delivered.extend(kinds.zip(totals.tally.by_kind));
         }
         for (kind, by_strategy) in QUEUE_TYPES.iter().zip(self.statistics.dead_lettered()) {
-            let labels = |strategy| labels(&[("queue_type", kind), ("dead_letter_strategy", strategy)]);
+            let labels =
+                |strategy| labels(&[("queue_type", kind), ("dead_letter_strategy", strategy)]);
             dead_lettered.extend(STRATEGIES.into_iter().map(labels).zip(by_strategy));
         }
         self.of_protocols().await;
@@ -341,13 +464,21 @@ impl Scrape<'_> {
     async fn bridges(&mut self) {
         let mut listed = self.node.admin.list_own_bridges();
         for (name, is_shovel, states) in [
-            ("shovel_dynamic", true, "starting running blocked terminated"),
+            (
+                "shovel_dynamic",
+                true,
+                "starting running blocked terminated",
+            ),
             ("federation_links", false, "starting running error"),
         ] {
-            self.text.metric(name, "How many of them the node runs, by their state");
+            self.text
+                .metric(name, "How many of them the node runs, by their state");
             for state in states.split(' ') {
-                let matching = listed.iter().filter(|one| one.is_shovel() == is_shovel && one.state() == state);
-                self.text.series(&labels(&[("status", state)]), matching.count() as u64);
+                let matching = listed
+                    .iter()
+                    .filter(|one| one.is_shovel() == is_shovel && one.state() == state);
+                self.text
+                    .series(&labels(&[("status", state)]), matching.count() as u64);
             }
         }
         listed.retain(|one| !self.wanted.per_object || self.wanted.has_vhost(&one.bridge.vhost));
@@ -355,42 +486,70 @@ impl Scrape<'_> {
             let (vhost, name) = (("vhost", bridge.vhost.as_str()), &bridge.name);
             let labels = match &bridge.job {
                 Job::Shovel(_) => labels(&[vhost, ("shovel", name)]),
-                Job::Link(link) => {
-                    labels(&[vhost, ("upstream", name), ("federated", &link.local), ("id", &bridge.id())])
-                }
+                Job::Link(link) => labels(&[
+                    vhost,
+                    ("upstream", name),
+                    ("federated", &link.local),
+                    ("id", &bridge.id()),
+                ]),
             };
             (labels, status)
         };
         let bridges: Vec<_> = listed.into_iter().map(labelled).collect();
-        self.put_or_combine(BRIDGES, &bridges, u64::saturating_add).await;
+        self.put_or_combine(BRIDGES, &bridges, u64::saturating_add)
+            .await;
         self.put_or_combine(BRIDGE_AGES, &bridges, u64::max).await;
     }
 
     async fn queues(&mut self) {
         let wanted = self.wanted;
-        let is_asked = wanted.has(&[]) || wanted.has_each(QUEUES) || wanted.has_each(RAFT) || wanted.has_each(BALANCES);
-        let mut reports = if is_asked { self.statistics.queue_reports() } else { Vec::new() };
+        let is_asked = wanted.has(&[])
+            || wanted.has_each(QUEUES)
+            || wanted.has_each(RAFT)
+            || wanted.has_each(BALANCES);
+        let mut reports = if is_asked {
+            self.statistics.queue_reports()
+        } else {
+            Vec::new()
+        };
         reports.retain(|(queue, _)| wanted.has_queue(queue));
         self.balances(&reports).await;
         reports.retain(|(queue, _)| queue.is_listed());
         if wanted.per_object && wanted.has(&WITH_INFO) {
             self.queue_info(
-                reports.iter().filter(|(_, report)| report.leads()).map(|(queue, _)| queue.group).collect(),
+                reports
+                    .iter()
+                    .filter(|(_, report)| report.leads())
+                    .map(|(queue, _)| queue.group)
+                    .collect(),
             )
             .await;
         }
         let labelled = |(queue, report): (Arc<Queue>, _)| match wanted.per_object {
-            true => (labels(&[("vhost", &queue.vhost), ("queue", &queue.name)]), report),
+            true => (
+                labels(&[("vhost", &queue.vhost), ("queue", &queue.name)]),
+                report,
+            ),
             false => (String::new(), report),
         };
         let queues: Vec<_> = reports.into_iter().map(labelled).collect();
         self.put_or_combine(QUEUE_WAITS, &queues, u64::max).await;
         self.put_or_sum(QUEUES, &queues, self.node.queues).await;
-        let metadata = self.node.admin.own_metadata_replica().await.and_then(|replica| replica.raft);
-        let mut groups = Vec::from_iter(metadata.map(|raft| (labels(&[("ra_system", "coordination")]), raft)));
+        let metadata = self
+            .node
+            .admin
+            .own_metadata_replica()
+            .await
+            .and_then(|replica| replica.raft);
+        let mut groups =
+            Vec::from_iter(metadata.map(|raft| (labels(&[("ra_system", "coordination")]), raft)));
         if wanted.per_object {
             self.put(EACH_QUEUE, &queues).await;
-            groups.extend(queues.into_iter().filter_map(|(labels, report)| Some((labels, report.raft?))));
+            groups.extend(
+                queues
+                    .into_iter()
+                    .filter_map(|(labels, report)| Some((labels, report.raft?))),
+            );
         }
         self.put(RAFT, &groups).await;
     }
@@ -406,23 +565,44 @@ impl Scrape<'_> {
             match queue.purpose {
                 _ if !per_object => String::new(),
                 Purpose::Delays => labels(&[vhost, ("exchange", name)]),
-                Purpose::Ended => labels(&[vhost, ("queue", name), ("ended", &queue.group.to_string())]),
+                Purpose::Ended => {
+                    labels(&[vhost, ("queue", name), ("ended", &queue.group.to_string())])
+                }
                 _ => labels(&[vhost, ("queue", name)]),
             }
         };
-        let balances: Vec<_> = reports.iter().map(|(queue, report)| (labels_of(queue), report.balance)).collect();
+        let balances: Vec<_> = reports
+            .iter()
+            .map(|(queue, report)| (labels_of(queue), report.balance))
+            .collect();
         let turnover = self.statistics.turnover();
-        self.put_or_combine(BALANCES, &balances, u64::saturating_add).await;
-        self.put_or_sum(TAKEN_IN, &balances, Balance { taken_in: turnover.taken_in, ..Balance::default() }).await;
-        self.text.metric("warren_queue_messages_gone_total", "Messages that have left the queue, by reason");
+        self.put_or_combine(BALANCES, &balances, u64::saturating_add)
+            .await;
+        self.put_or_sum(
+            TAKEN_IN,
+            &balances,
+            Balance {
+                taken_in: turnover.taken_in,
+                ..Balance::default()
+            },
+        )
+        .await;
+        self.text.metric(
+            "warren_queue_messages_gone_total",
+            "Messages that have left the queue, by reason",
+        );
         for (exit, sum) in Exit::ALL.into_iter().zip(turnover.gone) {
             let reason = labels(&[("reason", exit.name())]);
             if !per_object {
                 self.text.series(&reason, sum);
             }
             // Most queues never see most reasons.
-            for (labels, balance) in balances.iter().filter(|(_, balance)| per_object && balance.gone[exit] > 0) {
-                self.text.series(&format!("{labels},{reason}"), balance.gone[exit]);
+            for (labels, balance) in balances
+                .iter()
+                .filter(|(_, balance)| per_object && balance.gone[exit] > 0)
+            {
+                self.text
+                    .series(&format!("{labels},{reason}"), balance.gone[exit]);
                 self.text.pass_on().await;
             }
         }
@@ -430,16 +610,29 @@ impl Scrape<'_> {
 
     /// Writes a series for each queue that is `led` by this node, or has a follower on it.
     async fn queue_info(&mut self, led: BTreeSet<GroupId>) {
-        self.text.metric("queue_info", "The queue's type and this node's part in it");
+        self.text
+            .metric("queue_info", "The queue's type and this node's part in it");
         let own = node_id(&self.node.facts.name);
-        for queue in self.catalog.all_queues().filter(|queue| queue.is_listed() && self.wanted.has_queue(queue)) {
+        for queue in self
+            .catalog
+            .all_queues()
+            .filter(|queue| queue.is_listed() && self.wanted.has_queue(queue))
+        {
             let membership = match led.contains(&queue.group) {
                 true => ("membership", "leader"),
                 false if queue.replicas().contains(&own) => ("membership", "follower"),
                 false => continue,
             };
             let kind = ("queue_type", QUEUE_TYPES[queue.kind as usize]);
-            self.text.series(&labels(&[("vhost", &queue.vhost), ("queue", &queue.name), kind, membership]), 1);
+            self.text.series(
+                &labels(&[
+                    ("vhost", &queue.vhost),
+                    ("queue", &queue.name),
+                    kind,
+                    membership,
+                ]),
+                1,
+            );
             self.text.pass_on().await;
         }
     }
@@ -448,109 +641,202 @@ impl Scrape<'_> {
         let mut exchanges = Vec::new();
         if self.wanted.has_each(EXCHANGES) {
             let counted = self.statistics.exchanges(None, None, Spans::default());
-            let vhosts = self.catalog.vhosts().filter(|vhost| self.wanted.has_vhost(&vhost.name));
+            let vhosts = self
+                .catalog
+                .vhosts()
+                .filter(|vhost| self.wanted.has_vhost(&vhost.name));
             for exchange in vhosts.flat_map(|vhost| self.catalog.exchanges(&vhost.name)) {
                 let (vhost, name) = (&exchange.vhost, &exchange.name);
-                let messages = counted.get(&(vhost.clone(), name.clone())).map(|messages| messages.now);
-                exchanges.push((labels(&[("vhost", vhost), ("exchange", name)]), messages.unwrap_or_default()));
+                let messages = counted
+                    .get(&(vhost.clone(), name.clone()))
+                    .map(|messages| messages.now);
+                exchanges.push((
+                    labels(&[("vhost", vhost), ("exchange", name)]),
+                    messages.unwrap_or_default(),
+                ));
             }
         }
-        self.put_or_sum(EXCHANGES, &exchanges, self.node.sums.messages.now.into()).await;
+        self.put_or_sum(EXCHANGES, &exchanges, self.node.sums.messages.now.into())
+            .await;
         let mut routes = Vec::new();
         if self.wanted.has_each(QUEUE_EXCHANGES) {
             for (vhost, items) in self.statistics.routes() {
-                routes.extend(self.named(&vhost, &items).filter_map(|(exchange, queue, counted)| {
-                    Some((labels(&[("vhost", &vhost), queue?, exchange?]), counted))
-                }));
+                routes.extend(self.named(&vhost, &items).filter_map(
+                    |(exchange, queue, counted)| {
+                        Some((labels(&[("vhost", &vhost), queue?, exchange?]), counted))
+                    },
+                ));
             }
         }
-        self.put_or_sum(QUEUE_EXCHANGES, &routes, self.node.queues.messages).await;
+        self.put_or_sum(QUEUE_EXCHANGES, &routes, self.node.queues.messages)
+            .await;
     }
 
-    /// Writes the metrics of connections and channels, and those that are itemized by channel, exchange and queue.
+    /// Writes the metrics of connections and channels, and those that are itemized by channel,
+    /// exchange and queue.
     async fn clients(&mut self) {
         let (wanted, node, sums) = (self.wanted, &self.node.facts.name, &self.node.sums);
         let mut connections = Vec::new();
         if wanted.has_each(CONNECTIONS) {
-            let labelled = |(session, metrics)| (labels(&[("channel", &pid(node, session))]), metrics);
+            let labelled =
+                |(session, metrics)| (labels(&[("channel", &pid(node, session))]), metrics);
             connections.extend(self.statistics.connections().into_iter().map(labelled));
         }
-        self.put_or_sum(CONNECTIONS, &connections, (sums.traffic.now, sums.clients)).await;
-        let with_items = [CHANNEL_EXCHANGES, CHANNEL_QUEUES, PUBLISHED].iter().any(|table| wanted.has_each(table));
-        let open = (with_items || wanted.has_each(CHANNELS)).then(|| self.statistics.channels(with_items));
-        let (mut channels, mut exchanges, mut queues, mut routes) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        self.put_or_sum(CONNECTIONS, &connections, (sums.traffic.now, sums.clients))
+            .await;
+        let with_items = [CHANNEL_EXCHANGES, CHANNEL_QUEUES, PUBLISHED]
+            .iter()
+            .any(|table| wanted.has_each(table));
+        let open =
+            (with_items || wanted.has_each(CHANNELS)).then(|| self.statistics.channels(with_items));
+        let (mut channels, mut exchanges, mut queues, mut routes) =
+            (Vec::new(), Vec::new(), Vec::new(), Vec::new());
         for (session, number, vhost, gauges, items) in open.unwrap_or_default() {
             let channel = ("channel", &*channel_pid(node, session, number.into()));
             channels.push((labels(&[channel]), gauges));
             for (exchange, queue, counted) in self.named(&vhost, &items.unwrap_or_default()) {
                 match (exchange, queue) {
                     (Some(exchange), Some(queue)) => {
-                        let pairs = [channel, ("queue_vhost", &vhost), queue, ("exchange_vhost", &vhost), exchange];
+                        let pairs = [
+                            channel,
+                            ("queue_vhost", &vhost),
+                            queue,
+                            ("exchange_vhost", &vhost),
+                            exchange,
+                        ];
                         routes.push((labels(&pairs), counted));
                     }
                     (Some(exchange), None) => {
                         exchanges.push((labels(&[channel, ("vhost", &vhost), exchange]), counted))
                     }
-                    (None, Some(queue)) => queues.push((labels(&[channel, ("vhost", &vhost), queue]), counted)),
+                    (None, Some(queue)) => {
+                        queues.push((labels(&[channel, ("vhost", &vhost), queue]), counted))
+                    }
                     (None, None) => {}
                 }
             }
         }
         self.put_or_sum(CHANNELS, &channels, sums.clients).await;
-        self.put_or_sum(CHANNEL_EXCHANGES, &exchanges, sums.messages.now).await;
-        self.put_or_sum(CHANNEL_QUEUES, &queues, sums.messages.now).await;
-        self.put_or_sum(PUBLISHED, &routes, self.node.queues.messages).await;
+        self.put_or_sum(CHANNEL_EXCHANGES, &exchanges, sums.messages.now)
+            .await;
+        self.put_or_sum(CHANNEL_QUEUES, &queues, sums.messages.now)
+            .await;
+        self.put_or_sum(PUBLISHED, &routes, self.node.queues.messages)
+            .await;
     }
 
     /// The selected ones of a vhost's `items`, whose exchanges and queues still exist.
-    fn named<'a>(&'a self, vhost: &'a str, items: &'a Items) -> impl Iterator<Item = NamedItem<'a>> {
+    fn named<'a>(
+        &'a self,
+        vhost: &'a str,
+        items: &'a Items,
+    ) -> impl Iterator<Item = NamedItem<'a>> {
         let queue = |group: &GroupId| {
-            let queue = self.catalog.queue_by_group(*group).filter(|queue| self.wanted.has_queue(queue))?;
+            let queue = self
+                .catalog
+                .queue_by_group(*group)
+                .filter(|queue| self.wanted.has_queue(queue))?;
             Some(("queue", queue.name.as_str()))
         };
         let has_vhost = self.wanted.has_vhost(vhost);
-        let visible = items.iter().filter(move |(item, _)| has_vhost && item.is_visible(vhost, self.catalog));
+        let visible = items
+            .iter()
+            .filter(move |(item, _)| has_vhost && item.is_visible(vhost, self.catalog));
         visible.filter_map(move |(item, counted)| match item {
             Item::Exchange(name) => Some((Some(("exchange", name.as_str())), None, *counted)),
-            Item::Route(name, group) => Some((Some(("exchange", name.as_str())), Some(queue(group)?), *counted)),
+            Item::Route(name, group) => Some((
+                Some(("exchange", name.as_str())),
+                Some(queue(group)?),
+                *counted,
+            )),
             Item::Queue(group) => Some((None, Some(queue(group)?), *counted)),
         })
     }
 
     async fn logins(&mut self) {
         let sources = self.statistics.logins();
-        let protocols = self.statistics.protocols().into_iter().map(|(label, _)| label).chain([HTTP]);
-        let sum = |protocol| (labels(&[("protocol", protocol)]), Logins::with_protocol(protocol, &sources));
+        let protocols = self
+            .statistics
+            .protocols()
+            .into_iter()
+            .map(|(label, _)| label)
+            .chain([HTTP]);
+        let sum = |protocol| {
+            (
+                labels(&[("protocol", protocol)]),
+                Logins::with_protocol(protocol, &sources),
+            )
+        };
         self.put(LOGINS, &Vec::from_iter(protocols.map(sum))).await;
         if self.wanted.has_each(LOGIN_SOURCES) {
-            let labelled = sources.iter().map(|(LoginSource { protocol, address, user }, logins)| {
-                (labels(&[("protocol", protocol), ("remote_address", address), ("username", user)]), *logins)
-            });
+            let labelled = sources.iter().map(
+                |(
+                    LoginSource {
+                        protocol,
+                        address,
+                        user,
+                    },
+                    logins,
+                )| {
+                    (
+                        labels(&[
+                            ("protocol", protocol),
+                            ("remote_address", address),
+                            ("username", user),
+                        ]),
+                        *logins,
+                    )
+                },
+            );
             self.put(LOGIN_SOURCES, &Vec::from_iter(labelled)).await;
         }
     }
 
-    /// Writes the cluster-wide metrics, which are the same on all nodes. Their families must be requested by name.
+    /// Writes the cluster-wide metrics, which are the same on all nodes. Their families must be
+    /// requested by name.
     fn metadata(&mut self) {
         let (catalog, wanted, text) = (self.catalog, self.wanted, &mut self.text);
-        let vhosts = || catalog.vhosts().filter(|vhost| wanted.has_vhost(&vhost.name));
+        let vhosts = || {
+            catalog
+                .vhosts()
+                .filter(|vhost| wanted.has_vhost(&vhost.name))
+        };
         if wanted.has(&["vhost_status"]) {
-            text.metric("rabbitmq_cluster_vhost_status", "1: the virtual host is there");
+            text.metric(
+                "rabbitmq_cluster_vhost_status",
+                "1: the virtual host is there",
+            );
             vhosts().for_each(|vhost| text.series(&labels(&[("vhost", &vhost.name)]), 1));
         }
         let mut put = |name, help, read: &dyn Fn(&Exchange) -> usize| {
             text.metric(name, help);
             for one in vhosts().flat_map(|vhost| catalog.exchanges(&vhost.name)) {
-                let labels = labels(&[("vhost", &one.vhost), ("exchange", &one.name), ("type", one.kind.name())]);
+                let labels = labels(&[
+                    ("vhost", &one.vhost),
+                    ("exchange", &one.name),
+                    ("type", one.kind.name()),
+                ]);
                 text.series(&labels, read(one) as u64);
             }
         };
         if wanted.has(&["exchange_bindings"]) {
-            let count = |exchange: &Exchange| catalog.bindings_from(&exchange.vhost, &exchange.name).count();
-            put("rabbitmq_cluster_exchange_bindings", "Bindings from the exchange", &count);
+            let count = |exchange: &Exchange| {
+                catalog
+                    .bindings_from(&exchange.vhost, &exchange.name)
+                    .count()
+            };
+            put(
+                "rabbitmq_cluster_exchange_bindings",
+                "Bindings from the exchange",
+                &count,
+            );
         }
         if wanted.has(&["exchange_names"]) {
-            put("rabbitmq_cluster_exchange_name", "1: the exchange is there", &|_| 1);
+            put(
+                "rabbitmq_cluster_exchange_name",
+                "1: the exchange is there",
+                &|_| 1,
+            );
         }
     }
 }

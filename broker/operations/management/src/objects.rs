@@ -6,16 +6,22 @@ use warren_admin_api::{Argument, Arguments};
 
 /// A field table as plain JSON.
 pub(super) fn plain(arguments: &Arguments) -> Value {
-    let fields = arguments.0.iter().map(|Argument(name, kind, value)| (name.clone(), plain_value(kind, value)));
+    let fields = arguments
+        .0
+        .iter()
+        .map(|Argument(name, kind, value)| (name.clone(), plain_value(kind, value)));
     Value::Object(fields.collect())
 }
 
 fn plain_value(kind: &str, value: &Value) -> Value {
     match kind {
-        "table" => serde_json::from_value::<Arguments>(value.clone()).map_or(Value::Null, |table| plain(&table)),
+        "table" => serde_json::from_value::<Arguments>(value.clone())
+            .map_or(Value::Null, |table| plain(&table)),
         "array" => {
             let items = value.as_array().into_iter().flatten();
-            items.map(|item| plain_value(item[0].as_str().unwrap_or_default(), &item[1])).collect()
+            items
+                .map(|item| plain_value(item[0].as_str().unwrap_or_default(), &item[1]))
+                .collect()
         }
         _ => value.clone(),
     }

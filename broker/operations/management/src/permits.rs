@@ -1,7 +1,7 @@
 //! Limits for what is expensive in the HTTP API: long responses, large request bodies and replays.
 //!
-//! A client first waits for its own share, and only then for the node's total. So a client with many requests, or slow
-//! ones, delays only itself. Waiting requests are served in order.
+//! A client first waits for its own share, and only then for the node's total. So a client with
+//! many requests, or slow ones, delays only itself. Waiting requests are served in order.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -61,7 +61,11 @@ pub(super) struct Permit {
 
 impl<K: Ord> Permits<K> {
     pub(super) fn new(total: usize, share: usize) -> Self {
-        Self { total: Arc::new(Semaphore::new(total)), share, shares: RefCell::new(BTreeMap::new()) }
+        Self {
+            total: Arc::new(Semaphore::new(total)),
+            share,
+            shares: RefCell::new(BTreeMap::new()),
+        }
     }
 
     /// Waits for `count` permits. `count` must not exceed a client's share.
@@ -84,22 +88,30 @@ impl<K: Ord> Permits<K> {
 
 /// Awaits a response, and attaches `permit` to it.
 ///
-/// With a permit, `respond` continues if the client disconnects. Its queries keep other nodes busy in any case, so
-/// disconnecting must not release the permit early.
-pub(super) async fn run(permit: Option<Rc<Permit>>, respond: impl Future<Output = Handled> + 'static) -> Handled {
+/// With a permit, `respond` continues if the client disconnects. Its queries keep other nodes busy
+/// in any case, so disconnecting must not release the permit early.
+pub(super) async fn run(
+    permit: Option<Rc<Permit>>,
+    respond: impl Future<Output = Handled> + 'static,
+) -> Handled {
     if permit.is_none() {
         return respond.await;
     }
     let task = tokio::task::spawn_local(async move {
         let mut answered = contain_future(respond).await.unwrap_or_else(|panic| {
             tracing::error!(%panic, "a request to the HTTP API has crashed");
-            Err(Response::error(500, "internal_server_error", "the request has crashed"))
+            Err(Response::error(
+                500,
+                "internal_server_error",
+                "the request has crashed",
+            ))
         });
         let (Ok(answer) | Err(answer)) = &mut answered;
         answer.permit = permit;
         answered
     });
-    task.await.map_err(|_| Response::unavailable("the node is stopping"))?
+    task.await
+        .map_err(|_| Response::unavailable("the node is stopping"))?
 }
 
 #[cfg(test)]
@@ -115,10 +127,16 @@ mod tests {
     #[test]
     fn a_client_that_has_used_its_share_delays_only_itself() {
         let permits = Permits::new(3, 2);
-        let held = permits.acquire("greedy", 2).now_or_never().expect("its share");
+        let held = permits
+            .acquire("greedy", 2)
+            .now_or_never()
+            .expect("its share");
         let mut waiting = pin!(permits.acquire("greedy", 1));
         assert!(waiting.as_mut().now_or_never().is_none());
-        let other = permits.acquire("other", 1).now_or_never().expect("one is left");
+        let other = permits
+            .acquire("other", 1)
+            .now_or_never()
+            .expect("one is left");
         assert!(permits.acquire("third", 1).now_or_never().is_none());
         drop((held, other));
         assert!(waiting.now_or_never().is_some());

@@ -16,14 +16,26 @@ pub(super) const BODY: &str = "pattern definition [apply-to] [priority]";
 pub(super) async fn list(api: Rc<Api>, call: Call, operator: bool) -> Handled {
     let catalog = api.admin.catalog();
     let vhosts = queues::vhosts(&catalog, &call)?;
-    let policies: Vec<_> = vhosts.iter().flat_map(|vhost| catalog.policies(vhost, operator)).collect();
-    list::answer(&call, policies, |policy| policy.set.name.as_str(), |policy| policy_row(policy, Front::Http)).await
+    let policies: Vec<_> = vhosts
+        .iter()
+        .flat_map(|vhost| catalog.policies(vhost, operator))
+        .collect();
+    list::answer(
+        &call,
+        policies,
+        |policy| policy.set.name.as_str(),
+        |policy| policy_row(policy, Front::Http),
+    )
+    .await
 }
 
-/// A policymaker may neither lift a vhost's limits, nor have the next start bring back the definitions' old users.
+/// A policymaker may neither lift a vhost's limits, nor have the next start bring back the
+/// definitions' old users.
 fn check_change(call: &Call) -> Result<(), Response> {
     match (call.name("component"), call.name("name")) {
-        ("vhost-limits", _) | ("", definitions::HASH) => Access::Administrator.check_tags(user_of(call)?),
+        ("vhost-limits", _) | ("", definitions::HASH) => {
+            Access::Administrator.check_tags(user_of(call)?)
+        }
         _ => Ok(()),
     }
 }

@@ -1,4 +1,5 @@
-//! Queues. Lists combine the metadata with the leaders' statistics; declare, purge and delete go through a session.
+//! Queues. Lists combine the metadata with the leaders' statistics; declare, purge and delete go
+//! through a session.
 
 use std::rc::Rc;
 use std::sync::{Arc, Weak};
@@ -25,7 +26,8 @@ use super::{Api, access, connections};
 
 /// What a cached list of queues depends on, apart from statistics.
 pub(super) struct ListKey {
-    /// The catalog that the list was built from. Compared by address, so any metadata change invalidates the list.
+    /// The catalog that the list was built from. Compared by address, so any metadata change
+    /// invalidates the list.
     catalog: Weak<Catalog>,
     running: Vec<String>,
     vhosts: Vec<String>,
@@ -55,7 +57,9 @@ pub(super) fn vhosts(catalog: &Catalog, call: &Call) -> Result<Vec<String>, Resp
         return Ok(vec![vhost.name.to_string()]);
     }
     let user = access::user_of(call)?;
-    let seen = catalog.vhosts().filter(|vhost| user.may_see(&vhost.name, catalog));
+    let seen = catalog
+        .vhosts()
+        .filter(|vhost| user.may_see(&vhost.name, catalog));
     Ok(seen.map(|vhost| vhost.name.to_string()).collect())
 }
 
@@ -63,7 +67,12 @@ pub(super) async fn list(api: Rc<Api>, call: Call) -> Handled {
     let catalog = api.admin.catalog();
     let vhosts = vhosts(&catalog, &call)?;
     let render = render_list(&api, &call, &catalog, &vhosts);
-    if vhosts.iter().map(|vhost| catalog.queue_count(vhost)).sum::<usize>() <= UNCACHED_QUEUES_MAX {
+    if vhosts
+        .iter()
+        .map(|vhost| catalog.queue_count(vhost))
+        .sum::<usize>()
+        <= UNCACHED_QUEUES_MAX
+    {
         return render.await;
     }
     let key = ListKey {
@@ -72,45 +81,70 @@ pub(super) async fn list(api: Rc<Api>, call: Call) -> Handled {
         vhosts: vhosts.clone(),
         query: call.query.clone(),
     };
-    api.caches.queue_lists.get(key, &call.outlet, Box::pin(render)).await
+    api.caches
+        .queue_lists
+        .get(key, &call.outlet, Box::pin(render))
+        .await
 }
 
 async fn render_list(api: &Rc<Api>, call: &Call, catalog: &Catalog, vhosts: &[String]) -> Handled {
-    let queues: Vec<&Arc<Queue>> = vhosts.iter().flat_map(|vhost| catalog.queues(vhost)).collect();
+    let queues: Vec<&Arc<Queue>> = vhosts
+        .iter()
+        .flat_map(|vhost| catalog.queues(vhost))
+        .collect();
     let leaders = api.leaders_of(call, &queues).await?;
     // Only a replica knows which consumer is active.
     let has_active = |queue: &Queue| queue.settings.single_active_consumer;
     let mut replicas = api.replicas_of(&queues, &leaders, has_active).await;
     let (nodes, extent) = (Nodes::query(&api.admin).await, extent(call));
-    let (name, reported) = (|at: usize| queues[at].name.as_str(), |at: usize| leaders.get(&queues[at].group));
-    // Autoscalers add up the queues that they select by name. A list of all queues must not fail for one of them.
+    let (name, reported) = (
+        |at: usize| queues[at].name.as_str(),
+        |at: usize| leaders.get(&queues[at].group),
+    );
+    // Autoscalers add up the queues that they select by name. A list of all queues must not fail
+    // for one of them.
     if call.query("page").is_some() && call.query("name").is_some_and(|name| !name.is_empty()) {
-        let check =
-            |at: usize, replicas: &Replicas| check_counts(call, &QueueRow::new(queues[at], replicas, reported(at)));
+        let check = |at: usize, replicas: &Replicas| {
+            check_counts(call, &QueueRow::new(queues[at], replicas, reported(at)))
+        };
         let unknown = (0..queues.len()).filter(|at| check(*at, &replicas).is_err());
         let unknown = list::search(call, unknown.collect(), &name).await?;
         if !unknown.is_empty() {
             // The cached answers may be older than a new queue's replicas.
             api.caches.replicas.forget();
             replicas = api.replicas_of(&queues, &leaders, has_active).await;
-            unknown.into_iter().try_for_each(|at| check(at, &replicas))?;
+            unknown
+                .into_iter()
+                .try_for_each(|at| check(at, &replicas))?;
         }
     }
     let row = |at: usize| QueueRow::new(queues[at], &replicas, reported(at));
-    let render =
-        |at, columns: &list::Columns| Row::Json(row(at).to_json(&nodes, extent, false, &|name| columns.has(name)));
-    list::answer_sorted(call, queues.len(), &name, &|at, path| key(&row(at), path), &render).await
+    let render = |at, columns: &list::Columns| {
+        Row::Json(row(at).to_json(&nodes, extent, false, &|name| columns.has(name)))
+    };
+    list::answer_sorted(
+        call,
+        queues.len(),
+        &name,
+        &|at, path| key(&row(at), path),
+        &render,
+    )
+    .await
 }
 
 fn extent(call: &Call) -> Extent {
-    match (call.is_set("disable_stats"), call.is_set("enable_queue_totals")) {
+    match (
+        call.is_set("disable_stats"),
+        call.is_set("enable_queue_totals"),
+    ) {
         (false, _) => Extent::Everything,
         (true, false) => Extent::Identity,
         (true, true) => Extent::Totals,
     }
 }
 
-/// Fails if counts are requested, and no replica can tell them. Autoscalers would read missing counts as 0.
+/// Fails if counts are requested, and no replica can tell them. Autoscalers would read missing
+/// counts as 0.
 fn check_counts(call: &Call, row: &QueueRow<'_>) -> Result<(), Response> {
     if row.metrics.is_some() || extent(call) == Extent::Identity {
         return Ok(());
@@ -121,7 +155,8 @@ fn check_counts(call: &Call, row: &QueueRow<'_>) -> Result<(), Response> {
     )))
 }
 
-/// Computes common sort keys directly. Returns `None` for other keys, which require building the row.
+/// Computes common sort keys directly. Returns `None` for other keys, which require building the
+/// row.
 fn key(row: &QueueRow<'_>, path: &[String]) -> Option<Key> {
     let unknown = QueueMetrics::default();
     let metrics = row.metrics.as_deref().unwrap_or(&unknown);
@@ -135,11 +170,13 @@ fn key(row: &QueueRow<'_>, path: &[String]) -> Option<Key> {
     })
 }
 
-/// What sets a queue apart from a plain one of its type: its flags, and the effective settings that are not the defaults.
-/// A default that is lifted, such as the delivery limit, is null.
+/// What sets a queue apart from a plain one of its type: its flags, and the effective settings that
+/// are not the defaults. A default that is lifted, such as the delivery limit, is null.
 pub(super) fn features(queue: &Queue) -> Value {
-    let (own, plain) =
-        (queue.settings.effective(queue.kind), Arguments::read(queue.kind, &Table::new()).effective(queue.kind));
+    let (own, plain) = (
+        queue.settings.effective(queue.kind),
+        Arguments::read(queue.kind, &Table::new()).effective(queue.kind),
+    );
     let mut features = json!({});
     for (name, _) in plain.iter().filter(|setting| !own.contains(setting)) {
         features[*name] = Value::Null;
@@ -160,43 +197,70 @@ pub(super) fn features(queue: &Queue) -> Value {
 
 pub(super) async fn one(api: Rc<Api>, call: Call) -> Handled {
     let queue = known(&api.admin.catalog(), &call)?;
-    let leaders = api.admin.queue_metrics(vec![queue.group], super::statistics::spans(&call)?);
+    let leaders = api
+        .admin
+        .queue_metrics(vec![queue.group], super::statistics::spans(&call)?);
     let (replicas, leaders) = join(api.admin.replicas(vec![queue.group], true), leaders).await;
-    // The replicas were just queried: if none has answered, ignore the statistics of the former leader.
-    let mut row = QueueRow::new(&queue, &replicas, leaders.get(&queue.group).filter(|_| !replicas.is_empty()));
+    // The replicas were just queried: if none has answered, ignore the statistics of the former
+    // leader.
+    let mut row = QueueRow::new(
+        &queue,
+        &replicas,
+        leaders.get(&queue.group).filter(|_| !replicas.is_empty()),
+    );
     check_counts(&call, &row)?;
     let details = leader_of(row.replicas).and_then(|leader| leader.details);
     if let Some((metrics, details)) = row.metrics.as_mut().zip(details) {
-        // The leader's last statistics report may still have the timestamp of an earlier head message.
+        // The leader's last statistics report may still have the timestamp of an earlier head
+        // message.
         metrics.to_mut().head_timestamp = details.head_timestamp;
     }
     let nodes = Nodes::query(&api.admin).await;
     let mut object = Row::Json(row.to_json(&nodes, extent(&call), true, &|_| true)).into_value();
-    for (name, value) in DETAIL_FIELDS.iter().filter_map(|(name, read)| Some((name, read(&details?)?))) {
+    for (name, value) in DETAIL_FIELDS
+        .iter()
+        .filter_map(|(name, read)| Some((name, read(&details?)?)))
+    {
         object[name] = value.into();
     }
-    // List connections only if the queue has clients: listing wakes every connection, and autoscalers poll this
-    // endpoint.
+    // List connections only if the queue has clients: listing wakes every connection, and
+    // autoscalers poll this endpoint.
     let has_clients = queue.exclusive_owner.is_some() || !row.consumers().is_empty();
-    let clients = if has_clients { connections::clients(&api).await } else { connections::Clients::new() };
+    let clients = if has_clients {
+        connections::clients(&api).await
+    } else {
+        connections::Clients::new()
+    };
     object["features"] = features(&queue);
     object["incoming"] = json!([]);
     object["deliveries"] = json!([]);
     if let Some(owner) = queue.exclusive_owner.and_then(|owner| clients.get(&owner)) {
         object["owner_pid_details"] = connections::details(owner);
     }
-    let consumer = |one: &Consumer| connections::consumer(&api, &queue, one, clients.get(&one.session));
-    list::answer_nested(&call, fields(object), "consumer_details", row.consumers(), consumer).await
+    let consumer =
+        |one: &Consumer| connections::consumer(&api, &queue, one, clients.get(&one.session));
+    list::answer_nested(
+        &call,
+        fields(object),
+        "consumer_details",
+        row.consumers(),
+        consumer,
+    )
+    .await
 }
 
 pub(super) async fn put(api: Rc<Api>, call: Call) -> Handled {
     let (vhost, name) = (call.name("vhost"), call.name("queue"));
     let fields = call.fields()?;
     let catalog = api.admin.catalog();
-    catalog.vhost(vhost).ok_or_else(|| Response::missing("vhost_not_found"))?;
+    catalog
+        .vhost(vhost)
+        .ok_or_else(|| Response::missing("vhost_not_found"))?;
     let node = fields.text("node")?;
     if !node.is_empty() && !api.admin.nodes().values().any(|known| known == node) {
-        return Err(Response::bad_request(format!("Node {node} is not a cluster member")));
+        return Err(Response::bad_request(format!(
+            "Node {node} is not a cluster member"
+        )));
     }
     let is_new = catalog.queue(vhost, name).is_none();
     short(name)?;
@@ -209,13 +273,27 @@ pub(super) async fn put(api: Rc<Api>, call: Call) -> Handled {
         arguments: &arguments,
     };
     let mut client = api.client(&call, vhost).await?;
-    client.ask(session::Request::DeclareQueue { new, is_counted: true }).await?;
+    client
+        .ask(session::Request::DeclareQueue {
+            new,
+            is_counted: true,
+        })
+        .await?;
     client.close().await?;
     if is_new && !node.is_empty() {
-        let request = call.request("transfer_leadership").with("queue", name).with("node", node);
+        let request = call
+            .request("transfer_leadership")
+            .with("queue", name)
+            .with("node", node);
         // The queue exists even if the leader transfer fails, so the request still succeeds.
         if let Err(failure) = api.admin.perform(request).await {
-            tracing::info!(vhost, queue = name, node, reason = failure.text, "a new queue is led from another node");
+            tracing::info!(
+                vhost,
+                queue = name,
+                node,
+                reason = failure.text,
+                "a new queue is led from another node"
+            );
         }
     }
     api.caches.invalidate();
@@ -225,8 +303,13 @@ pub(super) async fn put(api: Rc<Api>, call: Call) -> Handled {
 pub(super) async fn delete(api: Rc<Api>, call: Call) -> Handled {
     let queue = known(&api.admin.catalog(), &call)?;
     call.check_body("delete")?;
-    let delete = Delete { if_unused: call.is_set("if-unused"), if_empty: call.is_set("if-empty"), ..Delete::default() };
-    api.ask(&call, session::Request::DeleteQueue(&queue.name, delete)).await?;
+    let delete = Delete {
+        if_unused: call.is_set("if-unused"),
+        if_empty: call.is_set("if-empty"),
+        ..Delete::default()
+    };
+    api.ask(&call, session::Request::DeleteQueue(&queue.name, delete))
+        .await?;
     Ok(Response::done())
 }
 

@@ -20,7 +20,8 @@ pub(super) async fn change_one(api: Rc<Api>, call: Call, verb: &str) -> Handled 
     api.change(&call, request).await
 }
 
-/// Grows or shrinks queues. The response is 204 even if that fails for some of them, so failures are logged.
+/// Grows or shrinks queues. The response is 204 even if that fails for some of them, so failures
+/// are logged.
 pub(super) async fn change_many(api: Rc<Api>, call: Call, verb: &str, body: &str) -> Handled {
     let request = call.request_with(verb, body)?.with("errors_only", true);
     if !is_member(&api, call.name("node")) {

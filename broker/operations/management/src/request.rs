@@ -1,7 +1,7 @@
 //! A request as handlers see it: path, query and body, read as leniently as RabbitMQ reads them.
 //!
-//! A path is split at `/` before it is decoded, so that names may hold any character. One empty segment at its end is
-//! dropped; others stay, because an empty segment names the default exchange.
+//! A path is split at `/` before it is decoded, so that names may hold any character. One empty
+//! segment at its end is dropped; others stay, because an empty segment names the default exchange.
 
 use std::net::IpAddr;
 
@@ -15,8 +15,8 @@ use super::body::ChunkSink;
 use super::login::Login;
 use super::response::Response;
 
-/// Limits for the values in a body, and for the arrays and objects among them. Parsed JSON can take a hundred times as
-/// much memory as its text, so a limit on the body's size is not enough.
+/// Limits for the values in a body, and for the arrays and objects among them. Parsed JSON can take
+/// a hundred times as much memory as its text, so a limit on the body's size is not enough.
 const VALUES_MAX: usize = 10_000;
 const CONTAINERS_MAX: usize = 1_000;
 
@@ -38,7 +38,10 @@ pub struct Call {
 impl Call {
     /// The name of the authenticated user; empty on routes that need no credentials.
     pub fn author(&self) -> UserName {
-        self.login.as_ref().map(|login| login.user.principal.name.clone()).unwrap_or_default()
+        self.login
+            .as_ref()
+            .map(|login| login.user.principal.name.clone())
+            .unwrap_or_default()
     }
 
     /// The path parameter `key`, or empty if the route has no such parameter.
@@ -61,16 +64,24 @@ impl Call {
     }
 
     pub(super) fn is_set(&self, key: &str) -> bool {
-        self.query(key).is_some_and(|value| value.eq_ignore_ascii_case("true"))
+        self.query(key)
+            .is_some_and(|value| value.eq_ignore_ascii_case("true"))
     }
 
     /// Fails unless the query has only these flags, each at most once, and true or false.
     pub(super) fn check_flags(&self, known: &[&str]) -> Result<(), Response> {
         for (name, value) in &self.query {
             let text = if !known.contains(&name.as_str()) {
-                let known = if known.is_empty() { "none".to_owned() } else { known.join(" and ") };
+                let known = if known.is_empty() {
+                    "none".to_owned()
+                } else {
+                    known.join(" and ")
+                };
                 format!("unknown parameter '{name}'; this request takes {known}")
-            } else if !["true", "false"].iter().any(|flag| value.eq_ignore_ascii_case(flag)) {
+            } else if !["true", "false"]
+                .iter()
+                .any(|flag| value.eq_ignore_ascii_case(flag))
+            {
                 format!("{name} must be true or false, not '{value}'")
             } else if self.query(name) != Some(value) {
                 format!("{name} is given twice")
@@ -82,20 +93,25 @@ impl Call {
         Ok(())
     }
 
-    /// Fails if the body of a deletion or a purge asks for anything else. Some of RabbitMQ's tools repeat the path there.
+    /// Fails if the body of a deletion or a purge asks for anything else. Some of RabbitMQ's tools
+    /// repeat the path there.
     pub(super) fn check_body(&self, mode: &str) -> Result<(), Response> {
         let mut fields = self.fields()?;
         // A condition changes nothing if the query agrees with it.
         for key in ["if-empty", "if-unused"] {
             if fields.flag(key)? && !self.is_set(key) {
-                return Err(Response::bad_request(format!("{key} belongs in the query, not in the body")));
+                return Err(Response::bad_request(format!(
+                    "{key} belongs in the query, not in the body"
+                )));
             }
             fields.0.remove(key);
         }
         fields.only(&["vhost", "name", "mode"])?;
         match fields.text("mode")? {
             given if given.is_empty() || given == mode => Ok(()),
-            given => Err(Response::bad_request(format!("mode must be {mode} for this path, not '{given}'"))),
+            given => Err(Response::bad_request(format!(
+                "mode must be {mode} for this path, not '{given}'"
+            ))),
         }
     }
 
@@ -112,7 +128,9 @@ impl Call {
         }
         let shape = warren_admin_api::json::shape(text);
         if shape.values > VALUES_MAX || shape.containers > CONTAINERS_MAX {
-            let text = format!("a body may have {VALUES_MAX} values, and {CONTAINERS_MAX} arrays and objects");
+            let text = format!(
+                "a body may have {VALUES_MAX} values, and {CONTAINERS_MAX} arrays and objects"
+            );
             return Err(Response::bad_request(text));
         }
         match warren_admin_api::json::read(text).map_err(|_| not_json())? {
@@ -132,12 +150,16 @@ pub(super) fn segments(path: &str) -> Option<Vec<String>> {
     parts.into_iter().map(percent_decode).collect()
 }
 
-/// The parameters of a query, in order. What cannot be decoded stays as it is, so that no condition vanishes.
+/// The parameters of a query, in order. What cannot be decoded stays as it is, so that no condition
+/// vanishes.
 pub(super) fn parameters(query: &str) -> Vec<(String, String)> {
-    let decode = |text: &str| percent_decode(&text.replace('+', " ")).unwrap_or_else(|| text.to_owned());
+    let decode =
+        |text: &str| percent_decode(&text.replace('+', " ")).unwrap_or_else(|| text.to_owned());
     let pairs = query.split('&').filter(|pair| !pair.is_empty());
     let pairs = pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")));
-    pairs.map(|(name, value)| (decode(name), decode(value))).collect()
+    pairs
+        .map(|(name, value)| (decode(name), decode(value)))
+        .collect()
 }
 
 #[cfg(test)]
@@ -149,7 +171,10 @@ mod tests {
         let cases: [(&str, Option<&[&str]>); 10] = [
             ("/queues/%2F/a%2Fb", Some(&["queues", "/", "a/b"])),
             ("/queues/", Some(&["queues"])),
-            ("/exchanges/%2f//publish", Some(&["exchanges", "/", "", "publish"])),
+            (
+                "/exchanges/%2f//publish",
+                Some(&["exchanges", "/", "", "publish"]),
+            ),
             ("/queues//", Some(&["queues", ""])),
             ("/queues/v/a+b", Some(&["queues", "v", "a+b"])),
             ("/queues/v/%c3%a4", Some(&["queues", "v", "ä"])),
@@ -160,7 +185,9 @@ mod tests {
         ];
         for (path, expected) in cases {
             let found = segments(path);
-            let found: Option<Vec<&str>> = found.as_ref().map(|found| found.iter().map(String::as_str).collect());
+            let found: Option<Vec<&str>> = found
+                .as_ref()
+                .map(|found| found.iter().map(String::as_str).collect());
             assert_eq!(found.as_deref(), expected, "{path}");
         }
     }
@@ -194,17 +221,28 @@ mod tests {
             (r#""[,{,""#, VALUES_MAX - 1, true),
         ] {
             let body = format!(r#"{{"a":[{}]}}"#, vec![item; count].join(","));
-            assert_eq!(call(&body).fields().is_ok(), is_accepted, "{count} times {item}");
+            assert_eq!(
+                call(&body).fields().is_ok(),
+                is_accepted,
+                "{count} times {item}"
+            );
         }
     }
 
     #[test]
     fn fields_are_read_leniently() {
         for body in ["", " ", "null", "{}"] {
-            assert!(call(body).fields().expect("no fields").0.is_empty(), "{body}");
+            assert!(
+                call(body).fields().expect("no fields").0.is_empty(),
+                "{body}"
+            );
         }
         for body in ["[1]", "{\"a\":", "1", "\"a\""] {
-            assert_eq!(call(body).fields().expect_err("no object").status, 400, "{body}");
+            assert_eq!(
+                call(body).fields().expect_err("no object").status,
+                400,
+                "{body}"
+            );
         }
         let fields = call(r#"{"a":"true","b":"12","c":[],"d":"x, y,","e":["x"],"f":null,"g":1.5}"#);
         let fields = fields.fields().expect("an object");
@@ -212,7 +250,12 @@ mod tests {
         assert!(!fields.flag("f").expect("null is nothing"));
         assert_eq!(fields.integer("b").expect("text will do"), Some(12));
         assert!(fields.integer("g").is_err());
-        assert!(fields.object("c").expect("an empty list will do").is_empty());
+        assert!(
+            fields
+                .object("c")
+                .expect("an empty list will do")
+                .is_empty()
+        );
         assert_eq!(fields.list("d").expect("text will do"), ["x", "y"]);
         assert_eq!(fields.list("e").expect("a list"), ["x"]);
         let missing = fields.need(&["a", "x", "y"]).expect_err("two are missing");

@@ -16,10 +16,12 @@ use super::permits::Permit;
 pub struct Response {
     pub(super) status: u16,
     pub(super) body: Bytes,
-    /// Whether the response is streamed or compressed; `None` if `body` is the whole document as plain text.
+    /// Whether the response is streamed or compressed; `None` if `body` is the whole document as
+    /// plain text.
     pub(super) rest: Option<Rest>,
     pub(super) headers: Vec<(&'static str, String)>,
-    /// The semaphore permit that limits concurrent expensive responses. It is held until this response is written.
+    /// The semaphore permit that limits concurrent expensive responses. It is held until this
+    /// response is written.
     pub(super) permit: Option<Rc<Permit>>,
     /// What an error response reports.
     pub(super) failure: Option<Box<Failure>>,
@@ -36,21 +38,38 @@ impl Response {
 
     /// 200 with an already serialized document.
     pub(super) fn text(body: impl Into<Bytes>) -> Self {
-        Self { status: 200, body: body.into(), rest: None, headers: Vec::new(), permit: None, failure: None }
+        Self {
+            status: 200,
+            body: body.into(),
+            rest: None,
+            headers: Vec::new(),
+            permit: None,
+            failure: None,
+        }
     }
 
     /// 200 with a document in gzip format.
     pub(super) fn compressed(gzip: Bytes) -> Self {
-        Self { rest: Some(Rest::Compressed), ..Self::text(gzip) }
+        Self {
+            rest: Some(Rest::Compressed),
+            ..Self::text(gzip)
+        }
     }
 
     fn empty(status: u16) -> Self {
-        Self { status, ..Self::text(Bytes::new()) }
+        Self {
+            status,
+            ..Self::text(Bytes::new())
+        }
     }
 
     /// 201 if the resource was created, otherwise 204.
     pub fn put(is_new: bool) -> Self {
-        if is_new { Self::empty(201) } else { Self::done() }
+        if is_new {
+            Self::empty(201)
+        } else {
+            Self::done()
+        }
     }
 
     /// 204: success, without a body.
@@ -68,10 +87,15 @@ impl Response {
         self
     }
 
-    /// An error response. Its JSON always has the strings `error` and `reason`, because clients decode every error.
+    /// An error response. Its JSON always has the strings `error` and `reason`, because clients
+    /// decode every error.
     pub(super) fn error(status: u16, error: &str, reason: impl AsRef<str>) -> Self {
         let failure = Some(Box::new(Failure::invalid(reason.as_ref())));
-        Self { status, failure, ..Self::json(&json!({"error": error, "reason": reason.as_ref()})) }
+        Self {
+            status,
+            failure,
+            ..Self::json(&json!({"error": error, "reason": reason.as_ref()}))
+        }
     }
 
     pub fn bad_request(reason: impl AsRef<str>) -> Self {
@@ -96,12 +120,15 @@ impl Response {
     /// The cluster does not answer in time, or has no majority.
     pub(super) fn unavailable(reason: impl AsRef<str>) -> Self {
         let failure = Some(Box::new(Failure::new(Cause::Unavailable, reason.as_ref())));
-        Self { failure, ..Self::error(503, "unavailable", reason) }
+        Self {
+            failure,
+            ..Self::error(503, "unavailable", reason)
+        }
     }
 
-    /// Converts a session's refusal to an error response. With `in_full`, every refusal except denied access and
-    /// internal errors becomes a 400 whose text starts with the AMQP reply code and its name, as in RabbitMQ's publish
-    /// and get endpoints.
+    /// Converts a session's refusal to an error response. With `in_full`, every refusal except
+    /// denied access and internal errors becomes a 400 whose text starts with the AMQP reply code
+    /// and its name, as in RabbitMQ's publish and get endpoints.
     pub(super) fn of_refusal(refusal: Refusal, in_full: bool) -> Self {
         match refusal.reason {
             Reason::AccessRefused

@@ -14,8 +14,8 @@ use super::request::Call;
 use super::response::Handled;
 use super::sign_in::provider;
 use super::{
-    Api, accounts, bindings, bridges, cluster, connections, definitions, description, exchanges, health, messages,
-    policies, queues, replicas, sign_in, verbs, vhosts,
+    Api, accounts, bindings, bridges, cluster, connections, definitions, description, exchanges,
+    health, messages, policies, queues, replicas, sign_in, verbs, vhosts,
 };
 
 pub(super) type Handler = fn(Rc<Api>, Call) -> LocalBoxFuture<'static, Handled>;
@@ -28,7 +28,8 @@ pub struct Route {
     pub summary: &'static str,
     /// Whether the route accepts request bodies over 1 MiB.
     pub takes_large_bodies: bool,
-    /// Whether a request needs a permit, because its cost grows with the number of objects or messages.
+    /// Whether a request needs a permit, because its cost grows with the number of objects or
+    /// messages.
     pub is_heavy: bool,
     pub handler: Handler,
 }
@@ -41,30 +42,36 @@ impl Route {
 
     /// Whether the response may depend on which virtual hosts the user may see.
     pub(super) fn shows_vhosts(&self) -> bool {
-        let others =
-            "/whoami /cluster-name /feature-flags /connections /channels /health /warren/session /warren/about";
-        self.access != Access::Monitoring && !others.split(' ').any(|prefix| self.path.starts_with(prefix))
+        let others = "/whoami /cluster-name /feature-flags /connections /channels /health /warren/session /warren/about";
+        self.access != Access::Monitoring
+            && !others
+                .split(' ')
+                .any(|prefix| self.path.starts_with(prefix))
     }
 
-    /// For a route that destroys something: the only parameters that its query may have. Other routes ignore unknown ones.
+    /// For a route that destroys something: the only parameters that its query may have. Other
+    /// routes ignore unknown ones.
     pub(super) fn conditions(&self) -> Option<&'static [&'static str]> {
-        (self.method == Method::DELETE || self.path.ends_with("/replay")).then_some(match self.path {
-            "/queues/{vhost}/{queue}" => &["if-empty", "if-unused"],
-            "/exchanges/{vhost}/{exchange}" => &["if-unused"],
-            _ => &[],
-        })
+        (self.method == Method::DELETE || self.path.ends_with("/replay")).then_some(
+            match self.path {
+                "/queues/{vhost}/{queue}" => &["if-empty", "if-unused"],
+                "/exchanges/{vhost}/{exchange}" => &["if-unused"],
+                _ => &[],
+            },
+        )
     }
 
     pub(super) fn is_disabled_by(&self, rules: &HttpRules) -> bool {
-        let is_disabled = (rules.disable_operator_policy_changes && self.path.starts_with("/operator-policies"))
+        let is_disabled = (rules.disable_operator_policy_changes
+            && self.path.starts_with("/operator-policies"))
             || (rules.disable_replica_operations && self.path.contains("/replicas/"));
         is_disabled && self.method != Method::GET
     }
 }
 
-/// Builds the route table from lines `size METHOD path Access handler "summary";`. The size is `large` for
-/// large request bodies, `heavy` for expensive responses, and otherwise `small`. Arguments in parentheses
-/// are passed to the handler after the call.
+/// Builds the route table from lines `size METHOD path Access handler
+/// "summary";`. The size is `large` for large request bodies, `heavy` for expensive responses, and otherwise `small`.
+/// Arguments in parentheses are passed to the handler after the call.
 #[macro_export]
 macro_rules! routes {
     ($($size:ident $method:ident $path:literal $access:ident $module:ident::$handler:ident $(($($argument:expr),*))? $summary:literal;)*) => {
@@ -295,11 +302,16 @@ static ROUTES: &[Route] = routes! {
 
 /// All routes, with those of the protocols.
 pub(super) fn all() -> impl Iterator<Item = &'static Route> {
-    ROUTES.iter().chain(super::protocols::all().iter().flat_map(|protocol| protocol.routes))
+    ROUTES.iter().chain(
+        super::protocols::all()
+            .iter()
+            .flat_map(|protocol| protocol.routes),
+    )
 }
 
-/// The maximum number of segments in a path. No route needs more, even if a proxy has decoded a `%2F` in place of each
-/// path parameter. The limit bounds the recursion of [`find`], which runs before authentication.
+/// The maximum number of segments in a path. No route needs more, even if a proxy has decoded a
+/// `%2F` in place of each path parameter. The limit bounds the recursion of [`find`], which runs
+/// before authentication.
 const SEGMENTS_MAX: usize = 16;
 
 /// Path parameters: the name and value of each `{name}` placeholder.
@@ -312,16 +324,21 @@ pub(super) enum Found {
     Nothing,
 }
 
-/// Matches `segments` against a route's path. Returns which segments are literal, and the path parameters.
+/// Matches `segments` against a route's path. Returns which segments are literal, and the path
+/// parameters.
 fn fit(path: &'static str, segments: &[String]) -> Option<(Vec<bool>, Names)> {
     let parts = path.strip_prefix('/').filter(|path| !path.is_empty());
-    let parts: Vec<&'static str> = parts.map(|path| path.split('/').collect()).unwrap_or_default();
+    let parts: Vec<&'static str> = parts
+        .map(|path| path.split('/').collect())
+        .unwrap_or_default();
     if parts.len() != segments.len() {
         return None;
     }
     let (mut literal, mut names) = (Vec::new(), Vec::new());
     for (part, segment) in parts.into_iter().zip(segments) {
-        let name = part.strip_prefix('{').and_then(|part| part.strip_suffix('}'));
+        let name = part
+            .strip_prefix('{')
+            .and_then(|part| part.strip_suffix('}'));
         match name {
             Some(name) => names.push((name, segment.clone())),
             None if part == segment => {}
@@ -332,28 +349,41 @@ fn fit(path: &'static str, segments: &[String]) -> Option<(Vec<bool>, Names)> {
     Some((literal, names))
 }
 
-/// Finds the route for a request. If several match, the one with the earliest literal segment wins: `/queues/detailed`
-/// shadows a virtual host called `detailed`.
+/// Finds the route for a request. If several match, the one with the earliest literal segment wins:
+/// `/queues/detailed` shadows a virtual host called `detailed`.
 pub(super) fn find(method: &Method, segments: &[String]) -> Found {
     if segments.len() > SEGMENTS_MAX {
         return Found::Nothing;
     }
     let fitting = all().filter_map(|route| Some((route, fit(route.path, segments)?)));
     let mut fitting: Vec<_> = fitting.collect();
-    let best = fitting.iter().map(|(_, (literal, _))| literal.clone()).max();
+    let best = fitting
+        .iter()
+        .map(|(_, (literal, _))| literal.clone())
+        .max();
     fitting.retain(|(_, (literal, _))| Some(literal) == best.as_ref());
-    if let Some(at) = fitting.iter().position(|(route, _)| route.method == *method) {
+    if let Some(at) = fitting
+        .iter()
+        .position(|(route, _)| route.method == *method)
+    {
         let (route, (_, names)) = fitting.swap_remove(at);
         return Found::Route(route, names);
     }
     if !fitting.is_empty() {
-        let mut methods: Vec<&str> = fitting.iter().map(|(route, _)| route.method.as_str()).collect();
+        let mut methods: Vec<&str> = fitting
+            .iter()
+            .map(|(route, _)| route.method.as_str())
+            .collect();
         methods.extend(methods.contains(&"GET").then_some("HEAD"));
         methods.push("OPTIONS");
         return Found::Methods(methods.join(", "));
     }
-    // A proxy may have decoded `%2F`, the default virtual host, to `/`, which leaves two empty segments.
-    match segments.windows(2).position(|pair| pair.iter().all(String::is_empty)) {
+    // A proxy may have decoded `%2F`, the default virtual host, to `/`, which leaves two empty
+    // segments.
+    match segments
+        .windows(2)
+        .position(|pair| pair.iter().all(String::is_empty))
+    {
         Some(at) => {
             let mut named = segments.to_vec();
             named.splice(at..at + 2, ["/".to_owned()]);
@@ -371,8 +401,13 @@ mod tests {
         let segments = super::super::request::segments(path).expect("a legal path");
         match find(method, &segments) {
             Found::Route(route, names) => {
-                let names: Vec<String> = names.into_iter().map(|(key, name)| format!("{key}={name}")).collect();
-                format!("{} {}", route.path, names.join(" ")).trim_end().to_owned()
+                let names: Vec<String> = names
+                    .into_iter()
+                    .map(|(key, name)| format!("{key}={name}"))
+                    .collect();
+                format!("{} {}", route.path, names.join(" "))
+                    .trim_end()
+                    .to_owned()
             }
             Found::Methods(methods) => methods,
             Found::Nothing => "nothing".to_owned(),
@@ -386,22 +421,38 @@ mod tests {
             ("/queues/", "/queues"),
             ("/queues/detailed", "/queues/detailed"),
             ("/queues/%2F", "/queues/{vhost} vhost=/"),
-            ("/queues/%2F/detailed", "/queues/{vhost}/{queue} vhost=/ queue=detailed"),
-            ("/queues/quorum/%2F/q/status", "/queues/quorum/{vhost}/{queue}/status vhost=/ queue=q"),
+            (
+                "/queues/%2F/detailed",
+                "/queues/{vhost}/{queue} vhost=/ queue=detailed",
+            ),
+            (
+                "/queues/quorum/%2F/q/status",
+                "/queues/quorum/{vhost}/{queue}/status vhost=/ queue=q",
+            ),
             ("/queues///q", "/queues/{vhost}/{queue} vhost=/ queue=q"),
             ("/queues//q", "/queues/{vhost}/{queue} vhost= queue=q"),
-            ("/exchanges/%2F//bindings/source", "/exchanges/{vhost}/{exchange}/bindings/source vhost=/ exchange="),
+            (
+                "/exchanges/%2F//bindings/source",
+                "/exchanges/{vhost}/{exchange}/bindings/source vhost=/ exchange=",
+            ),
             (
                 "/bindings/v/e//q/q/~",
-                "/bindings/{vhost}/e/{source}/q/{queue}/{properties} vhost=v source= queue=q properties=~",
+                "/bindings/{vhost}/e/{source}/q/{queue}/{properties} vhost=v source= queue=q \
+                 properties=~",
             ),
             ("/users/bulk-delete", "POST, OPTIONS"),
-            ("/connections/username/u", "/connections/username/{user} user=u"),
+            (
+                "/connections/username/u",
+                "/connections/username/{user} user=u",
+            ),
             (
                 "/health/checks/quorum-queues-without-elected-leaders/all-vhosts/",
                 "/health/checks/quorum-queues-without-elected-leaders/all-vhosts",
             ),
-            ("/federation-links/state/down/", "/federation-links/state/down"),
+            (
+                "/federation-links/state/down/",
+                "/federation-links/state/down",
+            ),
             ("/", "/"),
             ("/nope", "nothing"),
             ("/queues/a/b/c/d/e/f", "nothing"),
@@ -409,14 +460,21 @@ mod tests {
             assert_eq!(found(&Method::GET, path), expected, "{path}");
         }
         assert_eq!(found(&Method::POST, "/vhosts"), "GET, HEAD, OPTIONS");
-        assert_eq!(found(&Method::PATCH, "/queues/v/q"), "GET, PUT, DELETE, HEAD, OPTIONS");
+        assert_eq!(
+            found(&Method::PATCH, "/queues/v/q"),
+            "GET, PUT, DELETE, HEAD, OPTIONS"
+        );
     }
 
     #[test]
     fn a_path_of_many_slashes_finds_nothing() {
         assert_eq!(found(&Method::GET, &"/".repeat(60_000)), "nothing");
         for route in ROUTES {
-            assert!(2 * route.path.matches('/').count() <= SEGMENTS_MAX, "{}", route.path);
+            assert!(
+                2 * route.path.matches('/').count() <= SEGMENTS_MAX,
+                "{}",
+                route.path
+            );
         }
     }
 
@@ -429,17 +487,27 @@ mod tests {
             ("/whoami", false),
             ("/health/checks/alarms", false),
         ] {
-            let route = ROUTES.iter().find(|route| route.path == path).expect("a route");
+            let route = ROUTES
+                .iter()
+                .find(|route| route.path == path)
+                .expect("a route");
             assert_eq!(route.is_heavy, is_heavy, "{path}");
         }
-        // Permits for heavy routes are counted per user, so every heavy route must require authentication.
-        assert!(!ROUTES.iter().any(|route| route.is_heavy && route.access == Access::Anybody));
+        // Permits for heavy routes are counted per user, so every heavy route must require
+        // authentication.
+        assert!(
+            !ROUTES
+                .iter()
+                .any(|route| route.is_heavy && route.access == Access::Anybody)
+        );
     }
 
     #[test]
     fn routes_are_unique() {
         for (at, route) in ROUTES.iter().enumerate() {
-            let twice = ROUTES[..at].iter().any(|other| other.method == route.method && other.path == route.path);
+            let twice = ROUTES[..at]
+                .iter()
+                .any(|other| other.method == route.method && other.path == route.path);
             assert!(!twice, "{} {}", route.method, route.path);
         }
     }

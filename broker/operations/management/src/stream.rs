@@ -1,11 +1,13 @@
-//! A socket wrapper that disconnects clients that do not read their response, and repairs slightly malformed request
-//! lines.
+//! A socket wrapper that disconnects clients that do not read their response, and repairs slightly
+//! malformed request lines.
 //!
-//! Some clients do not escape names in a path, such as the `>` in a connection's name. The HTTP library would reject
-//! such a request before we see it, so these bytes are escaped as they are read.
+//! Some clients do not escape names in a path, such as the `>` in a connection's name. The HTTP
+//! library would reject such a request before we see it, so these bytes are escaped as they are
+//! read.
 //!
-//! Escaping a body would make it longer than announced, and its end would be read as another request. So bytes are only
-//! escaped while the server waits for a new request, and a connection on which that has happened is not used again.
+//! Escaping a body would make it longer than announced, and its end would be read as another
+//! request. So bytes are only escaped while the server waits for a new request, and a connection on
+//! which that has happened is not used again.
 
 use std::cell::Cell;
 use std::io;
@@ -19,7 +21,15 @@ use tokio_io_timeout::TimeoutWriter;
 
 /// How long a write may stay blocked because the client does not read.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
-const METHODS: [&[u8]; 7] = [b"GET /", b"HEAD /", b"PUT /", b"POST /", b"DELETE /", b"OPTIONS /", b"PATCH /"];
+const METHODS: [&[u8]; 7] = [
+    b"GET /",
+    b"HEAD /",
+    b"PUT /",
+    b"POST /",
+    b"DELETE /",
+    b"OPTIONS /",
+    b"PATCH /",
+];
 
 /// The part of a request that the next byte belongs to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -69,11 +79,18 @@ pub(super) fn wrap(socket: impl AsyncRead + AsyncWrite + 'static, repair: Rc<Rep
     let (reader, writer) = tokio::io::split(socket);
     let mut writer = TimeoutWriter::new(writer);
     writer.set_timeout(Some(WRITE_TIMEOUT));
-    tokio::io::join(Reader { socket: Box::pin(reader), repair, escaped: Vec::new() }, Box::pin(writer))
+    tokio::io::join(
+        Reader {
+            socket: Box::pin(reader),
+            repair,
+            escaped: Vec::new(),
+        },
+        Box::pin(writer),
+    )
 }
 
-/// Percent-encodes bytes that are illegal in a request line. Returns the escaped input, or `None` if it is unchanged,
-/// and the state for the next read.
+/// Percent-encodes bytes that are illegal in a request line. Returns the escaped input, or `None`
+/// if it is unchanged, and the state for the next read.
 fn escape(bytes: &[u8], at: At) -> (Option<Vec<u8>>, At) {
     let is_line = at == At::Line || METHODS.iter().any(|method| bytes.starts_with(method));
     if at == At::Rest || !is_line {
@@ -82,7 +99,12 @@ fn escape(bytes: &[u8], at: At) -> (Option<Vec<u8>>, At) {
     let end = bytes.iter().position(|byte| *byte == b'\n');
     let (line, rest) = bytes.split_at(end.unwrap_or(bytes.len()));
     let next = if end.is_some() { At::Rest } else { At::Line };
-    let is_wrong = |byte: u8| matches!(byte, b'<' | b'>' | b'`' | b'"' | b'{' | b'}' | b'|' | b'\\' | b'^' | 0x7f..);
+    let is_wrong = |byte: u8| {
+        matches!(
+            byte,
+            b'<' | b'>' | b'`' | b'"' | b'{' | b'}' | b'|' | b'\\' | b'^' | 0x7f..
+        )
+    };
     if !line.iter().any(|byte| is_wrong(*byte)) {
         return (None, next);
     }
@@ -98,14 +120,24 @@ fn escape(bytes: &[u8], at: At) -> (Option<Vec<u8>>, At) {
 }
 
 impl AsyncRead for Reader {
-    fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let Self { socket, repair, escaped } = self.get_mut();
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let Self {
+            socket,
+            repair,
+            escaped,
+        } = self.get_mut();
         let before = buffer.filled().len();
         if escaped.is_empty() {
             ready!(socket.as_mut().poll_read(context, buffer))?;
             let (changed, next) = escape(&buffer.filled()[before..], repair.at.get());
             repair.at.set(next);
-            let Some(changed) = changed else { return Poll::Ready(Ok(())) };
+            let Some(changed) = changed else {
+                return Poll::Ready(Ok(()));
+            };
             repair.has_changed_bytes.set(true);
             buffer.set_filled(before);
             *escaped = changed;
@@ -124,9 +156,19 @@ mod tests {
     fn only_request_lines_are_escaped() {
         let cases: [(&str, At, Option<&str>, At); 6] = [
             ("GET /a HTTP/1.1\r\nx: <\r\n", At::Start, None, At::Rest),
-            ("GET /a -> ä HTTP/1.1\r\nx: <\r\n", At::Start, Some("GET /a -%3E %C3%A4 HTTP/1.1\r\nx: <\r\n"), At::Rest),
+            (
+                "GET /a -> ä HTTP/1.1\r\nx: <\r\n",
+                At::Start,
+                Some("GET /a -%3E %C3%A4 HTTP/1.1\r\nx: <\r\n"),
+                At::Rest,
+            ),
             ("GET /a>", At::Start, Some("GET /a%3E"), At::Line),
-            ("b>c HTTP/1.1\r\n\r\n", At::Line, Some("b%3Ec HTTP/1.1\r\n\r\n"), At::Rest),
+            (
+                "b>c HTTP/1.1\r\n\r\n",
+                At::Line,
+                Some("b%3Ec HTTP/1.1\r\n\r\n"),
+                At::Rest,
+            ),
             (r#"{"a":"<"}"#, At::Start, None, At::Rest),
             ("GET /a>", At::Rest, None, At::Rest),
         ];

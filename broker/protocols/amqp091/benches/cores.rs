@@ -16,7 +16,9 @@ use warren_machines::base::{Arguments, Config, MessageMachine as _};
 use warren_machines::queue::QueueMachine;
 use warren_model::output::Output;
 use warren_proto::queue::Attach;
-use warren_proto::record::{BatchWriter, Command, NumberRange, Outcome, Publish, SessionId, batches, system};
+use warren_proto::record::{
+    BatchWriter, Command, NumberRange, Outcome, Publish, SessionId, batches, system,
+};
 // The included harness refers to this as `crate::Connection`.
 use warren_amqp091::Connection;
 
@@ -30,7 +32,11 @@ use harness::{Broker, consume, declare, publishes};
 const COUNT: usize = 100;
 const SIZES: [usize; 2] = [16, 1024];
 
-const SESSION: SessionId = SessionId { node: 1, incarnation: 1, id: 1 };
+const SESSION: SessionId = SessionId {
+    node: 1,
+    incarnation: 1,
+    id: 1,
+};
 
 fn publish_batch(first_seq: u64, body_len: usize) -> Bytes {
     let body = [Bytes::from(vec![b'm'; body_len])];
@@ -56,7 +62,8 @@ fn codec(criterion: &mut Criterion) {
             bencher.iter_batched(
                 || BytesMut::from(&bytes[..]),
                 |mut input| {
-                    while let Some(frame) = frame::decode(&mut input, 131_072).expect("well formed") {
+                    while let Some(frame) = frame::decode(&mut input, 131_072).expect("well formed")
+                    {
                         match frame.kind {
                             Kind::Method => drop(black_box(Method::decode(&frame.payload))),
                             Kind::Header => drop(black_box(Header::decode(&frame.payload))),
@@ -73,7 +80,18 @@ fn codec(criterion: &mut Criterion) {
             bencher.iter(|| {
                 for tag in 0..COUNT as u64 {
                     let (body, properties) = (body.clone(), [0x10, 0, 2]);
-                    output::put_deliver(&mut out, 1, b"tag", tag, false, b"", b"queue", &properties, body, 131_072);
+                    output::put_deliver(
+                        &mut out,
+                        1,
+                        b"tag",
+                        tag,
+                        false,
+                        b"",
+                        b"queue",
+                        &properties,
+                        body,
+                        131_072,
+                    );
                 }
                 out.clear();
             });
@@ -102,7 +120,8 @@ fn records(criterion: &mut Criterion) {
     group.finish();
 }
 
-/// Measures the queue machine: publishes, their delivery to a consumer, and their acknowledgement in a separate entry.
+/// Measures the queue machine: publishes, their delivery to a consumer, and their acknowledgement
+/// in a separate entry.
 fn queues(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("queue");
     group.throughput(Throughput::Elements(COUNT as u64));
@@ -113,20 +132,32 @@ fn queues(criterion: &mut Criterion) {
         let mut freed = Vec::new();
         let mut apply = |machine: &mut QueueMachine, batch: &Bytes| {
             index += 1;
-            let meta = Meta { index, term: 1, time_ms: 1, version: 1 };
+            let meta = Meta {
+                index,
+                term: 1,
+                time_ms: 1,
+                version: 1,
+            };
             machine.apply(&meta, batch, &mut effects);
             machine.take_freed(&mut freed);
             black_box((effects.drain(..).count(), freed.drain(..).count()));
         };
         let mut attach = BatchWriter::new(SESSION, seq);
-        attach.push(&Command::Attach(Attach { consumer: 1, prefetch: 0, ..Attach::default() }));
+        attach.push(&Command::Attach(Attach {
+            consumer: 1,
+            prefetch: 0,
+            ..Attach::default()
+        }));
         seq += 1;
         apply(&mut machine, &attach.finish());
         let mut delivered = 0;
         bencher.iter(|| {
             apply(&mut machine, &publish_batch(seq, 16));
             seq += COUNT as u64;
-            let run = NumberRange { first: delivered + 1, len: COUNT as u32 };
+            let run = NumberRange {
+                first: delivered + 1,
+                len: COUNT as u32,
+            };
             delivered += COUNT as u64;
             let mut settle = BatchWriter::new(SESSION, seq);
             settle.settle(Outcome::Ack, &[run]);
@@ -142,7 +173,12 @@ fn queues(criterion: &mut Criterion) {
 fn long_entries(criterion: &mut Criterion) {
     const ENTRIES: u64 = 10_000;
     let apply = |machine: &mut QueueMachine, index, time_ms, batch: &Bytes| {
-        let meta = Meta { index, term: 1, time_ms, version: LATEST };
+        let meta = Meta {
+            index,
+            term: 1,
+            time_ms,
+            version: LATEST,
+        };
         let mut effects = Vec::new();
         machine.apply(&meta, batch, &mut effects);
         let mut freed = Vec::new();
@@ -152,7 +188,12 @@ fn long_entries(criterion: &mut Criterion) {
     let filled = |config| {
         let mut machine = QueueMachine::new(config);
         for entry in 0..ENTRIES {
-            apply(&mut machine, entry + 1, 1, &publish_batch(entry * COUNT as u64 + 1, 16));
+            apply(
+                &mut machine,
+                entry + 1,
+                1,
+                &publish_batch(entry * COUNT as u64 + 1, 16),
+            );
         }
         machine
     };
@@ -160,8 +201,13 @@ fn long_entries(criterion: &mut Criterion) {
     purge.push(&Command::Purge);
     let purge = purge.finish();
     let tick = system(&Command::Tick);
-    let with_ttl =
-        Config { settings: Arguments { message_ttl_ms: Some(1_000), ..Arguments::default() }, ..Config::default() };
+    let with_ttl = Config {
+        settings: Arguments {
+            message_ttl_ms: Some(1_000),
+            ..Arguments::default()
+        },
+        ..Config::default()
+    };
     let dead_letters = Config {
         settings: Arguments {
             dead_letter_exchange: Some("dead".into()),
@@ -195,7 +241,8 @@ fn long_entries(criterion: &mut Criterion) {
     group.finish();
 }
 
-/// Measures publishes from socket input to a queue's batch, and end to end to a consumer on another connection.
+/// Measures publishes from socket input to a queue's batch, and end to end to a consumer on another
+/// connection.
 fn connections(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("connection");
     group.throughput(Throughput::Elements(COUNT as u64));
@@ -207,9 +254,10 @@ fn connections(criterion: &mut Criterion) {
         assert_eq!(broker.stats("queue").consumers, 1);
         broker.clients[consumer].discards = true;
         let bytes = publishes(COUNT, "queue", size);
-        group.bench_function(format!("publishes of {size} B, through a queue that keeps none"), |bencher| {
-            bencher.iter(|| broker.bytes(publisher, &bytes))
-        });
+        group.bench_function(
+            format!("publishes of {size} B, through a queue that keeps none"),
+            |bencher| bencher.iter(|| broker.bytes(publisher, &bytes)),
+        );
     }
     group.finish();
 }

@@ -1,7 +1,7 @@
 //! One connection: decodes frames, and keeps the table of channels.
 //!
-//! Frames are handled here, methods in the channel. A channel that waits for an answer holds its further frames while
-//! the other channels continue.
+//! Frames are handled here, methods in the channel. A channel that waits for an answer holds its
+//! further frames while the other channels continue.
 
 use bytes::BytesMut;
 use rustc_hash::FxHashMap;
@@ -34,7 +34,8 @@ pub struct Connection {
     requests: requests::Requests,
     /// The channel of the last frame.
     last_channel: u16,
-    /// Channels that have stopped waiting, and may handle their buffered frames at the end of the turn.
+    /// Channels that have stopped waiting, and may handle their buffered frames at the end of the
+    /// turn.
     resumable: Vec<u16>,
     /// The text of a connection.close that waits for held frames, and until when it does.
     pending_close: Option<(ShortStr, u64)>,
@@ -57,7 +58,9 @@ impl Protocol for Connection {
         let mut frames = 0;
         while self.client.session.takes_input(input, frame::is_request) {
             if !self.has_header {
-                let Some(&header) = input.first_chunk() else { break };
+                let Some(&header) = input.first_chunk() else {
+                    break;
+                };
                 drop(input.split_to(header.len()));
                 self.on_header(header);
                 continue;
@@ -70,7 +73,8 @@ impl Protocol for Connection {
                 Ok(None) => break,
                 Err(error) => {
                     self.fault(0, Fault::from(error));
-                    // Close without waiting for connection.close-ok: the start of the next frame cannot be found.
+                    // Close without waiting for connection.close-ok: the start of the next frame
+                    // cannot be found.
                     self.client.session.end(End::Refuse);
                 }
             }
@@ -80,22 +84,36 @@ impl Protocol for Connection {
 
     fn on_event(&mut self, event: Event) {
         if let Some(id) = event.channel() {
-            let Some(channel) = self.channels.get_mut(&id.number).filter(|channel| channel.id() == id) else { return };
+            let Some(channel) = self
+                .channels
+                .get_mut(&id.number)
+                .filter(|channel| channel.id() == id)
+            else {
+                return;
+            };
             let was_waiting = channel.is_waiting();
             match channel.on_event(&mut self.client, event) {
-                Ok(()) => self.resumable.extend((was_waiting && channel.can_resume()).then_some(id.number)),
+                Ok(()) => self
+                    .resumable
+                    .extend((was_waiting && channel.can_resume()).then_some(id.number)),
                 Err(fault) => self.fault(id.number, fault),
             }
             return;
         }
         match event {
-            Event::LoggedIn { channel_max, frame_max } => self.on_logged_in(channel_max, frame_max),
+            Event::LoggedIn {
+                channel_max,
+                frame_max,
+            } => self.on_logged_in(channel_max, frame_max),
             Event::LoginRefused(refusal) => self.on_login_refused(refusal),
             Event::Opened(result) => self.on_opened(result),
             Event::Renewed(result) => self.on_renewed(result),
             Event::Decided => {
                 if let Some((number, message)) = self.client.undecided.take()
-                    && let Some(channel) = self.channels.get(&number).filter(|channel| !channel.is_closing())
+                    && let Some(channel) = self
+                        .channels
+                        .get(&number)
+                        .filter(|channel| !channel.is_closing())
                     && let Err(fault) = channel.publish(&mut self.client, &message)
                 {
                     self.fault(number, fault);
@@ -127,8 +145,12 @@ impl Protocol for Connection {
                 self.run_channel(number, frame);
                 if !self.client.session.may_work() {
                     // A channel that waits is listed again when it gets its answer.
-                    self.resumable
-                        .extend(self.channels.get(&number).is_some_and(Channel::can_resume).then_some(number));
+                    self.resumable.extend(
+                        self.channels
+                            .get(&number)
+                            .is_some_and(Channel::can_resume)
+                            .then_some(number),
+                    );
                     break;
                 }
             }
@@ -153,8 +175,16 @@ impl Protocol for Connection {
     }
 
     fn buffered(&self) -> Buffered {
-        let undecided = self.client.undecided.as_ref().map_or(0, |(_, message)| message.size());
-        Buffered { unfinished: self.client.unfinished_bytes, held: self.held_bytes + undecided, declared: 0 }
+        let undecided = self
+            .client
+            .undecided
+            .as_ref()
+            .map_or(0, |(_, message)| message.size());
+        Buffered {
+            unfinished: self.client.unfinished_bytes,
+            held: self.held_bytes + undecided,
+            declared: 0,
+        }
     }
 
     fn details(&self) -> Details {
@@ -167,7 +197,10 @@ impl Protocol for Connection {
     }
 
     fn gauges(&self, channel: u16) -> ClientGauges {
-        self.channels.get(&channel).map(|channel| channel.describe().gauges).unwrap_or_default()
+        self.channels
+            .get(&channel)
+            .map(|channel| channel.describe().gauges)
+            .unwrap_or_default()
     }
 }
 
@@ -187,11 +220,16 @@ impl Connection {
         }
     }
 
-    /// The queues release the channels' messages and consumers when they are told that the session has ended.
+    /// The queues release the channels' messages and consumers when they are told that the session
+    /// has ended.
     fn drop_channels(&mut self) {
         self.channels.clear();
         self.pending_close = None;
-        (self.held_bytes, self.client.unfinished_bytes, self.client.undecided) = (0, 0, None);
+        (
+            self.held_bytes,
+            self.client.unfinished_bytes,
+            self.client.undecided,
+        ) = (0, 0, None);
     }
 
     fn on_frame(&mut self, frame: Frame) {
@@ -218,14 +256,26 @@ impl Connection {
                 self.on_channel_frame(frame);
             }
             Phase::Closing => {}
-            _ => self.fault(0, Fault::new(ReplyCode::ChannelError, "frame on a channel before connection.open")),
+            _ => self.fault(
+                0,
+                Fault::new(
+                    ReplyCode::ChannelError,
+                    "frame on a channel before connection.open",
+                ),
+            ),
         }
     }
 
-    /// Blocks the connection after this frame if it is part of a publish, so not even its first message is stored.
+    /// Blocks the connection after this frame if it is part of a publish, so not even its first
+    /// message is stored.
     #[cold]
     fn block_if_publishing(&mut self, frame: &Frame) {
-        let is_publish = || matches!(Method::decode(&frame.payload), Ok(Method::BasicPublish { .. }));
+        let is_publish = || {
+            matches!(
+                Method::decode(&frame.payload),
+                Ok(Method::BasicPublish { .. })
+            )
+        };
         if frame.kind == Kind::Body || (frame.kind == Kind::Method && is_publish()) {
             let reason = ShortStr::cut(self.client.session.block());
             if self.client.capabilities.connection_blocked {
@@ -274,8 +324,11 @@ impl Connection {
                 };
                 channel.release(&mut self.client);
                 self.client.session.drop_channel(channel.id());
-                // Frames that followed channel.close belong to a new channel that reuses this number.
-                let Some(first) = channel.held.pop_front() else { return };
+                // Frames that followed channel.close belong to a new channel that reuses this
+                // number.
+                let Some(first) = channel.held.pop_front() else {
+                    return;
+                };
                 self.held_bytes = self.held_bytes.saturating_sub(held_len(&first));
                 self.open_channel(&first);
                 if let Some(next) = self.channels.get_mut(&number) {
@@ -288,11 +341,16 @@ impl Connection {
 
     fn open_channel(&mut self, frame: &Frame) {
         let number = frame.channel;
-        let is_open =
-            frame.kind == Kind::Method && matches!(Method::decode(&frame.payload), Ok(Method::ChannelOpen {}));
+        let is_open = frame.kind == Kind::Method
+            && matches!(Method::decode(&frame.payload), Ok(Method::ChannelOpen {}));
         if !is_open {
-            let seen = peek_id(&frame.payload).filter(|_| frame.kind == Kind::Method).unwrap_or_default();
-            return self.fault(0, Fault::new(ReplyCode::ChannelError, "expected 'channel.open'").of(seen));
+            let seen = peek_id(&frame.payload)
+                .filter(|_| frame.kind == Kind::Method)
+                .unwrap_or_default();
+            return self.fault(
+                0,
+                Fault::new(ReplyCode::ChannelError, "expected 'channel.open'").of(seen),
+            );
         }
         if self.channels.len() >= usize::from(self.channel_max) {
             let text = format!(

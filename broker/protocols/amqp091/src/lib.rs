@@ -14,7 +14,11 @@ const OLD_HEADER: [u8; 8] = *b"AMQP\x01\x01\x00\x09";
 
 /// How a listener serves this protocol. It also answers clients of other revisions of 0-9.
 pub const OFFER: Offer = Offer {
-    name: &Name { label: "amqp091", title: "AMQP 0-9-1", version: "{0,9,1}" },
+    name: &Name {
+        label: "amqp091",
+        title: "AMQP 0-9-1",
+        version: "{0,9,1}",
+    },
     prefixes: &[b"AMQP\x00\x00\x09", &OLD_HEADER],
     start: |session| Box::new(Connection::new(session)),
 };

@@ -25,7 +25,10 @@ fn of_a_turn(body_len: usize, queues: usize) -> u64 {
     for queue in 0..queues {
         let name = format!("queue-{queue}");
         broker.send(publisher, 1, &declare(&name));
-        assert!(broker.view.queue("/", &name).is_some(), "{name} is declared");
+        assert!(
+            broker.view.queue("/", &name).is_some(),
+            "{name} is declared"
+        );
         bytes.extend(publishes(COUNT / queues, &name, body_len));
     }
     let connection = &mut broker.clients[publisher].core;
@@ -40,7 +43,12 @@ fn of_a_turn(body_len: usize, queues: usize) -> u64 {
             connection.end_turn(&mut broker.wire);
         });
         assert!(input.is_empty(), "whole frames are consumed");
-        let sent: usize = broker.wire.batches.drain(..).map(|(_, batch)| batch.len()).sum();
+        let sent: usize = broker
+            .wire
+            .batches
+            .drain(..)
+            .map(|(_, batch)| batch.len())
+            .sum();
         assert!(sent > COUNT * body_len, "the publishes are on their way");
         last = counted.count_total;
     }

@@ -1,7 +1,8 @@
-//! An AMQP 1.0 session: its windows and its links. It is called a channel here, because a `Session` is a whole client.
+//! An AMQP 1.0 session: its windows and its links. It is called a channel here, because a `Session`
+//! is a whole client.
 //!
-//! A channel makes one request to the session at a time, and holds its further frames until the answer has come. The
-//! broker uses the client's channel numbers and handles as its own.
+//! A channel makes one request to the session at a time, and holds its further frames until the
+//! answer has come. The broker uses the client's channel numbers and handles as its own.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -100,7 +101,8 @@ enum Waiting {
     Management(management::Call, u32),
     /// None: the client must read its answers before it gets more.
     Reader,
-    /// The step that waits for the user's backend, with the attach frame's body or with the message.
+    /// The step that waits for the user's backend, with the attach frame's body or with the
+    /// message.
     Undecided(Step, Bytes),
 }
 
@@ -130,7 +132,10 @@ impl Channel {
         Ok(Self {
             id: client.session.open_channel(number, true)?,
             windows: Windows::new(number, begin, client.session.is_alarmed()),
-            handle_max: begin.handle_max.unwrap_or(u32::MAX).min(client.session.limits().links_max - 1),
+            handle_max: begin
+                .handle_max
+                .unwrap_or(u32::MAX)
+                .min(client.session.limits().links_max - 1),
             links: BTreeMap::new(),
             consumers: BTreeMap::new(),
             unconfirmed: Unconfirmed::default(),
@@ -172,7 +177,8 @@ impl Channel {
         self.held = std::mem::take(&mut ended.held);
     }
 
-    /// Handles a frame, whose `body` is `performative` and then `payload`. An error ends the channel.
+    /// Handles a frame, whose `body` is `performative` and then `payload`. An error ends the
+    /// channel.
     pub(crate) fn on_frame(
         &mut self,
         client: &mut Client,
@@ -182,7 +188,9 @@ impl Channel {
     ) -> Result<(), Fault> {
         client.session.add_work(1);
         match performative {
-            Performative::Transfer(transfer) => self.on_transfer(client, transfer, body.slice_ref(payload)),
+            Performative::Transfer(transfer) => {
+                self.on_transfer(client, transfer, body.slice_ref(payload))
+            }
             Performative::Disposition(disposition) => self.on_disposition(client, disposition),
             Performative::Flow(flow) => self.on_flow(client, flow),
             Performative::Attach(attach) => self.on_attach(client, attach, body),
@@ -204,13 +212,21 @@ impl Channel {
                     self.on_answer(client, waiting, result)?;
                 }
             }
-            Event::Granted(_, consumer, ready) => self.update(client, consumer, |link| link.on_granted(ready)),
-            Event::Active(_, consumer, is_active) => self.update(client, consumer, |link| link.on_active(is_active)),
+            Event::Granted(_, consumer, ready) => {
+                self.update(client, consumer, |link| link.on_granted(ready))
+            }
+            Event::Active(_, consumer, is_active) => {
+                self.update(client, consumer, |link| link.on_active(is_active))
+            }
             Event::TimedOut(_, tags) => self.on_timed_out(client, tags),
             Event::Deliver(_, Parcel::Reply(reply)) => self.on_reply(client, reply)?,
             Event::ConsumerEnded(_, consumer, _, error) => {
                 if let Some(&handle) = self.consumers.get(&consumer) {
-                    self.detach(client, handle, &error.map_or_else(queue_deleted, Fault::from));
+                    self.detach(
+                        client,
+                        handle,
+                        &error.map_or_else(queue_deleted, Fault::from),
+                    );
                 }
             }
             _ => {}
@@ -242,20 +258,32 @@ impl Channel {
         Ok(())
     }
 
-    /// Repeats the step that has waited for the user's backend, if there is one. An error ends the channel.
+    /// Repeats the step that has waited for the user's backend, if there is one. An error ends the
+    /// channel.
     pub(crate) fn on_decided(&mut self, client: &mut Client) -> Result<(), Fault> {
-        match self.waiting.take_if(|waiting| matches!(waiting, Waiting::Undecided(..))) {
-            Some(Waiting::Undecided(Step::Attach, body)) => self.resume_attach(client, &body, Ok(Answer::Done)),
+        match self
+            .waiting
+            .take_if(|waiting| matches!(waiting, Waiting::Undecided(..)))
+        {
+            Some(Waiting::Undecided(Step::Attach, body)) => {
+                self.resume_attach(client, &body, Ok(Answer::Done))
+            }
             Some(Waiting::Undecided(Step::Publish(handle, delivery), message)) => {
                 self.receive(client, handle, |_, _| Ok(Some((delivery, message))))
             }
-            Some(Waiting::Undecided(Step::Request(handle), message)) => self.on_request(client, handle, &message),
+            Some(Waiting::Undecided(Step::Request(handle), message)) => {
+                self.on_request(client, handle, &message)
+            }
             _ => Ok(()),
         }
     }
 
     pub(crate) fn undecided_bytes(&self) -> usize {
-        if let Some(Waiting::Undecided(_, bytes)) = &self.waiting { bytes.len() } else { 0 }
+        if let Some(Waiting::Undecided(_, bytes)) = &self.waiting {
+            bytes.len()
+        } else {
+            0
+        }
     }
 
     fn on_flow(&mut self, client: &mut Client, flow: &Flow<'_>) -> Result<(), Fault> {
@@ -263,7 +291,12 @@ impl Channel {
         match flow.handle {
             None if flow.echo => self.windows.send_flow(client, Flow::default()),
             None => {}
-            Some(handle) => match &mut self.links.get_mut(&handle).ok_or_else(|| unattached(handle))?.role {
+            Some(handle) => match &mut self
+                .links
+                .get_mut(&handle)
+                .ok_or_else(|| unattached(handle))?
+                .role
+            {
                 Role::Incoming(link) => link.on_flow(client, &mut self.windows, flow),
                 Role::Outgoing(link) => link.on_flow(client, &self.windows, flow),
                 Role::Detached => {}
@@ -272,7 +305,8 @@ impl Channel {
         self.send_unsent(client)
     }
 
-    /// Tells the client the outcomes of its transfers, new credit, and an alarm that has begun or ended.
+    /// Tells the client the outcomes of its transfers, new credit, and an alarm that has begun or
+    /// ended.
     pub(crate) fn end_turn(&mut self, client: &mut Client) {
         if self.awaits_reader() && client.session.requests_max() > 0 {
             self.waiting = None;
@@ -289,8 +323,14 @@ impl Channel {
         tracing::debug!(peer = %client.session.endpoints().peer, channel = self.id.number, ?fault, "session ended");
         self.send_outcomes(client);
         client.session.close_channel(self.id, Outcome::Reject);
-        for queue in self.links.values().filter_map(|link| link.temporary.as_ref()) {
-            client.session.request(self.id, Request::DeleteTemporary(queue));
+        for queue in self
+            .links
+            .values()
+            .filter_map(|link| link.temporary.as_ref())
+        {
+            client
+                .session
+                .request(self.id, Request::DeleteTemporary(queue));
         }
         client.session.drop_channel(self.id);
         let error = fault.map(Fault::error);
@@ -307,11 +347,17 @@ impl Channel {
     }
 
     pub(crate) fn gauges(&self) -> ClientGauges {
-        ClientGauges { consumers: self.consumers.len() as u64, ..ClientGauges::default() }
+        ClientGauges {
+            consumers: self.consumers.len() as u64,
+            ..ClientGauges::default()
+        }
     }
 
     pub(crate) fn describe(&self, client: &Client) -> ChannelInfo {
-        let mut info = SessionInfo { handle_max: self.handle_max, ..self.windows.describe() };
+        let mut info = SessionInfo {
+            handle_max: self.handle_max,
+            ..self.windows.describe()
+        };
         for link in self.links.values() {
             let (links, own) = match &link.role {
                 Role::Incoming(incoming) => (&mut info.incoming_links, incoming.describe(client)),
@@ -319,7 +365,11 @@ impl Channel {
                 Role::Detached => continue,
             };
             let (name, address) = (link.name.clone(), link.address.clone());
-            links.push(LinkInfo { name, address, ..own });
+            links.push(LinkInfo {
+                name,
+                address,
+                ..own
+            });
         }
         ChannelInfo {
             number: self.id.number,
@@ -331,7 +381,10 @@ impl Channel {
 }
 
 fn unattached(handle: u32) -> Fault {
-    Fault::new(UNATTACHED_HANDLE, format!("no link has the handle {handle}"))
+    Fault::new(
+        UNATTACHED_HANDLE,
+        format!("no link has the handle {handle}"),
+    )
 }
 
 fn queue_deleted() -> Fault {

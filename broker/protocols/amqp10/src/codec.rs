@@ -1,4 +1,5 @@
-//! The wire format of AMQP 1.0 (parts 2, 3 and 5): frames and performatives, for both ends of a connection.
+//! The wire format of AMQP 1.0 (parts 2, 3 and 5): frames and performatives, for both ends of a
+//! connection.
 //!
 //! ```text
 //! socket bytes -> frame::decode -> Frame { kind, channel, body } -> Performative::decode -> performative, payload

@@ -12,8 +12,8 @@ use warren_session::session::{Buffered, End, Event, Name, Phase, Protocol, Sessi
 use crate::OFFER;
 use crate::channel::{Channel, Client};
 use crate::codec::fault::{
-    DECODE_ERROR, FRAME_SIZE_TOO_SMALL, FRAMING_ERROR, ILLEGAL_STATE, NOT_ALLOWED, RESOURCE_LIMIT_EXCEEDED,
-    UNAUTHORIZED_ACCESS,
+    DECODE_ERROR, FRAME_SIZE_TOO_SMALL, FRAMING_ERROR, ILLEGAL_STATE, NOT_ALLOWED,
+    RESOURCE_LIMIT_EXCEEDED, UNAUTHORIZED_ACCESS,
 };
 use crate::codec::performative::{Begin, Close, Open, SaslMechanisms, SaslOutcome};
 use crate::codec::{Fault, Frame, Performative, frame};
@@ -46,7 +46,8 @@ pub struct Connection {
     container_id: String,
     channel_max: u16,
     channels: BTreeMap<u16, Box<Channel>>,
-    /// The numbers of channels that have ended. Frames for them may have been on their way, and are ignored.
+    /// The numbers of channels that have ended. Frames for them may have been on their way, and are
+    /// ignored.
     ended: BTreeSet<u16>,
     /// The client has renewed its token, and not all links were checked again yet.
     has_unchecked_links: bool,
@@ -70,12 +71,17 @@ impl Protocol for Connection {
         while self.client.session.takes_input(input, frame::is_request) {
             let frame_max = match self.stage {
                 Stage::SaslHeader | Stage::AmqpHeader => {
-                    let Some(&header) = input.first_chunk() else { break };
+                    let Some(&header) = input.first_chunk() else {
+                        break;
+                    };
                     input.advance(header.len());
                     self.on_header(&header);
                     continue;
                 }
-                Stage::Login if self.client.session.limits().logins.chain != [BackendKind::Internal.into()] => {
+                Stage::Login
+                    if self.client.session.limits().logins.chain
+                        != [BackendKind::Internal.into()] =>
+                {
                     FRAME_MAX_TOKEN
                 }
                 Stage::Login | Stage::Open => FRAME_MAX_UNOPENED,
@@ -93,7 +99,8 @@ impl Protocol for Connection {
                 Ok(None) => break,
                 Err(fault) => {
                     self.close(&fault);
-                    // The start of the next frame cannot be found, so the client's close cannot be awaited.
+                    // The start of the next frame cannot be found, so the client's close cannot be
+                    // awaited.
                     self.client.session.end(End::Refuse);
                 }
             }
@@ -103,7 +110,10 @@ impl Protocol for Connection {
 
     fn on_event(&mut self, event: Event) {
         if let Some(id) = event.channel() {
-            if let Some(channel) = self.channels.get_mut(&id.number).filter(|channel| channel.id == id)
+            if let Some(channel) = self
+                .channels
+                .get_mut(&id.number)
+                .filter(|channel| channel.id == id)
                 && let Err(fault) = channel.on_event(&mut self.client, event)
             {
                 self.end(id.number, Some(&fault));
@@ -124,7 +134,9 @@ impl Protocol for Connection {
             Event::Opened(Ok(())) => self.send_open(),
             Event::Opened(Err(refusal)) | Event::Close(refusal) => self.close(&refusal.into()),
             Event::Renewed(Ok(())) => self.check_access(),
-            Event::Renewed(Err(refusal)) => self.close(&Fault::new(UNAUTHORIZED_ACCESS, refusal.text)),
+            Event::Renewed(Err(refusal)) => {
+                self.close(&Fault::new(UNAUTHORIZED_ACCESS, refusal.text))
+            }
             Event::Decided => {
                 if self.has_unchecked_links {
                     self.check_access();
@@ -145,7 +157,10 @@ impl Protocol for Connection {
 
     fn finish_work(&mut self) {
         while self.client.session.may_work()
-            && let Some((&number, channel)) = self.channels.iter_mut().find(|(_, channel)| channel.can_resume())
+            && let Some((&number, channel)) = self
+                .channels
+                .iter_mut()
+                .find(|(_, channel)| channel.can_resume())
             && let Some(body) = channel.take_held(&mut self.client)
         {
             self.run(number, &body, false);
@@ -161,12 +176,22 @@ impl Protocol for Connection {
     }
 
     fn poll_ms(&self) -> Option<u64> {
-        self.channels.values().any(|channel| channel.awaits_reader()).then_some(READER_POLL_MS)
+        self.channels
+            .values()
+            .any(|channel| channel.awaits_reader())
+            .then_some(READER_POLL_MS)
     }
 
     fn buffered(&self) -> Buffered {
-        let undecided: usize = self.channels.values().map(|channel| channel.undecided_bytes()).sum();
-        Buffered { held: self.client.buffered.held + undecided, ..self.client.buffered }
+        let undecided: usize = self
+            .channels
+            .values()
+            .map(|channel| channel.undecided_bytes())
+            .sum();
+        Buffered {
+            held: self.client.buffered.held + undecided,
+            ..self.client.buffered
+        }
     }
 
     fn details(&self) -> Details {
@@ -175,13 +200,18 @@ impl Protocol for Connection {
             frame_max: self.client.frame_max,
             channel_max: self.channel_max,
             container_id: self.container_id.clone(),
-            channels: channels.map(|channel| channel.describe(&self.client)).collect(),
+            channels: channels
+                .map(|channel| channel.describe(&self.client))
+                .collect(),
             ..Details::default()
         }
     }
 
     fn gauges(&self, channel: u16) -> ClientGauges {
-        self.channels.get(&channel).map(|channel| channel.gauges()).unwrap_or_default()
+        self.channels
+            .get(&channel)
+            .map(|channel| channel.gauges())
+            .unwrap_or_default()
     }
 }
 
@@ -212,20 +242,28 @@ impl Connection {
         self.stage = next;
         if next == Stage::Login {
             let offered = session.greeting().mechanisms;
-            let names = Writer::collect(|out| out.symbols(offered.into_iter().map(Mechanism::name)));
+            let names =
+                Writer::collect(|out| out.symbols(offered.into_iter().map(Mechanism::name)));
             let mechanisms = Value::of(&names);
             self.client.send(0, &SaslMechanisms { mechanisms });
         }
     }
 
     fn on_frame(&mut self, frame: &Frame) {
-        let expected = if self.stage == Stage::Login { frame::SASL } else { frame::AMQP };
+        let expected = if self.stage == Stage::Login {
+            frame::SASL
+        } else {
+            frame::AMQP
+        };
         if frame.body.is_empty() {
             // A heartbeat.
         } else if frame.kind == expected {
             self.run(frame.channel, &frame.body, true);
         } else {
-            self.close(&Fault::new(FRAMING_ERROR, format!("unexpected frame type {}", frame.kind)));
+            self.close(&Fault::new(
+                FRAMING_ERROR,
+                format!("unexpected frame type {}", frame.kind),
+            ));
         }
     }
 
@@ -248,23 +286,36 @@ impl Connection {
             (Phase::Tuning, Performative::Open(open)) => self.on_open(open)?,
             (Phase::Closing, Performative::Close(_)) => session.end(End::AfterOutput),
             (Phase::Closing, _) => {}
-            (_, Performative::Unknown) => return Err(Fault::new(DECODE_ERROR, "unknown performative")),
+            (_, Performative::Unknown) => {
+                return Err(Fault::new(DECODE_ERROR, "unknown performative"));
+            }
             (Phase::Running, Performative::Close(_)) => {
                 self.stage = Stage::Channels;
                 self.answer_close();
             }
-            (Phase::Running, Performative::Open(_)) => return Err(Fault::new(ILLEGAL_STATE, "a second open")),
+            (Phase::Running, Performative::Open(_)) => {
+                return Err(Fault::new(ILLEGAL_STATE, "a second open"));
+            }
             (Phase::Running, _) => match (self.channels.get_mut(&number), &performative) {
-                (Some(channel), _) if is_new && channel.must_hold() => channel.hold(&mut self.client, body),
+                (Some(channel), _) if is_new && channel.must_hold() => {
+                    channel.hold(&mut self.client, body)
+                }
                 (Some(_), Performative::End(_)) => self.end(number, None),
                 (Some(channel), _) => {
-                    if let Err(fault) = channel.on_frame(&mut self.client, &performative, body, payload) {
+                    if let Err(fault) =
+                        channel.on_frame(&mut self.client, &performative, body, payload)
+                    {
                         self.end(number, Some(&fault));
                     }
                 }
                 (None, Performative::Begin(begin)) => self.begin(number, begin)?,
                 (None, _) if self.ended.contains(&number) => {}
-                (None, _) => return Err(Fault::new(ILLEGAL_STATE, format!("no session on channel {number}"))),
+                (None, _) => {
+                    return Err(Fault::new(
+                        ILLEGAL_STATE,
+                        format!("no session on channel {number}"),
+                    ));
+                }
             },
             _ => return Err(Fault::new(ILLEGAL_STATE, "unexpected frame before open")),
         }
@@ -272,9 +323,15 @@ impl Connection {
     }
 
     fn on_open(&mut self, open: &Open<'_>) -> Result<(), Fault> {
-        let (frame_max, idle_ms) = (open.max_frame_size.unwrap_or(u32::MAX), open.idle_time_out.unwrap_or(0));
+        let (frame_max, idle_ms) = (
+            open.max_frame_size.unwrap_or(u32::MAX),
+            open.idle_time_out.unwrap_or(0),
+        );
         if frame_max < frame::SIZE_MIN {
-            let text = format!("max-frame-size ({frame_max} bytes) < minimum ({} bytes)", frame::SIZE_MIN);
+            let text = format!(
+                "max-frame-size ({frame_max} bytes) < minimum ({} bytes)",
+                frame::SIZE_MIN
+            );
             return Err(Fault::new(FRAME_SIZE_TOO_SMALL, text));
         }
         if (1..IDLE_TIMEOUT_MS_MIN).contains(&idle_ms) {
@@ -286,7 +343,10 @@ impl Connection {
         self.container_id = open.container_id.unwrap_or_default().to_owned();
         let session = &mut self.client.session;
         session.introduce(&convert::to_table(open.properties))?;
-        session.tune(u64::from(session.limits().heartbeat_s) * 1_000, idle_ms.into());
+        session.tune(
+            u64::from(session.limits().heartbeat_s) * 1_000,
+            idle_ms.into(),
+        );
         let named = open.hostname.and_then(|name| name.strip_prefix("vhost:"));
         let vhost = named.unwrap_or(&session.limits().default_vhost).to_owned();
         session.open(&vhost);
@@ -298,11 +358,15 @@ impl Connection {
         let session = &mut self.client.session;
         let greeting = session.greeting();
         let limits = session.limits();
-        let capabilities = Writer::collect(|out| out.symbols(["LINK_PAIR_V1_0", "ANONYMOUS-RELAY"]));
+        let capabilities =
+            Writer::collect(|out| out.symbols(["LINK_PAIR_V1_0", "ANONYMOUS-RELAY"]));
         let properties = Writer::collect(|out| {
             out.map(|map| {
                 map.symbol_key("node").put(&*limits.node_name);
-                greeting.properties.iter().for_each(|(key, text)| map.symbol_key(key).put(&**text));
+                greeting
+                    .properties
+                    .iter()
+                    .for_each(|(key, text)| map.symbol_key(key).put(&**text));
             });
         });
         let open = Open {
@@ -319,7 +383,10 @@ impl Connection {
 
     fn begin(&mut self, number: u16, begin: &Begin) -> Result<(), Fault> {
         if number > self.channel_max {
-            let text = format!("channel number ({number}) exceeds maximum channel number ({})", self.channel_max);
+            let text = format!(
+                "channel number ({number}) exceeds maximum channel number ({})",
+                self.channel_max
+            );
             return Err(Fault::new(FRAMING_ERROR, text));
         }
         let channel = Channel::begin(&mut self.client, number, begin)?;
@@ -355,9 +422,13 @@ impl Connection {
     }
 
     /// Ends the channels for which `act` fails.
-    fn each_channel(&mut self, mut act: impl FnMut(&mut Channel, &mut Client) -> Result<(), Fault>) {
+    fn each_channel(
+        &mut self,
+        mut act: impl FnMut(&mut Channel, &mut Client) -> Result<(), Fault>,
+    ) {
         let channels = self.channels.iter_mut();
-        let failed = channels.filter_map(|(number, channel)| Some((*number, act(channel, &mut self.client).err()?)));
+        let failed = channels
+            .filter_map(|(number, channel)| Some((*number, act(channel, &mut self.client).err()?)));
         for (number, fault) in failed.collect::<Vec<_>>() {
             self.end(number, Some(&fault));
         }
@@ -365,7 +436,9 @@ impl Connection {
 
     /// Whether the client has sent close, and no channel holds an earlier frame.
     fn is_close_due(&self) -> bool {
-        self.stage == Stage::Channels && self.client.buffered.held == 0 && self.client.session.phase() == Phase::Running
+        self.stage == Stage::Channels
+            && self.client.buffered.held == 0
+            && self.client.session.phase() == Phase::Running
     }
 
     fn answer_close(&mut self) {
@@ -382,7 +455,8 @@ impl Connection {
         if self.client.session.phase().is_told_of_faults() {
             tracing::warn!(peer = %self.client.session.endpoints().peer, %fault, "connection closed");
             if self.stage == Stage::Open {
-                // A close may only follow an open, which clients take for success: they would reconnect for ever.
+                // A close may only follow an open, which clients take for success: they would
+                // reconnect for ever.
                 return self.client.session.end(End::Refuse);
             }
             let error = Some(fault.error());
@@ -392,7 +466,8 @@ impl Connection {
         self.drop_channels();
     }
 
-    /// The queues release the channels' messages and consumers when they are told that the session has ended.
+    /// The queues release the channels' messages and consumers when they are told that the session
+    /// has ended.
     fn drop_channels(&mut self) {
         for channel in std::mem::take(&mut self.channels).into_values() {
             channel.forget(&mut self.client);

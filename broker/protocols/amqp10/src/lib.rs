@@ -20,7 +20,11 @@ mod management;
 
 /// How a listener serves this protocol. It answers any first bytes, so it is the last of its port.
 pub const OFFER: Offer = Offer {
-    name: &Name { label: "amqp10", title: "AMQP 1-0", version: "{1, 0}" },
+    name: &Name {
+        label: "amqp10",
+        title: "AMQP 1-0",
+        version: "{1, 0}",
+    },
     prefixes: &[b""],
     start: |session| Box::new(Connection::new(session)),
 };

@@ -1,14 +1,19 @@
 //! RabbitMQ's management node, through which its clients declare queues, exchanges and bindings.
 //!
-//! A request is HTTP in a message: `subject` is the method, `to` the path, and the body one value. The answer's
-//! `subject` is the status. It travels on the link that has the same name as the request's.
+//! A request is HTTP in a message: `subject` is the method, `to` the path, and the body one value.
+//! The answer's `subject` is the status. It travels on the link that has the same name as the
+//! request's.
 
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use warren_machines::client::ChannelId;
-use warren_machines::metadata::{Binding, Destination, Kind, Placement, Resource, check_exchange_name};
-use warren_model::amqp10::sections::{APPLICATION_PROPERTIES, PROPERTIES, Property, Sections, VALUE};
+use warren_machines::metadata::{
+    Binding, Destination, Kind, Placement, Resource, check_exchange_name,
+};
+use warren_model::amqp10::sections::{
+    APPLICATION_PROPERTIES, PROPERTIES, Property, Sections, VALUE,
+};
 use warren_model::amqp10::{Value, Writer, address, convert};
 use warren_model::name::fnv;
 use warren_model::name::percent_decode;
@@ -51,23 +56,37 @@ fn bad(text: impl Into<String>) -> Refusal {
 
 impl Call {
     /// Returns whether the channel has to wait for the session's answer.
-    pub(crate) fn start(&mut self, session: &mut Session, channel: ChannelId, message: &[u8]) -> Result<bool, Refusal> {
+    pub(crate) fn start(
+        &mut self,
+        session: &mut Session,
+        channel: ChannelId,
+        message: &[u8],
+    ) -> Result<bool, Refusal> {
         let malformed = |error| bad(format!("failed to parse request: {error}"));
         // RabbitMQ's Python client puts a null body before the properties.
-        let reordered = message.strip_prefix(NULL_BODY).map(|head| [head, NULL_BODY].concat());
-        let sections = Sections::read(reordered.as_deref().unwrap_or(message)).map_err(malformed)?;
+        let reordered = message
+            .strip_prefix(NULL_BODY)
+            .map(|head| [head, NULL_BODY].concat());
+        let sections =
+            Sections::read(reordered.as_deref().unwrap_or(message)).map_err(malformed)?;
         sections.property(Property::MessageId).encode(&mut self.id);
         let body = sections.body.all(VALUE).next().unwrap_or_default();
         session.add_work(body.check().map_err(malformed)?);
-        let [method, to] =
-            [Property::Subject, Property::To].map(|name| sections.property(name).as_str().unwrap_or_default());
+        let [method, to] = [Property::Subject, Property::To]
+            .map(|name| sections.property(name).as_str().unwrap_or_default());
         let (path, query) = to.split_once('?').unwrap_or((to, ""));
-        let segments: Vec<&str> = path.strip_prefix('/').unwrap_or(path).splitn(4, '/').collect();
+        let segments: Vec<&str> = path
+            .strip_prefix('/')
+            .unwrap_or(path)
+            .splitn(4, '/')
+            .collect();
         let (name, binding, arguments);
         let request = match (method, &segments[..]) {
             // The query may be meant as a condition.
             ("DELETE", ["queues" | "exchanges", ..]) if !query.is_empty() => {
-                return Err(bad(format!("DELETE takes no parameters, but has '{query}'")));
+                return Err(bad(format!(
+                    "DELETE takes no parameters, but has '{query}'"
+                )));
             }
             ("GET", ["queues", encoded]) => {
                 name = decode(encoded)?;
@@ -76,7 +95,12 @@ impl Call {
             }
             ("PUT", ["queues", encoded]) => {
                 name = decode(encoded)?;
-                let fields = Fields::of(body, "queue property", &["durable", "exclusive", "auto_delete"], &[])?;
+                let fields = Fields::of(
+                    body,
+                    "queue property",
+                    &["durable", "exclusive", "auto_delete"],
+                    &[],
+                )?;
                 if one_line(&name)?.is_empty() {
                     return Err(bad("declare queue with empty name not allowed"));
                 }
@@ -85,9 +109,19 @@ impl Call {
                     self.asked = Asked::NewQueue;
                 }
                 arguments = fields.arguments();
-                let [durable, exclusive, auto_delete] = fields.flags(["durable", "exclusive", "auto_delete"]);
-                let new = NewQueue { name: &name, durable, exclusive, auto_delete, arguments: &arguments };
-                Request::DeclareQueue { new, is_counted: true }
+                let [durable, exclusive, auto_delete] =
+                    fields.flags(["durable", "exclusive", "auto_delete"]);
+                let new = NewQueue {
+                    name: &name,
+                    durable,
+                    exclusive,
+                    auto_delete,
+                    arguments: &arguments,
+                };
+                Request::DeclareQueue {
+                    new,
+                    is_counted: true,
+                }
             }
             ("DELETE", ["queues", encoded]) => {
                 name = decode(encoded)?;
@@ -100,56 +134,118 @@ impl Call {
             }
             ("PUT", ["exchanges", encoded]) => {
                 name = decode(encoded)?;
-                let fields = Fields::of(body, "exchange property", &["durable", "auto_delete", "internal"], &["type"])?;
+                let fields = Fields::of(
+                    body,
+                    "exchange property",
+                    &["durable", "auto_delete", "internal"],
+                    &["type"],
+                )?;
                 (self.asked, arguments) = (Asked::Exchange(name.clone()), fields.arguments());
-                let [durable, auto_delete, internal] = fields.flags(["durable", "auto_delete", "internal"]);
-                let (name, kind, arguments) = (one_line(&name)?, fields.text("type").unwrap_or("direct"), &arguments);
-                Request::DeclareExchange(NewExchange { name, kind, durable, auto_delete, internal, arguments })
+                let [durable, auto_delete, internal] =
+                    fields.flags(["durable", "auto_delete", "internal"]);
+                let (name, kind, arguments) = (
+                    one_line(&name)?,
+                    fields.text("type").unwrap_or("direct"),
+                    &arguments,
+                );
+                Request::DeclareExchange(NewExchange {
+                    name,
+                    kind,
+                    durable,
+                    auto_delete,
+                    internal,
+                    arguments,
+                })
             }
             ("DELETE", ["exchanges", encoded]) => {
                 name = decode(encoded)?;
                 check_prefix(&name, Resource::exchange(session.vhost(), &name))?;
-                Request::DeleteExchange { name: one_line(&name)?, if_unused: false }
+                Request::DeleteExchange {
+                    name: one_line(&name)?,
+                    if_unused: false,
+                }
             }
             ("POST", ["bindings"]) => {
-                let keys = ["source", "destination_queue", "destination_exchange", "binding_key"];
+                let keys = [
+                    "source",
+                    "destination_queue",
+                    "destination_exchange",
+                    "binding_key",
+                ];
                 let fields = Fields::of(body, "binding field", &[], &keys)?;
                 let (source, destination, key) = ends(keys.map(|key| fields.text(key)))?;
                 (self.asked, arguments) = (Asked::Bind, fields.arguments());
-                Request::Bind { source, destination, key, arguments: &arguments, is_bound: true }
+                Request::Bind {
+                    source,
+                    destination,
+                    key,
+                    arguments: &arguments,
+                    is_bound: true,
+                }
             }
             ("GET", ["bindings"]) => {
-                self.asked = Asked::Bindings(find_bindings(session, &query.replace('+', " "), '&')?);
+                self.asked =
+                    Asked::Bindings(find_bindings(session, &query.replace('+', " "), '&')?);
                 return Ok(false);
             }
             ("DELETE", ["bindings", which]) => {
                 self.asked = Asked::Bind;
                 let wanted = parameter(which, ';', "args").unwrap_or_default();
-                let mut all = find_bindings(session, which, ';')?.into_iter().map(|it| (it.arguments.unpack(), it));
-                let Some(found) = all.find(|(arguments, _)| digest(arguments) == wanted) else { return Ok(false) };
+                let mut all = find_bindings(session, which, ';')?
+                    .into_iter()
+                    .map(|it| (it.arguments.unpack(), it));
+                let Some(found) = all.find(|(arguments, _)| digest(arguments) == wanted) else {
+                    return Ok(false);
+                };
                 (arguments, binding) = found;
-                let (source, destination, key) = (&*binding.source, binding.destination.clone(), &*binding.routing_key);
-                Request::Bind { source, destination, key, arguments: &arguments, is_bound: false }
+                let (source, destination, key) = (
+                    &*binding.source,
+                    binding.destination.clone(),
+                    &*binding.routing_key,
+                );
+                Request::Bind {
+                    source,
+                    destination,
+                    key,
+                    arguments: &arguments,
+                    is_bound: false,
+                }
             }
             ("PUT", ["auth", "tokens"]) => {
                 // As in RabbitMQ, the request succeeds, and a bad token then closes the connection.
-                let token =
-                    if let Value::Binary(token) = body { token } else { body.as_str().unwrap_or_default().as_bytes() };
+                let token = if let Value::Binary(token) = body {
+                    token
+                } else {
+                    body.as_str().unwrap_or_default().as_bytes()
+                };
                 session.renew(token, false);
                 return Ok(false);
             }
-            (_, ["queues" | "exchanges" | "bindings", _] | ["queues", _, "messages"] | ["bindings"]) => {
+            (
+                _,
+                ["queues" | "exchanges" | "bindings", _] | ["queues", _, "messages"] | ["bindings"],
+            ) => {
                 self.asked = Asked::UnknownMethod;
                 return Err(bad(format!("method '{method}' not allowed for '{path}'")));
             }
-            _ => return Err(Refusal::new(Reason::NotFound, format!("unknown path '{path}'"))),
+            _ => {
+                return Err(Refusal::new(
+                    Reason::NotFound,
+                    format!("unknown path '{path}'"),
+                ));
+            }
         };
         session.request(channel, request);
         Ok(true)
     }
 
-    /// The message that answers the request. A missing permission is not answered, but ends the AMQP 1.0 session.
-    pub(crate) fn answer(self, session: &mut Session, result: Result<Answer, Refusal>) -> Result<Bytes, Refusal> {
+    /// The message that answers the request. A missing permission is not answered, but ends the
+    /// AMQP 1.0 session.
+    pub(crate) fn answer(
+        self,
+        session: &mut Session,
+        result: Result<Answer, Refusal>,
+    ) -> Result<Bytes, Refusal> {
         let mut body = BytesMut::new();
         let out = &mut Writer::new(&mut body);
         let status = match (result, &self.asked) {
@@ -158,20 +254,37 @@ impl Call {
                 out.put(&*text);
                 status
             }
-            (Ok(Answer::Queue { name, ready, consumers, leader }), asked) => {
+            (
+                Ok(Answer::Queue {
+                    name,
+                    ready,
+                    consumers,
+                    leader,
+                }),
+                asked,
+            ) => {
                 out.map(|map| {
                     map.string_key("message_count").put(ready);
-                    map.string_key("consumer_count").put(u32::try_from(consumers).unwrap_or(u32::MAX));
+                    map.string_key("consumer_count")
+                        .put(u32::try_from(consumers).unwrap_or(u32::MAX));
                     put_queue(map, session, &name, leader);
                 });
-                if matches!(asked, Asked::NewQueue) { "201" } else { "200" }
+                if matches!(asked, Asked::NewQueue) {
+                    "201"
+                } else {
+                    "200"
+                }
             }
             (Ok(Answer::Purged(count) | Answer::Deleted(count)), _) => {
                 out.map(|map| map.string_key("message_count").put(count));
                 "200"
             }
             (Ok(_), Asked::Bindings(bindings)) => {
-                out.list(|list| bindings.iter().for_each(|binding| list.map(|map| put_binding(map, binding))));
+                out.list(|list| {
+                    bindings
+                        .iter()
+                        .for_each(|binding| list.map(|map| put_binding(map, binding)))
+                });
                 "200"
             }
             (Ok(_), _) => "204",
@@ -179,8 +292,10 @@ impl Call {
         let none = Value::Null;
         let properties = [none, none, none, status.into(), none, Value::of(&self.id)];
         let message = Writer::collect(|out| {
-            out.described(PROPERTIES).list(|list| properties.into_iter().for_each(|field| list.put(field)));
-            out.described(APPLICATION_PROPERTIES).map(|map| map.string_key("http:response").put("1.1"));
+            out.described(PROPERTIES)
+                .list(|list| properties.into_iter().for_each(|field| list.put(field)));
+            out.described(APPLICATION_PROPERTIES)
+                .map(|map| map.string_key("http:response").put("1.1"));
             out.described(VALUE).put(Value::of(&body));
         });
         Ok(message.freeze())
@@ -189,14 +304,25 @@ impl Call {
     fn refused(&self, vhost: &str, refusal: Refusal) -> Result<(&'static str, String), Refusal> {
         let queue = |name| Resource::queue(vhost, name);
         let status = match (refusal.reason, &self.asked) {
-            (Reason::AccessRefused | Reason::Expired | Reason::Undecided, _) => return Err(refusal),
-            (Reason::NotFound, Asked::Queue(name)) => return Ok(("404", format!("{} not found", queue(name)))),
+            (Reason::AccessRefused | Reason::Expired | Reason::Undecided, _) => {
+                return Err(refusal);
+            }
+            (Reason::NotFound, Asked::Queue(name)) => {
+                return Ok(("404", format!("{} not found", queue(name))));
+            }
             (Reason::NotSupported, Asked::Purge(name)) => {
                 return Ok(("400", format!("purge not supported by {}", queue(name))));
             }
-            // The built-in exchanges may be declared again, so the prefix alone is no reason to refuse.
+            // The built-in exchanges may be declared again, so the prefix alone is no reason to
+            // refuse.
             (Reason::Forbidden, Asked::Exchange(name)) => {
-                return Ok(("403", check_prefix(name, Resource::exchange(vhost, name)).err().unwrap_or(refusal).text));
+                return Ok((
+                    "403",
+                    check_prefix(name, Resource::exchange(vhost, name))
+                        .err()
+                        .unwrap_or(refusal)
+                        .text,
+                ));
             }
             (_, Asked::UnknownMethod) => "405",
             (Reason::NotFound, Asked::Bind)
@@ -239,7 +365,11 @@ impl<'a> Fields<'a> {
 
     /// Of the flags that are not given, only `durable` is set.
     fn flags(&self, keys: [&str; 3]) -> [bool; 3] {
-        keys.map(|key| self.0.get(key).map_or(key == "durable", |value| value == Value::Bool(true)))
+        keys.map(|key| {
+            self.0
+                .get(key)
+                .map_or(key == "durable", |value| value == Value::Bool(true))
+        })
     }
 
     fn text(&self, key: &str) -> Option<&'a str> {
@@ -253,7 +383,11 @@ impl<'a> Fields<'a> {
 
 fn decode(segment: &str) -> Result<String, Refusal> {
     let name = percent_decode(segment).filter(|name| name.len() <= LEN_MAX);
-    name.ok_or_else(|| bad(format!("'{segment}' is not a percent-encoded name of up to {LEN_MAX} bytes")))
+    name.ok_or_else(|| {
+        bad(format!(
+            "'{segment}' is not a percent-encoded name of up to {LEN_MAX} bytes"
+        ))
+    })
 }
 
 fn check_prefix(name: &str, resource: Resource) -> Result<(), Refusal> {
@@ -266,33 +400,50 @@ fn check_prefix(name: &str, resource: Resource) -> Result<(), Refusal> {
 
 fn one_line(name: &str) -> Result<&str, Refusal> {
     match name.contains(['\r', '\n']) {
-        true => Err(bad(format!("Bad name '{name}': line feed and carriage return characters not allowed"))),
+        true => Err(bad(format!(
+            "Bad name '{name}': line feed and carriage return characters not allowed"
+        ))),
         false => Ok(name),
     }
 }
 
-/// Writes a queue's settings and nodes. A name for direct replies is described as an exclusive queue.
+/// Writes a queue's settings and nodes. A name for direct replies is described as an exclusive
+/// queue.
 fn put_queue(map: &mut Writer<'_>, session: &mut Session, name: &str, known_leader: Option<u64>) {
     let catalog = session.catalog();
     let queue = catalog.queue(session.vhost(), name);
     let node = |id: &u64| Some(&*catalog.node(*id)?.name);
     let (leader, replicas): (_, Vec<&str>) = match queue.map(|queue| &queue.placement) {
-        Some(Placement::Replicated { leader, replicas, .. }) => {
-            (node(&known_leader.unwrap_or(*leader)), replicas.iter().filter_map(node).collect())
+        Some(Placement::Replicated {
+            leader, replicas, ..
+        }) => (
+            node(&known_leader.unwrap_or(*leader)),
+            replicas.iter().filter_map(node).collect(),
+        ),
+        Some(Placement::Transient { home }) => {
+            (node(&home.node), node(&home.node).into_iter().collect())
         }
-        Some(Placement::Transient { home }) => (node(&home.node), node(&home.node).into_iter().collect()),
-        None => (Some(&*session.limits().node_name), vec![&session.limits().node_name]),
+        None => (
+            Some(&*session.limits().node_name),
+            vec![&session.limits().node_name],
+        ),
     };
     let (kind, [durable, auto_delete, exclusive], mut arguments) = match &queue {
         Some(queue) => (
             queue.kind,
-            [queue.declared_durable, queue.auto_delete, queue.exclusive_owner.is_some()],
+            [
+                queue.declared_durable,
+                queue.auto_delete,
+                queue.exclusive_owner.is_some(),
+            ],
             queue.arguments.unpack(),
         ),
         None => (Kind::Classic, [false, true, true], Table::new()),
     };
-    // RabbitMQ adds the type to a client's declaration, but the queue of a dynamic terminus has no arguments.
-    if queue.is_some() && !name.starts_with(TEMPORARY_PREFIX) && !arguments.contains("x-queue-type") {
+    // RabbitMQ adds the type to a client's declaration, but the queue of a dynamic terminus has no
+    // arguments.
+    if queue.is_some() && !name.starts_with(TEMPORARY_PREFIX) && !arguments.contains("x-queue-type")
+    {
         arguments.insert("x-queue-type", types::Value::LongStr(kind.name().into()));
     }
     map.string_key("name").put(name);
@@ -306,11 +457,16 @@ fn put_queue(map: &mut Writer<'_>, session: &mut Session, name: &str, known_lead
     map.string_key("replicas").strings(replicas);
 }
 
-/// A binding's source, destination and key, from its source, destination queue, destination exchange and key.
+/// A binding's source, destination and key, from its source, destination queue, destination
+/// exchange and key.
 fn ends(names: [Option<&str>; 4]) -> Result<(&str, Destination, &str), Refusal> {
     match names {
-        [Some(source), Some(queue), _, Some(key)] => Ok((source, Destination::Queue(queue.into()), key)),
-        [Some(source), _, Some(exchange), Some(key)] => Ok((source, Destination::Exchange(exchange.into()), key)),
+        [Some(source), Some(queue), _, Some(key)] => {
+            Ok((source, Destination::Queue(queue.into()), key))
+        }
+        [Some(source), _, Some(exchange), Some(key)] => {
+            Ok((source, Destination::Exchange(exchange.into()), key))
+        }
         _ => Err(bad("a binding needs a source, a destination and a key")),
     }
 }
@@ -321,22 +477,40 @@ fn parameter<'a>(parameters: &'a str, separator: char, name: &str) -> Option<&'a
 }
 
 /// The bindings that differ only in their arguments. Needs the permissions to add one.
-fn find_bindings(session: &mut Session, parameters: &str, separator: char) -> Result<Vec<Arc<Binding>>, Refusal> {
-    let read = |name| parameter(parameters, separator, name).map(decode).transpose();
+fn find_bindings(
+    session: &mut Session,
+    parameters: &str,
+    separator: char,
+) -> Result<Vec<Arc<Binding>>, Refusal> {
+    let read = |name| {
+        parameter(parameters, separator, name)
+            .map(decode)
+            .transpose()
+    };
     let names = [read("src")?, read("dstq")?, read("dste")?, read("key")?];
     let (source, destination, key) = ends(names.each_ref().map(Option::as_deref))?;
     check_exchange_name(source)?;
     session.check(Need::Binding(source, &destination, key))?;
     let (catalog, mut steps) = (session.catalog(), 0);
-    let all = catalog.bindings_to(session.vhost(), &destination).inspect(|_| steps += 1);
-    let found: Vec<_> = all.filter(|it| *it.source == *source && *it.routing_key == *key).cloned().collect();
+    let all = catalog
+        .bindings_to(session.vhost(), &destination)
+        .inspect(|_| steps += 1);
+    let found: Vec<_> = all
+        .filter(|it| *it.source == *source && *it.routing_key == *key)
+        .cloned()
+        .collect();
     session.add_work(steps);
     // They are all decoded in one step, and go into one answer.
-    let bytes: usize = found.iter().map(|binding| parameters.len() + binding.arguments.encoded_len()).sum();
+    let bytes: usize = found
+        .iter()
+        .map(|binding| parameters.len() + binding.arguments.encoded_len())
+        .sum();
     let max = session.limits().output_bytes_max;
     if bytes > max {
-        let text =
-            format!("the bindings with this key take {bytes} bytes, more than the {max} that a request may read");
+        let text = format!(
+            "the bindings with this key take {bytes} bytes, more than the {max} that a request may \
+             read"
+        );
         return Err(Refusal::new(Reason::Exhausted, text));
     }
     session.add_work(bytes);
@@ -353,12 +527,22 @@ fn digest(arguments: &Table) -> String {
 
 fn put_binding(map: &mut Writer<'_>, binding: &Binding) {
     let (kind, arguments) = (binding.destination.kind(), binding.arguments.unpack());
-    let names = [&*binding.source, binding.destination.name(), &*binding.routing_key];
-    for (key, name) in ["source", &format!("destination_{kind}"), "binding_key"].into_iter().zip(names) {
+    let names = [
+        &*binding.source,
+        binding.destination.name(),
+        &*binding.routing_key,
+    ];
+    for (key, name) in ["source", &format!("destination_{kind}"), "binding_key"]
+        .into_iter()
+        .zip(names)
+    {
         map.string_key(key).put(name);
     }
     convert::put_table(map.string_key("arguments"), &arguments);
     let ([source, destination, key], digest) = (names.map(address::encode), digest(&arguments));
-    let location = format!("/bindings/src={source};dst{}={destination};key={key};args={digest}", &kind[..1]);
+    let location = format!(
+        "/bindings/src={source};dst{}={destination};key={key};args={digest}",
+        &kind[..1]
+    );
     map.string_key("location").put(&*location);
 }

@@ -1,4 +1,5 @@
-//! What a protocol adds to Warren. Its crate exports one [`Descriptor`], and `broker/src/protocols.rs` lists them.
+//! What a protocol adds to Warren. Its crate exports one [`Descriptor`], and
+//! `broker/src/protocols.rs` lists them.
 
 use warren_admin::protocols::Verb;
 use warren_config::Config;
@@ -24,19 +25,28 @@ pub struct Descriptor {
     pub http: Option<Extension>,
 }
 
-/// What a protocol with ports of its own has to say. Its connections get their own threads, admission and limit.
+/// What a protocol with ports of its own has to say. Its connections get their own threads,
+/// admission and limit.
 pub struct Ports {
     /// The name of its section, and that with its defaults. The section names the listeners.
     pub section: (&'static str, fn() -> Box<dyn Section>),
     /// Its names in metrics.
     pub names: &'static [Name],
-    /// Changes AMQP's limits into its own. Returns the most connections; 0: as many as there are sockets left.
+    /// Changes AMQP's limits into its own. Returns the most connections; 0: as many as there are
+    /// sockets left.
     pub limits: fn(&Config, &mut Limits) -> usize,
 }
 
 impl Descriptor {
     /// A protocol that is nothing but a translation on AMQP's ports.
     pub const fn of(offer: Offer) -> Self {
-        Self { offer, ports: None, machines: &[], commands: Vec::new, verbs: &[], http: None }
+        Self {
+            offer,
+            ports: None,
+            machines: &[],
+            commands: Vec::new,
+            verbs: &[],
+            http: None,
+        }
     }
 }

@@ -1,7 +1,8 @@
 //! The packets of MQTT 3.1, 3.1.1 and 5, for both directions.
 //!
-//! Decoding is strict. What the standard calls a malformed packet fails with [`Code::MALFORMED`], and any other broken rule
-//! with [`Code::PROTOCOL_ERROR`], unless it has a code of its own. Neither decoding nor encoding panics.
+//! Decoding is strict. What the standard calls a malformed packet fails with [`Code::MALFORMED`],
+//! and any other broken rule with [`Code::PROTOCOL_ERROR`], unless it has a code of its own.
+//! Neither decoding nor encoding panics.
 
 use bytes::{Bytes, BytesMut};
 pub use warren_model::mqtt::{Properties, Qos};
@@ -30,8 +31,8 @@ impl Version {
     }
 }
 
-/// A reason code of MQTT 5 (section 2.4). Before version 5, CONNACK and SUBACK encode the nearest code that they have,
-/// and decoding them gives the nearest of these.
+/// A reason code of MQTT 5 (section 2.4). Before version 5, CONNACK and SUBACK encode the nearest
+/// code that they have, and decoding them gives the nearest of these.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Code(pub u8);
 
@@ -79,7 +80,10 @@ pub struct Fault {
 
 impl Fault {
     pub fn new(code: Code, text: impl Into<String>) -> Self {
-        Self { code, text: text.into() }
+        Self {
+            code,
+            text: text.into(),
+        }
     }
 }
 
@@ -245,30 +249,37 @@ const RETURN_CODES: [Code; 6] = [
 
 /// The flags that the fixed header of this packet type must have, unless it is PUBLISH.
 fn fixed_flags(kind: u8) -> u8 {
-    if matches!(kind, kind::PUBREL | kind::SUBSCRIBE | kind::UNSUBSCRIBE) { 2 } else { 0 }
+    if matches!(kind, kind::PUBREL | kind::SUBSCRIBE | kind::UNSUBSCRIBE) {
+        2
+    } else {
+        0
+    }
 }
 
-/// The size of the whole packet with which `input` begins; `None` until its fixed header is complete. Fails as early as
-/// the fixed header shows that the packet is malformed.
+/// The size of the whole packet with which `input` begins; `None` until its fixed header is
+/// complete. Fails as early as the fixed header shows that the packet is malformed.
 pub fn peek_len(input: &[u8]) -> Result<Option<usize>, Fault> {
     Ok(decode::fixed_header(input)?.map(|(header_len, body_len)| header_len + body_len))
 }
 
-/// The version that a complete CONNECT names, even if the rest is malformed; `None` if it names no known one.
+/// The version that a complete CONNECT names, even if the rest is malformed; `None` if it names no
+/// known one.
 pub fn peek_version(packet: &[u8]) -> Option<Version> {
     let (header_len, _) = decode::fixed_header(packet).ok()??;
     decode::version(packet.get(header_len..)?)
 }
 
-/// The name and the filter of `$share/NAME/FILTER`; `None` for a filter that is not shared. It must be valid.
+/// The name and the filter of `$share/NAME/FILTER`; `None` for a filter that is not shared. It must
+/// be valid.
 pub fn split_shared(filter: &str) -> Option<(&str, &str)> {
     filter.strip_prefix("$share/")?.split_once('/')
 }
 
 impl Packet {
-    /// Removes the first packet from `input`; `None` until it is complete. A CONNECT is read by its own version. Checks all
-    /// rules that need no knowledge of the connection or of the direction, including those for topics, filters and shared
-    /// subscriptions. Reserves no memory for what has not arrived.
+    /// Removes the first packet from `input`; `None` until it is complete. A CONNECT is read by its
+    /// own version. Checks all rules that need no knowledge of the connection or of the direction,
+    /// including those for topics, filters and shared subscriptions. Reserves no memory for what
+    /// has not arrived.
     pub fn decode(input: &mut BytesMut, version: Version) -> Result<Option<Self>, Fault> {
         match decode::fixed_header(input)? {
             Some((header_len, body_len)) if input.len() >= header_len + body_len => {

@@ -17,36 +17,68 @@ const RETAINED_MESSAGES: &str = "topic routing_key bytes expires_at";
 
 pub(super) fn commands() -> Vec<Command> {
     let connections = |name, about| {
-        let all = || [MQTT_CONNECTIONS, listed::CONNECTIONS].into_iter().flat_map(names).collect();
-        command(name, about).columns("client_id conn_name", all).global()
+        let all = || {
+            [MQTT_CONNECTIONS, listed::CONNECTIONS]
+                .into_iter()
+                .flat_map(names)
+                .collect()
+        };
+        command(name, about)
+            .columns("client_id conn_name", all)
+            .global()
     };
     vec![
-        connections("list_mqtt_connections", "MQTT connections of all nodes [default columns: client_id conn_name]")
-            .banner("Listing MQTT connections ..."),
-        connections("list_web_mqtt_connections", "MQTT connections over WebSocket of all nodes")
-            .banner("Listing Web MQTT connections ..."),
+        connections(
+            "list_mqtt_connections",
+            "MQTT connections of all nodes [default columns: client_id conn_name]",
+        )
+        .banner("Listing MQTT connections ..."),
+        connections(
+            "list_web_mqtt_connections",
+            "MQTT connections over WebSocket of all nodes",
+        )
+        .banner("Listing Web MQTT connections ..."),
         paged(
-            command("list_mqtt_sessions", "MQTT sessions [default columns: client_id connected subscriptions]")
-                .columns("client_id connected subscriptions", || names(MQTT_SESSIONS))
-                .arg("--prefix=PREFIX", "Only client ids that begin with this"),
+            command(
+                "list_mqtt_sessions",
+                "MQTT sessions [default columns: client_id connected subscriptions]",
+            )
+            .columns("client_id connected subscriptions", || names(MQTT_SESSIONS))
+            .arg("--prefix=PREFIX", "Only client ids that begin with this"),
         ),
-        command("delete_mqtt_session <CLIENT_ID>", "Ends an MQTT session, with its connection and its messages")
-            .banner("Ending the session of \"{client_id}\" in vhost \"{vhost}\" ..."),
+        command(
+            "delete_mqtt_session <CLIENT_ID>",
+            "Ends an MQTT session, with its connection and its messages",
+        )
+        .banner("Ending the session of \"{client_id}\" in vhost \"{vhost}\" ..."),
         paged(
-            command("list_retained_messages", "MQTT's retained messages [default columns: topic bytes]")
-                .columns("topic bytes", || names(RETAINED_MESSAGES))
-                .arg("--prefix=PREFIX", "Only topics that begin with this"),
+            command(
+                "list_retained_messages",
+                "MQTT's retained messages [default columns: topic bytes]",
+            )
+            .columns("topic bytes", || names(RETAINED_MESSAGES))
+            .arg("--prefix=PREFIX", "Only topics that begin with this"),
         ),
-        command("get_retained_message <TOPIC>", "Shows a topic's retained message")
-            .rows("payload payload_encoding payload_bytes properties published_at"),
-        command("delete_retained_message <TOPIC>", "Deletes a topic's retained message")
-            .banner("Deleting the retained message of \"{topic}\" in vhost \"{vhost}\" ..."),
+        command(
+            "get_retained_message <TOPIC>",
+            "Shows a topic's retained message",
+        )
+        .rows("payload payload_encoding payload_bytes properties published_at"),
+        command(
+            "delete_retained_message <TOPIC>",
+            "Deletes a topic's retained message",
+        )
+        .banner("Deleting the retained message of \"{topic}\" in vhost \"{vhost}\" ..."),
     ]
 }
 
 fn paged(command: Command) -> Command {
     command
         .arg("--from=FROM", "Begins at this client id or routing key")
-        .typed("--count=COUNT (1000)", "At most this many, up to 1000", value_parser!(u64))
+        .typed(
+            "--count=COUNT (1000)",
+            "At most this many, up to 1000",
+            value_parser!(u64),
+        )
         .output(output::page)
 }

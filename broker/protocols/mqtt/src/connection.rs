@@ -1,7 +1,9 @@
-//! One connection: decodes packets, passes the session's events on, and ends with the standard's codes.
+//! One connection: decodes packets, passes the session's events on, and ends with the standard's
+//! codes.
 //!
-//! CONNECT, SUBSCRIBE, UNSUBSCRIBE and some publishes are [jobs](job), which wait for the cluster. Acknowledgements and pings
-//! overtake a job, and all other packets stay in the input until it is done.
+//! CONNECT, SUBSCRIBE, UNSUBSCRIBE and some publishes are [jobs](job), which wait for the cluster.
+//! Acknowledgements and pings overtake a job, and all other packets stay in the input until it is
+//! done.
 
 use std::sync::Arc;
 
@@ -11,7 +13,9 @@ use warren_machines::client::ChannelId;
 use warren_model::name::{ClientId, RoutingKey};
 use warren_session::session::describe::{Details, DeviceInfo};
 use warren_session::session::life::SHUTDOWN;
-use warren_session::session::{Buffered, End, Event, Name, Parcel, Protocol, Reason, Refusal, Session};
+use warren_session::session::{
+    Buffered, End, Event, Name, Parcel, Protocol, Reason, Refusal, Session,
+};
 
 use self::deliver::Deliveries;
 use self::job::{Awaits, Job};
@@ -54,7 +58,8 @@ pub struct Connection {
     unfinished: usize,
     is_announced: bool,
     job: Option<Box<Job>>,
-    /// Set from CONNACK until the client's first packet is done: when to stop waiting for that packet.
+    /// Set from CONNACK until the client's first packet is done: when to stop waiting for that
+    /// packet.
     first_packet_ms: Option<u64>,
     publishes: Publishes,
     subscriptions: Subscriptions,
@@ -88,7 +93,8 @@ struct Client {
     will: Option<RoutingKey>,
     /// Whether its user may only connect through the loopback interface, and it does not.
     is_too_far: bool,
-    /// Whether its session can outlive a connection, or has done so. Then the store has its subscriptions and its messages.
+    /// Whether its session can outlive a connection, or has done so. Then the store has its
+    /// subscriptions and its messages.
     is_persistent: bool,
     /// The most deliveries that it may have unacknowledged.
     window: u16,
@@ -112,21 +118,32 @@ impl Protocol for Connection {
     fn on_input(&mut self, input: &mut BytesMut) -> u64 {
         let mut packets = 0;
         loop {
-            // If a DISCONNECT waited for the store, the client's next connection could take over and set off the will.
-            if input.first().is_some_and(|first| first >> 4 == kind::DISCONNECT)
+            // If a DISCONNECT waited for the store, the client's next connection could take over
+            // and set off the will.
+            if input
+                .first()
+                .is_some_and(|first| first >> 4 == kind::DISCONNECT)
                 && self.session.may_work()
                 && let Err(fault) = self.hurry_publish()
             {
                 self.fail(&fault);
             }
-            let overtakes =
-                input.first().map(|first| matches!(first >> 4, kind::PUBACK..=kind::PUBCOMP | kind::PINGREQ));
-            let must_wait = overtakes.is_some_and(|overtakes| !overtakes || self.state != State::Connected);
+            let overtakes = input
+                .first()
+                .map(|first| matches!(first >> 4, kind::PUBACK..=kind::PUBCOMP | kind::PINGREQ));
+            let must_wait =
+                overtakes.is_some_and(|overtakes| !overtakes || self.state != State::Connected);
             self.session.pause_input(must_wait && self.job.is_some());
-            if !self.session.takes_input(input, |_| overtakes == Some(false)) {
+            if !self
+                .session
+                .takes_input(input, |_| overtakes == Some(false))
+            {
                 break;
             }
-            match self.next_packet(input).and_then(|packet| packet.map(|packet| self.on_packet(packet)).transpose()) {
+            match self
+                .next_packet(input)
+                .and_then(|packet| packet.map(|packet| self.on_packet(packet)).transpose())
+            {
                 Ok(Some(())) => packets += 1,
                 Ok(None) => break,
                 Err(fault) => self.fail(&fault),
@@ -146,20 +163,25 @@ impl Protocol for Connection {
         if let Err(fault) = self.continue_due_job() {
             self.fail(&fault);
         }
-        self.first_packet_ms
-            .take_if(|due_ms| *due_ms <= self.session.now_ms() && self.job.as_deref().is_none_or(Job::is_long));
+        self.first_packet_ms.take_if(|due_ms| {
+            *due_ms <= self.session.now_ms() && self.job.as_deref().is_none_or(Job::is_long)
+        });
         if self.state == State::Connected {
             self.send_deliveries();
         }
     }
 
     fn has_work(&self) -> bool {
-        self.job_due_ms().is_some_and(|due_ms| due_ms <= self.session.now_ms()) || self.can_deliver()
+        self.job_due_ms()
+            .is_some_and(|due_ms| due_ms <= self.session.now_ms())
+            || self.can_deliver()
     }
 
     /// A persistent session keeps a subscription whose client has not waited for the SUBACK.
     fn holds_input(&self) -> bool {
-        self.job.as_ref().is_some_and(|job| job.is_subscribe() || job.is_publish())
+        self.job
+            .as_ref()
+            .is_some_and(|job| job.is_subscribe() || job.is_publish())
     }
 
     fn is_connecting(&self) -> bool {
@@ -167,7 +189,11 @@ impl Protocol for Connection {
     }
 
     fn poll_ms(&self) -> Option<u64> {
-        let due_ms = if self.job.is_some() { self.job_due_ms() } else { self.first_packet_ms }?;
+        let due_ms = if self.job.is_some() {
+            self.job_due_ms()
+        } else {
+            self.first_packet_ms
+        }?;
         Some(due_ms.saturating_sub(self.session.now_ms()))
     }
 
@@ -183,7 +209,15 @@ impl Protocol for Connection {
     }
 
     fn details(&self) -> Details {
-        let Client { id, clean_start, keep_alive_s, expiry_s, will, window, .. } = &self.client;
+        let Client {
+            id,
+            clean_start,
+            keep_alive_s,
+            expiry_s,
+            will,
+            window,
+            ..
+        } = &self.client;
         let columns = [
             ("client_id", String::from(id).into()),
             ("clean_sess", (*clean_start).into()),
@@ -192,25 +226,41 @@ impl Protocol for Connection {
             ("exchange", self.settings.exchange.clone().into()),
             ("prefetch", (*window).into()),
             ("messages_unconfirmed", self.publishes.unconfirmed().into()),
-            ("messages_unacknowledged", self.deliveries.unacknowledged().into()),
+            (
+                "messages_unacknowledged",
+                self.deliveries.unacknowledged().into(),
+            ),
         ];
         let device = DeviceInfo {
             keep_alive_s: *keep_alive_s,
-            columns: columns.into_iter().map(|(name, value)| (name.to_owned(), value)).collect(),
+            columns: columns
+                .into_iter()
+                .map(|(name, value)| (name.to_owned(), value))
+                .collect(),
             subscriptions: self.subscriptions.describe(self.settings.topics),
         };
-        Details { device: Some(Box::new(device)), ..Details::default() }
+        Details {
+            device: Some(Box::new(device)),
+            ..Details::default()
+        }
     }
 
     fn gauges(&self, _: u16) -> ClientGauges {
-        ClientGauges { consumers: u64::from(!self.subscriptions.is_empty()), ..ClientGauges::default() }
+        ClientGauges {
+            consumers: u64::from(!self.subscriptions.is_empty()),
+            ..ClientGauges::default()
+        }
     }
 }
 
 impl Connection {
     /// A connection that was just accepted.
     pub fn new(session: Session) -> Self {
-        let settings = session.limits().protocol.clone().and_then(|settings| settings.downcast().ok());
+        let settings = session
+            .limits()
+            .protocol
+            .clone()
+            .and_then(|settings| settings.downcast().ok());
         Self {
             settings: settings.expect("the limits of an MQTT port have its settings"),
             session,
@@ -242,9 +292,14 @@ impl Connection {
             (_, kind::PUBLISH) => settings.packet_size_max,
             _ => settings.packet_size_max.min(CONTROL_SIZE_MAX),
         };
-        let Some(size) = peek_len(input)? else { return Ok(None) };
+        let Some(size) = peek_len(input)? else {
+            return Ok(None);
+        };
         if size > size_max as usize {
-            return Err(Fault::new(Code::PACKET_TOO_LARGE, format!("a packet has {size} bytes, more than {size_max}")));
+            return Err(Fault::new(
+                Code::PACKET_TOO_LARGE,
+                format!("a packet has {size} bytes, more than {size_max}"),
+            ));
         }
         if packet_kind == kind::PUBLISH && self.session.is_alarmed() {
             self.session.block();
@@ -254,7 +309,8 @@ impl Connection {
         }
         if input.len() < size {
             if !std::mem::replace(&mut self.is_announced, true) {
-                // Only the payload counts towards the broker's limit for messages, which is checked once it is known.
+                // Only the payload counts towards the broker's limit for messages, which is checked
+                // once it is known.
                 let size = self.session.limits().message_size_max.min(size as u64);
                 self.session.announce(size).map_err(fault)?;
             }
@@ -262,7 +318,8 @@ impl Connection {
         }
         self.is_announced = false;
         if self.state == State::New {
-            // Only a client of version 5 is told why its CONNECT is malformed, and any client that its version is unknown.
+            // Only a client of version 5 is told why its CONNECT is malformed, and any client that
+            // its version is unknown.
             self.client.version = peek_version(&input[..size]).unwrap_or_default();
             self.state = State::Connecting;
         }
@@ -272,13 +329,19 @@ impl Connection {
     fn on_packet(&mut self, packet: Packet) -> Result<(), Fault> {
         self.first_packet_ms = self.first_packet_ms.map(|_| 0);
         match packet {
-            Packet::Connect(connect) if self.state == State::Connecting => self.on_connect(*connect),
+            Packet::Connect(connect) if self.state == State::Connecting => {
+                self.on_connect(*connect)
+            }
             Packet::Publish(publish) => self.on_publish(publish),
             Packet::PubRel(id, _) => self.on_pubrel(id),
             Packet::PubAck(id, code) => self.on_puback(id, code),
             Packet::PubRec(id, code) => self.on_pubrec(id, code),
             Packet::PubComp(id, _) => self.on_pubcomp(id),
-            Packet::Subscribe { id, subscription_id, filters } => self.on_subscribe(id, subscription_id, filters),
+            Packet::Subscribe {
+                id,
+                subscription_id,
+                filters,
+            } => self.on_subscribe(id, subscription_id, filters),
             Packet::Unsubscribe(id, filters) => self.on_unsubscribe(id, filters),
             Packet::PingReq => {
                 self.send(&Packet::PingResp);
@@ -286,10 +349,13 @@ impl Connection {
             }
             Packet::Disconnect(code, properties) => self.on_disconnect(code, &properties),
             Packet::Connect(_) => Err(protocol_error("a second CONNECT")),
-            Packet::Auth => Err(protocol_error("AUTH, although CONNECT has named no authentication method")),
-            Packet::ConnAck { .. } | Packet::SubAck(..) | Packet::UnsubAck(..) | Packet::PingResp => {
-                Err(protocol_error("a packet that only a server may send"))
-            }
+            Packet::Auth => Err(protocol_error(
+                "AUTH, although CONNECT has named no authentication method",
+            )),
+            Packet::ConnAck { .. }
+            | Packet::SubAck(..)
+            | Packet::UnsubAck(..)
+            | Packet::PingResp => Err(protocol_error("a packet that only a server may send")),
         }
     }
 
@@ -302,15 +368,25 @@ impl Connection {
                 self.session.pause_input(false);
                 self.review_will();
                 self.end_deliveries();
-                (self.job, self.publishes, self.subscriptions, self.is_announced, self.unfinished) = Default::default();
+                (
+                    self.job,
+                    self.publishes,
+                    self.subscriptions,
+                    self.is_announced,
+                    self.unfinished,
+                ) = Default::default();
             }
-            (Event::CloseAnswerDue, State::Refused(code)) => self.refuse(&Fault::new(code, "the login was refused")),
+            (Event::CloseAnswerDue, State::Refused(code)) => {
+                self.refuse(&Fault::new(code, "the login was refused"))
+            }
             // It comes after the session's end has begun.
             (Event::LoginRefused(_), _) => self.on_login_refused(),
             (_, State::Refused(_) | State::Ended) => {}
             (Event::LoggedIn { .. }, _) => self.on_logged_in()?,
             (Event::Opened(result), _) => {
-                self.channel = result.and_then(|()| self.session.open_channel(1, true)).map_err(fault)?
+                self.channel = result
+                    .and_then(|()| self.session.open_channel(1, true))
+                    .map_err(fault)?
             }
             (Event::Answered(_, result), _) => self.on_answered(result.map(drop))?,
             (Event::Review, _) => {
@@ -318,24 +394,30 @@ impl Connection {
                 self.review_subscriptions().map_err(fault)?;
             }
             (Event::Decided, _) => self.on_arrived(Awaits::Decision)?,
-            (Event::Replied(_, number, result), _) => match (number, call::read_reply((*result).map_err(fault)?)?) {
-                (LOOKUP, Answer::Found(found)) => {
-                    self.on_found(found);
-                    self.on_arrived(Awaits::Page)?;
+            (Event::Replied(_, number, result), _) => {
+                match (number, call::read_reply((*result).map_err(fault)?)?) {
+                    (LOOKUP, Answer::Found(found)) => {
+                        self.on_found(found);
+                        self.on_arrived(Awaits::Page)?;
+                    }
+                    (SETTLE, answer) => self.on_settled(&answer)?,
+                    (_, answer) => self.on_replied(answer)?,
                 }
-                (SETTLE, answer) => self.on_settled(&answer)?,
-                (_, answer) => self.on_replied(answer)?,
-            },
+            }
             (Event::ConfirmsDue(_), _) => self.on_confirms()?,
             (Event::Deliver(_, Parcel::Delivery(delivery)), _) => self.on_delivery(delivery),
             (Event::Round(round, picks), _) => self.on_round(&round, &picks)?,
-            (Event::Copies(deliveries), _) => deliveries.into_iter().for_each(|delivery| self.on_stored(delivery)),
+            (Event::Copies(deliveries), _) => deliveries
+                .into_iter()
+                .for_each(|delivery| self.on_stored(delivery)),
             (Event::Told(notice), _) => match Answer::from_bytes(&notice) {
                 Some(Answer::Forwarded(forwarded)) => self.on_forwarded(forwarded)?,
                 Some(answer) if answer == Status::Ousted.into() => return Err(taken_over()),
                 _ => {}
             },
-            (Event::ConsumerEnded(.., Some(refusal)), _) if refusal.reason == Reason::AccessRefused => {
+            (Event::ConsumerEnded(.., Some(refusal)), _)
+                if refusal.reason == Reason::AccessRefused =>
+            {
                 return Err(fault(refusal));
             }
             (Event::ConsumerEnded(..), _) => {
@@ -345,13 +427,21 @@ impl Connection {
                 ));
             }
             (Event::QueueGone(group), _) if group == self.store => {
-                return Err(Fault::new(Code::UNAVAILABLE, "the store of sessions was deleted"));
+                return Err(Fault::new(
+                    Code::UNAVAILABLE,
+                    "the store of sessions was deleted",
+                ));
             }
             (Event::QueueGone(group), _) if group == self.subscriptions.inbox => {
                 let text = "the node's inbox is gone, as after the node was unreachable: messages may be missing";
                 return Err(Fault::new(Code::UNAVAILABLE, text));
             }
-            (Event::Silent, _) => return Err(Fault::new(Code::KEEP_ALIVE_TIMEOUT, "the keep alive has passed")),
+            (Event::Silent, _) => {
+                return Err(Fault::new(
+                    Code::KEEP_ALIVE_TIMEOUT,
+                    "the keep alive has passed",
+                ));
+            }
             (Event::Close(refusal), _) => return Err(fault(refusal)),
             _ => {}
         }
@@ -364,17 +454,27 @@ impl Connection {
 
     /// Ends the connection, and tells the client why as far as its version can.
     fn fail(&mut self, fault: &Fault) {
-        let (peer, client_id, code) = (self.session.endpoints().peer, &self.client.id, fault.code.0);
+        let (peer, client_id, code) =
+            (self.session.endpoints().peer, &self.client.id, fault.code.0);
         match fault.code {
-            Code::TAKEN_OVER | Code::SHUTTING_DOWN | Code::ADMINISTRATIVE_ACTION | Code::KEEP_ALIVE_TIMEOUT => {
+            Code::TAKEN_OVER
+            | Code::SHUTTING_DOWN
+            | Code::ADMINISTRATIVE_ACTION
+            | Code::KEEP_ALIVE_TIMEOUT => {
                 tracing::info!(%peer, ?client_id, code, reason = ?fault.text, "an MQTT connection is closed");
             }
-            _ => tracing::warn!(%peer, ?client_id, code, reason = ?fault.text, "an MQTT connection has failed"),
+            _ => {
+                tracing::warn!(%peer, ?client_id, code, reason = ?fault.text, "an MQTT connection has failed")
+            }
         }
         match self.state {
             State::Connecting => self.refuse(fault),
             State::Connected if self.client.version == Version::V5 => {
-                let code = if fault.code == Code::UNAVAILABLE { Code::IMPLEMENTATION_ERROR } else { fault.code };
+                let code = if fault.code == Code::UNAVAILABLE {
+                    Code::IMPLEMENTATION_ERROR
+                } else {
+                    fault.code
+                };
                 self.send(&Packet::Disconnect(code, self.reason(fault)));
             }
             _ => {}
@@ -385,7 +485,10 @@ impl Connection {
     /// The Reason String, unless the client's packets are too small for it.
     fn reason(&self, fault: &Fault) -> Properties {
         let fits = fault.text.len() + 16 <= self.client.packet_size_max as usize;
-        Properties { reason: fits.then(|| fault.text.replace(char::is_control, " ")), ..Properties::default() }
+        Properties {
+            reason: fits.then(|| fault.text.replace(char::is_control, " ")),
+            ..Properties::default()
+        }
     }
 
     fn close(&mut self) {
@@ -399,7 +502,10 @@ fn protocol_error(text: impl Into<String>) -> Fault {
 }
 
 fn taken_over() -> Fault {
-    Fault::new(Code::TAKEN_OVER, "another connection has taken the session over, or an operator has ended it")
+    Fault::new(
+        Code::TAKEN_OVER,
+        "another connection has taken the session over, or an operator has ended it",
+    )
 }
 
 /// The code for a refusal of the session.
@@ -412,9 +518,11 @@ fn fault(refusal: Refusal) -> Fault {
         Reason::Forced if refusal.text == SHUTDOWN => Code::SHUTTING_DOWN,
         Reason::Forced => Code::ADMINISTRATIVE_ACTION,
         Reason::InternalError | Reason::Undecided => Code::UNAVAILABLE,
-        Reason::NotFound | Reason::Locked | Reason::PreconditionFailed | Reason::Conflict | Reason::NotSupported => {
-            Code::UNSPECIFIED
-        }
+        Reason::NotFound
+        | Reason::Locked
+        | Reason::PreconditionFailed
+        | Reason::Conflict
+        | Reason::NotSupported => Code::UNSPECIFIED,
     };
     Fault::new(code, refusal.text)
 }

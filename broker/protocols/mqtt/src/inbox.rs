@@ -1,13 +1,14 @@
-//! An inbox: the transient queue through which a node's clean MQTT sessions of one virtual host get their messages.
+//! An inbox: the transient queue through which a node's clean MQTT sessions of one virtual host get
+//! their messages.
 //!
 //! ```text
 //!   exchange ── a few bindings ──▶ inbox ── a round of messages, shared ──▶ each connection with a matching subscription
 //! ```
 //!
-//! So a device needs no queue and no binding of its own, and a message for all devices reaches each node once. The inbox
-//! stores nothing. While it has messages left to match, or its connections have not had their turn for earlier rounds,
-//! publishes wait unconfirmed. A connection always takes its round, and decides itself what becomes of messages that its
-//! client is too slow for.
+//! So a device needs no queue and no binding of its own, and a message for all devices reaches each
+//! node once. The inbox stores nothing. While it has messages left to match, or its connections
+//! have not had their turn for earlier rounds, publishes wait unconfirmed. A connection always
+//! takes its round, and decides itself what becomes of messages that its client is too slow for.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -44,7 +45,8 @@ pub(crate) const KIND: MachineKind = MachineKind {
     fan_out: Some(|queue, directory, metadata| Box::new(Inbox::new(queue, directory, metadata))),
 };
 
-/// A request, by its session and its sequence number, for which something is in force or has failed.
+/// A request, by its session and its sequence number, for which something is in force or has
+/// failed.
 type Ready = (SessionId, u64, Status);
 
 /// One round can be filled while the connections take the other.
@@ -53,8 +55,9 @@ const ROUNDS_MAX: usize = 2;
 /// A round is sent once its messages, and their copies in the connections' outputs, have this size.
 const ROUND_BYTES_MAX: usize = 16 << 20;
 
-/// The most keys with `*` that the inbox matches for a session, since each can make a search branch. Of further ones it
-/// only matches the words before the `*`. The session's connection does the rest, in its own turns.
+/// The most keys with `*` that the inbox matches for a session, since each can make a search
+/// branch. Of further ones it only matches the words before the `*`. The session's connection does
+/// the rest, in its own turns.
 const BRANCHING_MAX: usize = 32;
 
 struct Inbox {
@@ -86,7 +89,8 @@ struct Subscribers {
 
 struct Subscriber {
     mailbox: MailboxRef<SessionEvent>,
-    /// Its binding keys, ascending, each with the key that stands for it in [`Inbox::subscriptions`].
+    /// Its binding keys, ascending, each with the key that stands for it in
+    /// [`Inbox::subscriptions`].
     keys: Vec<(RoutingKey, RoutingKey)>,
     /// How many of the latter have `*`.
     branching: usize,
@@ -101,26 +105,36 @@ fn branches(key: &str) -> bool {
 impl Subscriber {
     /// Returns the key that stands for this one.
     fn add(&mut self, key: RoutingKey, filters: &mut Filters) -> RoutingKey {
-        let at = self.keys.binary_search_by(|(known, _)| known.cmp(&key)).unwrap_or_else(|at| {
-            let matched = match patterns::literal_prefix(&key) {
-                _ if !branches(&key) || self.branching < BRANCHING_MAX => key.clone(),
-                "" => "#".into(),
-                prefix => format!("{prefix}.#").into(),
-            };
-            self.branching += usize::from(branches(&matched));
-            filters.acquire(&key);
-            self.keys.insert(at, (key.clone(), matched));
-            at
-        });
+        let at = self
+            .keys
+            .binary_search_by(|(known, _)| known.cmp(&key))
+            .unwrap_or_else(|at| {
+                let matched = match patterns::literal_prefix(&key) {
+                    _ if !branches(&key) || self.branching < BRANCHING_MAX => key.clone(),
+                    "" => "#".into(),
+                    prefix => format!("{prefix}.#").into(),
+                };
+                self.branching += usize::from(branches(&matched));
+                filters.acquire(&key);
+                self.keys.insert(at, (key.clone(), matched));
+                at
+            });
         self.keys[at].1.clone()
     }
 
     /// Returns the key that has stood for this one, unless it stands for another one too.
     fn remove(&mut self, key: &RoutingKey, filters: &mut Filters) -> Option<RoutingKey> {
-        let (_, matched) = self.keys.remove(self.keys.binary_search_by(|(known, _)| known.cmp(key)).ok()?);
+        let (_, matched) = self.keys.remove(
+            self.keys
+                .binary_search_by(|(known, _)| known.cmp(key))
+                .ok()?,
+        );
         filters.release(key);
         self.branching -= usize::from(branches(&matched));
-        self.keys.iter().all(|(_, other)| *other != matched).then_some(matched)
+        self.keys
+            .iter()
+            .all(|(_, other)| *other != matched)
+            .then_some(matched)
     }
 }
 
@@ -148,7 +162,10 @@ impl Inbox {
 
     /// Adds a publish payload to the next round, if any session subscribes to it.
     fn fan_out(&mut self, payload: &[u8]) {
-        let Some(key) = Stored::decode(payload).ok().and_then(|stored| str::from_utf8(stored.routing_key).ok()) else {
+        let Some(key) = Stored::decode(payload)
+            .ok()
+            .and_then(|stored| str::from_utf8(stored.routing_key).ok())
+        else {
             return;
         };
         let (position, mut copies) = (self.messages.len() as u32, 0);
@@ -156,7 +173,11 @@ impl Inbox {
         let steps = patterns::matching(&self.subscriptions, key, |_, subscribers| {
             visits += subscribers.sessions.len();
             for id in &subscribers.sessions {
-                let picks = &mut self.sessions.get_mut(id).expect("a subscription ends with its session").picks;
+                let picks = &mut self
+                    .sessions
+                    .get_mut(id)
+                    .expect("a subscription ends with its session")
+                    .picks;
                 self.receivers.extend(picks.is_empty().then_some(*id));
                 if picks.last() != Some(&position) {
                     picks.push(position);
@@ -167,7 +188,8 @@ impl Inbox {
         // A visit is several times cheaper than a step.
         self.steps += 1 + steps + visits / 4;
         if copies > 0 {
-            // A slice would keep its whole batch in memory for as long as it waits for a slow client.
+            // A slice would keep its whole batch in memory for as long as it waits for a slow
+            // client.
             self.messages.push(Bytes::copy_from_slice(payload));
             self.bytes += copies * payload.len();
         }
@@ -179,7 +201,11 @@ impl Inbox {
         }
         self.bytes = 0;
         self.rounds.fetch_add(1, Ordering::AcqRel);
-        let (rounds, directory, group) = (Arc::clone(&self.rounds), Arc::clone(&self.directory), self.queue.group);
+        let (rounds, directory, group) = (
+            Arc::clone(&self.rounds),
+            Arc::clone(&self.directory),
+            self.queue.group,
+        );
         let round = Round::new(group, std::mem::take(&mut self.messages), move || {
             if rounds.fetch_sub(1, Ordering::AcqRel) >= ROUNDS_MAX {
                 directory.deliver_always(group, Inbound::PeerLinkWritable(directory.node()));
@@ -188,30 +214,54 @@ impl Inbox {
         for id in self.receivers.drain(..) {
             if let Some(Subscriber { mailbox, picks, .. }) = self.sessions.get_mut(&id) {
                 // The mailbox bound can be ignored: there are only `ROUNDS_MAX` rounds.
-                mailbox.force_send(SessionEvent::Round(Arc::clone(&round), std::mem::take(picks)));
+                mailbox.force_send(SessionEvent::Round(
+                    Arc::clone(&round),
+                    std::mem::take(picks),
+                ));
             }
         }
     }
 
-    /// Starts and ends subscriptions. The session is answered when their bindings and filters are in force.
-    fn subscribe(&mut self, session: SessionId, seq: u64, wish: &Subscribe, now_ms: u64) -> Option<()> {
+    /// Starts and ends subscriptions. The session is answered when their bindings and filters are
+    /// in force.
+    fn subscribe(
+        &mut self,
+        session: SessionId,
+        seq: u64,
+        wish: &Subscribe,
+        now_ms: u64,
+    ) -> Option<()> {
         for key in &wish.removed {
             let subscriber = self.sessions.get_mut(&session.id);
-            if let Some(key) = subscriber.and_then(|it| it.remove(&key.as_str().into(), &mut self.filters)) {
+            if let Some(key) =
+                subscriber.and_then(|it| it.remove(&key.as_str().into(), &mut self.filters))
+            {
                 self.unsubscribe(session.id, &key, now_ms);
             }
         }
         let mailbox = self.directory.session_mailbox(session)?;
         for filter in &wish.added {
-            let new = || Subscriber { mailbox: mailbox.clone(), keys: Vec::new(), branching: 0, picks: Vec::new() };
-            let key =
-                self.sessions.entry(session.id).or_insert_with(new).add(filter.key.as_str().into(), &mut self.filters);
-            let subscribers = self.subscriptions.entry(key.clone()).or_insert_with(|| Subscribers {
-                sessions: BTreeSet::new(),
-                binding: self.bindings.acquire(&wish.exchange, &key, now_ms),
-            });
+            let new = || Subscriber {
+                mailbox: mailbox.clone(),
+                keys: Vec::new(),
+                branching: 0,
+                picks: Vec::new(),
+            };
+            let key = self
+                .sessions
+                .entry(session.id)
+                .or_insert_with(new)
+                .add(filter.key.as_str().into(), &mut self.filters);
+            let subscribers =
+                self.subscriptions
+                    .entry(key.clone())
+                    .or_insert_with(|| Subscribers {
+                        sessions: BTreeSet::new(),
+                        binding: self.bindings.acquire(&wish.exchange, &key, now_ms),
+                    });
             subscribers.sessions.insert(session.id);
-            self.bindings.await_binding(&subscribers.binding, session, seq);
+            self.bindings
+                .await_binding(&subscribers.binding, session, seq);
         }
         self.filters.await_all(session, seq);
         Some(())
@@ -230,7 +280,9 @@ impl Inbox {
     }
 
     fn unsubscribe(&mut self, id: u64, key: &RoutingKey, now_ms: u64) {
-        let Some(subscribers) = self.subscriptions.get_mut(key) else { return };
+        let Some(subscribers) = self.subscriptions.get_mut(key) else {
+            return;
+        };
         subscribers.sessions.remove(&id);
         if subscribers.sessions.is_empty() {
             self.bindings.release(&subscribers.binding, now_ms);
@@ -250,7 +302,11 @@ impl FanOut for Inbox {
                 self.unmatched.push_back(entry.slice(at.range()));
                 None
             }
-            Effect::Called { session, seq, request } => {
+            Effect::Called {
+                session,
+                seq,
+                request,
+            } => {
                 if let Request::Subscribe(wish) = Request::from_bytes(&request)? {
                     self.subscribe(session, seq, &wish, now_ms);
                 }
@@ -285,13 +341,24 @@ impl FanOut for Inbox {
         // A session gets one answer: the first failure, or else the last success.
         ready.sort_by_key(|(session, _, status)| (*session, *status == Status::Done));
         ready.dedup_by_key(|(session, seq, _)| (*session, *seq));
-        let is_awaited = |session| self.filters.is_awaited_by(session) || self.bindings.is_awaited_by(session);
+        let is_awaited =
+            |session| self.filters.is_awaited_by(session) || self.bindings.is_awaited_by(session);
         ready.retain(|(session, _, status)| *status != Status::Done || !is_awaited(*session));
-        ready.into_iter().map(|(session, seq, status)| answer(session, seq, status.into())).collect()
+        ready
+            .into_iter()
+            .map(|(session, seq, status)| answer(session, seq, status.into()))
+            .collect()
     }
 
     fn next_check_ms(&self) -> Option<u64> {
         let work_ms = (!self.unmatched.is_empty() && !self.awaits_connections()).then_some(0);
-        [work_ms, self.bindings.next_check_ms(), self.filters.next_check_ms()].into_iter().flatten().min()
+        [
+            work_ms,
+            self.bindings.next_check_ms(),
+            self.filters.next_check_ms(),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 }

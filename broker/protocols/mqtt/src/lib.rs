@@ -7,8 +7,9 @@
 //!                                                         └──▶ a queue for each shared subscription
 //! ```
 //!
-//! [`Connection`] translates between bytes and a session, and [`store`] and `inbox` are its state machines. None of them uses
-//! an actor, a socket or a clock. `options`, `commands`, `verbs`, `routes` and `metrics` serve operators.
+//! [`Connection`] translates between bytes and a session, and [`store`] and `inbox` are its state
+//! machines. None of them uses an actor, a socket or a clock. `options`, `commands`, `verbs`,
+//! `routes` and `metrics` serve operators.
 
 use std::sync::{Arc, LazyLock};
 
@@ -37,24 +38,47 @@ pub mod wire;
 /// All that MQTT adds to Warren.
 pub const DESCRIPTOR: Descriptor = Descriptor {
     offer: OFFER,
-    ports: Some(Ports { section: (options::SECTION, || Box::<options::Mqtt>::default()), names: &NAMES, limits }),
+    ports: Some(Ports {
+        section: (options::SECTION, || Box::<options::Mqtt>::default()),
+        names: &NAMES,
+        limits,
+    }),
     machines: MACHINES,
     commands: commands::commands,
     verbs: verbs::VERBS,
-    http: Some(Extension { routes: routes::ROUTES, metrics: |admin| Box::pin(metrics::of_stores(admin)) }),
+    http: Some(Extension {
+        routes: routes::ROUTES,
+        metrics: |admin| Box::pin(metrics::of_stores(admin)),
+    }),
 };
 
 pub const MACHINES: &[MachineKind] = &[store::KIND, inbox::KIND];
 
 /// The protocol's names by version, the oldest first.
 pub const NAMES: [Name; 3] = [
-    Name { label: "mqtt310", title: "MQTT 3-1", version: "{'MQTT',{3,1,0}}" },
-    Name { label: "mqtt311", title: "MQTT 3-1-1", version: "{'MQTT',{3,1,1}}" },
-    Name { label: "mqtt50", title: "MQTT 5-0", version: "{'MQTT',{5,0}}" },
+    Name {
+        label: "mqtt310",
+        title: "MQTT 3-1",
+        version: "{'MQTT',{3,1,0}}",
+    },
+    Name {
+        label: "mqtt311",
+        title: "MQTT 3-1-1",
+        version: "{'MQTT',{3,1,1}}",
+    },
+    Name {
+        label: "mqtt50",
+        title: "MQTT 5-0",
+        version: "{'MQTT',{5,0}}",
+    },
 ];
 
 /// How a listener serves this protocol.
-pub const OFFER: Offer = Offer { name: &NAMES[1], prefixes: &[], start: |session| Box::new(Connection::new(session)) };
+pub const OFFER: Offer = Offer {
+    name: &NAMES[1],
+    prefixes: &[],
+    start: |session| Box::new(Connection::new(session)),
+};
 
 fn limits(config: &Config, limits: &mut Limits) -> usize {
     let own: &options::Mqtt = config.protocols.get();

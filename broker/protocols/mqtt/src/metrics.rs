@@ -27,7 +27,8 @@ pub(crate) static METRICS: LazyLock<Metrics> = LazyLock::new(|| {
         ),
         slow_subscribers: counter(
             "warren_mqtt_slow_subscribers_total",
-            "Clean sessions that were ended, because their clients were too slow for messages with QoS 1 or 2",
+            "Clean sessions that were ended, because their clients were too slow for messages with \
+             QoS 1 or 2",
         ),
         rewritten_bytes: counter(
             "warren_mqtt_rewritten_bytes_total",
@@ -36,41 +37,79 @@ pub(crate) static METRICS: LazyLock<Metrics> = LazyLock::new(|| {
     }
 });
 
-/// The totals of the stores that this node leads. Memory is not summed: each store has its own limit.
+/// The totals of the stores that this node leads. Memory is not summed: each store has its own
+/// limit.
 pub(crate) async fn of_stores(admin: &Admin) -> Vec<VhostMetric> {
     let (catalog, query) = (admin.catalog(), StoreQuery::default());
     let asked = catalog
         .vhosts()
         .filter_map(|vhost| catalog.store(&vhost.name, STORE))
-        .map(|store| async { Some((store.vhost.clone(), admin.query_here::<StorePage>(store.group, &query).await?)) });
+        .map(|store| async {
+            Some((
+                store.vhost.clone(),
+                admin.query_here::<StorePage>(store.group, &query).await?,
+            ))
+        });
     let stores = Vec::from_iter(join_all(asked).await.into_iter().flatten());
     let metric = |name, help, combine: fn(u64, u64) -> u64, read: fn(&StorePage) -> u64| {
-        let values = stores.iter().map(|(vhost, store)| (vhost.clone(), read(store))).collect();
-        VhostMetric { name, help, values, combine }
+        let values = stores
+            .iter()
+            .map(|(vhost, store)| (vhost.clone(), read(store)))
+            .collect();
+        VhostMetric {
+            name,
+            help,
+            values,
+            combine,
+        }
     };
     let sum = |name, help, read| metric(name, help, u64::saturating_add, read);
     let max = |name, help, read| metric(name, help, u64::max, read);
     vec![
-        sum("warren_mqtt_sessions", "MQTT sessions, with or without a connection", |of| of.sessions_len as u64),
-        sum("warren_mqtt_retained_messages", "Retained MQTT messages", |of| of.retained_len as u64),
-        max("warren_mqtt_retained_memory_bytes", "Memory for the index of retained messages", |of| {
-            of.usage[Account::Retained]
-        }),
-        max("warren_mqtt_sessions_memory_bytes", "Memory for sessions that outlive their connections", |of| {
-            of.usage[Account::Sessions]
-        }),
-        max("warren_mqtt_backlog_memory_bytes", "Memory for the messages that wait for sessions", |of| {
-            of.usage[Account::Backlog] + of.usage[Account::KeptBacklog]
-        }),
-        sum("warren_mqtt_backlog_dropped_messages", "Messages that sessions have not got because of a limit", |of| {
-            of.dropped
-        }),
-        max("warren_mqtt_forwards_memory_bytes", "Memory for publishes that the store has yet to send on", |of| {
-            of.usage[Account::Forwards]
-        }),
-        max("warren_mqtt_wills_memory_bytes", "Memory for wills that wait for their queues", |of| {
-            of.usage[Account::Wills]
-        }),
-        max("warren_mqtt_memory_limit_bytes", "The limit for each of these kinds of memory", |of| of.limits.memory),
+        sum(
+            "warren_mqtt_sessions",
+            "MQTT sessions, with or without a connection",
+            |of| of.sessions_len as u64,
+        ),
+        sum(
+            "warren_mqtt_retained_messages",
+            "Retained MQTT messages",
+            |of| of.retained_len as u64,
+        ),
+        max(
+            "warren_mqtt_retained_memory_bytes",
+            "Memory for the index of retained messages",
+            |of| of.usage[Account::Retained],
+        ),
+        max(
+            "warren_mqtt_sessions_memory_bytes",
+            "Memory for sessions that outlive their connections",
+            |of| of.usage[Account::Sessions],
+        ),
+        max(
+            "warren_mqtt_backlog_memory_bytes",
+            "Memory for the messages that wait for sessions",
+            |of| of.usage[Account::Backlog] + of.usage[Account::KeptBacklog],
+        ),
+        sum(
+            "warren_mqtt_backlog_dropped_messages",
+            "Messages that sessions have not got because of a limit",
+            |of| of.dropped,
+        ),
+        max(
+            "warren_mqtt_forwards_memory_bytes",
+            "Memory for publishes that the store has yet to send on",
+            |of| of.usage[Account::Forwards],
+        ),
+        max(
+            "warren_mqtt_wills_memory_bytes",
+            "Memory for wills that wait for their queues",
+            |of| of.usage[Account::Wills],
+        ),
+        max(
+            "warren_mqtt_memory_limit_bytes",
+            "The limit for each of these kinds of memory",
+            |of| of.limits.memory,
+        ),
     ]
 }

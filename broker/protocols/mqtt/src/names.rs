@@ -12,17 +12,19 @@ pub const INBOX: &str = "amq.mqtt.inbox";
 /// How many publishes with QoS 1 or 2 an MQTT 5 client may have unfinished.
 pub const RECEIVE_MAX: u16 = 1_024;
 
-/// The packet ids up to this one are for the deliveries of a persistent session's backlog, and the others are its connection's.
+/// The packet ids up to this one are for the deliveries of a persistent session's backlog, and the
+/// others are its connection's.
 pub const SESSION_IDS: u64 = 60_000;
 
 /// How often the outcome of a change of the metadata is polled.
 pub const POLL_MS: u64 = 2;
 
-/// Neither an alarm nor retained messages refuse a will up to this size, or one client could keep all others from connecting.
-/// It takes about as much room as its session does anyway.
+/// Neither an alarm nor retained messages refuse a will up to this size, or one client could keep
+/// all others from connecting. It takes about as much room as its session does anyway.
 pub const SMALL_WILL_BYTES: u32 = 1 << 10;
 
-/// An argument that tells a binding from an earlier one with the same key, so that a late Unbind cannot remove it.
+/// An argument that tells a binding from an earlier one with the same key, so that a late Unbind
+/// cannot remove it.
 pub const GENERATION: &str = "x-mqtt-generation";
 
 /// A client id as the broker keeps it, which fits into the name of a queue.
@@ -35,9 +37,13 @@ pub fn is_hidden(filter: &str, key: &str) -> bool {
     key.starts_with('$') && filter.starts_with(['*', '+', '#'])
 }
 
-/// The name of a session's queue in RabbitMQ. Permissions and policies go by it, and such a queue may have been imported.
+/// The name of a session's queue in RabbitMQ. Permissions and policies go by it, and such a queue
+/// may have been imported.
 pub fn session_queue(client_id: &ClientId, qos: Qos) -> String {
-    format!("mqtt-subscription-{client_id}qos{}", qos.min(Qos::AtLeastOnce) as u8)
+    format!(
+        "mqtt-subscription-{client_id}qos{}",
+        qos.min(Qos::AtLeastOnce) as u8
+    )
 }
 
 /// The name of a shared subscription's queue.
@@ -57,9 +63,16 @@ fn fitted(name: &str, len_max: usize) -> String {
     if name.len() <= len_max && !name.contains(['\r', '\n']) {
         return name.to_owned();
     }
-    format!("{}-{}", name[..name.floor_char_boundary(len_max - 33)].replace(['\r', '\n'], ""), digest(name))
+    format!(
+        "{}-{}",
+        name[..name.floor_char_boundary(len_max - 33)].replace(['\r', '\n'], ""),
+        digest(name)
+    )
 }
 
 fn digest(text: &str) -> String {
-    Sha256::digest(text)[..16].iter().map(|byte| format!("{byte:02x}")).collect()
+    Sha256::digest(text)[..16]
+        .iter()
+        .map(|byte| format!("{byte:02x}"))
+        .collect()
 }

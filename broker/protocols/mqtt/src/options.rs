@@ -20,10 +20,16 @@ const CLIENT_IDS: &[(&str, Option<CertLogin>)] = &[
     ("none", None),
     ("distinguished_name", Some(CertLogin::DistinguishedName)),
     ("common_name", Some(CertLogin::CommonName)),
-    ("subject_alternative_name", Some(CertLogin::SubjectAlternativeName)),
+    (
+        "subject_alternative_name",
+        Some(CertLogin::SubjectAlternativeName),
+    ),
 ];
-const MAPPINGS: &[(&str, Mapping)] =
-    &[("plain", Mapping::Plain), ("sparkplug", Mapping::Sparkplug), ("exact", Mapping::Exact)];
+const MAPPINGS: &[(&str, Mapping)] = &[
+    ("plain", Mapping::Plain),
+    ("sparkplug", Mapping::Sparkplug),
+    ("exact", Mapping::Exact),
+];
 const SPARKPLUG: &[(&str, &str)] = &[("true", "sparkplug"), ("false", "plain")];
 /// The options whose defaults are mosquitto's, with RabbitMQ's values.
 const RABBITMQ_DEFAULTS: [(&str, &str); 5] = [
@@ -42,7 +48,8 @@ sections! {
         tls_listen: Vec<Address> => addresses(),
         /// Clients come through a proxy that announces their addresses with the PROXY protocol
         proxy_protocol: bool => switch().rabbitmq("mqtt.proxy_protocol", Switch),
-        /// Maximum MQTT connections on this node; 0: as many as it may open files, less a reserve for AMQP
+        /// Maximum MQTT connections on this node; 0: as many as it may open files, less a reserve
+        /// for AMQP
         connections_max: usize => count().rabbitmq("mqtt.max_connections", Count),
         /// Whether a client without a user name logs in as users.anonymous_login_user
         allow_anonymous: bool = true => switch().rabbitmq("mqtt.allow_anonymous", Switch),
@@ -92,9 +99,11 @@ fn protocol() -> Vec<Opt<Settings>> {
         retained_max => number("N", 1..=1_000_000_000).rabbitmq("mqtt.retained_message_store.max_messages", Limit),
         /// Maximum total size of a virtual host's retained messages and wills
         retained_bytes_max => bytes(1..=1 << 40).rabbitmq("mqtt.retained_message_store.max_size_bytes", Limit),
-        /// Maximum memory for one user's sessions, for its retained messages, and for its waiting messages, each
+        /// Maximum memory for one user's sessions, for its retained messages, and for its waiting
+        /// messages, each
         user_memory_max => bytes(1..=1 << 40),
-        /// Maximum total size of one user's retained messages and wills, and of its waiting messages, each
+        /// Maximum total size of one user's retained messages and wills, and of its waiting
+        /// messages, each
         user_bytes_max => bytes(1..=1 << 50),
         /// Maximum messages that wait for an absent session, unless a policy sets a limit
         absent_messages_max => number("N", 0..=1_000_000_000),
@@ -106,11 +115,20 @@ fn protocol() -> Vec<Opt<Settings>> {
 }
 
 impl Mqtt {
-    /// What the protocol needs to know. Each account of a store gets a quarter of `limits.client_memory_max`.
+    /// What the protocol needs to know. Each account of a store gets a quarter of
+    /// `limits.client_memory_max`.
     pub(crate) fn settings(&self, limits: &Limits) -> Settings {
         let (san_type, san_index) = (self.cert_client_id_san_type, self.cert_client_id_san_index);
-        let cert_client_id = self.cert_client_id_from.map(|from| CertName { from, san_type, san_index });
-        Settings { cert_client_id, store_memory_max: limits.client_bytes_max() as u64 / 4, ..self.protocol.clone() }
+        let cert_client_id = self.cert_client_id_from.map(|from| CertName {
+            from,
+            san_type,
+            san_index,
+        });
+        Settings {
+            cert_client_id,
+            store_memory_max: limits.client_bytes_max() as u64 / 4,
+            ..self.protocol.clone()
+        }
     }
 }
 
@@ -123,22 +141,47 @@ impl Section for Mqtt {
         let serves = Serves::Protocol(SECTION);
         let web = &self.websocket;
         let web_names = &["http/web-mqtt", "web-mqtt", "web_mqtt", "webmqtt"];
-        let web_tls_names = &["https/web-mqtt", "web-mqtt/ssl", "web-mqtt/tls", "web_mqtt/ssl", "web_mqtt/tls"];
+        let web_tls_names = &[
+            "https/web-mqtt",
+            "web-mqtt/ssl",
+            "web-mqtt/tls",
+            "web_mqtt/ssl",
+            "web_mqtt/tls",
+        ];
         let on_web = |listener| web.serve(listener, &["mqtt", "mqttv3.1"], false);
         vec![
             Listener::new(serves, &["mqtt"], "MQTT", &self.listen).proxy(self.proxy_protocol),
-            Listener::new(serves, &["mqtt/ssl", "mqtts", "mqtt/tls"], "MQTT over TLS", &self.tls_listen)
-                .proxy(self.proxy_protocol)
-                .tls("tls.", config.tls.settings.clone()),
-            on_web(Listener::new(serves, web_names, "MQTT over WebSockets", &web.listen)),
-            on_web(Listener::new(serves, web_tls_names, "MQTT over WebSockets with TLS", &web.tls_listen))
-                .tls("mqtt.websocket_tls_", config.tls.for_https(&web.tls)),
+            Listener::new(
+                serves,
+                &["mqtt/ssl", "mqtts", "mqtt/tls"],
+                "MQTT over TLS",
+                &self.tls_listen,
+            )
+            .proxy(self.proxy_protocol)
+            .tls("tls.", config.tls.settings.clone()),
+            on_web(Listener::new(
+                serves,
+                web_names,
+                "MQTT over WebSockets",
+                &web.listen,
+            )),
+            on_web(Listener::new(
+                serves,
+                web_tls_names,
+                "MQTT over WebSockets with TLS",
+                &web.tls_listen,
+            ))
+            .tls("mqtt.websocket_tls_", config.tls.for_https(&web.tls)),
         ]
     }
 
     fn check(&self, config: &Config) -> Result<(), Conflict> {
         let has_certificate = self.tls_listen.is_empty() || config.tls.settings.cert_file.is_some();
-        require(has_certificate, "tls.cert_file", "must be given with mqtt.tls_listen")
+        require(
+            has_certificate,
+            "tls.cert_file",
+            "must be given with mqtt.tls_listen",
+        )
     }
 
     fn rabbitmq_keys(&self) -> &'static str {
@@ -151,7 +194,10 @@ impl Section for Mqtt {
         entries: &mut Vec<Entry>,
         out: &mut Translation,
     ) -> Result<(), Error> {
-        for (option, value) in RABBITMQ_DEFAULTS.into_iter().filter(|_| plugins::is_active("rabbitmq_mqtt", enabled)) {
+        for (option, value) in RABBITMQ_DEFAULTS
+            .into_iter()
+            .filter(|_| plugins::is_active("rabbitmq_mqtt", enabled))
+        {
             out.set_default(option, value);
         }
         rabbitmq::translate_ports(SECTION, &["1883", "15675", "15676"], enabled, entries, out)

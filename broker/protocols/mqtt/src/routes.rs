@@ -1,4 +1,5 @@
-//! MQTT sessions and retained messages. To read or change one, a user needs the permissions that a client would need.
+//! MQTT sessions and retained messages. To read or change one, a user needs the permissions that a
+//! client would need.
 
 use std::rc::Rc;
 
@@ -27,13 +28,25 @@ pub(crate) const ROUTES: &[Route] = routes! {
 /// One page of a listing, which the query's `prefix`, `from` and `count` select.
 async fn list(api: Rc<Api>, call: Call, verb: &str) -> Handled {
     api.check_path(&call)?;
-    let request = call.request(verb).with("prefix", call.query("prefix")).with("from", call.query("from"));
-    ask(&api, request.with("count", number(&call, "count")?.unwrap_or(COUNT))).await
+    let request = call
+        .request(verb)
+        .with("prefix", call.query("prefix"))
+        .with("from", call.query("from"));
+    ask(
+        &api,
+        request.with("count", number(&call, "count")?.unwrap_or(COUNT)),
+    )
+    .await
 }
 
 async fn delete_session(api: Rc<Api>, call: Call) -> Handled {
     let queue = session_queue(&client_id(call.name("client_id")), Qos::AtLeastOnce);
-    api.check_all(user_of(&call)?, call.name("vhost"), &[Question::Queue(Access::Configure, &queue)]).await?;
+    api.check_all(
+        user_of(&call)?,
+        call.name("vhost"),
+        &[Question::Queue(Access::Configure, &queue)],
+    )
+    .await?;
     verbs::run(api, call, "delete_mqtt_session", "").await
 }
 
@@ -48,7 +61,14 @@ async fn delete_retained(api: Rc<Api>, call: Call) -> Handled {
 }
 
 async fn check_topic(api: &Api, call: &Call, access: Access) -> Result<(), Response> {
-    let (exchange, key) = (settings(&api.admin).exchange.as_str(), routing_key(&api.admin, call.name("topic"))?);
-    let questions = [Question::Exchange(access, exchange), Question::Topic(access, exchange, &key)];
-    api.check_all(user_of(call)?, call.name("vhost"), &questions).await
+    let (exchange, key) = (
+        settings(&api.admin).exchange.as_str(),
+        routing_key(&api.admin, call.name("topic"))?,
+    );
+    let questions = [
+        Question::Exchange(access, exchange),
+        Question::Topic(access, exchange, &key),
+    ];
+    api.check_all(user_of(call)?, call.name("vhost"), &questions)
+        .await
 }

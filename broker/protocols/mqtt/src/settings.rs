@@ -12,13 +12,15 @@ pub struct Settings {
     pub exchange: String,
     /// Whether a client without a user name logs in with the name in its certificate.
     pub cert_login: bool,
-    /// The part of a client's certificate that its client id must equal; `None`: any client id is allowed.
+    /// The part of a client's certificate that its client id must equal; `None`: any client id is
+    /// allowed.
     pub cert_client_id: Option<CertName>,
     /// The most deliveries with QoS 1 or 2 that a client may have unacknowledged; at least 1.
     pub prefetch: u16,
     /// The longest time for which a session outlives its connection; `u32::MAX`: for ever.
     pub session_expiry_max_s: u32,
-    /// An MQTT 5 client that asks for a longer keep alive, or for none, is told to use this one; 0: no limit.
+    /// An MQTT 5 client that asks for a longer keep alive, or for none, is told to use this one; 0:
+    /// no limit.
     pub keep_alive_max_s: u16,
     /// The size limit for CONNECT.
     pub connect_size_max: u32,
@@ -40,9 +42,11 @@ pub struct Settings {
     pub store_memory_max: u64,
     /// The same for one user.
     pub user_memory_max: u64,
-    /// The largest total size of a user's retained messages and wills, and of the messages that wait for its sessions.
+    /// The largest total size of a user's retained messages and wills, and of the messages that
+    /// wait for its sessions.
     pub user_bytes_max: u64,
-    /// The most messages that wait for an absent session, and their largest total size, unless a policy sets a limit.
+    /// The most messages that wait for an absent session, and their largest total size, unless a
+    /// policy sets a limit.
     pub absent_messages_max: u64,
     pub absent_bytes_max: u64,
     /// Whether messages with QoS 0 wait for an absent session.

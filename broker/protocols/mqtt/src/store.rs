@@ -6,15 +6,18 @@
 //!   Connect: a will ── the owner has ended, the delay is over ┴─▶ retained, and a dead letter for all other queues
 //! ```
 //!
-//! All persistent sessions share this one group, so a message for a whole fleet is one commit, and their acknowledgements share
-//! entries. Compaction, repair and backups treat its messages as those of any queue.
+//! All persistent sessions share this one group, so a message for a whole fleet is one commit, and
+//! their acknowledgements share entries. Compaction, repair and backups treat its messages as those
+//! of any queue.
 //!
 //! Invariants:
-//! - A client id has at most one owner, which is a session of the queue. Only the owner changes the client's session.
-//! - A client is only changed between [`Store::take`] and [`Store::put`], which keep the accounts and the indexes.
+//! - A client id has at most one owner, which is a session of the queue. Only the owner changes the
+//!   client's session.
+//! - A client is only changed between [`Store::take`] and [`Store::put`], which keep the accounts
+//!   and the indexes.
 //! - A will leaves the store once: as a dead letter, or because it is cancelled.
-//! - A queue is pending deletion when its last holder lets go, or if it never gets one. It is never held again, and the leader
-//!   deletes it.
+//! - A queue is pending deletion when its last holder lets go, or if it never gets one. It is never
+//!   held again, and the leader deletes it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
@@ -40,7 +43,10 @@ use self::retained::Retained;
 use self::rewrite::Sweep;
 use self::routes::Routes;
 use crate::names::STORE;
-use crate::wire::{self as mqtt, Hold, Status, Subscription, answer, answer::Kind as Answer, request::Kind as Request};
+use crate::wire::{
+    self as mqtt, Hold, Status, Subscription, answer, answer::Kind as Answer,
+    request::Kind as Request,
+};
 
 mod accounts;
 mod backlog;
@@ -148,27 +154,47 @@ enum Performed {
 }
 
 impl Client {
-    /// When the session ends, in milliseconds since 1970; `None` while it has an owner, and if it never ends.
+    /// When the session ends, in milliseconds since 1970; `None` while it has an owner, and if it
+    /// never ends.
     fn ends_ms(&self) -> Option<u64> {
-        let by_policy =
-            self.backlog.as_ref().and_then(|backlog| Some(self.left_ms.saturating_add(backlog.expires_ms()?)));
+        let by_policy = self
+            .backlog
+            .as_ref()
+            .and_then(|backlog| Some(self.left_ms.saturating_add(backlog.expires_ms()?)));
         let asked = (self.expiry_s < u32::MAX).then(|| self.after(self.expiry_s));
-        asked.into_iter().chain(by_policy).min().filter(|_| self.owner.is_none())
+        asked
+            .into_iter()
+            .chain(by_policy)
+            .min()
+            .filter(|_| self.owner.is_none())
     }
 
     fn will_due_ms(&self) -> Option<u64> {
-        self.will.as_ref().filter(|_| self.owner.is_none()).map(|will| self.after(will.delay_s))
+        self.will
+            .as_ref()
+            .filter(|_| self.owner.is_none())
+            .map(|will| self.after(will.delay_s))
     }
 
     /// When the will has to be sent, a message expires or the session ends.
     fn due_ms(&self) -> Option<u64> {
-        let expires_ms = self.backlog.as_ref().and_then(|backlog| backlog.head_expires_ms());
-        [self.will_due_ms(), self.ends_ms(), expires_ms].into_iter().flatten().min()
+        let expires_ms = self
+            .backlog
+            .as_ref()
+            .and_then(|backlog| backlog.head_expires_ms());
+        [self.will_due_ms(), self.ends_ms(), expires_ms]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Whether its user would lose nothing if another one took it.
     fn is_vacant(&self) -> bool {
-        let keeps_nothing = self.holds.is_empty() && self.backlog.as_ref().is_none_or(|backlog| backlog.is_empty());
+        let keeps_nothing = self.holds.is_empty()
+            && self
+                .backlog
+                .as_ref()
+                .is_none_or(|backlog| backlog.is_empty());
         (self.owner.is_none() || self.is_powerless)
             && self.will.is_none()
             && keeps_nothing
@@ -176,7 +202,10 @@ impl Client {
     }
 
     fn subscriptions(&self) -> impl Iterator<Item = mqtt::Filter> {
-        self.backlog.iter().flat_map(|backlog| backlog.subscriptions()).map(|(key, known)| known.to_filter(key))
+        self.backlog
+            .iter()
+            .flat_map(|backlog| backlog.subscriptions())
+            .map(|(key, known)| known.to_filter(key))
     }
 
     fn after(&self, seconds: u32) -> u64 {
@@ -184,10 +213,19 @@ impl Client {
     }
 
     fn usage(&self, id: &str) -> Usage {
-        let mut usage = Usage::of(self.backlog.iter().map(|backlog| (Account::Sessions, backlog.memory())));
+        let mut usage = Usage::of(
+            self.backlog
+                .iter()
+                .map(|backlog| (Account::Sessions, backlog.memory())),
+        );
         if self.owner.is_none() || self.backlog.is_some() {
-            let holds = self.holds.iter().map(|hold| hold.queue.len() + hold.filter.len());
-            let names = holds.chain(self.will.iter().map(|will| will.summary.key.len())).map(accounts::name);
+            let holds = self
+                .holds
+                .iter()
+                .map(|hold| hold.queue.len() + hold.filter.len());
+            let names = holds
+                .chain(self.will.iter().map(|will| will.summary.key.len()))
+                .map(accounts::name);
             let own = 2 * id.len() + 8 * self.unreleased.len();
             usage[Account::Sessions] += SESSION_BYTES + names.sum::<u64>() + own as u64;
         }
@@ -196,17 +234,21 @@ impl Client {
     }
 
     fn refuses(&self) -> bool {
-        self.backlog.as_ref().is_some_and(|backlog| backlog.refuses())
+        self.backlog
+            .as_ref()
+            .is_some_and(|backlog| backlog.refuses())
     }
 }
 
 impl Store {
     /// The sessions from this client id on, ascending.
     fn clients(&self, from: &str) -> impl Iterator<Item = (&ClientId, &Client)> {
-        self.clients.range::<str, _>((Bound::Included(from), Bound::Unbounded))
+        self.clients
+            .range::<str, _>((Bound::Included(from), Bound::Unbounded))
     }
 
-    /// The group ids of the queues that the leader has to delete. It reports that with `queues_deleted`.
+    /// The group ids of the queues that the leader has to delete. It reports that with
+    /// `queues_deleted`.
     pub fn pending_deletions(&self) -> impl Iterator<Item = u64> {
         self.pending_deletions.iter().copied()
     }
@@ -215,20 +257,42 @@ impl Store {
     fn finish_restore(&mut self, messages: &mut Messages) -> bool {
         self.policies = Policies::decode(&messages.base.config.settings.policies);
         self.routes.finish_restore();
-        std::mem::take(&mut self.letters).into_iter().for_each(|(number, letter)| self.add_letter(number, letter));
+        std::mem::take(&mut self.letters)
+            .into_iter()
+            .for_each(|(number, letter)| self.add_letter(number, letter));
         for (id, client) in std::mem::take(&mut self.clients) {
-            if !client.backlog.iter().all(|backlog| backlog.finish_restore(messages)) {
+            if !client
+                .backlog
+                .iter()
+                .all(|backlog| backlog.finish_restore(messages))
+            {
                 return false;
             }
-            client.holds.iter().for_each(|hold| *self.holders.entry(hold.group).or_default() += 1);
-            for (key, known) in client.backlog.iter().flat_map(|backlog| backlog.subscriptions()) {
-                self.routes.subscribers.entry(key.clone()).or_default().insert(id.clone(), known.options);
+            client
+                .holds
+                .iter()
+                .for_each(|hold| *self.holders.entry(hold.group).or_default() += 1);
+            for (key, known) in client
+                .backlog
+                .iter()
+                .flat_map(|backlog| backlog.subscriptions())
+            {
+                self.routes
+                    .subscribers
+                    .entry(key.clone())
+                    .or_default()
+                    .insert(id.clone(), known.options);
             }
             self.put(id, client);
         }
-        std::mem::take(&mut self.retained).into_iter().all(|(key, retained)| {
-            messages.find(retained.message).map(|kept| self.add_retained(key, retained, kept)).is_some()
-        })
+        std::mem::take(&mut self.retained)
+            .into_iter()
+            .all(|(key, retained)| {
+                messages
+                    .find(retained.message)
+                    .map(|kept| self.add_retained(key, retained, kept))
+                    .is_some()
+            })
     }
 
     /// Removes a client, to change it and [put](Store::put) it back.
@@ -237,15 +301,19 @@ impl Store {
         self.accounts.remove(client.user, client.usage(id));
         self.refusing -= usize::from(client.refuses());
         client.owner.map(|owner| self.owners.remove(&owner));
-        client.due_ms().map(|due_ms| self.deadlines.remove(&(due_ms, id.clone())));
+        client
+            .due_ms()
+            .map(|due_ms| self.deadlines.remove(&(due_ms, id.clone())));
         Some(client)
     }
 
     fn put(&mut self, id: ClientId, client: Client) {
         self.accounts.add(client.user, client.usage(&id));
         self.refusing += usize::from(client.refuses());
-        self.owners.extend(client.owner.map(|owner| (owner, id.clone())));
-        self.deadlines.extend(client.due_ms().map(|due_ms| (due_ms, id.clone())));
+        self.owners
+            .extend(client.owner.map(|owner| (owner, id.clone())));
+        self.deadlines
+            .extend(client.due_ms().map(|due_ms| (due_ms, id.clone())));
         self.clients.insert(id, client);
     }
 
@@ -254,12 +322,27 @@ impl Store {
     }
 
     /// Changes a session's subscriptions. New ones get the retained messages below `next_number`.
-    fn subscribe(&mut self, id: &ClientId, backlog: &mut Backlog, wanted: &mqtt::Subscribe, next_number: u64) {
-        let added = wanted.added.iter().map(|filter| (filter.key.as_str().into(), Some(Subscription::of(filter))));
-        let changes = Vec::from_iter(added.chain(wanted.removed.iter().map(|key| (key.as_str().into(), None))));
+    fn subscribe(
+        &mut self,
+        id: &ClientId,
+        backlog: &mut Backlog,
+        wanted: &mqtt::Subscribe,
+        next_number: u64,
+    ) {
+        let added = wanted
+            .added
+            .iter()
+            .map(|filter| (filter.key.as_str().into(), Some(Subscription::of(filter))));
+        let changes = Vec::from_iter(
+            added.chain(wanted.removed.iter().map(|key| (key.as_str().into(), None))),
+        );
         backlog.subscribe(&changes, next_number);
         for (key, subscription) in &changes {
-            self.routes.subscribe(key, id, subscription.map(|subscription| subscription.options));
+            self.routes.subscribe(
+                key,
+                id,
+                subscription.map(|subscription| subscription.options),
+            );
         }
         if !wanted.added.is_empty() {
             self.routes.move_to(&wanted.exchange);
@@ -277,7 +360,9 @@ impl Store {
 
     /// Removes the hold with this name, or all.
     fn let_go(&mut self, holds: &mut Vec<Hold>, queue: Option<&str>) {
-        for Hold { group, .. } in holds.extract_if(.., |hold| queue.is_none_or(|queue| hold.queue == queue)) {
+        for Hold { group, .. } in
+            holds.extract_if(.., |hold| queue.is_none_or(|queue| hold.queue == queue))
+        {
             let holders = self.holders.get_mut(&group).expect("each hold is counted");
             *holders -= 1;
             if *holders == 0 {
@@ -287,12 +372,25 @@ impl Store {
         }
     }
 
-    /// Whether the request would add a subscription to a persistent session, although its accounts are full.
+    /// Whether the request would add a subscription to a persistent session, although its accounts
+    /// are full.
     fn is_too_much(&self, session: SessionId, request: &Request) -> bool {
-        let Some((_, client @ Client { backlog: Some(backlog), .. })) = self.owned_by(session) else { return false };
+        let Some((
+            _,
+            client @ Client {
+                backlog: Some(backlog),
+                ..
+            },
+        )) = self.owned_by(session)
+        else {
+            return false;
+        };
         let grows = match request {
             Request::Hold(hold) => client.holds.iter().all(|known| known.queue != hold.queue),
-            Request::Subscribe(wanted) => wanted.added.iter().any(|filter| !backlog.has_subscription(&filter.key)),
+            Request::Subscribe(wanted) => wanted
+                .added
+                .iter()
+                .any(|filter| !backlog.has_subscription(&filter.key)),
             _ => false,
         };
         grows && self.is_full(client.user, Account::Sessions)
@@ -315,7 +413,8 @@ impl Messages {
         message: Option<(LogRef, Summary)>,
         out: &mut Vec<Effect>,
     ) -> Performed {
-        let confirmed = |changed: Option<()>| changed.map_or(Performed::Refused, |()| Performed::Accepted);
+        let confirmed =
+            |changed: Option<()>| changed.map_or(Performed::Refused, |()| Performed::Accepted);
         match request {
             Request::Hold(_) | Request::Subscribe(_) if store.is_too_much(session, request) => {
                 return Performed::Failed(Status::Full);
@@ -323,7 +422,9 @@ impl Messages {
             Request::Subscribe(wanted) if store.routes.is_busy_for(wanted.added.len()) => {
                 return Performed::Failed(Status::Busy);
             }
-            Request::Connect(connect) => return self.connect(store, session, connect, message, out),
+            Request::Connect(connect) => {
+                return self.connect(store, session, connect, message, out);
+            }
             Request::Disconnect(disconnect) => {
                 return confirmed(self.change_owned(store, session, |messages, _, client| {
                     client.expiry_s = disconnect.expiry_s;
@@ -331,34 +432,54 @@ impl Messages {
                 }));
             }
             Request::Hold(hold) => {
-                _ = self.change_owned(store, session, |_, store, it| store.hold(&mut it.holds, hold))
+                _ = self.change_owned(store, session, |_, store, it| {
+                    store.hold(&mut it.holds, hold)
+                })
             }
             Request::LetGo(queue) => {
-                self.change_owned(store, session, |_, store, client| store.let_go(&mut client.holds, Some(queue)));
+                self.change_owned(store, session, |_, store, client| {
+                    store.let_go(&mut client.holds, Some(queue))
+                });
             }
             Request::Forward(forward) => {
-                return confirmed(message.is_some_and(|it| self.forward(store, session, forward, it)).then_some(()));
+                return confirmed(
+                    message
+                        .is_some_and(|it| self.forward(store, session, forward, it))
+                        .then_some(()),
+                );
             }
             Request::Release(id) => {
-                return confirmed(
-                    self.change_owned(store, session, |_, _, it| _ = it.unreleased.remove(&(*id as u16))),
-                );
+                return confirmed(self.change_owned(store, session, |_, _, it| {
+                    _ = it.unreleased.remove(&(*id as u16))
+                }));
             }
             Request::Subscribe(wanted) => {
                 let id = store.owners.get(&session).cloned().unwrap_or_default();
                 let changed = self.change_owned(store, session, |messages, store, client| {
-                    client.backlog.iter_mut().for_each(|it| store.subscribe(&id, it, wanted, messages.next_number()));
+                    client
+                        .backlog
+                        .iter_mut()
+                        .for_each(|it| store.subscribe(&id, it, wanted, messages.next_number()));
                 });
                 if changed.is_some() || *wanted == mqtt::Subscribe::default() {
-                    let keys = wanted.added.iter().map(|filter| &filter.key).chain(&wanted.removed);
-                    store.routes.await_keys((session, seq), keys.map(String::as_str));
+                    let keys = wanted
+                        .added
+                        .iter()
+                        .map(|filter| &filter.key)
+                        .chain(&wanted.removed);
+                    store
+                        .routes
+                        .await_keys((session, seq), keys.map(String::as_str));
                 }
             }
             // A salvage numbers the deliveries anew.
             Request::Settle(_) if self.base.salvage_since.is_some() => {}
             Request::Settle(settle) => {
                 self.change_owned(store, session, |messages, _, client| {
-                    client.backlog.iter_mut().for_each(|backlog| backlog.settle(session, settle, messages));
+                    client
+                        .backlog
+                        .iter_mut()
+                        .for_each(|backlog| backlog.settle(session, settle, messages));
                 });
             }
             Request::Lookup(_) => {}
@@ -377,11 +498,18 @@ impl Messages {
             Request::Checked(checked) => store.give_up_orphans(checked),
             Request::Routed(upto) => store.routes.on_routed(*upto, out),
             Request::Reroute(reroute) => store.routes.reroute(reroute),
-            Request::Rewrite(original) => message.into_iter().for_each(|copy| self.rewrite(store, original, copy)),
+            Request::Rewrite(original) => message
+                .into_iter()
+                .for_each(|copy| self.rewrite(store, original, copy)),
             Request::EndSession(id) => {
                 let id = ClientId::from(id.as_str());
-                let Some(client) = store.take(&id) else { return Performed::Failed(Status::NotFound) };
-                client.owner.into_iter().for_each(|owner| store.oust(owner, out));
+                let Some(client) = store.take(&id) else {
+                    return Performed::Failed(Status::NotFound);
+                };
+                client
+                    .owner
+                    .into_iter()
+                    .for_each(|owner| store.oust(owner, out));
                 self.end_client(store, &id, client);
             }
             Request::DeleteRetained(key) => {
@@ -389,9 +517,10 @@ impl Messages {
                     return Performed::Failed(Status::NotFound);
                 }
             }
-            Request::QueuesDeleted(deleted) => {
-                deleted.numbers.iter().for_each(|group| _ = store.pending_deletions.remove(group))
-            }
+            Request::QueuesDeleted(deleted) => deleted
+                .numbers
+                .iter()
+                .for_each(|group| _ = store.pending_deletions.remove(group)),
             Request::Room(_) => return Performed::Refused,
         }
         Performed::Accepted
@@ -412,36 +541,81 @@ impl Messages {
     }
 
     /// Answers a request that was applied, now or earlier, from the present state.
-    fn answer(&self, store: &Store, session: SessionId, seq: u64, request: &Request, out: &mut Vec<Effect>) {
+    fn answer(
+        &self,
+        store: &Store,
+        session: SessionId,
+        seq: u64,
+        request: &Request,
+        out: &mut Vec<Effect>,
+    ) {
         let reply = match (request, store.owned_by(session)) {
             (Request::Connect(_), Some((id, client))) => Answer::Connected(mqtt::Connected {
                 is_present: client.was_present,
                 holds: client.holds.clone(),
                 unreleased: client.unreleased.iter().copied().map(u32::from).collect(),
                 subscriptions: client.subscriptions().collect(),
-                received: client.backlog.iter().flat_map(|backlog| backlog.received()).collect(),
+                received: client
+                    .backlog
+                    .iter()
+                    .flat_map(|backlog| backlog.received())
+                    .collect(),
                 forwarded: Some(store.forwarded(id, client)),
             }),
             (Request::Subscribe(_), _) if store.routes.is_awaited_by(session) => return,
-            (Request::Subscribe(wanted), _) if *wanted == mqtt::Subscribe::default() => Status::Done.into(),
-            (Request::Hold(_) | Request::LetGo(_) | Request::Subscribe(_) | Request::Settle(_), None) => {
-                Status::Ousted.into()
+            (Request::Subscribe(wanted), _) if *wanted == mqtt::Subscribe::default() => {
+                Status::Done.into()
             }
+            (
+                Request::Hold(_) | Request::LetGo(_) | Request::Subscribe(_) | Request::Settle(_),
+                None,
+            ) => Status::Ousted.into(),
             (Request::Subscribe(wanted), Some((_, client))) => {
-                let has = |filter: &mqtt::Filter| client.backlog.iter().any(|it| it.has_subscription(&filter.key));
-                let failure = if store.is_full(client.user, Account::Sessions) { Status::Full } else { Status::Busy };
-                if wanted.added.iter().all(has) { Status::Done } else { failure }.into()
+                let has = |filter: &mqtt::Filter| {
+                    client
+                        .backlog
+                        .iter()
+                        .any(|it| it.has_subscription(&filter.key))
+                };
+                let failure = if store.is_full(client.user, Account::Sessions) {
+                    Status::Full
+                } else {
+                    Status::Busy
+                };
+                if wanted.added.iter().all(has) {
+                    Status::Done
+                } else {
+                    failure
+                }
+                .into()
             }
-            (Request::Hold(hold), Some((_, client))) if client.holds.contains(hold) => Status::Done.into(),
-            (Request::Hold(hold), _) if store.pending_deletions.contains(&hold.group) => Status::PendingDeletion.into(),
-            (Request::Announce(name), _) if store.announced().next_back().is_some_and(|(.., last)| last == name) => {
+            (Request::Hold(hold), Some((_, client))) if client.holds.contains(hold) => {
                 Status::Done.into()
             }
-            (Request::Connect(_) | Request::Hold(_) | Request::Announce(_), _) => Status::Busy.into(),
-            (Request::Lookup(lookup), _) => Answer::Found(self.look_up(store, session, lookup, out)),
-            (Request::LetGo(_) | Request::Settle(_) | Request::EndSession(_) | Request::DeleteRetained(_), _) => {
+            (Request::Hold(hold), _) if store.pending_deletions.contains(&hold.group) => {
+                Status::PendingDeletion.into()
+            }
+            (Request::Announce(name), _)
+                if store
+                    .announced()
+                    .next_back()
+                    .is_some_and(|(.., last)| last == name) =>
+            {
                 Status::Done.into()
             }
+            (Request::Connect(_) | Request::Hold(_) | Request::Announce(_), _) => {
+                Status::Busy.into()
+            }
+            (Request::Lookup(lookup), _) => {
+                Answer::Found(self.look_up(store, session, lookup, out))
+            }
+            (
+                Request::LetGo(_)
+                | Request::Settle(_)
+                | Request::EndSession(_)
+                | Request::DeleteRetained(_),
+                _,
+            ) => Status::Done.into(),
             _ => return,
         };
         out.push(answer(session, seq, reply));
@@ -449,8 +623,9 @@ impl Messages {
 
     /// Makes the session the client id's owner.
     ///
-    /// The previous owner gets time to end in order: its last acknowledgements count, a DISCONNECT that it has read
-    /// cancels its will, and subscribers get its will before the new owner's messages.
+    /// The previous owner gets time to end in order: its last acknowledgements count, a DISCONNECT
+    /// that it has read cancels its will, and subscribers get its will before the new owner's
+    /// messages.
     fn connect(
         &mut self,
         store: &mut Store,
@@ -469,13 +644,20 @@ impl Messages {
         {
             return Performed::Failed(Status::Full);
         }
-        if will.as_ref().is_some_and(|(log_ref, _)| !store.may_keep_will(connect.user, log_ref.len, known)) {
+        if will
+            .as_ref()
+            .is_some_and(|(log_ref, _)| !store.may_keep_will(connect.user, log_ref.len, known))
+        {
             return Performed::Failed(Status::NoRoomForWill);
         }
-        if known.is_some_and(|known| known.user != connect.user && !known.is_vacant()) && !connect.may_replace {
+        if known.is_some_and(|known| known.user != connect.user && !known.is_vacant())
+            && !connect.may_replace
+        {
             return Performed::Failed(Status::Foreign);
         }
-        let rival = known.and_then(|known| known.owner).filter(|owner| *owner != session);
+        let rival = known
+            .and_then(|known| known.owner)
+            .filter(|owner| *owner != session);
         rival.into_iter().for_each(|rival| store.oust(rival, out));
         if rival.is_some() && !connect.is_forced {
             return Performed::Failed(Status::Busy);
@@ -492,7 +674,15 @@ impl Messages {
         }
         if self.awaits_will(store, &id) {
             // The client is back, so its session must not expire meanwhile.
-            kept.into_iter().for_each(|kept| store.put(id.clone(), Client { left_ms: self.base.now_ms, ..kept }));
+            kept.into_iter().for_each(|kept| {
+                store.put(
+                    id.clone(),
+                    Client {
+                        left_ms: self.base.now_ms,
+                        ..kept
+                    },
+                )
+            });
             return Performed::Failed(Status::Busy);
         }
         let was_present = kept.is_some();
@@ -511,9 +701,16 @@ impl Messages {
         let client = Client {
             owner: Some(session),
             expiry_s: connect.expiry_s,
-            backlog: client.backlog.or_else(|| (was_present || connect.expiry_s > 0).then(Box::default)),
-            will: will
-                .map(|will| self.keep_will(will, connect.will_delay_s, connect.will_lease.clone().unwrap_or_default())),
+            backlog: client
+                .backlog
+                .or_else(|| (was_present || connect.expiry_s > 0).then(Box::default)),
+            will: will.map(|will| {
+                self.keep_will(
+                    will,
+                    connect.will_delay_s,
+                    connect.will_lease.clone().unwrap_or_default(),
+                )
+            }),
             // With a number, it is told when the messages of earlier owners have arrived.
             last_forward: store.forwards.contains_key(&id).into(),
             user: connect.user,
@@ -528,10 +725,15 @@ impl Messages {
 
     /// Ends a session's ownership, which starts the will's delay and the expiry.
     fn leave(&mut self, store: &mut Store, session: SessionId) {
-        let Some(id) = store.owners.get(&session).cloned() else { return };
+        let Some(id) = store.owners.get(&session).cloned() else {
+            return;
+        };
         self.change_owned(store, session, |messages, _, client| {
             (client.owner, client.left_ms) = (None, messages.base.now_ms);
-            client.backlog.iter_mut().for_each(|backlog| backlog.leave(messages));
+            client
+                .backlog
+                .iter_mut()
+                .for_each(|backlog| backlog.leave(messages));
         });
         self.act_on_deadline(store, &id);
     }
@@ -556,9 +758,13 @@ impl Messages {
     fn end_client(&mut self, store: &mut Store, id: &ClientId, mut client: Client) {
         self.send_will(store, id, &mut client);
         store.let_go(&mut client.holds, None);
-        let Some(mut backlog) = client.backlog else { return };
+        let Some(mut backlog) = client.backlog else {
+            return;
+        };
         self.spend(backlog.subscriptions().len() + backlog.lengths().0 as usize);
-        backlog.subscriptions().for_each(|(key, _)| store.routes.subscribe(key, id, None));
+        backlog
+            .subscriptions()
+            .for_each(|(key, _)| store.routes.subscribe(key, id, None));
         backlog.remove(Exit::Deleted, self, |_| true);
     }
 }

@@ -1,7 +1,12 @@
-//! What connections ask of the store and the inbox, which is generated from `schema/mqtt.proto`, and what the store's
-//! deliveries say beside their messages.
+//! What connections ask of the store and the inbox, which is generated from `schema/mqtt.proto`,
+//! and what the store's deliveries say beside their messages.
 
-#![allow(clippy::all, clippy::allow_attributes_without_reason, unreachable_pub, reason = "generated code")]
+#![allow(
+    clippy::all,
+    clippy::allow_attributes_without_reason,
+    unreachable_pub,
+    reason = "generated code"
+)]
 
 use prost::Message as _;
 use warren_machines::base::{COPIES, Effect, LogRef};
@@ -25,7 +30,8 @@ pub struct Subscription {
 pub struct Handout {
     /// It ascends, and gives the packet id.
     pub number: u64,
-    /// The number of the last earlier delivery that is not settled, or 0. If the connection lacks that, a peer link has lost it.
+    /// The number of the last earlier delivery that is not settled, or 0. If the connection lacks
+    /// that, a peer link has lost it.
     pub previous: u64,
     pub qos: Qos,
     /// Set for a retained message of a new subscription: its Subscription Identifier, or 0.
@@ -48,11 +54,18 @@ pub struct PagePart {
 
 impl Subscription {
     pub fn of(filter: &Filter) -> Self {
-        Self { options: Options::from_byte(filter.options as u8).unwrap_or_default(), id: filter.id }
+        Self {
+            options: Options::from_byte(filter.options as u8).unwrap_or_default(),
+            id: filter.id,
+        }
     }
 
     pub fn to_filter(self, key: &str) -> Filter {
-        Filter { key: key.into(), options: self.options.to_byte().into(), id: self.id }
+        Filter {
+            key: key.into(),
+            options: self.options.to_byte().into(),
+            id: self.id,
+        }
     }
 }
 
@@ -71,25 +84,36 @@ impl Handout {
 
     pub fn to_effect(self, session: SessionId, log_ref: LogRef) -> Effect {
         let retained = self.retained_for.map_or(0, |id| u64::from(id) + 1);
-        let flags =
-            self.qos as u64 | u64::from(self.is_repeat) << 2 | u64::from(self.is_id_doubtful) << 3 | retained << 4;
+        let flags = self.qos as u64
+            | u64::from(self.is_repeat) << 2
+            | u64::from(self.is_id_doubtful) << 3
+            | retained << 4;
         delivery(session, [self.number, self.previous, flags], log_ref)
     }
 }
 
 impl PagePart {
     pub fn of(delivery: &Delivery) -> Self {
-        Self { index: delivery.seq, position: delivery.delivery_id as u32, filter: delivery.get_seq as u32 }
+        Self {
+            index: delivery.seq,
+            position: delivery.delivery_id as u32,
+            filter: delivery.get_seq as u32,
+        }
     }
 
     pub fn to_effect(self, session: SessionId, log_ref: LogRef) -> Effect {
-        delivery(session, [self.index, self.position.into(), self.filter.into()], log_ref)
+        delivery(
+            session,
+            [self.index, self.position.into(), self.filter.into()],
+            log_ref,
+        )
     }
 }
 
 /// A session passes these numbers on as they are.
 fn delivery(session: SessionId, [seq, delivery_id, get_seq]: [u64; 3], log_ref: LogRef) -> Effect {
-    let (consumer, redelivered, is_early, acquired, failed, modified) = (COPIES, false, false, 0, 0, None);
+    let (consumer, redelivered, is_early, acquired, failed, modified) =
+        (COPIES, false, false, 0, 0, None);
     Effect::Deliver {
         session,
         consumer,
@@ -114,7 +138,11 @@ impl From<Status> for answer::Kind {
 impl request::Kind {
     /// `None` if the bytes are no request.
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        Request::decode(bytes).ok()?.kind.or_else(|| bytes.is_empty().then(|| Self::Subscribe(Subscribe::default())))
+        Request::decode(bytes).ok()?.kind.or_else(|| {
+            bytes
+                .is_empty()
+                .then(|| Self::Subscribe(Subscribe::default()))
+        })
     }
 
     /// Whether the store's leader asks this.
@@ -138,7 +166,11 @@ impl request::Kind {
 
     /// A batch in which the leader asks this.
     pub fn to_system_batch(&self) -> bytes::Bytes {
-        system(&Command::Call { offset: 0, payload: &[], request: &self.to_bytes() })
+        system(&Command::Call {
+            offset: 0,
+            payload: &[],
+            request: &self.to_bytes(),
+        })
     }
 }
 
@@ -151,6 +183,12 @@ impl answer::Kind {
 
 /// The reply to the request with the sequence number `seq`.
 pub fn answer(session: SessionId, seq: u64, answer: answer::Kind) -> Effect {
-    let kind = Some(Reply::Answer(Answer { kind: Some(answer) }.encode_to_vec().into()));
-    Effect::Reply { session, seq, reply: queue::Reply { kind } }
+    let kind = Some(Reply::Answer(
+        Answer { kind: Some(answer) }.encode_to_vec().into(),
+    ));
+    Effect::Reply {
+        session,
+        seq,
+        reply: queue::Reply { kind },
+    }
 }

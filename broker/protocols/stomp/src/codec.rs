@@ -1,4 +1,5 @@
-//! STOMP's frames (STOMP 1.2, "STOMP Frames"). It knows no command but those whose headers are not escaped.
+//! STOMP's frames (STOMP 1.2, "STOMP Frames"). It knows no command but those whose headers are not
+//! escaped.
 //!
 //! ```text
 //! COMMAND ⏎  name:value ⏎ ...  ⏎  body  NUL
@@ -15,7 +16,8 @@ use warren_model::output::Sink;
 
 /// The most headers of a frame, as in RabbitMQ.
 pub const HEADERS_MAX: usize = 100;
-/// The longest head. Its headers then fit into the one frame that AMQP 0-9-1 has for a message's properties.
+/// The longest head. Its headers then fit into the one frame that AMQP 0-9-1 has for a message's
+/// properties.
 pub const HEAD_LEN_MAX: usize = 64 << 10;
 /// What follows a body. The line end is for people who read the stream.
 const END: &[u8] = b"\0\n";
@@ -60,12 +62,15 @@ impl Frame {
     }
 
     pub fn header(&self, name: &str) -> Option<&str> {
-        self.headers().find_map(|(given, value)| (given == name).then_some(value))
+        self.headers()
+            .find_map(|(given, value)| (given == name).then_some(value))
     }
 
     /// Names and values, in their order. Of equal names only the first one counts.
     pub fn headers(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.headers.iter().map(|[name, value]| (&self.text[name.clone()], &self.text[value.clone()]))
+        self.headers
+            .iter()
+            .map(|[name, value]| (&self.text[name.clone()], &self.text[value.clone()]))
     }
 
     /// Drops the spaces before each value, which STOMP 1.0 allows.
@@ -88,13 +93,20 @@ impl Frame {
     fn parse_as(head: &str, has_escapes: bool) -> Result<Self, Error> {
         let (mut lines, mut text) = (head.lines(), String::with_capacity(head.len()));
         text.push_str(lines.next().unwrap_or_default());
-        let mut frame = Self { command_len: text.len(), text, headers: Vec::with_capacity(8), body: Bytes::new() };
+        let mut frame = Self {
+            command_len: text.len(),
+            text,
+            headers: Vec::with_capacity(8),
+            body: Bytes::new(),
+        };
         for (number, line) in (1..).zip(lines) {
             if number > HEADERS_MAX {
                 return Err(Error::TooManyHeaders);
             }
             let (name, value) = line.split_once(':').ok_or(Error::NoColon(number))?;
-            let mut append = |part| append(&mut frame.text, part, has_escapes).ok_or(Error::UnknownEscape(number));
+            let mut append = |part| {
+                append(&mut frame.text, part, has_escapes).ok_or(Error::UnknownEscape(number))
+            };
             let (name, value) = (append(name)?, append(value)?);
             if frame.header(&frame.text[name.clone()]).is_none() {
                 frame.headers.push([name, value]);
@@ -140,23 +152,38 @@ struct Begun {
 
 /// Removes what may stand between frames: heart-beats, which are line ends, and NULs.
 pub fn skip_filler(input: &mut BytesMut) {
-    input.advance(input.iter().take_while(|byte| matches!(byte, b'\n' | b'\r' | 0)).count());
+    input.advance(
+        input
+            .iter()
+            .take_while(|byte| matches!(byte, b'\n' | b'\r' | 0))
+            .count(),
+    );
 }
 
 impl Decoder {
     /// Takes the next frame if it is complete. Its size includes the head and the NUL.
-    pub fn decode(&mut self, input: &mut BytesMut, size_max: usize) -> Result<Option<Frame>, Error> {
+    pub fn decode(
+        &mut self,
+        input: &mut BytesMut,
+        size_max: usize,
+    ) -> Result<Option<Frame>, Error> {
         skip_filler(input);
         if self.begun.is_none() {
             self.begun = self.read_head(input, size_max)?;
         }
-        let Some(Begun { head_len, body_len, .. }) = self.begun else { return Ok(None) };
+        let Some(Begun {
+            head_len, body_len, ..
+        }) = self.begun
+        else {
+            return Ok(None);
+        };
         let end = match body_len {
             Some(len) => head_len.saturating_add(len),
             None => {
                 let rest = &input[self.searched..];
                 // This is the standard library's fast search for a byte.
-                self.searched += std::ffi::CStr::from_bytes_until_nul(rest).map_or(rest.len(), |it| it.count_bytes());
+                self.searched += std::ffi::CStr::from_bytes_until_nul(rest)
+                    .map_or(rest.len(), |it| it.count_bytes());
                 self.searched
             }
         };
@@ -166,7 +193,10 @@ impl Decoder {
             Some(1..) => Err(Error::Unterminated(end - head_len)),
             Some(0) => {
                 let body = input.split_to(end + 1).freeze().slice(head_len..end);
-                Ok(std::mem::take(self).begun.map(|begun| Frame { body, ..begun.frame }))
+                Ok(std::mem::take(self).begun.map(|begun| Frame {
+                    body,
+                    ..begun.frame
+                }))
             }
         }
     }
@@ -179,7 +209,10 @@ impl Decoder {
     fn read_head(&mut self, input: &[u8], size_max: usize) -> Result<Option<Begun>, Error> {
         let len_max = size_max.min(HEAD_LEN_MAX);
         let allowed = &input[..input.len().min(len_max)];
-        while let Some(found) = allowed[self.searched..].iter().position(|byte| matches!(byte, b'\n' | 0)) {
+        while let Some(found) = allowed[self.searched..]
+            .iter()
+            .position(|byte| matches!(byte, b'\n' | 0))
+        {
             self.searched += found + 1;
             let lines = match &allowed[..self.searched] {
                 [.., 0] => return Err(Error::NoEmptyLine),
@@ -188,9 +221,16 @@ impl Decoder {
                 _ => continue,
             };
             let frame = Frame::parse(str::from_utf8(lines).map_err(|_| Error::NotUtf8)?)?;
-            let body_len = frame.header("content-length").map(|len| len.trim().parse()).transpose();
+            let body_len = frame
+                .header("content-length")
+                .map(|len| len.trim().parse())
+                .transpose();
             let body_len = body_len.map_err(|_| Error::InvalidLength)?;
-            return Ok(Some(Begun { frame, head_len: self.searched, body_len }));
+            return Ok(Some(Begun {
+                frame,
+                head_len: self.searched,
+                body_len,
+            }));
         }
         self.searched = allowed.len();
         match input.len() < len_max {
@@ -227,7 +267,12 @@ impl Head {
     }
 
     /// Appends the frame. `before` gets the buffer first, with the frame's length.
-    pub fn put(mut self, body: Bytes, out: &mut impl Sink, before: impl FnOnce(&mut BytesMut, usize)) {
+    pub fn put(
+        mut self,
+        body: Bytes,
+        out: &mut impl Sink,
+        before: impl FnOnce(&mut BytesMut, usize),
+    ) {
         if !body.is_empty() {
             self.add("content-length", body.len());
         }
@@ -243,7 +288,10 @@ struct Escaping<'a>(&'a mut String);
 
 impl std::fmt::Write for Escaping<'_> {
     fn write_str(&mut self, mut text: &str) -> std::fmt::Result {
-        while let Some(at) = text.bytes().position(|byte| matches!(byte, b':' | b'\n' | b'\r' | b'\\' | 0)) {
+        while let Some(at) = text
+            .bytes()
+            .position(|byte| matches!(byte, b':' | b'\n' | b'\r' | b'\\' | 0))
+        {
             let escape = match text.as_bytes()[at] {
                 b':' => "\\c",
                 b'\n' => "\\n",

@@ -5,7 +5,8 @@
 //!                            └──────────────────────────────────┴──▶ tasks ──▶ the session
 //! ```
 //!
-//! A task may wait for the cluster. Later frames stay in the input meanwhile, and deliveries and receipts go on.
+//! A task may wait for the cluster. Later frames stay in the input meanwhile, and deliveries and
+//! receipts go on.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -16,7 +17,9 @@ use warren_machines::client::ChannelId;
 use warren_model::name::QueueName;
 use warren_model::output::{Output, Sink as _};
 use warren_session::session::describe::{ChannelInfo, Details};
-use warren_session::session::{Answer, Buffered, End, Event, Framing, Name, Payload, Protocol, Session};
+use warren_session::session::{
+    Answer, Buffered, End, Event, Framing, Name, Payload, Protocol, Session,
+};
 
 pub(crate) use self::connect::session_name;
 use self::connect::{Connecting, VERSIONS, Version};
@@ -37,9 +40,11 @@ mod transaction;
 /// The estimated memory of a task and of each of its headers, beside their texts.
 const TASK_BYTES: usize = 1 << 10;
 const HEADER_BYTES: usize = 128;
-/// The cost of an ERROR, in steps of a turn's work. It is many times as long as the shortest frame that causes one.
+/// The cost of an ERROR, in steps of a turn's work. It is many times as long as the shortest frame
+/// that causes one.
 const ERROR_STEPS: usize = 100;
-/// A client with an incomplete CONNECT is told so long before the session's timeout, which closes without a word.
+/// A client with an incomplete CONNECT is told so long before the session's timeout, which closes
+/// without a word.
 const LOGIN_MARGIN_MS: u64 = 50;
 
 /// The protocol state of one client connection.
@@ -53,7 +58,8 @@ pub struct Connection {
     /// The session's only channel, which has confirms.
     channel: ChannelId,
     decoder: Decoder,
-    /// The bytes that have stayed in the input, and whether the session knows the size of their first frame.
+    /// The bytes that have stayed in the input, and whether the session knows the size of their
+    /// first frame.
     input_len: usize,
     is_announced: bool,
     /// Whether those bytes wait for the login or for a task.
@@ -107,7 +113,8 @@ enum Awaits {
     Confirms,
 }
 
-/// Where a task stands after a step: `None` if it is done. Otherwise it is performed again when its wait is over.
+/// Where a task stands after a step: `None` if it is done. Otherwise it is performed again when its
+/// wait is over.
 type Step = Result<Option<Awaits>, Fault>;
 
 impl Protocol for Connection {
@@ -131,7 +138,9 @@ impl Protocol for Connection {
             self.is_input_waiting = self.is_busy() && !input.is_empty();
             self.session.pause_input(self.is_input_waiting);
             // What a client holds can be settled whatever the metadata say.
-            if !self.session.takes_input(input, |next| !(next.starts_with(b"ACK") || next.starts_with(b"NACK"))) {
+            if !self.session.takes_input(input, |next| {
+                !(next.starts_with(b"ACK") || next.starts_with(b"NACK"))
+            }) {
                 break;
             }
             match self.next_frame(input) {
@@ -157,10 +166,17 @@ impl Protocol for Connection {
         self.perform_tasks();
         if !self.is_busy() {
             self.session.pause_input(false);
-            self.first_frames_ms.take_if(|due_ms| *due_ms <= self.session.now_ms() && !self.is_input_waiting);
+            self.first_frames_ms
+                .take_if(|due_ms| *due_ms <= self.session.now_ms() && !self.is_input_waiting);
         }
-        if self.login_due_ms().is_some_and(|due_ms| due_ms <= self.session.now_ms()) {
-            self.fail(&Fault::closing("Bad CONNECT", "the first frame was not complete in time"), None);
+        if self
+            .login_due_ms()
+            .is_some_and(|due_ms| due_ms <= self.session.now_ms())
+        {
+            self.fail(
+                &Fault::closing("Bad CONNECT", "the first frame was not complete in time"),
+                None,
+            );
         }
     }
 
@@ -172,10 +188,11 @@ impl Protocol for Connection {
         matches!(self.state, State::Connecting(_)) || self.first_frames_ms.is_some()
     }
 
-    /// A SEND just before the socket closes must arrive, and a client that has closed only its own half gets its receipts.
-    /// A subscriber is not waited for: it would go on taking messages.
+    /// A SEND just before the socket closes must arrive, and a client that has closed only its own
+    /// half gets its receipts. A subscriber is not waited for: it would go on taking messages.
     fn holds_input(&self) -> bool {
-        let owes_receipt = self.sends.is_unconfirmed_from(0) || matches!(self.state, State::Ended(Some(_)));
+        let owes_receipt =
+            self.sends.is_unconfirmed_from(0) || matches!(self.state, State::Ended(Some(_)));
         !self.tasks.is_empty() || (owes_receipt && self.subscriptions.gauges().consumers == 0)
     }
 
@@ -199,9 +216,17 @@ impl Protocol for Connection {
     }
 
     fn details(&self) -> Details {
-        let channel = ChannelInfo { number: self.channel.number, gauges: self.gauges(0), ..ChannelInfo::default() };
+        let channel = ChannelInfo {
+            number: self.channel.number,
+            gauges: self.gauges(0),
+            ..ChannelInfo::default()
+        };
         let channels = Vec::from_iter(matches!(self.state, State::Connected).then_some(channel));
-        Details { channel_max: 1, channels, ..Details::default() }
+        Details {
+            channel_max: 1,
+            channels,
+            ..Details::default()
+        }
     }
 
     fn gauges(&self, _: u16) -> ClientGauges {
@@ -212,7 +237,11 @@ impl Protocol for Connection {
 impl Connection {
     /// A connection that was just accepted.
     pub fn new(session: Session) -> Self {
-        let settings = session.limits().protocol.clone().and_then(|settings| settings.downcast().ok());
+        let settings = session
+            .limits()
+            .protocol
+            .clone()
+            .and_then(|settings| settings.downcast().ok());
         Self {
             settings: settings.expect("the limits of a STOMP port have its settings"),
             name: session_name(session.endpoints()),
@@ -235,7 +264,8 @@ impl Connection {
         }
     }
 
-    /// `None` until bytes have arrived, because TLS or WebSocket may not be ready for an ERROR before that.
+    /// `None` until bytes have arrived, because TLS or WebSocket may not be ready for an ERROR
+    /// before that.
     fn login_due_ms(&self) -> Option<u64> {
         let has_begun = matches!(self.state, State::New) && self.input_len > 0;
         has_begun.then(|| self.session.limits().handshake_timeout_ms - LOGIN_MARGIN_MS)
@@ -251,20 +281,31 @@ impl Connection {
         let is_new = matches!(self.state, State::New);
         if is_new && self.settings.implicit_connect && connect::is_implicit(input) {
             self.connect(None)?;
-        } else if !is_new && self.session.is_alarmed() && (input.starts_with(b"SEND") || input.starts_with(b"COMMIT")) {
+        } else if !is_new
+            && self.session.is_alarmed()
+            && (input.starts_with(b"SEND") || input.starts_with(b"COMMIT"))
+        {
             self.session.block();
         } else {
-            let size_max = if is_new { self.settings.connect_size_max } else { self.settings.frame_size_max };
+            let size_max = if is_new {
+                self.settings.connect_size_max
+            } else {
+                self.settings.frame_size_max
+            };
             let decoded = self.decoder.decode(input, size_max);
             let frame = decoded.map_err(|error| Fault::closing("Bad frame", error.to_string()))?;
-            let body_len = frame.as_ref().map(|frame| frame.body.len()).or_else(|| self.decoder.announced_len());
+            let body_len = frame
+                .as_ref()
+                .map(|frame| frame.body.len())
+                .or_else(|| self.decoder.announced_len());
             if let Some(len) = body_len.filter(|_| !self.is_announced) {
                 self.session.announce(len as u64)?;
             }
             self.is_announced = frame.is_none() && body_len.is_some();
             return Ok(frame);
         }
-        // This tells the session that input is left, for when the login is done or the alarm is over.
+        // This tells the session that input is left, for when the login is done or the alarm is
+        // over.
         self.session.pause_input(self.is_busy());
         self.session.takes_input(input, |_| false);
         Ok(None)
@@ -273,7 +314,10 @@ impl Connection {
     fn on_frame(&mut self, mut frame: Frame) {
         let result = match (&self.state, frame.command()) {
             (State::New, "CONNECT" | "STOMP") => self.connect(Some(&mut frame)),
-            (State::New, _) => Err(Fault::closing("Illegal command", "You must log in using CONNECT first")),
+            (State::New, _) => Err(Fault::closing(
+                "Illegal command",
+                "You must log in using CONNECT first",
+            )),
             _ => {
                 self.first_frames_ms = self.first_frames_ms.map(|_| 0);
                 if self.version == Version::V10 {
@@ -299,14 +343,33 @@ impl Connection {
             "COMMIT" => self.commit(frame)?,
             "ABORT" => self.abort(frame)?,
             "DISCONNECT" => Action::Disconnect,
-            "CONNECT" | "STOMP" => return Err(Fault::closing("Illegal command", "the client is connected already")),
-            other => return Err(Fault::of_frame("Bad command", format!("there is no command '{other:.100}'"))),
+            "CONNECT" | "STOMP" => {
+                return Err(Fault::closing(
+                    "Illegal command",
+                    "the client is connected already",
+                ));
+            }
+            other => {
+                return Err(Fault::of_frame(
+                    "Bad command",
+                    format!("there is no command '{other:.100}'"),
+                ));
+            }
         };
-        let headers: usize = frame.headers().map(|(name, value)| HEADER_BYTES + name.len() + 2 * value.len()).sum();
+        let headers: usize = frame
+            .headers()
+            .map(|(name, value)| HEADER_BYTES + name.len() + 2 * value.len())
+            .sum();
         let bytes = TASK_BYTES + headers + frame.body.len();
-        let task = Task { action, receipt: frame.header("receipt").map(str::to_owned), bytes };
+        let task = Task {
+            action,
+            receipt: frame.header("receipt").map(str::to_owned),
+            bytes,
+        };
         match (&task.action, frame.header("transaction")) {
-            (Action::Send(_) | Action::Settle(_), Some(transaction)) => self.hold_back(transaction, task)?,
+            (Action::Send(_) | Action::Settle(_), Some(transaction)) => {
+                self.hold_back(transaction, task)?
+            }
             _ => self.push(task),
         }
         Ok(())
@@ -314,7 +377,10 @@ impl Connection {
 
     fn destination(&self, frame: &Frame) -> Result<Destination, Fault> {
         let missing = || Fault::missing("Missing destination", frame.command(), "destination");
-        Destination::parse(frame.header("destination").ok_or_else(missing)?, &self.settings)
+        Destination::parse(
+            frame.header("destination").ok_or_else(missing)?,
+            &self.settings,
+        )
     }
 
     fn push(&mut self, task: Task) {
@@ -330,7 +396,10 @@ impl Connection {
             self.session.add_work(1);
             self.tasks_bytes -= task.bytes;
             match self.perform(&mut task) {
-                Ok(None) => task.receipt.iter().for_each(|receipt| self.send_receipt(receipt)),
+                Ok(None) => task
+                    .receipt
+                    .iter()
+                    .for_each(|receipt| self.send_receipt(receipt)),
                 Ok(awaits) => {
                     (self.awaits, self.tasks_bytes) = (awaits, self.tasks_bytes + task.bytes);
                     self.tasks.push_front(task);
@@ -351,7 +420,10 @@ impl Connection {
             Action::Subscribe(subscribe) => self.subscribe(subscribe),
             Action::Unsubscribe(unsubscribe) => Ok(self.unsubscribe(unsubscribe)),
             Action::Settle(settlement) => self.settle(settlement).map(|()| None),
-            Action::AwaitConfirms(first) => Ok(self.sends.is_unconfirmed_from(*first).then_some(Awaits::Confirms)),
+            Action::AwaitConfirms(first) => Ok(self
+                .sends
+                .is_unconfirmed_from(*first)
+                .then_some(Awaits::Confirms)),
             Action::Disconnect if task.receipt.is_some() && self.sends.is_unconfirmed_from(0) => {
                 Ok(Some(Awaits::Confirms))
             }
@@ -375,11 +447,24 @@ impl Connection {
                     *state = State::Ended(None);
                 }
                 self.session.pause_input(false);
-                (self.tasks, self.tasks_bytes, self.first_frames_ms, self.decoder) = Default::default();
-                (self.sends, self.subscriptions, self.transactions, self.input_len) = Default::default();
+                (
+                    self.tasks,
+                    self.tasks_bytes,
+                    self.first_frames_ms,
+                    self.decoder,
+                ) = Default::default();
+                (
+                    self.sends,
+                    self.subscriptions,
+                    self.transactions,
+                    self.input_len,
+                ) = Default::default();
             }
             (Event::CloseAnswerDue, State::Ended(receipt)) => {
-                receipt.take().into_iter().for_each(|receipt| self.send_receipt(&receipt));
+                receipt
+                    .take()
+                    .into_iter()
+                    .for_each(|receipt| self.send_receipt(&receipt));
                 // Unlike AMQP's clients, STOMP's may wait for the socket's end.
                 self.session.end(End::AfterOutput);
             }
@@ -389,20 +474,29 @@ impl Connection {
             (Event::Deliver(_, parcel), _) => self.deliver(parcel),
             (Event::ConfirmsDue(_), _) => self.on_confirms(),
             (Event::Answered(_, Ok(answer)), _) => {
-                self.declared = if let Answer::Queue { name, .. } = answer { Some(name) } else { None };
+                self.declared = if let Answer::Queue { name, .. } = answer {
+                    Some(name)
+                } else {
+                    None
+                };
                 self.end_wait(Awaits::Answer);
             }
             (Event::Answered(_, Err(refusal)), _) => return Err(refusal.into()),
             (Event::Decided, _) => self.end_wait(Awaits::Decision),
             (Event::Review, _) => self.review_bindings()?,
-            (Event::ConsumerEnded(_, _, tag, refusal), _) => self.on_consumer_ended(&tag, refusal)?,
+            (Event::ConsumerEnded(_, _, tag, refusal), _) => {
+                self.on_consumer_ended(&tag, refusal)?
+            }
             (Event::HeartbeatDue, _) => {
                 let writer = self.writer();
                 writer.begin(self.session.output_mut().buffer(), &[], 1);
                 self.session.output_mut().put_slice(b"\n");
             }
             (Event::Silent, _) => {
-                return Err(Fault::closing("Missed heart-beats", "the client has sent nothing for too long"));
+                return Err(Fault::closing(
+                    "Missed heart-beats",
+                    "the client has sent nothing for too long",
+                ));
             }
             _ => {}
         }
@@ -415,7 +509,10 @@ impl Connection {
 
     fn writer(&self) -> Writer {
         let framing = self.session.upgrade().map(|upgrade| upgrade.framing);
-        Writer { framing, is_binary: self.settings.websocket_binary }
+        Writer {
+            framing,
+            is_binary: self.settings.websocket_binary,
+        }
     }
 
     fn send(&mut self, head: Head, body: Bytes) {
@@ -423,17 +520,28 @@ impl Connection {
     }
 
     fn send_receipt(&mut self, receipt: &str) {
-        self.send(Head::new("RECEIPT").with("receipt-id", receipt), Bytes::new());
+        self.send(
+            Head::new("RECEIPT").with("receipt-id", receipt),
+            Bytes::new(),
+        );
     }
 
-    /// Sends an ERROR, for the frame with this `receipt` or else for the one that is being performed.
+    /// Sends an ERROR, for the frame with this `receipt` or else for the one that is being
+    /// performed.
     fn fail(&mut self, fault: &Fault, receipt: Option<&str>) {
         self.session.add_work(ERROR_STEPS);
         let receipt = receipt.or_else(|| self.tasks.back()?.receipt.as_deref());
         let mut head = Head::new("ERROR").with("message", &fault.message);
-        receipt.iter().for_each(|receipt| head.add("receipt-id", receipt));
-        fault.subscription.iter().for_each(|id| head.add("subscription", id));
-        let head = head.with("content-type", "text/plain").with("version", VERSIONS.join(","));
+        receipt
+            .iter()
+            .for_each(|receipt| head.add("receipt-id", receipt));
+        fault
+            .subscription
+            .iter()
+            .for_each(|id| head.add("subscription", id));
+        let head = head
+            .with("content-type", "text/plain")
+            .with("version", VERSIONS.join(","));
         self.send(head, fault.text.replace('\0', "\u{fffd}").into());
         // A client that does not read would have its errors pile up.
         if !fault.closes && self.session.requests_max() > 0 {
@@ -449,7 +557,11 @@ impl Connection {
         // Closing a socket with unread input resets it, and the client may then miss the ERROR.
         let may_send_on = matches!(self.state, State::New) && error == "Bad frame";
         self.state = State::Ended(None);
-        self.session.end(if may_send_on { End::Refuse } else { End::AfterOutput });
+        self.session.end(if may_send_on {
+            End::Refuse
+        } else {
+            End::AfterOutput
+        });
     }
 }
 
@@ -462,14 +574,24 @@ struct Writer {
 
 impl Writer {
     fn put(self, out: &mut Output, head: Head, body: Bytes) {
-        head.put(body.clone(), out, |buffer, len| self.begin(buffer, &body, len));
+        head.put(body.clone(), out, |buffer, len| {
+            self.begin(buffer, &body, len)
+        });
     }
 
     /// A browser closes a WebSocket whose text is not UTF-8.
     fn begin(self, buffer: &mut BytesMut, body: &[u8], len: usize) {
         if let Some(framing) = self.framing {
             let is_text = !self.is_binary && str::from_utf8(body).is_ok();
-            framing(buffer, if is_text { Payload::Text } else { Payload::Binary }, len);
+            framing(
+                buffer,
+                if is_text {
+                    Payload::Text
+                } else {
+                    Payload::Binary
+                },
+                len,
+            );
         }
     }
 }

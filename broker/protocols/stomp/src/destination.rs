@@ -10,7 +10,14 @@ use crate::settings::Settings;
 
 pub(crate) const TEMP_QUEUE: &str = "/temp-queue/";
 pub(crate) const REPLY_QUEUE: &str = "/reply-queue/";
-const PREFIXES: [&str; 6] = ["/temp-queue", "/exchange", "/topic", "/queue", "/amq/queue", REPLY_QUEUE];
+const PREFIXES: [&str; 6] = [
+    "/temp-queue",
+    "/exchange",
+    "/topic",
+    "/queue",
+    "/amq/queue",
+    REPLY_QUEUE,
+];
 
 /// What is percent-encoded in a message's destination, beside all that is not ASCII.
 const ENCODED_BUT_SLASH: &AsciiSet = &CONTROLS.add(b'%');
@@ -36,10 +43,15 @@ pub(crate) enum Kind {
 
 impl Destination {
     pub(crate) fn parse(text: &str, settings: &Settings) -> Result<Self, Fault> {
-        let invalid = |why: &str| Fault::of_frame("Invalid destination", format!("'{text:.300}' {why}"));
-        let short = |part: &str| ShortStr::new(part).map_err(|_| invalid("has a name of more than 255 bytes"));
+        let invalid =
+            |why: &str| Fault::of_frame("Invalid destination", format!("'{text:.300}' {why}"));
+        let short = |part: &str| {
+            ShortStr::new(part).map_err(|_| invalid("has a name of more than 255 bytes"))
+        };
         let decode = |part: &str| match part {
-            _ if part.contains('/') && !settings.keep_slashes => Err(invalid("has a slash in a name: write it as %2F")),
+            _ if part.contains('/') && !settings.keep_slashes => {
+                Err(invalid("has a slash in a name: write it as %2F"))
+            }
             _ if part.contains('%') => short(&part.replace("%2F", "/")),
             _ => short(part),
         };
@@ -63,15 +75,24 @@ impl Destination {
         } else if !text.contains('/') {
             (Kind::Queue, ShortStr::empty(), decode(text)?)
         } else {
-            let text = format!("'{text:.300}' is not a valid destination. It must begin with {}", PREFIXES.join(", "));
+            let text = format!(
+                "'{text:.300}' is not a valid destination. It must begin with {}",
+                PREFIXES.join(", ")
+            );
             return Err(Fault::of_frame("Unknown destination", text));
         };
         match kind {
             Kind::Exchange if exchange.is_empty() => Err(invalid("names no exchange")),
-            Kind::Queue | Kind::ExistingQueue | Kind::Topic if key.is_empty() => Err(invalid("lacks a name")),
+            Kind::Queue | Kind::ExistingQueue | Kind::Topic if key.is_empty() => {
+                Err(invalid("lacks a name"))
+            }
             // A declaration would drop it from the name.
             Kind::Queue if key.contains(['\r', '\n']) => Err(invalid("has a line break")),
-            _ => Ok(Self { kind, exchange, key }),
+            _ => Ok(Self {
+                kind,
+                exchange,
+                key,
+            }),
         }
     }
 }
@@ -79,17 +100,32 @@ impl Destination {
 /// The destination of a message that was published to this exchange with this key.
 pub(crate) fn of_message(exchange: &[u8], key: &[u8], settings: &Settings) -> impl fmt::Display {
     fmt::from_fn(move |out| {
-        let shown = percent_encode(key, if settings.keep_slashes { ENCODED_BUT_SLASH } else { ENCODED });
+        let shown = percent_encode(
+            key,
+            if settings.keep_slashes {
+                ENCODED_BUT_SLASH
+            } else {
+                ENCODED
+            },
+        );
         match exchange {
             [] => write!(out, "/queue/{shown}"),
             _ if exchange == settings.topic_exchange.as_bytes() => write!(out, "/topic/{shown}"),
             _ if key.is_empty() => write!(out, "/exchange/{}", percent_encode(exchange, ENCODED)),
-            _ => write!(out, "/exchange/{}/{shown}", percent_encode(exchange, ENCODED)),
+            _ => write!(
+                out,
+                "/exchange/{}/{shown}",
+                percent_encode(exchange, ENCODED)
+            ),
         }
     })
 }
 
 /// What has to precede a message's reply-to property to make it a destination.
 pub(crate) fn reply_prefix(reply_to: &str) -> &'static str {
-    if PREFIXES.iter().any(|prefix| reply_to.starts_with(prefix)) { "" } else { REPLY_QUEUE }
+    if PREFIXES.iter().any(|prefix| reply_to.starts_with(prefix)) {
+        ""
+    } else {
+        REPLY_QUEUE
+    }
 }

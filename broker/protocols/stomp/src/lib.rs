@@ -1,8 +1,9 @@
 //! STOMP 1.0, 1.1 and 1.2, with RabbitMQ's destinations and headers.
 //!
-//! A connection is one channel of a session, and its messages are stored as AMQP 0-9-1's are. So the protocol has no state
-//! in the cluster, and no format of its own. [`Connection`] translates between bytes and the session, and uses no actor,
-//! socket or clock. `options` and `listing` serve operators.
+//! A connection is one channel of a session, and its messages are stored as AMQP 0-9-1's are. So
+//! the protocol has no state in the cluster, and no format of its own. [`Connection`] translates
+//! between bytes and the session, and uses no actor, socket or clock. `options` and `listing` serve
+//! operators.
 
 use std::sync::Arc;
 
@@ -25,7 +26,11 @@ pub mod settings;
 
 /// All that STOMP adds to Warren.
 pub const DESCRIPTOR: Descriptor = Descriptor {
-    ports: Some(Ports { section: (options::SECTION, || Box::<options::Stomp>::default()), names: &NAMES, limits }),
+    ports: Some(Ports {
+        section: (options::SECTION, || Box::<options::Stomp>::default()),
+        names: &NAMES,
+        limits,
+    }),
     commands: listing::commands,
     verbs: listing::VERBS,
     ..Descriptor::of(OFFER)
@@ -33,13 +38,29 @@ pub const DESCRIPTOR: Descriptor = Descriptor {
 
 /// The protocol's names by version, the oldest first.
 const NAMES: [Name; 3] = [
-    Name { label: "stomp10", title: "STOMP 1.0", version: "{'STOMP',{1,0}}" },
-    Name { label: "stomp11", title: "STOMP 1.1", version: "{'STOMP',{1,1}}" },
-    Name { label: "stomp12", title: "STOMP 1.2", version: "{'STOMP',{1,2}}" },
+    Name {
+        label: "stomp10",
+        title: "STOMP 1.0",
+        version: "{'STOMP',{1,0}}",
+    },
+    Name {
+        label: "stomp11",
+        title: "STOMP 1.1",
+        version: "{'STOMP',{1,1}}",
+    },
+    Name {
+        label: "stomp12",
+        title: "STOMP 1.2",
+        version: "{'STOMP',{1,2}}",
+    },
 ];
 
 /// How a listener serves this protocol.
-pub const OFFER: Offer = Offer { name: &NAMES[2], prefixes: &[], start: |session| Box::new(Connection::new(session)) };
+pub const OFFER: Offer = Offer {
+    name: &NAMES[2],
+    prefixes: &[],
+    start: |session| Box::new(Connection::new(session)),
+};
 
 fn limits(config: &Config, limits: &mut Limits) -> usize {
     let own: &options::Stomp = config.protocols.get();

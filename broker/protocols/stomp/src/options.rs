@@ -23,7 +23,8 @@ sections! {
         tls_listen: Vec<Address> => addresses(),
         /// Clients come through a proxy that announces their addresses with the PROXY protocol
         proxy_protocol: bool => switch().rabbitmq("stomp.proxy_protocol", Switch),
-        /// Maximum STOMP connections on this node; 0: as many as it may open files, less a reserve for AMQP
+        /// Maximum STOMP connections on this node; 0: as many as it may open files, less a reserve
+        /// for AMQP
         connections_max: usize => count().rabbitmq("stomp.max_connections", Count),
         /// Whether a client may connect without a login
         allow_anonymous: bool = true => switch(),
@@ -87,22 +88,47 @@ impl Section for Stomp {
     fn listeners(&self, config: &Config) -> Vec<Listener> {
         let (serves, web) = (Serves::Protocol(SECTION), &self.websocket);
         let web_names = &["http/web-stomp", "web-stomp", "web_stomp", "webstomp"];
-        let web_tls_names = &["https/web-stomp", "web-stomp/ssl", "web-stomp/tls", "web_stomp/ssl", "web_stomp/tls"];
+        let web_tls_names = &[
+            "https/web-stomp",
+            "web-stomp/ssl",
+            "web-stomp/tls",
+            "web_stomp/ssl",
+            "web_stomp/tls",
+        ];
         let on_web = |listener| web.serve(listener, &["v12.stomp", "v11.stomp", "v10.stomp"], true);
         vec![
             Listener::new(serves, &["stomp"], "STOMP", &self.listen).proxy(self.proxy_protocol),
-            Listener::new(serves, &["stomp/ssl", "stomps", "stomp/tls"], "STOMP over TLS", &self.tls_listen)
-                .proxy(self.proxy_protocol)
-                .tls("tls.", config.tls.settings.clone()),
-            on_web(Listener::new(serves, web_names, "STOMP over WebSockets", &web.listen)),
-            on_web(Listener::new(serves, web_tls_names, "STOMP over WebSockets with TLS", &web.tls_listen))
-                .tls("stomp.websocket_tls_", config.tls.for_https(&web.tls)),
+            Listener::new(
+                serves,
+                &["stomp/ssl", "stomps", "stomp/tls"],
+                "STOMP over TLS",
+                &self.tls_listen,
+            )
+            .proxy(self.proxy_protocol)
+            .tls("tls.", config.tls.settings.clone()),
+            on_web(Listener::new(
+                serves,
+                web_names,
+                "STOMP over WebSockets",
+                &web.listen,
+            )),
+            on_web(Listener::new(
+                serves,
+                web_tls_names,
+                "STOMP over WebSockets with TLS",
+                &web.tls_listen,
+            ))
+            .tls("stomp.websocket_tls_", config.tls.for_https(&web.tls)),
         ]
     }
 
     fn check(&self, config: &Config) -> Result<(), Conflict> {
         let has_certificate = self.tls_listen.is_empty() || config.tls.settings.cert_file.is_some();
-        require(has_certificate, "tls.cert_file", "must be given with stomp.tls_listen")
+        require(
+            has_certificate,
+            "tls.cert_file",
+            "must be given with stomp.tls_listen",
+        )
     }
 
     fn rabbitmq_keys(&self) -> &'static str {

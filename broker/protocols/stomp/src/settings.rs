@@ -21,7 +21,8 @@ pub struct Settings {
     pub connect_size_max: usize,
     /// The size limit for all later frames.
     pub frame_size_max: usize,
-    /// Whether frames are always sent as binary WebSocket messages. Otherwise those that are UTF-8 are text.
+    /// Whether frames are always sent as binary WebSocket messages. Otherwise those that are UTF-8
+    /// are text.
     pub websocket_binary: bool,
     /// Whether the login in a WebSocket's HTTP request replaces that of CONNECT.
     pub websocket_http_login: bool,

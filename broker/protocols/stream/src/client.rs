@@ -8,13 +8,15 @@ use crate::codec::{Code, Flaw, Reader, Writer, key};
 
 /// The correlation id of all requests: a client tells the responses apart by their keys.
 const CORRELATION: u32 = 1;
-/// The descriptor of AMQP 1.0's data section, and the constructor of a binary with a length of 32 bits.
+/// The descriptor of AMQP 1.0's data section, and the constructor of a binary with a length of 32
+/// bits.
 const DATA: [u8; 4] = [0, 0x53, 0x75, 0xb0];
 
 /// A frame from the broker.
 #[derive(Debug, PartialEq)]
 pub enum Incoming {
-    /// The request's key, the code, and the fields after that. Metadata has no code, and gets that for success.
+    /// The request's key, the code, and the fields after that. Metadata has no code, and gets that
+    /// for success.
     Response(u16, u16, Bytes),
     Tune,
     Heartbeat,
@@ -45,7 +47,12 @@ pub struct Chunk {
 impl Incoming {
     /// Takes the next frame from `input`, if that is complete.
     pub fn take(input: &mut BytesMut) -> Result<Option<Self>, Flaw> {
-        let Some(len) = Reader(input).u32().ok().map(|len| len as usize).filter(|len| 4 + len <= input.len()) else {
+        let Some(len) = Reader(input)
+            .u32()
+            .ok()
+            .map(|len| len as usize)
+            .filter(|len| 4 + len <= input.len())
+        else {
             return Ok(None);
         };
         let frame = input.split_to(4 + len).freeze();
@@ -54,26 +61,46 @@ impl Incoming {
         Ok(Some(match key {
             key::TUNE => Self::Tune,
             key::HEARTBEAT => Self::Heartbeat,
-            key::CLOSE => Self::Close(fields.u32().and_then(|_| fields.u16())?, fields.str()?.to_owned()),
+            key::CLOSE => Self::Close(
+                fields.u32().and_then(|_| fields.u16())?,
+                fields.str()?.to_owned(),
+            ),
             key::PUBLISH_CONFIRM | key::PUBLISH_ERROR => {
                 let (publisher, count) = (fields.u8()?, fields.u32()?);
-                let outcome =
-                    |_| Ok((fields.u64()?, if key == key::PUBLISH_ERROR { fields.u16()? } else { Code::Ok as u16 }));
-                Self::Outcomes(publisher, (0..count).map(outcome).collect::<Result<_, _>>()?)
+                let outcome = |_| {
+                    Ok((
+                        fields.u64()?,
+                        if key == key::PUBLISH_ERROR {
+                            fields.u16()?
+                        } else {
+                            Code::Ok as u16
+                        },
+                    ))
+                };
+                Self::Outcomes(
+                    publisher,
+                    (0..count).map(outcome).collect::<Result<_, _>>()?,
+                )
             }
             key::DELIVER => Self::Chunk(Chunk::read(version, fields, &frame)?),
-            key::METADATA_UPDATE => Self::MetadataUpdate(fields.u16().and_then(|_| fields.str())?.to_owned()),
+            key::METADATA_UPDATE => {
+                Self::MetadataUpdate(fields.u16().and_then(|_| fields.str())?.to_owned())
+            }
             key::CONSUMER_UPDATE => Self::ConsumerUpdate {
                 correlation: fields.u32()?,
                 subscription: fields.u8()?,
                 is_active: fields.u8()? > 0,
             },
-            _ if key == key::CREDIT | key::RESPONSE => {
-                fields.u16().and_then(|code| Ok(Self::CreditRefused(fields.u8()?, code)))?
-            }
+            _ if key == key::CREDIT | key::RESPONSE => fields
+                .u16()
+                .and_then(|code| Ok(Self::CreditRefused(fields.u8()?, code)))?,
             _ => {
                 let (key, _correlation) = (key & !key::RESPONSE, fields.u32()?);
-                let code = if key == key::METADATA { Code::Ok as u16 } else { fields.u16()? };
+                let code = if key == key::METADATA {
+                    Code::Ok as u16
+                } else {
+                    fields.u16()?
+                };
                 Self::Response(key, code, frame.slice_ref(fields.0))
             }
         }))
@@ -88,18 +115,31 @@ impl Chunk {
         }
         let (_type_and_entries, messages, time_ms, _epoch) =
             (fields.u32()?, fields.u32()?, fields.u64()?, fields.u64()?);
-        let (first, crc, len, _trailer) = (fields.u64()?, fields.u32()?, fields.u32()?, fields.u64()?);
-        let entries = fields.0.get(..len as usize).filter(|entries| crc32fast::hash(entries) == crc);
-        Ok(Self { subscription, first, messages, time_ms, entries: frame.slice_ref(entries.ok_or(Flaw::Checksum)?) })
+        let (first, crc, len, _trailer) =
+            (fields.u64()?, fields.u32()?, fields.u32()?, fields.u64()?);
+        let entries = fields
+            .0
+            .get(..len as usize)
+            .filter(|entries| crc32fast::hash(entries) == crc);
+        Ok(Self {
+            subscription,
+            first,
+            messages,
+            time_ms,
+            entries: frame.slice_ref(entries.ok_or(Flaw::Checksum)?),
+        })
     }
 
-    /// Passes the next message to `take`, with its offset. Returns false if none is left. A sub-entry must not be compressed.
+    /// Passes the next message to `take`, with its offset. Returns false if none is left. A
+    /// sub-entry must not be compressed.
     #[inline]
     pub fn next(&mut self, take: impl FnOnce(u64, &[u8])) -> bool {
         if self.entries.first().is_some_and(|first| *first >= 0x80) {
             self.entries.advance(11.min(self.entries.len()));
         }
-        let Some(entry) = Entry::take(&mut &self.entries[..]) else { return false };
+        let Some(entry) = Entry::take(&mut &self.entries[..]) else {
+            return false;
+        };
         take(self.first, &entry.encoded[4..]);
         let len = entry.encoded.len();
         self.entries.advance(len);
@@ -120,7 +160,10 @@ pub fn log_in(out: &mut BytesMut, user: &str, password: &str) {
     request(out, key::PEER_PROPERTIES).map([("product", "Warren")]);
     request(out, key::SASL_HANDSHAKE);
     let response = format!("\0{user}\0{password}");
-    request(out, key::SASL_AUTHENTICATE).str("PLAIN").u32(response.len() as u32).raw(response.as_bytes());
+    request(out, key::SASL_AUTHENTICATE)
+        .str("PLAIN")
+        .u32(response.len() as u32)
+        .raw(response.as_bytes());
 }
 
 /// Appends the answer to Tune, without heartbeats, and Open.
@@ -129,21 +172,39 @@ pub fn open(out: &mut BytesMut, frame_max: u32, vhost: &str) {
     request(out, key::OPEN).str(vhost);
 }
 
-pub fn subscribe(out: &mut BytesMut, id: u8, stream: &str, (start, credit): (At, u16), properties: &[(&str, &str)]) {
-    put_start(request(out, key::SUBSCRIBE).u8(id).str(stream), start).u16(credit).map(properties.iter().copied());
+pub fn subscribe(
+    out: &mut BytesMut,
+    id: u8,
+    stream: &str,
+    (start, credit): (At, u16),
+    properties: &[(&str, &str)],
+) {
+    put_start(request(out, key::SUBSCRIBE).u8(id).str(stream), start)
+        .u16(credit)
+        .map(properties.iter().copied());
 }
 
 pub fn credit(out: &mut BytesMut, subscription: u8, credit: u16) {
-    Writer::new(out, key::CREDIT, 1).u8(subscription).u16(credit);
+    Writer::new(out, key::CREDIT, 1)
+        .u8(subscription)
+        .u16(credit);
 }
 
 pub fn store_offset(out: &mut BytesMut, name: &str, stream: &str, offset: u64) {
-    Writer::new(out, key::STORE_OFFSET, 1).str(name).str(stream).u64(offset);
+    Writer::new(out, key::STORE_OFFSET, 1)
+        .str(name)
+        .str(stream)
+        .u64(offset);
 }
 
 /// Responds to ConsumerUpdate.
 pub fn updated(out: &mut BytesMut, correlation: u32, start: At) {
-    put_start(Writer::new(out, key::CONSUMER_UPDATE | key::RESPONSE, 1).u32(correlation).u16(Code::Ok as u16), start);
+    put_start(
+        Writer::new(out, key::CONSUMER_UPDATE | key::RESPONSE, 1)
+            .u32(correlation)
+            .u16(Code::Ok as u16),
+        start,
+    );
 }
 
 pub fn put_start<'a, 'b>(frame: &'a mut Writer<'b>, start: At) -> &'a mut Writer<'b> {
@@ -157,16 +218,28 @@ pub fn put_start<'a, 'b>(frame: &'a mut Writer<'b>, start: At) -> &'a mut Writer
 }
 
 /// Appends Publish with these publishing ids and entries.
-pub fn publish<E: AsRef<[u8]>>(out: &mut BytesMut, publisher: u8, entries: impl IntoIterator<Item = (u64, E)>) {
+pub fn publish<E: AsRef<[u8]>>(
+    out: &mut BytesMut,
+    publisher: u8,
+    entries: impl IntoIterator<Item = (u64, E)>,
+) {
     Writer::new(out, key::PUBLISH, 1)
         .u8(publisher)
-        .list(entries, |frame, (id, entry)| frame.u64(id).raw(entry.as_ref()));
+        .list(entries, |frame, (id, entry)| {
+            frame.u64(id).raw(entry.as_ref())
+        });
 }
 
 /// The entry for an AMQP 1.0 message that has nothing but this body, which is its last bytes.
 pub fn entry(body: &[u8]) -> Vec<u8> {
     let len = body.len() as u32;
-    [&(len + 8).to_be_bytes()[..], &DATA, &len.to_be_bytes(), body].concat()
+    [
+        &(len + 8).to_be_bytes()[..],
+        &DATA,
+        &len.to_be_bytes(),
+        body,
+    ]
+    .concat()
 }
 
 /// The body of a message from [`entry`]; `None` for any other.

@@ -6,8 +6,8 @@
 //! response = a frame with the request's key + 0x8000, whose fields begin with correlation:u32 code:u16
 //! ```
 //!
-//! Integers are big-endian. A string has an i16 length, bytes and lists have an i32 one, and -1 stands for none.
-//! The source is `PROTOCOL.adoc` of RabbitMQ's plugin.
+//! Integers are big-endian. A string has an i16 length, bytes and lists have an i32 one, and -1
+//! stands for none. The source is `PROTOCOL.adoc` of RabbitMQ's plugin.
 
 use bytes::{BufMut as _, BytesMut};
 use warren_model::message::bundle::Entry;
@@ -110,7 +110,9 @@ pub type Map<'a> = Vec<(&'a str, &'a str)>;
 
 /// The value of a key in a map.
 pub fn get<'a>(map: &[(&str, &'a str)], key: &str) -> Option<&'a str> {
-    map.iter().rfind(|(other, _)| *other == key).map(|(_, value)| *value)
+    map.iter()
+        .rfind(|(other, _)| *other == key)
+        .map(|(_, value)| *value)
 }
 
 /// Identifies a request in its response.
@@ -213,21 +215,37 @@ impl<'a> Frame<'a> {
         let malformed = |flaw| Error::Malformed(key, flaw);
         let version = fields.u16().map_err(malformed)?;
         let is_known = version == 1 || (key, version) == (key::PUBLISH, 2);
-        let frame = is_known.then(|| Self::read(key, version, &mut fields)).transpose().map_err(malformed)?;
+        let frame = is_known
+            .then(|| Self::read(key, version, &mut fields))
+            .transpose()
+            .map_err(malformed)?;
         let frame = frame.flatten().ok_or(Error::Unknown(key, version))?;
-        if fields.0.is_empty() { Ok(frame) } else { Err(malformed(Flaw::Overlong)) }
+        if fields.0.is_empty() {
+            Ok(frame)
+        } else {
+            Err(malformed(Flaw::Overlong))
+        }
     }
 
     fn read(key: u16, version: u16, fields: &mut Reader<'a>) -> Result<Option<Self>, Flaw> {
         Ok(Some(match (key & !key::RESPONSE, key >= key::RESPONSE) {
-            (key::PUBLISH, false) => {
-                Self::Publish { publisher: fields.u8()?, entries: Entries::read(version, fields)? }
-            }
-            (key::CREDIT, false) => Self::Credit { subscription: fields.u8()?, credit: fields.u16()? },
-            (key::STORE_OFFSET, false) => {
-                Self::StoreOffset { name: fields.str()?, stream: fields.str()?, offset: fields.u64()? }
-            }
-            (key::TUNE, _) => Self::Tune { frame_max: fields.u32()?, heartbeat_s: fields.u32()? },
+            (key::PUBLISH, false) => Self::Publish {
+                publisher: fields.u8()?,
+                entries: Entries::read(version, fields)?,
+            },
+            (key::CREDIT, false) => Self::Credit {
+                subscription: fields.u8()?,
+                credit: fields.u16()?,
+            },
+            (key::STORE_OFFSET, false) => Self::StoreOffset {
+                name: fields.str()?,
+                stream: fields.str()?,
+                offset: fields.u64()?,
+            },
+            (key::TUNE, _) => Self::Tune {
+                frame_max: fields.u32()?,
+                heartbeat_s: fields.u32()?,
+            },
             (key::HEARTBEAT, false) => Self::Heartbeat,
             (key::CONSUMER_UPDATE, true) => {
                 let (correlation, _code, start) = (fields.u32()?, fields.u16()?, fields.start()?);
@@ -240,7 +258,10 @@ impl<'a> Frame<'a> {
                 Self::Closed
             }
             (1..=key::RESOLVE_OFFSET, false) => {
-                let asked = Asked { key, correlation: fields.u32()? };
+                let asked = Asked {
+                    key,
+                    correlation: fields.u32()?,
+                };
                 return Ok(Request::read(key, fields)?.map(|request| Self::Request(asked, request)));
             }
             _ => return Ok(None),
@@ -251,17 +272,30 @@ impl<'a> Frame<'a> {
 impl<'a> Request<'a> {
     fn read(key: u16, fields: &mut Reader<'a>) -> Result<Option<Self>, Flaw> {
         let start = |fields: &mut Reader<'_>| fields.start()?.ok_or(Flaw::Start(0));
-        let optional_map = |fields: &mut Reader<'a>| if fields.0.is_empty() { Ok(Map::new()) } else { fields.map() };
+        let optional_map = |fields: &mut Reader<'a>| {
+            if fields.0.is_empty() {
+                Ok(Map::new())
+            } else {
+                fields.map()
+            }
+        };
         Ok(Some(match key {
             key::PEER_PROPERTIES => Self::PeerProperties(fields.map()?),
             key::SASL_HANDSHAKE => Self::SaslHandshake,
-            key::SASL_AUTHENTICATE => Self::SaslAuthenticate { mechanism: fields.str()?, response: fields.bytes()? },
+            key::SASL_AUTHENTICATE => Self::SaslAuthenticate {
+                mechanism: fields.str()?,
+                response: fields.bytes()?,
+            },
             key::OPEN => Self::Open(fields.str()?),
             key::CLOSE => Self::Close(fields.u16().and_then(|_code| fields.str())?),
             key::COMMAND_VERSIONS => {
-                let versions = fields.list(|fields| Ok([fields.u16()?, fields.u16()?, fields.u16()?]))?;
+                let versions =
+                    fields.list(|fields| Ok([fields.u16()?, fields.u16()?, fields.u16()?]))?;
                 Self::CommandVersions(
-                    versions.iter().find(|[key, ..]| *key == key::DELIVER).map_or(1, |[.., max]| *max),
+                    versions
+                        .iter()
+                        .find(|[key, ..]| *key == key::DELIVER)
+                        .map_or(1, |[.., max]| *max),
                 )
             }
             key::CREATE => Self::Create(fields.str()?, fields.map()?),
@@ -274,11 +308,16 @@ impl<'a> Request<'a> {
                 settings: fields.map()?,
             },
             key::DELETE_SUPER_STREAM => Self::DeleteSuperStream(fields.str()?),
-            key::ROUTE => Self::Route { key: fields.str()?, super_stream: fields.str()? },
+            key::ROUTE => Self::Route {
+                key: fields.str()?,
+                super_stream: fields.str()?,
+            },
             key::PARTITIONS => Self::Partitions(fields.str()?),
-            key::DECLARE_PUBLISHER => {
-                Self::DeclarePublisher { id: fields.u8()?, name: fields.str()?, stream: fields.str()? }
-            }
+            key::DECLARE_PUBLISHER => Self::DeclarePublisher {
+                id: fields.u8()?,
+                name: fields.str()?,
+                stream: fields.str()?,
+            },
             key::DELETE_PUBLISHER => Self::DeletePublisher(fields.u8()?),
             key::SUBSCRIBE => Self::Subscribe {
                 id: fields.u8()?,
@@ -288,11 +327,18 @@ impl<'a> Request<'a> {
                 properties: optional_map(fields)?,
             },
             key::UNSUBSCRIBE => Self::Unsubscribe(fields.u8()?),
-            key::QUERY_SEQUENCE => Self::QuerySequence { name: fields.str()?, stream: fields.str()? },
-            key::QUERY_OFFSET => Self::QueryOffset { name: fields.str()?, stream: fields.str()? },
+            key::QUERY_SEQUENCE => Self::QuerySequence {
+                name: fields.str()?,
+                stream: fields.str()?,
+            },
+            key::QUERY_OFFSET => Self::QueryOffset {
+                name: fields.str()?,
+                stream: fields.str()?,
+            },
             key::STATS => Self::Stats(fields.str()?),
             key::RESOLVE_OFFSET => {
-                let (stream, start, _properties) = (fields.str()?, start(fields)?, optional_map(fields)?);
+                let (stream, start, _properties) =
+                    (fields.str()?, start(fields)?, optional_map(fields)?);
                 Self::ResolveOffset(stream, start)
             }
             _ => return Ok(None),
@@ -310,10 +356,17 @@ pub struct Entries<'a> {
 impl<'a> Entries<'a> {
     fn read(version: u16, fields: &mut Reader<'a>) -> Result<Self, Flaw> {
         let count = fields.u32()?;
-        let entries = Self { rest: Reader(std::mem::take(&mut fields.0)), has_filter_values: version == 2 };
+        let entries = Self {
+            rest: Reader(std::mem::take(&mut fields.0)),
+            has_filter_values: version == 2,
+        };
         let mut checked = entries.clone();
         (0..count).try_for_each(|_| checked.next().map(drop).ok_or(Flaw::Truncated))?;
-        if checked.rest.0.is_empty() { Ok(entries) } else { Err(Flaw::Overlong) }
+        if checked.rest.0.is_empty() {
+            Ok(entries)
+        } else {
+            Err(Flaw::Overlong)
+        }
     }
 }
 
@@ -323,8 +376,18 @@ impl<'a> Iterator for Entries<'a> {
     #[inline]
     fn next(&mut self) -> Option<Self::Item> {
         let id = self.rest.u64().ok()?;
-        let filter_value = if self.has_filter_values { self.rest.short_bytes().ok()? } else { &[] };
-        Some((id, Entry { filter_value, ..Entry::take(&mut self.rest.0)? }))
+        let filter_value = if self.has_filter_values {
+            self.rest.short_bytes().ok()?
+        } else {
+            &[]
+        };
+        Some((
+            id,
+            Entry {
+                filter_value,
+                ..Entry::take(&mut self.rest.0)?
+            },
+        ))
     }
 }
 
@@ -374,7 +437,10 @@ impl<'a> Reader<'a> {
         self.take(len.try_into().unwrap_or(0))
     }
 
-    pub fn list<T>(&mut self, mut item: impl FnMut(&mut Self) -> Result<T, Flaw>) -> Result<Vec<T>, Flaw> {
+    pub fn list<T>(
+        &mut self,
+        mut item: impl FnMut(&mut Self) -> Result<T, Flaw>,
+    ) -> Result<Vec<T>, Flaw> {
         match self.u32()?.cast_signed().try_into().unwrap_or(0) {
             len @ ..=ITEMS_MAX => (0..len).map(|_| item(self)).collect(),
             _ => Err(Flaw::TooMany),
@@ -409,7 +475,11 @@ pub struct Writer<'a> {
 
 impl<'a> Writer<'a> {
     pub fn new(out: &'a mut BytesMut, key: u16, version: u16) -> Self {
-        let mut frame = Self { start: out.len(), out, following: 0 };
+        let mut frame = Self {
+            start: out.len(),
+            out,
+            following: 0,
+        };
         frame.u32(0).u16(key).u16(version);
         frame
     }

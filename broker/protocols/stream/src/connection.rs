@@ -1,8 +1,9 @@
 //! One connection: decodes frames and performs them in order, on the session's only channel.
 //!
-//! A frame stays in the input until it can be performed. It has to wait for an undecided permission, for the end of an alarm, and
-//! for the answer to an earlier [request](Session::request). Deliveries and confirms go on meanwhile. Queries to a stream hold up
-//! nothing, so their responses may come out of order.
+//! A frame stays in the input until it can be performed. It has to wait for an undecided
+//! permission, for the end of an alarm, and for the answer to an earlier
+//! [request](Session::request). Deliveries and confirms go on meanwhile. Queries to a stream hold
+//! up nothing, so their responses may come out of order.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +14,9 @@ use warren_machines::client::ChannelId;
 use warren_machines::metadata::{Access, Kind, Queue};
 use warren_model::output::Sink as _;
 use warren_session::session::describe::Details;
-use warren_session::session::{Buffered, End, Event, Name, Need, Phase, Protocol, Reason, Refusal, Session};
+use warren_session::session::{
+    Buffered, End, Event, Name, Need, Phase, Protocol, Reason, Refusal, Session,
+};
 
 pub(crate) use self::listed::Listed;
 use self::publish::Publishers;
@@ -54,7 +57,8 @@ pub struct Connection {
     frame_max: u32,
     /// The version of Deliver that the client gets.
     deliver_version: u16,
-    /// The bytes that have stayed in the input, and whether the session knows the size of their first frame.
+    /// The bytes that have stayed in the input, and whether the session knows the size of their
+    /// first frame.
     input_len: usize,
     is_announced: bool,
     /// Whether that frame is a request that waits until there is room for its response.
@@ -79,7 +83,8 @@ enum Awaits {
     Change(Asked, Code),
     /// The stream of the new publisher with this id.
     Publisher(Asked, u8),
-    /// The start of this subscription's consumer. Without a request, it is a group's member that has become active.
+    /// The start of this subscription's consumer. Without a request, it is a group's member that
+    /// has become active.
     Consumer(Option<Asked>, u8),
     /// The start of a consumer that looks for a time.
     Probe,
@@ -101,7 +106,11 @@ impl From<Code> for Stop {
 
 impl From<Refusal> for Stop {
     fn from(refusal: Refusal) -> Self {
-        if refusal.reason == Reason::Undecided { Self::Later } else { Self::Refused(code_of(&refusal)) }
+        if refusal.reason == Reason::Undecided {
+            Self::Later
+        } else {
+            Self::Refused(code_of(&refusal))
+        }
     }
 }
 
@@ -139,14 +148,21 @@ impl Protocol for Connection {
         let mut frames = 0;
         self.is_stalled = false;
         loop {
-            self.session.pause_input(self.is_busy() && !input.is_empty());
+            self.session
+                .pause_input(self.is_busy() && !input.is_empty());
             // What a client holds can be used whatever the metadata say.
-            let needs_metadata =
-                |next: &[u8]| !matches!(key_of(next), Some(key::PUBLISH | key::CREDIT | key::HEARTBEAT));
+            let needs_metadata = |next: &[u8]| {
+                !matches!(
+                    key_of(next),
+                    Some(key::PUBLISH | key::CREDIT | key::HEARTBEAT)
+                )
+            };
             if !self.session.takes_input(input, needs_metadata) {
                 break;
             }
-            let Some(len) = self.next_frame_len(input) else { break };
+            let Some(len) = self.next_frame_len(input) else {
+                break;
+            };
             let performed = Frame::decode(&input[4..4 + len]).map(|frame| self.perform(frame));
             if let Err(error) = performed {
                 self.fail(Code::UnknownFrame, &error.to_string());
@@ -174,22 +190,32 @@ impl Protocol for Connection {
             Event::Granted(_, consumer, _) => self.end_probe(consumer, None),
             Event::QueueGone(group) => self.leave_stream(group),
             Event::ConsumerEnded(_, consumer, ..) => self.on_consumer_ended(consumer),
-            Event::LoggedIn { .. } | Event::LoginRefused(_) | Event::Opened(_) | Event::Renewed(_) => {
-                self.on_login(event)
-            }
+            Event::LoggedIn { .. }
+            | Event::LoginRefused(_)
+            | Event::Opened(_)
+            | Event::Renewed(_) => self.on_login(event),
             Event::Review => self.review(),
             Event::HeartbeatDue => drop(self.send(key::HEARTBEAT)),
             Event::Silent => self.session.end(End::HangUp),
             Event::Close(refusal) => self.hang_up(&refusal),
             Event::Ended => {
                 self.session.pause_input(false);
-                (self.publishers, self.subscriptions, self.queries, self.input_len, self.is_stalled) =
-                    Default::default();
+                (
+                    self.publishers,
+                    self.subscriptions,
+                    self.queries,
+                    self.input_len,
+                    self.is_stalled,
+                ) = Default::default();
                 // The refusal of a login comes after the session's end has begun.
-                self.awaits.take_if(|awaits| !matches!(awaits, Awaits::Login(_)));
+                self.awaits
+                    .take_if(|awaits| !matches!(awaits, Awaits::Login(_)));
             }
             Event::CloseAnswerDue => {
-                self.last_response.take().into_iter().for_each(|(asked, code)| self.respond_with(asked, code));
+                self.last_response
+                    .take()
+                    .into_iter()
+                    .for_each(|(asked, code)| self.respond_with(asked, code));
                 self.session.end(End::AfterOutput);
             }
             _ => {}
@@ -214,7 +240,11 @@ impl Protocol for Connection {
     }
 
     fn poll_ms(&self) -> Option<u64> {
-        let due_ms = self.subscriptions.values().filter_map(Subscription::update_due_ms).min();
+        let due_ms = self
+            .subscriptions
+            .values()
+            .filter_map(Subscription::update_due_ms)
+            .min();
         let left_ms = due_ms.map(|due_ms| due_ms.saturating_sub(self.session.now_ms()).max(1));
         self.is_stalled.then_some(UNREAD_POLL_MS).or(left_ms)
     }
@@ -223,16 +253,28 @@ impl Protocol for Connection {
         Buffered {
             unfinished: if self.is_busy() { 0 } else { self.input_len },
             held: self.publishers.unconfirmed_bytes,
-            declared: self.publishers.bytes() + self.subscriptions.values().map(Subscription::bytes).sum::<usize>(),
+            declared: self.publishers.bytes()
+                + self
+                    .subscriptions
+                    .values()
+                    .map(Subscription::bytes)
+                    .sum::<usize>(),
         }
     }
 
     fn details(&self) -> Details {
-        Details { frame_max: self.frame_max, own: serde_json::json!(self.listed()), ..Details::default() }
+        Details {
+            frame_max: self.frame_max,
+            own: serde_json::json!(self.listed()),
+            ..Details::default()
+        }
     }
 
     fn gauges(&self, _: u16) -> ClientGauges {
-        ClientGauges { consumers: self.subscriptions.len() as u64, ..ClientGauges::default() }
+        ClientGauges {
+            consumers: self.subscriptions.len() as u64,
+            ..ClientGauges::default()
+        }
     }
 }
 
@@ -244,7 +286,11 @@ fn key_of(input: &[u8]) -> Option<u16> {
 impl Connection {
     /// A connection that was just accepted.
     pub fn new(session: Session) -> Self {
-        let settings = session.limits().protocol.clone().and_then(|settings| settings.downcast().ok());
+        let settings = session
+            .limits()
+            .protocol
+            .clone()
+            .and_then(|settings| settings.downcast().ok());
         Self {
             settings: settings.expect("the limits of a stream port have its settings"),
             session,
@@ -284,14 +330,20 @@ impl Connection {
             }
             input.clear();
         }
-        let (len, message_max) = (u64::from(input.get(..4)?.get_u32()), self.session.limits().message_size_max);
+        let (len, message_max) = (
+            u64::from(input.get(..4)?.get_u32()),
+            self.session.limits().message_size_max,
+        );
         let max = match (self.session.phase(), self.frame_max) {
             (Phase::Running, 0) => message_max + FRAME_OVERHEAD_MAX,
             (Phase::Running, frame_max) => frame_max.into(),
             _ => self.settings.initial_frame_max.into(),
         };
         if len > max {
-            self.fail(Code::FrameTooLarge, &format!("frame too large: it has {len} bytes, and {max} are allowed"));
+            self.fail(
+                Code::FrameTooLarge,
+                &format!("frame too large: it has {len} bytes, and {max} are allowed"),
+            );
             input.clear();
             return None;
         }
@@ -307,8 +359,21 @@ impl Connection {
         match (frame, self.session.phase() == Phase::Running) {
             (Frame::Heartbeat, _) => {}
             (Frame::Publish { publisher, entries }, true) => self.publish(publisher, entries)?,
-            (Frame::Credit { subscription, credit }, true) => self.add_credit(subscription, credit),
-            (Frame::StoreOffset { name, stream, offset }, true) => self.store_offset(name, stream, offset)?,
+            (
+                Frame::Credit {
+                    subscription,
+                    credit,
+                },
+                true,
+            ) => self.add_credit(subscription, credit),
+            (
+                Frame::StoreOffset {
+                    name,
+                    stream,
+                    offset,
+                },
+                true,
+            ) => self.store_offset(name, stream, offset)?,
             (Frame::Updated { correlation, start }, true) => {
                 self.flush();
                 self.on_updated(correlation, start);
@@ -317,15 +382,24 @@ impl Connection {
                 self.flush();
                 self.is_stalled = !self.has_room_for_response();
                 let before = self.session.output_len();
-                match if self.is_stalled { Err(Stop::Later) } else { self.request(asked, request) } {
+                match if self.is_stalled {
+                    Err(Stop::Later)
+                } else {
+                    self.request(asked, request)
+                } {
                     Err(Stop::Refused(code)) => self.respond_with(asked, code),
                     result => result?,
                 }
-                self.session
-                    .add_work(REQUEST_STEPS + self.session.output_len().saturating_sub(before) / BYTES_PER_STEP);
+                self.session.add_work(
+                    REQUEST_STEPS
+                        + self.session.output_len().saturating_sub(before) / BYTES_PER_STEP,
+                );
             }
             (_, false) if self.opening_frames == OPENING_FRAMES_MAX => {
-                self.fail(Code::UnknownFrame, &format!("the connection is not open after {OPENING_FRAMES_MAX} frames"));
+                self.fail(
+                    Code::UnknownFrame,
+                    &format!("the connection is not open after {OPENING_FRAMES_MAX} frames"),
+                );
             }
             (frame, is_running) => {
                 self.opening_frames += u8::from(!is_running);
@@ -340,15 +414,30 @@ impl Connection {
             Request::Create(name, settings) => self.create(asked, name, &settings)?,
             Request::Delete(name) => self.delete(asked, name)?,
             Request::Metadata(names) => self.metadata(asked, &names)?,
-            Request::CreateSuperStream { name, partitions, keys, settings } => {
+            Request::CreateSuperStream {
+                name,
+                partitions,
+                keys,
+                settings,
+            } => {
                 self.create_super_stream(asked, name, (&partitions, &keys), &settings)?;
             }
             Request::DeleteSuperStream(name) => self.delete_super_stream(asked, name),
-            Request::Route { key, super_stream } => self.partitions(asked, super_stream, Some(key))?,
+            Request::Route { key, super_stream } => {
+                self.partitions(asked, super_stream, Some(key))?
+            }
             Request::Partitions(super_stream) => self.partitions(asked, super_stream, None)?,
-            Request::DeclarePublisher { id, name, stream } => self.declare_publisher(asked, id, name, stream)?,
+            Request::DeclarePublisher { id, name, stream } => {
+                self.declare_publisher(asked, id, name, stream)?
+            }
             Request::DeletePublisher(id) => self.delete_publisher(asked, id)?,
-            Request::Subscribe { id, stream, start, credit, properties } => {
+            Request::Subscribe {
+                id,
+                stream,
+                start,
+                credit,
+                properties,
+            } => {
                 self.subscribe(asked, id, stream, (start, credit), &properties)?;
             }
             Request::Unsubscribe(id) => self.unsubscribe(asked, id)?,
@@ -383,26 +472,42 @@ impl Connection {
     fn stream(&mut self, access: Access, name: &str) -> Result<Arc<Queue>, Stop> {
         self.session.check(Need::Queue(access, name))?;
         let catalog = self.session.catalog();
-        let stream = catalog.queue(self.session.vhost(), name).filter(|queue| queue.kind == Kind::Stream);
+        let stream = catalog
+            .queue(self.session.vhost(), name)
+            .filter(|queue| queue.kind == Kind::Stream);
         Ok(Arc::clone(stream.ok_or(Code::NoStream)?))
     }
 
-    /// Ends all publishers and subscriptions of a stream, and tells the client if there were any. It then starts them again.
+    /// Ends all publishers and subscriptions of a stream, and tells the client if there were any.
+    /// It then starts them again.
     fn leave_stream(&mut self, group: u64) {
         self.flush();
         self.confirm();
-        let (of_publishers, of_subscriptions) = (self.end_publishers(group), self.end_subscriptions(group));
+        let (of_publishers, of_subscriptions) =
+            (self.end_publishers(group), self.end_subscriptions(group));
         if let Some(stream) = of_publishers.or(of_subscriptions) {
-            self.send(key::METADATA_UPDATE).u16(Code::NotAvailable as u16).str(&stream.name);
+            self.send(key::METADATA_UPDATE)
+                .u16(Code::NotAvailable as u16)
+                .str(&stream.name);
         }
     }
 
     /// Leaves the streams that the user may no longer use as the client does.
     fn review(&mut self) {
-        let written = self.publishers.streams().map(|stream| (Access::Write, Arc::clone(stream)));
-        let read = self.subscriptions.values().map(|subscription| (Access::Read, Arc::clone(&subscription.stream)));
+        let written = self
+            .publishers
+            .streams()
+            .map(|stream| (Access::Write, Arc::clone(stream)));
+        let read = self
+            .subscriptions
+            .values()
+            .map(|subscription| (Access::Read, Arc::clone(&subscription.stream)));
         for (access, stream) in Vec::from_iter(written.chain(read)) {
-            if self.session.review(Need::Queue(access, &stream.name)).is_err() {
+            if self
+                .session
+                .review(Need::Queue(access, &stream.name))
+                .is_err()
+            {
                 self.leave_stream(stream.group);
             }
         }
@@ -438,7 +543,8 @@ impl Connection {
         self.session.end(End::Fault);
     }
 
-    /// Closes the socket without a word, as RabbitMQ does. Clients take a Close frame as final, and would not connect again.
+    /// Closes the socket without a word, as RabbitMQ does. Clients take a Close frame as final, and
+    /// would not connect again.
     fn hang_up(&mut self, refusal: &Refusal) {
         let (peer, reason) = (self.session.endpoints().peer, &refusal.text);
         match refusal.reason {

@@ -4,9 +4,10 @@
 //!   Publish ──▶ Connection ── bundles ──▶ the stream's leader, on any node ── chunks ──▶ Connection ──▶ Deliver
 //! ```
 //!
-//! Its streams are those that every protocol uses, and their machine keeps the producers' sequences, the stored offsets and the
-//! consumer groups. [`Connection`] translates between bytes and a session, and uses no actor, socket or clock. `options`,
-//! `commands`, `verbs` and `routes` serve operators.
+//! Its streams are those that every protocol uses, and their machine keeps the producers'
+//! sequences, the stored offsets and the consumer groups. [`Connection`] translates between bytes
+//! and a session, and uses no actor, socket or clock. `options`, `commands`, `verbs` and `routes`
+//! serve operators.
 
 use std::sync::Arc;
 
@@ -29,17 +30,32 @@ mod verbs;
 
 /// All that the stream protocol adds to Warren.
 pub const DESCRIPTOR: Descriptor = Descriptor {
-    ports: Some(Ports { section: (options::SECTION, || Box::<options::Stream>::default()), names: &[NAME], limits }),
+    ports: Some(Ports {
+        section: (options::SECTION, || Box::<options::Stream>::default()),
+        names: &[NAME],
+        limits,
+    }),
     commands: commands::commands,
     verbs: verbs::VERBS,
-    http: Some(Extension { routes: routes::ROUTES, metrics: |_| Box::pin(async { Vec::new() }) }),
+    http: Some(Extension {
+        routes: routes::ROUTES,
+        metrics: |_| Box::pin(async { Vec::new() }),
+    }),
     ..Descriptor::of(OFFER)
 };
 
-const NAME: Name = Name { label: "stream", title: "stream", version: "stream" };
+const NAME: Name = Name {
+    label: "stream",
+    title: "stream",
+    version: "stream",
+};
 
 /// How a listener serves this protocol.
-pub const OFFER: Offer = Offer { name: &NAME, prefixes: &[], start: |session| Box::new(Connection::new(session)) };
+pub const OFFER: Offer = Offer {
+    name: &NAME,
+    prefixes: &[],
+    start: |session| Box::new(Connection::new(session)),
+};
 
 fn limits(config: &Config, limits: &mut Limits) -> usize {
     let own: &options::Stream = config.protocols.get();

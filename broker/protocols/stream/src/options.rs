@@ -21,7 +21,8 @@ sections! {
         listen: Vec<Address> => addresses(),
         /// The same with TLS, which has the settings of the section tls
         tls_listen: Vec<Address> => addresses(),
-        /// The host at which clients are told to reach this node; empty: that of listen, or the machine's name
+        /// The host at which clients are told to reach this node; empty: that of listen, or the
+        /// machine's name
         advertised_host: String => text("HOST").rabbitmq("stream.advertised_host", Same),
         /// The port that they are told; 0: that of listen
         advertised_port: u16 => number("PORT", 0..=65_535).rabbitmq("stream.advertised_port", Same),
@@ -31,7 +32,8 @@ sections! {
         advertised_tls_port: u16 => number("PORT", 0..=65_535).rabbitmq("stream.advertised_tls_port", Same),
         /// Clients come through a proxy that announces their addresses with the PROXY protocol
         proxy_protocol: bool => switch(),
-        /// Maximum stream connections on this node; 0: as many as it may open files, less a reserve for AMQP
+        /// Maximum stream connections on this node; 0: as many as it may open files, less a reserve
+        /// for AMQP
         connections_max: usize => count().rabbitmq("stream.max_connections", Count),
         protocol: Settings => protocol(),
     }
@@ -55,20 +57,33 @@ fn protocol() -> Vec<Opt<Settings>> {
 
 impl Stream {
     pub(crate) fn settings(&self, config: &Config) -> Settings {
-        let advertised = self.both_listeners(config).map(|listener| listener.advertised.unwrap_or_default());
-        Settings { advertised, ..self.protocol.clone() }
+        let advertised = self
+            .both_listeners(config)
+            .map(|listener| listener.advertised.unwrap_or_default());
+        Settings {
+            advertised,
+            ..self.protocol.clone()
+        }
     }
 
     fn both_listeners(&self, config: &Config) -> [Listener; 2] {
         let serves = Serves::Protocol(SECTION);
-        let tls_host =
-            if self.advertised_tls_host.is_empty() { &self.advertised_host } else { &self.advertised_tls_host };
+        let tls_host = if self.advertised_tls_host.is_empty() {
+            &self.advertised_host
+        } else {
+            &self.advertised_tls_host
+        };
         [
             Listener::new(serves, &[LISTENERS[0]], "stream", &self.listen)
                 .advertise(&self.advertised_host, self.advertised_port),
-            Listener::new(serves, &[LISTENERS[1], "streams", "stream/tls"], "stream over TLS", &self.tls_listen)
-                .advertise(tls_host, self.advertised_tls_port)
-                .tls("tls.", config.tls.settings.clone()),
+            Listener::new(
+                serves,
+                &[LISTENERS[1], "streams", "stream/tls"],
+                "stream over TLS",
+                &self.tls_listen,
+            )
+            .advertise(tls_host, self.advertised_tls_port)
+            .tls("tls.", config.tls.settings.clone()),
         ]
         .map(|listener| listener.proxy(self.proxy_protocol))
     }
@@ -85,9 +100,21 @@ impl Section for Stream {
 
     fn check(&self, config: &Config) -> Result<(), Conflict> {
         let has_certificate = self.tls_listen.is_empty() || config.tls.settings.cert_file.is_some();
-        require(has_certificate, "tls.cert_file", "must be given with stream.tls_listen")?;
-        require(self.advertised_host.len() <= 255, "stream.advertised_host", "must have at most 255 bytes")?;
-        require(self.advertised_tls_host.len() <= 255, "stream.advertised_tls_host", "must have at most 255 bytes")
+        require(
+            has_certificate,
+            "tls.cert_file",
+            "must be given with stream.tls_listen",
+        )?;
+        require(
+            self.advertised_host.len() <= 255,
+            "stream.advertised_host",
+            "must have at most 255 bytes",
+        )?;
+        require(
+            self.advertised_tls_host.len() <= 255,
+            "stream.advertised_tls_host",
+            "must have at most 255 bytes",
+        )
     }
 
     fn rabbitmq_keys(&self) -> &'static str {

@@ -1,4 +1,5 @@
-//! The routes of RabbitMQ's `rabbitmq_stream_management`. A user sees the same connections here as in `/api/connections`.
+//! The routes of RabbitMQ's `rabbitmq_stream_management`. A user sees the same connections here as
+//! in `/api/connections`.
 
 use std::rc::Rc;
 
@@ -35,18 +36,35 @@ pub(crate) const ROUTES: &[Route] = routes! {
 /// The clients that the user may see, and of these only the one that the path names.
 async fn selected(api: &Api, call: &Call) -> Result<Vec<Client>, Response> {
     api.check_path(call)?;
-    let (mut all, name) = (clients(visible(api, call, false).await?), call.name("connection"));
+    let (mut all, name) = (
+        clients(visible(api, call, false).await?),
+        call.name("connection"),
+    );
     all.retain(|(connection, _)| name.is_empty() || connection.name == name);
-    if all.is_empty() && !name.is_empty() { Err(Response::not_found()) } else { Ok(all) }
+    if all.is_empty() && !name.is_empty() {
+        Err(Response::not_found())
+    } else {
+        Ok(all)
+    }
 }
 
 async fn list_connections(api: Rc<Api>, call: Call) -> Handled {
-    let rows = selected(&api, &call).await?.iter().map(|(connection, _)| connection_row(connection)).collect();
+    let rows = selected(&api, &call)
+        .await?
+        .iter()
+        .map(|(connection, _)| connection_row(connection))
+        .collect();
     verbs::listed(&call, rows, "name").await
 }
 
 async fn one_connection(api: Rc<Api>, call: Call) -> Handled {
-    Ok(Response::json(&connection_row(&selected(&api, &call).await?.first().ok_or_else(Response::not_found)?.0)))
+    Ok(Response::json(&connection_row(
+        &selected(&api, &call)
+            .await?
+            .first()
+            .ok_or_else(Response::not_found)?
+            .0,
+    )))
 }
 
 async fn close(api: Rc<Api>, call: Call) -> Handled {
@@ -56,7 +74,11 @@ async fn close(api: Rc<Api>, call: Call) -> Handled {
 
 async fn list(api: Rc<Api>, call: Call, is_of_publishers: bool) -> Handled {
     let clients = selected(&api, &call).await?;
-    let mut rows = if is_of_publishers { publishers(&clients) } else { consumers(&api.admin, &clients).await };
+    let mut rows = if is_of_publishers {
+        publishers(&clients)
+    } else {
+        consumers(&api.admin, &clients).await
+    };
     rows.retain(|(_, row)| call.name("queue").is_empty() || row["stream"] == call.name("queue"));
     let rows = rows.into_iter().map(|(at, mut row)| {
         let connection = &clients[at].0;
@@ -73,42 +95,79 @@ async fn list(api: Rc<Api>, call: Call, is_of_publishers: bool) -> Handled {
 /// The query's `type` may select `offset` or `writer`.
 async fn tracking(api: Rc<Api>, call: Call) -> Handled {
     api.check_path(&call)?;
-    api.check_all(user_of(&call)?, call.name("vhost"), &[Question::Queue(Access::Read, call.name("queue"))]).await?;
-    let kinds = Vec::from_iter(
-        ["offset", "writer"]
-            .into_iter()
-            .filter(|kind| call.query("type").is_none_or(|only| only == "all" || only == *kind)),
-    );
-    let request = kinds.iter().fold(call.request("list_stream_tracking"), |request, kind| request.with(kind, true));
-    let rows = api.admin.perform(request.with("stream", call.name("queue"))).await?;
+    api.check_all(
+        user_of(&call)?,
+        call.name("vhost"),
+        &[Question::Queue(Access::Read, call.name("queue"))],
+    )
+    .await?;
+    let kinds = Vec::from_iter(["offset", "writer"].into_iter().filter(|kind| {
+        call.query("type")
+            .is_none_or(|only| only == "all" || only == *kind)
+    }));
+    let request = kinds
+        .iter()
+        .fold(call.request("list_stream_tracking"), |request, kind| {
+            request.with(kind, true)
+        });
+    let rows = api
+        .admin
+        .perform(request.with("stream", call.name("queue")))
+        .await?;
     let of_kind = |kind: &str| {
         let own = rows.iter().filter(|row| row["type"] == kind);
-        Value::from_iter(own.map(|row| (row["name"].as_str().unwrap_or_default(), row["tracking_value"].clone())))
+        Value::from_iter(own.map(|row| {
+            (
+                row["name"].as_str().unwrap_or_default(),
+                row["tracking_value"].clone(),
+            )
+        }))
     };
-    Ok(Response::json(&Value::from_iter(kinds.iter().map(|kind| (format!("{kind}s"), of_kind(kind))))))
+    Ok(Response::json(&Value::from_iter(
+        kinds.iter().map(|kind| (format!("{kind}s"), of_kind(kind))),
+    )))
 }
 
 /// The body has `partitions` or `binding-keys`, and may have the streams' `arguments`.
 async fn add_super_stream(api: Rc<Api>, call: Call) -> Handled {
     api.check_path(&call)?;
     let (fields, name): (Fields, _) = (call.fields()?, call.name("name"));
-    let mut request = call.request("add_super_stream").with("partitions", fields.integer("partitions")?);
+    let mut request = call
+        .request("add_super_stream")
+        .with("partitions", fields.integer("partitions")?);
     request.set("binding_keys", fields.get("binding-keys").cloned());
     for (key, value) in fields.object("arguments")? {
         // These become fields of the request, and must not replace the names in the path.
         let known = crate::arguments::KEYS
             .iter()
             .find(|(known, _)| known.trim_start_matches("x-") == key.trim_start_matches("x-"));
-        let (key, _) = known.ok_or_else(|| Response::bad_request(format!("unknown argument '{key}'")))?;
-        request.set(&crate::verbs::field(key), value.as_str().map_or_else(|| value.to_string(), str::to_owned));
+        let (key, _) =
+            known.ok_or_else(|| Response::bad_request(format!("unknown argument '{key}'")))?;
+        request.set(
+            &crate::verbs::field(key),
+            value
+                .as_str()
+                .map_or_else(|| value.to_string(), str::to_owned),
+        );
     }
-    let streams = Vec::from_iter(partition_keys(&api.admin, &request)?.iter().map(|key| format!("{name}-{key}")));
-    let of_streams = streams
-        .iter()
-        .flat_map(|name| [Access::Configure, Access::Write].map(|access| Question::Queue(access, name.as_str())));
-    let questions =
-        [Access::Configure, Access::Read].map(|access| Question::Exchange(access, name)).into_iter().chain(of_streams);
-    api.check_all(user_of(&call)?, call.name("vhost"), &Vec::from_iter(questions)).await?;
+    let streams = Vec::from_iter(
+        partition_keys(&api.admin, &request)?
+            .iter()
+            .map(|key| format!("{name}-{key}")),
+    );
+    let of_streams = streams.iter().flat_map(|name| {
+        [Access::Configure, Access::Write].map(|access| Question::Queue(access, name.as_str()))
+    });
+    let questions = [Access::Configure, Access::Read]
+        .map(|access| Question::Exchange(access, name))
+        .into_iter()
+        .chain(of_streams);
+    api.check_all(
+        user_of(&call)?,
+        call.name("vhost"),
+        &Vec::from_iter(questions),
+    )
+    .await?;
     api.admin.perform(request).await?;
     Ok(Response::put(true))
 }

@@ -25,7 +25,9 @@ use crate::options::Stream;
 
 /// A node answers the one that ends with `_here` for the streams that it leads.
 pub(crate) const VERBS: &[Verb] = &[
-    verb!("list_stream_connections", |admin, _| list_connections(admin)),
+    verb!("list_stream_connections", |admin, _| list_connections(
+        admin
+    )),
     verb!("list_stream_publishers", list_publishers),
     verb!("list_stream_consumers", list_consumers),
     verb!("list_stream_consumer_groups", list_groups),
@@ -33,9 +35,17 @@ pub(crate) const VERBS: &[Verb] = &[
     verb!("activate_stream_consumer", activate),
     verb!("list_stream_tracking", list_tracking),
     verb!("reset_offset", reset_offset, Some("vhost stream reference")),
-    verb!("truncate_stream", truncate, Some("vhost stream before:number")),
+    verb!(
+        "truncate_stream",
+        truncate,
+        Some("vhost stream before:number")
+    ),
     verb!("add_super_stream", add_super_stream),
-    verb!("delete_super_stream", delete_super_stream, Some("vhost name")),
+    verb!(
+        "delete_super_stream",
+        delete_super_stream,
+        Some("vhost name")
+    ),
     verb!("stream_query_here", query_here),
 ];
 
@@ -44,13 +54,21 @@ pub(crate) type Client = (ConnectionInfo, Listed);
 
 /// Those of the connections that speak the protocol.
 pub(crate) fn clients(connections: Vec<ConnectionInfo>) -> Vec<Client> {
-    let own = connections.into_iter().filter(|connection| connection.protocol_label == NAME.label);
-    own.map(|mut connection| (serde_json::from_value(connection.own.take()).unwrap_or_default(), connection))
-        .map(|(listed, connection)| (connection, listed))
-        .collect()
+    let own = connections
+        .into_iter()
+        .filter(|connection| connection.protocol_label == NAME.label);
+    own.map(|mut connection| {
+        (
+            serde_json::from_value(connection.own.take()).unwrap_or_default(),
+            connection,
+        )
+    })
+    .map(|(listed, connection)| (connection, listed))
+    .collect()
 }
 
-/// Those of the request's virtual host. They include the last known ones of nodes that do not answer.
+/// Those of the request's virtual host. They include the last known ones of nodes that do not
+/// answer.
 async fn clients_in(admin: &Admin, request: &Request) -> Result<Vec<Client>, Failure> {
     let vhost = known_vhost(admin, request)?;
     let mut all = admin.connections(false, Default::default()).await;
@@ -68,20 +86,32 @@ fn known_vhost<'a>(admin: &Admin, request: &'a Request) -> Result<&'a str, Failu
 }
 
 fn required<'a>(request: &'a Request, key: &str) -> Result<&'a str, Failure> {
-    request.optional(key).ok_or_else(|| Failure::invalid(format!("--{key} must be given")))
+    request
+        .optional(key)
+        .ok_or_else(|| Failure::invalid(format!("--{key} must be given")))
 }
 
 fn stream_of(admin: &Admin, request: &Request) -> Result<Arc<Queue>, Failure> {
     let (vhost, name) = (known_vhost(admin, request)?, required(request, "stream")?);
-    let stream = admin.catalog().queue(vhost, name).filter(|queue| queue.kind == Kind::Stream).cloned();
-    stream.ok_or_else(|| Failure::new(Cause::NotFound, format!("there is no stream '{name}' in vhost '{vhost}'")))
+    let stream = admin
+        .catalog()
+        .queue(vhost, name)
+        .filter(|queue| queue.kind == Kind::Stream)
+        .cloned();
+    stream.ok_or_else(|| {
+        Failure::new(
+            Cause::NotFound,
+            format!("there is no stream '{name}' in vhost '{vhost}'"),
+        )
+    })
 }
 
 async fn list_connections(admin: &Admin) -> Rows {
     let row = |(connection, listed): Client| {
         let mut row = admin.connection_row(connection);
         (row["conn_name"], row["connection_state"]) = (row["name"].clone(), row["state"].clone());
-        (row["heartbeat"], row["subscriptions"]) = (row["timeout"].clone(), listed.subscriptions.len().into());
+        (row["heartbeat"], row["subscriptions"]) =
+            (row["timeout"].clone(), listed.subscriptions.len().into());
         row.to_string()
     };
     Ok(map_in_turns(clients(admin.reachable_connections(false).await), row).await)
@@ -96,15 +126,31 @@ pub(crate) fn publishers(clients: &[Client]) -> Vec<(usize, Value)> {
     each.collect()
 }
 
-/// A row for each subscription, with the position of its client. Its lag is null if its stream has no leader.
+/// A row for each subscription, with the position of its client. Its lag is null if its stream has
+/// no leader.
 pub(crate) async fn consumers(admin: &Admin, clients: &[Client]) -> Vec<(usize, Value)> {
     let catalog = admin.catalog();
-    let all = clients.iter().enumerate().flat_map(|(at, (connection, listed))| {
-        let group = |stream| catalog.queue(&connection.vhost, stream).map_or(0, |queue| queue.group);
-        listed.subscriptions.iter().map(move |one| (at, one, group(&one.stream)))
-    });
+    let all = clients
+        .iter()
+        .enumerate()
+        .flat_map(|(at, (connection, listed))| {
+            let group = |stream| {
+                catalog
+                    .queue(&connection.vhost, stream)
+                    .map_or(0, |queue| queue.group)
+            };
+            listed
+                .subscriptions
+                .iter()
+                .map(move |one| (at, one, group(&one.stream)))
+        });
     let all = Vec::from_iter(all);
-    let next: BTreeMap<_, u64> = query(admin, all.iter().map(|(.., group)| *group).collect(), &Query::Next).await;
+    let next: BTreeMap<_, u64> = query(
+        admin,
+        all.iter().map(|(.., group)| *group).collect(),
+        &Query::Next,
+    )
+    .await;
     let rows = all.into_iter().map(|(at, one, group)| {
         let lag = next.get(&group).map(|next| if one.consumed == 0 { 0 } else { next.saturating_sub(one.offset + 1) });
         let status = if !one.is_single { "up" } else if one.active { "single_active" } else { "waiting" };
@@ -118,11 +164,21 @@ pub(crate) async fn consumers(admin: &Admin, clients: &[Client]) -> Vec<(usize, 
 }
 
 /// Gives such rows the columns of the command line.
-fn with_columns(admin: &Admin, clients: &[Client], rows: Vec<(usize, Value)>, counts: &[&str]) -> Rows {
+fn with_columns(
+    admin: &Admin,
+    clients: &[Client],
+    rows: Vec<(usize, Value)>,
+    counts: &[&str],
+) -> Rows {
     let rows = rows.into_iter().map(|(at, mut row)| {
         let connection = &clients[at].0;
-        (row["connection_pid"], row["node"]) = (admin.pid(connection.session).into(), connection.node.as_str().into());
-        counts.iter().for_each(|count| row[format!("messages_{count}")] = row[count].take());
+        (row["connection_pid"], row["node"]) = (
+            admin.pid(connection.session).into(),
+            connection.node.as_str().into(),
+        );
+        counts
+            .iter()
+            .for_each(|count| row[format!("messages_{count}")] = row[count].take());
         row.to_string()
     });
     Ok(rows.collect())
@@ -130,12 +186,22 @@ fn with_columns(admin: &Admin, clients: &[Client], rows: Vec<(usize, Value)>, co
 
 async fn list_publishers(admin: &Admin, request: &Request) -> Rows {
     let clients = clients_in(admin, request).await?;
-    with_columns(admin, &clients, publishers(&clients), &["published", "confirmed", "errored"])
+    with_columns(
+        admin,
+        &clients,
+        publishers(&clients),
+        &["published", "confirmed", "errored"],
+    )
 }
 
 async fn list_consumers(admin: &Admin, request: &Request) -> Rows {
     let clients = clients_in(admin, request).await?;
-    with_columns(admin, &clients, consumers(admin, &clients).await, &["consumed"])
+    with_columns(
+        admin,
+        &clients,
+        consumers(admin, &clients).await,
+        &["consumed"],
+    )
 }
 
 /// The answers of the streams with these group ids, as far as they have a leader.
@@ -144,8 +210,14 @@ async fn query<T: DeserializeOwned + Send + 'static>(
     streams: BTreeSet<u64>,
     query: &Query,
 ) -> BTreeMap<u64, T> {
-    let request = Request::new("stream_query_here").with("streams", json!(streams)).with("query", json!(query));
-    admin.perform_everywhere::<(u64, T)>(&request).await.into_iter().collect()
+    let request = Request::new("stream_query_here")
+        .with("streams", json!(streams))
+        .with("query", json!(query));
+    admin
+        .perform_everywhere::<(u64, T)>(&request)
+        .await
+        .into_iter()
+        .collect()
 }
 
 async fn query_one<T: DeserializeOwned + Send + 'static>(
@@ -153,23 +225,39 @@ async fn query_one<T: DeserializeOwned + Send + 'static>(
     stream: &Queue,
     question: &Query,
 ) -> Result<T, Failure> {
-    let silent =
-        || Failure::new(Cause::Temporary, format!("the leader of {} did not answer in time", stream.resource()));
-    query(admin, [stream.group].into(), question).await.remove(&stream.group).ok_or_else(silent)
+    let silent = || {
+        Failure::new(
+            Cause::Temporary,
+            format!("the leader of {} did not answer in time", stream.resource()),
+        )
+    };
+    query(admin, [stream.group].into(), question)
+        .await
+        .remove(&stream.group)
+        .ok_or_else(silent)
 }
 
 async fn query_here(admin: &Admin, request: &Request) -> Rows {
     let (query, mut rows) = (request.parse::<Query>("query")?, Vec::new());
     for stream in request.parse::<Vec<u64>>("streams")? {
-        rows.extend(admin.query_here::<Value>(stream, &query).await.map(|answer| json!((stream, answer)).to_string()));
+        rows.extend(
+            admin
+                .query_here::<Value>(stream, &query)
+                .await
+                .map(|answer| json!((stream, answer)).to_string()),
+        );
     }
     Ok(rows)
 }
 
 async fn list_groups(admin: &Admin, request: &Request) -> Rows {
     let (clients, catalog) = (clients_in(admin, request).await?, admin.catalog());
-    let members = clients.iter().flat_map(|(_, listed)| &listed.subscriptions).filter(|one| one.is_single);
-    let streams = members.filter_map(|one| Some(catalog.queue(request.name("vhost"), &one.stream)?.group));
+    let members = clients
+        .iter()
+        .flat_map(|(_, listed)| &listed.subscriptions)
+        .filter(|one| one.is_single);
+    let streams =
+        members.filter_map(|one| Some(catalog.queue(request.name("vhost"), &one.stream)?.group));
     let mut rows = Vec::new();
     for (stream, groups) in query::<Groups>(admin, streams.collect(), &Query::Groups).await {
         let stream = catalog.queue_by_group(stream).map(|queue| &queue.name);
@@ -183,15 +271,24 @@ async fn list_groups(admin: &Admin, request: &Request) -> Rows {
 
 fn no_group(request: &Request) -> Failure {
     let (stream, name) = (request.name("stream"), request.name("reference"));
-    Failure::new(Cause::NotFound, format!("stream '{stream}' has no consumer group '{name}'"))
+    Failure::new(
+        Cause::NotFound,
+        format!("stream '{stream}' has no consumer group '{name}'"),
+    )
 }
 
 async fn list_members(admin: &Admin, request: &Request) -> Rows {
     let (stream, name) = (stream_of(admin, request)?, required(request, "reference")?);
-    let group =
-        query_one::<Groups>(admin, &stream, &Query::Groups).await?.remove(name).ok_or_else(|| no_group(request))?;
-    let clients =
-        BTreeMap::from_iter(clients_in(admin, request).await?.into_iter().map(|client| (client.0.session, client)));
+    let group = query_one::<Groups>(admin, &stream, &Query::Groups)
+        .await?
+        .remove(name)
+        .ok_or_else(|| no_group(request))?;
+    let clients = BTreeMap::from_iter(
+        clients_in(admin, request)
+            .await?
+            .into_iter()
+            .map(|client| (client.0.session, client)),
+    );
     let rows = group.members.iter().map(|member @ (session, consumer)| {
         let client = clients.get(session);
         let subscription =
@@ -210,11 +307,16 @@ async fn list_members(admin: &Admin, request: &Request) -> Rows {
 /// A row of the type `dropped` says how many names of a type the stream has forgotten.
 async fn list_tracking(admin: &Admin, request: &Request) -> Rows {
     let (stream, mut rows) = (stream_of(admin, request)?, Vec::new());
-    let row =
-        |kind: &str, name: &str, value: u64| json!({"type": kind, "name": name, "tracking_value": value}).to_string();
-    let queries = [("offset", "writer", Query::Offsets as fn(_) -> _), ("writer", "offset", Query::Sequences)];
-    for (kind, _, query) in
-        queries.into_iter().filter(|(kind, other, _)| request.is_set(kind) || !request.is_set(other))
+    let row = |kind: &str, name: &str, value: u64| {
+        json!({"type": kind, "name": name, "tracking_value": value}).to_string()
+    };
+    let queries = [
+        ("offset", "writer", Query::Offsets as fn(_) -> _),
+        ("writer", "offset", Query::Sequences),
+    ];
+    for (kind, _, query) in queries
+        .into_iter()
+        .filter(|(kind, other, _)| request.is_set(kind) || !request.is_set(other))
     {
         let mut after = None;
         loop {
@@ -232,79 +334,152 @@ async fn list_tracking(admin: &Admin, request: &Request) -> Rows {
 
 fn check_version(admin: &Admin) -> Result<(), Failure> {
     let text = "this needs the cluster's newer formats: run 'warrenctl enable_feature_flag all'";
-    (admin.catalog().version() >= version::STREAM_PROTOCOL).then_some(()).ok_or_else(|| Failure::invalid(text))
+    (admin.catalog().version() >= version::STREAM_PROTOCOL)
+        .then_some(())
+        .ok_or_else(|| Failure::invalid(text))
 }
 
-async fn call(admin: &Admin, request: &Request, kind: stream_request::Kind) -> Result<StreamAnswer, Failure> {
+async fn call(
+    admin: &Admin,
+    request: &Request,
+    kind: stream_request::Kind,
+) -> Result<StreamAnswer, Failure> {
     check_version(admin)?;
     let stream = stream_of(admin, request)?;
     admin.check_moved(&stream.vhost)?;
     let answer = admin
-        .call_machine(stream.group, &StreamRequest { kind: Some(kind), ..StreamRequest::default() }.encode_to_vec())
+        .call_machine(
+            stream.group,
+            &StreamRequest {
+                kind: Some(kind),
+                ..StreamRequest::default()
+            }
+            .encode_to_vec(),
+        )
         .await?;
     StreamAnswer::decode(answer).map_err(|_| Failure::unavailable())
 }
 
 async fn activate(admin: &Admin, request: &Request) -> Rows {
-    let answer = call(admin, request, stream_request::Kind::Activate(required(request, "reference")?.into())).await?;
-    answer.value.map(|_| Vec::new()).ok_or_else(|| no_group(request))
+    let answer = call(
+        admin,
+        request,
+        stream_request::Kind::Activate(required(request, "reference")?.into()),
+    )
+    .await?;
+    answer
+        .value
+        .map(|_| Vec::new())
+        .ok_or_else(|| no_group(request))
 }
 
 async fn reset_offset(admin: &Admin, request: &Request) -> Rows {
     let name = required(request, "reference")?;
-    let missing =
-        || Failure::new(Cause::NotFound, format!("stream '{}' has no stored offset '{name}'", request.name("stream")));
-    call(admin, request, stream_request::Kind::ResetOffset(name.into()))
-        .await?
-        .value
-        .map(|_| Vec::new())
-        .ok_or_else(missing)
+    let missing = || {
+        Failure::new(
+            Cause::NotFound,
+            format!(
+                "stream '{}' has no stored offset '{name}'",
+                request.name("stream")
+            ),
+        )
+    };
+    call(
+        admin,
+        request,
+        stream_request::Kind::ResetOffset(name.into()),
+    )
+    .await?
+    .value
+    .map(|_| Vec::new())
+    .ok_or_else(missing)
 }
 
 async fn truncate(admin: &Admin, request: &Request) -> Rows {
-    let before = request.parse::<Option<u64>>("before")?.ok_or_else(|| Failure::invalid("--before must be given"))?;
-    let StreamAnswer { first, next, .. } = call(admin, request, stream_request::Kind::Truncate(before)).await?;
-    Ok(vec![json!({"first_offset": first, "next_offset": next}).to_string()])
+    let before = request
+        .parse::<Option<u64>>("before")?
+        .ok_or_else(|| Failure::invalid("--before must be given"))?;
+    let StreamAnswer { first, next, .. } =
+        call(admin, request, stream_request::Kind::Truncate(before)).await?;
+    Ok(vec![
+        json!({"first_offset": first, "next_offset": next}).to_string(),
+    ])
 }
 
 /// The binding keys of the partitions that a request for a super stream asks for.
 pub(crate) fn partition_keys(admin: &Admin, request: &Request) -> Result<Vec<String>, Failure> {
     let max = admin.section::<Stream>().protocol.partitions_max;
-    let keys: Vec<String> =
-        match (request.parse::<Option<String>>("binding_keys")?, request.parse::<Option<usize>>("partitions")?) {
-            (Some(_), Some(_)) => {
-                return Err(Failure::invalid("give either the number of partitions or their binding keys"));
-            }
-            (Some(keys), None) => keys.split(',').map(|key| key.trim().to_owned()).collect(),
-            (None, count) => (0..count.unwrap_or(3).min(max + 1)).map(|key| key.to_string()).collect(),
-        };
+    let keys: Vec<String> = match (
+        request.parse::<Option<String>>("binding_keys")?,
+        request.parse::<Option<usize>>("partitions")?,
+    ) {
+        (Some(_), Some(_)) => {
+            return Err(Failure::invalid(
+                "give either the number of partitions or their binding keys",
+            ));
+        }
+        (Some(keys), None) => keys.split(',').map(|key| key.trim().to_owned()).collect(),
+        (None, count) => (0..count.unwrap_or(3).min(max + 1))
+            .map(|key| key.to_string())
+            .collect(),
+    };
     let text = format!("a super stream must have from 1 to {max} partitions");
-    (1..=max).contains(&keys.len()).then_some(keys).ok_or_else(|| Failure::invalid(text))
+    (1..=max)
+        .contains(&keys.len())
+        .then_some(keys)
+        .ok_or_else(|| Failure::invalid(text))
 }
 
 /// The field of such a request for one of [`KEYS`].
 pub(crate) fn field(key: &str) -> String {
-    key.trim_start_matches("x-").trim_start_matches("queue-").replace('-', "_")
+    key.trim_start_matches("x-")
+        .trim_start_matches("queue-")
+        .replace('-', "_")
 }
 
 async fn add_super_stream(admin: &Admin, request: &Request) -> Rows {
     check_version(admin)?;
-    let (vhost, name, keys) = (known_vhost(admin, request)?, request.name("name"), partition_keys(admin, request)?);
+    let (vhost, name, keys) = (
+        known_vhost(admin, request)?,
+        request.name("name"),
+        partition_keys(admin, request)?,
+    );
     let given = BTreeMap::from_iter(KEYS.into_iter().filter_map(|(key, is_number)| {
         let text = request.optional(&field(key))?;
-        let number = if is_number { rabbitmq_size(text).map(|size| size.to_string()) } else { iso_duration(text) };
+        let number = if is_number {
+            rabbitmq_size(text).map(|size| size.to_string())
+        } else {
+            iso_duration(text)
+        };
         Some((key, number.unwrap_or_else(|| text.to_owned())))
     }));
-    let arguments = arguments(|key| given.get(key).map(String::as_str)).map_err(Failure::invalid)?;
-    let partitions = keys.into_iter().map(|key| (format!("{name}-{key}"), key)).collect();
+    let arguments =
+        arguments(|key| given.get(key).map(String::as_str)).map_err(Failure::invalid)?;
+    let partitions = keys
+        .into_iter()
+        .map(|key| (format!("{name}-{key}"), key))
+        .collect();
     let (members, group_size) = admin.places();
     let nodes = (admin.own_id(), &members[..], group_size);
-    let super_stream = SuperStream { name: name.into(), partitions, arguments };
-    let change = super_stream.declaration(&admin.catalog(), &vhost.into(), nodes, &admin.lagging_peers(), 0);
-    admin.submit(change.map_err(|refusal| Failure::invalid(refusal.text))?).await
+    let super_stream = SuperStream {
+        name: name.into(),
+        partitions,
+        arguments,
+    };
+    let change = super_stream.declaration(
+        &admin.catalog(),
+        &vhost.into(),
+        nodes,
+        &admin.lagging_peers(),
+        0,
+    );
+    admin
+        .submit(change.map_err(|refusal| Failure::invalid(refusal.text))?)
+        .await
 }
 
-/// Converts a duration of ISO 8601 with days, hours, minutes and seconds, such as `P1DT30M`, to an age such as `88200s`.
+/// Converts a duration of ISO 8601 with days, hours, minutes and seconds, such as `P1DT30M`, to an
+/// age such as `88200s`.
 fn iso_duration(text: &str) -> Option<String> {
     let (mut rest, mut seconds) = (text.strip_prefix('P')?, 0_u64);
     for (unit, length) in [('D', 86_400), ('T', 0), ('H', 3_600), ('M', 60), ('S', 1)] {
@@ -312,7 +487,11 @@ fn iso_duration(text: &str) -> Option<String> {
             // Without a T, an M would mean months.
             if unit == 'T' { break } else { continue }
         };
-        let number: u64 = if unit == 'T' { number.is_empty().then_some(0)? } else { number.parse().ok()? };
+        let number: u64 = if unit == 'T' {
+            number.is_empty().then_some(0)?
+        } else {
+            number.parse().ok()?
+        };
         (rest, seconds) = (after, seconds.checked_add(number.checked_mul(length)?)?);
     }
     rest.is_empty().then(|| format!("{seconds}s"))
@@ -320,16 +499,25 @@ fn iso_duration(text: &str) -> Option<String> {
 
 async fn delete_super_stream(admin: &Admin, request: &Request) -> Rows {
     check_version(admin)?;
-    let change = admin.catalog().super_stream_deletion(&known_vhost(admin, request)?.into(), request.name("name"));
-    admin.submit(change.map_err(|refusal| Failure::new(Cause::NotFound, refusal.text))?).await
+    let change = admin
+        .catalog()
+        .super_stream_deletion(&known_vhost(admin, request)?.into(), request.name("name"));
+    admin
+        .submit(change.map_err(|refusal| Failure::new(Cause::NotFound, refusal.text))?)
+        .await
 }
 
 #[cfg(test)]
 mod tests {
     #[test]
     fn durations_of_iso_8601_become_ages() {
-        let cases =
-            [("PT10M30S", Some("630s")), ("P5DT8H", Some("460800s")), ("P1M", None), ("7D", None), ("PTxS", None)];
+        let cases = [
+            ("PT10M30S", Some("630s")),
+            ("P5DT8H", Some("460800s")),
+            ("P1M", None),
+            ("7D", None),
+            ("PTxS", None),
+        ];
         for (text, age) in cases {
             assert_eq!(super::iso_duration(text).as_deref(), age, "{text}");
         }

@@ -47,7 +47,11 @@ impl Run {
     async fn record(&self) {
         let mut memory = self.memory.subscribe();
         let is_new = |memory: &Memory| memory.checkpoint != *self.recorded.borrow();
-        while let Ok(checkpoint) = memory.wait_for(is_new).await.map(|memory| memory.checkpoint) {
+        while let Ok(checkpoint) = memory
+            .wait_for(is_new)
+            .await
+            .map(|memory| memory.checkpoint)
+        {
             let format_version = self.context.catalog().version();
             if let Some(change) = self.assignment.record(checkpoint, format_version)
                 && self.context.shared.metadata.submit(change).await.is_err()
@@ -61,7 +65,10 @@ impl Run {
 
     /// Returns once the bridge is stopped, or has done its work.
     async fn attempts(&self) {
-        let (bridge, name) = (&self.assignment.bridge, self.assignment.bridge.connection_name());
+        let (bridge, name) = (
+            &self.assignment.bridge,
+            self.assignment.bridge.connection_name(),
+        );
         let dial = Dial::of(&self.context, bridge, &name);
         let mut lease = Lease::of(&self.context.shared, bridge);
         loop {
@@ -84,19 +91,27 @@ impl Run {
                 }
             };
             let result = contain_future(Box::pin(leased)).await;
-            let result = result.unwrap_or_else(|panic| Err(Error::new(format!("it has crashed: {panic}"))));
-            let Some(error) = result.err().filter(|_| self.stop.borrow().is_none()) else { return };
+            let result =
+                result.unwrap_or_else(|panic| Err(Error::new(format!("it has crashed: {panic}"))));
+            let Some(error) = result.err().filter(|_| self.stop.borrow().is_none()) else {
+                return;
+            };
             if self.memory.borrow().skips_first_landmark && !has_skipped_first {
                 // The attempt has failed on a message that the shovel does not have to forward.
                 continue;
             }
-            if self.memory.borrow().caution.gives_up() || (error.is_of_message() && bridge.has_remote_source()) {
+            if self.memory.borrow().caution.gives_up()
+                || (error.is_of_message() && bridge.has_remote_source())
+            {
                 let restart = match bridge.job {
-                    Job::Shovel(_) => format!("restart_shovel -p '{}' '{}'", bridge.vhost, bridge.name),
+                    Job::Shovel(_) => {
+                        format!("restart_shovel -p '{}' '{}'", bridge.vhost, bridge.name)
+                    }
                     Job::Link(_) => format!("restart_federation_link {}", bridge.id()),
                 };
                 let reason = format!(
-                    "{}; attempts could use up a delivery limit, so it waits for `warrenctl {restart}`",
+                    "{}; attempts could use up a delivery limit, so it waits for `warrenctl \
+                     {restart}`",
                     error.text
                 );
                 tracing::warn!(vhost = %bridge.vhost, bridge = name, reason, "a bridge has failed");
@@ -104,7 +119,8 @@ impl Run {
                 return self.stopped().await;
             }
             let delay = Duration::from_millis(bridge.flow().reconnect_delay_ms);
-            // A node that drains or shuts down sends its clients to the others, which is no failure.
+            // A node that drains or shuts down sends its clients to the others, which is no
+            // failure.
             let is_sent_away = error.is(ReplyCode::ConnectionForced)
                 && self.report.status().state != State::Failed
                 && !delay.is_zero();
@@ -113,7 +129,11 @@ impl Run {
             } else if self.report.enter(State::Failed, &error.text) {
                 tracing::warn!(vhost = %bridge.vhost, bridge = name, reason = error.text, "a bridge has failed");
             }
-            let pause = if is_sent_away { RETRY_PAUSE.saturating_sub(began.elapsed()) } else { delay };
+            let pause = if is_sent_away {
+                RETRY_PAUSE.saturating_sub(began.elapsed())
+            } else {
+                delay
+            };
             tokio::select! {
                 () = self.stopped() => return,
                 () = sleep(pause), if !delay.is_zero() => self.report.status().reconnects += 1,
@@ -128,11 +148,15 @@ pub(crate) async fn clean_up(context: Rc<Context>, bridge: Bridge, successor: Op
     let dial = Dial::of(&context, &bridge, &name);
     let delete = async {
         match &bridge.job {
-            Job::Shovel(shovel) => shovel::clean_up(dial, &bridge, shovel, successor.as_deref()).await,
+            Job::Shovel(shovel) => {
+                shovel::clean_up(dial, &bridge, shovel, successor.as_deref()).await
+            }
             Job::Link(link) => federation::clean_up(dial, link).await,
         }
     };
-    if let Err(error) = timeout(CLEAN_UP_TIMEOUT, Box::pin(delete)).await.unwrap_or_else(|elapsed| Err(elapsed.into()))
+    if let Err(error) = timeout(CLEAN_UP_TIMEOUT, Box::pin(delete))
+        .await
+        .unwrap_or_else(|elapsed| Err(elapsed.into()))
     {
         tracing::warn!(vhost = %bridge.vhost, bridge = name, reason = error.text, "a bridge's queue or binding stays at its source");
     }

@@ -33,8 +33,18 @@ pub(crate) struct Context {
 impl Context {
     pub(crate) fn new(shared: Arc<Shared>, is_predeclared: bool, tls: Settings) -> Self {
         let (sockets, sockets_max) = (RefCell::default(), Sockets::of_process().bridges);
-        let (wake, decided, routing_version) = (Notify::new(), Notify::new(), watch::Sender::new(0));
-        Self { shared, sockets, sockets_max, wake, decided, routing_version, is_predeclared, tls }
+        let (wake, decided, routing_version) =
+            (Notify::new(), Notify::new(), watch::Sender::new(0));
+        Self {
+            shared,
+            sockets,
+            sockets_max,
+            wake,
+            decided,
+            routing_version,
+            is_predeclared,
+            tls,
+        }
     }
 
     pub(crate) fn catalog(&self) -> Arc<Catalog> {
@@ -53,7 +63,9 @@ impl Context {
         let taken: usize = sockets.values().map(Weak::strong_count).sum();
         let held = sockets.entry(vhost.to_owned()).or_default();
         if taken + held.strong_count() / 8 >= self.sockets_max {
-            return Err(Error::new("this node's limit of open files allows no more connections"));
+            return Err(Error::new(
+                "this node's limit of open files allows no more connections",
+            ));
         }
         let permit = held.upgrade().unwrap_or_default();
         *held = Rc::downgrade(&permit);
@@ -67,7 +79,11 @@ impl Context {
     }
 
     /// Runs a task, and then `after` and the supervisor.
-    pub(crate) fn spawn(self: &Rc<Self>, task: impl Future + 'static, after: impl FnOnce() + 'static) {
+    pub(crate) fn spawn(
+        self: &Rc<Self>,
+        task: impl Future + 'static,
+        after: impl FnOnce() + 'static,
+    ) {
         let (context, task) = (Rc::clone(self), Box::pin(task));
         actix_rt::spawn(async move {
             if let Err(panic) = contain_future(task).await {

@@ -1,5 +1,5 @@
-//! Which bridges exist, by the runtime parameters and policies in the metadata. Keys, defaults and error texts are
-//! those of RabbitMQ's shovel and federation plugins.
+//! Which bridges exist, by the runtime parameters and policies in the metadata. Keys, defaults and
+//! error texts are those of RabbitMQ's shovel and federation plugins.
 
 use std::fmt::Write as _;
 
@@ -59,10 +59,17 @@ pub struct Flow {
 
 impl Bridge {
     fn new(parameter: &Parameter, faults: &[String], job: Job) -> Self {
-        let mut key = format!("{} {:?} {:?}", parameter.component, &*parameter.vhost, parameter.name);
+        let mut key = format!(
+            "{} {:?} {:?}",
+            parameter.component, &*parameter.vhost, parameter.name
+        );
         if let Job::Link(link) = &job {
             // Writing to a String cannot fail.
-            let _ = write!(key, " {:?} {:?} {:?}", link.kind, &*link.local, &*link.remote);
+            let _ = write!(
+                key,
+                " {:?} {:?} {:?}",
+                link.kind, &*link.local, &*link.remote
+            );
         }
         let restored = || "it was restored from a backup, and waits to be restarted".to_owned();
         Self {
@@ -100,14 +107,20 @@ impl Bridge {
     pub fn connection_name(&self) -> String {
         match &self.job {
             Job::Shovel(_) => format!("Shovel {}", self.name),
-            Job::Link(link) => format!("Federation link (upstream: {}, policy: {})", self.name, link.policy),
+            Job::Link(link) => format!(
+                "Federation link (upstream: {}, policy: {})",
+                self.name, link.policy
+            ),
         }
     }
 
     /// A short form of the key: eight hexadecimal digits.
     pub fn id(&self) -> String {
         let digest = Sha256::digest(&self.key);
-        format!("{:08x}", u32::from_be_bytes([digest[0], digest[1], digest[2], digest[3]]))
+        format!(
+            "{:08x}",
+            u32::from_be_bytes([digest[0], digest[1], digest[2], digest[3]])
+        )
     }
 
     pub(crate) fn flow(&self) -> Flow {
@@ -122,7 +135,10 @@ impl Bridge {
 pub fn bridges(catalog: &Catalog) -> Vec<Bridge> {
     let mut bridges = Vec::new();
     // Until a vhost has moved here, its bridges run on the broker that it comes from.
-    for vhost in catalog.vhosts().filter(|vhost| catalog.stage(&vhost.name).has_moved()) {
+    for vhost in catalog
+        .vhosts()
+        .filter(|vhost| catalog.stage(&vhost.name).has_moved())
+    {
         for parameter in catalog.parameters_of(&vhost.name, SHOVEL) {
             let mut fields = Fields::of(parameter);
             let job = Job::Shovel(Box::new(Shovel::read(&mut fields)));
@@ -145,18 +161,37 @@ pub fn faults(parameter: &Parameter) -> Option<Vec<String>> {
     Some(fields.finish())
 }
 
-/// The URIs of each end that a parameter names, with the permission that the end needs, if that is known in advance.
+/// The URIs of each end that a parameter names, with the permission that the end needs, if that is
+/// known in advance.
 pub(crate) fn ends(parameter: &Parameter) -> Vec<(Vec<Uri>, Option<Question>)> {
     let mut fields = Fields::of(parameter);
     match parameter.component.as_str() {
         SHOVEL => {
-            let Shovel { source, destination, .. } = Shovel::read(&mut fields);
-            let queue = source.queue.as_deref().map(|name| Question::Queue(Access::Read, name.to_owned()));
-            let read = queue.or_else(|| Some(Question::Exchange(Access::Read, source.exchange.as_deref()?.to_owned())));
-            let exchange = destination.exchange.as_deref().filter(|name| !name.is_empty()).unwrap_or("amq.default");
-            // Without an address each message has its own exchange, which is checked when it is published.
+            let Shovel {
+                source,
+                destination,
+                ..
+            } = Shovel::read(&mut fields);
+            let queue = source
+                .queue
+                .as_deref()
+                .map(|name| Question::Queue(Access::Read, name.to_owned()));
+            let read = queue.or_else(|| {
+                Some(Question::Exchange(
+                    Access::Read,
+                    source.exchange.as_deref()?.to_owned(),
+                ))
+            });
+            let exchange = destination
+                .exchange
+                .as_deref()
+                .filter(|name| !name.is_empty())
+                .unwrap_or("amq.default");
+            // Without an address each message has its own exchange, which is checked when it is
+            // published.
             let is_addressed = destination.queue.is_some() || destination.exchange.is_some();
-            let write = is_addressed.then(|| Question::Exchange(Access::Write, exchange.to_owned()));
+            let write =
+                is_addressed.then(|| Question::Exchange(Access::Write, exchange.to_owned()));
             vec![(source.uris, read), (destination.uris, write)]
         }
         UPSTREAM => vec![(Upstream::read(&mut fields, &parameter.vhost).uris, None)],

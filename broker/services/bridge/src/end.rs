@@ -1,4 +1,5 @@
-//! One end of a bridge: a session of this node, or a connection to another broker. Both take AMQP 0-9-1's methods.
+//! One end of a bridge: a session of this node, or a connection to another broker. Both take AMQP
+//! 0-9-1's methods.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -45,7 +46,12 @@ pub(crate) struct Dial<'a> {
 
 impl<'a> Dial<'a> {
     pub(crate) fn of(context: &'a Rc<Context>, bridge: &'a Bridge, name: &'a str) -> Self {
-        Self { context, vhost: &bridge.vhost, user: bridge.user.as_ref(), name }
+        Self {
+            context,
+            vhost: &bridge.vhost,
+            user: bridge.user.as_ref(),
+            name,
+        }
     }
 
     /// Tries the URIs in random order.
@@ -58,7 +64,12 @@ impl<'a> Dial<'a> {
             match self.open_side(uri).await {
                 Ok(side) => {
                     let (uri, context) = (uri.clone(), Rc::clone(self.context));
-                    return Ok(End { side, place, uri, context });
+                    return Ok(End {
+                        side,
+                        place,
+                        uri,
+                        context,
+                    });
                 }
                 Err(error) => failure = error.at(&place),
             }
@@ -69,12 +80,18 @@ impl<'a> Dial<'a> {
     async fn open_side(self, uri: &Uri) -> Result<Side> {
         let shared = &self.context.shared;
         let owner = self.user.map(Owner::principal);
-        let tenant =
-            owner.as_ref().map(|principal| Tenant { principal, loopback_users: &shared.limits.loopback_users });
+        let tenant = owner.as_ref().map(|principal| Tenant {
+            principal,
+            loopback_users: &shared.limits.loopback_users,
+        });
         if !uri.host.is_empty() {
             let permit = self.context.socket_permit(self.vhost)?;
             let connection = Box::pin(dial(uri, &self.context.tls, self.name, tenant)).await?;
-            return Ok(Side::Remote(Remote::start(connection, shared.limits.message_size_max, permit)));
+            return Ok(Side::Remote(Remote::start(
+                connection,
+                shared.limits.message_size_max,
+                permit,
+            )));
         }
         let principal = match tenant {
             Some(tenant) if acts_as(tenant.principal, uri) => tenant.principal.clone(),
@@ -84,14 +101,20 @@ impl<'a> Dial<'a> {
             _ => Box::pin(self.log_in(uri, tenant)).await?,
         };
         let client = Client::open(shared, (principal.into(), LOOPBACK), &uri.vhost, None).await;
-        Ok(Side::Local { client: client.map_err(Error::of_session)?, local: Local::default() })
+        Ok(Side::Local {
+            client: client.map_err(Error::of_session)?,
+            local: Local::default(),
+        })
     }
 
     /// Logs in with the credentials of a local URI, as a client would.
     async fn log_in(self, uri: &Uri, tenant: Option<Tenant<'_>>) -> Result<Principal> {
         let check = |user: &str| tenant.map_or(Ok(()), |tenant| tenant.check_local_login(user));
         check(&uri.user)?;
-        let (shared, password) = (&self.context.shared, Some(Password(uri.password.clone().into_bytes())));
+        let (shared, password) = (
+            &self.context.shared,
+            Some(Password(uri.password.clone().into_bytes())),
+        );
         let credentials = Credentials {
             peer: LOOPBACK,
             user: uri.user.clone(),
@@ -100,10 +123,18 @@ impl<'a> Dial<'a> {
             vhost: None,
             client_id: None,
         };
-        let principal = shared.limits.logins.log_in(shared.metadata.view(), &credentials).await.map_err(|reason| {
-            tracing::info!(bridge = self.name, %reason, "the login of a bridge was refused");
-            Error::of_peer(ReplyCode::AccessRefused.code(), "ACCESS_REFUSED - Login was refused")
-        })?;
+        let principal = shared
+            .limits
+            .logins
+            .log_in(shared.metadata.view(), &credentials)
+            .await
+            .map_err(|reason| {
+                tracing::info!(bridge = self.name, %reason, "the login of a bridge was refused");
+                Error::of_peer(
+                    ReplyCode::AccessRefused.code(),
+                    "ACCESS_REFUSED - Login was refused",
+                )
+            })?;
         // A token has a name of its own.
         check(&principal.name)?;
         Ok(principal)
@@ -118,24 +149,39 @@ impl End {
     pub(crate) fn cluster_name(&self) -> String {
         match &self.side {
             Side::Local { .. } => self.context.cluster_name(),
-            Side::Remote(remote) => remote.connection().server_property("cluster_name").unwrap_or_default().to_owned(),
+            Side::Remote(remote) => remote
+                .connection()
+                .server_property("cluster_name")
+                .unwrap_or_default()
+                .to_owned(),
         }
     }
 
     pub(crate) fn has_capability(&self, name: &str) -> bool {
-        let Side::Remote(remote) = &self.side else { return true };
+        let Side::Remote(remote) = &self.side else {
+            return true;
+        };
         let connection = remote.connection();
-        let capabilities = connection.server_properties.get("capabilities").and_then(Value::as_table);
+        let capabilities = connection
+            .server_properties
+            .get("capabilities")
+            .and_then(Value::as_table);
         capabilities.and_then(|all| all.get(name)?.as_bool()) == Some(true)
     }
 
-    /// Declares, binds or deletes something, or selects confirms. Only before the first delivery or publish. For a queue's
-    /// declaration, returns its name and the number of its ready messages.
+    /// Declares, binds or deletes something, or selects confirms. Only before the first delivery or
+    /// publish. For a queue's declaration, returns its name and the number of its ready messages.
     pub(crate) async fn call(&mut self, method: Method) -> Result<(ShortStr, u64)> {
         let answer = match &mut self.side {
-            Side::Local { client, .. } => call_session(client, &method).await.map_err(Error::of_session),
+            Side::Local { client, .. } => call_session(client, &method)
+                .await
+                .map_err(Error::of_session),
             Side::Remote(remote) => remote.call(&method).await.map(|answer| match answer {
-                Method::QueueDeclareOk { queue, message_count, .. } => (queue, message_count.into()),
+                Method::QueueDeclareOk {
+                    queue,
+                    message_count,
+                    ..
+                } => (queue, message_count.into()),
                 _ => Default::default(),
             }),
         };
@@ -150,11 +196,18 @@ impl End {
         }
     }
 
-    /// Makes calls in order, with one round trip to another broker for all. `method` is told whether to set `no_wait`.
-    pub(crate) async fn call_all<T>(&mut self, items: &[T], method: impl Fn(&T, bool) -> Method) -> Result<()> {
+    /// Makes calls in order, with one round trip to another broker for all. `method` is told
+    /// whether to set `no_wait`.
+    pub(crate) async fn call_all<T>(
+        &mut self,
+        items: &[T],
+        method: impl Fn(&T, bool) -> Method,
+    ) -> Result<()> {
         for (at, item) in items.iter().enumerate() {
             match &self.side {
-                Side::Remote(remote) if at + 1 < items.len() && remote.connection().is_channel_open => {
+                Side::Remote(remote)
+                    if at + 1 < items.len() && remote.connection().is_channel_open =>
+                {
                     remote.send(&method(item, true))
                 }
                 _ => drop(self.call(method(item, false)).await?),
@@ -193,11 +246,13 @@ impl End {
         }
     }
 
-    /// Gives back the unacknowledged deliveries without using up their delivery limits. Returns once the broker has all
-    /// acknowledgements.
+    /// Gives back the unacknowledged deliveries without using up their delivery limits. Returns
+    /// once the broker has all acknowledgements.
     pub(crate) async fn close(self) -> Result<()> {
         match self.side {
-            Side::Local { client, .. } => client.requeue_and_close().await.map_err(Error::of_session),
+            Side::Local { client, .. } => {
+                client.requeue_and_close().await.map_err(Error::of_session)
+            }
             Side::Remote(remote) => remote.close().await,
         }
         .map_err(|error| error.at(&self.place))
@@ -214,9 +269,11 @@ impl Port for End {
 
     fn check(&self) -> Result<()> {
         match &self.side {
-            Side::Local { client, local } => {
-                local.failure.clone().map_or_else(|| client.check(), Err).map_err(Error::of_session)
-            }
+            Side::Local { client, local } => local
+                .failure
+                .clone()
+                .map_or_else(|| client.check(), Err)
+                .map_err(Error::of_session),
             Side::Remote(remote) => remote.check(),
         }
         .map_err(|error| error.at(&self.place))
@@ -248,9 +305,14 @@ impl Port for End {
         match &mut self.side {
             Side::Local { client, local } => {
                 // Consumers get the properties in one frame. Headers grow with each hop.
-                let (len, max) = (message.properties.len(), self.context.shared.limits.frame_max);
+                let (len, max) = (
+                    message.properties.len(),
+                    self.context.shared.limits.frame_max,
+                );
                 if message.sections.is_none() && len > max as usize {
-                    let text = format!("a message's properties have {len} bytes, more than frame_max ({max})");
+                    let text = format!(
+                        "a message's properties have {len} bytes, more than frame_max ({max})"
+                    );
                     return Err(Error::new(text).at(&self.place));
                 }
                 let published = client.update(|state| local.publish(state, message, queues));
@@ -267,34 +329,128 @@ impl Port for End {
 
 async fn call_session(client: &mut Client, method: &Method) -> Result<(ShortStr, u64), Refusal> {
     let answer = client.ask(match method {
-        Method::QueueDeclare { queue, passive: true, .. } => Request::InspectQueue { name: queue, is_counted: true },
-        &Method::QueueDeclare { ref queue, durable, exclusive, auto_delete, ref arguments, .. } => {
-            let new = NewQueue { name: queue, durable, exclusive, auto_delete, arguments };
-            Request::DeclareQueue { new, is_counted: true }
+        Method::QueueDeclare {
+            queue,
+            passive: true,
+            ..
+        } => Request::InspectQueue {
+            name: queue,
+            is_counted: true,
+        },
+        &Method::QueueDeclare {
+            ref queue,
+            durable,
+            exclusive,
+            auto_delete,
+            ref arguments,
+            ..
+        } => {
+            let new = NewQueue {
+                name: queue,
+                durable,
+                exclusive,
+                auto_delete,
+                arguments,
+            };
+            Request::DeclareQueue {
+                new,
+                is_counted: true,
+            }
         }
-        Method::QueueBind { queue, exchange, routing_key, arguments, .. }
-        | Method::QueueUnbind { queue, exchange, routing_key, arguments } => {
+        Method::QueueBind {
+            queue,
+            exchange,
+            routing_key,
+            arguments,
+            ..
+        }
+        | Method::QueueUnbind {
+            queue,
+            exchange,
+            routing_key,
+            arguments,
+        } => {
             let is_bound = matches!(method, Method::QueueBind { .. });
             let destination = Destination::Queue(queue.as_str().into());
-            Request::Bind { source: exchange, destination, key: routing_key, arguments, is_bound }
+            Request::Bind {
+                source: exchange,
+                destination,
+                key: routing_key,
+                arguments,
+                is_bound,
+            }
         }
-        &Method::QueueDelete { ref queue, if_unused, if_empty, .. } => {
-            Request::DeleteQueue(queue, warren_proto::queue::Delete { if_unused, if_empty, ..Default::default() })
-        }
-        Method::ExchangeDeclare { exchange, passive: true, .. } => Request::InspectExchange(exchange),
-        &Method::ExchangeDeclare { ref exchange, ref kind, durable, auto_delete, internal, ref arguments, .. } => {
-            let new = NewExchange { name: exchange, kind, durable, auto_delete, internal, arguments };
+        &Method::QueueDelete {
+            ref queue,
+            if_unused,
+            if_empty,
+            ..
+        } => Request::DeleteQueue(
+            queue,
+            warren_proto::queue::Delete {
+                if_unused,
+                if_empty,
+                ..Default::default()
+            },
+        ),
+        Method::ExchangeDeclare {
+            exchange,
+            passive: true,
+            ..
+        } => Request::InspectExchange(exchange),
+        &Method::ExchangeDeclare {
+            ref exchange,
+            ref kind,
+            durable,
+            auto_delete,
+            internal,
+            ref arguments,
+            ..
+        } => {
+            let new = NewExchange {
+                name: exchange,
+                kind,
+                durable,
+                auto_delete,
+                internal,
+                arguments,
+            };
             Request::DeclareExchange(new)
         }
-        Method::ExchangeBind { destination, source, routing_key, arguments, .. }
-        | Method::ExchangeUnbind { destination, source, routing_key, arguments, .. } => {
-            let (destination, is_bound) =
-                (Destination::Exchange(destination.as_str().into()), matches!(method, Method::ExchangeBind { .. }));
-            Request::Bind { source, destination, key: routing_key, arguments, is_bound }
+        Method::ExchangeBind {
+            destination,
+            source,
+            routing_key,
+            arguments,
+            ..
         }
-        &Method::ExchangeDelete { ref exchange, if_unused, .. } => {
-            Request::DeleteExchange { name: exchange, if_unused }
+        | Method::ExchangeUnbind {
+            destination,
+            source,
+            routing_key,
+            arguments,
+            ..
+        } => {
+            let (destination, is_bound) = (
+                Destination::Exchange(destination.as_str().into()),
+                matches!(method, Method::ExchangeBind { .. }),
+            );
+            Request::Bind {
+                source,
+                destination,
+                key: routing_key,
+                arguments,
+                is_bound,
+            }
         }
+        &Method::ExchangeDelete {
+            ref exchange,
+            if_unused,
+            ..
+        } => Request::DeleteExchange {
+            name: exchange,
+            if_unused,
+        },
         Method::ConfirmSelect { .. } => Request::UseConfirms,
         other => unreachable!("no bridge calls {}", other.name()),
     });

@@ -1,5 +1,5 @@
-//! Bridges: shovels and federation links. A bridge takes messages from a source and publishes them to a destination,
-//! each of which is in this cluster or in another broker.
+//! Bridges: shovels and federation links. A bridge takes messages from a source and publishes them
+//! to a destination, each of which is in this cluster or in another broker.
 //!
 //! ```text
 //!  metadata ─▶ definition ─▶ leases ─▶ shovel, federation ─▶ pump ─▶ port ─┬▶ a session of this node
@@ -7,12 +7,16 @@
 //!                            on this node how to edit           then acks
 //! ```
 //!
-//! [`leases`], [`pump`] and [`port`] are cores, which the simulation runs. Their shells are `supervisor`, `run` and `end`.
+//! [`leases`], [`pump`] and [`port`] are cores, which the simulation runs. Their shells are
+//! `supervisor`, `run` and `end`.
 //!
 //! Invariants:
-//! - Bridges follow from the metadata, which also have their holders and checkpoints. Nothing lives only on one node.
-//! - A message is acknowledged only after the destination has confirmed it, whatever the `ack-mode` is.
-//! - A fenced holder can still publish what it holds until it finds out. Its successor's copies are marked as repeats.
+//! - Bridges follow from the metadata, which also have their holders and checkpoints. Nothing lives
+//!   only on one node.
+//! - A message is acknowledged only after the destination has confirmed it, whatever the `ack-mode`
+//!   is.
+//! - A fenced holder can still publish what it holds until it finds out. Its successor's copies are
+//!   marked as repeats.
 //! - No status, header or log line has a URI's user, password or query.
 
 mod attempts;

@@ -1,6 +1,8 @@
-//! Moving a vhost in from another broker: what is decided ([`driver`]), and what speaks AMQP to that broker.
+//! Moving a vhost in from another broker: what is decided ([`driver`]), and what speaks AMQP to
+//! that broker.
 //!
-//! [`warren_machines::metadata::migration`] has the record and its stages. `warren_admin` performs the decisions.
+//! [`warren_machines::metadata::migration`] has the record and its stages. `warren_admin` performs
+//! the decisions.
 
 use serde_json::json;
 use warren_client::Connection;
@@ -23,7 +25,8 @@ mod frames;
 mod probe;
 mod relay;
 
-/// The property by which the source tells a relayed client from others. Its value is the client's address.
+/// The property by which the source tells a relayed client from others. Its value is the client's
+/// address.
 pub const RELAYED: &str = "warren_relay";
 /// How long one of the source's nodes has to accept a connection, before the next is tried.
 const CONNECT_MS: u64 = 3_000;
@@ -54,11 +57,21 @@ pub fn shovel(
         "dest-queue": queue,
     });
     if is_stream {
-        let offset = if account.moved.count == 0 { json!("first") } else { json!(account.moved.mark) };
+        let offset = if account.moved.count == 0 {
+            json!("first")
+        } else {
+            json!(account.moved.mark)
+        };
         value["src-consumer-args"] = json!({"x-stream-offset": offset});
     }
     let (vhost, component, name) = (vhost.clone(), SHOVEL.to_owned(), shovel_name(queue));
-    Parameter { vhost, component, name, value: value.to_string(), ..Parameter::default() }
+    Parameter {
+        vhost,
+        component,
+        name,
+        value: value.to_string(),
+        ..Parameter::default()
+    }
 }
 
 /// The URIs with which a user opens the vhost at the source.
@@ -73,11 +86,19 @@ fn uris(source: &Source, (user, password): Login<'_>, vhost: &str) -> Vec<String
 }
 
 fn parsed_uris(source: &Source, login: Login<'_>, vhost: &str) -> Vec<Uri> {
-    uris(source, login, vhost).iter().filter_map(|uri| Uri::parse(uri, "").ok()).collect()
+    uris(source, login, vhost)
+        .iter()
+        .filter_map(|uri| Uri::parse(uri, "").ok())
+        .collect()
 }
 
 /// Opens the vhost as the source's administrator, on the first of its nodes that answers.
-pub async fn open(source: &Source, password: &str, vhost: &str, tls: &Settings) -> Result<Connection, String> {
+pub async fn open(
+    source: &Source,
+    password: &str,
+    vhost: &str,
+    tls: &Settings,
+) -> Result<Connection, String> {
     let mut properties = client_properties("Migration to Warren");
     // If the source's address leads to this cluster, its relay refuses the connection.
     properties.insert(RELAYED, "");

@@ -1,4 +1,5 @@
-//! What a tenant, a user who is no administrator, may put into a shovel or an upstream, and for how long its bridge runs.
+//! What a tenant, a user who is no administrator, may put into a shovel or an upstream, and for how
+//! long its bridge runs.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
@@ -20,7 +21,8 @@ pub(crate) const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 /// The keys of a URI's query that name files of the node.
 const FILE_OPTIONS: [&str; 3] = ["cacertfile", "certfile", "keyfile"];
 
-/// The time for all questions about one parameter: a little more than a backend has for one by default.
+/// The time for all questions about one parameter: a little more than a backend has for one by
+/// default.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The node's cache spares the backend most of these questions.
@@ -32,14 +34,29 @@ pub(crate) fn acts_as(owner: &Principal, uri: &Uri) -> bool {
 }
 
 /// Why the tenant may not set the parameter, a line for each reason.
-pub async fn refusals(logins: &Logins, view: &View, parameter: &Parameter, tenant: &Caller) -> Vec<String> {
+pub async fn refusals(
+    logins: &Logins,
+    view: &View,
+    parameter: &Parameter,
+    tenant: &Caller,
+) -> Vec<String> {
     // The questions are asked as the bridge will ask them, without the tenant's password.
     let owner = Owner::of(&tenant.principal).principal();
-    let check = Check { logins, view, owner, enter: Question::Vhost(tenant.peer) };
+    let check = Check {
+        logins,
+        view,
+        owner,
+        enter: Question::Vhost(tenant.peer),
+    };
     let all = async {
         let mut refusals = Vec::new();
         if parameter.component == UPSTREAM {
-            refusals.extend(check.ask(&check.owner, &parameter.vhost, &check.enter).await.err());
+            refusals.extend(
+                check
+                    .ask(&check.owner, &parameter.vhost, &check.enter)
+                    .await
+                    .err(),
+            );
         }
         for (uris, needs) in ends(parameter) {
             for uri in &uris {
@@ -49,7 +66,9 @@ pub async fn refusals(logins: &Logins, view: &View, parameter: &Parameter, tenan
         refusals
     };
     let late = |_| vec!["the login backend has not answered in time".to_owned()];
-    tokio::time::timeout(TIMEOUT, all).await.unwrap_or_else(late)
+    tokio::time::timeout(TIMEOUT, all)
+        .await
+        .unwrap_or_else(late)
 }
 
 struct Check<'a> {
@@ -61,10 +80,17 @@ struct Check<'a> {
 }
 
 impl Check<'_> {
-    /// Checks that the owner may use a URI, and that the user of a local one has the permission that it `needs`.
+    /// Checks that the owner may use a URI, and that the user of a local one has the permission
+    /// that it `needs`.
     async fn uri(&self, uri: &Uri, needs: Option<&Question>) -> Result<(), String> {
-        if let Some(key) = FILE_OPTIONS.into_iter().find(|key| uri.option(key).is_some()) {
-            return Err(format!("only an administrator may set {key} in \"{}\"", uri.shown));
+        if let Some(key) = FILE_OPTIONS
+            .into_iter()
+            .find(|key| uri.option(key).is_some())
+        {
+            return Err(format!(
+                "only an administrator may set {key} in \"{}\"",
+                uri.shown
+            ));
         }
         if !uri.host.is_empty() {
             return Ok(());
@@ -74,16 +100,35 @@ impl Check<'_> {
                 self.ask(&self.owner, &uri.vhost, question).await?;
             }
         } else if self.logins.chain == [BackendKind::Internal.into()] {
-            // With other backends, only the login tells who the URI's user is. That user's further permissions are not
-            // disclosed to somebody who may not know the password.
-            self.ask(&Principal::local(uri.user.as_str().into()), &uri.vhost, &self.enter).await?;
+            // With other backends, only the login tells who the URI's user is. That user's further
+            // permissions are not disclosed to somebody who may not know the password.
+            self.ask(
+                &Principal::local(uri.user.as_str().into()),
+                &uri.vhost,
+                &self.enter,
+            )
+            .await?;
         }
         Ok(())
     }
 
-    async fn ask(&self, principal: &Principal, vhost: &str, question: &Question) -> Result<(), String> {
+    async fn ask(
+        &self,
+        principal: &Principal,
+        vhost: &str,
+        question: &Question,
+    ) -> Result<(), String> {
         let (user, trace) = (&principal.name, Trace::default());
-        let answer = self.logins.ask(self.view, principal, vhost, question.map(String::as_str), &trace).await;
+        let answer = self
+            .logins
+            .ask(
+                self.view,
+                principal,
+                vhost,
+                question.map(String::as_str),
+                &trace,
+            )
+            .await;
         answer.map_err(|denial| match (denial, question) {
             (Denial::Failed(reason), _) => {
                 tracing::warn!(%user, %reason, "the permissions for a bridge cannot be checked");
@@ -100,7 +145,8 @@ impl Check<'_> {
     }
 }
 
-/// A tenant's bridge runs only while its owner may enter its virtual host, whomever its ends log in as.
+/// A tenant's bridge runs only while its owner may enter its virtual host, whomever its ends log in
+/// as.
 pub(crate) struct Lease<'a> {
     shared: &'a Shared,
     vhost: &'a str,
@@ -119,15 +165,23 @@ impl<'a> Lease<'a> {
     }
 
     pub(crate) async fn renew(&mut self) -> Result<(), Error> {
-        let (Some(owner), limits) = (&self.owner, &self.shared.limits) else { return Ok(()) };
+        let (Some(owner), limits) = (&self.owner, &self.shared.limits) else {
+            return Ok(());
+        };
         let (view, trace) = (self.shared.metadata.view(), &Trace::default());
-        let reason = match limits.logins.ask(view, owner, self.vhost, Question::Vhost(LOOPBACK), trace).await {
+        let reason = match limits
+            .logins
+            .ask(view, owner, self.vhost, Question::Vhost(LOOPBACK), trace)
+            .await
+        {
             _ if owner.has_expired((limits.wall_ms)()) => "credential expired",
             Ok(()) => {
                 self.renewed = Instant::now();
                 return Ok(());
             }
-            Err(Denial::Failed(_)) if self.renewed.elapsed().as_millis() < limits.logins.grace_ms.into() => {
+            Err(Denial::Failed(_))
+                if self.renewed.elapsed().as_millis() < limits.logins.grace_ms.into() =>
+            {
                 return Ok(());
             }
             Err(Denial::Failed(_)) => "its backend gives no answer",
@@ -137,7 +191,10 @@ impl<'a> Lease<'a> {
             "access to vhost '{}' refused for user '{}', who owns the bridge: {reason}",
             self.vhost, owner.name
         );
-        Err(Error::of_peer(ReplyCode::AccessRefused.code(), &format!("ACCESS_REFUSED - {text}")))
+        Err(Error::of_peer(
+            ReplyCode::AccessRefused.code(),
+            &format!("ACCESS_REFUSED - {text}"),
+        ))
     }
 
     pub(crate) async fn ended(&mut self) -> Error {

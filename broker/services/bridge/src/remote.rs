@@ -1,7 +1,7 @@
 //! The end of a bridge that is in another broker.
 //!
-//! The bridge appends frames to the connection's output and takes events from a list. A task does the IO, so that
-//! heartbeats go on while the bridge waits for the bridge's other end.
+//! The bridge appends frames to the connection's output and takes events from a list. A task does
+//! the IO, so that heartbeats go on while the bridge waits for the bridge's other end.
 
 use std::cell::{Ref, RefCell};
 use std::collections::VecDeque;
@@ -67,22 +67,35 @@ struct Inbox {
 
 impl Remote {
     /// A larger body than `body_bytes_max` becomes an [`Event::Oversized`].
-    pub(crate) fn start(mut connection: Connection, body_bytes_max: u64, permit: SocketPermit) -> Self {
+    pub(crate) fn start(
+        mut connection: Connection,
+        body_bytes_max: u64,
+        permit: SocketPermit,
+    ) -> Self {
         connection.kept_bytes_max = Some(body_bytes_max);
         connection.socket.set_input_bytes(INPUT_BYTES);
         connection.start_heartbeats();
         let (inbox, wake_bridge, wake_task, dropped) = Default::default();
-        let shared = Rc::new(Shared { connection: connection.into(), inbox, wake_bridge, wake_task, dropped });
+        let shared = Rc::new(Shared {
+            connection: connection.into(),
+            inbox,
+            wake_bridge,
+            wake_task,
+            dropped,
+        });
         actix_rt::spawn(Rc::clone(&shared).run(permit));
-        Self { shared, consumer: None }
+        Self {
+            shared,
+            consumer: None,
+        }
     }
 
     pub(crate) fn connection(&self) -> Ref<'_, Connection> {
         self.shared.connection.borrow()
     }
 
-    /// Sends a method and waits for its answer. A refusal closes the channel, and the next call opens it again. So calls
-    /// must precede deliveries and publishes.
+    /// Sends a method and waits for its answer. A refusal closes the channel, and the next call
+    /// opens it again. So calls must precede deliveries and publishes.
     pub(crate) async fn call(&self, method: &Method) -> Result<Method> {
         if !self.connection().is_channel_open {
             self.request(&Method::ChannelOpen {}).await?;
@@ -112,7 +125,8 @@ impl Remote {
         self.shared.wake_task.notify_one();
     }
 
-    /// From now on, [`Command::Consume`] makes this end poll the queue, of which it then is no consumer.
+    /// From now on, [`Command::Consume`] makes this end poll the queue, of which it then is no
+    /// consumer.
     pub(crate) fn poll(&self) {
         self.shared.inbox.borrow_mut().polling = Some(Polling::default());
     }
@@ -123,7 +137,12 @@ impl Remote {
         actix_rt::spawn(async move {
             loop {
                 sleep(period).await;
-                let Some(shared) = shared.upgrade().filter(|shared| shared.inbox.borrow().is_in_use()) else { return };
+                let Some(shared) = shared
+                    .upgrade()
+                    .filter(|shared| shared.inbox.borrow().is_in_use())
+                else {
+                    return;
+                };
                 shared.connection.borrow_mut().send(&method);
                 shared.wake_task.notify_one();
             }
@@ -131,26 +150,56 @@ impl Remote {
     }
 
     pub(crate) fn command(&mut self, command: Command) {
-        let is_done = self.shared.inbox.borrow_mut().polling.as_mut().is_some_and(|polling| polling.obey(&command));
+        let is_done = self
+            .shared
+            .inbox
+            .borrow_mut()
+            .polling
+            .as_mut()
+            .is_some_and(|polling| polling.obey(&command));
         if is_done {
-            self.shared.inbox.borrow_mut().push(Event::Answered { ready: 0, consumers: 0 });
+            self.shared.inbox.borrow_mut().push(Event::Answered {
+                ready: 0,
+                consumers: 0,
+            });
             self.shared.wake_task.notify_one();
             return;
         }
         let method = match command {
-            Command::Consume(Consumer { queue, tag, arguments, prefetch, .. }) => {
+            Command::Consume(Consumer {
+                queue,
+                tag,
+                arguments,
+                prefetch,
+                ..
+            }) => {
                 self.send(&methods::qos(prefetch));
                 self.send(&methods::consume(queue, tag.clone(), false, arguments));
-                let Some(consumer_tag) = self.consumer.replace(tag) else { return };
-                Method::BasicCancel { consumer_tag, no_wait: true }
+                let Some(consumer_tag) = self.consumer.replace(tag) else {
+                    return;
+                };
+                Method::BasicCancel {
+                    consumer_tag,
+                    no_wait: true,
+                }
             }
             Command::Cancel(consumer_tag) => {
                 self.consumer = None;
-                Method::BasicCancel { consumer_tag, no_wait: false }
+                Method::BasicCancel {
+                    consumer_tag,
+                    no_wait: false,
+                }
             }
             Command::Count(queue) => methods::declaration(&queue, None),
-            Command::Ack(delivery_tag, multiple) => Method::BasicAck { delivery_tag, multiple },
-            Command::GiveBack(delivery_tag) => Method::BasicNack { delivery_tag, multiple: true, requeue: true },
+            Command::Ack(delivery_tag, multiple) => Method::BasicAck {
+                delivery_tag,
+                multiple,
+            },
+            Command::GiveBack(delivery_tag) => Method::BasicNack {
+                delivery_tag,
+                multiple: true,
+                requeue: true,
+            },
         };
         self.send(&method);
     }
@@ -164,14 +213,26 @@ impl Remote {
             Some(queue) => (ShortStr::empty(), queue.clone()),
             None => (message.exchange.clone(), message.routing_key.clone()),
         };
-        self.send(&Method::BasicPublish { exchange, routing_key, mandatory: true, immediate: false });
+        self.send(&Method::BasicPublish {
+            exchange,
+            routing_key,
+            mandatory: true,
+            immediate: false,
+        });
         let Connection { socket, tuning, .. } = &mut *self.shared.connection.borrow_mut();
-        put_content(&mut socket.output, CHANNEL, &message.properties, &message.body, tuning.frame_max);
+        put_content(
+            &mut socket.output,
+            CHANNEL,
+            &message.properties,
+            &message.body,
+            tuning.frame_max,
+        );
         Ok(())
     }
 
     pub(crate) fn has_room(&self) -> bool {
-        self.connection().socket.output.len() < OUTPUT_BYTES_MAX && self.connection().blocked.is_none()
+        self.connection().socket.output.len() < OUTPUT_BYTES_MAX
+            && self.connection().blocked.is_none()
     }
 
     pub(crate) fn next_event(&self) -> Option<Event> {
@@ -179,11 +240,19 @@ impl Remote {
         if !inbox.has_room() {
             self.shared.wake_task.notify_one();
         }
-        inbox.events.pop_front().inspect(|event| inbox.event_bytes -= bytes_of(event))
+        inbox
+            .events
+            .pop_front()
+            .inspect(|event| inbox.event_bytes -= bytes_of(event))
     }
 
     pub(crate) fn check(&self) -> Result<()> {
-        self.shared.inbox.borrow().failure.clone().map_or(Ok(()), Err)
+        self.shared
+            .inbox
+            .borrow()
+            .failure
+            .clone()
+            .map_or(Ok(()), Err)
     }
 
     /// Waits until there may be new events, room or a failure.
@@ -194,11 +263,19 @@ impl Remote {
     /// Gives back all deliveries. Returns once the peer has handled everything that was sent.
     pub(crate) async fn close(mut self) -> Result<()> {
         if let Some(consumer_tag) = self.consumer.take() {
-            self.send(&Method::BasicCancel { consumer_tag, no_wait: true });
+            self.send(&Method::BasicCancel {
+                consumer_tag,
+                no_wait: true,
+            });
         }
         self.command(Command::GiveBack(0));
         self.shared.inbox.borrow_mut().close();
-        let close = Method::ChannelClose { reply_code: 200, reply_text: "OK".into(), class_id: 0, method_id: 0 };
+        let close = Method::ChannelClose {
+            reply_code: 200,
+            reply_text: "OK".into(),
+            class_id: 0,
+            method_id: 0,
+        };
         self.request(&close).await.map(drop)
     }
 }
@@ -224,10 +301,22 @@ impl Shared {
 
     async fn serve(&self) -> client::Result<()> {
         loop {
-            self.inbox.borrow_mut().fill(&mut self.connection.borrow_mut())?;
+            self.inbox
+                .borrow_mut()
+                .fill(&mut self.connection.borrow_mut())?;
             self.wake_bridge.notify_one();
-            let turn = poll_fn(|cx| self.connection.borrow_mut().socket.poll_turn(cx, self.inbox.borrow().has_room()));
-            let resumes_at = self.inbox.borrow().polling.as_ref().and_then(|polling| polling.resumes_at);
+            let turn = poll_fn(|cx| {
+                self.connection
+                    .borrow_mut()
+                    .socket
+                    .poll_turn(cx, self.inbox.borrow().has_room())
+            });
+            let resumes_at = self
+                .inbox
+                .borrow()
+                .polling
+                .as_ref()
+                .and_then(|polling| polling.resumes_at);
             tokio::select! {
                 biased;
                 turned = turn => turned?,
@@ -244,37 +333,68 @@ impl Inbox {
         use client::Error::{Cancelled, ChannelClosed, Closed, ConnectionClosed};
         while let Some(event) = connection.next_event().transpose() {
             match event {
-                Ok(client::Event::Confirm { tag, multiple, is_ack }) => {
-                    self.push(if is_ack { Event::Confirmed(tag, multiple) } else { Event::Refused(tag, multiple) });
+                Ok(client::Event::Confirm {
+                    tag,
+                    multiple,
+                    is_ack,
+                }) => {
+                    self.push(if is_ack {
+                        Event::Confirmed(tag, multiple)
+                    } else {
+                        Event::Refused(tag, multiple)
+                    });
                 }
                 Ok(client::Event::BodyStart(_)) => {}
                 Ok(client::Event::Message) => {
-                    self.polling.iter_mut().for_each(|polling| polling.on_answer(Some(connection.message.tag)));
+                    self.polling
+                        .iter_mut()
+                        .for_each(|polling| polling.on_answer(Some(connection.message.tag)));
                     self.push(event_of(std::mem::take(&mut connection.message)));
                 }
                 Ok(client::Event::Reply(reply)) => match *reply {
                     Method::ConnectionCloseOk {} => return Err(Closed),
-                    reply if self.awaited == Some(reply.id()) => (self.awaited, self.reply) = (None, Some(Ok(reply))),
-                    Method::QueueDeclareOk { message_count, consumer_count, .. } => {
-                        let consumers =
-                            consumer_count + u32::from(self.polling.as_ref().is_some_and(Polling::is_active));
-                        self.push(Event::Answered { ready: message_count.into(), consumers: consumers.into() });
+                    reply if self.awaited == Some(reply.id()) => {
+                        (self.awaited, self.reply) = (None, Some(Ok(reply)))
                     }
-                    Method::BasicGetEmpty { .. } => self.polling.iter_mut().for_each(|polling| polling.on_answer(None)),
+                    Method::QueueDeclareOk {
+                        message_count,
+                        consumer_count,
+                        ..
+                    } => {
+                        let consumers = consumer_count
+                            + u32::from(self.polling.as_ref().is_some_and(Polling::is_active));
+                        self.push(Event::Answered {
+                            ready: message_count.into(),
+                            consumers: consumers.into(),
+                        });
+                    }
+                    Method::BasicGetEmpty { .. } => self
+                        .polling
+                        .iter_mut()
+                        .for_each(|polling| polling.on_answer(None)),
                     Method::BasicConsumeOk { .. } | Method::BasicCancelOk { .. } => {
-                        self.push(Event::Answered { ready: 0, consumers: 0 });
+                        self.push(Event::Answered {
+                            ready: 0,
+                            consumers: 0,
+                        });
                     }
                     _ => {}
                 },
-                Err(error @ ChannelClosed(..)) if self.awaited.is_some() && self.failure.is_none() => {
+                Err(error @ ChannelClosed(..))
+                    if self.awaited.is_some() && self.failure.is_none() =>
+                {
                     (self.awaited, self.reply) = (None, Some(Err(Error::of_client(error))));
                 }
-                Err(error @ (Cancelled(_) | ChannelClosed(..) | ConnectionClosed(..))) => self.fail(error),
+                Err(error @ (Cancelled(_) | ChannelClosed(..) | ConnectionClosed(..))) => {
+                    self.fail(error)
+                }
                 Err(error) => return Err(error),
             }
         }
         if self.is_in_use() {
-            self.polling.iter_mut().for_each(|polling| polling.ask(connection));
+            self.polling
+                .iter_mut()
+                .for_each(|polling| polling.ask(connection));
         } else {
             self.polling = None;
         }
@@ -306,9 +426,26 @@ impl Inbox {
 }
 
 pub(crate) fn event_of(message: client::Message) -> Event {
-    let client::Message { tag, redelivered: is_repeat, size, method, properties, body } = message;
-    let Some(Method::BasicDeliver { exchange, routing_key, .. } | Method::BasicGetOk { exchange, routing_key, .. }) =
-        method
+    let client::Message {
+        tag,
+        redelivered: is_repeat,
+        size,
+        method,
+        properties,
+        body,
+    } = message;
+    let Some(
+        Method::BasicDeliver {
+            exchange,
+            routing_key,
+            ..
+        }
+        | Method::BasicGetOk {
+            exchange,
+            routing_key,
+            ..
+        },
+    ) = method
     else {
         return Event::Returned;
     };
@@ -316,9 +453,22 @@ pub(crate) fn event_of(message: client::Message) -> Event {
         return Event::Oversized(size);
     }
     let body = body.into();
-    Event::Delivered(Message { tag, exchange, routing_key, properties, body, is_repeat, ..Message::default() })
+    Event::Delivered(Message {
+        tag,
+        exchange,
+        routing_key,
+        properties,
+        body,
+        is_repeat,
+        ..Message::default()
+    })
 }
 
 fn bytes_of(event: &Event) -> usize {
-    size_of::<Event>() + if let Event::Delivered(message) = event { message.len() } else { 0 }
+    size_of::<Event>()
+        + if let Event::Delivered(message) = event {
+            message.len()
+        } else {
+            0
+        }
 }

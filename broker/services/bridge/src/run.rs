@@ -44,17 +44,35 @@ pub(crate) struct Connected {
 }
 
 impl Run {
-    pub(crate) fn new(context: Rc<Context>, assignment: Assignment, stop: watch::Receiver<Option<Stop>>) -> Self {
+    pub(crate) fn new(
+        context: Rc<Context>,
+        assignment: Assignment,
+        stop: watch::Receiver<Option<Stop>>,
+    ) -> Self {
         let (checkpoint, report) = (assignment.checkpoint(), Report::default());
         report.status().key.clone_from(&assignment.bridge.key);
         report.status().remaining = checkpoint.remaining;
-        let memory = watch::Sender::new(Memory { checkpoint, ..Memory::default() });
+        let memory = watch::Sender::new(Memory {
+            checkpoint,
+            ..Memory::default()
+        });
         let recorded = watch::Sender::new(checkpoint);
-        Self { context, assignment, report, stop, memory, recorded, missing_queue: Notify::new() }
+        Self {
+            context,
+            assignment,
+            report,
+            stop,
+            memory,
+            recorded,
+            missing_queue: Notify::new(),
+        }
     }
 
     /// Fails if the bridge is stopped first.
-    pub(crate) async fn unless_stopped<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
+    pub(crate) async fn unless_stopped<T>(
+        &self,
+        work: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
         tokio::select! {
             biased;
             () = self.stopped() => Err(Error::new("it was stopped")),
@@ -69,19 +87,32 @@ impl Run {
         mut edit: impl FnMut(&mut Message) -> Result<bool>,
         beside: impl Future<Output = Result<Infallible>>,
     ) -> Result<()> {
-        let Connected { mut source, mut destination, mut plan, mut demand } = connected;
-        self.unless_stopped(destination.call(Method::ConfirmSelect { no_wait: false })).await?;
+        let Connected {
+            mut source,
+            mut destination,
+            mut plan,
+            mut demand,
+        } = connected;
+        self.unless_stopped(destination.call(Method::ConfirmSelect { no_wait: false }))
+            .await?;
         // A queue that was just declared may have moved the bridge to another node.
         self.context.next_decision().await;
-        self.report.status().source_uri.clone_from(&source.uri.shown);
-        self.report.status().destination_uri.clone_from(&destination.uri.shown);
+        self.report
+            .status()
+            .source_uri
+            .clone_from(&source.uri.shown);
+        self.report
+            .status()
+            .destination_uri
+            .clone_from(&destination.uri.shown);
         plan.consumer.holder = Some(self.assignment.holder);
         let lifetime_ms = match &self.assignment.bridge.job {
             Job::Shovel(shovel) => shovel.lifetime_s.unwrap_or(u64::MAX).saturating_mul(1_000),
             Job::Link(_) => u64::MAX,
         };
         let (mut pump, began) = (Pump::new(plan, *self.memory.borrow()), Instant::now());
-        let (mut stop, mut recorded, mut beside) = (self.stop.clone(), self.recorded.subscribe(), pin!(beside));
+        let (mut stop, mut recorded, mut beside) =
+            (self.stop.clone(), self.recorded.subscribe(), pin!(beside));
         let (mut failure, mut is_expired) = (None, false);
         while *stop.borrow() != Some(Stop::Fenced) {
             let now_ms = began.elapsed().as_millis() as u64;
@@ -99,7 +130,12 @@ impl Run {
                 failure = failure.or_else(|| next.err());
                 break;
             };
-            let wake = began + Duration::from_millis(if is_expired { wake_ms } else { wake_ms.min(lifetime_ms) });
+            let wake = began
+                + Duration::from_millis(if is_expired {
+                    wake_ms
+                } else {
+                    wake_ms.min(lifetime_ms)
+                });
             let demand_changed = async {
                 match &mut demand {
                     Some(demand) => demand.changed().await,
@@ -138,8 +174,9 @@ impl Run {
 
     /// Passes on what a turn has changed.
     fn note(&self, pump: &mut Pump, destination: &End, now_ms: u64) {
-        self.memory
-            .send_if_modified(|known| std::mem::replace(known, pump.memory).checkpoint != pump.memory.checkpoint);
+        self.memory.send_if_modified(|known| {
+            std::mem::replace(known, pump.memory).checkpoint != pump.memory.checkpoint
+        });
         if pump.take_missing_queue() {
             self.missing_queue.notify_one();
         }
@@ -147,19 +184,25 @@ impl Run {
             tracing::info!(
                 vhost = %self.assignment.bridge.vhost,
                 bridge = self.assignment.bridge.connection_name(),
-                "a shovel reads its stream from the start: the stream is a new one, or no longer has the last message read"
+                "a shovel reads its stream from the start: the stream is a new one, or no longer \
+                 has the last message read"
             );
         }
         pump.report(&mut self.report.status(), now_ms);
         match destination.blocked() {
-            Some(alarm) => self.report.enter(State::Blocked, &format!("the destination is blocked: {alarm}")),
-            None if pump.is_refused() => {
-                self.report.enter(State::Blocked, "the destination refuses messages: a queue may be full or missing")
-            }
+            Some(alarm) => self.report.enter(
+                State::Blocked,
+                &format!("the destination is blocked: {alarm}"),
+            ),
+            None if pump.is_refused() => self.report.enter(
+                State::Blocked,
+                "the destination refuses messages: a queue may be full or missing",
+            ),
             None if let Some(offset) = pump.missing_offset(now_ms) => {
                 let reason = format!(
-                    "the source stream does not deliver offset {offset}, which the shovel has read before: if the stream \
-                     is a new one, delete the shovel, and set it again with x-stream-offset 'first'"
+                    "the source stream does not deliver offset {offset}, which the shovel has read \
+                     before: if the stream is a new one, delete the shovel, and set it again with \
+                     x-stream-offset 'first'"
                 );
                 self.report.enter(State::Blocked, &reason)
             }

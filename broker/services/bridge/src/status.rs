@@ -38,7 +38,8 @@ pub struct Status {
     /// Messages that were taken from the source and are not confirmed yet.
     pub unconfirmed: u64,
     pub oldest_unconfirmed_ms: u64,
-    /// The ready messages of the source queue, at most five seconds ago, or a minute while nothing changes.
+    /// The ready messages of the source queue, at most five seconds ago, or a minute while nothing
+    /// changes.
     pub backlog: Option<u64>,
     pub reconnects: u64,
     /// The messages that a shovel still has to move before it deletes itself.

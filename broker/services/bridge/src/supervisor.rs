@@ -19,7 +19,8 @@ use crate::leases::{Effect, Facts, Leases};
 use crate::run::Run;
 use crate::status::{Report, Status};
 
-/// How often the supervisor looks for changes in the metadata and the cluster. The bridges themselves have no tick.
+/// How often the supervisor looks for changes in the metadata and the cluster. The bridges
+/// themselves have no tick.
 const TICK: Duration = Duration::from_millis(100);
 
 /// The handle to a node's bridges. Clones share their state.
@@ -42,14 +43,20 @@ impl Bridges {
     }
 
     /// Starts the supervisor. `is_predeclared` is the default for the shovels' queues.
-    pub fn start(&self, shared: Arc<Shared>, is_predeclared: bool, tls: warren_proto::tls::Settings) {
+    pub fn start(
+        &self,
+        shared: Arc<Shared>,
+        is_predeclared: bool,
+        tls: warren_proto::tls::Settings,
+    ) {
         let bridges = self.clone();
         Arbiter::new().spawn_fn(move || {
             actix_rt::spawn(bridges.supervise(Rc::new(Context::new(shared, is_predeclared, tls))));
         });
     }
 
-    /// Stops all bridges for good, and waits for a limited time until they have given back their messages.
+    /// Stops all bridges for good, and waits for a limited time until they have given back their
+    /// messages.
     pub async fn stop(&self, within: Duration) {
         self.board().is_stopping = true;
         let stopped = async {
@@ -58,7 +65,8 @@ impl Bridges {
             }
         };
         drop(timeout(within, stopped).await);
-        // Without a majority no lease can be released. The others take them anyway once this node is gone.
+        // Without a majority no lease can be released. The others take them anyway once this node
+        // is gone.
         let released = async {
             while self.board().has_leases {
                 sleep(TICK / 4).await;
@@ -69,20 +77,35 @@ impl Bridges {
 
     /// The statuses of the bridges that belong to this node.
     pub fn statuses(&self) -> Vec<Status> {
-        self.board().reports.values().map(|report| report.status().clone()).collect()
+        self.board()
+            .reports
+            .values()
+            .map(|report| report.status().clone())
+            .collect()
     }
 
     /// Restarts the bridge with this key, if it belongs to this node.
     pub fn restart(&self, key: &str) {
         let mut board = self.board();
-        if board.reports.values().any(|report| report.status().key == key) {
+        if board
+            .reports
+            .values()
+            .any(|report| report.status().key == key)
+        {
             board.restarts.insert(key.to_owned());
         }
     }
 
     async fn supervise(self, context: Rc<Context>) {
-        let Shared { directory, metadata, .. } = &*context.shared;
-        let mut leases = Leases::new(NodeIncarnation { node: directory.node(), incarnation: directory.incarnation() });
+        let Shared {
+            directory,
+            metadata,
+            ..
+        } = &*context.shared;
+        let mut leases = Leases::new(NodeIncarnation {
+            node: directory.node(),
+            incarnation: directory.incarnation(),
+        });
         let (mut stops, ended) = (BTreeMap::new(), Rc::new(RefCell::new(Vec::new())));
         loop {
             let (began, now_ms) = (Instant::now(), clock::own_ms());
@@ -91,17 +114,27 @@ impl Bridges {
                 stops.remove(&number);
                 self.board().reports.remove(&number);
             }
-            std::mem::take(&mut self.board().restarts).iter().for_each(|key| leases.restart(key));
+            std::mem::take(&mut self.board().restarts)
+                .iter()
+                .for_each(|key| leases.restart(key));
             let is_retiring = self.board().is_stopping || metadata.is_stalled(now_ms);
             let leads = &|group| directory.leads(group);
-            let facts =
-                Facts { now_ms, catalog: context.catalog(), reachable: directory.healthy(), leads, is_retiring };
+            let facts = Facts {
+                now_ms,
+                catalog: context.catalog(),
+                reachable: directory.healthy(),
+                leads,
+                is_retiring,
+            };
             for effect in leases.decide(&facts) {
                 match effect {
                     Effect::Submit(change) => context.spawn(metadata.ask(*change), || {}),
                     Effect::Start(assignment) => {
-                        let (number, (stop, stop_rx), ended) =
-                            (assignment.holder.bridge, watch::channel(None), Rc::clone(&ended));
+                        let (number, (stop, stop_rx), ended) = (
+                            assignment.holder.bridge,
+                            watch::channel(None),
+                            Rc::clone(&ended),
+                        );
                         let run = Run::new(Rc::clone(&context), *assignment, stop_rx);
                         stops.insert(number, stop);
                         self.board().reports.insert(number, run.report.clone());
@@ -113,15 +146,19 @@ impl Bridges {
                         }
                     }
                     Effect::CleanUp(number, bridge, successor) => {
-                        let (clean_up, ended) =
-                            (attempts::clean_up(Rc::clone(&context), *bridge, successor), Rc::clone(&ended));
+                        let (clean_up, ended) = (
+                            attempts::clean_up(Rc::clone(&context), *bridge, successor),
+                            Rc::clone(&ended),
+                        );
                         context.spawn(clean_up, move || ended.borrow_mut().push(number));
                     }
                 }
             }
             self.board().has_leases = leases.has_leases();
             let version = facts.catalog.routing_version();
-            context.routing_version.send_if_modified(|known| std::mem::replace(known, version) != version);
+            context
+                .routing_version
+                .send_if_modified(|known| std::mem::replace(known, version) != version);
             context.decided.notify_waiters();
             let busy = began.elapsed();
             if timeout(TICK, context.wake.notified()).await.is_ok() {

@@ -21,14 +21,22 @@ pub mod web;
 
 /// The backends' thread, so that signatures and TLS handshakes delay no message.
 static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
-    let runtime = Builder::new_multi_thread().worker_threads(1).thread_name("logins").enable_all().build();
+    let runtime = Builder::new_multi_thread()
+        .worker_threads(1)
+        .thread_name("logins")
+        .enable_all()
+        .build();
     runtime.expect("a starting node can create a thread")
 });
 
 /// Sets up the configured backends. It reads their files, and needs none of their servers.
 pub fn start(config: &Config) -> anyhow::Result<Logins> {
     let auth = &config.auth;
-    let http_chain = if auth.management_backends.is_empty() { &auth.backends } else { &auth.management_backends };
+    let http_chain = if auth.management_backends.is_empty() {
+        &auth.backends
+    } else {
+        &auth.management_backends
+    };
     let mut logins = Logins {
         chain: auth.backends.clone(),
         http_chain: http_chain.clone(),
@@ -36,7 +44,8 @@ pub fn start(config: &Config) -> anyhow::Result<Logins> {
         ..Logins::default()
     };
     for kind in auth.kinds().collect::<BTreeSet<_>>() {
-        let gate = gate(kind, config).with_context(|| format!("cannot set up the login backend {}", kind.name()))?;
+        let gate = gate(kind, config)
+            .with_context(|| format!("cannot set up the login backend {}", kind.name()))?;
         logins.gates.extend(gate.map(|gate| (kind, gate)));
     }
     Ok(logins)
@@ -50,7 +59,14 @@ fn gate(kind: BackendKind, config: &Config) -> anyhow::Result<Option<Arc<Gate>>>
     };
     let gate = |backend: Arc<dyn Backend>, timeout_ms, in_flight_max, caching| {
         let timeout = Duration::from_millis(timeout_ms);
-        Ok(Some(Gate::new(kind, backend, RUNTIME.handle().clone(), timeout, in_flight_max, caching)))
+        Ok(Some(Gate::new(
+            kind,
+            backend,
+            RUNTIME.handle().clone(),
+            timeout,
+            in_flight_max,
+            caching,
+        )))
     };
     match kind {
         BackendKind::Internal => Ok(None),
@@ -58,17 +74,35 @@ fn gate(kind: BackendKind, config: &Config) -> anyhow::Result<Option<Arc<Gate>>>
         BackendKind::OAuth2 => {
             // With a limit, logins that wait for a key would hold up those whose key is known.
             let options = &config.oauth2;
-            gate(Arc::new(oauth2::Tokens::new(options)?), options.timeout_ms, usize::MAX, Caching::default())
+            gate(
+                Arc::new(oauth2::Tokens::new(options)?),
+                options.timeout_ms,
+                usize::MAX,
+                Caching::default(),
+            )
         }
 
         BackendKind::Http => {
             let options = &config.auth_http;
-            gate(Arc::new(http::Service::new(options)?), options.timeout_ms, options.requests_max, cached)
+            gate(
+                Arc::new(http::Service::new(options)?),
+                options.timeout_ms,
+                options.requests_max,
+                cached,
+            )
         }
 
         BackendKind::Ldap => {
-            let (timeout_ms, in_flight_max) = (ldap::Ldap::check_ms_max(&config.ldap), config.ldap.pool_size / 2);
-            gate(Arc::new(ldap::Ldap::new(config)?), timeout_ms, in_flight_max.max(1), cached)
+            let (timeout_ms, in_flight_max) = (
+                ldap::Ldap::check_ms_max(&config.ldap),
+                config.ldap.pool_size / 2,
+            );
+            gate(
+                Arc::new(ldap::Ldap::new(config)?),
+                timeout_ms,
+                in_flight_max.max(1),
+                cached,
+            )
         }
     }
 }

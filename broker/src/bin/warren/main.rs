@@ -1,7 +1,8 @@
 //! One program that is the server, the operator's command line and the load generator.
 //!
-//! The program name selects which one runs, or else the first argument: `warrenctl list_queues` through a link of that
-//! name equals `warren ctl list_queues`. Links with the names of RabbitMQ's tools work as well.
+//! The program name selects which one runs, or else the first argument: `warrenctl list_queues`
+//! through a link of that name equals `warren ctl list_queues`. Links with the names of RabbitMQ's
+//! tools work as well.
 
 use std::{env, ffi::OsString, path::Path, process::ExitCode};
 
@@ -12,17 +13,19 @@ mod ctl;
 mod perf;
 mod server;
 
-/// Unlike glibc's allocator, jemalloc returns the memory of drained backlogs to the system in the background.
+/// Unlike glibc's allocator, jemalloc returns the memory of drained backlogs to the system in the
+/// background.
 #[global_allocator]
 static ALLOCATOR: Jemalloc = Jemalloc;
 
-/// jemalloc's options, as a C string. Without a background thread, an idle process would keep the memory that it has
-/// freed.
+/// jemalloc's options, as a C string. Without a background thread, an idle process would keep the
+/// memory that it has freed.
 #[expect(unsafe_code, reason = "jemalloc finds its options by this name")]
 #[unsafe(export_name = "malloc_conf")]
 static ALLOCATOR_OPTIONS: &[u8; 23] = b"background_thread:true\0";
 
-/// Program names under which the operator's command line runs: `warrenctl`, and RabbitMQ's tools for existing scripts.
+/// Program names under which the operator's command line runs: `warrenctl`, and RabbitMQ's tools
+/// for existing scripts.
 const TOOLS: [&str; 7] = [
     "warrenctl",
     "rabbitmqctl",
@@ -48,7 +51,8 @@ fn main() -> ExitCode {
         Some("perf") if cfg!(feature = "perf") => Some("warren-perf"),
         _ => None,
     };
-    // Replace `warren ctl` or `warren perf` with the tool's own name, which help and error messages then show.
+    // Replace `warren ctl` or `warren perf` with the tool's own name, which help and error messages
+    // then show.
     if let Some(program) = program {
         args.splice(..2, [program.into()]);
     }

@@ -19,7 +19,11 @@ pub(super) fn main(args: Vec<OsString>) -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("warren-perf: {error}");
-            ExitCode::from(if matches!(error, Error::Usage(_)) { USAGE } else { 1 })
+            ExitCode::from(if matches!(error, Error::Usage(_)) {
+                USAGE
+            } else {
+                1
+            })
         }
     }
 }

@@ -27,10 +27,14 @@ pub(super) fn main() -> ExitCode {
     let error = match boot::run(config, stage) {
         Ok(None) => return ExitCode::SUCCESS,
         Ok(Some(next)) => next.enter().into(),
-        // Keep the process alive, so that the operator who started the node gets the error and can react.
+        // Keep the process alive, so that the operator who started the node gets the error and can
+        // react.
         Err(error) if Stage::is_awaited() && !is_stopped => {
             let failed = Some(format!("the node cannot start: {error:#}"));
-            tracing::error!(reason = format!("{error:#}"), "the node cannot start, and stays stopped");
+            tracing::error!(
+                reason = format!("{error:#}"),
+                "the node cannot start, and stays stopped"
+            );
             Stage::Stopped { failed }.enter().into()
         }
         Err(error) => error,
@@ -53,6 +57,10 @@ pub(super) fn main() -> ExitCode {
 /// Prints the last words of a process that starts no node.
 fn say(text: &str, status: u8) -> ExitCode {
     // A write error is ignored, because there is nowhere left to report it.
-    let _ = if status == 0 { writeln!(stdout(), "{text}") } else { writeln!(stderr(), "{text}") };
+    let _ = if status == 0 {
+        writeln!(stdout(), "{text}")
+    } else {
+        writeln!(stderr(), "{text}")
+    };
     ExitCode::from(status)
 }

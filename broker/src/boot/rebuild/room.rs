@@ -1,8 +1,9 @@
 //! Makes the copy of a damaged store fit on its disk.
 //!
-//! A copy only writes what is not in blob files, which is usually little. If even that does not fit, the node leaves out
-//! entries of which the other nodes have [verified](copies) their copies, and deletes the old store. Without
-//! their answer, it keeps everything and waits for that answer or for room.
+//! A copy only writes what is not in blob files, which is usually little. If even that does not
+//! fit, the node leaves out entries of which the other nodes have [verified](copies) their copies,
+//! and deletes the old store. Without their answer, it keeps everything and waits for that answer
+//! or for room.
 
 use std::cell::Cell;
 use std::path::Path;
@@ -23,11 +24,13 @@ use warren_store::{RocksStore, WORKING_BYTES};
 
 use crate::joining;
 
-/// A copy beside which the old store stays must leave this much room for the node to run. One that has failed is tried again with this much more.
+/// A copy beside which the old store stays must leave this much room for the node to run. One that
+/// has failed is tried again with this much more.
 const ROOM_BYTES: u64 = 16 << 20;
 /// How often the node looks for room, and asks for the result of a verification.
 const POLL: Duration = Duration::from_secs(1);
-/// After a refusal, the node asks again after this many polls. Each request can make the others read their stores.
+/// After a refusal, the node asks again after this many polls. Each request can make the others
+/// read their stores.
 const REFUSED_POLLS: u64 = 20;
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -64,11 +67,17 @@ pub(super) async fn copy_within(
         Ok(fitting)
     };
     // The node makes its reserve again when there is room.
-    [new_log, &dir.join(RESERVE)].into_iter().try_for_each(remove)?;
+    [new_log, &dir.join(RESERVE)]
+        .into_iter()
+        .try_for_each(remove)?;
     loop {
         let room = free();
         if let Some((new, copied)) = attempt(&|_, _| true, ROOM_BYTES)? {
-            return Ok(Rebuilt { new, copied, has_given_up: false });
+            return Ok(Rebuilt {
+                new,
+                copied,
+                has_given_up: false,
+            });
         }
         let (mut may_ask, mut why) = (may_give_up, "it is to be put back as a whole".to_owned());
         for poll in (0_u64..).take_while(|_| free() < room.saturating_add(ROOM_BYTES)) {
@@ -76,10 +85,12 @@ pub(super) async fn copy_within(
                 let copies = verified_copies(config, tls).await;
                 may_ask = copies.is_err();
                 why = match copies {
-                    Ok(copies) => match give_up(&copies, room, &free, &|keeps| attempt(keeps, 0))? {
-                        Ok(rebuilt) => return Ok(rebuilt),
-                        Err(why) => remove(new_log).map(|()| why.to_owned())?,
-                    },
+                    Ok(copies) => {
+                        match give_up(&copies, room, &free, &|keeps| attempt(keeps, 0))? {
+                            Ok(rebuilt) => return Ok(rebuilt),
+                            Err(why) => remove(new_log).map(|()| why.to_owned())?,
+                        }
+                    }
                     Err(why) => why,
                 };
             }
@@ -95,14 +106,16 @@ pub(super) async fn copy_within(
     }
 }
 
-/// Copies with ever fewer of the entries that `copies` covers, until that fits. The inner error says why none will do.
+/// Copies with ever fewer of the entries that `copies` covers, until that fits. The inner error
+/// says why none will do.
 fn give_up(
     copies: &[Copies],
     room: u64,
     free: &dyn Fn() -> u64,
     attempt: &dyn Fn(Keeps<'_>) -> anyhow::Result<Option<Made>>,
 ) -> anyhow::Result<Result<Rebuilt, &'static str>> {
-    // A long entry takes no room, unless the file system has no hard links. Half of the room is for what must be kept.
+    // A long entry takes no room, unless the file system has no hard links. Half of the room is for
+    // what must be kept.
     let steps: [&dyn Fn(&Stripped) -> bool; 3] = [
         &|entry| entry.whole_len() >= BODY_LEN_MIN || free() > ROOM_BYTES + room / 2,
         &|entry| entry.whole_len() >= BODY_LEN_MIN,
@@ -115,24 +128,43 @@ fn give_up(
             left_out.set(left_out.get() + if keeps { 0 } else { entry.len() as u64 });
             keeps
         };
-        let Some((new, copied)) = attempt(&keeps)? else { continue };
+        let Some((new, copied)) = attempt(&keeps)? else {
+            continue;
+        };
         return Ok(if !copied.is_complete && !copies::exist_for_all(copies) {
             Err("what it cannot read may belong to a queue that has no other replica")
         } else if room < left_out.get().min(WORKING_BYTES) {
             Err("it would fill the disk while it fetches what it has given up")
         } else {
-            Ok(Rebuilt { new, copied, has_given_up: true })
+            Ok(Rebuilt {
+                new,
+                copied,
+                has_given_up: true,
+            })
         });
     }
     Ok(Err("what no other node has does not fit either"))
 }
 
 /// The other nodes' copies, or why they do not vouch for them.
-async fn verified_copies(config: &Config, tls: Option<&Credentials>) -> Result<Vec<Copies>, String> {
+async fn verified_copies(
+    config: &Config,
+    tls: Option<&Credentials>,
+) -> Result<Vec<Copies>, String> {
     let own = config.node.name.as_str();
-    let seeds = config.cluster.seeds.iter().filter(|seed| seed.name != own).map(|seed| seed.address.to_string());
-    let joined = joining::read(&config.node.data_dir).ok().flatten().unwrap_or_default();
-    let request = Request::new("verify_copies").with("node", own).with("id", clock::wall_ms());
+    let seeds = config
+        .cluster
+        .seeds
+        .iter()
+        .filter(|seed| seed.name != own)
+        .map(|seed| seed.address.to_string());
+    let joined = joining::read(&config.node.data_dir)
+        .ok()
+        .flatten()
+        .unwrap_or_default();
+    let request = Request::new("verify_copies")
+        .with("node", own)
+        .with("id", clock::wall_ms());
     let mut refusals = Vec::new();
     for address in seeds.chain(joined.peers(own).into_iter().map(|peer| peer.address)) {
         refusals.push(loop {
@@ -151,6 +183,9 @@ async fn verified_copies(config: &Config, tls: Option<&Credentials>) -> Result<V
     }
     Err(match refusals.is_empty() {
         true => "it knows no other node: name one in cluster.seeds, if there is one".to_owned(),
-        false => format!("the other nodes cannot vouch for their copies: {}", refusals.join("; ")),
+        false => format!(
+            "the other nodes cannot vouch for their copies: {}",
+            refusals.join("; ")
+        ),
     })
 }

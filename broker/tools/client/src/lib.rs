@@ -1,15 +1,18 @@
-//! An AMQP 0-9-1 client with one channel. Bridges, migrations and the load generator speak to other brokers with it.
+//! An AMQP 0-9-1 client with one channel. Bridges, migrations and the load generator speak to other
+//! brokers with it.
 //!
-//! It has no task of its own: its owner appends to the output, gives the [`Socket`] a turn, and takes the [`Event`]s.
-//! Per-message frames are parsed in place, without copying or reference counting. No server can make it panic, or hold
-//! more than a frame and a message.
+//! It has no task of its own: its owner appends to the output, gives the [`Socket`] a turn, and
+//! takes the [`Event`]s. Per-message frames are parsed in place, without copying or reference
+//! counting. No server can make it panic, or hold more than a frame and a message.
 
 use std::io;
 use std::time::Duration;
 
 use bytes::{Buf as _, Bytes};
 use tokio::time::timeout;
-use warren_codec::amqp091::frame::{self, FRAME_MIN_SIZE, FRAME_OVERHEAD, HEARTBEAT, Kind, PROTOCOL_HEADER};
+use warren_codec::amqp091::frame::{
+    self, FRAME_MIN_SIZE, FRAME_OVERHEAD, HEARTBEAT, Kind, PROTOCOL_HEADER,
+};
 use warren_codec::amqp091::{Method, ShortStr, Table, Value, method, put_method};
 use warren_codec::uri::Uri;
 
@@ -66,7 +69,11 @@ pub struct Tuning {
 #[derive(Debug, PartialEq, Eq)]
 pub enum Event {
     /// A `basic.ack` or a `basic.nack`.
-    Confirm { tag: u64, multiple: bool, is_ack: bool },
+    Confirm {
+        tag: u64,
+        multiple: bool,
+        is_ack: bool,
+    },
     /// The first bytes of a body that is not kept, if it has so many.
     BodyStart([u8; 16]),
     /// [`Connection::message`] is complete.
@@ -127,7 +134,10 @@ impl Connection {
             socket,
             server_properties: Table::new(),
             offered: String::new(),
-            tuning: Tuning { frame_max, ..Tuning::default() },
+            tuning: Tuning {
+                frame_max,
+                ..Tuning::default()
+            },
             call_timeout,
             is_channel_open: false,
             is_closed: false,
@@ -144,37 +154,76 @@ impl Connection {
     pub async fn greet(&mut self) -> Result<()> {
         self.socket.output.extend_from_slice(&PROTOCOL_HEADER);
         let reply = self.reply().await?;
-        let Method::ConnectionStart { server_properties, mechanisms, .. } = reply else {
+        let Method::ConnectionStart {
+            server_properties,
+            mechanisms,
+            ..
+        } = reply
+        else {
             return Err(Error::Unexpected(reply.name()));
         };
-        (self.server_properties, self.offered) = (server_properties, String::from_utf8_lossy(&mechanisms).into());
+        (self.server_properties, self.offered) = (
+            server_properties,
+            String::from_utf8_lossy(&mechanisms).into(),
+        );
         Ok(())
     }
 
-    /// Logs in as the URI's user, with the first of these SASL mechanisms that the server offers, and agrees on the lower
-    /// of each limit. The caller then opens a vhost.
-    pub async fn log_in(&mut self, uri: &Uri, mechanisms: &[&str], properties: Table, own: Tuning) -> Result<()> {
+    /// Logs in as the URI's user, with the first of these SASL mechanisms that the server offers,
+    /// and agrees on the lower of each limit. The caller then opens a vhost.
+    pub async fn log_in(
+        &mut self,
+        uri: &Uri,
+        mechanisms: &[&str],
+        properties: Table,
+        own: Tuning,
+    ) -> Result<()> {
         let offered = std::mem::take(&mut self.offered);
-        let mechanism = mechanisms.iter().find(|wanted| offered.split(' ').any(|name| name == **wanted));
+        let mechanism = mechanisms
+            .iter()
+            .find(|wanted| offered.split(' ').any(|name| name == **wanted));
         let mechanism = mechanism.ok_or(Error::Mechanisms(offered))?;
         self.send(&methods::login(uri, mechanism, properties));
         let reply = self.reply().await?;
-        let Method::ConnectionTune { channel_max, frame_max, .. } = reply else {
+        let Method::ConnectionTune {
+            channel_max,
+            frame_max,
+            ..
+        } = reply
+        else {
             return Err(Error::Unexpected(reply.name()));
         };
-        let offered = if frame_max == 0 { self.tuning.frame_max } else { frame_max };
+        let offered = if frame_max == 0 {
+            self.tuning.frame_max
+        } else {
+            frame_max
+        };
         let frame_max = offered.min(own.frame_max).max(FRAME_MIN_SIZE);
-        let channel_max = [channel_max, own.channel_max].into_iter().filter(|max| *max > 0).min().unwrap_or(0);
-        self.tuning = Tuning { channel_max, frame_max, ..own };
-        self.send(&Method::ConnectionTuneOk { channel_max, frame_max, heartbeat: own.heartbeat_s });
+        let channel_max = [channel_max, own.channel_max]
+            .into_iter()
+            .filter(|max| *max > 0)
+            .min()
+            .unwrap_or(0);
+        self.tuning = Tuning {
+            channel_max,
+            frame_max,
+            ..own
+        };
+        self.send(&Method::ConnectionTuneOk {
+            channel_max,
+            frame_max,
+            heartbeat: own.heartbeat_s,
+        });
         Ok(())
     }
 
-    /// Sends and awaits the agreed heartbeats in the socket's turns. The server is given up after two are missed.
+    /// Sends and awaits the agreed heartbeats in the socket's turns. The server is given up after
+    /// two are missed.
     pub fn start_heartbeats(&mut self) {
         let time = Duration::from_secs(self.tuning.heartbeat_s.into());
         if !time.is_zero() {
-            self.socket.start_heartbeats(&HEARTBEAT, time / 2, Some(2 * time));
+            self.socket
+                .start_heartbeats(&HEARTBEAT, time / 2, Some(2 * time));
         }
     }
 
@@ -187,7 +236,11 @@ impl Connection {
     pub fn send(&mut self, method: &Method) {
         let is_connections = method.id().0 == Method::ConnectionCloseOk {}.id().0;
         self.is_channel_open |= matches!(method, Method::ChannelOpen {});
-        put_method(&mut self.socket.output, if is_connections { 0 } else { CHANNEL }, method);
+        put_method(
+            &mut self.socket.output,
+            if is_connections { 0 } else { CHANNEL },
+            method,
+        );
     }
 
     /// Sends a request and waits for its reply.
@@ -199,15 +252,22 @@ impl Connection {
     /// Waits for the reply to the oldest unanswered request.
     pub async fn reply_to(&mut self, request: &Method) -> Result<Method> {
         let reply = self.reply().await?;
-        if reply.id() == methods::reply_id(request) { Ok(reply) } else { Err(Error::Unexpected(reply.name())) }
+        if reply.id() == methods::reply_id(request) {
+            Ok(reply)
+        } else {
+            Err(Error::Unexpected(reply.name()))
+        }
     }
 
-    /// Waits for the reply to a queue's declaration: its numbers of ready messages and of consumers.
+    /// Waits for the reply to a queue's declaration: its numbers of ready messages and of
+    /// consumers.
     pub async fn queue_counts(&mut self) -> Result<(u64, u64)> {
         match self.reply().await? {
-            Method::QueueDeclareOk { message_count, consumer_count, .. } => {
-                Ok((message_count.into(), consumer_count.into()))
-            }
+            Method::QueueDeclareOk {
+                message_count,
+                consumer_count,
+                ..
+            } => Ok((message_count.into(), consumer_count.into())),
             other => Err(Error::Unexpected(other.name())),
         }
     }
@@ -224,7 +284,9 @@ impl Connection {
                 }
             }
         };
-        timeout(within, reply).await.map_err(|_| self.socket.silent(within))?
+        timeout(within, reply)
+            .await
+            .map_err(|_| self.socket.silent(within))?
     }
 
     /// Closes gracefully: when this returns, the server has seen everything that was sent before.
@@ -240,20 +302,29 @@ impl Connection {
     pub fn next_event(&mut self) -> Result<Option<Event>> {
         while self.expected != (Expected::Body { missing: 0 }) {
             let unparsed = &self.socket.input[self.socket.parsed..];
-            let Some((kind, _, payload)) = frame::peek(unparsed, self.tuning.frame_max)? else { return Ok(None) };
+            let Some((kind, _, payload)) = frame::peek(unparsed, self.tuning.frame_max)? else {
+                return Ok(None);
+            };
             self.socket.parsed += FRAME_OVERHEAD + payload.len();
             let message = &mut self.message;
             match (kind, self.expected) {
                 (Kind::Method, _) => match peek_tag(payload) {
                     Some((id @ (ACK | NACK), tag, multiple)) => {
-                        return Ok(Some(Event::Confirm { tag, multiple, is_ack: id == ACK }));
+                        return Ok(Some(Event::Confirm {
+                            tag,
+                            multiple,
+                            is_ack: id == ACK,
+                        }));
                     }
                     Some((_, tag, redelivered)) if self.expected == Expected::Method => {
-                        (message.tag, message.redelivered, self.expected) = (tag, redelivered, Expected::Header);
+                        (message.tag, message.redelivered, self.expected) =
+                            (tag, redelivered, Expected::Header);
                         if self.kept_bytes_max.is_some() {
                             let unreadable = |error| Error::Delivery(consumer_tag(payload), error);
-                            message.method =
-                                Some(Method::decode(&Bytes::copy_from_slice(payload)).map_err(unreadable)?);
+                            message.method = Some(
+                                Method::decode(&Bytes::copy_from_slice(payload))
+                                    .map_err(unreadable)?,
+                            );
                         }
                     }
                     _ => {
@@ -264,17 +335,28 @@ impl Connection {
                 },
                 (Kind::Header, Expected::Header) => {
                     let mut rest = payload.get(4..).unwrap_or_default();
-                    message.size = rest.try_get_u64().map_err(|_| Error::Unexpected("a short content header"))?;
-                    self.expected = Expected::Body { missing: message.size };
+                    message.size = rest
+                        .try_get_u64()
+                        .map_err(|_| Error::Unexpected("a short content header"))?;
+                    self.expected = Expected::Body {
+                        missing: message.size,
+                    };
                     if self.kept_bytes_max.is_some() {
-                        (message.properties, message.body) = (Bytes::copy_from_slice(rest), Vec::new());
+                        (message.properties, message.body) =
+                            (Bytes::copy_from_slice(rest), Vec::new());
                     }
                 }
                 (Kind::Body, Expected::Body { missing }) if payload.len() as u64 <= missing => {
-                    self.expected = Expected::Body { missing: missing - payload.len() as u64 };
+                    self.expected = Expected::Body {
+                        missing: missing - payload.len() as u64,
+                    };
                     match (self.kept_bytes_max, payload.first_chunk()) {
-                        (Some(max), _) if message.size <= max => message.body.extend_from_slice(payload),
-                        (None, Some(start)) if missing == message.size => return Ok(Some(Event::BodyStart(*start))),
+                        (Some(max), _) if message.size <= max => {
+                            message.body.extend_from_slice(payload)
+                        }
+                        (None, Some(start)) if missing == message.size => {
+                            return Ok(Some(Event::BodyStart(*start)));
+                        }
                         _ => {}
                     }
                 }
@@ -287,17 +369,26 @@ impl Connection {
         Ok(Some(Event::Message))
     }
 
-    /// The slow path: handles the methods that may arrive at any time, and returns the others. A close is answered only
-    /// once, so that a server which does not read cannot make the output grow.
+    /// The slow path: handles the methods that may arrive at any time, and returns the others. A
+    /// close is answered only once, so that a server which does not read cannot make the output
+    /// grow.
     fn on_method(&mut self, method: Method) -> Result<Option<Box<Method>>> {
         match method {
-            Method::ConnectionClose { reply_code, reply_text, .. } => {
+            Method::ConnectionClose {
+                reply_code,
+                reply_text,
+                ..
+            } => {
                 if !std::mem::replace(&mut self.is_closed, true) {
                     self.send(&Method::ConnectionCloseOk {});
                 }
                 return Err(Error::ConnectionClosed(reply_code, reply_text));
             }
-            Method::ChannelClose { reply_code, reply_text, .. } => {
+            Method::ChannelClose {
+                reply_code,
+                reply_text,
+                ..
+            } => {
                 if std::mem::take(&mut self.is_channel_open) {
                     self.send(&Method::ChannelCloseOk {});
                 }
@@ -329,7 +420,9 @@ const NACK: u8 = 120;
 #[inline]
 fn peek_tag(payload: &[u8]) -> Option<(u8, u64, bool)> {
     let (id, mut rest) = match payload.strip_prefix(&[0, 60, 0])? {
-        [DELIVER, consumer_tag_len, rest @ ..] => (DELIVER, rest.get(usize::from(*consumer_tag_len)..)?),
+        [DELIVER, consumer_tag_len, rest @ ..] => {
+            (DELIVER, rest.get(usize::from(*consumer_tag_len)..)?)
+        }
         [id @ (GET_OK | ACK | NACK), rest @ ..] => (*id, rest),
         _ => return None,
     };
@@ -337,7 +430,9 @@ fn peek_tag(payload: &[u8]) -> Option<(u8, u64, bool)> {
 }
 
 fn consumer_tag(payload: &[u8]) -> String {
-    let tag = payload.strip_prefix(&[0, 60, 0, DELIVER]).and_then(|rest| rest.get(1..=usize::from(*rest.first()?)));
+    let tag = payload
+        .strip_prefix(&[0, 60, 0, DELIVER])
+        .and_then(|rest| rest.get(1..=usize::from(*rest.first()?)));
     String::from_utf8_lossy(tag.unwrap_or_default()).into()
 }
 

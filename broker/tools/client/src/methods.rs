@@ -12,13 +12,22 @@ pub fn reply_id(request: &Method) -> (u16, u16) {
     }
 }
 
-/// The properties with which a client introduces itself. The server lists the connection under `name`.
-pub fn client_properties(product: &'static str, name: Option<&str>, capabilities: &[&'static str]) -> Table {
+/// The properties with which a client introduces itself. The server lists the connection under
+/// `name`.
+pub fn client_properties(
+    product: &'static str,
+    name: Option<&str>,
+    capabilities: &[&'static str],
+) -> Table {
     let mut properties = Table::new();
     properties.insert("product", product);
     properties.insert("version", env!("CARGO_PKG_VERSION"));
-    name.into_iter().for_each(|name| properties.insert("connection_name", name.to_owned()));
-    properties.insert("capabilities", Table::from_iter(capabilities.iter().map(|&name| (name.into(), true.into()))));
+    name.into_iter()
+        .for_each(|name| properties.insert("connection_name", name.to_owned()));
+    properties.insert(
+        "capabilities",
+        Table::from_iter(capabilities.iter().map(|&name| (name.into(), true.into()))),
+    );
     properties
 }
 
@@ -35,11 +44,21 @@ pub(crate) fn login(uri: &Uri, mechanism: &str, client_properties: Table) -> Met
         _ => Bytes::new(),
     };
     let mechanism = ShortStr::cut(mechanism);
-    Method::ConnectionStartOk { client_properties, mechanism, response, locale: "en_US".into() }
+    Method::ConnectionStartOk {
+        client_properties,
+        mechanism,
+        response,
+        locale: "en_US".into(),
+    }
 }
 
 pub fn close(reason: &'static str) -> Method {
-    Method::ConnectionClose { reply_code: 200, reply_text: reason.into(), class_id: 0, method_id: 0 }
+    Method::ConnectionClose {
+        reply_code: 200,
+        reply_text: reason.into(),
+        class_id: 0,
+        method_id: 0,
+    }
 }
 
 /// Declares a durable queue. Without `arguments` the declaration is passive.
@@ -52,17 +71,40 @@ pub fn flagged_declaration(
     arguments: Option<&Table>,
     (durable, auto_delete): (bool, bool),
 ) -> Method {
-    let (queue, passive, arguments) = (queue.clone(), arguments.is_none(), arguments.cloned().unwrap_or_default());
-    Method::QueueDeclare { queue, passive, durable, exclusive: false, auto_delete, no_wait: false, arguments }
+    let (queue, passive, arguments) = (
+        queue.clone(),
+        arguments.is_none(),
+        arguments.cloned().unwrap_or_default(),
+    );
+    Method::QueueDeclare {
+        queue,
+        passive,
+        durable,
+        exclusive: false,
+        auto_delete,
+        no_wait: false,
+        arguments,
+    }
 }
 
 pub fn queue_binding(queue: &ShortStr, exchange: &ShortStr, routing_key: ShortStr) -> Method {
     let (queue, exchange) = (queue.clone(), exchange.clone());
-    Method::QueueBind { queue, exchange, routing_key, no_wait: false, arguments: Table::new() }
+    Method::QueueBind {
+        queue,
+        exchange,
+        routing_key,
+        no_wait: false,
+        arguments: Table::new(),
+    }
 }
 
 pub fn queue_deletion(queue: ShortStr) -> Method {
-    Method::QueueDelete { queue, if_unused: false, if_empty: false, no_wait: false }
+    Method::QueueDelete {
+        queue,
+        if_unused: false,
+        if_empty: false,
+        no_wait: false,
+    }
 }
 
 /// An exchange's type, whether it is durable, auto-delete and internal, and its arguments.
@@ -72,17 +114,42 @@ pub type Declared = (&'static str, (bool, bool, bool), Table);
 pub fn exchange_declaration(exchange: &ShortStr, declared: Option<Declared>) -> Method {
     let (exchange, passive, no_wait) = (exchange.clone(), declared.is_none(), false);
     let (kind, (durable, auto_delete, internal), arguments) = declared.unwrap_or_default();
-    Method::ExchangeDeclare { exchange, kind: kind.into(), passive, durable, auto_delete, internal, no_wait, arguments }
+    Method::ExchangeDeclare {
+        exchange,
+        kind: kind.into(),
+        passive,
+        durable,
+        auto_delete,
+        internal,
+        no_wait,
+        arguments,
+    }
 }
 
 pub fn exchange_deletion(exchange: ShortStr) -> Method {
-    Method::ExchangeDelete { exchange, if_unused: false, no_wait: false }
+    Method::ExchangeDelete {
+        exchange,
+        if_unused: false,
+        no_wait: false,
+    }
 }
 
 pub fn qos(prefetch_count: u16) -> Method {
-    Method::BasicQos { prefetch_size: 0, prefetch_count, global: false }
+    Method::BasicQos {
+        prefetch_size: 0,
+        prefetch_count,
+        global: false,
+    }
 }
 
 pub fn consume(queue: ShortStr, consumer_tag: ShortStr, no_ack: bool, arguments: Table) -> Method {
-    Method::BasicConsume { queue, consumer_tag, no_local: false, no_ack, exclusive: false, no_wait: false, arguments }
+    Method::BasicConsume {
+        queue,
+        consumer_tag,
+        no_local: false,
+        no_ack,
+        exclusive: false,
+        no_wait: false,
+        arguments,
+    }
 }

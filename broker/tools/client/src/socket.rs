@@ -53,21 +53,31 @@ impl Socket {
         }
     }
 
-    /// Sets the size of the read buffer, which only suits a handshake at first. A large frame makes it grow further.
+    /// Sets the size of the read buffer, which only suits a handshake at first. A large frame makes
+    /// it grow further.
     pub fn set_input_bytes(&mut self, bytes: usize) {
         self.read_bytes = bytes / 2;
         self.input.reserve(bytes);
     }
 
-    /// From now on, sends `frame` once in each `period`, and fails if nothing arrives for `silence_max`.
-    pub fn start_heartbeats(&mut self, frame: &'static [u8], period: Duration, silence_max: Option<Duration>) {
+    /// From now on, sends `frame` once in each `period`, and fails if nothing arrives for
+    /// `silence_max`.
+    pub fn start_heartbeats(
+        &mut self,
+        frame: &'static [u8],
+        period: Duration,
+        silence_max: Option<Duration>,
+    ) {
         self.heartbeats = Some((frame, interval_at(Instant::now() + period, period)));
         self.silence = silence_max.map(|max| (max, Box::pin(sleep(max))));
     }
 
     /// The error for a server that has not answered for this time.
     pub fn silent(&self, time: Duration) -> Error {
-        Error::Silent { address: self.address.clone(), seconds: time.as_secs() }
+        Error::Silent {
+            address: self.address.clone(),
+            seconds: time.as_secs(),
+        }
     }
 
     #[inline]
@@ -78,7 +88,9 @@ impl Socket {
     /// The next `len` bytes, if all of them have been read.
     #[inline]
     pub fn take(&mut self, len: usize) -> Option<&[u8]> {
-        self.input[self.parsed..].get(..len).inspect(|_| self.parsed += len)
+        self.input[self.parsed..]
+            .get(..len)
+            .inspect(|_| self.parsed += len)
     }
 
     /// Whether all output is written.
@@ -86,7 +98,8 @@ impl Socket {
         self.output.is_empty() && self.writing.is_empty()
     }
 
-    /// Writes pending output and reads available input. Returns when either makes progress. It may be cancelled.
+    /// Writes pending output and reads available input. Returns when either makes progress. It may
+    /// be cancelled.
     pub async fn turn(&mut self) -> Result<()> {
         poll_fn(|cx| self.poll_turn(cx, true)).await
     }
@@ -100,8 +113,16 @@ impl Socket {
                 self.output.extend_from_slice(frame);
             }
         }
-        let written = if self.is_flushed() { Poll::Pending } else { self.poll_write(cx) };
-        let read = if may_read { self.poll_read(cx) } else { Poll::Pending };
+        let written = if self.is_flushed() {
+            Poll::Pending
+        } else {
+            self.poll_write(cx)
+        };
+        let read = if may_read {
+            self.poll_read(cx)
+        } else {
+            Poll::Pending
+        };
         if let Some((max, ref mut timer)) = self.silence {
             if read.is_ready() || !may_read {
                 timer.as_mut().reset(Instant::now() + max);
@@ -110,16 +131,20 @@ impl Socket {
             }
         }
         match (read, written) {
-            // A server sends its reason before it closes, so that is read before a write error is reported.
+            // A server sends its reason before it closes, so that is read before a write error is
+            // reported.
             (Poll::Ready(Ok(1..)), _) | (Poll::Pending, Poll::Ready(Ok(()))) => Poll::Ready(Ok(())),
-            (_, Poll::Ready(Err(error))) | (Poll::Ready(Err(error)), _) => Poll::Ready(Err(error.into())),
+            (_, Poll::Ready(Err(error))) | (Poll::Ready(Err(error)), _) => {
+                Poll::Ready(Err(error.into()))
+            }
             (Poll::Ready(Ok(0)), _) => Poll::Ready(Err(Error::Closed)),
             (Poll::Pending, Poll::Pending) => Poll::Pending,
         }
     }
 
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
-        if self.unparsed().is_empty() || self.input.capacity() - self.input.len() < self.read_bytes {
+        if self.unparsed().is_empty() || self.input.capacity() - self.input.len() < self.read_bytes
+        {
             self.input.drain(..std::mem::take(&mut self.parsed));
             self.input.reserve(self.read_bytes);
         }
@@ -139,6 +164,10 @@ impl Socket {
                 self.output.clear();
             }
         }
-        Poll::Ready(if len == 0 { Err(io::ErrorKind::WriteZero.into()) } else { Ok(()) })
+        Poll::Ready(if len == 0 {
+            Err(io::ErrorKind::WriteZero.into())
+        } else {
+            Ok(())
+        })
     }
 }

@@ -8,14 +8,24 @@ use super::*;
 const BODY: [u8; 5_000] = [7; 5_000];
 
 fn connection() -> Connection {
-    Connection::new(Socket::new(Box::new(empty()), "h:1".to_owned()), FRAME_MIN_SIZE, Duration::MAX)
+    Connection::new(
+        Socket::new(Box::new(empty()), "h:1".to_owned()),
+        FRAME_MIN_SIZE,
+        Duration::MAX,
+    )
 }
 
 fn frames(method: &Method) -> BytesMut {
     let mut frames = BytesMut::new();
     put_method(&mut frames, CHANNEL, method);
     if method.has_content() {
-        put_content(&mut frames, CHANNEL, &[0, 0], &Bytes::from_static(&BODY), FRAME_MIN_SIZE);
+        put_content(
+            &mut frames,
+            CHANNEL,
+            &[0, 0],
+            &Bytes::from_static(&BODY),
+            FRAME_MIN_SIZE,
+        );
     }
     frames
 }
@@ -34,32 +44,79 @@ fn events(connection: &mut Connection, frames: &[u8]) -> Result<Vec<Event>> {
 
 fn delivery() -> Method {
     let (consumer_tag, exchange, routing_key) = ("tag".into(), "x".into(), "key".into());
-    Method::BasicDeliver { consumer_tag, delivery_tag: 5, redelivered: true, exchange, routing_key }
+    Method::BasicDeliver {
+        consumer_tag,
+        delivery_tag: 5,
+        redelivered: true,
+        exchange,
+        routing_key,
+    }
 }
 
 #[test]
 fn confirms_and_replies_are_told_apart() {
     let tag = u64::MAX - 1;
     for (method, event) in [
-        (Method::BasicAck { delivery_tag: tag, multiple: true }, Event::Confirm { tag, multiple: true, is_ack: true }),
         (
-            Method::BasicNack { delivery_tag: tag, multiple: false, requeue: true },
-            Event::Confirm { tag, multiple: false, is_ack: false },
+            Method::BasicAck {
+                delivery_tag: tag,
+                multiple: true,
+            },
+            Event::Confirm {
+                tag,
+                multiple: true,
+                is_ack: true,
+            },
         ),
-        (Method::BasicQosOk {}, Event::Reply(Method::BasicQosOk {}.into())),
+        (
+            Method::BasicNack {
+                delivery_tag: tag,
+                multiple: false,
+                requeue: true,
+            },
+            Event::Confirm {
+                tag,
+                multiple: false,
+                is_ack: false,
+            },
+        ),
+        (
+            Method::BasicQosOk {},
+            Event::Reply(Method::BasicQosOk {}.into()),
+        ),
     ] {
-        assert_eq!(events(&mut connection(), &frames(&method)).expect("valid frames"), [event]);
+        assert_eq!(
+            events(&mut connection(), &frames(&method)).expect("valid frames"),
+            [event]
+        );
     }
 }
 
 #[test]
 fn a_body_is_kept_only_within_the_limit() {
     for (kept_bytes_max, kept) in [(None, &[][..]), (Some(4_999), &[]), (Some(5_000), &BODY)] {
-        let mut connection = Connection { kept_bytes_max, ..connection() };
+        let mut connection = Connection {
+            kept_bytes_max,
+            ..connection()
+        };
         let mut events = events(&mut connection, &frames(&delivery())).expect("valid frames");
         assert_eq!(events.pop(), Some(Event::Message));
-        assert_eq!(events, Vec::from_iter(kept_bytes_max.is_none().then_some(Event::BodyStart([7; 16]))));
-        let Message { tag, redelivered, size, method, body, .. } = connection.message;
+        assert_eq!(
+            events,
+            Vec::from_iter(
+                kept_bytes_max
+                    .is_none()
+                    .then_some(Event::BodyStart([7; 16]))
+            )
+        );
+        let Message {
+            tag,
+            redelivered,
+            size,
+            method,
+            body,
+            ..
+        } = connection.message;
         assert_eq!((tag, redelivered, size, &body[..]), (5, true, 5_000, kept));
         assert_eq!(method, kept_bytes_max.map(|_| delivery()));
     }
@@ -70,14 +127,25 @@ fn an_unfinished_message_is_not_skipped() {
     let mut input = BytesMut::new();
     put_method(&mut input, CHANNEL, &delivery());
     input.extend(frames(&delivery()));
-    assert!(matches!(events(&mut connection(), &input), Err(Error::Unexpected("basic.deliver"))));
+    assert!(matches!(
+        events(&mut connection(), &input),
+        Err(Error::Unexpected("basic.deliver"))
+    ));
 }
 
 #[test]
 fn a_close_is_answered_once() {
-    let channel_close = Method::ChannelClose { reply_code: 404, reply_text: "".into(), class_id: 0, method_id: 0 };
+    let channel_close = Method::ChannelClose {
+        reply_code: 404,
+        reply_text: "".into(),
+        class_id: 0,
+        method_id: 0,
+    };
     for close in [methods::close(""), channel_close] {
-        let mut connection = Connection { is_channel_open: true, ..connection() };
+        let mut connection = Connection {
+            is_channel_open: true,
+            ..connection()
+        };
         for is_first in [true, false] {
             assert!(events(&mut connection, &frames(&close)).is_err());
             assert_eq!(connection.socket.output.split().is_empty(), !is_first);
@@ -91,8 +159,13 @@ async fn a_server_is_only_silent_while_its_client_reads() {
     let mut socket = Socket::new(Box::new(own), "h:1".to_owned());
     socket.start_heartbeats(b"beat", period, Some(2 * period));
     for expected in [b"be", b"at"].repeat(5) {
-        std::future::poll_fn(|cx| socket.poll_turn(cx, false)).await.expect("a write");
-        assert_eq!(&server.read_u16().await.expect("two bytes").to_be_bytes(), expected);
+        std::future::poll_fn(|cx| socket.poll_turn(cx, false))
+            .await
+            .expect("a write");
+        assert_eq!(
+            &server.read_u16().await.expect("two bytes").to_be_bytes(),
+            expected
+        );
     }
     while socket.turn().await.is_ok() {}
     assert!(matches!(socket.turn().await, Err(Error::Silent { .. })));

@@ -1,7 +1,8 @@
-//! Feeds arbitrary client bytes to everything that reads AMQP 1.0. Nothing may panic, what the broker writes must be
-//! readable, and a bare message must leave as it came.
+//! Feeds arbitrary client bytes to everything that reads AMQP 1.0. Nothing may panic, what the
+//! broker writes must be readable, and a bare message must leave as it came.
 //!
-//! The bytes are taken as a stream of frames, and also as a value, a message, filters, and AMQP 0-9-1 properties.
+//! The bytes are taken as a stream of frames, and also as a value, a message, filters, and AMQP
+//! 0-9-1 properties.
 
 #![no_main]
 
@@ -25,7 +26,8 @@ mod protocol {
 }
 
 /// The message for filters: it has the subject `ab`, and the application property `n` = 5.
-const FILTERED: &[u8] = b"\0\x53\x73\xc0\x08\x04\x40\x40\x40\xa1\x02ab\0\x53\x74\xc1\x06\x02\xa1\x01n\x54\x05";
+const FILTERED: &[u8] =
+    b"\0\x53\x73\xc0\x08\x04\x40\x40\x40\xa1\x02ab\0\x53\x74\xc1\x06\x02\xa1\x01n\x54\x05";
 
 fuzz_target!(|data: &[u8]| {
     let bytes = Bytes::copy_from_slice(data);
@@ -53,7 +55,8 @@ fn performative(mut body: &[u8]) {
         Ok(Performative::Unknown) | Err(_) => {}
         Ok(known) => {
             let encoded = Writer::collect(|out| known.write(out));
-            Performative::decode(&mut &encoded[..]).expect("an encoded performative is well-formed");
+            Performative::decode(&mut &encoded[..])
+                .expect("an encoded performative is well-formed");
         }
     }
 }
@@ -63,29 +66,46 @@ fn value(data: &[u8]) {
     let table = convert::to_table(value);
     assert_eq!(Table::decode(&table.to_bytes()).as_ref(), Ok(&table));
     let map = Writer::collect(|out| convert::put_table(out, &table));
-    Value::of(&map).check().expect("a converted table is well-formed");
-    assert_eq!(Value::of(&Writer::collect(|out| out.put(value))).check(), value.check());
+    Value::of(&map)
+        .check()
+        .expect("a converted table is well-formed");
+    assert_eq!(
+        Value::of(&Writer::collect(|out| out.put(value))).check(),
+        value.check()
+    );
     let merged = merge_annotations(&[], data);
     assert_eq!(merge_annotations(&merged, data), merged);
 }
 
 fn message(bytes: &Bytes) {
-    let Ok(incoming) = Incoming::read(bytes) else { return };
+    let Ok(incoming) = Incoming::read(bytes) else {
+        return;
+    };
     let sent = incoming.sections;
     sent.body.truncate(3);
     let delivered = deliver(Format::Amqp10, &incoming.head.properties, incoming.body);
-    let head = delivered.strip_suffix(sent.body.0).expect("the body is unchanged");
+    let head = delivered
+        .strip_suffix(sent.body.0)
+        .expect("the body is unchanged");
     let received = Sections::of(head, &[]);
     assert_eq!(received.properties, sent.properties);
     assert_eq!(received.application_properties, sent.application_properties);
 }
 
-/// Stores a message, checks what an AMQP 0-9-1 consumer gets, and returns what an AMQP 1.0 consumer gets.
+/// Stores a message, checks what an AMQP 0-9-1 consumer gets, and returns what an AMQP 1.0 consumer
+/// gets.
 fn deliver(format: Format, properties: &[u8], body: Bytes) -> BytesMut {
     let mut payload = BytesMut::new();
-    Publish { format, properties, body: &[body], ..Publish::default() }.encode(&mut payload);
+    Publish {
+        format,
+        properties,
+        body: &[body],
+        ..Publish::default()
+    }
+    .encode(&mut payload);
     let message = Message::read(&payload).expect("a stored message is well-formed");
-    peek_properties(&message.encoded_properties(None).to_vec().into()).expect("properties are well-formed");
+    peek_properties(&message.encoded_properties(None).to_vec().into())
+        .expect("properties are well-formed");
     let mut delivered = BytesMut::new();
     let rest_len = put_head(&mut delivered, &message, Attempt::default());
     delivered.extend_from_slice(&payload[payload.len() - rest_len..]);

@@ -1,8 +1,8 @@
-//! Feeds arbitrary client bytes to the codec. It must not panic, and each decoded value must be unchanged after it is
-//! encoded and decoded again.
+//! Feeds arbitrary client bytes to the codec. It must not panic, and each decoded value must be
+//! unchanged after it is encoded and decoded again.
 //!
-//! The bytes are taken as a stream of frames, and also as each kind of payload by itself, so that a run need not
-//! first invent a frame around every payload.
+//! The bytes are taken as a stream of frames, and also as each kind of payload by itself, so that a
+//! run need not first invent a frame around every payload.
 
 #![no_main]
 
@@ -53,7 +53,9 @@ fn check_method(payload: &Bytes) {
         Ok(method) => {
             let mut framed = BytesMut::new();
             put_method(&mut framed, 1, &method);
-            let frame = frame::decode(&mut framed, u32::MAX).expect("a frame").expect("all of it");
+            let frame = frame::decode(&mut framed, u32::MAX)
+                .expect("a frame")
+                .expect("all of it");
             assert_eq!(Method::decode(&frame.payload), Ok(method));
         }
         Err(error) => assert!(Fault::from(error).code.is_hard()),
@@ -76,23 +78,40 @@ fn check_properties(bytes: &Bytes) {
     let (Ok(properties), Ok(summary)) = (decoded, summary) else {
         return;
     };
-    assert_eq!(Properties::decode(&properties.to_bytes()).as_ref(), Ok(&properties));
-    let headers = summary.headers.map(|bytes| Table::decode(&bytes).expect("peek_properties has checked it"));
+    assert_eq!(
+        Properties::decode(&properties.to_bytes()).as_ref(),
+        Ok(&properties)
+    );
+    let headers = summary
+        .headers
+        .map(|bytes| Table::decode(&bytes).expect("peek_properties has checked it"));
     assert_eq!(headers, properties.headers);
 
-    // Replacing the headers with themselves may change their encoding, but not the decoded properties.
-    let replaced = with_headers(bytes, headers.as_ref(), true).expect("peek_properties has checked it");
+    // Replacing the headers with themselves may change their encoding, but not the decoded
+    // properties.
+    let replaced =
+        with_headers(bytes, headers.as_ref(), true).expect("peek_properties has checked it");
     assert_eq!(Properties::decode(&replaced), Ok(properties));
 
     // The content header of a relayed message carries the original property bytes.
     let mut relayed = BytesMut::new();
     put_content(&mut relayed, 1, bytes, &Bytes::new(), FRAME_MAX);
-    let frame = frame::decode(&mut relayed, u32::MAX).expect("a frame").expect("all of it");
-    assert_eq!(Header::decode(&frame.payload).map(|header| header.properties).as_ref(), Ok(bytes));
+    let frame = frame::decode(&mut relayed, u32::MAX)
+        .expect("a frame")
+        .expect("all of it");
+    assert_eq!(
+        Header::decode(&frame.payload)
+            .map(|header| header.properties)
+            .as_ref(),
+        Ok(bytes)
+    );
 }
 
 fn check_table(bytes: &Bytes) {
-    for table in [Table::decode(bytes), Table::decode_fields(bytes)].into_iter().flatten() {
+    for table in [Table::decode(bytes), Table::decode_fields(bytes)]
+        .into_iter()
+        .flatten()
+    {
         assert_eq!(Table::decode(&table.to_bytes()).as_ref(), Ok(&table));
         assert_eq!(table.detach(), table);
         assert!(table.cmp(&table).is_eq());

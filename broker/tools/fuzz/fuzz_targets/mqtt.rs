@@ -1,5 +1,6 @@
-//! Feeds arbitrary client bytes to everything that reads MQTT. Nothing may panic, a packet must be the same after it is
-//! written and read again, and a message must reach the clients of every protocol in a valid form.
+//! Feeds arbitrary client bytes to everything that reads MQTT. Nothing may panic, a packet must be
+//! the same after it is written and read again, and a message must reach the clients of every
+//! protocol in a valid form.
 
 #![no_main]
 
@@ -7,9 +8,9 @@ use bytes::BytesMut;
 use libfuzzer_sys::fuzz_target;
 use warren_model::amqp10::message::Sections;
 use warren_model::message::content::Content;
-use warren_model::types::peek_properties;
 use warren_model::mqtt::message::{Incoming, Outgoing};
 use warren_model::mqtt::topic::Mapping;
+use warren_model::types::peek_properties;
 use warren_proto::record;
 
 use self::protocol::codec::{Packet, Publish, Version, peek_version};
@@ -42,21 +43,46 @@ fuzz_target!(|data: &[u8]| {
 });
 
 fn deliver(publish: &Publish) {
-    let Publish { topic, qos, retain, properties, payload, .. } = publish;
+    let Publish {
+        topic,
+        qos,
+        retain,
+        properties,
+        payload,
+        ..
+    } = publish;
     for mapping in [Mapping::Plain, Mapping::Sparkplug, Mapping::Exact] {
-        let (Some(key), mut back) = (mapping.routing_key(topic), String::new()) else { continue };
+        let (Some(key), mut back) = (mapping.routing_key(topic), String::new()) else {
+            continue;
+        };
         mapping.topic(&key, &mut back);
         assert!(mapping != Mapping::Exact || back == *topic);
     }
-    let head =
-        Incoming { qos: *qos, retain: *retain, client_id: "c", received_ms: 1, properties }.head("e", Mapping::Plain);
+    let head = Incoming {
+        qos: *qos,
+        retain: *retain,
+        client_id: "c",
+        received_ms: 1,
+        properties,
+    }
+    .head("e", Mapping::Plain);
     let (format, body, mut stored) = (head.format, &[payload.clone()][..], BytesMut::new());
-    record::Publish { format, properties: &head.properties, body, ..Default::default() }.encode(&mut stored);
+    record::Publish {
+        format,
+        properties: &head.properties,
+        body,
+        ..Default::default()
+    }
+    .encode(&mut stored);
     let stored = stored.freeze();
     let content = Content::read(&stored, None).expect("a stored message is well-formed");
     let outgoing = Outgoing::of(&content, Mapping::Plain, |_| 1);
-    assert_eq!((&outgoing.forwarded, &outgoing.payload), (&properties.forwarded, payload));
-    peek_properties(&content.properties().to_vec().into()).expect("converted properties are well-formed");
+    assert_eq!(
+        (&outgoing.forwarded, &outgoing.payload),
+        (&properties.forwarded, payload)
+    );
+    peek_properties(&content.properties().to_vec().into())
+        .expect("converted properties are well-formed");
     let mut sections = BytesMut::new();
     let rest = content.sections(&mut sections);
     sections.extend_from_slice(&rest);

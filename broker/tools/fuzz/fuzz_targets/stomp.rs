@@ -1,5 +1,5 @@
-//! Feeds arbitrary client bytes to STOMP's codec. Nothing may panic, it must not matter how the bytes are cut, and a frame must
-//! be the same after it is written and read again.
+//! Feeds arbitrary client bytes to STOMP's codec. Nothing may panic, it must not matter how the
+//! bytes are cut, and a frame must be the same after it is written and read again.
 
 #![no_main]
 
@@ -23,12 +23,18 @@ fuzz_target!(|data: &[u8]| {
     assert!(frames.iter().map(contents).eq(cut.iter().map(contents)) && error == cut_error);
     for mut frame in frames {
         let (mut head, mut encoded) = (Head::new("MESSAGE"), BytesMut::new());
-        contents(&frame).0.into_iter().for_each(|(name, value)| head.add(name, value));
+        contents(&frame)
+            .0
+            .into_iter()
+            .for_each(|(name, value)| head.add(name, value));
         head.put(frame.body.clone(), &mut encoded, |_, _| {});
         match Decoder::default().decode(&mut encoded, usize::MAX) {
             // Its content-length may be one header too many.
             Err(Error::TooManyHeaders) => {}
-            again => assert_eq!(contents(&again.expect("it is valid").expect("it is complete")), contents(&frame)),
+            again => assert_eq!(
+                contents(&again.expect("it is valid").expect("it is complete")),
+                contents(&frame)
+            ),
         }
         frame.trim_values();
         assert!(frame.headers().all(|(_, value)| !value.starts_with(' ')));
@@ -36,7 +42,13 @@ fuzz_target!(|data: &[u8]| {
 });
 
 fn contents(frame: &Frame) -> (Vec<(&str, &str)>, &Bytes) {
-    (frame.headers().filter(|(name, _)| *name != "content-length").collect(), &frame.body)
+    (
+        frame
+            .headers()
+            .filter(|(name, _)| *name != "content-length")
+            .collect(),
+        &frame.body,
+    )
 }
 
 fn decode(data: &[u8], step: usize) -> (Vec<Frame>, Option<Error>) {

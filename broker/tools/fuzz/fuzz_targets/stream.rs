@@ -1,5 +1,6 @@
-//! Feeds an arbitrary frame to the stream protocol's codec, and what it publishes to the readers of other protocols. Nothing may
-//! panic, a bundle must have the entries that were put into it, and each message must come out of it as one that can be delivered.
+//! Feeds an arbitrary frame to the stream protocol's codec, and what it publishes to the readers of
+//! other protocols. Nothing may panic, a bundle must have the entries that were put into it, and
+//! each message must come out of it as one that can be delivered.
 
 #![no_main]
 
@@ -22,12 +23,24 @@ mod protocol {
 const PLAIN_BYTES_MAX: usize = 1 << 16;
 
 fuzz_target!(|data: &[u8]| {
-    let Ok(Frame::Publish { entries, .. }) = Frame::decode(data) else { return };
-    let entries = Vec::from_iter(entries.map(|(_, entry)| entry).filter(|entry| entry.check(PLAIN_BYTES_MAX).is_ok()));
+    let Ok(Frame::Publish { entries, .. }) = Frame::decode(data) else {
+        return;
+    };
+    let entries = Vec::from_iter(
+        entries
+            .map(|(_, entry)| entry)
+            .filter(|entry| entry.check(PLAIN_BYTES_MAX).is_ok()),
+    );
     let (mut builder, mut payload) = (Builder::default(), BytesMut::new());
     entries.iter().for_each(|entry| builder.push(entry));
     let (messages, (head, body)) = (builder.messages, builder.finish());
-    Publish { format: head.format, properties: &head.properties, body: &[body], ..Publish::default() }.encode(&mut payload);
+    Publish {
+        format: head.format,
+        properties: &head.properties,
+        body: &[body],
+        ..Publish::default()
+    }
+    .encode(&mut payload);
     assert!(bundle::entries(&Stored::decode(&payload).expect("it was just encoded")).eq(entries));
     for (nth, message, _) in bundle::messages(payload.freeze(), 0, usize::MAX) {
         let content = Content::read(&message, None).expect("it is a publish payload");

@@ -1,5 +1,5 @@
-//! Feeds arbitrary client bytes to the reader of WebSocket's frames. Nothing may panic, it must not matter how the bytes are
-//! cut, and the reader must hold no more than one control frame.
+//! Feeds arbitrary client bytes to the reader of WebSocket's frames. Nothing may panic, it must not
+//! matter how the bytes are cut, and the reader must hold no more than one control frame.
 
 #![no_main]
 
@@ -18,9 +18,17 @@ fuzz_target!(|data: &[u8]| {
     for takes_text in [false, true] {
         let read = |step| {
             let (mut reader, mut input) = (frame::Reader::default(), BytesMut::new());
-            let result = data.chunks(step).try_for_each(|part| reader.read(part, takes_text, &mut input));
+            let result = data
+                .chunks(step)
+                .try_for_each(|part| reader.read(part, takes_text, &mut input));
             assert!(reader.held.len() <= CONTROL_LEN_MAX && input.len() <= data.len());
-            (result, input, reader.ping, reader.has_pong, reader.is_closed)
+            (
+                result,
+                input,
+                reader.ping,
+                reader.has_pong,
+                reader.is_closed,
+            )
         };
         assert_eq!(read(usize::MAX), read(1 + data.len() % 7));
     }

@@ -1,12 +1,13 @@
-//! `--check`: clients work through all nodes of a broker while faults come and go, and every message is accounted for.
+//! `--check`: clients work through all nodes of a broker while faults come and go, and every
+//! message is accounted for.
 //!
 //! ```text
 //! declare -> for each fault: cause it, wait for the clients, repair it, wait again, print their pause
 //!         -> stop the publishers, let the consumers catch up -> print the account
 //! ```
 //!
-//! It knows nothing of the broker but its addresses and the commands of `--fault`. A fault that was caused is always
-//! repaired, also after an error or a signal.
+//! It knows nothing of the broker but its addresses and the commands of `--fault`. A fault that was
+//! caused is always repaired, also after an error or a signal.
 
 use std::{
     io::Write,
@@ -41,10 +42,12 @@ pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(4);
 /// How often the run looks at its clients.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// By this time after a change, the confirms and deliveries that were on their way before it have arrived.
+/// By this time after a change, the confirms and deliveries that were on their way before it have
+/// arrived.
 const IN_FLIGHT: Duration = Duration::from_secs(1);
 
-/// A fault is repaired after this long even if clients still wait, as they do when no majority is left.
+/// A fault is repaired after this long even if clients still wait, as they do when no majority is
+/// left.
 const FAULT_MAX: Duration = Duration::from_secs(15);
 
 /// What the run and its clients share.
@@ -58,7 +61,8 @@ struct State {
     history: History,
     /// The publishers, then the consumers.
     watches: Vec<Watch>,
-    /// The number of faults that have been repaired. When it rises, clients that failed over return to their own node.
+    /// The number of faults that have been repaired. When it rises, clients that failed over return
+    /// to their own node.
     repaired: u32,
     /// Publishers send no new messages, because the time is over or a signal has arrived.
     is_ending: bool,
@@ -85,10 +89,13 @@ impl Shared {
         true
     }
 
-    /// Waits until every client has made progress that was not under way at the call, or a signal ends the run.
+    /// Waits until every client has made progress that was not under way at the call, or a signal
+    /// ends the run.
     async fn clients_go_on(&self, limit: Duration) -> Result<(), Error> {
         let from = Instant::now() + IN_FLIGHT;
-        let is_done = |state: &State| state.is_ending || state.watches.iter().all(|watch| watch.progressed > from);
+        let is_done = |state: &State| {
+            state.is_ending || state.watches.iter().all(|watch| watch.progressed > from)
+        };
         if self.until(IN_FLIGHT + limit, is_done).await {
             return Ok(());
         }
@@ -97,32 +104,55 @@ impl Shared {
 
     fn stalled(&self, limit: Duration, is_stalled: impl Fn(&Watch) -> bool) -> Error {
         let state = self.state();
-        let stalled: Vec<&Watch> = state.watches.iter().filter(|watch| is_stalled(watch)).collect();
+        let stalled: Vec<&Watch> = state
+            .watches
+            .iter()
+            .filter(|watch| is_stalled(watch))
+            .collect();
         let error = stalled.iter().find_map(|watch| watch.error.as_ref());
-        let cause = error.map_or_else(String::new, |error| format!("; the last error of one: {error}"));
+        let cause = error.map_or_else(String::new, |error| {
+            format!("; the last error of one: {error}")
+        });
         Error::Stalled {
             seconds: limit.as_secs(),
-            waiting: format!("{} of {} clients wait{cause}", stalled.len(), state.watches.len()),
+            waiting: format!(
+                "{} of {} clients wait{cause}",
+                stalled.len(),
+                state.watches.len()
+            ),
         }
     }
 }
 
-/// Runs the check, and writes a line for each fault and then the account to `out`. `options` must have passed
-/// [`Options::checked`]. SIGINT, SIGTERM and SIGHUP end the run early and in good order; a second
-/// signal also ends the wait for missing messages.
+/// Runs the check, and writes a line for each fault and then the account to `out`. `options` must
+/// have passed [`Options::checked`]. SIGINT, SIGTERM and SIGHUP end the run early and in good
+/// order; a second signal also ends the wait for missing messages.
 ///
-/// Fails with [`Error::Violations`] if the broker broke a guarantee, and with [`Error::Stalled`] if clients do not go
-/// on within `--stall` seconds after a fault was repaired.
+/// Fails with [`Error::Violations`] if the broker broke a guarantee, and with [`Error::Stalled`] if
+/// clients do not go on within `--stall` seconds after a fault was repaired.
 pub fn run(options: Options, out: &mut impl Write) -> Result<(), Error> {
     let runtime = super::runtime(options.threads)?;
-    let message_groups = options.keys.filter(|_| options.message_groups).map_or(0, u64::from);
-    let state = Mutex::new(State { history: History { message_groups, ..History::default() }, ..State::default() });
+    let message_groups = options
+        .keys
+        .filter(|_| options.message_groups)
+        .map_or(0, u64::from);
+    let state = Mutex::new(State {
+        history: History {
+            message_groups,
+            ..History::default()
+        },
+        ..State::default()
+    });
     runtime.block_on(perform(&Arc::new(Shared { options, state }), out))
 }
 
 async fn perform(shared: &Arc<Shared>, out: &mut impl Write) -> Result<(), Error> {
     let options = &shared.options;
-    for kind in [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()] {
+    for kind in [
+        SignalKind::interrupt(),
+        SignalKind::terminate(),
+        SignalKind::hangup(),
+    ] {
         let (mut signal, shared) = (signal(kind)?, shared.clone());
         tokio::spawn(async move {
             while signal.recv().await.is_some() {
@@ -131,7 +161,11 @@ async fn perform(shared: &Arc<Shared>, out: &mut impl Write) -> Result<(), Error
             }
         });
     }
-    if options.is_mqtt() { mqtt::declare(options).await } else { declare(options).await }?;
+    if options.is_mqtt() {
+        mqtt::declare(options).await
+    } else {
+        declare(options).await
+    }?;
     let mut clients = JoinSet::new();
     for index in 0..options.publishers + options.consumers {
         shared.state().watches.push(Watch::new());
@@ -143,12 +177,16 @@ async fn perform(shared: &Arc<Shared>, out: &mut impl Write) -> Result<(), Error
         _ = shared.until(Duration::MAX, |state| state.signals > 1) => Err(Error::Interrupted),
     };
     clients.shutdown().await;
-    let deleted = if options.delete { clean_up(options).await } else { Ok(()) };
+    let deleted = if options.delete {
+        clean_up(options).await
+    } else {
+        Ok(())
+    };
     worked.and(accounted).and(deleted)
 }
 
-/// Declares each queue through another node, because brokers place a queue's leader where it is declared. A node may
-/// have yet to join.
+/// Declares each queue through another node, because brokers place a queue's leader where it is
+/// declared. A node may have yet to join.
 async fn declare(options: &Options) -> Result<(), Error> {
     for (queue, uri) in (0..options.queues).zip(options.uri.iter().cycle()) {
         let mut control = match open(uri, options.stall(), 0).await {
@@ -164,12 +202,17 @@ async fn declare(options: &Options) -> Result<(), Error> {
     Ok(())
 }
 
-/// Lets the clients work for `--seconds`, with one fault after the other. The first fault is never left out.
+/// Lets the clients work for `--seconds`, with one fault after the other. The first fault is never
+/// left out.
 async fn work(shared: &Shared, out: &mut impl Write) -> Result<(), Error> {
     let options = &shared.options;
     let (began, length) = (Instant::now(), Duration::from_secs_f64(options.seconds));
     let (faults, _) = options.fault.as_chunks::<3>();
-    let width = faults.iter().map(|[name, ..]| name.chars().count()).max().unwrap_or(0);
+    let width = faults
+        .iter()
+        .map(|[name, ..]| name.chars().count())
+        .max()
+        .unwrap_or(0);
     for (count, [name, cause, repair]) in (1..).zip(faults.iter().cycle()) {
         shared.clients_go_on(options.stall()).await?;
         if shared.state().is_ending {
@@ -184,7 +227,11 @@ async fn work(shared: &Shared, out: &mut impl Write) -> Result<(), Error> {
         }
         caused.and(shell(repair).await)?;
         let went_on = shared.clients_go_on(options.stall()).await;
-        writeln!(out, "{at_s:>4} s  {name:<width$}  {}", pauses(&shared.state().watches))?;
+        writeln!(
+            out,
+            "{at_s:>4} s  {name:<width$}  {}",
+            pauses(&shared.state().watches)
+        )?;
         went_on?;
         if (options.once && count == faults.len()) || (!options.once && began.elapsed() >= length) {
             return Ok(());
@@ -196,19 +243,30 @@ async fn work(shared: &Shared, out: &mut impl Write) -> Result<(), Error> {
     shared.clients_go_on(options.stall()).await
 }
 
-/// Describes the longest pause of the clients that kept their connection, and of those that lost it.
+/// Describes the longest pause of the clients that kept their connection, and of those that lost
+/// it.
 fn pauses(watches: &[Watch]) -> String {
     let parts = [(false, "stayed connected"), (true, "reconnected")].map(|(has_failed, what)| {
-        let group = || watches.iter().filter(|watch| watch.error.is_some() == has_failed);
+        let group = || {
+            watches
+                .iter()
+                .filter(|watch| watch.error.is_some() == has_failed)
+        };
         let longest = group().map(Watch::longest_pause).max()?;
         let seconds = longest.as_secs_f64();
-        Some(format!("{seconds:.2} s for {} clients that {what}", group().count()))
+        Some(format!(
+            "{seconds:.2} s for {} clients that {what}",
+            group().count()
+        ))
     });
-    format!("pause {}", parts.into_iter().flatten().collect::<Vec<_>>().join(", "))
+    format!(
+        "pause {}",
+        parts.into_iter().flatten().collect::<Vec<_>>().join(", ")
+    )
 }
 
-/// Stops the publishers, waits for the consumers, and prints the account. A confirmed message counts as lost if it has
-/// not arrived when nothing has been delivered for `--stall` seconds.
+/// Stops the publishers, waits for the consumers, and prints the account. A confirmed message
+/// counts as lost if it has not arrived when nothing has been delivered for `--stall` seconds.
 async fn finish(shared: &Shared, out: &mut impl Write) -> Result<(), Error> {
     let (options, stall) = (&shared.options, shared.options.stall());
     shared.state().is_ending = true;
@@ -232,8 +290,11 @@ async fn finish(shared: &Shared, out: &mut impl Write) -> Result<(), Error> {
         return Err(Error::SessionsLost(sessions));
     }
     if account.lost() > 0 && !options.is_mqtt() {
-        let ready =
-            async { Ok::<_, Error>(topology::declare_queues(&mut connect(options).await?, options, true).await?) };
+        let ready = async {
+            Ok::<_, Error>(
+                topology::declare_queues(&mut connect(options).await?, options, true).await?,
+            )
+        };
         match ready.await {
             Ok(0) => {}
             Ok(ready) => return Err(Error::Undelivered(format!("{ready} wait in the queues"))),
@@ -249,7 +310,10 @@ async fn finish(shared: &Shared, out: &mut impl Write) -> Result<(), Error> {
 
 async fn clean_up(options: &Options) -> Result<(), Error> {
     if options.is_mqtt() {
-        return at_any_node(options, async |uri| crate::mqtt::delete_sessions(options, uri).await).await;
+        return at_any_node(options, async |uri| {
+            crate::mqtt::delete_sessions(options, uri).await
+        })
+        .await;
     }
     let mut control = connect(options).await?;
     topology::delete(&mut control, options).await?;
@@ -260,7 +324,8 @@ async fn connect(options: &Options) -> Result<Connection, Error> {
     at_any_node(options, async |uri| open(uri, options.stall(), 0).await).await
 }
 
-/// Runs a shell command in a process group of its own, so that Ctrl-C does not interrupt it half-way.
+/// Runs a shell command in a process group of its own, so that Ctrl-C does not interrupt it
+/// half-way.
 async fn shell(command: &str) -> Result<(), Error> {
     let mut shell = Command::new("sh");
     shell.args(["-c", command]).process_group(0);

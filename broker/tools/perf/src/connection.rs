@@ -32,13 +32,25 @@ pub(super) const GOODBYE: &str = "Goodbye";
 /// A task's stop signal. Dropping the sender triggers it.
 pub(super) type Stop = oneshot::Receiver<()>;
 
-/// Opens the socket, and sends nothing. AMQP 1.0 uses only the socket and the limits of the connection.
+/// Opens the socket, and sends nothing. AMQP 1.0 uses only the socket and the limits of the
+/// connection.
 pub(super) async fn connect(uri: &Uri, call_timeout: Duration) -> Result<Connection, Error> {
-    let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect((uri.host.as_str(), uri.port))).await;
+    let stream = timeout(
+        CONNECT_TIMEOUT,
+        TcpStream::connect((uri.host.as_str(), uri.port)),
+    )
+    .await;
     let stream = stream.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
-    let stream = stream.map_err(|source| Error::Connect { address: uri.address(), source })?;
+    let stream = stream.map_err(|source| Error::Connect {
+        address: uri.address(),
+        source,
+    })?;
     stream.set_nodelay(true)?;
-    let stream: Box<dyn Stream> = if uri.is_tls { secure(uri, stream).await? } else { Box::new(stream) };
+    let stream: Box<dyn Stream> = if uri.is_tls {
+        secure(uri, stream).await?
+    } else {
+        Box::new(stream)
+    };
     let mut socket = Socket::new(stream, uri.address());
     socket.set_input_bytes(2 * FRAME_MAX as usize);
     socket.reuses_output = true;
@@ -46,15 +58,26 @@ pub(super) async fn connect(uri: &Uri, call_timeout: Duration) -> Result<Connect
 }
 
 async fn secure(uri: &Uri, stream: TcpStream) -> Result<Box<dyn Stream>, Error> {
-    let settings = Settings::verifying().with_query(&uri.query).map_err(Error::Usage)?;
-    let credentials = Credentials::read_for_client(settings).map_err(|error| Error::Usage(error.to_string()))?;
+    let settings = Settings::verifying()
+        .with_query(&uri.query)
+        .map_err(Error::Usage)?;
+    let credentials =
+        Credentials::read_for_client(settings).map_err(|error| Error::Usage(error.to_string()))?;
     let stream = timeout(CONNECT_TIMEOUT, credentials.connect(&uri.host, stream)).await;
     let stream = stream.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
-    Ok(Box::new(stream.map_err(|source| Error::Connect { address: uri.address(), source })?))
+    Ok(Box::new(stream.map_err(|source| Error::Connect {
+        address: uri.address(),
+        source,
+    })?))
 }
 
-/// Connects, logs in with PLAIN and opens the channel. With a `heartbeat_s` of 0, messages are the only traffic.
-pub(super) async fn open(uri: &Uri, call_timeout: Duration, heartbeat_s: u16) -> Result<Connection, Error> {
+/// Connects, logs in with PLAIN and opens the channel. With a `heartbeat_s` of 0, messages are the
+/// only traffic.
+pub(super) async fn open(
+    uri: &Uri,
+    call_timeout: Duration,
+    heartbeat_s: u16,
+) -> Result<Connection, Error> {
     let mut connection = connect(uri, call_timeout).await?;
     connection.on_notice = |connection, notice| match notice {
         &Method::ChannelFlow { active } => connection.send(&Method::ChannelFlowOk { active }),
@@ -62,10 +85,24 @@ pub(super) async fn open(uri: &Uri, call_timeout: Duration, heartbeat_s: u16) ->
         _ => eprintln!("The server lets publishers go on"),
     };
     connection.greet().await?;
-    let tuning = Tuning { channel_max: 0, frame_max: FRAME_MAX_MAX, heartbeat_s };
-    connection.log_in(uri, &["PLAIN"], client_properties("warren-perf", None, &CAPABILITIES), tuning).await?;
-    let virtual_host = ShortStr::new(&uri.vhost).map_err(|error| Error::Usage(error.to_string()))?;
-    connection.call(&Method::ConnectionOpen { virtual_host }).await?;
+    let tuning = Tuning {
+        channel_max: 0,
+        frame_max: FRAME_MAX_MAX,
+        heartbeat_s,
+    };
+    connection
+        .log_in(
+            uri,
+            &["PLAIN"],
+            client_properties("warren-perf", None, &CAPABILITIES),
+            tuning,
+        )
+        .await?;
+    let virtual_host =
+        ShortStr::new(&uri.vhost).map_err(|error| Error::Usage(error.to_string()))?;
+    connection
+        .call(&Method::ConnectionOpen { virtual_host })
+        .await?;
     connection.call(&Method::ChannelOpen {}).await?;
     connection.start_heartbeats();
     Ok(connection)

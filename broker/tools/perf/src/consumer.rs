@@ -20,7 +20,8 @@ pub(super) struct Consumer {
     /// How many messages each acknowledgement covers.
     ack_every: u32,
     no_ack: bool,
-    /// The latest delivery's tag and timestamp, and the number of deliveries since the last acknowledgement.
+    /// The latest delivery's tag and timestamp, and the number of deliveries since the last
+    /// acknowledgement.
     tag: u64,
     stamp: u64,
     unacked: u32,
@@ -63,7 +64,8 @@ impl Receiver {
         Ok((connection, receiver.map(Self::Amqp10)))
     }
 
-    /// The tag of the next complete delivery, and whether it is a redelivery. Calls `on_body` when a body begins.
+    /// The tag of the next complete delivery, and whether it is a redelivery. Calls `on_body` when
+    /// a body begins.
     pub(super) fn next_delivery(
         &mut self,
         socket: &mut Socket,
@@ -71,8 +73,12 @@ impl Receiver {
     ) -> Result<Option<(u64, bool)>, Error> {
         match self {
             Self::Amqp10(receiver) => receiver.next_delivery(socket, on_body),
-            Self::Stomp(client) => Ok(client.next_delivery(socket, on_body)?.map(|is_redelivered| (0, is_redelivered))),
-            Self::Stream(client) => Ok(client.next_delivery(socket, on_body)?.then_some((0, false))),
+            Self::Stomp(client) => Ok(client
+                .next_delivery(socket, on_body)?
+                .map(|is_redelivered| (0, is_redelivered))),
+            Self::Stream(client) => {
+                Ok(client.next_delivery(socket, on_body)?.then_some((0, false)))
+            }
         }
     }
 
@@ -104,7 +110,10 @@ impl Receiver {
 impl Consumer {
     /// Connects consumer number `index`. Its first request leaves in [`Consumer::run`].
     pub(super) async fn open(options: &Options, index: u32) -> Result<Self, Error> {
-        let (uri, queues) = (options.uri_of(options.publishers + index), options.queues_of(index, options.consumers));
+        let (uri, queues) = (
+            options.uri_of(options.publishers + index),
+            options.queues_of(index, options.consumers),
+        );
         let (mut connection, receiver) = if options.protocol != Protocol::Amqp091 {
             Receiver::open(uri, options, &queues).await?
         } else {
@@ -113,27 +122,62 @@ impl Consumer {
         if receiver.is_none() && options.prefetch > 0 {
             connection.call(&qos(options.prefetch)).await?;
         }
-        // The replies are interleaved with the first deliveries, so the consumer's task awaits them.
-        let pending_consumes = if receiver.is_some() || options.get { 0 } else { queues.len() };
-        queues[..pending_consumes].iter().for_each(|queue| connection.send(&consume(options, *queue)));
+        // The replies are interleaved with the first deliveries, so the consumer's task awaits
+        // them.
+        let pending_consumes = if receiver.is_some() || options.get {
+            0
+        } else {
+            queues.len()
+        };
+        queues[..pending_consumes]
+            .iter()
+            .for_each(|queue| connection.send(&consume(options, *queue)));
         // In calls, each of the two consumers publishes to the other's queue.
-        let message = || Template::new(options, options.queue_name(1 - index), connection.tuning.frame_max);
+        let message = || {
+            Template::new(
+                options,
+                options.queue_name(1 - index),
+                connection.tuning.frame_max,
+            )
+        };
         let role = match index {
             0 if options.calls => Role::Service(message()),
             _ if options.calls => Role::Caller(message()),
-            _ if options.get => Role::Getter(Method::BasicGet { queue: options.queue_name(0), no_ack: false }),
+            _ if options.get => Role::Getter(Method::BasicGet {
+                queue: options.queue_name(0),
+                no_ack: false,
+            }),
             _ => Role::Worker,
         };
-        let Options { ack_every, no_ack, .. } = *options;
-        Ok(Self { connection, receiver, pending_consumes, role, ack_every, no_ack, tag: 0, stamp: 0, unacked: 0 })
+        let Options {
+            ack_every, no_ack, ..
+        } = *options;
+        Ok(Self {
+            connection,
+            receiver,
+            pending_consumes,
+            role,
+            ack_every,
+            no_ack,
+            tag: 0,
+            stamp: 0,
+            unacked: 0,
+        })
     }
 
-    /// Consumes until told to stop, then acknowledges the remaining deliveries. Drops `ready` when the server has
-    /// accepted every `basic.consume`.
-    pub(super) async fn run(mut self, meter: Meter, ready: oneshot::Sender<()>, mut stop: Stop) -> Result<(), Error> {
+    /// Consumes until told to stop, then acknowledges the remaining deliveries. Drops `ready` when
+    /// the server has accepted every `basic.consume`.
+    pub(super) async fn run(
+        mut self,
+        meter: Meter,
+        ready: oneshot::Sender<()>,
+        mut stop: Stop,
+    ) -> Result<(), Error> {
         let mut ready = Some(ready);
         match &self.role {
-            Role::Caller(request) => _ = request.put(&mut self.connection.socket.output, now_ns(), 0),
+            Role::Caller(request) => {
+                _ = request.put(&mut self.connection.socket.output, now_ns(), 0)
+            }
             Role::Getter(get) => self.connection.send(get),
             Role::Service(_) | Role::Worker => {}
         }
@@ -149,15 +193,28 @@ impl Consumer {
         }
     }
 
-    fn read(&mut self, MetricGroup { totals, deliver_latencies, .. }: &mut MetricGroup) -> Result<(), Error> {
+    fn read(
+        &mut self,
+        MetricGroup {
+            totals,
+            deliver_latencies,
+            ..
+        }: &mut MetricGroup,
+    ) -> Result<(), Error> {
         let now = now_ns();
-        while let Some((tag, redelivered)) = self.next_delivery(|stamp| deliver_latencies.record(stamp, now))? {
+        while let Some((tag, redelivered)) =
+            self.next_delivery(|stamp| deliver_latencies.record(stamp, now))?
+        {
             totals.consumed.add(1, now);
             totals.redelivered.add(redelivered.into(), now);
             (self.tag, self.unacked) = (tag, self.unacked + 1);
             match &self.role {
-                Role::Service(reply) => _ = reply.put(&mut self.connection.socket.output, self.stamp, tag),
-                Role::Caller(request) => _ = request.put(&mut self.connection.socket.output, now_ns(), tag),
+                Role::Service(reply) => {
+                    _ = reply.put(&mut self.connection.socket.output, self.stamp, tag)
+                }
+                Role::Caller(request) => {
+                    _ = request.put(&mut self.connection.socket.output, now_ns(), tag)
+                }
                 Role::Getter(_) | Role::Worker => {}
             }
             if self.unacked >= self.ack_every {
@@ -172,18 +229,34 @@ impl Consumer {
         Ok(())
     }
 
-    /// The tag of the next complete delivery, and whether it is a redelivery. Calls `on_stamp` when a body begins.
-    fn next_delivery(&mut self, mut on_stamp: impl FnMut(u64)) -> Result<Option<(u64, bool)>, Error> {
+    /// The tag of the next complete delivery, and whether it is a redelivery. Calls `on_stamp` when
+    /// a body begins.
+    fn next_delivery(
+        &mut self,
+        mut on_stamp: impl FnMut(u64),
+    ) -> Result<Option<(u64, bool)>, Error> {
         if let Some(receiver) = &mut self.receiver {
-            return receiver
-                .next_delivery(&mut self.connection.socket, |body| stamp_of(body).into_iter().for_each(&mut on_stamp));
+            return receiver.next_delivery(&mut self.connection.socket, |body| {
+                stamp_of(body).into_iter().for_each(&mut on_stamp)
+            });
         }
         while let Some(event) = self.connection.next_event()? {
             match event {
-                Event::BodyStart(start) => self.stamp = stamp_of(&start).inspect(|stamp| on_stamp(*stamp)).unwrap_or(0),
-                Event::Message => return Ok(Some((self.connection.message.tag, self.connection.message.redelivered))),
+                Event::BodyStart(start) => {
+                    self.stamp = stamp_of(&start)
+                        .inspect(|stamp| on_stamp(*stamp))
+                        .unwrap_or(0)
+                }
+                Event::Message => {
+                    return Ok(Some((
+                        self.connection.message.tag,
+                        self.connection.message.redelivered,
+                    )));
+                }
                 Event::Reply(reply) => match *reply {
-                    Method::BasicConsumeOk { .. } => self.pending_consumes = self.pending_consumes.saturating_sub(1),
+                    Method::BasicConsumeOk { .. } => {
+                        self.pending_consumes = self.pending_consumes.saturating_sub(1)
+                    }
                     Method::BasicGetEmpty {} => {}
                     other => return Err(unexpected(other.name())),
                 },
@@ -198,7 +271,10 @@ impl Consumer {
         match &mut self.receiver {
             _ if count == 0 || self.no_ack => {}
             Some(receiver) => receiver.acknowledge(&mut self.connection.socket, self.tag, count),
-            None => self.connection.send(&Method::BasicAck { delivery_tag: self.tag, multiple: self.ack_every > 1 }),
+            None => self.connection.send(&Method::BasicAck {
+                delivery_tag: self.tag,
+                multiple: self.ack_every > 1,
+            }),
         }
     }
 }

@@ -1,11 +1,12 @@
-//! `--fleet`: many idle MQTT devices with clean sessions, which move to the other nodes when theirs dies.
+//! `--fleet`: many idle MQTT devices with clean sessions, which move to the other nodes when theirs
+//! dies.
 //!
 //! ```text
 //! all devices connect and subscribe at once -> a broadcast must reach each -> idle until one loses its connection -> again
 //! ```
 //!
-//! Several processes can share a fleet: client ids contain the process id, and each process awaits only its own
-//! broadcasts.
+//! Several processes can share a fleet: client ids contain the process id, and each process awaits
+//! only its own broadcasts.
 
 use std::io::{self, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -28,7 +29,8 @@ const KEEP_ALIVE_S: u16 = 60;
 const RETRY_MIN: Duration = Duration::from_millis(250);
 const RETRY_MAX: Duration = Duration::from_secs(4);
 
-/// An address has fewer than 30,000 ephemeral ports, and Linux is slow to find one when most are taken.
+/// An address has fewer than 30,000 ephemeral ports, and Linux is slow to find one when most are
+/// taken.
 const DEVICES_PER_ADDRESS: u32 = 1000;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -55,18 +57,32 @@ struct State {
     reached: u32,
 }
 
-/// Runs a fleet of `size` devices for `--seconds` after its first wave, or until SIGINT or SIGTERM, and writes a line for
-/// each wave to `out`. Fails if a wave or its broadcast is not complete at the end, or stalls.
+/// Runs a fleet of `size` devices for `--seconds` after its first wave, or until SIGINT or SIGTERM,
+/// and writes a line for each wave to `out`. Fails if a wave or its broadcast is not complete at
+/// the end, or stalls.
 pub fn run(options: Options, size: u32, out: &mut impl Write) -> Result<(), Error> {
     super::runtime(options.threads)?.block_on(async {
         let mut addresses = Vec::new();
         for uri in &options.uri {
-            let found = lookup_host(uri.address()).await?.min_by_key(SocketAddr::is_ipv6);
+            let found = lookup_host(uri.address())
+                .await?
+                .min_by_key(SocketAddr::is_ipv6);
             addresses.push(found.ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))?);
         }
-        let state = Mutex::new(State { began: Some(Instant::now()), ..State::default() });
-        let fleet = Arc::new(Fleet { options, size, addresses, state });
-        let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+        let state = Mutex::new(State {
+            began: Some(Instant::now()),
+            ..State::default()
+        });
+        let fleet = Arc::new(Fleet {
+            options,
+            size,
+            addresses,
+            state,
+        });
+        let (mut interrupt, mut terminate) = (
+            signal(SignalKind::interrupt())?,
+            signal(SignalKind::terminate())?,
+        );
         (0..size).for_each(|number| drop(tokio::spawn(fleet.clone().device(number))));
         tokio::select! {
             watched = fleet.watch(out) => return watched,
@@ -74,7 +90,11 @@ pub fn run(options: Options, size: u32, out: &mut impl Write) -> Result<(), Erro
             _ = terminate.recv() => {}
         }
         let state = fleet.state();
-        if state.subscribed.min(state.reached) < size { Err(Error::Incomplete(fleet.describe(&state))) } else { Ok(()) }
+        if state.subscribed.min(state.reached) < size {
+            Err(Error::Incomplete(fleet.describe(&state)))
+        } else {
+            Ok(())
+        }
     })
 }
 
@@ -88,23 +108,55 @@ impl Fleet {
         for wave in 1.. {
             self.until_all(|state| state.subscribed).await?;
             let (began, arrivals, failures, error) = {
-                let State { began, arrivals, failures, error, broadcast, reached, .. } = &mut *self.state();
+                let State {
+                    began,
+                    arrivals,
+                    failures,
+                    error,
+                    broadcast,
+                    reached,
+                    ..
+                } = &mut *self.state();
                 (*broadcast, *reached) = (format!("{} {wave}", std::process::id()), 0);
-                (began.take(), std::mem::take(arrivals), std::mem::take(failures), error.take())
+                (
+                    began.take(),
+                    std::mem::take(arrivals),
+                    std::mem::take(failures),
+                    error.take(),
+                )
             };
             let seconds = began.map_or(0.0, |began| began.elapsed().as_secs_f64());
-            write!(out, "wave {wave}: {} devices subscribed in {seconds:.2} s", grouped(arrivals))?;
-            let error = error.map(|error| format!(" (the last error: {error})")).unwrap_or_default();
+            write!(
+                out,
+                "wave {wave}: {} devices subscribed in {seconds:.2} s",
+                grouped(arrivals)
+            )?;
+            let error = error
+                .map(|error| format!(" (the last error: {error})"))
+                .unwrap_or_default();
             writeln!(out, ", after {} failed attempts{error}", grouped(failures))?;
 
             let (_publisher, sent) = (self.broadcast().await?, Instant::now());
-            // A device that loses its connection may miss the broadcast. The next wave has another one.
-            self.until_all(|state| if state.began.is_some() { self.size } else { state.reached }).await?;
+            // A device that loses its connection may miss the broadcast. The next wave has another
+            // one.
+            self.until_all(|state| {
+                if state.began.is_some() {
+                    self.size
+                } else {
+                    state.reached
+                }
+            })
+            .await?;
             if self.state().reached >= self.size {
                 let (all, seconds) = (grouped(self.size.into()), sent.elapsed().as_secs_f64());
-                writeln!(out, "wave {wave}: a broadcast reached all {all} devices in {seconds:.2} s")?;
+                writeln!(
+                    out,
+                    "wave {wave}: a broadcast reached all {all} devices in {seconds:.2} s"
+                )?;
             }
-            let end = *end.get_or_insert_with(|| Instant::now() + Duration::from_secs_f64(self.options.seconds));
+            let end = *end.get_or_insert_with(|| {
+                Instant::now() + Duration::from_secs_f64(self.options.seconds)
+            });
             while self.state().began.is_none() {
                 if Instant::now() >= end {
                     return Ok(());
@@ -115,7 +167,8 @@ impl Fleet {
         Ok(())
     }
 
-    /// Waits until `count` is that of all devices. Fails if it reaches no new high for `--stall` seconds.
+    /// Waits until `count` is that of all devices. Fails if it reaches no new high for `--stall`
+    /// seconds.
     async fn until_all(&self, count: impl Fn(&State) -> u32) -> Result<(), Error> {
         let (mut lowest, mut highest, mut moved) = (u32::MAX, 0, Instant::now());
         loop {
@@ -125,28 +178,52 @@ impl Fleet {
             } else if count < lowest || count > highest {
                 (lowest, highest, moved) = (lowest.min(count), count, Instant::now());
             } else if moved.elapsed() > self.options.stall() {
-                return Err(Error::Stalled { seconds: self.options.stall, waiting: self.describe(&self.state()) });
+                return Err(Error::Stalled {
+                    seconds: self.options.stall,
+                    waiting: self.describe(&self.state()),
+                });
             }
             sleep(POLL_INTERVAL).await;
         }
     }
 
-    fn describe(&self, State { subscribed, reached, error, .. }: &State) -> String {
-        let error = error.as_ref().map(|error| format!("; the last error of one: {error}")).unwrap_or_default();
-        format!("of {} devices, {subscribed} are subscribed and {reached} have the last broadcast{error}", self.size)
+    fn describe(
+        &self,
+        State {
+            subscribed,
+            reached,
+            error,
+            ..
+        }: &State,
+    ) -> String {
+        let error = error
+            .as_ref()
+            .map(|error| format!("; the last error of one: {error}"))
+            .unwrap_or_default();
+        format!(
+            "of {} devices, {subscribed} are subscribed and {reached} have the last \
+             broadcast{error}",
+            self.size
+        )
     }
 
     fn common_topic(&self) -> String {
         format!("{}/all", self.options.queue_prefix)
     }
 
-    /// Publishes to the common topic through the first node that accepts a connection, which is returned.
+    /// Publishes to the common topic through the first node that accepts a connection, which is
+    /// returned.
     async fn broadcast(&self) -> Result<Socket, Error> {
         let mut client = self.client(self.size);
         let connection = at_any_node(&self.options, async |uri| client.open(uri).await).await?;
         let (mut socket, payload) = (connection.socket, self.state().broadcast.clone().into());
-        let publish =
-            Publish { topic: self.common_topic(), qos: Qos::AtLeastOnce, id: 1, payload, ..Publish::default() };
+        let publish = Publish {
+            topic: self.common_topic(),
+            qos: Qos::AtLeastOnce,
+            id: 1,
+            payload,
+            ..Publish::default()
+        };
         Packet::Publish(publish).encode(client.connect.version, &mut socket.output);
         while !socket.is_flushed() {
             socket.turn().await?;
@@ -163,13 +240,25 @@ impl Fleet {
 
     async fn open(&self, client: &mut Client, number: u32, node: usize) -> Result<Socket, Error> {
         let (address, uri) = (self.addresses[node], &self.options.uri[node]);
-        let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+        let socket = if address.is_ipv4() {
+            TcpSocket::new_v4()
+        } else {
+            TcpSocket::new_v6()
+        }?;
         if matches!(address.ip(), IpAddr::V4(ip) if ip.is_loopback()) {
-            let source = Ipv4Addr::from_bits(Ipv4Addr::new(127, 1, 0, 1).to_bits() + number / DEVICES_PER_ADDRESS);
+            let source = Ipv4Addr::from_bits(
+                Ipv4Addr::new(127, 1, 0, 1).to_bits() + number / DEVICES_PER_ADDRESS,
+            );
             socket.bind((source, 0).into())?;
         }
-        let stream = timeout(client.call_timeout, socket.connect(address)).await.map_err(io::Error::from).flatten();
-        let stream = stream.map_err(|source| Error::Connect { address: uri.address(), source })?;
+        let stream = timeout(client.call_timeout, socket.connect(address))
+            .await
+            .map_err(io::Error::from)
+            .flatten();
+        let stream = stream.map_err(|source| Error::Connect {
+            address: uri.address(),
+            source,
+        })?;
         stream.set_nodelay(true)?;
         let mut socket = Socket::new(Box::new(stream), uri.address());
         client.log_in(&mut socket, uri).await?;
@@ -183,7 +272,9 @@ impl Fleet {
         let jitter = (f64::from(number) * std::f64::consts::LN_2).fract();
         for step in number as usize / nodes.. {
             let mut has_subscribed = false;
-            let Err(error) = self.serve(&mut client, number, node, &mut has_subscribed).await;
+            let Err(error) = self
+                .serve(&mut client, number, node, &mut has_subscribed)
+                .await;
             {
                 let mut state = self.state();
                 state.began.get_or_insert_with(Instant::now);
@@ -209,11 +300,22 @@ impl Fleet {
         has_subscribed: &mut bool,
     ) -> Result<std::convert::Infallible, Error> {
         let mut socket = self.open(client, number, node).await?;
-        let own = format!("{}/device/{}", self.options.queue_prefix, client.connect.client_id);
-        client.subscribe(&mut socket, [own, self.common_topic()], self.options.qos(), |_, _| {}).await?;
+        let own = format!(
+            "{}/device/{}",
+            self.options.queue_prefix, client.connect.client_id
+        );
+        client
+            .subscribe(
+                &mut socket,
+                [own, self.common_topic()],
+                self.options.qos(),
+                |_, _| {},
+            )
+            .await?;
         {
             let state = &mut *self.state();
-            (state.subscribed, state.arrivals, *has_subscribed) = (state.subscribed + 1, state.arrivals + 1, true);
+            (state.subscribed, state.arrivals, *has_subscribed) =
+                (state.subscribed + 1, state.arrivals + 1, true);
         }
         let mut last = Vec::new();
         loop {

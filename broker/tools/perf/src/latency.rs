@@ -8,8 +8,8 @@ use serde::Serialize;
 /// The highest latency that is recorded. Longer ones are clamped to it.
 const MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// A histogram of microseconds with three significant digits. It grows on demand, so many connections need little
-/// memory.
+/// A histogram of microseconds with three significant digits. It grows on demand, so many
+/// connections need little memory.
 pub(super) struct Latencies {
     histogram: Histogram<u32>,
     /// The latencies of messages published before this time are not recorded.
@@ -18,21 +18,31 @@ pub(super) struct Latencies {
 
 impl Default for Latencies {
     fn default() -> Self {
-        Self { histogram: Histogram::new(3).expect("three digits are among those that it offers"), from_ns: u64::MAX }
+        Self {
+            histogram: Histogram::new(3).expect("three digits are among those that it offers"),
+            from_ns: u64::MAX,
+        }
     }
 }
 
 impl Latencies {
-    /// Records a latency. Ignores timestamps from before the measurement or from the future, as in foreign messages.
+    /// Records a latency. Ignores timestamps from before the measurement or from the future, as in
+    /// foreign messages.
     pub(super) fn record(&mut self, stamp: u64, now: u64) {
         if (self.from_ns..=now).contains(&stamp) {
-            let us = (now - stamp).div_ceil(1000).clamp(1, MAX.as_micros() as u64);
-            self.histogram.record(us).expect("it grows as far as needed");
+            let us = (now - stamp)
+                .div_ceil(1000)
+                .clamp(1, MAX.as_micros() as u64);
+            self.histogram
+                .record(us)
+                .expect("it grows as far as needed");
         }
     }
 
     pub(super) fn add(&mut self, other: &Self) {
-        self.histogram.add(&other.histogram).expect("it grows as far as needed");
+        self.histogram
+            .add(&other.histogram)
+            .expect("it grows as far as needed");
     }
 
     pub(super) fn summary(&self) -> Option<Summary> {

@@ -1,8 +1,9 @@
-//! A load generator for any AMQP 0-9-1 broker: `warren-perf`. Its publishers and consumers can also speak AMQP 1.0,
-//! MQTT, STOMP and the stream protocol.
+//! A load generator for any AMQP 0-9-1 broker: `warren-perf`. Its publishers and consumers can also
+//! speak AMQP 1.0, MQTT, STOMP and the stream protocol.
 //!
-//! It must cost much less per message than the broker it measures, so a publish is encoded once and only its
-//! timestamp and sequence number are updated, and [`warren_client`] parses frames in place.
+//! It must cost much less per message than the broker it measures, so a publish is encoded once and
+//! only its timestamp and sequence number are updated, and [`warren_client`] parses frames in
+//! place.
 //!
 //! ```text
 //! options -> run: declares, starts one task and one connection per publisher and per consumer
@@ -10,8 +11,8 @@
 //!              each counts into its own Meter; run reads them every second and at the end -> report
 //! ```
 //!
-//! With `--check` it does not measure, but accounts for every message while nodes fail: see [`check`]. With `--fleet` it
-//! plays many idle devices: see [`fleet`].
+//! With `--check` it does not measure, but accounts for every message while nodes fail: see
+//! [`check`]. With `--fleet` it plays many idle devices: see [`fleet`].
 //!
 //! It is independent of Warren and relies only on the protocol and RabbitMQ's documentation of it.
 
@@ -102,11 +103,15 @@ pub fn measure(options: &Options) -> Result<Report, Error> {
     runtime(options.threads)?.block_on(run::run(options))
 }
 
-/// Builds the tokio runtime. A single thread gets the current-thread runtime, which saves cross-thread wake-ups.
+/// Builds the tokio runtime. A single thread gets the current-thread runtime, which saves
+/// cross-thread wake-ups.
 fn runtime(threads: u32) -> io::Result<Runtime> {
     if threads == 1 {
         Builder::new_current_thread().enable_all().build()
     } else {
-        Builder::new_multi_thread().worker_threads(threads as usize).enable_all().build()
+        Builder::new_multi_thread()
+            .worker_threads(threads as usize)
+            .enable_all()
+            .build()
     }
 }

@@ -1,4 +1,5 @@
-//! Per-connection counters. The connection's task updates them once per batch, and the reporting task reads them.
+//! Per-connection counters. The connection's task updates them once per batch, and the reporting
+//! task reads them.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -9,7 +10,9 @@ use super::latency::Latencies;
 pub(super) fn now_ns() -> u64 {
     SystemTime::now()
         .duration_since(UNIX_EPOCH)
-        .map_or(0, |passed| u64::try_from(passed.as_nanos()).unwrap_or(u64::MAX))
+        .map_or(0, |passed| {
+            u64::try_from(passed.as_nanos()).unwrap_or(u64::MAX)
+        })
 }
 
 /// Clones share their metrics.
@@ -63,11 +66,14 @@ impl Totals {
     pub(super) fn of(meters: &[Meter]) -> Self {
         let mut sum = Self::default();
         for one in meters.iter().map(|meter| meter.lock().totals) {
-            sum.published.add(one.published.count, one.published.last_ns);
-            sum.confirmed.add(one.confirmed.count, one.confirmed.last_ns);
+            sum.published
+                .add(one.published.count, one.published.last_ns);
+            sum.confirmed
+                .add(one.confirmed.count, one.confirmed.last_ns);
             sum.nacked.add(one.nacked.count, one.nacked.last_ns);
             sum.consumed.add(one.consumed.count, one.consumed.last_ns);
-            sum.redelivered.add(one.redelivered.count, one.redelivered.last_ns);
+            sum.redelivered
+                .add(one.redelivered.count, one.redelivered.last_ns);
             sum.unconfirmed += one.unconfirmed;
             sum.disconnects += one.disconnects;
         }

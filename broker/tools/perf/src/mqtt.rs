@@ -1,4 +1,5 @@
-//! Clients that speak MQTT 3.1.1 or 5. Topics take the place of queues, and each subscriber of a topic gets its own copy.
+//! Clients that speak MQTT 3.1.1 or 5. Topics take the place of queues, and each subscriber of a
+//! topic gets its own copy.
 //!
 //! PUBLISH and its acknowledgements are written and parsed in place. All other packets go through
 //! [`warren_mqtt::codec`].
@@ -8,7 +9,9 @@ use std::{collections::BTreeSet, time::Duration};
 use bytes::BytesMut;
 use tokio::time::timeout;
 use warren_client::{Connection, Socket};
-use warren_mqtt::codec::{self as codec, Code, Connect, Packet, Properties, Publish, Qos, Version, kind, peek_len};
+use warren_mqtt::codec::{
+    self as codec, Code, Connect, Packet, Properties, Publish, Qos, Version, kind, peek_len,
+};
 
 use crate::template::{Template, filler};
 use crate::{Error, Options, connection::connect, unexpected, uri::Uri};
@@ -35,7 +38,8 @@ pub(super) struct Client {
 
 /// A packet that [`Client::next`] leaves to its caller.
 pub(super) enum Answer {
-    /// PUBACK, PUBREC or PUBCOMP: the packet's [`kind`], its packet id, and whether it reports success.
+    /// PUBACK, PUBREC or PUBCOMP: the packet's [`kind`], its packet id, and whether it reports
+    /// success.
     Ack(u8, u16, bool),
     Other(Box<Packet>),
 }
@@ -56,16 +60,31 @@ impl Client {
             ..Connect::default()
         };
         let unreleased = BTreeSet::new();
-        Self { connect, call_timeout: options.stall(), is_present: false, server_receive_max: u16::MAX, unreleased }
+        Self {
+            connect,
+            call_timeout: options.stall(),
+            is_present: false,
+            server_receive_max: u16::MAX,
+            unreleased,
+        }
     }
 
-    /// Deletes the session that an earlier run has left under this client id, if the client would resume it.
+    /// Deletes the session that an earlier run has left under this client id, if the client would
+    /// resume it.
     pub(super) async fn delete_session(&self, uri: &Uri) -> Result<(), Error> {
         if self.connect.clean_start {
             return Ok(());
         }
-        let connect = Connect { clean_start: true, properties: Properties::default(), ..self.connect.clone() };
-        let mut client = Self { connect, unreleased: BTreeSet::new(), ..*self };
+        let connect = Connect {
+            clean_start: true,
+            properties: Properties::default(),
+            ..self.connect.clone()
+        };
+        let mut client = Self {
+            connect,
+            unreleased: BTreeSet::new(),
+            ..*self
+        };
         let mut connection = client.open(uri).await?;
         close(&mut connection).await
     }
@@ -76,22 +95,48 @@ impl Client {
         Ok(connection)
     }
 
-    /// Sends CONNECT and waits for CONNACK. With a keep alive, the server is given up after it was silent for that long.
+    /// Sends CONNECT and waits for CONNACK. With a keep alive, the server is given up after it was
+    /// silent for that long.
     pub(super) async fn log_in(&mut self, socket: &mut Socket, uri: &Uri) -> Result<(), Error> {
-        let user = if uri.vhost == "/" { uri.user.clone() } else { format!("{}:{}", uri.vhost, uri.user) };
-        let (user, password) = uri.has_user.then(|| (user, uri.password.clone().into())).unzip();
-        let connect = Packet::Connect(Box::new(Connect { user, password, ..self.connect.clone() }));
-        let Packet::ConnAck { is_present, code, properties } = self.call(socket, &connect, |_, _| {}).await? else {
+        let user = if uri.vhost == "/" {
+            uri.user.clone()
+        } else {
+            format!("{}:{}", uri.vhost, uri.user)
+        };
+        let (user, password) = uri
+            .has_user
+            .then(|| (user, uri.password.clone().into()))
+            .unzip();
+        let connect = Packet::Connect(Box::new(Connect {
+            user,
+            password,
+            ..self.connect.clone()
+        }));
+        let Packet::ConnAck {
+            is_present,
+            code,
+            properties,
+        } = self.call(socket, &connect, |_, _| {}).await?
+        else {
             return Err(unexpected("a packet before CONNACK"));
         };
         if code.is_error() {
-            return Err(Error::Answered { packet: "CONNECT", code: code.0 });
+            return Err(Error::Answered {
+                packet: "CONNECT",
+                code: code.0,
+            });
         }
-        (self.is_present, self.server_receive_max) = (is_present, properties.receive_max.unwrap_or(u16::MAX));
+        (self.is_present, self.server_receive_max) =
+            (is_present, properties.receive_max.unwrap_or(u16::MAX));
         if !is_present {
             self.unreleased.clear();
         }
-        let time = Duration::from_secs(properties.server_keep_alive_s.unwrap_or(self.connect.keep_alive_s).into());
+        let time = Duration::from_secs(
+            properties
+                .server_keep_alive_s
+                .unwrap_or(self.connect.keep_alive_s)
+                .into(),
+        );
         if !time.is_zero() {
             socket.start_heartbeats(&PINGREQ, time / 2, Some(time));
         }
@@ -106,13 +151,30 @@ impl Client {
         qos: Qos,
         on_message: impl FnMut(&[u8], bool),
     ) -> Result<(), Error> {
-        let filters = filters.into_iter().map(|filter| (filter, codec::Options { qos, ..Default::default() }));
-        let subscribe = Packet::Subscribe { id: 1, subscription_id: None, filters: filters.collect() };
+        let filters = filters.into_iter().map(|filter| {
+            (
+                filter,
+                codec::Options {
+                    qos,
+                    ..Default::default()
+                },
+            )
+        });
+        let subscribe = Packet::Subscribe {
+            id: 1,
+            subscription_id: None,
+            filters: filters.collect(),
+        };
         let Packet::SubAck(_, codes) = self.call(socket, &subscribe, on_message).await? else {
             return Err(unexpected("a packet before SUBACK"));
         };
         let refusal = codes.into_iter().find(|code| code.0 != qos as u8);
-        refusal.map_or(Ok(()), |Code(code)| Err(Error::Answered { packet: "SUBSCRIBE", code }))
+        refusal.map_or(Ok(()), |Code(code)| {
+            Err(Error::Answered {
+                packet: "SUBSCRIBE",
+                code,
+            })
+        })
     }
 
     async fn call(
@@ -132,11 +194,14 @@ impl Client {
                 }
             }
         };
-        timeout(within, answer).await.map_err(|_| socket.silent(within))?
+        timeout(within, answer)
+            .await
+            .map_err(|_| socket.silent(within))?
     }
 
-    /// Handles what the socket has read, up to the next answer. Acknowledges each delivery, and tells `on_message` its
-    /// payload and whether it may have had it before: with QoS 2 it never may.
+    /// Handles what the socket has read, up to the next answer. Acknowledges each delivery, and
+    /// tells `on_message` its payload and whether it may have had it before: with QoS 2 it never
+    /// may.
     pub(super) fn next(
         &mut self,
         socket: &mut Socket,
@@ -156,7 +221,11 @@ impl Client {
                         on_message(payload, is_dup && qos < 2);
                     }
                     if qos > 0 {
-                        put_ack(socket, if qos == 1 { kind::PUBACK } else { kind::PUBREC }, id);
+                        put_ack(
+                            socket,
+                            if qos == 1 { kind::PUBACK } else { kind::PUBREC },
+                            id,
+                        );
                     }
                 }
                 kind::PUBREL => {
@@ -166,32 +235,55 @@ impl Client {
                 }
                 ack @ (kind::PUBACK | kind::PUBREC | kind::PUBCOMP) => {
                     let (id, rest) = split_u16(body).ok_or_else(short)?;
-                    return Ok(Some(Answer::Ack(ack, id, rest.first().is_none_or(|code| !Code(*code).is_error()))));
+                    return Ok(Some(Answer::Ack(
+                        ack,
+                        id,
+                        rest.first().is_none_or(|code| !Code(*code).is_error()),
+                    )));
                 }
-                _ => match Packet::decode(&mut BytesMut::from(packet), version)?.ok_or_else(short)? {
-                    Packet::PingResp => {}
-                    Packet::Disconnect(Code(code), Properties { reason, .. }) => {
-                        let reason = format!("{code:02X} {}", reason.unwrap_or_default());
-                        return Err(Error::Ended { what: "connection", reason });
+                _ => {
+                    match Packet::decode(&mut BytesMut::from(packet), version)?.ok_or_else(short)? {
+                        Packet::PingResp => {}
+                        Packet::Disconnect(Code(code), Properties { reason, .. }) => {
+                            let reason = format!("{code:02X} {}", reason.unwrap_or_default());
+                            return Err(Error::Ended {
+                                what: "connection",
+                                reason,
+                            });
+                        }
+                        other => return Ok(Some(Answer::Other(Box::new(other)))),
                     }
-                    other => return Ok(Some(Answer::Other(Box::new(other)))),
-                },
+                }
             }
         }
         Ok(None)
     }
 
     /// [`Client::next`] for a client that awaits no answer.
-    pub(super) fn receive(&mut self, socket: &mut Socket, on_message: impl FnMut(&[u8], bool)) -> Result<(), Error> {
-        self.next(socket, on_message)?.map_or(Ok(()), |_| Err(unexpected("a packet")))
+    pub(super) fn receive(
+        &mut self,
+        socket: &mut Socket,
+        on_message: impl FnMut(&[u8], bool),
+    ) -> Result<(), Error> {
+        self.next(socket, on_message)?
+            .map_or(Ok(()), |_| Err(unexpected("a packet")))
     }
 }
 
 /// Sends DISCONNECT, and waits until the server closes the connection.
-pub(super) async fn close(Connection { socket, call_timeout, .. }: &mut Connection) -> Result<(), Error> {
-    Packet::Disconnect(Code::SUCCESS, Properties::default()).encode(Version::V311, &mut socket.output);
+pub(super) async fn close(
+    Connection {
+        socket,
+        call_timeout,
+        ..
+    }: &mut Connection,
+) -> Result<(), Error> {
+    Packet::Disconnect(Code::SUCCESS, Properties::default())
+        .encode(Version::V311, &mut socket.output);
     let closed = async { while socket.turn().await.is_ok() {} };
-    Ok(timeout(*call_timeout, closed).await.map_err(|_| socket.silent(*call_timeout))?)
+    Ok(timeout(*call_timeout, closed)
+        .await
+        .map_err(|_| socket.silent(*call_timeout))?)
 }
 
 /// Deletes the persistent sessions of a run's publishers and consumers.
@@ -209,12 +301,19 @@ pub(super) fn topic(options: &Options, queue: u32) -> String {
 /// A PUBLISH whose copies get their packet ids from [`set_id`].
 pub(super) fn template(options: &Options, queue: u32) -> Template {
     let (mut packet, qos, payload) = (BytesMut::new(), options.qos(), filler(options.size).into());
-    let publish = Publish { topic: topic(options, queue), qos, id: (qos as u16).min(1), payload, ..Publish::default() };
+    let publish = Publish {
+        topic: topic(options, queue),
+        qos,
+        id: (qos as u16).min(1),
+        payload,
+        ..Publish::default()
+    };
     publish.encode(options.protocol.mqtt().unwrap_or_default(), &mut packet);
     Template::of(&packet, packet.len() - options.size, options.size)
 }
 
-/// Gives the copy of a template with QoS 1 or 2 the packet id of the message with this number, counted from 0.
+/// Gives the copy of a template with QoS 1 or 2 the packet id of the message with this number,
+/// counted from 0.
 pub(super) fn set_id(packet: &mut [u8], number: u64) {
     let topic = split_varint(&packet[1..]).and_then(|(_, body)| split_u16(body));
     let (topic_len, rest) = topic.expect("a template is a PUBLISH");
@@ -228,25 +327,42 @@ pub(super) fn id_of(number: u64) -> u16 {
 
 pub(super) fn put_ack(socket: &mut Socket, ack: u8, id: u16) {
     let ([high, low], flags) = (id.to_be_bytes(), if ack == kind::PUBREL { 2 } else { 0 });
-    socket.output.extend_from_slice(&[ack << 4 | flags, 2, high, low]);
+    socket
+        .output
+        .extend_from_slice(&[ack << 4 | flags, 2, high, low]);
 }
 
 /// The packet id and the payload of a PUBLISH without its fixed header.
 fn split_publish(body: &[u8], qos: u8, version: Version) -> Option<(u16, &[u8])> {
     let (topic_len, rest) = split_u16(body)?;
     let rest = rest.get(topic_len.into()..)?;
-    let (id, rest) = if qos == 0 { (0, rest) } else { split_u16(rest)? };
-    let (properties_len, rest) = if version == Version::V5 { split_varint(rest)? } else { (0, rest) };
+    let (id, rest) = if qos == 0 {
+        (0, rest)
+    } else {
+        split_u16(rest)?
+    };
+    let (properties_len, rest) = if version == Version::V5 {
+        split_varint(rest)?
+    } else {
+        (0, rest)
+    };
     Some((id, rest.get(properties_len..)?))
 }
 
 fn split_u16(bytes: &[u8]) -> Option<(u16, &[u8])> {
-    bytes.split_first_chunk().map(|(first, rest)| (u16::from_be_bytes(*first), rest))
+    bytes
+        .split_first_chunk()
+        .map(|(first, rest)| (u16::from_be_bytes(*first), rest))
 }
 
 fn split_varint(bytes: &[u8]) -> Option<(usize, &[u8])> {
     let (digits, rest) = bytes.split_at(bytes.iter().take(4).position(|byte| *byte < 0x80)? + 1);
-    Some((digits.iter().rfold(0, |sum, digit| sum << 7 | usize::from(digit & 0x7f)), rest))
+    Some((
+        digits
+            .iter()
+            .rfold(0, |sum, digit| sum << 7 | usize::from(digit & 0x7f)),
+        rest,
+    ))
 }
 
 #[cfg(test)]

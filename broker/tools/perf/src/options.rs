@@ -8,25 +8,28 @@ use warren_mqtt::codec::{Qos, Version};
 
 use super::{Error, uri::Uri};
 
-/// The bytes that the timestamp and sequence number take in a body. Shorter bodies carry no timestamp, so their
-/// publish-to-delivery latency is not measured.
+/// The bytes that the timestamp and sequence number take in a body. Shorter bodies carry no
+/// timestamp, so their publish-to-delivery latency is not measured.
 pub const STAMP_LEN: usize = 16;
 
 /// Generates load on an AMQP, MQTT or STOMP broker and reports throughput and latency.
 #[derive(Debug, Clone, Parser)]
 #[command(name = "warren-perf", version)]
 pub struct Options {
-    /// A broker, as amqp://…, amqps://…?cacertfile=FILE or mqtt://…; given several times, connections are spread over them in turn
+    /// A broker, as amqp://…, amqps://…?cacertfile=FILE or mqtt://…; given several times,
+    /// connections are spread over them in turn
     #[arg(long, value_name = "URI", default_value = "amqp://guest:guest@127.0.0.1:5672", value_parser = parse_uri)]
     pub uri: Vec<Uri>,
-    /// What publishers and consumers speak; queues are always declared and deleted over AMQP 0-9-1. With an mqtt:// URI
-    /// the default is mqtt5
+    /// What publishers and consumers speak; queues are always declared and deleted over AMQP 0-9-1.
+    /// With an mqtt:// URI the default is mqtt5
     #[arg(long, default_value = "amqp091")]
     pub protocol: Protocol,
-    /// The STOMP port of a broker, once for each --uri; publishers and consumers then speak STOMP, with receipts as confirms
+    /// The STOMP port of a broker, once for each --uri; publishers and consumers then speak STOMP,
+    /// with receipts as confirms
     #[arg(long, value_name = "PORT", conflicts_with_all = ["protocol", "get", "calls", "keys"])]
     pub stomp_port: Vec<u16>,
-    /// The same for the stream protocol, with --queue-type stream. Each publisher and each consumer has one stream
+    /// The same for the stream protocol, with --queue-type stream. Each publisher and each consumer
+    /// has one stream
     #[arg(long, value_name = "PORT", conflicts_with_all = ["protocol", "stomp_port", "get", "calls", "keys", "dead_letters"])]
     pub stream_port: Vec<u16>,
     /// The brokers as `--uri` names them. In `uri`, those ports replace theirs.
@@ -39,8 +42,8 @@ pub struct Options {
     /// Connections that consume
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub consumers: u32,
-    /// Number of queues; they are assigned round-robin to publishers and to consumers. With MQTT they are topics, and
-    /// each consumer of a topic gets all its messages
+    /// Number of queues; they are assigned round-robin to publishers and to consumers. With MQTT
+    /// they are topics, and each consumer of a topic gets all its messages
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub queues: u32,
     /// Queues are named PREFIX-1, PREFIX-2, ..., as are MQTT clients; topics are PREFIX/1, ...
@@ -61,20 +64,23 @@ pub struct Options {
     /// Publish to a topic exchange with N bindings, one of which takes each message
     #[arg(long, value_name = "N", conflicts_with = "fanout")]
     pub topic_bindings: Option<u32>,
-    /// Publish to queues with a length limit of 0, so that consumers get every message as a dead letter
+    /// Publish to queues with a length limit of 0, so that consumers get every message as a dead
+    /// letter
     #[arg(long, conflicts_with_all = ["fanout", "topic_bindings", "calls", "drain", "check"])]
     pub dead_letters: bool,
     /// Messages have the header `key`, with N values in turn
     #[arg(long, value_name = "N", conflicts_with_all = ["protocol", "calls"], value_parser = clap::value_parser!(u32).range(1..))]
     pub keys: Option<u32>,
-    /// The queues have a message group for each key, in strict order. With --check, that order is checked
+    /// The queues have a message group for each key, in strict order. With --check, that order is
+    /// checked
     #[arg(long, requires = "keys")]
     pub message_groups: bool,
-    /// Keep each key in order without message groups: a consistent hash exchange, and queues with a single active consumer
+    /// Keep each key in order without message groups: a consistent hash exchange, and queues with a
+    /// single active consumer
     #[arg(long, requires = "keys", conflicts_with_all = ["message_groups", "fanout", "topic_bindings", "dead_letters", "check"])]
     pub hashed: bool,
-    /// One client calls a service through a request queue and a reply queue, one call at a time and without confirms.
-    /// Replies count as consumed, and their delivery latency is the round trip
+    /// One client calls a service through a request queue and a reply queue, one call at a time and
+    /// without confirms. Replies count as consumed, and their delivery latency is the round trip
     #[arg(long, requires = "delete", conflicts_with_all = [
         "protocol", "publishers", "consumers", "queues", "fanout", "topic_bindings", "confirm", "rate", "ack_every",
         "messages", "publish_only", "drain", "check",
@@ -135,25 +141,28 @@ pub struct Options {
     /// MQTT: the quality of service of messages and subscriptions
     #[arg(long, value_name = "0|1|2", default_value_t = 1, value_parser = clap::value_parser!(u8).range(..=2))]
     pub qos: u8,
-    /// MQTT: a publisher stays at most N messages ahead of its subscribers, so that the broker need not drop any. Each
-    /// message that is lost all the same lowers N
+    /// MQTT: a publisher stays at most N messages ahead of its subscribers, so that the broker need
+    /// not drop any. Each message that is lost all the same lowers N
     #[arg(long, value_name = "N", conflicts_with_all = ["publish_only", "check"])]
     pub ahead: Option<u32>,
-    /// MQTT: do not measure messages, but how long N devices with clean sessions take to connect and subscribe, at first
-    /// and whenever their node dies. They stay for --seconds. Several processes can share a fleet
+    /// MQTT: do not measure messages, but how long N devices with clean sessions take to connect
+    /// and subscribe, at first and whenever their node dies. They stay for --seconds. Several
+    /// processes can share a fleet
     #[arg(long, value_name = "N", conflicts_with_all = [
         "publishers", "consumers", "queues", "persistent", "rate", "messages", "warmup", "publish_only", "ahead", "check",
         "watch", "json",
     ])]
     pub fleet: Option<u32>,
 
-    /// Do not measure, but check that no confirmed message is lost, doubled or reordered. Clients fail over to the next
-    /// --uri, and messages are persistent. With MQTT, sessions are, and each topic has one consumer
+    /// Do not measure, but check that no confirmed message is lost, doubled or reordered. Clients
+    /// fail over to the next --uri, and messages are persistent. With MQTT, sessions are, and each
+    /// topic has one consumer
     #[arg(long, requires = "rate", conflicts_with_all = [
         "fanout", "topic_bindings", "no_ack", "messages", "warmup", "publish_only", "drain", "watch", "json",
     ])]
     pub check: bool,
-    /// With --check: a fault, with the shell commands that cause and repair it. Given several times, faults take turns
+    /// With --check: a fault, with the shell commands that cause and repair it. Given several
+    /// times, faults take turns
     #[arg(long, num_args = 3, value_names = ["NAME", "CAUSE", "REPAIR"], requires = "check")]
     pub fault: Vec<String>,
     /// With --fault: cause each fault once, however long that takes
@@ -201,7 +210,11 @@ impl Protocol {
 const MQTT_SCHEME: &str = "mqtt://";
 
 fn parse_uri(text: &str) -> Result<Uri, String> {
-    if text.starts_with(MQTT_SCHEME) { Uri::parse_any(text, "/", false, 1883) } else { text.parse() }
+    if text.starts_with(MQTT_SCHEME) {
+        Uri::parse_any(text, "/", false, 1883)
+    } else {
+        text.parse()
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -225,7 +238,8 @@ impl QueueType {
 const SECONDS_MAX: f64 = 7.0 * 24.0 * 3600.0;
 
 impl Options {
-    /// Validates the constraints that clap does not check, and adjusts the counts to the chosen mode.
+    /// Validates the constraints that clap does not check, and adjusts the counts to the chosen
+    /// mode.
     pub fn checked(mut self) -> Result<Self, Error> {
         let usage = |text: &str| Err(Error::Usage(text.to_owned()));
         if self.drain {
@@ -233,7 +247,13 @@ impl Options {
         }
         if self.calls {
             // The service and the caller are consumers that answer each delivery.
-            (self.publishers, self.consumers, self.queues, self.confirm, self.ack_every) = (0, 2, 2, 0, 1);
+            (
+                self.publishers,
+                self.consumers,
+                self.queues,
+                self.confirm,
+                self.ack_every,
+            ) = (0, 2, 2, 0, 1);
         }
         if self.publish_only {
             self.consumers = 0;
@@ -250,10 +270,17 @@ impl Options {
         if self.topic_bindings == Some(0) {
             return usage("--topic-bindings is at least 1");
         }
-        if !(self.seconds > 0.0 && self.seconds <= SECONDS_MAX && self.warmup >= 0.0 && self.warmup <= SECONDS_MAX) {
+        if !(self.seconds > 0.0
+            && self.seconds <= SECONDS_MAX
+            && self.warmup >= 0.0
+            && self.warmup <= SECONDS_MAX)
+        {
             return usage("--seconds and --warmup are positive and at most a week");
         }
-        if self.rate.is_some_and(|rate| !(rate > 0.0 && rate.is_finite())) {
+        if self
+            .rate
+            .is_some_and(|rate| !(rate > 0.0 && rate.is_finite()))
+        {
             return usage("--rate is positive");
         }
         if self.size > 128 << 20 {
@@ -261,14 +288,19 @@ impl Options {
         }
         self.control_uri = self.uri.clone();
         if !self.stomp_port.is_empty() {
-            if self.stomp_port.len() != self.uri.len() || self.queue_type == Some(QueueType::Stream) {
+            if self.stomp_port.len() != self.uri.len() || self.queue_type == Some(QueueType::Stream)
+            {
                 return usage("--stomp-port is given once for each --uri, and not for streams");
             }
             self.protocol = Protocol::Stomp;
         }
         if !self.stream_port.is_empty() {
-            if self.stream_port.len() != self.uri.len() || self.queue_type != Some(QueueType::Stream) {
-                return usage("--stream-port is given once for each --uri, and needs --queue-type stream");
+            if self.stream_port.len() != self.uri.len()
+                || self.queue_type != Some(QueueType::Stream)
+            {
+                return usage(
+                    "--stream-port is given once for each --uri, and needs --queue-type stream",
+                );
             }
             let are_few = |connections| (1..self.queues).contains(&connections);
             if are_few(self.publishers)
@@ -277,7 +309,8 @@ impl Options {
                 || self.size > 900 << 10
             {
                 return usage(
-                    "the stream protocol needs a connection for each stream, no exchange, and a --size of at most 900 KiB",
+                    "the stream protocol needs a connection for each stream, no exchange, and a \
+                     --size of at most 900 KiB",
                 );
             }
             self.protocol = Protocol::Stream;
@@ -289,22 +322,42 @@ impl Options {
         if self.protocol == Protocol::Amqp091 && self.uri[0].shown.starts_with(MQTT_SCHEME) {
             self.protocol = Protocol::Mqtt5;
         }
-        if self.uri.iter().any(|uri| uri.shown.starts_with(MQTT_SCHEME) != self.is_mqtt()) {
+        if self
+            .uri
+            .iter()
+            .any(|uri| uri.shown.starts_with(MQTT_SCHEME) != self.is_mqtt())
+        {
             return usage("each --uri begins with mqtt:// for MQTT, and with amqp:// for AMQP");
         }
         if self.is_mqtt() {
-            let is_for_queues = self.queue_type.is_some() || self.transient || self.drain || self.no_ack || self.calls;
+            let is_for_queues = self.queue_type.is_some()
+                || self.transient
+                || self.drain
+                || self.no_ack
+                || self.calls;
             if is_for_queues || self.keys.is_some() || self.exchange_type().is_some() {
-                return usage("MQTT has no queue types, exchanges, --keys, --drain, --no-ack or --calls");
+                return usage(
+                    "MQTT has no queue types, exchanges, --keys, --drain, --no-ack or --calls",
+                );
             }
-            if self.consumers > self.queues && (self.check || !self.consumers.is_multiple_of(self.queues)) {
-                return usage("with MQTT all --queues have the same number of --consumers, which is 1 for --check");
+            if self.consumers > self.queues
+                && (self.check || !self.consumers.is_multiple_of(self.queues))
+            {
+                return usage(
+                    "with MQTT all --queues have the same number of --consumers, which is 1 for \
+                     --check",
+                );
             }
             if self.qos > 0 && self.confirm == 0 {
                 return usage("--confirm is at least 1 with a --qos of 1 or 2");
             }
-            if self.ahead.is_some_and(|ahead| ahead == 0 || self.consumers == 0 || !self.is_stamped()) {
-                return usage("--ahead is at least 1, and needs consumers and a --size of at least 16");
+            if self
+                .ahead
+                .is_some_and(|ahead| ahead == 0 || self.consumers == 0 || !self.is_stamped())
+            {
+                return usage(
+                    "--ahead is at least 1, and needs consumers and a --size of at least 16",
+                );
             }
             self.confirm = if self.qos == 0 { 0 } else { self.confirm };
             self.persistent |= self.check;
@@ -325,21 +378,25 @@ impl Options {
         }
         if self.check {
             if self.confirm == 0 || !self.is_stamped() {
-                return usage("--check needs confirms or a --qos above 0, and a --size of at least 16");
+                return usage(
+                    "--check needs confirms or a --qos above 0, and a --size of at least 16",
+                );
             }
             if self.publishers.min(self.consumers) < self.queues {
                 return usage("--check needs a publisher and a consumer for each queue");
             }
             if self.queue_type == Some(QueueType::Stream) {
-                return usage("--check is for queues: a stream gives each message to every consumer");
+                return usage(
+                    "--check is for queues: a stream gives each message to every consumer",
+                );
             }
         }
         // The prefix and the queue's number together must fit in a short string.
         if self.queue_prefix.len() > 200 {
             return usage("--queue-prefix has at most 200 bytes");
         }
-        // Acknowledging less often than the prefetch limit would deadlock: the broker would wait for acknowledgements
-        // and the consumer for messages.
+        // Acknowledging less often than the prefetch limit would deadlock: the broker would wait
+        // for acknowledgements and the consumer for messages.
         if self.get {
             self.ack_every = 1;
         } else if self.prefetch > 0 {
@@ -366,18 +423,29 @@ impl Options {
 
     /// The queue that publishers use for the queue with this index.
     pub fn source_name(&self, index: u32) -> ShortStr {
-        ShortStr::cut(&format!("{}{}", self.queue_name(index), if self.dead_letters { "-source" } else { "" }))
+        ShortStr::cut(&format!(
+            "{}{}",
+            self.queue_name(index),
+            if self.dead_letters { "-source" } else { "" }
+        ))
     }
 
     /// The type of the exchange that publishers use; `None` for the default exchange.
     pub fn exchange_type(&self) -> Option<&'static str> {
-        let kinds =
-            [(self.fanout, "fanout"), (self.topic_bindings.is_some(), "topic"), (self.hashed, "x-consistent-hash")];
-        kinds.into_iter().find_map(|(is_used, kind)| is_used.then_some(kind))
+        let kinds = [
+            (self.fanout, "fanout"),
+            (self.topic_bindings.is_some(), "topic"),
+            (self.hashed, "x-consistent-hash"),
+        ];
+        kinds
+            .into_iter()
+            .find_map(|(is_used, kind)| is_used.then_some(kind))
     }
 
     pub fn exchange_name(&self) -> ShortStr {
-        self.exchange_type().map(|kind| ShortStr::cut(&format!("{}-{kind}", self.queue_prefix))).unwrap_or_default()
+        self.exchange_type()
+            .map(|kind| ShortStr::cut(&format!("{}-{kind}", self.queue_prefix)))
+            .unwrap_or_default()
     }
 
     /// The broker of the connection with this number.
@@ -393,8 +461,8 @@ impl Options {
         if self.fanout { self.queues.into() } else { 1 }
     }
 
-    /// The queues for connection number `connection` out of `of`. All queues are used, with as little sharing as
-    /// possible.
+    /// The queues for connection number `connection` out of `of`. All queues are used, with as
+    /// little sharing as possible.
     pub fn queues_of(&self, connection: u32, of: u32) -> Vec<u32> {
         if of >= self.queues {
             vec![connection % self.queues]

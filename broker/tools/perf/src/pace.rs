@@ -13,7 +13,11 @@ pub(super) struct Pace {
 
 impl Pace {
     pub(super) fn new(rate: f64, start: u64) -> Self {
-        Self { ns_per_message: 1e9 / rate, start, sent: 0 }
+        Self {
+            ns_per_message: 1e9 / rate,
+            start,
+            sent: 0,
+        }
     }
 
     /// How many messages are due.

@@ -7,19 +7,26 @@ use warren_host::process::Task;
 pub(super) struct Cpu {
     /// The load generator's own CPU seconds; `None` if the system does not tell.
     pub(super) own: Option<f64>,
-    /// The total CPU seconds of the watched processes; `None` if there are none, or one of them has ended.
+    /// The total CPU seconds of the watched processes; `None` if there are none, or one of them has
+    /// ended.
     pub(super) watched: Option<f64>,
 }
 
 impl Cpu {
     pub(super) fn now(watched: &[u32]) -> Self {
         let sum = || watched.iter().copied().map(cpu_s).sum();
-        Self { own: cpu_s(std::process::id()), watched: if watched.is_empty() { None } else { sum() } }
+        Self {
+            own: cpu_s(std::process::id()),
+            watched: if watched.is_empty() { None } else { sum() },
+        }
     }
 
     pub(super) fn since(self, before: Self) -> Self {
         let difference = |now: Option<f64>, before: Option<f64>| Some(now? - before?);
-        Self { own: difference(self.own, before.own), watched: difference(self.watched, before.watched) }
+        Self {
+            own: difference(self.own, before.own),
+            watched: difference(self.watched, before.watched),
+        }
     }
 }
 

@@ -26,7 +26,8 @@ pub struct Report {
     /// Messages still unconfirmed after the final wait.
     pub unconfirmed: u64,
     pub redelivered: u64,
-    /// MQTT: the deliveries of the whole run that were due and never came, or only with the DUP flag.
+    /// MQTT: the deliveries of the whole run that were due and never came, or only with the DUP
+    /// flag.
     pub lost: u64,
     /// MQTT: how often a subscriber lost its connection during the whole run.
     pub disconnects: u64,
@@ -100,7 +101,11 @@ pub struct Rate {
 impl Rate {
     fn new(count: u64, ns: u64) -> Self {
         let seconds = ns as f64 / 1e9;
-        Self { count, seconds, per_s: if ns > 0 { count as f64 / seconds } else { 0.0 } }
+        Self {
+            count,
+            seconds,
+            per_s: if ns > 0 { count as f64 / seconds } else { 0.0 },
+        }
     }
 }
 
@@ -117,7 +122,11 @@ pub(super) struct Span {
 impl Span {
     pub(super) fn rate(&self, total: impl Fn(&Totals) -> Total) -> Rate {
         let to = total(&self.to);
-        let end = if self.is_open_ended { to.last_ns } else { self.to_ns };
+        let end = if self.is_open_ended {
+            to.last_ns
+        } else {
+            self.to_ns
+        };
         let count = to.count - total(&self.from).count;
         Rate::new(count, end.saturating_sub(self.from_ns))
     }
@@ -126,18 +135,38 @@ impl Span {
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "{}, {:.1} s", self.server, self.seconds)?;
-        for (name, rate) in
-            [("published", &self.published), ("confirmed", &self.confirmed), ("consumed", &self.consumed)]
-        {
+        for (name, rate) in [
+            ("published", &self.published),
+            ("confirmed", &self.confirmed),
+            ("consumed", &self.consumed),
+        ] {
             if rate.count > 0 {
                 let (per_s, count) = (grouped(rate.per_s.round() as u64), grouped(rate.count));
-                writeln!(f, "{name:<12} {per_s:>12}/s   {count} in {:.2} s", rate.seconds)?;
+                writeln!(
+                    f,
+                    "{name:<12} {per_s:>12}/s   {count} in {:.2} s",
+                    rate.seconds
+                )?;
             }
         }
-        for (name, summary) in [("confirm", &self.confirm_latency), ("deliver", &self.deliver_latency)] {
-            if let Some(Summary { p50, p90, p99, p999, max, .. }) = summary {
+        for (name, summary) in [
+            ("confirm", &self.confirm_latency),
+            ("deliver", &self.deliver_latency),
+        ] {
+            if let Some(Summary {
+                p50,
+                p90,
+                p99,
+                p999,
+                max,
+                ..
+            }) = summary
+            {
                 let [p50, p90, p99, p999, max] = [p50, p90, p99, p999, max].map(|us| ms(*us));
-                writeln!(f, "{name:<12} p50 {p50}  p90 {p90}  p99 {p99}  p99.9 {p999}  max {max} ms")?;
+                writeln!(
+                    f,
+                    "{name:<12} p50 {p50}  p90 {p90}  p99 {p99}  p99.9 {p999}  max {max} ms"
+                )?;
             }
         }
         for (name, count) in [

@@ -1,4 +1,5 @@
-//! Drives one load test: connects, declares the queues, runs publishers and consumers, and builds the report.
+//! Drives one load test: connects, declares the queues, runs publishers and consumers, and builds
+//! the report.
 
 use std::time::Duration;
 
@@ -16,10 +17,12 @@ use crate::{Error, Options, consumer::Consumer, process::Cpu, publisher::Publish
 /// How often a run checks whether it is finished.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A drain ends when nothing has been delivered for this long and the queues report no ready messages.
+/// A drain ends when nothing has been delivered for this long and the queues report no ready
+/// messages.
 const DRAINED_AFTER_NS: u64 = 1_000_000_000;
 
-/// The messages that MQTT subscribers still miss count as lost when nothing has been delivered for this long.
+/// The messages that MQTT subscribers still miss count as lost when nothing has been delivered for
+/// this long.
 const LOST_AFTER_NS: u64 = 3_000_000_000;
 
 pub(crate) async fn run(options: &Options) -> Result<Report, Error> {
@@ -34,9 +37,15 @@ pub(crate) async fn run(options: &Options) -> Result<Report, Error> {
     let mut control = connection::open(&options.control_uri[0], options.stall(), 0).await?;
     let waiting = topology::declare(&mut control, options).await?;
     if options.calls && waiting > 0 {
-        return Err(Error::QueueInUse(format!("{} or {}", options.queue_name(0), options.queue_name(1))));
+        return Err(Error::QueueInUse(format!(
+            "{} or {}",
+            options.queue_name(0),
+            options.queue_name(1)
+        )));
     }
-    let report = Benchmark::new(options, waiting).perform(Some(&mut control)).await?;
+    let report = Benchmark::new(options, waiting)
+        .perform(Some(&mut control))
+        .await?;
     if options.delete {
         topology::delete(&mut control, options).await?;
     }
@@ -63,8 +72,17 @@ struct Reading {
 
 impl<'a> Benchmark<'a> {
     fn new(options: &'a Options, waiting: u64) -> Self {
-        let arrivals = (0..options.publishers).map(|_| Default::default()).collect();
-        Self { options, waiting, meters: Vec::new(), arrivals, tasks: JoinSet::new(), progress: Progress::new() }
+        let arrivals = (0..options.publishers)
+            .map(|_| Default::default())
+            .collect();
+        Self {
+            options,
+            waiting,
+            meters: Vec::new(),
+            arrivals,
+            tasks: JoinSet::new(),
+            progress: Progress::new(),
+        }
     }
 
     /// `control` has declared the queues. MQTT needs none.
@@ -90,30 +108,53 @@ impl<'a> Benchmark<'a> {
             self.until_done(control.as_deref_mut()).await?;
         } else {
             if options.warmup > 0.0 {
-                until_interrupted(self.watch(Duration::from_secs_f64(options.warmup), None, None)).await?;
+                until_interrupted(self.watch(Duration::from_secs_f64(options.warmup), None, None))
+                    .await?;
                 from = self.begin();
             }
-            until_interrupted(self.watch(Duration::from_secs_f64(options.seconds), None, None)).await?;
+            until_interrupted(self.watch(Duration::from_secs_f64(options.seconds), None, None))
+                .await?;
             to = Some(self.reading());
         }
         // Dropping the senders of the stop signals stops the publisher and consumer tasks.
         drop(stop_publishers);
-        self.watch(Duration::MAX, Some(stop_consumers.len()), Some("the last confirms")).await?;
+        self.watch(
+            Duration::MAX,
+            Some(stop_consumers.len()),
+            Some("the last confirms"),
+        )
+        .await?;
         let stopped_ns = now_ns();
-        while self.missing() > 0 && now_ns() < Totals::of(&self.meters).consumed.last_ns.max(stopped_ns) + LOST_AFTER_NS
+        while self.missing() > 0
+            && now_ns() < Totals::of(&self.meters).consumed.last_ns.max(stopped_ns) + LOST_AFTER_NS
         {
             self.watch(POLL_INTERVAL, None, None).await?;
         }
         drop(stop_consumers);
-        self.watch(Duration::MAX, Some(0), Some("the closing of connections")).await?;
-        let server = control.map_or_else(|| options.uri[0].shown.clone(), |control| connection::product(control));
+        self.watch(Duration::MAX, Some(0), Some("the closing of connections"))
+            .await?;
+        let server = control.map_or_else(
+            || options.uri[0].shown.clone(),
+            |control| connection::product(control),
+        );
         Ok(self.report(&from, to, server))
     }
 
-    /// The deliveries that MQTT subscribers still miss. With AMQP, what is not consumed stays in the queues.
+    /// The deliveries that MQTT subscribers still miss. With AMQP, what is not consumed stays in
+    /// the queues.
     fn missing(&self) -> u64 {
-        let Totals { published, nacked, consumed, redelivered, .. } = Totals::of(&self.meters);
-        let due = if self.options.is_mqtt() { (published.count - nacked.count) * self.options.copies() } else { 0 };
+        let Totals {
+            published,
+            nacked,
+            consumed,
+            redelivered,
+            ..
+        } = Totals::of(&self.meters);
+        let due = if self.options.is_mqtt() {
+            (published.count - nacked.count) * self.options.copies()
+        } else {
+            0
+        };
         due.saturating_sub(consumed.count - redelivered.count)
     }
 
@@ -122,13 +163,21 @@ impl<'a> Benchmark<'a> {
         let from = self.reading();
         for mut metrics in self.meters.iter().map(Meter::lock) {
             metrics.confirm_latencies.from_ns = from.ns;
-            metrics.deliver_latencies.from_ns = if self.options.is_stamped() { from.ns } else { u64::MAX };
+            metrics.deliver_latencies.from_ns = if self.options.is_stamped() {
+                from.ns
+            } else {
+                u64::MAX
+            };
         }
         from
     }
 
     fn reading(&self) -> Reading {
-        Reading { ns: now_ns(), totals: Totals::of(&self.meters), cpu: Cpu::now(&self.options.watch) }
+        Reading {
+            ns: now_ns(),
+            totals: Totals::of(&self.meters),
+            cpu: Cpu::now(&self.options.watch),
+        }
     }
 
     fn meter(&mut self) -> Meter {
@@ -137,13 +186,18 @@ impl<'a> Benchmark<'a> {
         meter
     }
 
-    /// Returns the senders of the consumers' stop signals, when the server has accepted all consumers.
+    /// Returns the senders of the consumers' stop signals, when the server has accepted all
+    /// consumers.
     async fn start_consumers(&mut self) -> Result<Vec<oneshot::Sender<()>>, Error> {
         let (options, mut stops, mut ready) = (self.options, Vec::new(), Vec::new());
         for index in 0..options.consumers {
             let ((stop_tx, stop), (ready_tx, ready_rx)) = (oneshot::channel(), oneshot::channel());
             // A call counts once, when its reply arrives.
-            let meter = if options.calls && index == 0 { Meter::default() } else { self.meter() };
+            let meter = if options.calls && index == 0 {
+                Meter::default()
+            } else {
+                self.meter()
+            };
             if options.is_mqtt() {
                 self.tasks.spawn(mqtt::subscriber::run(
                     options.clone(),
@@ -154,7 +208,11 @@ impl<'a> Benchmark<'a> {
                     stop,
                 ));
             } else {
-                self.tasks.spawn(Consumer::open(options, index).await?.run(meter, ready_tx, stop));
+                self.tasks.spawn(
+                    Consumer::open(options, index)
+                        .await?
+                        .run(meter, ready_tx, stop),
+                );
             }
             stops.push(stop_tx);
             ready.push(ready_rx);
@@ -163,8 +221,8 @@ impl<'a> Benchmark<'a> {
             if timeout(options.stall(), ready).await.is_err() {
                 return Err(self.stalled("the server has not accepted a consumer"));
             }
-            // A failed consumer task drops the sender of its ready signal, which also ends the wait above. Return that
-            // task's error.
+            // A failed consumer task drops the sender of its ready signal, which also ends the wait
+            // above. Return that task's error.
             while let Some(ended) = self.tasks.try_join_next() {
                 ended??;
             }
@@ -172,8 +230,14 @@ impl<'a> Benchmark<'a> {
         Ok(stops)
     }
 
-    /// Lets the tasks run for this `time`, or until no more than `left` of them run. See [`Benchmark::tick`] for `waiting`.
-    async fn watch(&mut self, time: Duration, left: Option<usize>, waiting: Option<&str>) -> Result<(), Error> {
+    /// Lets the tasks run for this `time`, or until no more than `left` of them run. See
+    /// [`Benchmark::tick`] for `waiting`.
+    async fn watch(
+        &mut self,
+        time: Duration,
+        left: Option<usize>,
+        waiting: Option<&str>,
+    ) -> Result<(), Error> {
         let mut end = std::pin::pin!(sleep(time));
         while left.is_none_or(|left| self.tasks.len() > left) {
             tokio::select! {
@@ -185,15 +249,22 @@ impl<'a> Benchmark<'a> {
         Ok(())
     }
 
-    /// Lets the tasks run until all requested messages are published and consumed, or the queues are empty.
+    /// Lets the tasks run until all requested messages are published and consumed, or the queues
+    /// are empty.
     async fn until_done(&mut self, mut control: Option<&mut Connection>) -> Result<(), Error> {
-        let (options, consumers, began) = (self.options, self.options.consumers as usize, Instant::now());
+        let (options, consumers, began) = (
+            self.options,
+            self.options.consumers as usize,
+            Instant::now(),
+        );
         let due = options.messages.unwrap_or(0) * options.copies() + self.waiting;
         loop {
             let totals = Totals::of(&self.meters);
             let is_consumed = consumers == 0 || options.is_mqtt() || totals.consumed.count >= due;
             let is_over = |seconds| began.elapsed().as_secs() >= u64::from(seconds);
-            if (is_consumed && self.tasks.len() <= consumers) || options.stop_after.is_some_and(is_over) {
+            if (is_consumed && self.tasks.len() <= consumers)
+                || options.stop_after.is_some_and(is_over)
+            {
                 return Ok(());
             }
             if options.drain
@@ -206,21 +277,25 @@ impl<'a> Benchmark<'a> {
             }
             let one_fewer = self.tasks.len().checked_sub(1);
             let waiting = Some("messages to be consumed or confirmed");
-            if until_interrupted(self.watch(POLL_INTERVAL, one_fewer, waiting)).await?.is_none() {
+            if until_interrupted(self.watch(POLL_INTERVAL, one_fewer, waiting))
+                .await?
+                .is_none()
+            {
                 return Ok(());
             }
         }
     }
 
-    /// Called once a second: prints a progress line and fails if the run has stalled. `waiting` describes what the run
-    /// is waiting for; `None` disables stall detection.
+    /// Called once a second: prints a progress line and fails if the run has stalled. `waiting`
+    /// describes what the run is waiting for; `None` disables stall detection.
     fn tick(&mut self, waiting: Option<&str>) -> Result<(), Error> {
         let totals = Totals::of(&self.meters);
         if totals != self.progress.totals || waiting.is_none() {
             self.progress.moved_ns = now_ns();
         }
         if let Some(waiting) = waiting
-            && now_ns().saturating_sub(self.progress.moved_ns) > self.options.stall().as_nanos() as u64
+            && now_ns().saturating_sub(self.progress.moved_ns)
+                > self.options.stall().as_nanos() as u64
         {
             return Err(self.stalled(waiting));
         }
@@ -229,10 +304,20 @@ impl<'a> Benchmark<'a> {
     }
 
     fn stalled(&self, waiting: &str) -> Error {
-        let Totals { published, confirmed, consumed, .. } = Totals::of(&self.meters);
-        let [published, confirmed, consumed] = [published, confirmed, consumed].map(|total| total.count);
-        let waiting = format!("{waiting}; {published} published, {confirmed} confirmed, {consumed} consumed");
-        Error::Stalled { seconds: self.options.stall, waiting }
+        let Totals {
+            published,
+            confirmed,
+            consumed,
+            ..
+        } = Totals::of(&self.meters);
+        let [published, confirmed, consumed] =
+            [published, confirmed, consumed].map(|total| total.count);
+        let waiting =
+            format!("{waiting}; {published} published, {confirmed} confirmed, {consumed} consumed");
+        Error::Stalled {
+            seconds: self.options.stall,
+            waiting,
+        }
     }
 
     /// The latencies of confirms and of deliveries.
@@ -248,7 +333,13 @@ impl<'a> Benchmark<'a> {
     /// Without `to`, the measurement was open-ended, and ends now.
     fn report(&self, from: &Reading, to: Option<Reading>, server: String) -> Report {
         let (is_open_ended, to) = (to.is_none(), to.unwrap_or_else(|| self.reading()));
-        let span = Span { from_ns: from.ns, to_ns: to.ns, from: from.totals, to: to.totals, is_open_ended };
+        let span = Span {
+            from_ns: from.ns,
+            to_ns: to.ns,
+            from: from.totals,
+            to: to.totals,
+            is_open_ended,
+        };
         let [confirm_latency, deliver_latency] = self.latencies();
         let published = span.rate(|totals| totals.published);
         let consumed = span.rate(|totals| totals.consumed);
@@ -257,7 +348,11 @@ impl<'a> Benchmark<'a> {
             us.is_finite().then_some(us)
         };
         let Cpu { own, watched } = to.cpu.since(from.cpu);
-        let passed = if published.count > 0 { published.count } else { consumed.count };
+        let passed = if published.count > 0 {
+            published.count
+        } else {
+            consumed.count
+        };
         Report {
             server,
             setup: Setup::of(self.options),
@@ -281,7 +376,9 @@ impl<'a> Benchmark<'a> {
 }
 
 /// Returns `None` if Ctrl-C has ended `work` early.
-async fn until_interrupted(work: impl Future<Output = Result<(), Error>>) -> Result<Option<()>, Error> {
+async fn until_interrupted(
+    work: impl Future<Output = Result<(), Error>>,
+) -> Result<Option<()>, Error> {
     tokio::select! {
         result = work => result.map(Some),
         _ = ctrl_c() => Ok(None),
@@ -304,7 +401,13 @@ impl Progress {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         ticks.reset();
         let now = Instant::now();
-        Self { ticks, begin: now, at: now, totals: Totals::default(), moved_ns: now_ns() }
+        Self {
+            ticks,
+            begin: now,
+            at: now,
+            totals: Totals::default(),
+            moved_ns: now_ns(),
+        }
     }
 
     fn line(&mut self, totals: &Totals, options: &Options, latencies: [Option<Summary>; 2]) {
@@ -314,9 +417,24 @@ impl Progress {
         if !options.quiet && seconds > 0.0 {
             let mut line = format!("{:>4.0} s", (now - self.begin).as_secs_f64());
             for (name, is_shown, to, from) in [
-                ("published", options.publishers > 0, totals.published, self.totals.published),
-                ("confirmed", options.publishers > 0 && options.confirm > 0, totals.confirmed, self.totals.confirmed),
-                ("consumed", options.consumers > 0, totals.consumed, self.totals.consumed),
+                (
+                    "published",
+                    options.publishers > 0,
+                    totals.published,
+                    self.totals.published,
+                ),
+                (
+                    "confirmed",
+                    options.publishers > 0 && options.confirm > 0,
+                    totals.confirmed,
+                    self.totals.confirmed,
+                ),
+                (
+                    "consumed",
+                    options.consumers > 0,
+                    totals.consumed,
+                    self.totals.consumed,
+                ),
             ] {
                 if is_shown {
                     line.push_str(&format!("  {name} {}/s", per_s(to.count, from.count)));

@@ -1,4 +1,5 @@
-//! Publishers and consumers that speak STOMP 1.2, with RabbitMQ's destinations. A receipt is a message's confirm.
+//! Publishers and consumers that speak STOMP 1.2, with RabbitMQ's destinations. A receipt is a
+//! message's confirm.
 
 use std::time::Duration;
 
@@ -42,23 +43,48 @@ fn template(options: &Options, key: &str) -> Template {
         head.add("persistent", true);
     }
     head.put(filler(options.size).into(), &mut frame, |_, _| {});
-    Template::of(&frame, frame.len() - b"\0\n".len() - options.size, options.size)
+    Template::of(
+        &frame,
+        frame.len() - b"\0\n".len() - options.size,
+        options.size,
+    )
 }
 
 impl Client {
     async fn open(uri: &Uri, options: &Options) -> Result<(Connection, Self), Error> {
-        let mut connection = connect(uri, if options.check { CALL_TIMEOUT } else { options.stall() }).await?;
+        let mut connection = connect(
+            uri,
+            if options.check {
+                CALL_TIMEOUT
+            } else {
+                options.stall()
+            },
+        )
+        .await?;
         // The clients of a check give a silent node up.
-        let (Uri { user, password, vhost, .. }, beats) = (uri, if options.check { "0,1000" } else { "0,0" });
+        let (
+            Uri {
+                user,
+                password,
+                vhost,
+                ..
+            },
+            beats,
+        ) = (uri, if options.check { "0,1000" } else { "0,0" });
         let login = format!("login:{user}\npasscode:{password}\nhost:{vhost}");
-        connection
-            .socket
-            .output
-            .extend(format!("CONNECT\naccept-version:1.2\nheart-beat:{beats}\n{login}\n\n\0").bytes());
+        connection.socket.output.extend(
+            format!("CONNECT\naccept-version:1.2\nheart-beat:{beats}\n{login}\n\n\0").bytes(),
+        );
         let mut client = Self::default();
-        client.wait(&mut connection, |frame| frame.command() == "CONNECTED").await?;
+        client
+            .wait(&mut connection, |frame| frame.command() == "CONNECTED")
+            .await?;
         if options.check {
-            connection.socket.start_heartbeats(b"\n", Duration::from_millis(500), Some(SILENCE_MAX));
+            connection.socket.start_heartbeats(
+                b"\n",
+                Duration::from_millis(500),
+                Some(SILENCE_MAX),
+            );
         }
         Ok((connection, client))
     }
@@ -71,28 +97,55 @@ impl Client {
     ) -> Result<(Connection, Vec<Template>, Self), Error> {
         let (connection, client) = Self::open(uri, options).await?;
         let templates = keys.iter().map(|key| template(options, key)).collect();
-        Ok((connection, templates, Self { sent: (options.confirm > 0).then_some(0), ..client }))
+        Ok((
+            connection,
+            templates,
+            Self {
+                sent: (options.confirm > 0).then_some(0),
+                ..client
+            },
+        ))
     }
 
     /// Connects, and subscribes to the queues with these indexes.
-    pub(super) async fn receiver(uri: &Uri, options: &Options, queues: &[u32]) -> Result<(Connection, Self), Error> {
+    pub(super) async fn receiver(
+        uri: &Uri,
+        options: &Options,
+        queues: &[u32],
+    ) -> Result<(Connection, Self), Error> {
         let (mut connection, client) = Self::open(uri, options).await?;
         for (id, queue) in queues.iter().enumerate() {
             let head = Head::new("SUBSCRIBE")
                 .with("id", id)
-                .with("destination", format_args!("/amq/queue/{}", options.queue_name(*queue).replace('/', "%2F")))
+                .with(
+                    "destination",
+                    format_args!(
+                        "/amq/queue/{}",
+                        options.queue_name(*queue).replace('/', "%2F")
+                    ),
+                )
                 .with("ack", if options.no_ack { "auto" } else { "client" })
                 .with("prefetch-count", options.prefetch);
             put(&mut connection.socket, head);
         }
-        Ok((connection, Self { unacked: vec![None; queues.len()], ..client }))
+        Ok((
+            connection,
+            Self {
+                unacked: vec![None; queues.len()],
+                ..client
+            },
+        ))
     }
 
     /// Gives the copy of a template the next number.
     pub(super) fn number(&mut self, frame: &mut [u8]) {
         let Some(sent) = &mut self.sent else { return };
         *sent += 1;
-        for (position, digit) in frame[BEFORE_RECEIPT.len()..][..16].iter_mut().rev().enumerate() {
+        for (position, digit) in frame[BEFORE_RECEIPT.len()..][..16]
+            .iter_mut()
+            .rev()
+            .enumerate()
+        {
             *digit = b"0123456789abcdef"[(*sent >> (4 * position)) as usize & 15];
         }
     }
@@ -104,8 +157,13 @@ impl Client {
         mut confirm: impl FnMut(u64, bool) -> Result<(), Error>,
     ) -> Result<(), Error> {
         while let Some(frame) = self.next(socket)? {
-            let number = frame.header("receipt-id").and_then(|id| u64::from_str_radix(id, 16).ok());
-            confirm(number.ok_or_else(|| unexpected("a frame that is no receipt"))?, true)?;
+            let number = frame
+                .header("receipt-id")
+                .and_then(|id| u64::from_str_radix(id, 16).ok());
+            confirm(
+                number.ok_or_else(|| unexpected("a frame that is no receipt"))?,
+                true,
+            )?;
         }
         Ok(())
     }
@@ -116,9 +174,15 @@ impl Client {
         socket: &mut Socket,
         on_body: impl FnOnce(&[u8]),
     ) -> Result<Option<bool>, Error> {
-        let Some(frame) = self.next(socket)? else { return Ok(None) };
-        let last = frame.header("subscription").and_then(|id| self.unacked.get_mut(id.parse::<usize>().ok()?));
-        let frame = last.ok_or_else(|| unexpected("a frame that is no message"))?.insert(frame);
+        let Some(frame) = self.next(socket)? else {
+            return Ok(None);
+        };
+        let last = frame
+            .header("subscription")
+            .and_then(|id| self.unacked.get_mut(id.parse::<usize>().ok()?));
+        let frame = last
+            .ok_or_else(|| unexpected("a frame that is no message"))?
+            .insert(frame);
         on_body(&frame.body);
         Ok(Some(frame.header("redelivered") == Some("true")))
     }
@@ -126,19 +190,36 @@ impl Client {
     /// Acknowledges all messages so far.
     pub(super) fn acknowledge(&mut self, socket: &mut Socket) {
         for message in self.unacked.iter_mut().filter_map(Option::take) {
-            message.header("ack").into_iter().for_each(|id| put(socket, Head::new("ACK").with("id", id)));
+            message
+                .header("ack")
+                .into_iter()
+                .for_each(|id| put(socket, Head::new("ACK").with("id", id)));
         }
     }
 
     /// Closes gracefully: when this returns, the server has seen everything that was sent before.
     pub(super) async fn close(&mut self, connection: &mut Connection) -> Result<(), Error> {
-        put(&mut connection.socket, Head::new("DISCONNECT").with("receipt", "last"));
-        self.wait(connection, |frame| frame.header("receipt-id") == Some("last")).await
+        put(
+            &mut connection.socket,
+            Head::new("DISCONNECT").with("receipt", "last"),
+        );
+        self.wait(connection, |frame| {
+            frame.header("receipt-id") == Some("last")
+        })
+        .await
     }
 
     /// Writes pending output, and skips frames until one `is_answer`.
-    async fn wait(&mut self, connection: &mut Connection, is_answer: fn(&Frame) -> bool) -> Result<(), Error> {
-        let Connection { socket, call_timeout, .. } = connection;
+    async fn wait(
+        &mut self,
+        connection: &mut Connection,
+        is_answer: fn(&Frame) -> bool,
+    ) -> Result<(), Error> {
+        let Connection {
+            socket,
+            call_timeout,
+            ..
+        } = connection;
         let answer = async {
             loop {
                 match self.next(socket)? {
@@ -148,16 +229,20 @@ impl Client {
                 }
             }
         };
-        timeout(*call_timeout, answer).await.map_err(|_| socket.silent(*call_timeout))?
+        timeout(*call_timeout, answer)
+            .await
+            .map_err(|_| socket.silent(*call_timeout))?
     }
 
     /// The next frame, if all of it has been read. Fails if that is an ERROR.
     fn next(&mut self, socket: &mut Socket) -> Result<Option<Frame>, Error> {
-        self.input.extend_from_slice(socket.take(socket.unparsed().len()).unwrap_or_default());
+        self.input
+            .extend_from_slice(socket.take(socket.unparsed().len()).unwrap_or_default());
         match self.decoder.decode(&mut self.input, usize::MAX)? {
-            Some(frame) if frame.command() == "ERROR" => {
-                Err(Error::Ended { what: "connection", reason: String::from_utf8_lossy(&frame.body).into_owned() })
-            }
+            Some(frame) if frame.command() == "ERROR" => Err(Error::Ended {
+                what: "connection",
+                reason: String::from_utf8_lossy(&frame.body).into_owned(),
+            }),
             frame => Ok(frame),
         }
     }

@@ -1,4 +1,5 @@
-//! Publishers and consumers that speak the stream protocol. A Publish frame has all messages of one write.
+//! Publishers and consumers that speak the stream protocol. A Publish frame has all messages of one
+//! write.
 
 use bytes::BytesMut;
 use tokio::time::timeout;
@@ -34,7 +35,10 @@ impl Client {
         // RabbitMQ takes them only one by one.
         for answer in [key::PEER_PROPERTIES, key::SASL_HANDSHAKE, key::TUNE] {
             let len = 4 + Reader(&frames).u32()? as usize;
-            connection.socket.output.extend_from_slice(&frames.split_to(len));
+            connection
+                .socket
+                .output
+                .extend_from_slice(&frames.split_to(len));
             client.wait(&mut connection, answer).await?;
         }
         client::open(&mut connection.socket.output, FRAME_MAX, &uri.vhost);
@@ -49,18 +53,43 @@ impl Client {
         stream: &str,
     ) -> Result<(Connection, Template, Self), Error> {
         let (mut connection, mut client) = Self::open(uri, options).await?;
-        client::request(&mut connection.socket.output, key::DECLARE_PUBLISHER).u8(0).str("").str(stream);
+        client::request(&mut connection.socket.output, key::DECLARE_PUBLISHER)
+            .u8(0)
+            .str("")
+            .str(stream);
         client.wait(&mut connection, key::DECLARE_PUBLISHER).await?;
         let entry = [&[0; 8][..], &client::entry(&filler(options.size))].concat();
         let template = Template::of(&entry, entry.len() - options.size, options.size);
-        Ok((connection, template, Self { has_window: options.confirm > 0, ..client }))
+        Ok((
+            connection,
+            template,
+            Self {
+                has_window: options.confirm > 0,
+                ..client
+            },
+        ))
     }
 
-    /// Connects, and subscribes to the stream with this index: from its start with `--drain`, and else from its end.
-    pub(super) async fn receiver(uri: &Uri, options: &Options, stream: u32) -> Result<(Connection, Self), Error> {
+    /// Connects, and subscribes to the stream with this index: from its start with `--drain`, and
+    /// else from its end.
+    pub(super) async fn receiver(
+        uri: &Uri,
+        options: &Options,
+        stream: u32,
+    ) -> Result<(Connection, Self), Error> {
         let (mut connection, mut client) = Self::open(uri, options).await?;
-        let start = if options.drain { At::First(true) } else { At::Next(true) };
-        client::subscribe(&mut connection.socket.output, 0, &options.queue_name(stream), (start, 0), &[]);
+        let start = if options.drain {
+            At::First(true)
+        } else {
+            At::Next(true)
+        };
+        client::subscribe(
+            &mut connection.socket.output,
+            0,
+            &options.queue_name(stream),
+            (start, 0),
+            &[],
+        );
         client.wait(&mut connection, key::SUBSCRIBE).await?;
         client::credit(&mut connection.socket.output, 0, CREDIT);
         Ok((connection, client))
@@ -75,7 +104,10 @@ impl Client {
     /// Makes a frame of `count` entries behind [`HEAD_LEN`] bytes.
     pub(super) fn enclose(frame: &mut [u8], count: u64) {
         let mut head = BytesMut::new();
-        Writer::new(&mut head, key::PUBLISH, 1).u8(0).u32(count as u32).following = frame.len() - HEAD_LEN;
+        Writer::new(&mut head, key::PUBLISH, 1)
+            .u8(0)
+            .u32(count as u32)
+            .following = frame.len() - HEAD_LEN;
         frame[..HEAD_LEN].copy_from_slice(&head);
     }
 
@@ -86,7 +118,9 @@ impl Client {
         mut confirm: impl FnMut(u64, bool) -> Result<(), Error>,
     ) -> Result<(), Error> {
         while let Some(frame) = self.next(socket)? {
-            let Incoming::Outcomes(_, outcomes) = frame else { return Err(unexpected("a frame that is no confirm")) };
+            let Incoming::Outcomes(_, outcomes) = frame else {
+                return Err(unexpected("a frame that is no confirm"));
+            };
             let mut wanted = outcomes.into_iter().filter(|_| self.has_window);
             wanted.try_for_each(|(id, code)| confirm(id, code == Code::Ok as u16))?;
         }
@@ -94,10 +128,21 @@ impl Client {
     }
 
     /// Passes the next message's body to `on_body`. Returns false if none has arrived.
-    pub(super) fn next_delivery(&mut self, socket: &mut Socket, mut on_body: impl FnMut(&[u8])) -> Result<bool, Error> {
-        while !self.chunk.next(|_, message| on_body(client::body(message).unwrap_or_default())) {
-            let Some(frame) = self.next(socket)? else { return Ok(false) };
-            let Incoming::Chunk(chunk) = frame else { return Err(unexpected("a frame that is no chunk")) };
+    pub(super) fn next_delivery(
+        &mut self,
+        socket: &mut Socket,
+        mut on_body: impl FnMut(&[u8]),
+    ) -> Result<bool, Error> {
+        while !self
+            .chunk
+            .next(|_, message| on_body(client::body(message).unwrap_or_default()))
+        {
+            let Some(frame) = self.next(socket)? else {
+                return Ok(false);
+            };
+            let Incoming::Chunk(chunk) = frame else {
+                return Err(unexpected("a frame that is no chunk"));
+            };
             client::credit(&mut socket.output, 0, 1);
             self.chunk = chunk;
         }
@@ -105,13 +150,19 @@ impl Client {
     }
 
     pub(super) async fn close(&mut self, connection: &mut Connection) -> Result<(), Error> {
-        client::request(&mut connection.socket.output, key::CLOSE).u16(Code::Ok as u16).str("OK");
+        client::request(&mut connection.socket.output, key::CLOSE)
+            .u16(Code::Ok as u16)
+            .str("OK");
         self.wait(connection, key::CLOSE).await
     }
 
     /// Writes pending output, and skips frames until Tune or the response with this key.
     async fn wait(&mut self, connection: &mut Connection, wanted: u16) -> Result<(), Error> {
-        let Connection { socket, call_timeout, .. } = connection;
+        let Connection {
+            socket,
+            call_timeout,
+            ..
+        } = connection;
         let answer = async {
             loop {
                 match self.next(socket)? {
@@ -122,18 +173,30 @@ impl Client {
                 }
             }
         };
-        timeout(*call_timeout, answer).await.map_err(|_| socket.silent(*call_timeout))?
+        timeout(*call_timeout, answer)
+            .await
+            .map_err(|_| socket.silent(*call_timeout))?
     }
 
     /// The next frame, if all of it has been read. Fails if that is a refusal or an end.
     fn next(&mut self, socket: &mut Socket) -> Result<Option<Incoming>, Error> {
-        self.input.extend_from_slice(socket.take(socket.unparsed().len()).unwrap_or_default());
+        self.input
+            .extend_from_slice(socket.take(socket.unparsed().len()).unwrap_or_default());
         match Incoming::take(&mut self.input)? {
             Some(Incoming::Response(_, code, _)) if code != Code::Ok as u16 => {
-                Err(Error::Answered { packet: "a request", code: code as u8 })
+                Err(Error::Answered {
+                    packet: "a request",
+                    code: code as u8,
+                })
             }
-            Some(Incoming::Close(_, reason)) => Err(Error::Ended { what: "connection", reason }),
-            Some(Incoming::MetadataUpdate(name)) => Err(Error::Ended { what: "use of a stream", reason: name }),
+            Some(Incoming::Close(_, reason)) => Err(Error::Ended {
+                what: "connection",
+                reason,
+            }),
+            Some(Incoming::MetadataUpdate(name)) => Err(Error::Ended {
+                what: "use of a stream",
+                reason: name,
+            }),
             frame => Ok(frame),
         }
     }

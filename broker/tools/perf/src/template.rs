@@ -1,4 +1,5 @@
-//! The messages that are published: each is encoded once, and its body starts with a timestamp and a sequence number.
+//! The messages that are published: each is encoded once, and its body starts with a timestamp and
+//! a sequence number.
 
 use bytes::BytesMut;
 use warren_client::CHANNEL;
@@ -24,16 +25,20 @@ pub(super) fn origin_of(body: &[u8]) -> Option<(u64, usize)> {
     Some((stamp, (u64_of(rest)?.0 >> PUBLISHER_BIT) as usize))
 }
 
-/// The two numbers that [`Template::put`] wrote into a body. `None` if the rest of the body is not that of `filler`.
+/// The two numbers that [`Template::put`] wrote into a body. `None` if the rest of the body is not
+/// that of `filler`.
 pub(super) fn numbers_of(body: &[u8], filler: &[u8]) -> Option<(u64, u64)> {
     let (stamp, rest) = u64_of(body)?;
     let (number, rest) = u64_of(rest)?;
     (rest == filler.get(STAMP_LEN..)?).then_some((stamp, number))
 }
 
-/// A body without its timestamp and sequence number. The bytes vary, so that compression does not shrink it.
+/// A body without its timestamp and sequence number. The bytes vary, so that compression does not
+/// shrink it.
 pub(super) fn filler(size: usize) -> Vec<u8> {
-    (0..size as u64).map(|at| (at.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 56) as u8).collect()
+    (0..size as u64)
+        .map(|at| (at.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 56) as u8)
+        .collect()
 }
 
 fn u64_of(bytes: &[u8]) -> Option<(u64, &[u8])> {
@@ -41,10 +46,12 @@ fn u64_of(bytes: &[u8]) -> Option<(u64, &[u8])> {
     Some((u64::from_be_bytes(*first), rest))
 }
 
-/// A pre-encoded publish with its content. Only its key, and the timestamp and the sequence number in its body change.
+/// A pre-encoded publish with its content. Only its key, and the timestamp and the sequence number
+/// in its body change.
 pub(super) struct Template {
     bytes: Box<[u8]>,
-    /// The body's offset in the encoded publish; `None` if the body is too short for a timestamp and a sequence number.
+    /// The body's offset in the encoded publish; `None` if the body is too short for a timestamp
+    /// and a sequence number.
     stamp_at: Option<usize>,
     /// The key's offset, and the number of keys.
     keys: Option<(usize, u32)>,
@@ -53,22 +60,51 @@ pub(super) struct Template {
 impl Template {
     pub(super) fn new(options: &Options, routing_key: ShortStr, frame_max: u32) -> Self {
         let (mut bytes, exchange) = (BytesMut::new(), options.exchange_name());
-        let publish = Method::BasicPublish { exchange, routing_key, mandatory: false, immediate: false };
+        let publish = Method::BasicPublish {
+            exchange,
+            routing_key,
+            mandatory: false,
+            immediate: false,
+        };
         put_method(&mut bytes, CHANNEL, &publish);
-        let delivery_mode = Some(if options.persistent || options.check { 2 } else { 1 });
-        let headers = options.keys.map(|_| Table(vec![(KEY.into(), Value::I32(0))]));
-        let properties = Properties { headers, delivery_mode, ..Properties::default() }.to_bytes();
+        let delivery_mode = Some(if options.persistent || options.check {
+            2
+        } else {
+            1
+        });
+        let headers = options
+            .keys
+            .map(|_| Table(vec![(KEY.into(), Value::I32(0))]));
+        let properties = Properties {
+            headers,
+            delivery_mode,
+            ..Properties::default()
+        }
+        .to_bytes();
         // The header frame comes first, and the body frame's overhead without its end octet.
         let body_at = bytes.len() + (FRAME_OVERHEAD + 12 + properties.len()) + (FRAME_OVERHEAD - 1);
-        put_content(&mut bytes, CHANNEL, &properties, &filler(options.size).into(), frame_max);
+        put_content(
+            &mut bytes,
+            CHANNEL,
+            &properties,
+            &filler(options.size).into(),
+            frame_max,
+        );
         // Only the delivery mode and the end octet follow the key in its frame.
         let key_at = body_at - (FRAME_OVERHEAD - 1) - 2 - size_of::<u32>();
-        Self { keys: options.keys.map(|keys| (key_at, keys)), ..Self::of(&bytes, body_at, options.size) }
+        Self {
+            keys: options.keys.map(|keys| (key_at, keys)),
+            ..Self::of(&bytes, body_at, options.size)
+        }
     }
 
     /// A template of these frames, in which a body of `size` bytes starts at `body_at`.
     pub(super) fn of(frames: &[u8], body_at: usize, size: usize) -> Self {
-        Self { bytes: frames.into(), stamp_at: (size >= STAMP_LEN).then_some(body_at), keys: None }
+        Self {
+            bytes: frames.into(),
+            stamp_at: (size >= STAMP_LEN).then_some(body_at),
+            keys: None,
+        }
     }
 
     /// Appends a copy, and returns it.
@@ -76,7 +112,8 @@ impl Template {
         let start = out.len();
         out.extend_from_slice(&self.bytes);
         if let Some(at) = self.stamp_at {
-            out[start + at..][..STAMP_LEN].copy_from_slice([stamp, number].map(u64::to_be_bytes).as_flattened());
+            out[start + at..][..STAMP_LEN]
+                .copy_from_slice([stamp, number].map(u64::to_be_bytes).as_flattened());
         }
         if let Some((at, keys)) = self.keys {
             let key = (number % u64::from(keys)) as u32;

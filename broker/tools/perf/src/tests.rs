@@ -29,15 +29,25 @@ fn try_options(line: &str) -> Result<Options, String> {
 fn uris() {
     let check = |text: &str, expected: [&str; 4]| {
         let uri: Uri = text.parse().expect(text);
-        assert_eq!([&*uri.user, &*uri.password, &*uri.address(), &*uri.vhost], expected, "{text}");
+        assert_eq!(
+            [&*uri.user, &*uri.password, &*uri.address(), &*uri.vhost],
+            expected,
+            "{text}"
+        );
     };
     check("amqp://h", ["guest", "guest", "h:5672", "/"]);
     check("amqp://h/", ["guest", "guest", "h:5672", ""]);
     check("amqp://h:1/%2f", ["guest", "guest", "h:1", "/"]);
     check("amqp://u:p@h:1/a%2Fb", ["u", "p", "h:1", "a/b"]);
-    check("amqp://u:p%40:@[::1]:65535/v", ["u", "p@:", "[::1]:65535", "v"]);
+    check(
+        "amqp://u:p%40:@[::1]:65535/v",
+        ["u", "p@:", "[::1]:65535", "v"],
+    );
     check("amqp://u@[::1]", ["u", "guest", "[::1]:5672", "/"]);
-    check("AMqp://@%68:1/a@b?x=%&y#z", ["guest", "guest", "h:1", "a@b"]);
+    check(
+        "AMqp://@%68:1/a@b?x=%&y#z",
+        ["guest", "guest", "h:1", "a@b"],
+    );
     check("amqp://h:1/a@b#c", ["guest", "guest", "h:1", "a@b"]);
     for bad in [
         "h",
@@ -64,7 +74,15 @@ fn modes_and_counts_agree() {
     assert_eq!(options("--prefetch 10").ack_every, 10);
     assert_eq!(options("--prefetch 0").ack_every, 100);
     let mqtt = options("--uri mqtt://h --qos 0 --queues 2 --consumers 6");
-    assert_eq!((mqtt.is_mqtt(), mqtt.uri[0].port, mqtt.confirm, mqtt.copies()), (true, 1883, 0, 3));
+    assert_eq!(
+        (
+            mqtt.is_mqtt(),
+            mqtt.uri[0].port,
+            mqtt.confirm,
+            mqtt.copies()
+        ),
+        (true, 1883, 0, 3)
+    );
     for bad in [
         "--drain --publish-only",
         "--drain --messages 1",
@@ -111,12 +129,16 @@ fn every_queue_and_every_message_has_a_publisher() {
     for publishers in 1..7 {
         for queues in 1..7 {
             let options = options(&format!("--publishers {publishers} --queues {queues}"));
-            let mut used: Vec<u32> = (0..publishers).flat_map(|index| options.queues_of(index, publishers)).collect();
+            let mut used: Vec<u32> = (0..publishers)
+                .flat_map(|index| options.queues_of(index, publishers))
+                .collect();
             assert_eq!(used.len() as u32, publishers.max(queues));
             used.sort_unstable();
             used.dedup();
             assert_eq!(used.len() as u32, queues);
-            let sum: u64 = (0..publishers).map(|index| options.share_of(100, index)).sum();
+            let sum: u64 = (0..publishers)
+                .map(|index| options.share_of(100, index))
+                .sum();
             assert_eq!(sum, 100);
         }
     }
@@ -126,7 +148,9 @@ fn every_queue_and_every_message_has_a_publisher() {
 fn window_counts_singles_and_multiples() {
     let mut window = Window::new(5);
     let mut stamps = Vec::new();
-    let mut settle = |window: &mut Window, tag, multiple| window.settle(tag, multiple, |stamp| stamps.push(stamp));
+    let mut settle = |window: &mut Window, tag, multiple| {
+        window.settle(tag, multiple, |stamp| stamps.push(stamp))
+    };
     assert_eq!(window.room(), 5);
     assert_eq!(settle(&mut window, 1, false), Err(UnknownTag));
     window.sent(2, 10);
@@ -217,10 +241,13 @@ fn templates_are_publishes() {
     for size in [0, 1, 15, 16, 17, 1024, 3 * 4096] {
         let options = options(&format!("--persistent --fanout --size {size}"));
         let mut bytes = BytesMut::from("before");
-        let len = Template::new(&options, "a.key".into(), FRAME_MIN_SIZE).put(&mut bytes, 77, 3).len();
+        let len = Template::new(&options, "a.key".into(), FRAME_MIN_SIZE)
+            .put(&mut bytes, 77, 3)
+            .len();
         assert_eq!(bytes.split_to(bytes.len() - len), "before");
-        let frames =
-            Vec::from_iter(std::iter::from_fn(|| frame::decode(&mut bytes, FRAME_MIN_SIZE).expect("well formed")));
+        let frames = Vec::from_iter(std::iter::from_fn(|| {
+            frame::decode(&mut bytes, FRAME_MIN_SIZE).expect("well formed")
+        }));
         assert!(bytes.is_empty());
         assert_eq!(
             Method::decode(&frames[0].payload),
@@ -235,7 +262,11 @@ fn templates_are_publishes() {
         assert_eq!(header.body_size, size as u64);
         let properties = Properties::decode(&header.properties).expect("properties");
         assert_eq!(properties.delivery_mode, Some(2));
-        let body: Vec<u8> = frames[2..].iter().flat_map(|frame| &frame.payload).copied().collect();
+        let body: Vec<u8> = frames[2..]
+            .iter()
+            .flat_map(|frame| &frame.payload)
+            .copied()
+            .collect();
         assert_eq!(body.len(), size);
         if size >= 16 {
             assert_eq!(stamp_of(&body), Some(77));
@@ -266,7 +297,10 @@ fn latencies_are_microseconds() {
 
 #[test]
 fn rates_are_over_the_span_or_up_to_the_last() {
-    let at = |count, last_ns| Totals { consumed: Total { count, last_ns }, ..Totals::default() };
+    let at = |count, last_ns| Totals {
+        consumed: Total { count, last_ns },
+        ..Totals::default()
+    };
     let mut span = Span {
         from_ns: 1_000_000_000,
         to_ns: 5_000_000_000,
@@ -276,7 +310,14 @@ fn rates_are_over_the_span_or_up_to_the_last() {
     };
     let rate = |span: &Span| span.rate(|totals| totals.consumed);
     let (count, seconds) = (100, 4.0);
-    assert_eq!(rate(&span), Rate { count, seconds, per_s: 25.0 });
+    assert_eq!(
+        rate(&span),
+        Rate {
+            count,
+            seconds,
+            per_s: 25.0
+        }
+    );
     span.is_open_ended = true;
     assert_eq!(rate(&span).per_s, 50.0);
     // An interval without messages has a rate of zero.
@@ -287,6 +328,12 @@ fn rates_are_over_the_span_or_up_to_the_last() {
 
 #[test]
 fn numbers_for_people() {
-    assert_eq!([0, 999, 1000, 1_234_567].map(grouped), ["0", "999", "1,000", "1,234,567"]);
-    assert_eq!([5, 1234, 12_345, 123_456].map(ms), ["0.01", "1.23", "12.3", "123"]);
+    assert_eq!(
+        [0, 999, 1000, 1_234_567].map(grouped),
+        ["0", "999", "1,000", "1,234,567"]
+    );
+    assert_eq!(
+        [5, 1234, 12_345, 123_456].map(ms),
+        ["0.01", "1.23", "12.3", "123"]
+    );
 }

@@ -1,15 +1,19 @@
 //! The questions that replicas ask each other outside of Raft, and the answers.
 //!
-//! They serve a repair, a replica that would [discard](crate::group::discard) its log, and a group in which a majority has a [salvaged](crate::group::salvage) log. Such a group can
-//! elect no leader that would readmit them. Once *all* voters have answered, the replica with the most up-to-date of
-//! the logs that have no vote takes its vote back, then the next one, until they are a majority. An election needs all
-//! of these, so its winner has every committed entry that is left.
+//! They serve a repair, a replica that would [discard](crate::group::discard) its log, and a group
+//! in which a majority has a [salvaged](crate::group::salvage) log. Such a group can elect no
+//! leader that would readmit them. Once *all* voters have answered, the replica with the most
+//! up-to-date of the logs that have no vote takes its vote back, then the next one, until they are
+//! a majority. An election needs all of these, so its winner has every committed entry that is
+//! left.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use warren_proto::transport::repair_message::Kind;
-use warren_proto::transport::{self as wire, LogSummary, RepairAnswer, RepairChunk, RepairMessage, RepairRequest};
+use warren_proto::transport::{
+    self as wire, LogSummary, RepairAnswer, RepairChunk, RepairMessage, RepairRequest,
+};
 
 use super::{RETRY_TICKS, STEP_BYTES, end_of};
 use crate::NodeId;
@@ -34,35 +38,63 @@ pub(in crate::group) struct Peers {
 }
 
 impl Peers {
-    /// The entry if a peer has sent it, or else all that is intact in the damaged copies. `own` is this replica's.
+    /// The entry if a peer has sent it, or else all that is intact in the damaged copies. `own` is
+    /// this replica's.
     pub(super) fn copy_of(&self, index: u64, term: u64, own: Option<Remains>) -> Option<Remains> {
         let decode = |entry: &wire::LogEntry, holes: &[wire::BodyPosition]| {
-            let kind = entry.kind.try_into().ok().filter(|_| (entry.index, entry.term) == (index, term))?;
-            let holes = holes.iter().map(|hole| hole.offset as usize..hole.offset as usize + hole.len as usize);
-            Some(Remains { entry: LogEntry { index, term, kind, data: entry.data.clone() }, holes: holes.collect() })
+            let kind = entry
+                .kind
+                .try_into()
+                .ok()
+                .filter(|_| (entry.index, entry.term) == (index, term))?;
+            let holes = holes
+                .iter()
+                .map(|hole| hole.offset as usize..hole.offset as usize + hole.len as usize);
+            Some(Remains {
+                entry: LogEntry {
+                    index,
+                    term,
+                    kind,
+                    data: entry.data.clone(),
+                },
+                holes: holes.collect(),
+            })
         };
-        self.answers.values().flat_map(|answer| &answer.entries).find_map(|entry| decode(entry, &[])).or_else(|| {
-            let theirs = self.answers.values().flat_map(|answer| &answer.remains);
-            let theirs = theirs.filter_map(|remains| decode(remains.entry.as_ref()?, &remains.holes));
-            let merged = theirs.chain(own.filter(|own| own.entry.term == term)).reduce(Remains::merge)?;
-            if merged.holes.is_empty() {
-                tracing::info!(index, "an entry is put together from damaged copies");
-            }
-            Some(merged)
-        })
+        self.answers
+            .values()
+            .flat_map(|answer| &answer.entries)
+            .find_map(|entry| decode(entry, &[]))
+            .or_else(|| {
+                let theirs = self.answers.values().flat_map(|answer| &answer.remains);
+                let theirs =
+                    theirs.filter_map(|remains| decode(remains.entry.as_ref()?, &remains.holes));
+                let merged = theirs
+                    .chain(own.filter(|own| own.entry.term == term))
+                    .reduce(Remains::merge)?;
+                if merged.holes.is_empty() {
+                    tracing::info!(index, "an entry is put together from damaged copies");
+                }
+                Some(merged)
+            })
     }
 
-    /// The lowest id among the peers that have sent a damaged copy of the entry with this index and term.
+    /// The lowest id among the peers that have sent a damaged copy of the entry with this index and
+    /// term.
     pub(super) fn first_with_remains(&self, index: u64, term: u64) -> Option<NodeId> {
         let is_it = |entry: &wire::LogEntry| (entry.index, entry.term) == (index, term);
-        let has =
-            |answer: &&RepairAnswer| answer.remains.iter().any(|remains| remains.entry.as_ref().is_some_and(is_it));
+        let has = |answer: &&RepairAnswer| {
+            answer
+                .remains
+                .iter()
+                .any(|remains| remains.entry.as_ref().is_some_and(is_it))
+        };
         self.answers.values().find(has).map(|answer| answer.from)
     }
 
     /// A peer whose answer passes `test`.
     pub(super) fn find(&self, test: impl Fn(&RepairAnswer, &LogSummary) -> bool) -> Option<NodeId> {
-        let passes = |answer: &&RepairAnswer| answer.log.as_ref().is_some_and(|log| test(answer, log));
+        let passes =
+            |answer: &&RepairAnswer| answer.log.as_ref().is_some_and(|log| test(answer, log));
         self.answers.values().find(passes).map(|answer| answer.from)
     }
 
@@ -86,7 +118,8 @@ impl Peers {
 }
 
 impl<M: Machine> GroupCore<M> {
-    /// Names the cluster's other nodes, so that a repair also finds replicas that were added after the damaged entry.
+    /// Names the cluster's other nodes, so that a repair also finds replicas that were added after
+    /// the damaged entry.
     pub(in crate::group) fn set_other_nodes(&mut self, nodes: Vec<NodeId>) {
         self.peers.others = nodes;
     }
@@ -98,21 +131,34 @@ impl<M: Machine> GroupCore<M> {
     }
 
     pub(super) fn ask_peers(&self, request: RepairRequest, out: &mut Vec<Effect<M::Effect>>) {
-        let message = self.encode(Kind::Request(RepairRequest { from: self.node, nonce: self.peers.nonce, ..request }));
+        let message = self.encode(Kind::Request(RepairRequest {
+            from: self.node,
+            nonce: self.peers.nonce,
+            ..request
+        }));
         let mut nodes = [&self.members[..], &self.learners, &self.peers.others].concat();
         nodes.sort_unstable();
         nodes.dedup();
         let others = nodes.into_iter().filter(|node| *node != self.node);
-        out.extend(others.map(|to| Effect::Send { to, message: message.clone() }));
+        out.extend(others.map(|to| Effect::Send {
+            to,
+            message: message.clone(),
+        }));
     }
 
     fn encode(&self, kind: Kind) -> Bytes {
-        codec::encode_repair(&RepairMessage { recovery_epoch: self.recovery_epoch(), kind: Some(kind) })
+        codec::encode_repair(&RepairMessage {
+            recovery_epoch: self.recovery_epoch(),
+            kind: Some(kind),
+        })
     }
 
     pub(in crate::group) fn receive_repair(&mut self, message: RepairMessage) {
         // A forced recovery can give an index and a term to a second entry.
-        match message.kind.filter(|_| message.recovery_epoch == self.recovery_epoch()) {
+        match message
+            .kind
+            .filter(|_| message.recovery_epoch == self.recovery_epoch())
+        {
             Some(Kind::Request(request)) => {
                 if self.leader() == Some(request.from) && request.from != self.node {
                     self.forget_leader();
@@ -127,13 +173,19 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    pub(super) fn answer_requests(&mut self, out: &mut Vec<Effect<M::Effect>>) -> Result<(), Error> {
+    pub(super) fn answer_requests(
+        &mut self,
+        out: &mut Vec<Effect<M::Effect>>,
+    ) -> Result<(), Error> {
         if std::mem::take(&mut self.peers.is_survey_due) {
             self.ask_peers(RepairRequest::default(), out);
         }
         while let Some((to, request)) = self.peers.requests.pop_first() {
             let answer = self.answer(&request)?;
-            out.push(Effect::Send { to, message: self.encode(Kind::Answer(answer)) });
+            out.push(Effect::Send {
+                to,
+                message: self.encode(Kind::Answer(answer)),
+            });
         }
         Ok(())
     }
@@ -154,47 +206,79 @@ impl<M: Machine> GroupCore<M> {
                 Ok(_) => {}
                 Err(error @ log::Error::Corrupt { .. }) => {
                     self.damage = Some(error.into());
-                    let Ok(remains) = self.remains(index) else { continue };
+                    let Ok(remains) = self.remains(index) else {
+                        continue;
+                    };
                     if let Some(Remains { entry, holes }) = remains {
                         bytes += entry.data.len();
-                        let holes = holes.into_iter().map(|hole| log::body_position(index, hole)).collect();
-                        answer.remains.push(wire::EntryRemains { entry: Some(entry.into()), holes });
+                        let holes = holes
+                            .into_iter()
+                            .map(|hole| log::body_position(index, hole))
+                            .collect();
+                        answer.remains.push(wire::EntryRemains {
+                            entry: Some(entry.into()),
+                            holes,
+                        });
                     }
                 }
                 Err(log::Error::Unreadable { .. }) => continue,
                 Err(error) => return Err(error.into()),
             }
             answer.absent.push(index);
-            answer.freed.extend((index <= self.applied && !self.machine.is_live(index)).then_some(index));
+            answer
+                .freed
+                .extend((index <= self.applied && !self.machine.is_live(index)).then_some(index));
         }
         let log = self.summary();
         if request.snapshot_from == self.node && !log.lacks_machine {
             answer.chunk = Some(self.chunk(request, &log));
         }
-        Ok(RepairAnswer { from: self.node, nonce: request.nonce, log: Some(log), ..answer })
+        Ok(RepairAnswer {
+            from: self.node,
+            nonce: request.nonce,
+            log: Some(log),
+            ..answer
+        })
     }
 
     pub(super) fn remains(&self, index: u64) -> Result<Option<Remains>, log::Error> {
         let view = self.raw.store();
-        view.store().remains(self.group, view.state.generation, index)
+        view.store()
+            .remains(self.group, view.state.generation, index)
     }
 
-    /// The requested chunk of the snapshot on offer, or the first one if the request is for another snapshot.
+    /// The requested chunk of the snapshot on offer, or the first one if the request is for another
+    /// snapshot.
     fn chunk(&mut self, request: &RepairRequest, log: &LogSummary) -> RepairChunk {
         // Machines that have applied the same entries have the same snapshot.
-        let offer = self.peers.offer.get_or_insert_with(|| Box::new((self.machine.snapshot(), log.clone())));
+        let offer = self
+            .peers
+            .offer
+            .get_or_insert_with(|| Box::new((self.machine.snapshot(), log.clone())));
         let (chunks, log) = &**offer;
-        let number = if request.offer == log.applied { request.chunk } else { 0 };
+        let number = if request.offer == log.applied {
+            request.chunk
+        } else {
+            0
+        };
         let is_last = number as usize + 1 >= chunks.len();
         let data = chunks.get(number as usize).cloned().unwrap_or_default();
-        let chunk = RepairChunk { offer: log.applied, number, data, log: is_last.then(|| log.clone()) };
+        let chunk = RepairChunk {
+            offer: log.applied,
+            number,
+            data,
+            log: is_last.then(|| log.clone()),
+        };
         self.peers.offer.take_if(|_| is_last);
         chunk
     }
 
     fn summary(&self) -> LogSummary {
         let view = self.raw.store();
-        let lacks_machine = self.repair.as_ref().is_some_and(|repair| repair.lacks_machine);
+        let lacks_machine = self
+            .repair
+            .as_ref()
+            .is_some_and(|repair| repair.lacks_machine);
         LogSummary {
             terms: view.state.terms.clone(),
             last_index: view.stored_last(),
@@ -217,32 +301,48 @@ impl<M: Machine> GroupCore<M> {
         }
     }
 
-    /// Takes the vote back if this is the next salvaged replica that the group needs for a majority.
+    /// Takes the vote back if this is the next salvaged replica that the group needs for a
+    /// majority.
     fn resume_if_best(&mut self) {
-        if !self.raw.store().state.is_salvaged || self.is_repairing() || !self.members.contains(&self.node) {
+        if !self.raw.store().state.is_salvaged
+            || self.is_repairing()
+            || !self.members.contains(&self.node)
+        {
             return;
         }
         let others = self.members.iter().filter(|member| **member != self.node);
-        let logs = others.map(|member| Some((*member, self.peers.answers.get(member)?.log.as_ref()?)));
-        let Some(logs) = logs.collect::<Option<Vec<_>>>() else { return };
+        let logs =
+            others.map(|member| Some((*member, self.peers.answers.get(member)?.log.as_ref()?)));
+        let Some(logs) = logs.collect::<Option<Vec<_>>>() else {
+            return;
+        };
         let own = (end_of(&self.summary()), self.node);
-        let voting = logs.iter().filter(|(_, log)| !log.may_have_lost_log).count();
-        let ends = logs.iter().filter(|(_, log)| !log.may_have_lost_log).map(|(_, log)| end_of(log));
-        let best_end = ends.fold(own.0, Ord::max);
-        // A peer that has applied its own removal never takes its vote back. It is not needed if a voter has all it has.
-        let stands_aside = |peer: &NodeId, log: &LogSummary| !log.voters.contains(peer) && end_of(log) <= best_end;
-        let is_best = logs
+        let voting = logs
             .iter()
-            .all(|(peer, log)| !log.may_have_lost_log || (end_of(log), *peer) < own || stands_aside(peer, log));
+            .filter(|(_, log)| !log.may_have_lost_log)
+            .count();
+        let ends = logs
+            .iter()
+            .filter(|(_, log)| !log.may_have_lost_log)
+            .map(|(_, log)| end_of(log));
+        let best_end = ends.fold(own.0, Ord::max);
+        // A peer that has applied its own removal never takes its vote back. It is not needed if a
+        // voter has all it has.
+        let stands_aside =
+            |peer: &NodeId, log: &LogSummary| !log.voters.contains(peer) && end_of(log) <= best_end;
+        let is_best = logs.iter().all(|(peer, log)| {
+            !log.may_have_lost_log || (end_of(log), *peer) < own || stands_aside(peer, log)
+        });
         // While a leader extends the logs, their order is not stable.
-        let is_stable = self.leader().is_none() || logs.iter().all(|(_, log)| log.applied <= self.applied);
+        let is_stable =
+            self.leader().is_none() || logs.iter().all(|(_, log)| log.applied <= self.applied);
         // A pair needs none of this while one of the two has its vote.
         let is_needed = 2 * voting <= self.members.len() && logs.len() > voting.min(1);
         if is_needed && is_best && is_stable {
             tracing::error!(
                 group = self.group,
-                "most replicas have an old or damaged log: the group goes on with the most complete one, and what none \
-                 of them has is lost"
+                "most replicas have an old or damaged log: the group goes on with the most \
+                 complete one, and what none of them has is lost"
             );
             self.clear_log_loss();
         }

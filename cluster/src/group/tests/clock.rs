@@ -63,7 +63,8 @@ fn a_leader_continues_from_the_last_timestamp() {
     alone.lead();
     alone.propose_at(4, 10 * HOUR);
     assert_eq!(alone.core.last_time_ms, 10 * HOUR);
-    // The clock is set back by an hour. The group's time still advances by almost ten minutes in the next ten.
+    // The clock is set back by an hour. The group's time still advances by almost ten minutes in
+    // the next ten.
     alone.propose_at(4, 9 * HOUR);
     alone.propose_at(4, 9 * HOUR + HOUR / 6);
     assert_eq!(alone.core.last_time_ms, 10 * HOUR + HOUR / 6 - HOUR / 600);
@@ -75,33 +76,50 @@ fn a_deadline_approaches_while_the_leader_is_idle() {
     let mut alone = Single::open(&store, &Versions::default());
     alone.lead();
     alone.propose_at(4, 10 * HOUR);
-    // The next leader's clock is an hour behind. The test converts the deadline to its local time every ten seconds.
+    // The next leader's clock is an hour behind. The test converts the deadline to its local time
+    // every ten seconds.
     let mut alone = Single::open(&store, &Versions::default());
     alone.lead();
     let due = 10 * HOUR + 60_000;
     for passed in (0..60_000).step_by(10_000) {
         let comes = alone.core.local_time_ms(due, 9 * HOUR + passed);
-        assert!(comes.abs_diff(9 * HOUR + 60_607) <= 2, "after {passed}: {comes}");
+        assert!(
+            comes.abs_diff(9 * HOUR + 60_607) <= 2,
+            "after {passed}: {comes}"
+        );
     }
 }
 
 #[test]
 fn a_dispute_and_its_end_advance_the_time_by_no_more_than_has_elapsed() {
     const REAL: u64 = 500_000 * HOUR;
-    // The last entry is half an hour old. The node's clock is right, two hours ahead, two behind, or in 1970.
+    // The last entry is half an hour old. The node's clock is right, two hours ahead, two behind,
+    // or in 1970.
     let stamp = REAL - HOUR / 2;
     for own in [REAL, REAL + 2 * HOUR, REAL - 2 * HOUR, 0] {
         let disputed = ClockOffset::Disputed { earliest_ms: 0 };
         let clock = Clock::start(own, disputed, stamp, Some(0)).at(own + 1_000, disputed);
-        assert_eq!((clock.time_ms(), clock.lag_ms(disputed)), (stamp + 1_000, None));
+        assert_eq!(
+            (clock.time_ms(), clock.lag_ms(disputed)),
+            (stamp + 1_000, None)
+        );
 
         let agreed = ClockOffset::Agreed(REAL.cast_signed() - own.cast_signed());
         let clock = clock.at(own + 2_000, agreed);
-        assert_eq!((clock.time_ms(), clock.lag_ms(agreed)), (stamp + 2_000, Some(HOUR / 2)));
+        assert_eq!(
+            (clock.time_ms(), clock.lag_ms(agreed)),
+            (stamp + 2_000, Some(HOUR / 2))
+        );
         assert_eq!(clock.local_time_ms(stamp + 9_000), own + 9_000);
         assert_eq!(clock.end_lag(agreed).time_ms(), REAL + 2_000);
     }
     // The next leader counts the time without a leader only if the log has the lag.
-    assert_eq!(Clock::start(REAL + 5_000, SAME, stamp, Some(HOUR / 2)).time_ms(), stamp + 5_000);
-    assert_eq!(Clock::start(REAL + 5_000, SAME, stamp, None).time_ms(), stamp);
+    assert_eq!(
+        Clock::start(REAL + 5_000, SAME, stamp, Some(HOUR / 2)).time_ms(),
+        stamp + 5_000
+    );
+    assert_eq!(
+        Clock::start(REAL + 5_000, SAME, stamp, None).time_ms(),
+        stamp
+    );
 }

@@ -1,5 +1,5 @@
-//! Tests that freed entries are removed, even after a restart, but not before their effects can read them; and which
-//! entries stay cached.
+//! Tests that freed entries are removed, even after a restart, but not before their effects can
+//! read them; and which entries stay cached.
 
 use super::single::Single;
 use super::*;
@@ -9,22 +9,39 @@ use crate::version::Versions;
 fn stored(alone: &Single) -> Vec<u64> {
     let last = alone.core.status().last_index;
     let entries = alone.store.entries(GROUP, 0, 0..last + 1, usize::MAX);
-    entries.expect("a healthy store").iter().map(|entry| entry.index).collect()
+    entries
+        .expect("a healthy store")
+        .iter()
+        .map(|entry| entry.index)
+        .collect()
 }
 
 /// Indexes of stored entries that are compacted and no longer live, and so could be deleted.
 fn useless(alone: &Single) -> Vec<u64> {
-    let state = alone.store.state(GROUP).expect("a healthy store").expect("it is there");
+    let state = alone
+        .store
+        .state(GROUP)
+        .expect("a healthy store")
+        .expect("it is there");
     let live = alone.core.machine().live();
     let mut found = stored(alone);
-    found.retain(|index| *index <= state.compacted_index && !live.iter().any(|range| range.contains(index)));
+    found.retain(|index| {
+        *index <= state.compacted_index && !live.iter().any(|range| range.contains(index))
+    });
     found
 }
 
 impl Single {
-    /// Proposes one value, and runs until the group is idle or has stored a snapshot. Returns whether it stored one.
+    /// Proposes one value, and runs until the group is idle or has stored a snapshot. Returns
+    /// whether it stored one.
     fn propose_until_stored(&mut self, value: u64) -> bool {
-        let stored_at = |store: &MemoryStore| store.state(GROUP).ok().flatten().map_or(0, |state| state.snapshot_index);
+        let stored_at = |store: &MemoryStore| {
+            store
+                .state(GROUP)
+                .ok()
+                .flatten()
+                .map_or(0, |state| state.snapshot_index)
+        };
         let before = stored_at(&self.store);
         let payload = Bytes::copy_from_slice(&value.to_le_bytes());
         self.core.propose(&[payload], 5).expect("it leads");
@@ -70,23 +87,38 @@ fn an_entry_outlives_the_poll_that_frees_it_even_with_several_readys() {
     for _ in 0..100 {
         alone.propose(1);
     }
-    let state = store.state(GROUP).expect("a healthy store").expect("it is there");
+    let state = store
+        .state(GROUP)
+        .expect("a healthy store")
+        .expect("it is there");
     assert!(old <= state.compacted_index);
 
-    // The first proposal frees the entry at index `old`. The second, of 8 MiB, is too large to be applied in the same
-    // `Ready`.
-    for payload in [3u64.to_le_bytes().to_vec(), 1u64.to_le_bytes().repeat(1 << 20)] {
-        alone.core.propose(&[Bytes::from(payload)], 5).expect("it leads");
+    // The first proposal frees the entry at index `old`. The second, of 8 MiB, is too large to be
+    // applied in the same `Ready`.
+    for payload in [
+        3u64.to_le_bytes().to_vec(),
+        1u64.to_le_bytes().repeat(1 << 20),
+    ] {
+        alone
+            .core
+            .propose(&[Bytes::from(payload)], 5)
+            .expect("it leads");
     }
     let last = alone.core.status().last_index;
     while alone.core.status().applied < last {
         assert!(alone.round().expect("a healthy store"));
     }
     assert!(!alone.core.machine().is_live(old));
-    assert!(stored(&alone).contains(&old), "the poll's effects cannot read it");
+    assert!(
+        stored(&alone).contains(&old),
+        "the poll's effects cannot read it"
+    );
 
     alone.propose(1);
-    assert!(!stored(&alone).contains(&old), "the next poll has not removed it");
+    assert!(
+        !stored(&alone).contains(&old),
+        "the next poll has not removed it"
+    );
 }
 
 #[test]
@@ -99,8 +131,12 @@ fn followers_cache_less_than_the_leader() {
     }
     let mut cached: Vec<u64> = world.cores().map(|core| core.cache().bytes).collect();
     cached.sort_unstable();
-    // A follower keeps its last entry, of 18 bytes, if it applied that entry before it was persisted.
-    assert!(matches!(cached[..], [0..=18, 0..=18, 100..=200]), "{cached:?}");
+    // A follower keeps its last entry, of 18 bytes, if it applied that entry before it was
+    // persisted.
+    assert!(
+        matches!(cached[..], [0..=18, 0..=18, 100..=200]),
+        "{cached:?}"
+    );
 }
 
 #[test]
@@ -113,8 +149,13 @@ fn opening_a_replica_drops_only_what_earlier_incarnations_have_staged() {
         number: 0,
         data: Bytes::from_static(b"state"),
     };
-    store.write(&[staged(49), staged(50)], true).expect("a healthy store");
-    let options = Options { incarnation: 50_000, ..options() };
+    store
+        .write(&[staged(49), staged(50)], true)
+        .expect("a healthy store");
+    let options = Options {
+        incarnation: 50_000,
+        ..options()
+    };
     Single::open_with(&store, options).expect("it opens");
     assert_eq!(store.generations(GROUP).expect("a healthy store"), [50]);
 }

@@ -9,7 +9,9 @@ const ERA: u64 = 1 << 40;
 /// Whether this node has applied all of these values.
 fn holds(world: &World, node: NodeId, values: &[u64]) -> bool {
     let core = world.replicas[&node].core.as_ref().expect("it is open");
-    values.iter().all(|value| core.machine().payloads.contains(value))
+    values
+        .iter()
+        .all(|value| core.machine().payloads.contains(value))
 }
 
 fn led_with(values: &[u64]) -> World {
@@ -38,7 +40,10 @@ fn lose_for_good(world: &mut World, nodes: &[NodeId]) {
 
 fn force_recovery_on(world: &mut World, nodes: &[NodeId]) {
     for node in nodes {
-        let core = world.replicas.get_mut(node).and_then(|replica| replica.core.as_mut());
+        let core = world
+            .replicas
+            .get_mut(node)
+            .and_then(|replica| replica.core.as_mut());
         core.expect("it is open").force_recovery(nodes, ERA);
         world.poll(*node);
     }
@@ -60,7 +65,10 @@ fn a_sole_survivor_keeps_its_log_and_stays_alone_after_a_restart() {
             world.settle();
         }
         let core = world.replicas[&2].core.as_ref().expect("it is open");
-        assert_eq!((core.role(), core.members(), core.recovery_epoch()), (Role::Leader, &[2][..], ERA));
+        assert_eq!(
+            (core.role(), core.members(), core.recovery_epoch()),
+            (Role::Leader, &[2][..], ERA)
+        );
         assert!(holds(&world, 2, &[2, 4, 6]));
         assert!(world.propose(8 + round));
         world.settle();
@@ -107,10 +115,16 @@ fn new_members_skip_membership_changes_from_before_the_recovery() {
         world.event(4, Event::Tick);
         world.settle();
     }
-    assert_eq!((world.members_of(4), holds(&world, 4, &[2, 4, 6])), (&[4][..], true));
+    assert_eq!(
+        (world.members_of(4), holds(&world, 4, &[2, 4, 6])),
+        (&[4][..], true)
+    );
     // A new member and a former member both replay the log from the start.
     for node in [1, 5] {
-        let replica = world.replicas.entry(node).or_insert_with(|| Replica::new(Arc::new(MemoryStore::new())));
+        let replica = world
+            .replicas
+            .entry(node)
+            .or_insert_with(|| Replica::new(Arc::new(MemoryStore::new())));
         replica.store = Arc::new(MemoryStore::new());
         world.joined.push(node);
         world.nodes.push(node);
@@ -132,15 +146,27 @@ fn new_members_skip_membership_changes_from_before_the_recovery() {
 #[test]
 fn a_forced_recovery_is_applied_only_once() {
     let mut world = led_with(&[2, 4]);
-    let state = world.replicas[&2].store.state(GROUP).expect("a healthy store").expect("it was written");
+    let state = world.replicas[&2]
+        .store
+        .state(GROUP)
+        .expect("a healthy store")
+        .expect("it was written");
     let store = world.replicas[&2].store.clone();
     let mut tape = Tape::default();
-    let last =
-        forced_recovery::replay(&*store, GROUP, &state, &mut tape, &Versions::default()).expect("a healthy store");
-    assert!(last > 0 && tape.payloads == [2, 4], "what does not run is read to its end");
+    let last = forced_recovery::replay(&*store, GROUP, &state, &mut tape, &Versions::default())
+        .expect("a healthy store");
+    assert!(
+        last > 0 && tape.payloads == [2, 4],
+        "what does not run is read to its end"
+    );
     lose_for_good(&mut world, &[1, 2, 3]);
     // An offline recovery.
-    store.write(&forced_recovery::recovery_writes(&state, GROUP, &[2], ERA), true).expect("a healthy store");
+    store
+        .write(
+            &forced_recovery::recovery_writes(&state, GROUP, &[2], ERA),
+            true,
+        )
+        .expect("a healthy store");
     world.nodes.push(2);
     world.open(2);
     for _ in 0..30 {
@@ -150,7 +176,10 @@ fn a_forced_recovery_is_applied_only_once() {
     assert_eq!(world.members_of(2), [2]);
     assert!(holds(&world, 2, &[2, 4]));
     // An older or repeated recovery changes nothing.
-    let core = world.replicas.get_mut(&2).and_then(|replica| replica.core.as_mut());
+    let core = world
+        .replicas
+        .get_mut(&2)
+        .and_then(|replica| replica.core.as_mut());
     core.expect("it is open").force_recovery(&[2, 3], ERA);
     world.poll(2);
     assert_eq!(world.members_of(2), [2]);
@@ -159,14 +188,20 @@ fn a_forced_recovery_is_applied_only_once() {
 #[test]
 fn abandoned_replicas_that_keep_running_are_fenced_off() {
     let mut world = led_with(&[2, 4]);
-    // Node 1 is partitioned and recovered alone. Nodes 2 and 3 continue, with later terms and more entries.
+    // Node 1 is partitioned and recovered alone. Nodes 2 and 3 continue, with later terms and more
+    // entries.
     world.event(2, Event::PeerDown(1));
     world.event(3, Event::PeerDown(1));
     world.event(2, Event::Campaign);
     world.settle_between(2, 3);
     for value in [6, 8, 10] {
-        let core = world.replicas.get_mut(&2).and_then(|replica| replica.core.as_mut());
-        core.expect("it is open").propose(&[Bytes::copy_from_slice(&u64::to_le_bytes(value))], 5).expect("it leads");
+        let core = world
+            .replicas
+            .get_mut(&2)
+            .and_then(|replica| replica.core.as_mut());
+        core.expect("it is open")
+            .propose(&[Bytes::copy_from_slice(&u64::to_le_bytes(value))], 5)
+            .expect("it leads");
         world.poll(2);
         world.settle_between(2, 3);
     }
@@ -180,7 +215,12 @@ fn abandoned_replicas_that_keep_running_are_fenced_off() {
             world.write(1);
         }
     }
-    let term = world.replicas[&1].core.as_ref().expect("it is open").status().term;
+    let term = world.replicas[&1]
+        .core
+        .as_ref()
+        .expect("it is open")
+        .status()
+        .term;
     // The partition heals, and nodes 2 and 3 do not know of the recovery.
     for node in NODES {
         for peer in NODES {
@@ -198,7 +238,10 @@ fn abandoned_replicas_that_keep_running_are_fenced_off() {
     }
     let core = world.replicas[&1].core.as_ref().expect("it is open");
     assert_eq!((core.members(), core.role()), (&[1][..], Role::Leader));
-    assert_eq!((core.status().term, &core.machine().payloads[..]), (term, &[2, 4][..]));
+    assert_eq!(
+        (core.status().term, &core.machine().payloads[..]),
+        (term, &[2, 4][..])
+    );
     assert!(holds(&world, 2, &[2, 4, 6, 8, 10]) && !holds(&world, 1, &[6]));
 }
 
@@ -208,8 +251,8 @@ fn an_abandoned_replica_rejoins_without_its_old_promises() {
     world.event(3, Event::PeerDown(1));
     world.crash(1);
     lose_for_good(&mut world, &[2]);
-    // Node 3 was removed. Its tombstone forbids later replicas on that node to vote for a candidate whose log is behind
-    // the removed replica's. The group is recovered with node 1.
+    // Node 3 was removed. Its tombstone forbids later replicas on that node to vote for a candidate
+    // whose log is behind the removed replica's. The group is recovered with node 1.
     let before = world.replicas.get_mut(&3).expect("a known node");
     let mut writes = before.core.take().expect("it is open").retire();
     for write in &mut writes {
@@ -231,9 +274,19 @@ fn an_abandoned_replica_rejoins_without_its_old_promises() {
     world.nodes.push(3);
     world.open(3);
     world.become_of(&[1, 3]);
-    let state = world.replicas[&3].store.state(GROUP).expect("a healthy store");
+    let state = world.replicas[&3]
+        .store
+        .state(GROUP)
+        .expect("a healthy store");
     let state = state.expect("it is there");
-    assert_eq!((state.promised_index, state.recovery_epoch, state.may_have_lost_log), (0, ERA, false));
+    assert_eq!(
+        (
+            state.promised_index,
+            state.recovery_epoch,
+            state.may_have_lost_log
+        ),
+        (0, ERA, false)
+    );
     assert!(holds(&world, 3, &[2, 4]));
     // The group needs node 3 for a quorum, so a commit shows that node 3 takes part.
     assert!(world.propose(6));
@@ -267,7 +320,14 @@ fn a_replica_that_lost_its_disk_learns_the_recovery_epoch_from_a_peer() {
         world.settle();
     }
     let core = world.replicas[&2].core.as_ref().expect("it is open");
-    assert_eq!((core.members(), core.recovery_epoch(), core.may_have_lost_log()), (&[1, 2][..], ERA, false));
+    assert_eq!(
+        (
+            core.members(),
+            core.recovery_epoch(),
+            core.may_have_lost_log()
+        ),
+        (&[1, 2][..], ERA, false)
+    );
     assert!(holds(&world, 2, &[2, 4]));
     assert!(world.propose(6));
     world.settle();
@@ -288,7 +348,8 @@ fn a_survivor_does_not_repeat_the_recovery_after_disk_loss() {
     assert!(world.propose(6));
     world.settle();
     assert!(world.confirmed.contains(&6));
-    // Node 1 loses its disk, restarts with its initial configuration, and then learns of the recovery.
+    // Node 1 loses its disk, restarts with its initial configuration, and then learns of the
+    // recovery.
     world.crash(1);
     world.replicas.get_mut(&1).expect("a known node").store = Arc::new(MemoryStore::new());
     world.event(4, Event::PeerDown(1));
@@ -298,7 +359,10 @@ fn a_survivor_does_not_repeat_the_recovery_after_disk_loss() {
     for _ in 0..5 {
         world.event(1, Event::Tick);
     }
-    assert_ne!(world.replicas[&1].core.as_ref().expect("it is open").role(), Role::Leader);
+    assert_ne!(
+        world.replicas[&1].core.as_ref().expect("it is open").role(),
+        Role::Leader
+    );
     world.event(4, Event::PeerUp(1));
     for _ in 0..60 {
         for node in [1, 4] {
@@ -314,7 +378,8 @@ fn a_survivor_does_not_repeat_the_recovery_after_disk_loss() {
 
 #[test]
 fn a_survivor_with_only_a_snapshot_finds_the_live_entries_that_it_lacks() {
-    // Entries 2 and 3 are live. While node 3 is away, the leader takes two snapshots and then frees entry 2.
+    // Entries 2 and 3 are live. While node 3 is away, the leader takes two snapshots and then frees
+    // entry 2.
     let mut world = led_with(&[2, 4]);
     world.event(1, Event::PeerDown(3));
     for value in std::iter::repeat_n(101, 50).chain([3]) {
@@ -345,9 +410,18 @@ fn a_survivor_with_only_a_snapshot_finds_the_live_entries_that_it_lacks() {
         world.event(3, Event::Tick);
         world.settle();
     }
-    let core = world.replicas.get_mut(&3).and_then(|replica| replica.core.as_mut());
+    let core = world
+        .replicas
+        .get_mut(&3)
+        .and_then(|replica| replica.core.as_mut());
     let core = core.expect("it is open");
-    assert_eq!((core.role(), core.machine().live()), (Role::Leader, vec![2..3, 3..4]));
-    assert!(matches!(core.payload(2), Err(Error::Log(log::Error::Missing { index: 2, .. }))));
+    assert_eq!(
+        (core.role(), core.machine().live()),
+        (Role::Leader, vec![2..3, 3..4])
+    );
+    assert!(matches!(
+        core.payload(2),
+        Err(Error::Log(log::Error::Missing { index: 2, .. }))
+    ));
     assert!(matches!(core.payload(3), Ok(Some(_))));
 }

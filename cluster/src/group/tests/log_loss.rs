@@ -21,13 +21,19 @@ impl World {
     }
 
     fn core(&self, node: NodeId) -> &GroupCore<Tape> {
-        self.replicas[&node].core.as_ref().expect("a running replica")
+        self.replicas[&node]
+            .core
+            .as_ref()
+            .expect("a running replica")
     }
 
     fn is_whole(&self) -> bool {
         self.replicas.values().all(|replica| {
             let state = replica.store.state(GROUP).expect("a healthy store");
-            let waits = replica.core.as_ref().is_some_and(GroupCore::may_have_lost_log);
+            let waits = replica
+                .core
+                .as_ref()
+                .is_some_and(GroupCore::may_have_lost_log);
             state.is_some_and(|state| !state.may_have_lost_log) && !waits
         })
     }
@@ -44,12 +50,17 @@ impl World {
 
     /// The two followers.
     fn followers(&self) -> [NodeId; 2] {
-        let others: Vec<NodeId> = NODES.into_iter().filter(|node| *node != self.leader()).collect();
+        let others: Vec<NodeId> = NODES
+            .into_iter()
+            .filter(|node| *node != self.leader())
+            .collect();
         [others[0], others[1]]
     }
 
     pub(super) fn leaders(&self) -> usize {
-        self.cores().filter(|core| core.role() != Role::Follower).count()
+        self.cores()
+            .filter(|core| core.role() != Role::Follower)
+            .count()
     }
 }
 
@@ -73,23 +84,47 @@ fn a_new_group_begins_once_all_replicas_are_there() {
 #[test]
 fn a_sole_replica_bootstraps_without_waiting() {
     let mut effects = Vec::new();
-    let options = Options { may_have_lost_log: true, ..options() };
+    let options = Options {
+        may_have_lost_log: true,
+        ..options()
+    };
     let store = Arc::new(MemoryStore::new());
-    let core = GroupCore::open(1, GROUP, &[1], store, Tape::default(), options, &mut effects).expect("a new store");
+    let core = GroupCore::open(
+        1,
+        GROUP,
+        &[1],
+        store,
+        Tape::default(),
+        options,
+        &mut effects,
+    )
+    .expect("a new store");
     assert!(!core.may_have_lost_log());
 }
 
 #[test]
 fn of_two_replicas_one_that_lost_its_log_is_filled_by_the_other() {
     const TWO: [NodeId; 2] = [1, 2];
-    let options = |incarnation| Options { incarnation, may_have_lost_log: true, ..options() };
+    let options = |incarnation| Options {
+        incarnation,
+        may_have_lost_log: true,
+        ..options()
+    };
     let mut world = new_group(7);
     world.replicas.remove(&3);
     let open = |world: &mut World, node: NodeId, incarnation: u64| {
         let store: Arc<dyn LogStore> = world.replicas[&node].store.clone();
         let mut effects = Vec::new();
-        let core = GroupCore::open(node, GROUP, &TWO, store, Tape::default(), options(incarnation), &mut effects)
-            .expect("a replica opens on what it wrote");
+        let core = GroupCore::open(
+            node,
+            GROUP,
+            &TWO,
+            store,
+            Tape::default(),
+            options(incarnation),
+            &mut effects,
+        )
+        .expect("a replica opens on what it wrote");
         world.replicas.get_mut(&node).expect("a known node").core = Some(core);
         world.perform(node, effects);
         world.poll(node);
@@ -172,7 +207,10 @@ fn a_pair_promotes_no_third_voter_while_one_of_the_two_is_missing() {
     world.lose_disk(lost);
     world.event(leader, Event::PeerDown(lost));
     world.reconfigure(leader, &NODES);
-    assert!(world.core(leader).is_pair(), "the other voter could never vote again");
+    assert!(
+        world.core(leader).is_pair(),
+        "the other voter could never vote again"
+    );
     world.open(lost);
     world.become_of(&NODES);
 }
@@ -206,7 +244,10 @@ fn a_new_leader_of_a_pair_does_not_rely_on_a_partner_whose_log_report_it_has_mis
         }
         while !world.packets.is_empty() {
             let (from, _, packet) = &world.packets[0];
-            match *from == lost && is_report(packet) && world.core(intact).raw.raft.state == StateRole::Leader {
+            match *from == lost
+                && is_report(packet)
+                && world.core(intact).raw.raft.state == StateRole::Leader
+            {
                 true => world.lose(0),
                 false => world.receive(0),
             }
@@ -218,7 +259,10 @@ fn a_new_leader_of_a_pair_does_not_rely_on_a_partner_whose_log_report_it_has_mis
         }
     }
     assert!(world.leader() == intact && world.core(lost).may_have_lost_log());
-    assert!(!world.core(intact).has_caught_up(lost), "it would promote a third voter, and be no pair any more");
+    assert!(
+        !world.core(intact).has_caught_up(lost),
+        "it would promote a third voter, and be no pair any more"
+    );
     world.become_of(&NODES);
 }
 
@@ -236,7 +280,11 @@ fn patient_group(seed: u64) -> World {
 fn a_new_group_waits_for_an_existing_one_before_bootstrapping() {
     let mut world = patient_group(1);
     world.pass(9);
-    assert!(NODES.iter().all(|node| world.core(*node).may_have_lost_log()));
+    assert!(
+        NODES
+            .iter()
+            .all(|node| world.core(*node).may_have_lost_log())
+    );
     world.pass(6);
     assert_eq!(world.leaders(), 1);
     assert!(world.is_whole() && world.propose(2));
@@ -248,9 +296,21 @@ fn a_new_group_waits_for_an_existing_one_before_bootstrapping() {
 fn a_sole_replica_also_waits_and_does_not_bootstrap_if_the_group_exists() {
     for (told, begins) in [(false, true), (true, false)] {
         let mut effects = Vec::new();
-        let options = Options { may_have_lost_log: true, bootstrap_after_ticks: 10, ..options() };
+        let options = Options {
+            may_have_lost_log: true,
+            bootstrap_after_ticks: 10,
+            ..options()
+        };
         let store = Arc::new(MemoryStore::new());
-        let core = GroupCore::open(1, GROUP, &[1], store, Tape::default(), options, &mut effects);
+        let core = GroupCore::open(
+            1,
+            GROUP,
+            &[1],
+            store,
+            Tape::default(),
+            options,
+            &mut effects,
+        );
         let mut core = core.expect("a new store");
         assert!(core.may_have_lost_log());
         if told {
@@ -260,13 +320,20 @@ fn a_sole_replica_also_waits_and_does_not_bootstrap_if_the_group_exists() {
             core.handle(Event::Tick);
             core.poll(&mut effects).expect("a healthy store");
             for effect in std::mem::take(&mut effects) {
-                if let Effect::Write { number: Some(number), .. } = effect {
+                if let Effect::Write {
+                    number: Some(number),
+                    ..
+                } = effect
+                {
                     core.handle(Event::Persisted(number));
                     core.poll(&mut effects).expect("a healthy store");
                 }
             }
         }
-        assert_eq!((core.role() == Role::Leader, core.may_have_lost_log()), (begins, !begins));
+        assert_eq!(
+            (core.role() == Role::Leader, core.may_have_lost_log()),
+            (begins, !begins)
+        );
     }
 }
 
@@ -295,7 +362,10 @@ fn a_waiting_replica_that_restarted_catches_up_from_the_leader() {
     world.event(1, Event::Campaign);
     world.settle();
     world.open(3);
-    let replica = world.replicas.get_mut(&3).and_then(|replica| replica.core.as_mut());
+    let replica = world
+        .replicas
+        .get_mut(&3)
+        .and_then(|replica| replica.core.as_mut());
     assert!(replica.expect("it runs").await_existing_group(0));
     world.poll(3);
     while !world.replicas[&3].writes.is_empty() {
@@ -315,7 +385,11 @@ fn a_waiting_replica_that_restarted_catches_up_from_the_leader() {
     }
     for node in NODES {
         assert_eq!(world.members_of(node), NODES, "as node {node} knows it");
-        assert_eq!(world.core(node).machine().payloads, [4, 8], "on node {node}");
+        assert_eq!(
+            world.core(node).machine().payloads,
+            [4, 8],
+            "on node {node}"
+        );
         assert!(!world.core(node).may_have_lost_log(), "node {node}");
     }
 }
@@ -335,8 +409,12 @@ fn a_founder_that_lost_its_log_catches_up_from_later_members() {
     for node in NODES {
         world.open(node);
     }
-    // One initial voter learns from a later member that the group exists, and tells the other initial voters.
-    let replica = world.replicas.get_mut(&1).and_then(|replica| replica.core.as_mut());
+    // One initial voter learns from a later member that the group exists, and tells the other
+    // initial voters.
+    let replica = world
+        .replicas
+        .get_mut(&1)
+        .and_then(|replica| replica.core.as_mut());
     assert!(replica.expect("it runs").await_existing_group(0));
     world.poll(1);
     for _ in 0..30 {
@@ -345,14 +423,27 @@ fn a_founder_that_lost_its_log_catches_up_from_later_members() {
         }
         world.settle();
     }
-    assert!(NODES.iter().all(|node| world.core(*node).role() == Role::Follower));
-    assert!(NODES.iter().all(|node| world.core(*node).may_have_lost_log()), "a second group began");
+    assert!(
+        NODES
+            .iter()
+            .all(|node| world.core(*node).role() == Role::Follower)
+    );
+    assert!(
+        NODES
+            .iter()
+            .all(|node| world.core(*node).may_have_lost_log()),
+        "a second group began"
+    );
     for node in [2, 3] {
-        let replica = world.replicas.get_mut(&node).and_then(|replica| replica.core.as_mut());
+        let replica = world
+            .replicas
+            .get_mut(&node)
+            .and_then(|replica| replica.core.as_mut());
         assert!(replica.expect("it runs").await_existing_group(0));
         world.poll(node);
     }
-    // Even after a restart, node 3 keeps waiting for the existing group instead of bootstrapping a new one.
+    // Even after a restart, node 3 keeps waiting for the existing group instead of bootstrapping a
+    // new one.
     world.crash(3);
     world.open(3);
     world.heal();
@@ -363,8 +454,16 @@ fn a_founder_that_lost_its_log_catches_up_from_later_members() {
         world.settle();
     }
     for node in 1..=7 {
-        assert_eq!(world.members_of(node), [1, 2, 3, 4, 5, 6, 7], "as node {node} knows it");
-        assert_eq!(world.core(node).machine().payloads, [4, 8], "on node {node}");
+        assert_eq!(
+            world.members_of(node),
+            [1, 2, 3, 4, 5, 6, 7],
+            "as node {node} knows it"
+        );
+        assert_eq!(
+            world.core(node).machine().payloads,
+            [4, 8],
+            "on node {node}"
+        );
         assert!(!world.core(node).may_have_lost_log(), "node {node}");
     }
     assert!(world.propose(12));
@@ -392,8 +491,16 @@ fn the_addition_of_its_predecessor_does_not_readmit_a_replica() {
             }
             world.settle_between(leader, 4);
         }
-        assert_eq!(world.members_of(4), [1, 2, 3, 4], "it has applied its addition");
-        assert_eq!(world.core(4).may_have_lost_log(), !is_whole, "added since {added_since_epoch}");
+        assert_eq!(
+            world.members_of(4),
+            [1, 2, 3, 4],
+            "it has applied its addition"
+        );
+        assert_eq!(
+            world.core(4).may_have_lost_log(),
+            !is_whole,
+            "added since {added_since_epoch}"
+        );
         world.heal();
         world.pass(2);
         assert!(!world.core(4).may_have_lost_log());
@@ -407,9 +514,18 @@ fn the_addition_of_its_predecessor_does_not_readmit_a_replica() {
 fn a_replica_with_stored_state_does_not_await_its_group() {
     let mut world = new_group(10);
     world.heal();
-    let core = world.replicas.get_mut(&1).and_then(|replica| replica.core.as_mut());
-    assert!(!core.expect("it runs").await_existing_group(7), "it has lost nothing");
-    assert_eq!((world.core(1).recovery_epoch(), world.members_of(1)), (0, &NODES[..]));
+    let core = world
+        .replicas
+        .get_mut(&1)
+        .and_then(|replica| replica.core.as_mut());
+    assert!(
+        !core.expect("it runs").await_existing_group(7),
+        "it has lost nothing"
+    );
+    assert_eq!(
+        (world.core(1).recovery_epoch(), world.members_of(1)),
+        (0, &NODES[..])
+    );
 }
 
 #[test]
@@ -417,7 +533,12 @@ fn log_loss_does_not_elect_a_candidate_that_lacks_confirmed_entries() {
     let mut world = new_group(2);
     world.heal();
     // One follower lags, so the next commits are only on the other two nodes.
-    let leader = world.cores().find(|core| core.role() == Role::Leader).expect("a leader").status().leader;
+    let leader = world
+        .cores()
+        .find(|core| core.role() == Role::Leader)
+        .expect("a leader")
+        .status()
+        .leader;
     if leader != Some(1) {
         world.event(leader.expect("it leads itself"), Event::TransferLeader(1));
         world.pass(5);
@@ -436,7 +557,11 @@ fn log_loss_does_not_elect_a_candidate_that_lacks_confirmed_entries() {
     world.event(3, Event::PeerDown(1));
     world.event(2, Event::Campaign);
     world.pass(100);
-    assert_eq!(world.leaders(), 0, "a majority of those that are left lost its memory");
+    assert_eq!(
+        world.leaders(),
+        0,
+        "a majority of those that are left lost its memory"
+    );
     // The group recovers all its entries once node 1 is back.
     world.open(1);
     world.heal();
@@ -460,7 +585,10 @@ fn a_replica_without_its_log_confirms_nothing_until_it_has_caught_up() {
     assert!(world.propose(8));
     world.pass(30);
     assert!(world.core(lost).may_have_lost_log());
-    assert!(!world.confirmed.contains(&8), "of two replicas one has lost its log");
+    assert!(
+        !world.confirmed.contains(&8),
+        "of two replicas one has lost its log"
+    );
     world.open(follower);
     world.pass(30);
     assert!(world.confirmed.contains(&8));
@@ -480,7 +608,11 @@ fn after_log_loss_a_replica_assumes_it_voted_for_the_leader() {
     world.open(lost);
     world.pass(20);
     assert!(world.is_whole());
-    let state = world.replicas[&lost].store.state(GROUP).expect("a healthy store").expect("a state");
+    let state = world.replicas[&lost]
+        .store
+        .state(GROUP)
+        .expect("a healthy store")
+        .expect("a state");
     assert_eq!((state.term, Some(state.vote)), (leader.term, leader.leader));
 }
 
@@ -492,8 +624,8 @@ fn a_snapshot_that_goes_past_the_readmission_is_followed_by_another() {
     let lost = world.followers()[0];
     world.lose_disk(lost);
     world.open(lost);
-    // The replica's messages are delivered, but all messages to it are dropped until its readmission entry is
-    // compacted.
+    // The replica's messages are delivered, but all messages to it are dropped until its
+    // readmission entry is compacted.
     for round in 0..2_000 {
         world.event(lost, Event::Tick);
         world.packets.retain(|(_, to, _)| *to != lost);
@@ -503,7 +635,10 @@ fn a_snapshot_that_goes_past_the_readmission_is_followed_by_another() {
     assert!(world.core(lost).may_have_lost_log());
     let snapshots = world.snapshots;
     world.pass(60);
-    assert!(world.snapshots > snapshots, "it was too far behind for the log");
+    assert!(
+        world.snapshots > snapshots,
+        "it was too far behind for the log"
+    );
     assert!(world.is_whole());
     world.heal();
     world.check();
@@ -515,7 +650,8 @@ fn a_heartbeat_for_a_replicas_lost_log_commits_nothing() {
     world.lead(1);
     world.propose_on(1, 4);
     world.settle();
-    // Node 1 appends an entry that is not replicated, and stalls. Node 2 is elected, and commits on nodes 2 and 3.
+    // Node 1 appends an entry that is not replicated, and stalls. Node 2 is elected, and commits on
+    // nodes 2 and 3.
     world.propose_on(1, 8);
     world.packets.clear();
     world.event(2, Event::PeerDown(1));
@@ -525,7 +661,8 @@ fn a_heartbeat_for_a_replicas_lost_log_commits_nothing() {
     world.propose_on(2, 12);
     world.settle_between(2, 3);
     assert!(world.confirmed.contains(&12));
-    // Node 3 restarts without its log, and first hears from node 1, which still thinks that it is the leader.
+    // Node 3 restarts without its log, and first hears from node 1, which still thinks that it is
+    // the leader.
     world.lose_disk(3);
     world.open(3);
     world.event(3, Event::PeerDown(2));
@@ -578,11 +715,13 @@ impl World {
     fn propose_on(&mut self, node: NodeId, value: u64) {
         let replica = self.replicas.get_mut(&node).expect("a known node");
         let core = replica.core.as_mut().expect("a running replica");
-        core.propose(&[Bytes::copy_from_slice(&value.to_le_bytes())], 5).expect("a leader");
+        core.propose(&[Bytes::copy_from_slice(&value.to_le_bytes())], 5)
+            .expect("a leader");
         self.poll(node);
     }
 
-    /// Like [`World::settle`], but delivers only messages between these two nodes and drops all others.
+    /// Like [`World::settle`], but delivers only messages between these two nodes and drops all
+    /// others.
     pub(super) fn settle_between(&mut self, one: NodeId, other: NodeId) {
         loop {
             for node in [one, other] {
@@ -591,7 +730,8 @@ impl World {
                 }
             }
             let ends = [one, other];
-            self.packets.retain(|(from, to, _)| ends.contains(from) && ends.contains(to));
+            self.packets
+                .retain(|(from, to, _)| ends.contains(from) && ends.contains(to));
             if self.packets.is_empty() {
                 return;
             }

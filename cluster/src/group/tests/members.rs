@@ -18,7 +18,9 @@ impl World {
             self.nodes.push(node);
             self.nodes.sort_unstable();
             self.joined.push(node);
-            self.replicas.entry(node).or_insert_with(|| Replica::new(Arc::new(MemoryStore::new())));
+            self.replicas
+                .entry(node)
+                .or_insert_with(|| Replica::new(Arc::new(MemoryStore::new())));
             self.open(node);
         }
         for peer in self.nodes.clone() {
@@ -33,13 +35,25 @@ impl World {
             Some(core) => core.retire(),
             None => retire(&*replica.store, GROUP).expect("a healthy store"),
         };
-        for Waiting { writes: before, sync, .. } in std::mem::take(&mut replica.writes) {
+        for Waiting {
+            writes: before,
+            sync,
+            ..
+        } in std::mem::take(&mut replica.writes)
+        {
             replica.store.write(&before, sync).expect("a healthy store");
         }
         replica.store.write(&writes, true).expect("a healthy store");
         let left = replica.store.state(GROUP).expect("a healthy store");
-        assert!(left.is_none_or(|state| state.removed), "more is left of it than its promises");
-        assert_eq!(replica.store.last_index(GROUP, 0), Ok(None), "its log is still there");
+        assert!(
+            left.is_none_or(|state| state.removed),
+            "more is left of it than its promises"
+        );
+        assert_eq!(
+            replica.store.last_index(GROUP, 0),
+            Ok(None),
+            "its log is still there"
+        );
         self.nodes.retain(|other| *other != node);
         self.joined.push(node);
         self.lose_all(node);
@@ -49,7 +63,10 @@ impl World {
     fn tick_those_that_ask(&mut self) {
         for _ in 0..30 {
             for node in self.nodes.clone() {
-                let core = self.replicas.get(&node).and_then(|replica| replica.core.as_ref());
+                let core = self
+                    .replicas
+                    .get(&node)
+                    .and_then(|replica| replica.core.as_ref());
                 if core.is_some_and(GroupCore::is_active) {
                     self.event(node, Event::Tick);
                 }
@@ -60,15 +77,21 @@ impl World {
 
     /// Takes a reconfiguration step. Returns whether the reconfiguration is done and durable.
     pub(super) fn reconfigure(&mut self, node: NodeId, wanted: &[NodeId]) -> bool {
-        let is_open = |(node, replica): (&NodeId, &Replica)| replica.core.is_some().then_some(*node);
+        let is_open =
+            |(node, replica): (&NodeId, &Replica)| replica.core.is_some().then_some(*node);
         let up: Vec<NodeId> = self.replicas.iter().filter_map(is_open).collect();
         let replica = self.replicas.get_mut(&node).expect("a known node");
         let Some(core) = replica.core.as_mut() else {
             return false;
         };
-        let goal = TargetMembers { voters: wanted, preferred_leader: 0, placement_epoch: 1 };
+        let goal = TargetMembers {
+            voters: wanted,
+            preferred_leader: 0,
+            placement_epoch: 1,
+        };
         let course = core.reconfigure(&goal, &|node| up.contains(&node));
-        let is_reconfiguration_durable = course == Reconfiguration::Done && core.is_reconfiguration_durable();
+        let is_reconfiguration_durable =
+            course == Reconfiguration::Done && core.is_reconfiguration_durable();
         self.poll(node);
         is_reconfiguration_durable
     }
@@ -97,7 +120,10 @@ impl World {
                 self.event(node, Event::Tick);
             }
         }
-        let states: Vec<_> = self.cores().map(|core| (core.members(), core.learners(), core.status())).collect();
+        let states: Vec<_> = self
+            .cores()
+            .map(|core| (core.members(), core.learners(), core.status()))
+            .collect();
         panic!("the group did not become {wanted:?}: {states:?}");
     }
 
@@ -122,7 +148,13 @@ fn led_by_the_first() -> World {
 fn a_group_grows_and_shrinks() {
     let mut world = led_by_the_first();
     assert!(world.propose(2));
-    for (value, wanted) in [(3, &[1, 2, 3, 4, 5][..]), (5, &[4, 5]), (7, &[3, 4, 5]), (9, &[2]), (11, &[1, 2, 3])] {
+    for (value, wanted) in [
+        (3, &[1, 2, 3, 4, 5][..]),
+        (5, &[4, 5]),
+        (7, &[3, 4, 5]),
+        (9, &[2]),
+        (11, &[1, 2, 3]),
+    ] {
         world.become_of(wanted);
         assert_eq!(world.nodes, wanted);
         assert!(world.propose(value));
@@ -170,7 +202,11 @@ fn a_new_member_gets_a_snapshot_that_names_it_and_the_live_entries() {
         assert!(world.propose(value));
         world.settle();
     }
-    let stored = world.replicas[&1].store.state(GROUP).expect("healthy").expect("a state");
+    let stored = world.replicas[&1]
+        .store
+        .state(GROUP)
+        .expect("healthy")
+        .expect("a state");
     assert!(stored.compacted_index > 0, "the log was not compacted");
     world.become_of(&[1, 2, 3, 4]);
     world.heal();
@@ -213,7 +249,10 @@ fn a_member_that_is_gone_for_good_is_replaced() {
         world.event(node, Event::PeerDown(1));
     }
     world.settle();
-    assert!(world.propose(3), "the new one and the old one are a majority");
+    assert!(
+        world.propose(3),
+        "the new one and the old one are a majority"
+    );
     world.heal();
     world.check();
 }
@@ -277,7 +316,10 @@ fn a_replica_removed_and_placed_again_before_its_group_knew_catches_up() {
     world.nodes.push(3);
     world.open(3);
     world.tick_those_that_ask();
-    assert!(world.agreed(), "the leader takes it for the one that was here before");
+    assert!(
+        world.agreed(),
+        "the leader takes it for the one that was here before"
+    );
     assert_eq!(world.members(3).0, [1, 2, 3]);
     world.check();
 }
@@ -316,7 +358,11 @@ impl World {
     }
 
     fn steer_as_heard(&mut self, node: NodeId, told: &mut Told) {
-        let (placement_epoch, wanted) = told.heard.get(&node).cloned().unwrap_or_else(|| (0, NODES.to_vec()));
+        let (placement_epoch, wanted) = told
+            .heard
+            .get(&node)
+            .cloned()
+            .unwrap_or_else(|| (0, NODES.to_vec()));
         if self.reconfigure(node, &wanted) && placement_epoch == told.placement_epoch {
             for other in self.nodes.clone() {
                 if !wanted.contains(&other) {

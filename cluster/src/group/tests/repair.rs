@@ -17,7 +17,11 @@ fn filled(count: u64) -> World {
 }
 
 fn core(world: &mut World, node: NodeId) -> &mut GroupCore<Tape> {
-    world.replicas.get_mut(&node).and_then(|replica| replica.core.as_mut()).expect("it is open")
+    world
+        .replicas
+        .get_mut(&node)
+        .and_then(|replica| replica.core.as_mut())
+        .expect("it is open")
 }
 
 /// Corrupts a record while its node is down. A scrub then finds it.
@@ -29,7 +33,10 @@ fn rot(world: &mut World, node: NodeId, record: Record) {
     assert!(store.is_corrupt());
     world.open(node);
     if let Record::Entry(group, _, index) = record {
-        world.event(node, Event::Damaged(log::Error::Corrupt { group, index }.into()));
+        world.event(
+            node,
+            Event::Damaged(log::Error::Corrupt { group, index }.into()),
+        );
     }
 }
 
@@ -52,15 +59,25 @@ fn snapshot_of(world: &mut World, node: NodeId) -> Record {
 #[test]
 fn any_two_records_are_repaired_while_the_third_node_is_down() {
     const COUNT: u64 = 30;
-    for (one, other) in (1..COUNT + 2).flat_map(|one| [2, 20, COUNT + 1].map(|other| (one, other))) {
+    for (one, other) in (1..COUNT + 2).flat_map(|one| [2, 20, COUNT + 1].map(|other| (one, other)))
+    {
         let mut world = filled(COUNT);
         world.crash(3);
-        let record = if one == 1 || one == other { snapshot_of(&mut world, 1) } else { Record::Entry(GROUP, 0, one) };
+        let record = if one == 1 || one == other {
+            snapshot_of(&mut world, 1)
+        } else {
+            Record::Entry(GROUP, 0, one)
+        };
         rot(&mut world, 1, record);
         rot(&mut world, 2, Record::Entry(GROUP, 0, other));
         run(&mut world);
         assert!(world.propose(1_000), "{record:?} and entry {other}");
-        assert!(world.replicas.values().all(|replica| !replica.store.is_corrupt()));
+        assert!(
+            world
+                .replicas
+                .values()
+                .all(|replica| !replica.store.is_corrupt())
+        );
         world.heal();
         world.check();
         assert_eq!(world.snapshots, 0);
@@ -85,7 +102,9 @@ fn an_entry_is_not_given_up_while_a_node_that_may_have_it_is_down() {
 fn what_no_replica_has_costs_only_itself() {
     for (index, values, lost) in [(2, 30, vec![2]), (30, 29, Vec::new())] {
         let mut world = filled(30);
-        NODES.into_iter().for_each(|node| rot(&mut world, node, Record::Entry(GROUP, 0, index)));
+        NODES
+            .into_iter()
+            .for_each(|node| rot(&mut world, node, Record::Entry(GROUP, 0, index)));
         run(&mut world);
         assert!(world.agreed());
         assert_eq!(core(&mut world, 1).machine().payloads.len(), values);

@@ -19,7 +19,10 @@ fn tell_sick(world: &mut World, sick: &[NodeId]) {
 }
 
 fn core(world: &World, node: NodeId) -> &GroupCore<Tape> {
-    world.replicas[&node].core.as_ref().expect("the replica is open")
+    world.replicas[&node]
+        .core
+        .as_ref()
+        .expect("the replica is open")
 }
 
 /// Delivers all messages and completes all writes, but for those of the node whose disk is `hung`.
@@ -41,7 +44,11 @@ fn settle(world: &mut World, hung: Option<NodeId>) {
 fn pass(world: &mut World, hung: Option<NodeId>, ticks: u32) {
     for _ in 0..ticks {
         for node in NODES {
-            if world.replicas[&node].core.as_ref().is_some_and(GroupCore::is_active) {
+            if world.replicas[&node]
+                .core
+                .as_ref()
+                .is_some_and(GroupCore::is_active)
+            {
                 world.event(node, Event::Tick);
             }
         }
@@ -55,7 +62,10 @@ fn a_hung_leader_steps_down_without_a_write_and_the_others_go_on() {
         let (mut world, sick) = at_rest(seed);
         assert!(world.propose(4));
         settle(&mut world, Some(sick));
-        assert!(!world.confirmed.contains(&4), "a leader confirms only what it has synced");
+        assert!(
+            !world.confirmed.contains(&4),
+            "a leader confirms only what it has synced"
+        );
 
         tell_sick(&mut world, &[sick]);
         pass(&mut world, Some(sick), 15);
@@ -84,7 +94,10 @@ fn a_sick_leader_stays_if_the_others_could_not_elect_a_healthy_one() {
     }
     tell_sick(&mut world, &[sick]);
     pass(&mut world, None, 100);
-    assert_eq!((world.leader(), core(&world, sick).status().term), (sick, term));
+    assert_eq!(
+        (world.leader(), core(&world, sick).status().term),
+        (sick, term)
+    );
 }
 
 #[test]

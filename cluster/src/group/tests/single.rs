@@ -11,7 +11,10 @@ pub(super) struct Single {
 
 impl Single {
     pub(super) fn open(store: &Arc<MemoryStore>, versions: &Versions) -> Self {
-        let options = Options { versions: versions.clone(), ..options() };
+        let options = Options {
+            versions: versions.clone(),
+            ..options()
+        };
         Self::open_with(store, options).expect("a replica opens on what it wrote")
     }
 
@@ -19,14 +22,22 @@ impl Single {
         let mut effects = Vec::new();
         let log: Arc<dyn LogStore> = store.clone();
         let core = GroupCore::open(1, GROUP, &[1], log, Tape::default(), options, &mut effects)?;
-        let mut alone = Self { core, store: store.clone() };
+        let mut alone = Self {
+            core,
+            store: store.clone(),
+        };
         alone.write(effects);
         Ok(alone)
     }
 
     fn write(&mut self, effects: Vec<Effect<(u64, u64)>>) {
         for effect in effects {
-            if let Effect::Write { writes, sync, number } = effect {
+            if let Effect::Write {
+                writes,
+                sync,
+                number,
+            } = effect
+            {
                 self.store.write(&writes, sync).expect("memory takes all");
                 if let Some(number) = number {
                     self.core.handle(Event::Persisted(number));
@@ -67,17 +78,25 @@ impl Single {
         self.core.propose(&[payload], now_ms).expect("it leads");
         self.settle().expect("a healthy store");
         let last = self.core.status().last_index;
-        let stored = self.store.entry(GROUP, 0, last).expect("a healthy store").expect("it was written");
+        let stored = self
+            .store
+            .entry(GROUP, 0, last)
+            .expect("a healthy store")
+            .expect("it was written");
         (&stored.data[..]).get_u16_le()
     }
 }
 
 #[test]
 fn the_caches_of_many_groups_have_a_common_limit() {
-    let shared = Options { cache_bytes_max: 160, ..options() };
+    let shared = Options {
+        cache_bytes_max: 160,
+        ..options()
+    };
     let mut groups = Vec::new();
     for _ in 0..200 {
-        let mut alone = Single::open_with(&Arc::new(MemoryStore::new()), shared.clone()).expect("a new store");
+        let mut alone =
+            Single::open_with(&Arc::new(MemoryStore::new()), shared.clone()).expect("a new store");
         alone.lead();
         for value in 0..20 {
             alone.propose(value);
@@ -85,23 +104,34 @@ fn the_caches_of_many_groups_have_a_common_limit() {
         groups.push(alone);
     }
     let cached: u64 = groups.iter().map(|alone| alone.core.cache().bytes).sum();
-    assert!((5_000..8_000).contains(&cached), "{cached} bytes: 32 full caches, and little of the others");
+    assert!(
+        (5_000..8_000).contains(&cached),
+        "{cached} bytes: 32 full caches, and little of the others"
+    );
     drop(groups);
     let mut next = Single::open_with(&Arc::new(MemoryStore::new()), shared).expect("a new store");
     next.lead();
     for value in 0..20 {
         next.propose(value);
     }
-    assert!(next.core.cache().bytes > 100, "what is gone no longer counts");
+    assert!(
+        next.core.cache().bytes > 100,
+        "what is gone no longer counts"
+    );
 }
 
 #[test]
 fn many_small_caches_are_bounded_too() {
     let caches_size = Arc::new(crate::group::CachesSize::with_limit(500));
-    let shared = Options { cache_bytes_max: 16_000, caches_size, ..options() };
+    let shared = Options {
+        cache_bytes_max: 16_000,
+        caches_size,
+        ..options()
+    };
     let mut groups = Vec::new();
     for _ in 0..100 {
-        let mut alone = Single::open_with(&Arc::new(MemoryStore::new()), shared.clone()).expect("a new store");
+        let mut alone =
+            Single::open_with(&Arc::new(MemoryStore::new()), shared.clone()).expect("a new store");
         alone.lead();
         for value in 0..5 {
             alone.propose(value);

@@ -1,4 +1,5 @@
-//! Tests of a disk that is short of space: spare entries give way, and an old log makes room for a snapshot.
+//! Tests of a disk that is short of space: spare entries give way, and an old log makes room for a
+//! snapshot.
 
 use std::sync::mpsc;
 
@@ -16,7 +17,11 @@ impl World {
     }
 
     fn stored_state(&self, node: NodeId) -> crate::log::ReplicaState {
-        self.replicas[&node].store.state(GROUP).expect("a healthy store").expect("a state")
+        self.replicas[&node]
+            .store
+            .state(GROUP)
+            .expect("a healthy store")
+            .expect("a state")
     }
 
     /// Node 1 leads, and all nodes have a live entry.
@@ -29,7 +34,8 @@ impl World {
         world
     }
 
-    /// Node 3 has missed entries that the others have removed. Returns the snapshot that is on its way to it.
+    /// Node 3 has missed entries that the others have removed. Returns the snapshot that is on its
+    /// way to it.
     fn with_held_snapshot() -> (Self, (NodeId, NodeId, Packet)) {
         let mut world = Self::with_backlog();
         world.crash(3);
@@ -41,7 +47,10 @@ impl World {
         world.settle();
         world.open(3);
         world.event(1, Event::PeerUp(3));
-        let snapshot = world.settle_without_snapshots().pop().expect("node 3 needs a snapshot");
+        let snapshot = world
+            .settle_without_snapshots()
+            .pop()
+            .expect("node 3 needs a snapshot");
         (world, snapshot)
     }
 
@@ -77,17 +86,29 @@ impl World {
 
     /// Tells node 3 that the snapshot does not fit, and lets its peers answer.
     fn report_shortage(&mut self, snapshot: &Packet) {
-        let Packet::Snapshot { message, .. } = snapshot else { panic!("the packet is no snapshot") };
-        let shortage = Shortage { message: message.clone(), generation: EMPTY_GENERATION, is_refused: true };
+        let Packet::Snapshot { message, .. } = snapshot else {
+            panic!("the packet is no snapshot")
+        };
+        let shortage = Shortage {
+            message: message.clone(),
+            generation: EMPTY_GENERATION,
+            is_refused: true,
+        };
         self.event(3, Event::SnapshotLacksRoom(Box::new(shortage)));
-        assert!(!self.core_of(3).must_discard_log(), "no peer has answered yet");
+        assert!(
+            !self.core_of(3).must_discard_log(),
+            "no peer has answered yet"
+        );
         self.settle_without_snapshots();
     }
 
     /// Does what the owner of node 3's replica does.
     fn discard_and_reopen(&mut self) {
         let writes = self.core_of(3).discard_log();
-        self.replicas[&3].store.write(&writes, true).expect("a healthy store");
+        self.replicas[&3]
+            .store
+            .write(&writes, true)
+            .expect("a healthy store");
         self.crash(3);
         self.open(3);
     }
@@ -97,10 +118,18 @@ impl World {
 fn refused_snapshots_are_offered_less_often_until_the_member_returns() {
     let (mut world, _) = World::with_held_snapshot();
     world.event(1, Event::SnapshotSent { to: 3, ok: false });
-    assert_eq!(world.refuse_snapshots_for(5), 5, "the first retries do not wait");
+    assert_eq!(
+        world.refuse_snapshots_for(5),
+        5,
+        "the first retries do not wait"
+    );
 
     world.refuse_snapshots_for(2_000);
-    assert_eq!(world.refuse_snapshots_for(1_000), 20, "the longest pause has 50 ticks");
+    assert_eq!(
+        world.refuse_snapshots_for(1_000),
+        20,
+        "the longest pause has 50 ticks"
+    );
 
     world.event(1, Event::PeerUp(3));
     assert_eq!(world.refuse_snapshots_for(5), 5);
@@ -116,12 +145,18 @@ fn giving_way_spares_a_close_follower_until_it_has_stalled() {
     world.settle_but(3);
     let mut requests = 0;
     while world.stored_state(1).compacted_index <= held {
-        assert!(requests < 2 * ELECTION_TICKS, "a member that never advances keeps the log");
+        assert!(
+            requests < 2 * ELECTION_TICKS,
+            "a member that never advances keeps the log"
+        );
         world.event(1, Event::RemoveSpareEntries);
         world.settle_but(3);
         requests += 1;
     }
-    assert!(requests > ELECTION_TICKS, "the follower had only {requests} requests to advance");
+    assert!(
+        requests > ELECTION_TICKS,
+        "the follower had only {requests} requests to advance"
+    );
     world.heal();
     world.check();
 }
@@ -135,9 +170,15 @@ fn a_follower_gives_way_without_a_leader_and_keeps_its_live_entries() {
     world.crash(3);
     world.event(2, Event::RemoveSpareEntries);
     world.settle();
-    let stored = world.replicas[&2].store.entries(GROUP, 0, 0..u64::MAX, usize::MAX).expect("a healthy store");
+    let stored = world.replicas[&2]
+        .store
+        .entries(GROUP, 0, 0..u64::MAX, usize::MAX)
+        .expect("a healthy store");
     let indexes: Vec<u64> = stored.iter().map(|entry| entry.index).collect();
-    assert_eq!(indexes, Vec::from_iter(world.core_of(2).machine().live.keys().copied()));
+    assert_eq!(
+        indexes,
+        Vec::from_iter(world.core_of(2).machine().live.keys().copied())
+    );
     world.crash(2);
     world.heal();
     world.check();
@@ -153,7 +194,10 @@ fn a_log_is_discarded_during_a_transfer_that_is_not_repeated() {
     for _ in 0..ELECTION_TICKS {
         world.event(1, Event::Tick);
         world.event(3, Event::Tick);
-        assert!(world.settle_without_snapshots().is_empty(), "a second snapshot is sent beside the first");
+        assert!(
+            world.settle_without_snapshots().is_empty(),
+            "a second snapshot is sent beside the first"
+        );
     }
     assert!(world.core_of(1).is_readmitting(3));
     world.packets.push(snapshot);
@@ -168,7 +212,10 @@ fn a_log_stays_unless_the_leader_and_a_majority_without_it_answer() {
         let (mut world, snapshot) = World::with_held_snapshot();
         world.crash(silent);
         world.report_shortage(&snapshot.2);
-        assert!(!world.core_of(3).must_discard_log(), "without node {silent}");
+        assert!(
+            !world.core_of(3).must_discard_log(),
+            "without node {silent}"
+        );
     }
 }
 
@@ -176,8 +223,20 @@ fn a_log_stays_unless_the_leader_and_a_majority_without_it_answer() {
 fn a_peer_that_has_lost_its_log_confirms_nothing() {
     let (mut world, snapshot) = World::with_held_snapshot();
     world.crash(2);
-    let state = crate::log::ReplicaState { may_have_lost_log: true, ..world.stored_state(2) };
-    world.replicas[&2].store.write(&[Write::State { group: GROUP, state }], true).expect("a healthy store");
+    let state = crate::log::ReplicaState {
+        may_have_lost_log: true,
+        ..world.stored_state(2)
+    };
+    world.replicas[&2]
+        .store
+        .write(
+            &[Write::State {
+                group: GROUP,
+                state,
+            }],
+            true,
+        )
+        .expect("a healthy store");
     world.open(2);
     world.event(2, Event::Tick);
     world.settle_without_snapshots();
@@ -225,7 +284,9 @@ struct Direct(Arc<MemoryStore>);
 
 impl Submit for Direct {
     fn submit(&self, request: Request) -> Result<(), Stopped> {
-        self.0.write(&request.writes, request.sync).expect("a healthy store");
+        self.0
+            .write(&request.writes, request.sync)
+            .expect("a healthy store");
         if let Some(done) = request.done {
             done.listener.persisted(done.group, done.number);
         }
@@ -237,22 +298,57 @@ impl Submit for Direct {
 fn a_snapshot_that_has_not_fitted_is_refused_until_there_is_room_or_it_is_smaller() {
     let store = Arc::new(MemoryStore::new());
     let disk_space = Arc::new(DiskSpace::default());
-    let stager = SnapshotStager::new(store.clone(), Arc::new(Direct(store.clone())), disk_space.clone(), 1_000);
+    let stager = SnapshotStager::new(
+        store.clone(),
+        Arc::new(Direct(store.clone())),
+        disk_space.clone(),
+        1_000,
+    );
     let (events_tx, events_rx) = mpsc::channel();
-    // Offers a snapshot of 4,000 bytes. Returns how many of its four entries were taken, unless it was refused at once.
+    // Offers a snapshot of 4,000 bytes. Returns how many of its four entries were taken, unless it
+    // was refused at once.
     let offer = |announced_bytes: u64, usable: u64| {
-        disk_space.measured(FreeSpace { above_alarm: 0, usable });
-        let message = Message { reject_hint: announced_bytes, ..Message::default() };
+        disk_space.measured(FreeSpace {
+            above_alarm: 0,
+            usable,
+        });
+        let message = Message {
+            reject_hint: announced_bytes,
+            ..Message::default()
+        };
         let message = codec::encode(&message, 0, |_| Err(())).expect("it has no entries");
         let events_tx = events_tx.clone();
         let deliver = move |event| events_tx.send(event).expect("the test listens");
-        let mut sink = stager.begin(1, SnapshotOffer { group: GROUP, message }, deliver).ok()?;
-        let entry = |index| transport::LogEntry { index, data: vec![0; 960].into(), ..Default::default() };
-        Some((1..=4).take_while(|index| sink.entries(vec![entry(*index)]).is_ok()).count())
+        let mut sink = stager
+            .begin(
+                1,
+                SnapshotOffer {
+                    group: GROUP,
+                    message,
+                },
+                deliver,
+            )
+            .ok()?;
+        let entry = |index| transport::LogEntry {
+            index,
+            data: vec![0; 960].into(),
+            ..Default::default()
+        };
+        Some(
+            (1..=4)
+                .take_while(|index| sink.entries(vec![entry(*index)]).is_ok())
+                .count(),
+        )
     };
 
-    assert_eq!(offer(9_000, 2_500), Some(2), "the announced size is only an estimate");
-    assert!(matches!(events_rx.try_iter().last(), Some(Event::SnapshotLacksRoom(shortage)) if shortage.is_refused));
+    assert_eq!(
+        offer(9_000, 2_500),
+        Some(2),
+        "the announced size is only an estimate"
+    );
+    assert!(
+        matches!(events_rx.try_iter().last(), Some(Event::SnapshotLacksRoom(shortage)) if shortage.is_refused)
+    );
     assert_eq!(store.disk_usage(), Ok(0));
     assert_eq!(offer(9_000, 2_500), None);
     assert_eq!(offer(2_000, 2_500), Some(2));
@@ -264,7 +360,13 @@ fn a_start_drops_what_was_staged_and_nothing_else() {
     let mut world = World::with_backlog();
     world.crash(3);
     let store = world.replicas[&3].store.clone();
-    let staged = Write::SnapshotChunk { group: GROUP, generation: 7, snapshot_index: 9, number: 0, data: "x".into() };
+    let staged = Write::SnapshotChunk {
+        group: GROUP,
+        generation: 7,
+        snapshot_index: 9,
+        number: 0,
+        data: "x".into(),
+    };
     store.write(&[staged], true).expect("a healthy store");
     drop_staged(&*store).expect("a healthy store");
     assert_eq!(store.generations(GROUP), Ok(vec![0]));

@@ -28,8 +28,12 @@ impl Machine for Tape {
             if value.is_multiple_of(2) {
                 self.live.insert(meta.index, value);
             } else {
-                let done: Vec<u64> =
-                    self.live.iter().filter(|(_, live)| **live + 1 == value).map(|(index, _)| *index).collect();
+                let done: Vec<u64> = self
+                    .live
+                    .iter()
+                    .filter(|(_, live)| **live + 1 == value)
+                    .map(|(index, _)| *index)
+                    .collect();
                 for index in done {
                     self.live.remove(&index);
                     self.freed.push(index);
@@ -53,7 +57,9 @@ impl Machine for Tape {
     }
 
     fn restore(&mut self, chunks: &[Bytes]) -> Result<(), RestoreError> {
-        let mut bytes: &[u8] = chunks.first().ok_or_else(|| RestoreError::Damaged("no chunk".into()))?;
+        let mut bytes: &[u8] = chunks
+            .first()
+            .ok_or_else(|| RestoreError::Damaged("no chunk".into()))?;
         let count = bytes.get_u64_le();
         self.payloads = (0..count).map(|_| bytes.get_u64_le()).collect();
         self.live = BTreeMap::new();
@@ -97,13 +103,22 @@ pub(super) struct Waiting {
 
 impl Replica {
     pub(super) fn new(store: Arc<MemoryStore>) -> Self {
-        Self { store, core: None, writes: VecDeque::new(), once_stored: Vec::new() }
+        Self {
+            store,
+            core: None,
+            writes: VecDeque::new(),
+            once_stored: Vec::new(),
+        }
     }
 }
 
 pub(super) enum Packet {
     Raft(Bytes),
-    Snapshot { message: Bytes, chunks: Vec<Bytes>, entries: Vec<LogEntry> },
+    Snapshot {
+        message: Bytes,
+        chunks: Vec<Bytes>,
+        entries: Vec<LogEntry>,
+    },
 }
 
 /// The simulated cluster: replicas, stores and network.
@@ -122,18 +137,24 @@ pub(super) struct World {
     pub(super) random: u64,
     /// The number of process starts.
     pub(super) runs: u64,
-    /// Whether replicas that open without stored state may have existed before, on a disk that was lost.
+    /// Whether replicas that open without stored state may have existed before, on a disk that was
+    /// lost.
     pub(super) may_have_lost_log: bool,
     /// The recovery epoch for new replicas.
     pub(super) recovery_epoch: u64,
     /// For new replicas: the earliest placement epoch that can have added them to the group.
     pub(super) added_since_epoch: u64,
-    /// How many ticks an empty replica in the log-loss state waits before it bootstraps a new group.
+    /// How many ticks an empty replica in the log-loss state waits before it bootstraps a new
+    /// group.
     pub(super) bootstrap_after_ticks: u64,
 }
 
 pub(super) fn options() -> Options {
-    Options { snapshot_log_bytes: 600, cache_bytes_max: 200, ..Options::default() }
+    Options {
+        snapshot_log_bytes: 600,
+        cache_bytes_max: 200,
+        ..Options::default()
+    }
 }
 
 impl World {
@@ -182,7 +203,11 @@ impl World {
         let replica = self.replicas.get_mut(&node).expect("a known node");
         let mut effects = Vec::new();
         let store: Arc<dyn LogStore> = replica.store.clone();
-        let members: &[NodeId] = if self.joined.contains(&node) { &[] } else { &NODES };
+        let members: &[NodeId] = if self.joined.contains(&node) {
+            &[]
+        } else {
+            &NODES
+        };
         self.runs += 1;
         let options = Options {
             incarnation: self.runs,
@@ -192,8 +217,16 @@ impl World {
             bootstrap_after_ticks: self.bootstrap_after_ticks,
             ..options()
         };
-        let core = GroupCore::open(node, GROUP, members, store, Tape::default(), options, &mut effects)
-            .expect("a replica opens on what it wrote");
+        let core = GroupCore::open(
+            node,
+            GROUP,
+            members,
+            store,
+            Tape::default(),
+            options,
+            &mut effects,
+        )
+        .expect("a replica opens on what it wrote");
         replica.core = Some(core);
         self.perform(node, effects);
         self.poll(node);
@@ -235,7 +268,9 @@ impl World {
             let replica = self.replicas.get_mut(&node).expect("a known node");
             if let Some(core) = &mut replica.core
                 && core.role() == Role::Leader
-                && core.propose(&[Bytes::copy_from_slice(&value.to_le_bytes())], 5).is_ok()
+                && core
+                    .propose(&[Bytes::copy_from_slice(&value.to_le_bytes())], 5)
+                    .is_ok()
             {
                 self.poll(node);
                 return true;
@@ -246,7 +281,9 @@ impl World {
 
     pub(super) fn poll(&mut self, node: NodeId) {
         let replica = self.replicas.get_mut(&node).expect("a known node");
-        let Some(core) = &mut replica.core else { return };
+        let Some(core) = &mut replica.core else {
+            return;
+        };
         let mut effects = Vec::new();
         core.poll(&mut effects).expect("a healthy store");
         self.perform(node, effects);
@@ -255,29 +292,49 @@ impl World {
     pub(super) fn perform(&mut self, node: NodeId, effects: Vec<Effect<(u64, u64)>>) {
         for effect in effects {
             match effect {
-                Effect::Send { to, message } => self.packets.push((node, to, Packet::Raft(message))),
+                Effect::Send { to, message } => {
+                    self.packets.push((node, to, Packet::Raft(message)))
+                }
                 Effect::SendStored { to, message } => {
                     let replica = self.replicas.get_mut(&node).expect("a known node");
                     replica.once_stored.push((to, message));
                 }
-                Effect::Write { writes, sync, number } => {
+                Effect::Write {
+                    writes,
+                    sync,
+                    number,
+                } => {
                     let replica = self.replicas.get_mut(&node).expect("a known node");
                     let messages = std::mem::take(&mut replica.once_stored);
-                    replica.writes.push_back(Waiting { writes, sync, number, messages });
+                    replica.writes.push_back(Waiting {
+                        writes,
+                        sync,
+                        number,
+                        messages,
+                    });
                 }
                 Effect::Machine((index, value)) => {
                     self.confirmed.push(value);
                     let replica = self.replicas.get_mut(&node).expect("a known node");
                     let core = replica.core.as_mut().expect("it has just been polled");
-                    let (_, payload, _) =
-                        core.payload(index).expect("a healthy store").expect("an applied entry is readable");
+                    let (_, payload, _) = core
+                        .payload(index)
+                        .expect("a healthy store")
+                        .expect("an applied entry is readable");
                     assert!(payload.chunks(8).any(|chunk| chunk == value.to_le_bytes()));
                 }
-                Effect::SendSnapshot { to, message, state, live } => {
+                Effect::SendSnapshot {
+                    to,
+                    message,
+                    state,
+                    live,
+                } => {
                     self.snapshots += 1;
                     let store = self.replicas[&node].store.clone();
                     let chunks = (0..state.snapshot_chunks)
-                        .map(|n| store.snapshot_chunk(GROUP, state.generation, state.snapshot_index, n))
+                        .map(|n| {
+                            store.snapshot_chunk(GROUP, state.generation, state.snapshot_index, n)
+                        })
                         .collect::<Result<Option<Vec<_>>, _>>()
                         .expect("a healthy store");
                     // If the snapshot is not written yet, the transfer fails and is tried again.
@@ -288,9 +345,21 @@ impl World {
                     let entries = live
                         .into_iter()
                         .flatten()
-                        .filter_map(|index| store.entry(GROUP, state.generation, index).expect("a healthy store"))
+                        .filter_map(|index| {
+                            store
+                                .entry(GROUP, state.generation, index)
+                                .expect("a healthy store")
+                        })
                         .collect();
-                    self.packets.push((node, to, Packet::Snapshot { message, chunks, entries }));
+                    self.packets.push((
+                        node,
+                        to,
+                        Packet::Snapshot {
+                            message,
+                            chunks,
+                            entries,
+                        },
+                    ));
                 }
                 Effect::Role { .. } | Effect::Restored | Effect::Members => {}
             }
@@ -302,9 +371,13 @@ impl World {
         let Some(waiting) = replica.writes.pop_front() else {
             return;
         };
-        replica.store.write(&waiting.writes, waiting.sync).expect("a healthy store");
+        replica
+            .store
+            .write(&waiting.writes, waiting.sync)
+            .expect("a healthy store");
         let messages = waiting.messages.into_iter();
-        self.packets.extend(messages.map(|(to, message)| (node, to, Packet::Raft(message))));
+        self.packets
+            .extend(messages.map(|(to, message)| (node, to, Packet::Raft(message))));
         if let Some(number) = waiting.number {
             self.event(node, Event::Persisted(number));
         }
@@ -312,27 +385,53 @@ impl World {
 
     pub(super) fn receive(&mut self, index: usize) {
         let to = self.packets[index].1;
-        if self.replicas.get(&to).is_none_or(|replica| replica.core.is_none()) {
+        if self
+            .replicas
+            .get(&to)
+            .is_none_or(|replica| replica.core.is_none())
+        {
             return self.lose(index);
         }
         let (from, to, packet) = self.packets.remove(index);
         match packet {
             Packet::Raft(message) => self.event(to, Event::Message(message)),
-            Packet::Snapshot { message, chunks, entries } => {
+            Packet::Snapshot {
+                message,
+                chunks,
+                entries,
+            } => {
                 let generation = self.generation;
                 self.generation += 1;
                 let snapshot_index = snapshot_index(&message).expect("it announces a snapshot");
                 let mut writes: Vec<Write> = entries
                     .into_iter()
-                    .map(|entry| Write::Append { group: GROUP, generation, entries: vec![entry], stored_last: 0 })
+                    .map(|entry| Write::Append {
+                        group: GROUP,
+                        generation,
+                        entries: vec![entry],
+                        stored_last: 0,
+                    })
                     .collect();
                 let count = chunks.len() as u32;
                 for (number, data) in (0..).zip(chunks) {
-                    writes.push(Write::SnapshotChunk { group: GROUP, generation, snapshot_index, number, data });
+                    writes.push(Write::SnapshotChunk {
+                        group: GROUP,
+                        generation,
+                        snapshot_index,
+                        number,
+                        data,
+                    });
                 }
                 let store = self.replicas[&to].store.clone();
                 store.write(&writes, true).expect("a healthy store");
-                self.event(to, Event::SnapshotStaged { message, generation, chunks: count });
+                self.event(
+                    to,
+                    Event::SnapshotStaged {
+                        message,
+                        generation,
+                        chunks: count,
+                    },
+                );
                 self.event(from, Event::SnapshotSent { to, ok: true });
             }
         }
@@ -388,7 +487,10 @@ impl World {
                 self.event(node, Event::Tick);
             }
         }
-        let states: Vec<_> = self.cores().map(|core| (core.may_have_lost_log(), core.status())).collect();
+        let states: Vec<_> = self
+            .cores()
+            .map(|core| (core.may_have_lost_log(), core.status()))
+            .collect();
         panic!("the group did not come to rest: {states:?}");
     }
 
@@ -409,36 +511,60 @@ impl World {
     }
 
     pub(super) fn leader(&self) -> NodeId {
-        let leads =
-            |(_, replica): &(&NodeId, &Replica)| replica.core.as_ref().is_some_and(|core| core.role() == Role::Leader);
+        let leads = |(_, replica): &(&NodeId, &Replica)| {
+            replica
+                .core
+                .as_ref()
+                .is_some_and(|core| core.role() == Role::Leader)
+        };
         *self.replicas.iter().find(leads).expect("somebody leads").0
     }
 
     pub(super) fn cores(&self) -> impl Iterator<Item = &GroupCore<Tape>> {
-        self.replicas.values().filter_map(|replica| replica.core.as_ref())
+        self.replicas
+            .values()
+            .filter_map(|replica| replica.core.as_ref())
     }
 
     pub(super) fn agreed(&self) -> bool {
         let leader = self.cores().any(|core| core.role() == Role::Leader);
         let first = self.cores().next().map(|core| core.machine().clone());
         leader
+            && self.cores().all(|core| {
+                Some(core.machine().payloads.clone()) == first.as_ref().map(|m| m.payloads.clone())
+            })
             && self
                 .cores()
-                .all(|core| Some(core.machine().payloads.clone()) == first.as_ref().map(|m| m.payloads.clone()))
-            && self.cores().all(|core| core.status().applied == core.status().commit)
-            && self.cores().map(|core| core.status().commit).collect::<std::collections::BTreeSet<_>>().len() == 1
+                .all(|core| core.status().applied == core.status().commit)
+            && self
+                .cores()
+                .map(|core| core.status().commit)
+                .collect::<std::collections::BTreeSet<_>>()
+                .len()
+                == 1
     }
 
     pub(super) fn check(&self) {
         let machine = self.cores().next().expect("a replica").machine();
         for value in &self.confirmed {
-            assert!(machine.payloads.contains(value), "confirmed {value} is lost");
+            assert!(
+                machine.payloads.contains(value),
+                "confirmed {value} is lost"
+            );
         }
         for replica in self.nodes.iter().map(|node| &self.replicas[node]) {
             let core = replica.core.as_ref().expect("all are open");
-            let generation = replica.store.state(GROUP).expect("a healthy store").expect("a state").generation;
+            let generation = replica
+                .store
+                .state(GROUP)
+                .expect("a healthy store")
+                .expect("a state")
+                .generation;
             for index in core.machine().live().into_iter().flatten() {
-                let entry = replica.store.entry(GROUP, generation, index).expect("a healthy store");
+                let entry = replica
+                    .store
+                    .entry(GROUP, generation, index)
+                    .expect("a healthy store");
                 assert!(entry.is_some(), "the body of live entry {index} is gone");
             }
         }

@@ -1,8 +1,8 @@
 //! The rule for sharing the disk: which of the waiting requests form the next batch.
 //!
-//! A batch takes all of them, if they fit. Otherwise each group gets an equal share of its bytes, so a group that has
-//! little queued never waits behind the megabytes of a busy one. While the store is congested, busy groups get nothing.
-//! The order within a group is preserved.
+//! A batch takes all of them, if they fit. Otherwise each group gets an equal share of its bytes,
+//! so a group that has little queued never waits behind the megabytes of a busy one. While the
+//! store is congested, busy groups get nothing. The order within a group is preserved.
 
 use std::collections::VecDeque;
 
@@ -44,8 +44,8 @@ impl Backlog {
         self.bytes > LIGHT_BYTES_MAX
     }
 
-    /// Removes the requests of the next batch, about `bytes_max` bytes at most. Only for a congested store can there be
-    /// none although some wait.
+    /// Removes the requests of the next batch, about `bytes_max` bytes at most. Only for a
+    /// congested store can there be none although some wait.
     pub fn take(&mut self, bytes_max: usize, is_congested: bool) -> Vec<Request> {
         let (mut batch, all_fit) = (Vec::new(), self.bytes <= bytes_max);
         let mut take = |request, bytes| {
@@ -55,7 +55,9 @@ impl Backlog {
         if is_congested {
             take_light_groups(&mut self.waiting, take);
         } else if all_fit {
-            self.waiting.drain(..).for_each(|(request, bytes)| take(request, bytes));
+            self.waiting
+                .drain(..)
+                .for_each(|(request, bytes)| take(request, bytes));
         } else {
             take_fair_shares(&mut self.waiting, bytes_max, take);
         }
@@ -70,14 +72,18 @@ struct Group {
     taken: usize,
 }
 
-/// Removes requests of about `bytes_max` bytes in total from `waiting`, and passes each to `take`. The remaining
-/// requests come first in the next batch.
-fn take_fair_shares(waiting: &mut VecDeque<(Request, usize)>, bytes_max: usize, mut take: impl FnMut(Request, usize)) {
+/// Removes requests of about `bytes_max` bytes in total from `waiting`, and passes each to `take`.
+/// The remaining requests come first in the next batch.
+fn take_fair_shares(
+    waiting: &mut VecDeque<(Request, usize)>,
+    bytes_max: usize,
+    mut take: impl FnMut(Request, usize),
+) {
     let mut groups = by_group(waiting);
     let wanted = || groups.values().map(|group| group.waiting);
     let share = fair_share(wanted().collect(), bytes_max);
-    // A single request can be larger than its group's share. So the groups that exceed their share also have a combined
-    // limit.
+    // A single request can be larger than its group's share. So the groups that exceed their share
+    // also have a combined limit.
     let small = wanted().filter(|bytes| *bytes <= share).sum::<usize>();
     let mut left_for_large = bytes_max.saturating_sub(small).max(1);
     let mut left = VecDeque::new();
@@ -97,8 +103,12 @@ fn take_fair_shares(waiting: &mut VecDeque<(Request, usize)>, bytes_max: usize, 
     *waiting = left;
 }
 
-/// Moves the requests of groups that have at most [`LIGHT_BYTES_MAX`] waiting from `waiting` to `take`.
-fn take_light_groups(waiting: &mut VecDeque<(Request, usize)>, mut take: impl FnMut(Request, usize)) {
+/// Moves the requests of groups that have at most [`LIGHT_BYTES_MAX`] waiting from `waiting` to
+/// `take`.
+fn take_light_groups(
+    waiting: &mut VecDeque<(Request, usize)>,
+    mut take: impl FnMut(Request, usize),
+) {
     let groups = by_group(waiting);
     for (request, bytes) in std::mem::take(waiting) {
         if groups[&request.group()].waiting <= LIGHT_BYTES_MAX {
@@ -117,7 +127,8 @@ fn by_group(waiting: &VecDeque<(Request, usize)>) -> FxHashMap<Option<GroupId>, 
     groups
 }
 
-/// The max-min fair share of `available`: groups that want less than an equal part leave the rest to the others.
+/// The max-min fair share of `available`: groups that want less than an equal part leave the rest
+/// to the others.
 fn fair_share(mut wanted: Vec<usize>, mut available: usize) -> usize {
     wanted.sort_unstable();
     let count = wanted.len();
@@ -137,10 +148,24 @@ mod tests {
     use crate::log::LogEntry;
 
     fn request(group: GroupId, index: u64, len: usize) -> (Request, usize) {
-        let entry = LogEntry { index, term: 1, kind: 0, data: vec![0; len].into() };
-        let append = Write::Append { group, generation: 0, entries: vec![entry], stored_last: 0 };
+        let entry = LogEntry {
+            index,
+            term: 1,
+            kind: 0,
+            data: vec![0; len].into(),
+        };
+        let append = Write::Append {
+            group,
+            generation: 0,
+            entries: vec![entry],
+            stored_last: 0,
+        };
         let bytes = append.len();
-        let request = Request { writes: vec![append], sync: true, done: None };
+        let request = Request {
+            writes: vec![append],
+            sync: true,
+            done: None,
+        };
         (request, bytes)
     }
 
@@ -157,7 +182,13 @@ mod tests {
         for (request, _) in [request(1, 1, 100_000), request(1, 2, 10), request(2, 1, 10)] {
             backlog.push(request);
         }
-        let mut next = |is_congested| -> Vec<_> { backlog.take(usize::MAX, is_congested).iter().map(index).collect() };
+        let mut next = |is_congested| -> Vec<_> {
+            backlog
+                .take(usize::MAX, is_congested)
+                .iter()
+                .map(index)
+                .collect()
+        };
         assert_eq!(next(true), [(Some(2), 1)]);
         assert_eq!(next(true), []);
         assert_eq!(next(false), [(Some(1), 1), (Some(1), 2)]);
@@ -173,7 +204,11 @@ mod tests {
             (vec![100, 100, 2], 12, 5),
             (vec![7, 7, 7], 2, 1),
         ] {
-            assert_eq!(fair_share(wanted.clone(), available), expected, "{wanted:?} {available}");
+            assert_eq!(
+                fair_share(wanted.clone(), available),
+                expected,
+                "{wanted:?} {available}"
+            );
         }
     }
 
@@ -182,7 +217,9 @@ mod tests {
         let mut waiting: VecDeque<_> = (1..=5).map(|index| request(1, index, 100_000)).collect();
         waiting.push_back(request(2, 1, 10));
         let mut taken = Vec::new();
-        take_fair_shares(&mut waiting, 10_000, |request, _| taken.push(index(&request)));
+        take_fair_shares(&mut waiting, 10_000, |request, _| {
+            taken.push(index(&request))
+        });
         assert_eq!(taken, [(Some(1), 1), (Some(2), 1)]);
         assert_eq!(waiting.len(), 4);
     }
@@ -202,14 +239,24 @@ mod tests {
         waiting.push_back(request(2, 1, 10));
         waiting.extend((101..=200).map(|index| request(3, index, 1_000)));
         let mut taken = Vec::new();
-        take_fair_shares(&mut waiting, 10_000, |request, _| taken.push(index(&request)));
+        take_fair_shares(&mut waiting, 10_000, |request, _| {
+            taken.push(index(&request))
+        });
         let of = |group| -> Vec<u64> {
             let own = taken.iter().filter(|(of, _)| *of == Some(group));
             own.map(|(_, index)| *index).collect()
         };
-        assert_eq!((of(1), of(2), of(3)), ((1..=5).collect(), vec![1], (101..=105).collect()));
+        assert_eq!(
+            (of(1), of(2), of(3)),
+            ((1..=5).collect(), vec![1], (101..=105).collect())
+        );
         let left: Vec<_> = waiting.iter().map(|(request, _)| index(request)).collect();
         let expected = (6..=100).map(|index| (Some(1), index));
-        assert_eq!(left, expected.chain((106..=200).map(|index| (Some(3), index))).collect::<Vec<_>>());
+        assert_eq!(
+            left,
+            expected
+                .chain((106..=200).map(|index| (Some(3), index)))
+                .collect::<Vec<_>>()
+        );
     }
 }

@@ -1,13 +1,15 @@
 //! How large a batch may be.
 //!
-//! A request that arrives during a write has to wait for that write. So under overload, a batch is limited to the bytes
-//! that the disk writes in [`BATCH_TIME`], or in a multiple of its latency if that is longer.
+//! A request that arrives during a write has to wait for that write. So under overload, a batch is
+//! limited to the bytes that the disk writes in [`BATCH_TIME`], or in a multiple of its latency if
+//! that is longer.
 
 use std::time::Duration;
 
 /// How long a large batch should take.
 const BATCH_TIME: Duration = Duration::from_millis(10);
-/// A batch takes at least this multiple of the disk's latency, so that most of the time is spent on writing.
+/// A batch takes at least this multiple of the disk's latency, so that most of the time is spent on
+/// writing.
 const LATENCIES: u32 = 4;
 /// The bounds for a batch's size limit.
 const BATCH_BYTES_MIN: usize = 256 << 10;
@@ -21,8 +23,8 @@ pub(super) struct BatchSize {
     bytes_max: usize,
     /// The upper bound for `bytes_max`.
     limit: usize,
-    /// The disk's estimated latency: the time that a sync takes regardless of its size. Measured on the faster small
-    /// batches.
+    /// The disk's estimated latency: the time that a sync takes regardless of its size. Measured on
+    /// the faster small batches.
     latency: Duration,
 }
 
@@ -39,14 +41,17 @@ impl BatchSize {
     /// Records a sync.
     pub(super) fn synced(&mut self, bytes: usize, took: Duration) {
         if bytes <= BATCH_BYTES_MIN {
-            // The latency estimate falls at once and rises slowly. On a busy machine many writes are slow for other
-            // reasons than the disk's latency, and larger batches would only delay requests further.
+            // The latency estimate falls at once and rises slowly. On a busy machine many writes
+            // are slow for other reasons than the disk's latency, and larger batches would only
+            // delay requests further.
             self.latency = took.min((self.latency * 7 + took) / 8);
         }
-        // Adapt the size limit only after large batches: small ones say little about the disk's throughput.
+        // Adapt the size limit only after large batches: small ones say little about the disk's
+        // throughput.
         if bytes >= self.bytes_max / 2 {
             let time = BATCH_TIME.max(LATENCIES * self.latency);
-            let in_time = (bytes as f64 * time.as_secs_f64() / took.as_secs_f64().max(1e-6)) as usize;
+            let in_time =
+                (bytes as f64 * time.as_secs_f64() / took.as_secs_f64().max(1e-6)) as usize;
             // If the store throttles writes, shrink the limit at once. It grows back slowly.
             let max = in_time.min(self.bytes_max.midpoint(in_time));
             self.bytes_max = max.clamp(BATCH_BYTES_MIN, self.limit);
@@ -82,7 +87,10 @@ mod tests {
                 took = Duration::from_secs_f64(latency + bytes as f64 / speed);
                 size.synced(bytes, took);
             }
-            assert!(expected_ms.contains(&took.as_millis()), "{speed} {latency}: {took:?}");
+            assert!(
+                expected_ms.contains(&took.as_millis()),
+                "{speed} {latency}: {took:?}"
+            );
         }
         let mut size = BatchSize::new(usize::MAX);
         size.synced(1_000, Duration::from_secs(1));

@@ -15,7 +15,11 @@ struct Listener(Mutex<mpsc::Sender<Report>>);
 impl Persisted for Listener {
     fn persisted(&self, group: GroupId, number: u64) {
         // The test may have dropped the receiver already.
-        let _ = self.0.lock().expect("no test panics while it reports").send((group, number));
+        let _ = self
+            .0
+            .lock()
+            .expect("no test panics while it reports")
+            .send((group, number));
     }
 }
 
@@ -25,8 +29,16 @@ fn listener() -> (Arc<Listener>, mpsc::Receiver<Report>) {
 }
 
 fn request(listener: &Arc<Listener>, group: GroupId, number: u64, sync: bool) -> Request {
-    let done = Done { listener: listener.clone(), group, number };
-    Request { writes: vec![append(group, number..number + 1, 1, number - 1)], sync, done: Some(done) }
+    let done = Done {
+        listener: listener.clone(),
+        group,
+        number,
+    };
+    Request {
+        writes: vec![append(group, number..number + 1, 1, number - 1)],
+        sync,
+        done: Some(done),
+    }
 }
 
 fn unexpected(error: Error) {
@@ -63,15 +75,32 @@ impl LogStore for Gate {
     ) -> Result<Vec<crate::log::LogEntry>, Error> {
         self.store.entries(group, generation, range, bytes_max)
     }
-    fn entry(&self, group: GroupId, generation: u32, index: u64) -> Result<Option<crate::log::LogEntry>, Error> {
+    fn entry(
+        &self,
+        group: GroupId,
+        generation: u32,
+        index: u64,
+    ) -> Result<Option<crate::log::LogEntry>, Error> {
         self.store.entry(group, generation, index)
     }
-    fn snapshot_chunk(&self, group: GroupId, generation: u32, at: u64, n: u32) -> Result<Option<bytes::Bytes>, Error> {
+    fn snapshot_chunk(
+        &self,
+        group: GroupId,
+        generation: u32,
+        at: u64,
+        n: u32,
+    ) -> Result<Option<bytes::Bytes>, Error> {
         self.store.snapshot_chunk(group, generation, at, n)
     }
     fn write(&self, writes: &[Write], sync: bool) -> Result<(), Error> {
-        self.entered_tx.send((writes.len(), sync)).expect("the test is waiting");
-        self.pass_rx.lock().expect("one writer").recv_timeout(PATIENCE).expect("the test lets it through");
+        self.entered_tx
+            .send((writes.len(), sync))
+            .expect("the test is waiting");
+        self.pass_rx
+            .lock()
+            .expect("one writer")
+            .recv_timeout(PATIENCE)
+            .expect("the test lets it through");
         self.store.write(writes, sync)
     }
     fn is_congested(&self) -> bool {
@@ -97,7 +126,8 @@ fn gate() -> (Arc<Gate>, mpsc::Receiver<(usize, bool)>, mpsc::Sender<()>) {
     )
 }
 
-/// A write request that is large enough for the writer to hold it back while the store is congested.
+/// A write request that is large enough for the writer to hold it back while the store is
+/// congested.
 fn large_request(listener: &Arc<Listener>, group: GroupId) -> Request {
     let writes = vec![Write::SnapshotChunk {
         group,
@@ -106,7 +136,10 @@ fn large_request(listener: &Arc<Listener>, group: GroupId) -> Request {
         number: 0,
         data: vec![0; 100 << 10].into(),
     }];
-    Request { writes, ..request(listener, group, 1, true) }
+    Request {
+        writes,
+        ..request(listener, group, 1, true)
+    }
 }
 
 #[test]
@@ -117,7 +150,9 @@ fn a_store_that_stays_congested_gets_the_large_request_late() {
     let started = Instant::now();
     let writer = Writer::start(gate, unexpected).expect("a thread");
     let (listener, report_rx) = listener();
-    writer.submit(large_request(&listener, 1)).expect("a running writer");
+    writer
+        .submit(large_request(&listener, 1))
+        .expect("a running writer");
     assert_eq!(report_rx.recv_timeout(PATIENCE), Ok((1, 1)));
     assert!(started.elapsed() >= HOLD_BACK_MAX);
 }
@@ -127,20 +162,33 @@ fn requests_queued_during_a_write_form_the_next_batch() {
     let (gate, entered_rx, pass_tx) = gate();
     let writer = Writer::start(gate.clone(), unexpected).expect("a thread");
     let (listener, report_rx) = listener();
-    writer.submit(request(&listener, 1, 1, true)).expect("a running writer");
+    writer
+        .submit(request(&listener, 1, 1, true))
+        .expect("a running writer");
     assert_eq!(entered_rx.recv_timeout(PATIENCE), Ok((1, true)));
     for number in 1..=5 {
         for group in 2..=5 {
-            writer.submit(request(&listener, group, number, group == 5)).expect("a running writer");
+            writer
+                .submit(request(&listener, group, number, group == 5))
+                .expect("a running writer");
         }
     }
-    assert!(report_rx.try_recv().is_err(), "nothing is reported before it is written");
+    assert!(
+        report_rx.try_recv().is_err(),
+        "nothing is reported before it is written"
+    );
     pass_tx.send(()).expect("the writer is waiting");
-    assert_eq!(entered_rx.recv_timeout(PATIENCE), Ok((20, true)), "four groups, one batch, one sync");
+    assert_eq!(
+        entered_rx.recv_timeout(PATIENCE),
+        Ok((20, true)),
+        "four groups, one batch, one sync"
+    );
     pass_tx.send(()).expect("the writer is waiting");
     let mut expected = vec![(1, 1)];
     expected.extend((1..=5).flat_map(|number| (2..=5).map(move |group| (group, number))));
-    let reports: Vec<_> = (0..21).map(|_| report_rx.recv_timeout(PATIENCE).expect("a report")).collect();
+    let reports: Vec<_> = (0..21)
+        .map(|_| report_rx.recv_timeout(PATIENCE).expect("a report"))
+        .collect();
     assert_eq!(reports, expected);
     writer.stop();
     assert_eq!(gate.store.syncs(), 2);
@@ -151,13 +199,29 @@ fn syncs_only_where_asked() {
     let store = Arc::new(MemoryStore::new());
     let writer = Writer::start(store.clone(), unexpected).expect("a thread");
     let (listener, report_rx) = listener();
-    writer.submit(request(&listener, 1, 1, false)).expect("a running writer");
+    writer
+        .submit(request(&listener, 1, 1, false))
+        .expect("a running writer");
     assert_eq!(report_rx.recv_timeout(PATIENCE), Ok((1, 1)));
     assert_eq!((store.unsynced(), store.syncs()), (1, 0));
-    let done = Done { listener, group: 1, number: 2 };
-    writer.submit(Request { writes: vec![], sync: true, done: Some(done) }).expect("a running writer");
+    let done = Done {
+        listener,
+        group: 1,
+        number: 2,
+    };
+    writer
+        .submit(Request {
+            writes: vec![],
+            sync: true,
+            done: Some(done),
+        })
+        .expect("a running writer");
     assert_eq!(report_rx.recv_timeout(PATIENCE), Ok((1, 2)));
-    assert_eq!((store.unsynced(), store.syncs()), (0, 1), "an empty request syncs what was written before");
+    assert_eq!(
+        (store.unsynced(), store.syncs()),
+        (0, 1),
+        "an empty request syncs what was written before"
+    );
 }
 
 #[test]
@@ -165,7 +229,9 @@ fn batches_are_bounded() {
     let (gate, entered_rx, pass_tx) = gate();
     let writer = Writer::start(gate, unexpected).expect("a thread");
     let (listener, report_rx) = listener();
-    writer.submit(request(&listener, 1, 1, true)).expect("a running writer");
+    writer
+        .submit(request(&listener, 1, 1, true))
+        .expect("a running writer");
     entered_rx.recv_timeout(PATIENCE).expect("a write");
     let chunk = |number: u32| Write::SnapshotChunk {
         group: 2,
@@ -175,8 +241,18 @@ fn batches_are_bounded() {
         data: vec![0; 1 << 20].into(),
     };
     for number in 0..20 {
-        let done = Done { listener: listener.clone(), group: 2, number: number.into() };
-        writer.submit(Request { writes: vec![chunk(number)], sync: true, done: Some(done) }).expect("a running writer");
+        let done = Done {
+            listener: listener.clone(),
+            group: 2,
+            number: number.into(),
+        };
+        writer
+            .submit(Request {
+                writes: vec![chunk(number)],
+                sync: true,
+                done: Some(done),
+            })
+            .expect("a running writer");
     }
     for _ in 0..21 {
         pass_tx.send(()).expect("the store is open");
@@ -186,25 +262,41 @@ fn batches_are_bounded() {
     }
     // Later sizes depend on how long the writes took.
     let sizes: Vec<_> = entered_rx.try_iter().map(|(writes, _)| writes).collect();
-    assert!(sizes[0] == 1 && sizes.iter().all(|size| *size <= 8), "{sizes:?}");
+    assert!(
+        sizes[0] == 1 && sizes.iter().all(|size| *size <= 8),
+        "{sizes:?}"
+    );
 }
 
 #[test]
 fn a_failure_is_final() {
     let store = Arc::new(MemoryStore::new());
     let (fatal_tx, fatal_rx) = mpsc::channel();
-    let writer = Writer::start(store.clone(), move |error| fatal_tx.send(error).expect("the test is waiting"))
-        .expect("a thread");
+    let writer = Writer::start(store.clone(), move |error| {
+        fatal_tx.send(error).expect("the test is waiting")
+    })
+    .expect("a thread");
     let (listener, report_rx) = listener();
-    writer.submit(request(&listener, 1, 1, true)).expect("a running writer");
+    writer
+        .submit(request(&listener, 1, 1, true))
+        .expect("a running writer");
     assert_eq!(report_rx.recv_timeout(PATIENCE), Ok((1, 1)));
     store.fail_next_write(Error::Io("the disk is gone".into()));
-    writer.submit(request(&listener, 1, 2, true)).expect("a running writer");
-    assert_eq!(fatal_rx.recv_timeout(PATIENCE), Ok(Error::Io("the disk is gone".into())));
+    writer
+        .submit(request(&listener, 1, 2, true))
+        .expect("a running writer");
+    assert_eq!(
+        fatal_rx.recv_timeout(PATIENCE),
+        Ok(Error::Io("the disk is gone".into()))
+    );
     assert_eq!(writer.submit(request(&listener, 1, 3, true)), Err(Stopped));
     writer.stop();
     drop(listener);
-    assert_eq!(report_rx.recv_timeout(PATIENCE).ok(), None, "what failed is never reported");
+    assert_eq!(
+        report_rx.recv_timeout(PATIENCE).ok(),
+        None,
+        "what failed is never reported"
+    );
     store.crash();
     assert_eq!(store.last_index(1, 1), Ok(Some(1)));
 }
@@ -219,11 +311,26 @@ fn a_panic_is_final_too() {
     }
     let (fatal_tx, fatal_rx) = mpsc::channel();
     let store = Arc::new(MemoryStore::new());
-    let writer =
-        Writer::start(store, move |error| fatal_tx.send(error).expect("the test is waiting")).expect("a thread");
-    let done = Done { listener: Arc::new(Panics), group: 1, number: 1 };
-    writer.submit(Request { writes: vec![], sync: false, done: Some(done) }).expect("a running writer");
-    assert_eq!(fatal_rx.recv_timeout(PATIENCE), Ok(Error::Io("the log writer panicked".into())));
+    let writer = Writer::start(store, move |error| {
+        fatal_tx.send(error).expect("the test is waiting")
+    })
+    .expect("a thread");
+    let done = Done {
+        listener: Arc::new(Panics),
+        group: 1,
+        number: 1,
+    };
+    writer
+        .submit(Request {
+            writes: vec![],
+            sync: false,
+            done: Some(done),
+        })
+        .expect("a running writer");
+    assert_eq!(
+        fatal_rx.recv_timeout(PATIENCE),
+        Ok(Error::Io("the log writer panicked".into()))
+    );
 }
 
 #[test]
@@ -232,10 +339,15 @@ fn stopping_persists_what_is_waiting() {
     let writer = Writer::start(store.clone(), unexpected).expect("a thread");
     let (listener, report_rx) = listener();
     for number in 1..=1000 {
-        writer.submit(request(&listener, 1, number, true)).expect("a running writer");
+        writer
+            .submit(request(&listener, 1, number, true))
+            .expect("a running writer");
     }
     writer.stop();
-    assert_eq!(writer.submit(request(&listener, 1, 1001, true)), Err(Stopped));
+    assert_eq!(
+        writer.submit(request(&listener, 1, 1001, true)),
+        Err(Stopped)
+    );
     drop((writer, listener));
     assert_eq!(report_rx.iter().count(), 1000);
     store.crash();

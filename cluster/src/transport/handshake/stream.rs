@@ -1,4 +1,5 @@
-//! Runs the handshake over a gRPC stream, as the caller or the callee of `PeerLink`, `Snapshot` or `Admin`.
+//! Runs the handshake over a gRPC stream, as the caller or the callee of `PeerLink`, `Snapshot` or
+//! `Admin`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,7 +32,9 @@ macro_rules! impl_caller_message {
     ($request:ident, $kind:ident) => {
         impl CallerMessage for wire::$request {
             fn from_handshake(handshake: CallerHandshake) -> Self {
-                Self { kind: Some(wire::$kind::Kind::Handshake(handshake)) }
+                Self {
+                    kind: Some(wire::$kind::Kind::Handshake(handshake)),
+                }
             }
 
             fn into_handshake(self) -> Option<CallerHandshake> {
@@ -48,7 +51,9 @@ macro_rules! impl_callee_message {
     ($response:ident, $kind:ident) => {
         impl CalleeMessage for wire::$response {
             fn from_handshake(handshake: CalleeHandshake) -> Self {
-                Self { kind: Some(wire::$kind::Kind::Handshake(handshake)) }
+                Self {
+                    kind: Some(wire::$kind::Kind::Handshake(handshake)),
+                }
             }
 
             fn into_handshake(self) -> Option<CalleeHandshake> {
@@ -69,7 +74,9 @@ impl_callee_message!(AdminResponse, admin_response);
 
 impl CalleeMessage for wire::PeerLinkResponse {
     fn from_handshake(handshake: CalleeHandshake) -> Self {
-        Self { handshake: Some(handshake) }
+        Self {
+            handshake: Some(handshake),
+        }
     }
 
     fn into_handshake(self) -> Option<CalleeHandshake> {
@@ -84,7 +91,8 @@ pub(in crate::transport) enum HandshakeError {
     Refused(Refusal),
     /// The other end refused, or could not be reached.
     Failed(Failure),
-    /// A node of the cluster reports that this node was permanently removed, or left out of a forced recovery.
+    /// A node of the cluster reports that this node was permanently removed, or left out of a
+    /// forced recovery.
     Forgotten(String),
     /// The called node is stopped. Holds its last incarnation.
     Stopped(u64),
@@ -102,8 +110,8 @@ impl From<Status> for HandshakeError {
     }
 }
 
-/// Runs the callee's side of the handshake. Returns the caller if it has authenticated and is accepted. A refusal is
-/// logged and sent to the caller.
+/// Runs the callee's side of the handshake. Returns the caller if it has authenticated and is
+/// accepted. A refusal is logged and sent to the caller.
 pub(in crate::transport) async fn accept<Q: CallerMessage, A: CalleeMessage>(
     shared: &Arc<Shared>,
     purpose: Purpose,
@@ -112,7 +120,11 @@ pub(in crate::transport) async fn accept<Q: CallerMessage, A: CalleeMessage>(
     responses: &mpsc::Sender<Result<A, Status>>,
 ) -> Option<Authenticated> {
     let limit = Duration::from_millis(shared.options.handshake_ms);
-    let received = tokio::time::timeout(limit, authenticate_caller(shared, purpose, meter, requests, responses)).await;
+    let received = tokio::time::timeout(
+        limit,
+        authenticate_caller(shared, purpose, meter, requests, responses),
+    )
+    .await;
     match received {
         Ok(Some(Ok(proven))) => Some(proven),
         Ok(Some(Err(refusal))) => {
@@ -131,13 +143,18 @@ pub(in crate::transport) async fn accept<Q: CallerMessage, A: CalleeMessage>(
         }
         Ok(None) => None,
         Err(_elapsed) => {
-            let _gone = responses.send(Err(Status::deadline_exceeded("the handshake took too long"))).await;
+            let _gone = responses
+                .send(Err(Status::deadline_exceeded(
+                    "the handshake took too long",
+                )))
+                .await;
             None
         }
     }
 }
 
-/// Exchanges hellos and proofs with the caller. Returns `None` if the caller has disconnected or refuses this node.
+/// Exchanges hellos and proofs with the caller. Returns `None` if the caller has disconnected or
+/// refuses this node.
 async fn authenticate_caller<Q: CallerMessage, A: CalleeMessage>(
     shared: &Arc<Shared>,
     purpose: Purpose,
@@ -145,7 +162,12 @@ async fn authenticate_caller<Q: CallerMessage, A: CalleeMessage>(
     requests: &mut Streaming<Q>,
     responses: &mpsc::Sender<Result<A, Status>>,
 ) -> Option<Result<Authenticated, Refusal>> {
-    let malformed = |name: &str| Some(Err(Refusal::Malformed(name.to_owned(), "unexpected handshake message")));
+    let malformed = |name: &str| {
+        Some(Err(Refusal::Malformed(
+            name.to_owned(),
+            "unexpected handshake message",
+        )))
+    };
     let Some(caller_handshake::Kind::Hello(hello)) = next(requests).await? else {
         return malformed("the caller");
     };
@@ -156,7 +178,11 @@ async fn authenticate_caller<Q: CallerMessage, A: CalleeMessage>(
     send(responses, callee_handshake::Kind::Hello(answer)).await?;
     match next(requests).await? {
         Some(caller_handshake::Kind::Proof(proof)) => {
-            let HandshakeDecision { proven, refused, proof } = match callee.proof(&proof) {
+            let HandshakeDecision {
+                proven,
+                refused,
+                proof,
+            } = match callee.proof(&proof) {
                 Ok(decision) => decision,
                 Err(refusal) => return Some(Err(refusal)),
             };
@@ -167,7 +193,9 @@ async fn authenticate_caller<Q: CallerMessage, A: CalleeMessage>(
             }
             let is_node = proven.node != 0;
             let decision = match refused {
-                _ if is_node && shared.options.is_stopped => Err(Refusal::Stopped(proven.name.clone())),
+                _ if is_node && shared.options.is_stopped => {
+                    Err(Refusal::Stopped(proven.name.clone()))
+                }
                 _ if shared.identity.membership.is_foreign(&proven.introduction) => {
                     Err(Refusal::Foreign(proven.name.clone()))
                 }
@@ -178,17 +206,21 @@ async fn authenticate_caller<Q: CallerMessage, A: CalleeMessage>(
             if let Err(refusal) = decision {
                 return Some(Err(refusal));
             }
-            // Lift the limits for unauthenticated connections first, because the caller may send a lot as soon as it is
-            // accepted.
+            // Lift the limits for unauthenticated connections first, because the caller may send a
+            // lot as soon as it is accepted.
             meter.prove();
             send(responses, callee_handshake::Kind::Accepted(true)).await?;
             match next(requests).await? {
                 Some(caller_handshake::Kind::Accepted(true)) => Some(Ok(proven)),
-                Some(caller_handshake::Kind::Refused(reason)) => refused_by(shared, &proven.name, &reason),
+                Some(caller_handshake::Kind::Refused(reason)) => {
+                    refused_by(shared, &proven.name, &reason)
+                }
                 _ => malformed(&proven.name),
             }
         }
-        Some(caller_handshake::Kind::Refused(reason)) => refused_by(shared, callee.caller(), &reason),
+        Some(caller_handshake::Kind::Refused(reason)) => {
+            refused_by(shared, callee.caller(), &reason)
+        }
         Some(caller_handshake::Kind::Hello(_) | caller_handshake::Kind::Accepted(_)) | None => {
             malformed(callee.caller())
         }
@@ -196,7 +228,11 @@ async fn authenticate_caller<Q: CallerMessage, A: CalleeMessage>(
 }
 
 /// Logs that the caller has refused this node.
-fn refused_by(shared: &Shared, caller: &str, reason: &str) -> Option<Result<Authenticated, Refusal>> {
+fn refused_by(
+    shared: &Shared,
+    caller: &str,
+    reason: &str,
+) -> Option<Result<Authenticated, Refusal>> {
     let reason: String = reason.chars().take(REASON_LEN_MAX).collect();
     let own = &shared.identity.name;
     shared.log_refusal(format!("{caller:?} refuses node {own:?}: {reason:?}"));
@@ -212,26 +248,36 @@ async fn send<A: CalleeMessage>(
     responses.send(Ok(message)).await.ok()
 }
 
-/// Reads the caller's next handshake message. `None`: the stream has ended. `Some(None)`: another kind of message.
-async fn next<Q: CallerMessage>(requests: &mut Streaming<Q>) -> Option<Option<caller_handshake::Kind>> {
+/// Reads the caller's next handshake message. `None`: the stream has ended. `Some(None)`: another
+/// kind of message.
+async fn next<Q: CallerMessage>(
+    requests: &mut Streaming<Q>,
+) -> Option<Option<caller_handshake::Kind>> {
     let request = requests.message().await.ok()??;
-    Some(request.into_handshake().and_then(|handshake| handshake.kind))
+    Some(
+        request
+            .into_handshake()
+            .and_then(|handshake| handshake.kind),
+    )
 }
 
 /// Builds the message with the caller's hello, which opens the stream.
 pub(in crate::transport) fn first_message<Q: CallerMessage>(caller: &Caller) -> Q {
-    Q::from_handshake(CallerHandshake { kind: Some(caller_handshake::Kind::Hello(caller.hello())) })
+    Q::from_handshake(CallerHandshake {
+        kind: Some(caller_handshake::Kind::Hello(caller.hello())),
+    })
 }
 
-/// Runs the caller's side of the handshake, after [`first_message`] was sent. `admit` decides whether to accept the
-/// authenticated callee.
+/// Runs the caller's side of the handshake, after [`first_message`] was sent. `admit` decides
+/// whether to accept the authenticated callee.
 pub(in crate::transport) async fn call<Q: CallerMessage, A: CalleeMessage>(
     caller: Caller,
     requests: &mpsc::Sender<Q>,
     responses: &mut Streaming<A>,
     admit: impl Fn(&Authenticated) -> Result<(), Refusal>,
 ) -> Result<Authenticated, HandshakeError> {
-    let malformed = |name: &str, reason| HandshakeError::Refused(Refusal::Malformed(name.to_owned(), reason));
+    let malformed =
+        |name: &str, reason| HandshakeError::Refused(Refusal::Malformed(name.to_owned(), reason));
     let Some(callee_handshake::Kind::Hello(theirs)) = next_response(responses).await? else {
         return Err(malformed("the node", "it did not answer the hello"));
     };
@@ -240,7 +286,9 @@ pub(in crate::transport) async fn call<Q: CallerMessage, A: CalleeMessage>(
         Err(refusal) => return Err(refuse(requests, responses, refusal).await),
     };
     let proof = caller_handshake::Kind::Proof(proof);
-    let _gone = requests.send(Q::from_handshake(CallerHandshake { kind: Some(proof) })).await;
+    let _gone = requests
+        .send(Q::from_handshake(CallerHandshake { kind: Some(proof) }))
+        .await;
     let Some(callee_handshake::Kind::Proof(proof)) = next_response(responses).await? else {
         return Err(malformed("the node", "it did not authenticate"));
     };
@@ -249,20 +297,24 @@ pub(in crate::transport) async fn call<Q: CallerMessage, A: CalleeMessage>(
         Ok(proven) => proven,
         Err(refusal) => return Err(refuse(requests, responses, refusal).await),
     };
-    let accepted = next_response(responses).await.map_err(|unopened| match unopened {
-        // The callee has authenticated, so its status can be trusted.
-        HandshakeError::Failed(failure) if failure.code == Some(Code::FailedPrecondition) => {
-            HandshakeError::Forgotten(failure.text)
-        }
-        HandshakeError::Failed(failure) if failure.code == Some(Code::NotFound) => {
-            HandshakeError::Stopped(proven.incarnation)
-        }
-        other => other,
-    });
+    let accepted = next_response(responses)
+        .await
+        .map_err(|unopened| match unopened {
+            // The callee has authenticated, so its status can be trusted.
+            HandshakeError::Failed(failure) if failure.code == Some(Code::FailedPrecondition) => {
+                HandshakeError::Forgotten(failure.text)
+            }
+            HandshakeError::Failed(failure) if failure.code == Some(Code::NotFound) => {
+                HandshakeError::Stopped(proven.incarnation)
+            }
+            other => other,
+        });
     match accepted? {
         Some(callee_handshake::Kind::Accepted(true)) => {
             let accepted = caller_handshake::Kind::Accepted(true);
-            let message = CallerHandshake { kind: Some(accepted) };
+            let message = CallerHandshake {
+                kind: Some(accepted),
+            };
             let _gone = requests.send(Q::from_handshake(message)).await;
             Ok(proven)
         }
@@ -276,7 +328,9 @@ async fn refuse<Q: CallerMessage, A: CalleeMessage>(
     responses: &mut Streaming<A>,
     refusal: Refusal,
 ) -> HandshakeError {
-    let refused = CallerHandshake { kind: Some(caller_handshake::Kind::Refused(refusal.to_string())) };
+    let refused = CallerHandshake {
+        kind: Some(caller_handshake::Kind::Refused(refusal.to_string())),
+    };
     let _gone = requests.send(Q::from_handshake(refused)).await;
     // Wait until the callee ends the stream, which shows that it has read why it was refused.
     while let Ok(Some(_)) = responses.message().await {}
@@ -287,7 +341,9 @@ async fn next_response<A: CalleeMessage>(
     responses: &mut Streaming<A>,
 ) -> Result<Option<callee_handshake::Kind>, HandshakeError> {
     match responses.message().await? {
-        Some(response) => Ok(response.into_handshake().and_then(|handshake| handshake.kind)),
+        Some(response) => Ok(response
+            .into_handshake()
+            .and_then(|handshake| handshake.kind)),
         None => Err(HandshakeError::Failed(Failure {
             text: "the stream ended within the handshake".to_owned(),
             code: None,

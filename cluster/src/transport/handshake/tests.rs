@@ -26,7 +26,9 @@ struct Three;
 
 impl PeerRegistry for Three {
     fn name_of(&self, node: NodeId) -> Option<String> {
-        ["n1", "n2", "n3"].get(usize::try_from(node).ok()?.checked_sub(1)?).map(|name| (*name).to_owned())
+        ["n1", "n2", "n3"]
+            .get(usize::try_from(node).ok()?.checked_sub(1)?)
+            .map(|name| (*name).to_owned())
     }
 
     /// n4 was removed, with data directory ids up to 5.
@@ -35,7 +37,14 @@ impl PeerRegistry for Three {
     }
 
     fn admit(&self, node: NodeId, incarnation: u64) -> Result<(), Stale> {
-        if node == 3 && incarnation < 9 { Err(Stale { claimed: incarnation, seen: 9 }) } else { Ok(()) }
+        if node == 3 && incarnation < 9 {
+            Err(Stale {
+                claimed: incarnation,
+                seen: 9,
+            })
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -60,9 +69,16 @@ fn changed(hello: &Bytes, change: impl FnOnce(&mut Hello)) -> Bytes {
 
 #[test]
 fn both_ends_learn_the_others_identity() {
-    let (caller, callee) = both(&identity("n1", 1, "s"), &identity("n2", 2, "s")).expect("same secret");
-    assert_eq!((caller.name.as_str(), caller.node, caller.incarnation), ("n1", 1, 7));
-    assert_eq!((callee.name.as_str(), callee.node, callee.incarnation), ("n2", 2, 7));
+    let (caller, callee) =
+        both(&identity("n1", 1, "s"), &identity("n2", 2, "s")).expect("same secret");
+    assert_eq!(
+        (caller.name.as_str(), caller.node, caller.incarnation),
+        ("n1", 1, 7)
+    );
+    assert_eq!(
+        (callee.name.as_str(), callee.node, callee.incarnation),
+        ("n2", 2, 7)
+    );
 }
 
 #[test]
@@ -72,14 +88,38 @@ fn refusals_name_the_other_end() {
         let refusal = both(&caller, &n2).expect_err(text);
         assert_eq!(refusal.to_string(), text);
     };
-    check(identity("n1", 1, "other"), "\"n1\" has another cluster secret");
-    check(identity("n9", 9, "s"), "\"n9\" (id 9) is not part of the cluster: a new node has to join it");
-    check(identity("n9", 1, "s"), "\"n9\" has the id 1, which is that of \"n1\"");
-    check(identity("n1", 2, "s"), "\"n1\" has the id 2, which is that of \"n2\"");
-    check(identity("n1", 0, "s"), "\"n1\" (id 0) is not part of the cluster: a new node has to join it");
-    check(identity("n3", 3, "s"), "\"n3\": incarnation 7 of that node has ended: incarnation 9 was seen");
-    let foreign = Identity { cluster: "warren".to_owned(), ..identity("n1", 1, "s") };
-    check(foreign, "\"n1\" belongs to the cluster \"warren\", not \"burrow\"");
+    check(
+        identity("n1", 1, "other"),
+        "\"n1\" has another cluster secret",
+    );
+    check(
+        identity("n9", 9, "s"),
+        "\"n9\" (id 9) is not part of the cluster: a new node has to join it",
+    );
+    check(
+        identity("n9", 1, "s"),
+        "\"n9\" has the id 1, which is that of \"n1\"",
+    );
+    check(
+        identity("n1", 2, "s"),
+        "\"n1\" has the id 2, which is that of \"n2\"",
+    );
+    check(
+        identity("n1", 0, "s"),
+        "\"n1\" (id 0) is not part of the cluster: a new node has to join it",
+    );
+    check(
+        identity("n3", 3, "s"),
+        "\"n3\": incarnation 7 of that node has ended: incarnation 9 was seen",
+    );
+    let foreign = Identity {
+        cluster: "warren".to_owned(),
+        ..identity("n1", 1, "s")
+    };
+    check(
+        foreign,
+        "\"n1\" belongs to the cluster \"warren\", not \"burrow\"",
+    );
 }
 
 #[test]
@@ -87,9 +127,13 @@ fn a_caller_that_cannot_prove_itself_is_refused() {
     let (n1, n2) = (identity("n1", 1, "other"), identity("n2", 2, "s"));
     let from = Caller::node(&n1, Purpose::PeerLink, "n2", 2);
     let ours = from.ours.clone();
-    let (at, answer) = Callee::new(&n2, Purpose::PeerLink, from.hello(), &Three).expect("a good hello");
+    let (at, answer) =
+        Callee::new(&n2, Purpose::PeerLink, from.hello(), &Three).expect("a good hello");
     let theirs = Signed::decode(answer, "n2").expect("a hello");
-    let more = Signed::new(Hello { lists_you: Some(true), ..ours.hello.clone() });
+    let more = Signed::new(Hello {
+        lists_you: Some(true),
+        ..ours.hello.clone()
+    });
     for proof in [
         prove(&n1.secret, Role::Caller, Purpose::PeerLink, &ours, &theirs),
         // The callee's proof instead of the caller's.
@@ -110,7 +154,16 @@ fn a_caller_that_cannot_prove_itself_is_refused() {
         };
         assert_eq!(again.proof(&proof), Err(Refusal::Secret("n1".to_owned())));
     }
-    assert!(at.proof(&prove(&n2.secret, Role::Caller, Purpose::PeerLink, &ours, &theirs)).is_ok());
+    assert!(
+        at.proof(&prove(
+            &n2.secret,
+            Role::Caller,
+            Purpose::PeerLink,
+            &ours,
+            &theirs
+        ))
+        .is_ok()
+    );
 }
 
 #[test]
@@ -121,46 +174,77 @@ fn a_forgotten_node_is_told_only_after_it_has_authenticated() {
     let stranger = identity("n4", 4, "guess");
     assert_eq!(both(&stranger, &n2), Err(Refusal::Secret("n4".to_owned())));
     // With a new data directory, n4 counts as a new, unknown node.
-    let new = Identity { data_dir_id: 6, ..identity("n4", 4, "s") };
+    let new = Identity {
+        data_dir_id: 6,
+        ..identity("n4", 4, "s")
+    };
     assert_eq!(both(&new, &n2), Err(Refusal::Unknown("n4".to_owned(), 4)));
 }
 
 #[test]
 fn a_node_without_the_agreed_version_is_refused() {
     let versions = Versions::new(version::NEXT);
-    let n2 = Identity { versions: versions.clone(), ..identity("n2", 2, "s") };
-    let old = Identity { versions: Versions::new(version::FIRST), ..identity("n1", 1, "s") };
+    let n2 = Identity {
+        versions: versions.clone(),
+        ..identity("n2", 2, "s")
+    };
+    let old = Identity {
+        versions: Versions::new(version::FIRST),
+        ..identity("n1", 1, "s")
+    };
     assert!(both(&old, &n2).is_ok() && both(&n2, &old).is_ok());
     versions.agree(version::NEXT);
     let (first, next) = (version::FIRST.into(), version::NEXT.into());
-    assert_eq!(both(&old, &n2), Err(Refusal::TooOld("n1".to_owned(), first, next)));
-    assert_eq!(both(&n2, &old), Err(Refusal::TooNew("n2".to_owned(), next, first)));
+    assert_eq!(
+        both(&old, &n2),
+        Err(Refusal::TooOld("n1".to_owned(), first, next))
+    );
+    assert_eq!(
+        both(&n2, &old),
+        Err(Refusal::TooNew("n2".to_owned(), next, first))
+    );
     // The older release's tool goes on working.
     let from = Caller::tool("burrow", n2.secret.clone());
-    let (at, answer) = Callee::new(&n2, Purpose::Admin, from.hello(), &Three).expect("a good hello");
+    let (at, answer) =
+        Callee::new(&n2, Purpose::Admin, from.hello(), &Three).expect("a good hello");
     let (_, proof) = from.answer(answer).expect("a good hello");
-    assert!(at.proof(&proof).is_ok_and(|decision| decision.refused.is_none()));
+    assert!(
+        at.proof(&proof)
+            .is_ok_and(|decision| decision.refused.is_none())
+    );
 }
 
 #[test]
 fn a_callee_in_the_middle_is_refused() {
-    let (n1, n2, n3) = (identity("n1", 1, "s"), identity("n2", 2, "s"), identity("n3", 3, "s"));
+    let (n1, n2, n3) = (
+        identity("n1", 1, "s"),
+        identity("n2", 2, "s"),
+        identity("n3", 3, "s"),
+    );
     let secret = || Err(Refusal::Secret("n2".to_owned()));
     // The attacker answers by itself, and has to guess the secret.
     let mallory = identity("n2", 2, "guess");
     let from = Caller::node(&n1, Purpose::PeerLink, "n2", 2);
-    let (at, answer) = Callee::new(&mallory, Purpose::PeerLink, from.hello(), &Three).expect("a good hello");
+    let (at, answer) =
+        Callee::new(&mallory, Purpose::PeerLink, from.hello(), &Three).expect("a good hello");
     let (from, proof) = from.answer(answer).expect("a good hello");
     assert_eq!(at.proof(&proof), Err(Refusal::Secret("n1".to_owned())));
     // The attacker reflects the caller's proof.
     assert_eq!(from.proof(&proof), secret());
-    // The attacker relays the caller's hello to another node, and that node's hello back to the caller.
+    // The attacker relays the caller's hello to another node, and that node's hello back to the
+    // caller.
     let from = Caller::node(&n1, Purpose::PeerLink, "n2", 2);
-    let (_, answer) = Callee::new(&n3, Purpose::PeerLink, from.hello(), &Three).expect("a good hello");
-    assert_eq!(from.answer(answer).map(drop), Err(Refusal::Other("n2".to_owned(), "n3".to_owned(), 3)));
-    // The attacker relays the hellos and changes the callee's name on the way: the callee does not accept the proof.
+    let (_, answer) =
+        Callee::new(&n3, Purpose::PeerLink, from.hello(), &Three).expect("a good hello");
+    assert_eq!(
+        from.answer(answer).map(drop),
+        Err(Refusal::Other("n2".to_owned(), "n3".to_owned(), 3))
+    );
+    // The attacker relays the hellos and changes the callee's name on the way: the callee does not
+    // accept the proof.
     let from = Caller::node(&n1, Purpose::PeerLink, "n2", 2);
-    let (at, answer) = Callee::new(&n3, Purpose::PeerLink, from.hello(), &Three).expect("a good hello");
+    let (at, answer) =
+        Callee::new(&n3, Purpose::PeerLink, from.hello(), &Three).expect("a good hello");
     let answer = changed(&answer, |hello| {
         "n2".clone_into(&mut hello.name);
         hello.node = 2;
@@ -169,16 +253,20 @@ fn a_callee_in_the_middle_is_refused() {
     assert_eq!(at.proof(&proof), Err(Refusal::Secret("n1".to_owned())));
     // The attacker tampers with the real n2's hello, for example with its view of the cluster.
     let from = Caller::node(&n1, Purpose::PeerLink, "n2", 2);
-    let (at, answer) = Callee::new(&n2, Purpose::PeerLink, from.hello(), &Three).expect("a good hello");
+    let (at, answer) =
+        Callee::new(&n2, Purpose::PeerLink, from.hello(), &Three).expect("a good hello");
     let answer = changed(&answer, |hello| hello.lists_you = Some(false));
     let (_, proof) = from.answer(answer).expect("a good hello");
     assert_eq!(at.proof(&proof), Err(Refusal::Secret("n1".to_owned())));
     // The attacker replays what the real n2 has said in an earlier handshake.
     let earlier = Caller::node(&n1, Purpose::PeerLink, "n2", 2);
-    let (at, answer) = Callee::new(&n2, Purpose::PeerLink, earlier.hello(), &Three).expect("a good hello");
+    let (at, answer) =
+        Callee::new(&n2, Purpose::PeerLink, earlier.hello(), &Three).expect("a good hello");
     let (_, proof) = earlier.answer(answer.clone()).expect("a good hello");
     let decision = at.proof(&proof).expect("the same secret");
-    let (from, _) = Caller::node(&n1, Purpose::PeerLink, "n2", 2).answer(answer).expect("a good hello");
+    let (from, _) = Caller::node(&n1, Purpose::PeerLink, "n2", 2)
+        .answer(answer)
+        .expect("a good hello");
     assert_eq!(from.proof(&decision.proof), secret());
 }
 
@@ -207,20 +295,31 @@ fn malformed_hellos_are_refused() {
         assert_eq!(refusal.to_string(), text);
     };
     check(
-        changed(&good, |hello| (hello.version_min, hello.version_max) = (7, 8)),
+        changed(&good, |hello| {
+            (hello.version_min, hello.version_max) = (7, 8)
+        }),
         &format!(
-            "\"n1\" is of a newer release: it needs formats of version 7, and this one supports up to version {LATEST}"
+            "\"n1\" is of a newer release: it needs formats of version 7, and this one supports up \
+             to version {LATEST}"
         ),
     );
     check(
-        changed(&good, |hello| hello.challenge = Bytes::from_static(b"short")),
+        changed(&good, |hello| {
+            hello.challenge = Bytes::from_static(b"short")
+        }),
         "\"n1\" broke the handshake: a challenge of the wrong length",
     );
     check(
         changed(&good, |hello| hello.name = "x".repeat(300)),
-        &format!("\"{}\" broke the handshake: a name is too long", "x".repeat(32)),
+        &format!(
+            "\"{}\" broke the handshake: a name is too long",
+            "x".repeat(32)
+        ),
     );
-    check(Bytes::from_static(b"\xff"), "\"the caller\" broke the handshake: its hello does not decode");
+    check(
+        Bytes::from_static(b"\xff"),
+        "\"the caller\" broke the handshake: its hello does not decode",
+    );
 }
 
 /// Gives `node` an up-to-date view of a cluster with these members.
@@ -242,9 +341,12 @@ fn an_authenticated_non_member_exchanges_membership_views() {
     let empty = identity("n1", 1, "s");
     let member = of("id", 7, &[1, 9], identity("n9", 9, "s"));
     let from = Caller::node(&member, Purpose::PeerLink, "n1", 1);
-    let (at, answer) = Callee::new(&empty, Purpose::PeerLink, from.hello(), &Three).expect("it may prove itself");
+    let (at, answer) =
+        Callee::new(&empty, Purpose::PeerLink, from.hello(), &Three).expect("it may prove itself");
     let (_, proof) = from.answer(answer).expect("a good hello");
-    let HandshakeDecision { proven, refused, .. } = at.proof(&proof).expect("same secret");
+    let HandshakeDecision {
+        proven, refused, ..
+    } = at.proof(&proof).expect("same secret");
     assert_eq!(refused, Some(Refusal::Unknown("n9".to_owned(), 9)));
     let said = Introduction {
         node: 9,
@@ -262,14 +364,27 @@ fn an_authenticated_non_member_exchanges_membership_views() {
     // n1 calls a node that does not list it as a member.
     let other = of("id", 0, &[2, 3], identity("n2", 2, "s"));
     let from = Caller::node(&empty, Purpose::PeerLink, "n2", 2);
-    let (at, answer) = Callee::new(&other, Purpose::PeerLink, from.hello(), &Three).expect("a good hello");
+    let (at, answer) =
+        Callee::new(&other, Purpose::PeerLink, from.hello(), &Three).expect("a good hello");
     let (from, proof) = from.answer(answer).expect("a good hello");
     let decision = at.proof(&proof).expect("same secret");
     let proven = from.proof(&decision.proof).expect("same secret");
-    assert_eq!((proven.introduction.lists_us, proven.introduction.recovery_epoch), (Some(false), Some(0)));
+    assert_eq!(
+        (
+            proven.introduction.lists_us,
+            proven.introduction.recovery_epoch
+        ),
+        (Some(false), Some(0))
+    );
     // A node that knows of no cluster omits these fields.
     let (caller, _) = both(&empty, &other).expect("it is known by name");
-    assert_eq!((caller.introduction.lists_us, caller.introduction.recovery_epoch), (None, None));
+    assert_eq!(
+        (
+            caller.introduction.lists_us,
+            caller.introduction.recovery_epoch
+        ),
+        (None, None)
+    );
     assert_eq!(check_relation(&other, &caller), Ok(()));
 }
 
@@ -277,9 +392,18 @@ fn an_authenticated_non_member_exchanges_membership_views() {
 fn another_cluster_id_or_recovery_epoch_is_refused() {
     let n2 = of("id", 5, &[1, 2], identity("n2", 2, "s"));
     for (n1, side) in [
-        (of("id", 0, &[], identity("n1", 1, "s")), Err(Refusal::Behind("n1".to_owned()))),
-        (of("id", 6, &[], identity("n1", 1, "s")), Err(Refusal::Ahead("n1".to_owned()))),
-        (of("no", 5, &[], identity("n1", 1, "s")), Err(Refusal::Foreign("n1".to_owned()))),
+        (
+            of("id", 0, &[], identity("n1", 1, "s")),
+            Err(Refusal::Behind("n1".to_owned())),
+        ),
+        (
+            of("id", 6, &[], identity("n1", 1, "s")),
+            Err(Refusal::Ahead("n1".to_owned())),
+        ),
+        (
+            of("no", 5, &[], identity("n1", 1, "s")),
+            Err(Refusal::Foreign("n1".to_owned())),
+        ),
         (of("id", 5, &[], identity("n1", 1, "s")), Ok(())),
     ] {
         let (caller, _) = both(&n1, &n2).expect("same secret");

@@ -10,7 +10,11 @@ fn new_queue(bytes_max: usize, len_max: usize) -> Queue {
 }
 
 fn envelope(to: u64, len: usize) -> Envelope {
-    Envelope { port: Port::RAFT, to, payload: Bytes::from(vec![u8::try_from(to % 251).unwrap_or(0); len]) }
+    Envelope {
+        port: Port::RAFT,
+        to,
+        payload: Bytes::from(vec![u8::try_from(to % 251).unwrap_or(0); len]),
+    }
 }
 
 fn take(queue: &Queue, token: &StreamToken) -> Option<Batch> {
@@ -27,13 +31,19 @@ fn a_queue_that_is_full_by_count_or_bytes_returns_the_envelope() {
     for to in 0..3 {
         queue.push(envelope(to, 10)).expect("room for three");
     }
-    let back = queue.push(envelope(3, 10)).expect_err("full by count").into_envelope();
+    let back = queue
+        .push(envelope(3, 10))
+        .expect_err("full by count")
+        .into_envelope();
     assert_eq!(back, envelope(3, 10));
     let queue = new_queue(10_000, 100);
     queue.open();
     queue.push(envelope(1, 5_000)).expect("half");
     queue.push(envelope(2, 4_800)).expect("the other half");
-    assert!(matches!(queue.push(envelope(3, 100)), Err(SendError::Full(_))));
+    assert!(matches!(
+        queue.push(envelope(3, 100)),
+        Err(SendError::Full(_))
+    ));
     assert_eq!(queue.counters().refused, 1);
     assert_eq!(queue.counters().queued_bytes, 9_800);
 }
@@ -43,13 +53,18 @@ fn an_envelope_larger_than_the_limit_fits_into_an_empty_queue() {
     let queue = new_queue(1_000, 10);
     queue.open();
     queue.push(envelope(1, 5_000)).expect("empty");
-    assert!(matches!(queue.push(envelope(2, 1)), Err(SendError::Full(_))));
+    assert!(matches!(
+        queue.push(envelope(2, 1)),
+        Err(SendError::Full(_))
+    ));
 }
 
 #[test]
 fn limits_are_lower_while_the_peer_link_is_down() {
     let queue = new_queue(64 << 20, 65_536);
-    let taken = (0..).take_while(|to| queue.push(envelope(*to, 10)).is_ok()).count();
+    let taken = (0..)
+        .take_while(|to| queue.push(envelope(*to, 10)).is_ok())
+        .count();
     assert_eq!(taken, CLOSED_LEN_MAX);
     queue.open();
     queue.push(envelope(0, 10)).expect("the peer link is open");
@@ -59,11 +74,20 @@ fn limits_are_lower_while_the_peer_link_is_down() {
 fn long_deliveries_leave_room_for_replication_and_for_short_events() {
     let queue = new_queue(4 << 20, 100_000);
     let token = queue.open();
-    let event = |len| Envelope { port: Port::SESSION, ..envelope(1, len) };
-    let fill = || (0..).take_while(|_| queue.push(event(BATCH_LEN)).is_ok()).count();
+    let event = |len| Envelope {
+        port: Port::SESSION,
+        ..envelope(1, len)
+    };
+    let fill = || {
+        (0..)
+            .take_while(|_| queue.push(event(BATCH_LEN)).is_ok())
+            .count()
+    };
     assert_eq!(fill(), 4);
     queue.push(event(EXPRESS_LEN_MAX)).expect("it is short");
-    queue.push(envelope(1, BATCH_LEN)).expect("it is no delivery");
+    queue
+        .push(envelope(1, BATCH_LEN))
+        .expect("it is no delivery");
     let writable = [(); 3].map(|()| take(&queue, &token).expect("a batch").writable);
     assert_eq!(writable, [false, false, true]);
     assert_eq!(fill(), 3);
@@ -80,7 +104,9 @@ fn writable_is_reported_once_after_a_refusal() {
     while queue.push(envelope(to, 100_000)).is_ok() {
         to += 1;
     }
-    let told: Vec<bool> = std::iter::from_fn(|| take(&queue, &token)).map(|batch| batch.writable).collect();
+    let told: Vec<bool> = std::iter::from_fn(|| take(&queue, &token))
+        .map(|batch| batch.writable)
+        .collect();
     assert_eq!(told.iter().filter(|told| **told).count(), 1, "{told:?}");
     assert!(!told[0], "half must have gone first");
 }
@@ -91,12 +117,22 @@ fn a_reset_empties_the_queue_and_invalidates_the_token() {
     let token = queue.open();
     queue.push(envelope(1, 10)).expect("room");
     queue.reset();
-    assert!(matches!(queue.poll_take(&token, Waker::noop()), Poll::Ready(None)));
+    assert!(matches!(
+        queue.poll_take(&token, Waker::noop()),
+        Poll::Ready(None)
+    ));
     queue.push(envelope(2, 10)).expect("room");
     assert!(!queue.end(&token), "it has ended already");
     let token = queue.open();
     let batch = take(&queue, &token).expect("what came after the reset");
-    assert_eq!(batch.envelopes.iter().map(|envelope| envelope.to).collect::<Vec<_>>(), [2]);
+    assert_eq!(
+        batch
+            .envelopes
+            .iter()
+            .map(|envelope| envelope.to)
+            .collect::<Vec<_>>(),
+        [2]
+    );
     assert!(queue.end(&token));
     assert_eq!(queue.counters().resets, 2);
 }
@@ -127,7 +163,19 @@ async fn a_replaced_stream_does_not_take_the_new_ones_wake_up() {
 
 #[test]
 fn payloads_of_any_length_arrive_whole_in_batches_that_are_bounded() {
-    let lens = [0, 1, 100, BATCH_LEN - 1, BATCH_LEN, BATCH_LEN + 1, 3, 3 * BATCH_LEN + 17, 0, BATCH_LEN / 2, 7];
+    let lens = [
+        0,
+        1,
+        100,
+        BATCH_LEN - 1,
+        BATCH_LEN,
+        BATCH_LEN + 1,
+        3,
+        3 * BATCH_LEN + 17,
+        0,
+        BATCH_LEN / 2,
+        7,
+    ];
     let queue = new_queue(64 << 20, 65_536);
     let token = queue.open();
     for len in lens {
@@ -136,7 +184,11 @@ fn payloads_of_any_length_arrive_whole_in_batches_that_are_bounded() {
     let mut reassembler = Reassembler::default();
     let mut arrived = Vec::new();
     while let Some(batch) = take(&queue, &token) {
-        let bytes: usize = batch.envelopes.iter().map(|piece| piece.payload.len()).sum();
+        let bytes: usize = batch
+            .envelopes
+            .iter()
+            .map(|piece| piece.payload.len())
+            .sum();
         assert!(bytes <= BATCH_LEN + EXPRESS_BYTES_MAX, "{bytes}");
         for piece in batch.envelopes {
             arrived.extend(reassembler.join(piece).expect("pieces in order"));
@@ -164,8 +216,10 @@ fn a_short_envelope_overtakes_other_flows_but_not_its_own() {
     };
     let (long_append, heartbeat) = ((Port::RAFT, 4, 2 * BATCH_LEN + 1), (Port::RAFT, 4, 10));
     let (short_append, confirm) = ((Port::RAFT, 2, 10), (Port::SESSION, 1, 10));
-    let (long_batch, deletion) =
-        ((Port::QUEUE, 3, EXPRESS_LEN_MAX + 1), (Port::RAFT, warren_proto::METADATA_GROUP, 10));
+    let (long_batch, deletion) = (
+        (Port::QUEUE, 3, EXPRESS_LEN_MAX + 1),
+        (Port::RAFT, warren_proto::METADATA_GROUP, 10),
+    );
     push(long_append);
     assert_eq!(arriving(), []);
     for envelope in [heartbeat, confirm, long_batch, deletion, short_append] {
@@ -181,8 +235,18 @@ fn a_short_envelope_overtakes_other_flows_but_not_its_own() {
 
 #[test]
 fn the_express_lane_takes_exactly_the_flows_that_may_overtake() {
-    let ports = [Port::RAFT, Port::QUEUE, Port::RESYNC, Port::SESSION, Port::NODE];
-    let mailboxes = || ports.into_iter().flat_map(|port| [(port, 1), (port, 2), (port, 3)]);
+    let ports = [
+        Port::RAFT,
+        Port::QUEUE,
+        Port::RESYNC,
+        Port::SESSION,
+        Port::NODE,
+    ];
+    let mailboxes = || {
+        ports
+            .into_iter()
+            .flat_map(|port| [(port, 1), (port, 2), (port, 3)])
+    };
     let mut overtaking = Vec::new();
     for earlier in mailboxes() {
         for later in mailboxes() {
@@ -192,7 +256,10 @@ fn the_express_lane_takes_exactly_the_flows_that_may_overtake() {
                 let sent = envelope(to, len);
                 queue.push(Envelope { port, ..sent }).expect("room");
             }
-            let overtakes = take(&queue, &token).expect("a batch").envelopes[0].payload.len() == 1;
+            let overtakes = take(&queue, &token).expect("a batch").envelopes[0]
+                .payload
+                .len()
+                == 1;
             let may = Flow::of(later.0, later.1).may_overtake(Flow::of(earlier.0, earlier.1));
             assert_eq!(overtakes, may, "{later:?} after {earlier:?}");
             overtaking.extend(overtakes.then_some((later, earlier)));
@@ -215,7 +282,9 @@ fn a_flood_of_short_envelopes_stays_in_order_and_does_not_starve_long_ones() {
     let batches: Vec<Batch> = std::iter::from_fn(|| take(&queue, &token)).collect();
     assert!(batches[0].envelopes.iter().any(|piece| piece.to == 1));
     let pieces = batches.iter().flat_map(|batch| &batch.envelopes);
-    let short = pieces.filter(|piece| piece.to == 2).map(|piece| piece.payload.len());
+    let short = pieces
+        .filter(|piece| piece.to == 2)
+        .map(|piece| piece.payload.len());
     assert!(short.eq(0..2_000));
 }
 
@@ -248,9 +317,17 @@ fn inconsistent_fragments_are_refused() {
 #[test]
 fn a_received_payload_does_not_keep_the_receive_buffer() {
     let buffer = Bytes::from(vec![7; BATCH_LEN]);
-    let piece = wire::Envelope { port: 1, to: 1, payload: buffer.slice(1..), ..wire::Envelope::default() };
+    let piece = wire::Envelope {
+        port: 1,
+        to: 1,
+        payload: buffer.slice(1..),
+        ..wire::Envelope::default()
+    };
     let received = Reassembler::default().join(piece).expect("a valid piece");
-    assert_eq!(received.as_ref().map(|envelope| &envelope.payload[..]), Some(&buffer[1..]));
+    assert_eq!(
+        received.as_ref().map(|envelope| &envelope.payload[..]),
+        Some(&buffer[1..])
+    );
     assert!(buffer.is_unique());
 }
 

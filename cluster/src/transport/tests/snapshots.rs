@@ -12,7 +12,11 @@ pub(super) struct RecorderSink {
 
 impl RecorderSink {
     pub(super) fn new(recorder: Arc<Recorder>) -> Self {
-        Self { recorder, finished: false, lacking: Vec::new() }
+        Self {
+            recorder,
+            finished: false,
+            lacking: Vec::new(),
+        }
     }
 }
 
@@ -21,18 +25,25 @@ impl SnapshotSink for RecorderSink {
         if chunk.len() == self.recorder.poison_len {
             return Err("the disk is full".into());
         }
-        self.recorder.note(Seen::SinkEvent(SinkEvent::State(chunk.len())));
+        self.recorder
+            .note(Seen::SinkEvent(SinkEvent::State(chunk.len())));
         Ok(())
     }
 
     fn entries(&mut self, entries: Vec<LogEntry>) -> Result<(), BoxError> {
-        self.recorder.note(Seen::SinkEvent(SinkEvent::Entries(entries.iter().map(|entry| entry.index).collect())));
+        self.recorder.note(Seen::SinkEvent(SinkEvent::Entries(
+            entries.iter().map(|entry| entry.index).collect(),
+        )));
         self.lacking.extend(entries.iter().map(|entry| entry.index));
         Ok(())
     }
 
     fn wanted(&mut self) -> Vec<BodyPosition> {
-        Vec::from_iter(self.lacking.last().map(|&index| BodyPosition { index, offset: 0, len: 1_500_000 }))
+        Vec::from_iter(self.lacking.last().map(|&index| BodyPosition {
+            index,
+            offset: 0,
+            len: 1_500_000,
+        }))
     }
 
     fn bodies(&mut self, bodies: Vec<Bytes>) -> Result<(), BoxError> {
@@ -64,15 +75,27 @@ fn state(len: usize) -> Result<SnapshotPart, BoxError> {
 }
 
 fn entries(indexes: &[u64]) -> Result<SnapshotPart, BoxError> {
-    let entry = |index: &u64| LogEntry { index: *index, data: Bytes::from(vec![9; 700_000]), ..LogEntry::default() };
+    let entry = |index: &u64| LogEntry {
+        index: *index,
+        data: Bytes::from(vec![9; 700_000]),
+        ..LogEntry::default()
+    };
     Ok(SnapshotPart::Entries(indexes.iter().map(entry).collect()))
 }
 
 fn read_bodies(wanted: &[BodyPosition]) -> Result<Vec<Bytes>, BoxError> {
-    Ok(wanted.iter().map(|body| vec![body.index as u8; body.len as usize].into()).collect())
+    Ok(wanted
+        .iter()
+        .map(|body| vec![body.index as u8; body.len as usize].into())
+        .collect())
 }
 
-fn send(handle: &Handle, to: NodeId, message: &'static str, parts: Parts) -> Result<(), SnapshotError> {
+fn send(
+    handle: &Handle,
+    to: NodeId,
+    message: &'static str,
+    parts: Parts,
+) -> Result<(), SnapshotError> {
     send_lazily(handle, to, message, parts.into_iter())
 }
 
@@ -96,14 +119,26 @@ fn send_lazily(
 
 fn sunk(recorder: &Recorder) -> Vec<SinkEvent> {
     let seen = recorder.seen.lock().expect("no panic");
-    let sunk = seen.iter().filter_map(|seen| if let Seen::SinkEvent(sunk) = seen { Some(sunk.clone()) } else { None });
+    let sunk = seen.iter().filter_map(|seen| {
+        if let Seen::SinkEvent(sunk) = seen {
+            Some(sunk.clone())
+        } else {
+            None
+        }
+    });
     sunk.collect()
 }
 
 #[test]
 fn a_snapshot_arrives_part_by_part() {
     let [(h1, ..), (_h2, r2, _)] = pair(patient());
-    let parts = vec![state(100), state(0), state((5 << 20) + 3), entries(&[4, 8]), entries(&[15])];
+    let parts = vec![
+        state(100),
+        state(0),
+        state((5 << 20) + 3),
+        entries(&[4, 8]),
+        entries(&[15]),
+    ];
     send(&h1, 2, "news", parts).expect("installed");
     let due = [
         SinkEvent::Begun(1, 42),
@@ -120,7 +155,8 @@ fn a_snapshot_arrives_part_by_part() {
 #[test]
 fn a_source_that_fails_aborts() {
     let [(h1, ..), (_h2, r2, _)] = pair(patient());
-    // The source fails only once the first part has arrived, because an abort discards what is still on its way.
+    // The source fails only once the first part has arrived, because an abort discards what is
+    // still on its way.
     let receiver = Arc::clone(&r2);
     let failure = std::iter::once_with(move || {
         receiver.wait_for(&Seen::SinkEvent(SinkEvent::State(100)));
@@ -130,13 +166,22 @@ fn a_source_that_fails_aborts() {
     let error = send_lazily(&h1, 2, "news", parts).expect_err("aborted");
     assert_eq!(error.to_string(), "its source failed: lost an entry");
     r2.wait_for(&Seen::SinkEvent(SinkEvent::Aborted));
-    assert_eq!(sunk(&r2), [SinkEvent::Begun(1, 42), SinkEvent::State(100), SinkEvent::Aborted]);
+    assert_eq!(
+        sunk(&r2),
+        [
+            SinkEvent::Begun(1, 42),
+            SinkEvent::State(100),
+            SinkEvent::Aborted
+        ]
+    );
 }
 
 #[test]
 fn a_sink_that_fails_aborts_and_says_why() {
     let [(h1, ..), (_h2, r2, _)] = pair(patient());
-    let parts = std::iter::once(state(13)).chain((0..100).map(|_| state(1 << 20))).collect();
+    let parts = std::iter::once(state(13))
+        .chain((0..100).map(|_| state(1 << 20)))
+        .collect();
     let error = send(&h1, 2, "news", parts).expect_err("aborted");
     assert_eq!(error.to_string(), "node n2 refused it: the disk is full");
     r2.wait_for(&Seen::SinkEvent(SinkEvent::Aborted));
@@ -152,9 +197,20 @@ fn an_unwanted_snapshot_is_refused() {
 
 #[test]
 fn a_snapshot_to_an_unknown_or_absent_peer_fails() {
-    let (h1, _) = start(identity(1, 1, "s"), free(), vec![peer(2, free())], patient());
-    assert!(matches!(send(&h1, 3, "news", Vec::new()), Err(SnapshotError::NoPeer)));
-    assert!(matches!(send(&h1, 2, "news", Vec::new()), Err(SnapshotError::Broken(..))));
+    let (h1, _) = start(
+        identity(1, 1, "s"),
+        free(),
+        vec![peer(2, free())],
+        patient(),
+    );
+    assert!(matches!(
+        send(&h1, 3, "news", Vec::new()),
+        Err(SnapshotError::NoPeer)
+    ));
+    assert!(matches!(
+        send(&h1, 2, "news", Vec::new()),
+        Err(SnapshotError::Broken(..))
+    ));
 }
 
 #[test]
@@ -162,7 +218,10 @@ fn a_snapshot_without_the_secret_is_refused() {
     let (at1, at2) = (free(), free());
     let (h1, _) = start(identity(1, 1, "s"), at1, vec![peer(2, at2)], patient());
     let (_h2, r2) = start(identity(2, 1, "other"), at2, vec![peer(1, at1)], patient());
-    assert!(matches!(send(&h1, 2, "news", vec![state(1)]), Err(SnapshotError::Refused(..))));
+    assert!(matches!(
+        send(&h1, 2, "news", vec![state(1)]),
+        Err(SnapshotError::Refused(..))
+    ));
     assert_eq!(sunk(&r2), []);
 }
 
@@ -180,13 +239,20 @@ fn a_receiver_that_goes_away_breaks_the_snapshot() {
     h1.transport().send_snapshot(2, snapshot);
     r2.wait_for(&Seen::SinkEvent(SinkEvent::State(1 << 20)));
     h2.shutdown();
-    assert!(matches!(done_rx.recv_timeout(DEADLINE).expect("an outcome"), Err(SnapshotError::Broken(..))));
+    assert!(matches!(
+        done_rx.recv_timeout(DEADLINE).expect("an outcome"),
+        Err(SnapshotError::Broken(..))
+    ));
     r2.wait_for(&Seen::SinkEvent(SinkEvent::Aborted));
 }
 
 #[test]
 fn a_shutdown_aborts_running_and_queued_transfers() {
-    let options = Options { snapshots_max: 1, snapshots_waiting_max: 1, ..patient() };
+    let options = Options {
+        snapshots_max: 1,
+        snapshots_waiting_max: 1,
+        ..patient()
+    };
     let [(h1, ..), (_h2, r2, _)] = pair(options);
     let (done_tx, done_rx) = mpsc::channel();
     let endless = |group| {
@@ -203,11 +269,17 @@ fn a_shutdown_aborts_running_and_queued_transfers() {
         h1.transport().send_snapshot(2, endless(group));
     }
     let outcome = done_rx.recv_timeout(DEADLINE).expect("an outcome");
-    assert!(matches!(outcome, (3, Err(SnapshotError::Busy))), "{outcome:?}");
+    assert!(
+        matches!(outcome, (3, Err(SnapshotError::Busy))),
+        "{outcome:?}"
+    );
     r2.wait_for(&Seen::SinkEvent(SinkEvent::State(1 << 20)));
     h1.shutdown();
     for _ in 0..2 {
         let (_, outcome) = done_rx.recv_timeout(DEADLINE).expect("an outcome");
-        assert!(matches!(outcome, Err(SnapshotError::ShutDown)), "{outcome:?}");
+        assert!(
+            matches!(outcome, Err(SnapshotError::ShutDown)),
+            "{outcome:?}"
+        );
     }
 }

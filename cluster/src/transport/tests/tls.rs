@@ -6,11 +6,17 @@ use crate::tls::{Credentials, Settings};
 
 fn secured(files: Settings) -> Options {
     let credentials = Credentials::read(files).expect("they fit");
-    Options { tls: Some(credentials), ..patient() }
+    Options {
+        tls: Some(credentials),
+        ..patient()
+    }
 }
 
 fn runtime() -> tokio::runtime::Runtime {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime")
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .expect("a runtime")
 }
 
 #[test]
@@ -22,7 +28,10 @@ fn envelopes_pass_between_nodes_of_one_authority() {
         h1.transport().send(2, envelope.clone()).expect("room");
     }
     let seen = r2.wait("all envelopes", |seen| {
-        seen.iter().filter(|seen| matches!(seen, Seen::Envelope(..))).count() == sent.len()
+        seen.iter()
+            .filter(|seen| matches!(seen, Seen::Envelope(..)))
+            .count()
+            == sent.len()
     });
     let arrived: Vec<Envelope> = seen
         .into_iter()
@@ -37,13 +46,23 @@ fn envelopes_pass_between_nodes_of_one_authority() {
     let address = at1.to_string();
     let call = |tls| {
         let secret = Secret::new(&b"s"[..]);
-        runtime().block_on(async { admin_call(&address, "burrow", secret, tls, "count".into()).await?.collect().await })
+        runtime().block_on(async {
+            admin_call(&address, "burrow", secret, tls, "count".into())
+                .await?
+                .collect()
+                .await
+        })
     };
     let tls = Credentials::read(authority.issue("tool")).expect("they fit");
     assert_eq!(call(Some(tls)).expect("an answer").len(), 1_000);
     let stranger = Authority::new("links-stranger");
     let tls = Credentials::read(stranger.issue("tool")).expect("they fit");
-    assert_eq!(call(Some(tls)).expect_err("no authority that it knows").status, 69);
+    assert_eq!(
+        call(Some(tls))
+            .expect_err("no authority that it knows")
+            .status,
+        69
+    );
     assert_eq!(call(None).expect_err("no TLS at all").status, 69);
 }
 
@@ -75,17 +94,32 @@ fn a_certificate_that_the_settings_forbid_is_not_trusted() {
     let authority = Authority::new("forbidden");
     let good = authority.issue("n");
     for strict in [
-        Settings { ca_file: good.cert_file.clone(), allows_pinning: false, ..good.clone() },
-        Settings { crl_check: warren_proto::tls::CrlCheck::Peer, ..good.clone() },
+        Settings {
+            ca_file: good.cert_file.clone(),
+            allows_pinning: false,
+            ..good.clone()
+        },
+        Settings {
+            crl_check: warren_proto::tls::CrlCheck::Peer,
+            ..good.clone()
+        },
     ] {
-        check_apart(secured(strict), secured(good.clone()), "is refused: unable to get");
+        check_apart(
+            secured(strict),
+            secured(good.clone()),
+            "is refused: unable to get",
+        );
     }
 }
 
 #[test]
 fn a_node_without_tls_is_not_talked_to() {
     let authority = Authority::new("plain");
-    check_apart(secured(authority.issue("n1")), patient(), "has no TLS connection to \"n2\"");
+    check_apart(
+        secured(authority.issue("n1")),
+        patient(),
+        "has no TLS connection to \"n2\"",
+    );
 }
 
 #[test]
@@ -96,7 +130,12 @@ fn certificates_are_rotated_by_restart_or_reload() {
     let credentials = options.tls.clone().expect("given");
     let (at1, at2) = (free(), free());
     let (h1, r1) = start(identity(1, 1, "s"), at1, vec![peer(2, at2)], options);
-    let (h2, r2) = start(identity(2, 1, "s"), at2, vec![peer(1, at1)], secured(authority.issue("n2")));
+    let (h2, r2) = start(
+        identity(2, 1, "s"),
+        at2,
+        vec![peer(1, at1)],
+        secured(authority.issue("n2")),
+    );
     r2.wait_for(&up(1, 1));
     r1.wait_for(&Seen::Writable(2));
     authority.issue("n1");
@@ -105,12 +144,19 @@ fn certificates_are_rotated_by_restart_or_reload() {
     r2.wait_for(&Seen::Envelope(1, envelope(7, 10)));
     let resets = |recorder: &Recorder| {
         let seen = recorder.seen.lock().expect("no panic");
-        seen.iter().filter(|seen| matches!(seen, Seen::Reset(_))).count()
+        seen.iter()
+            .filter(|seen| matches!(seen, Seen::Reset(_)))
+            .count()
     };
     assert_eq!(resets(&r1), 0, "the peer link goes on");
 
     h2.shutdown();
-    let (_h2, r2) = start(identity(2, 2, "s"), at2, vec![peer(1, at1)], secured(authority.issue("n2")));
+    let (_h2, r2) = start(
+        identity(2, 2, "s"),
+        at2,
+        vec![peer(1, at1)],
+        secured(authority.issue("n2")),
+    );
     r2.wait_for(&up(1, 1));
     r1.wait_for(&up(2, 2));
 }

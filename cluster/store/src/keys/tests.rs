@@ -12,8 +12,10 @@ fn entry_keys_sort_as_their_numbers_do() {
         (256, 0, 0),
         (u64::MAX, u32::MAX, u64::MAX),
     ];
-    let keys: Vec<EntryKey> =
-        numbers.iter().map(|&(group, generation, index)| entry(group, generation, index)).collect();
+    let keys: Vec<EntryKey> = numbers
+        .iter()
+        .map(|&(group, generation, index)| entry(group, generation, index))
+        .collect();
     assert!(keys.is_sorted());
     for (key, (_, _, index)) in keys.iter().zip(numbers) {
         assert_eq!(entry_index(key), Some(index));
@@ -22,14 +24,24 @@ fn entry_keys_sort_as_their_numbers_do() {
 
 #[test]
 fn key_ranges_contain_exactly_their_group_or_generation() {
-    let cases = [(7, 3), (7, u32::MAX), (u64::MAX, u32::MAX), (255, 255), (0, 0)];
+    let cases = [
+        (7, 3),
+        (7, u32::MAX),
+        (u64::MAX, u32::MAX),
+        (255, 255),
+        (0, 0),
+    ];
     for (group, generation) in cases {
-        let within = |bounds: &Range<Vec<u8>>, key: &[u8]| *bounds.start <= *key && *key < *bounds.end;
+        let within =
+            |bounds: &Range<Vec<u8>>, key: &[u8]| *bounds.start <= *key && *key < *bounds.end;
         let entries = generation_entries(group, generation);
         let whole = group_entries(group);
         for index in [0, 1, u64::MAX] {
             let key = entry(group, generation, index);
-            assert!(within(&entries, &key) && within(&whole, &key), "{group} {generation} {index}");
+            assert!(
+                within(&entries, &key) && within(&whole, &key),
+                "{group} {generation} {index}"
+            );
         }
         if let Some(next) = generation.checked_add(1) {
             assert!(!within(&entries, &entry(group, next, 0)));
@@ -41,12 +53,17 @@ fn key_ranges_contain_exactly_their_group_or_generation() {
         }
         let chunks = snapshot_chunks(group, generation, 9);
         assert!(
-            within(&chunks, &chunk(group, generation, 9, 0)) && within(&chunks, &chunk(group, generation, 9, u32::MAX))
+            within(&chunks, &chunk(group, generation, 9, 0))
+                && within(&chunks, &chunk(group, generation, 9, u32::MAX))
         );
         assert!(
-            !within(&chunks, &chunk(group, generation, 10, 0)) && !within(&chunks, &chunk(group, generation, 8, 0))
+            !within(&chunks, &chunk(group, generation, 10, 0))
+                && !within(&chunks, &chunk(group, generation, 8, 0))
         );
-        assert!(within(&generation_chunks(group, generation), &chunk(group, generation, u64::MAX, 0)));
+        assert!(within(
+            &generation_chunks(group, generation),
+            &chunk(group, generation, u64::MAX, 0)
+        ));
         assert!(!within(&states(), &chunk(group, generation, 9, 0)));
         assert!(within(&states(), &state(group)) && !within(&states(), &IDENTITY));
         assert_eq!(state_group(&state(group)), Some(group));
@@ -56,19 +73,50 @@ fn key_ranges_contain_exactly_their_group_or_generation() {
 #[test]
 fn every_flipped_bit_is_noticed_and_corrected() {
     let key = entry(1, 2, 3);
-    let entry_at = |index| LogEntry { index, term: 4, kind: 5, data: "payload".into() };
-    let written = encode_record(&key, &[&entry_header(&entry_at(3), &[]), b"pay", b"", b"load"]);
+    let entry_at = |index| LogEntry {
+        index,
+        term: 4,
+        kind: 5,
+        data: "payload".into(),
+    };
+    let written = encode_record(
+        &key,
+        &[&entry_header(&entry_at(3), &[]), b"pay", b"", b"load"],
+    );
     let payload = Bytes::copy_from_slice(decode_record(&key, &written).expect("it is intact"));
-    assert_eq!(split_entry(3, &payload), Some(Stripped { entry: entry_at(3), references: Vec::new() }));
+    assert_eq!(
+        split_entry(3, &payload),
+        Some(Stripped {
+            entry: entry_at(3),
+            references: Vec::new()
+        })
+    );
     for bit in 0..written.len() * 8 {
         let mut value = written.clone();
         value[bit / 8] ^= 1 << (bit % 8);
-        assert_eq!((decode_record(&key, &value), corrected(&key, &value).as_ref()), (None, Some(&written)), "{bit}");
+        assert_eq!(
+            (
+                decode_record(&key, &value),
+                corrected(&key, &value).as_ref()
+            ),
+            (None, Some(&written)),
+            "{bit}"
+        );
     }
     let other = entry(1, 2, 4);
-    assert_eq!((decode_record(&other, &written), corrected(&other, &written)), (None, None));
+    assert_eq!(
+        (decode_record(&other, &written), corrected(&other, &written)),
+        (None, None)
+    );
     for len in 0..written.len() {
-        assert_eq!((decode_record(&key, &written[..len]), corrected(&key, &written[..len])), (None, None), "{len}");
+        assert_eq!(
+            (
+                decode_record(&key, &written[..len]),
+                corrected(&key, &written[..len])
+            ),
+            (None, None),
+            "{len}"
+        );
     }
 }
 

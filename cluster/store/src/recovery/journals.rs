@@ -13,7 +13,8 @@ use crate::mark::{Mark, StoreId};
 pub(super) struct FoundJournal {
     /// Consecutive writes, and at least one. Only the last can have records in a blob file.
     pub(super) writes: Vec<LoggedWrite>,
-    /// In a blob file: a record of the last write is unreadable, so the sync of that write may not have ended.
+    /// In a blob file: a record of the last write is unreadable, so the sync of that write may not
+    /// have ended.
     pub(super) lacks_records: bool,
 }
 
@@ -50,9 +51,13 @@ pub(super) fn find(file: &[u8], mut start: usize, store_id: &StoreId) -> Vec<Fou
         if record.key == store_id
             && let Some(writes) = decode_writes(files::payload(&record.value))
         {
-            let mut journal = FoundJournal { writes, lacks_records: false };
+            let mut journal = FoundJournal {
+                writes,
+                lacks_records: false,
+            };
             // What was skipped may also belong to an earlier write.
-            journal.lacks_records = has_skipped && !are_readable(file, journal.last().offset as usize, start);
+            journal.lacks_records =
+                has_skipped && !are_readable(file, journal.last().offset as usize, start);
             has_skipped = false;
             found.push(journal);
         }
@@ -66,7 +71,8 @@ pub(super) fn store_id_in(ring: &[u8]) -> Option<StoreId> {
     record_at(ring, 0)?.key.try_into().ok()
 }
 
-/// Returns `None` unless the `payload` of a journal has one or more writes, with the numbers that it announces.
+/// Returns `None` unless the `payload` of a journal has one or more writes, with the numbers that
+/// it announces.
 fn decode_writes(mut payload: &[u8]) -> Option<Vec<LoggedWrite>> {
     let first_number = payload.try_get_u64_le().ok()?;
     let mut writes = Vec::new();
@@ -88,31 +94,44 @@ fn decode_writes(mut payload: &[u8]) -> Option<Vec<LoggedWrite>> {
 /// Other records are not searched for: a client's message could look like one.
 fn next_journal(file: &[u8], start: usize, store_id: &StoreId) -> usize {
     let mut heads = file[start..].windows(HEADER_LEN + store_id.len());
-    let distance = heads.position(|head| usize::from(head[0]) == store_id.len() && head.ends_with(store_id));
+    let distance =
+        heads.position(|head| usize::from(head[0]) == store_id.len() && head.ends_with(store_id));
     distance.map_or(file.len(), |distance| start + distance)
 }
 
 /// Whether readable records fill `file` from `start` to `end`.
 fn are_readable(file: &[u8], mut start: usize, end: usize) -> bool {
     while start < end {
-        let Some(record) = record_at(file, start) else { return false };
+        let Some(record) = record_at(file, start) else {
+            return false;
+        };
         start += record.len();
     }
     start == end
 }
 
-/// The record at `start`. Its parity can correct its value, and its checksum a flipped bit in its header or its key.
+/// The record at `start`. Its parity can correct its value, and its checksum a flipped bit in its
+/// header or its key.
 fn record_at(file: &[u8], start: usize) -> Option<Record<'_>> {
     let (&header, rest) = file.get(start..)?.split_first_chunk()?;
     if let Some((key, value)) = files::record(header, rest) {
         if keys::decode_record(key, value).is_some() {
-            return Some(Record { key: key.to_vec(), value: Cow::Borrowed(value) });
+            return Some(Record {
+                key: key.to_vec(),
+                value: Cow::Borrowed(value),
+            });
         }
         if let Some(corrected) = keys::corrected(key, value) {
-            return Some(Record { key: key.to_vec(), value: Cow::Owned(corrected) });
+            return Some(Record {
+                key: key.to_vec(),
+                value: Cow::Owned(corrected),
+            });
         }
         if let Some(key) = corrected_key(key, value) {
-            return Some(Record { key, value: Cow::Borrowed(value) });
+            return Some(Record {
+                key,
+                value: Cow::Borrowed(value),
+            });
         }
     }
     with_corrected_header(header, rest)
@@ -134,7 +153,10 @@ fn with_corrected_header(header: [u8; HEADER_LEN], rest: &[u8]) -> Option<Record
         flip(&mut header, bit);
         let (key, value) = files::record(header, rest)?;
         keys::decode_record(key, value)?;
-        Some(Record { key: key.to_vec(), value: Cow::Borrowed(value) })
+        Some(Record {
+            key: key.to_vec(),
+            value: Cow::Borrowed(value),
+        })
     })
 }
 

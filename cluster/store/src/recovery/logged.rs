@@ -52,11 +52,22 @@ impl LoggedWrite {
     pub(super) fn decode(batch: &[u8]) -> Option<Self> {
         // A write that was replayed for one family has only that family's copy of the mark.
         let mark_copy = keys::copy(&keys::MARK);
-        let mark = operations(batch)?.iter().rev().find_map(|operation| match operation.change {
-            Change::Put { value } if operation.key == keys::MARK || operation.key == mark_copy => Mark::decode(value),
-            _ => None,
-        })?;
-        Some(Self { mark, batch: batch.to_vec() })
+        let mark =
+            operations(batch)?
+                .iter()
+                .rev()
+                .find_map(|operation| match operation.change {
+                    Change::Put { value }
+                        if operation.key == keys::MARK || operation.key == mark_copy =>
+                    {
+                        Mark::decode(value)
+                    }
+                    _ => None,
+                })?;
+        Some(Self {
+            mark,
+            batch: batch.to_vec(),
+        })
     }
 
     pub(super) fn batch(&self) -> &[u8] {
@@ -68,8 +79,8 @@ impl LoggedWrite {
         self.select(db, flushed, |_| true)
     }
 
-    /// The values of a damaged write that the tables lack, and that their own checksums vouch for. A removal has no
-    /// checksum of its own, so it is left out.
+    /// The values of a damaged write that the tables lack, and that their own checksums vouch for.
+    /// A removal has no checksum of its own, so it is left out.
     pub(super) fn verified_part(&self, db: &DB, flushed: &Flushed) -> WriteBatch {
         self.select(db, flushed, |operation| match operation.change {
             Change::Put { value } => keys::is_intact_or_correctable(operation.key, value),
@@ -77,7 +88,12 @@ impl LoggedWrite {
         })
     }
 
-    fn select(&self, db: &DB, flushed: &Flushed, is_wanted: fn(&Operation<'_>) -> bool) -> WriteBatch {
+    fn select(
+        &self,
+        db: &DB,
+        flushed: &Flushed,
+        is_wanted: fn(&Operation<'_>) -> bool,
+    ) -> WriteBatch {
         let mut batch = WriteBatch::default();
         for operation in operations(&self.batch).expect("the batch has been decoded before") {
             let (family, last_flushed) = match operation.family {
@@ -101,10 +117,16 @@ impl LoggedWrite {
 
 /// The store's identity, with its checksum, if `batch` writes it.
 pub(super) fn identity_in(batch: &[u8]) -> Option<&[u8]> {
-    operations(batch)?.iter().find_map(|operation| match operation.change {
-        Change::Put { value } if operation.family == Family::Replicas && operation.key == keys::IDENTITY => Some(value),
-        _ => None,
-    })
+    operations(batch)?
+        .iter()
+        .find_map(|operation| match operation.change {
+            Change::Put { value }
+                if operation.family == Family::Replicas && operation.key == keys::IDENTITY =>
+            {
+                Some(value)
+            }
+            _ => None,
+        })
 }
 
 /// Returns `None` if `batch` makes no sense.
@@ -117,7 +139,14 @@ fn operations(mut batch: &[u8]) -> Option<Vec<Operation<'_>>> {
 fn take_operation<'a>(rest: &mut &'a [u8]) -> Option<Operation<'a>> {
     let tag = rest.try_get_u8().ok()?;
     let mut family = Family::Replicas;
-    if [FAMILY_PUT, FAMILY_DELETE, FAMILY_SINGLE_DELETE, FAMILY_DELETE_RANGE].contains(&tag) {
+    if [
+        FAMILY_PUT,
+        FAMILY_DELETE,
+        FAMILY_SINGLE_DELETE,
+        FAMILY_DELETE_RANGE,
+    ]
+    .contains(&tag)
+    {
         // RocksDB names no family for its default one, and the store has only one other.
         take_varint(rest)?;
         family = Family::Entries;
@@ -125,13 +154,21 @@ fn take_operation<'a>(rest: &mut &'a [u8]) -> Option<Operation<'a>> {
 
     let key = take_bytes(rest)?;
     let change = match tag {
-        PUT | FAMILY_PUT => Change::Put { value: take_bytes(rest)? },
+        PUT | FAMILY_PUT => Change::Put {
+            value: take_bytes(rest)?,
+        },
         DELETE | FAMILY_DELETE => Change::Delete,
         SINGLE_DELETE | FAMILY_SINGLE_DELETE => Change::SingleDelete,
-        DELETE_RANGE | FAMILY_DELETE_RANGE => Change::DeleteUpTo { end: take_bytes(rest)? },
+        DELETE_RANGE | FAMILY_DELETE_RANGE => Change::DeleteUpTo {
+            end: take_bytes(rest)?,
+        },
         _ => return None,
     };
-    Some(Operation { family, key, change })
+    Some(Operation {
+        family,
+        key,
+        change,
+    })
 }
 
 fn take_bytes<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {

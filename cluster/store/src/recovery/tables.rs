@@ -9,8 +9,9 @@ use crate::mark::{Mark, StoreId};
 use crate::open::{open_error, shows_damage};
 use crate::{Error, Sizes, entries, families, keys, replicas};
 
-/// RocksDB replays the logs that it finds in its directory for them, and cannot be told to leave them alone. So it is
-/// shown a directory that always exists and has none. If it finds one all the same, it refuses to open.
+/// RocksDB replays the logs that it finds in its directory for them, and cannot be told to leave
+/// them alone. So it is shown a directory that always exists and has none. If it finds one all the
+/// same, it refuses to open.
 const DIRECTORY_WITHOUT_LOGS: &str = "/dev";
 
 /// What the manifest and the tables say.
@@ -19,7 +20,8 @@ pub(crate) struct Tables {
     pub(super) entries: LastWrite,
     /// The value of the store's identity, or why it cannot be read.
     pub(super) identity: Result<Option<Vec<u8>>, Error>,
-    /// RocksDB ignores the files of the write-ahead log with lower numbers, and deletes them sooner or later.
+    /// RocksDB ignores the files of the write-ahead log with lower numbers, and deletes them sooner
+    /// or later.
     pub(crate) first_live_log: u64,
 }
 
@@ -32,7 +34,8 @@ pub(super) enum LastWrite {
     Unknown,
 }
 
-/// The last write that each family's tables have. The families are flushed apart, so either can be ahead.
+/// The last write that each family's tables have. The families are flushed apart, so either can be
+/// ahead.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Flushed {
     pub(super) replicas: Mark,
@@ -41,10 +44,15 @@ pub(super) struct Flushed {
 
 impl Tables {
     /// The tables of a database that does not exist yet.
-    pub(crate) const NONE: Self =
-        Self { replicas: LastWrite::None, entries: LastWrite::None, identity: Ok(None), first_live_log: 0 };
+    pub(crate) const NONE: Self = Self {
+        replicas: LastWrite::None,
+        entries: LastWrite::None,
+        identity: Ok(None),
+        first_live_log: 0,
+    };
 
-    /// Reads the database in `directory`, and changes nothing. Errors name `store`, of which it may be a view.
+    /// Reads the database in `directory`, and changes nothing. Errors name `store`, of which it may
+    /// be a view.
     pub(crate) fn read(
         store: &Path,
         directory: &Path,
@@ -53,15 +61,22 @@ impl Tables {
     ) -> Result<Self, Error> {
         options.set_wal_dir(DIRECTORY_WITHOUT_LOGS);
         let fails_if_log_exists = true;
-        let db = DB::open_cf_descriptors_read_only(&options, directory, families(Sizes::MAX), fails_if_log_exists)
-            .map_err(|error| open_error(store, &error))?;
+        let db = DB::open_cf_descriptors_read_only(
+            &options,
+            directory,
+            families(Sizes::MAX),
+            fails_if_log_exists,
+        )
+        .map_err(|error| open_error(store, &error))?;
 
-        let first_live_log =
-            db.property_int_value("rocksdb.min-log-number-to-keep").map_err(|error| open_error(store, &error))?;
+        let first_live_log = db
+            .property_int_value("rocksdb.min-log-number-to-keep")
+            .map_err(|error| open_error(store, &error))?;
         Ok(Self {
             replicas: LastWrite::of_replicas(&db, unreadable)?,
             entries: LastWrite::of_entries(&db, unreadable)?,
-            identity: read_twice(&db, replicas(&db), &keys::IDENTITY).map_err(|error| open_error(store, &error)),
+            identity: read_twice(&db, replicas(&db), &keys::IDENTITY)
+                .map_err(|error| open_error(store, &error)),
             first_live_log: first_live_log.expect("RocksDB has this property"),
         })
     }
@@ -86,11 +101,18 @@ impl LastWrite {
         Self::read(db, entries(db), &keys::copy(&keys::MARK), unreadable)
     }
 
-    fn read(db: &DB, family: &ColumnFamily, key: &[u8], unreadable: Unreadable) -> Result<Self, Error> {
+    fn read(
+        db: &DB,
+        family: &ColumnFamily,
+        key: &[u8],
+        unreadable: Unreadable,
+    ) -> Result<Self, Error> {
         match read_twice(db, family, key) {
             Ok(None) => Ok(Self::None),
             Ok(Some(value)) => Ok(Mark::decode(&value).map_or(Self::Unknown, Self::Known)),
-            Err(error) if shows_damage(&error) || unreadable == Unreadable::IsDamaged => Ok(Self::Unknown),
+            Err(error) if shows_damage(&error) || unreadable == Unreadable::IsDamaged => {
+                Ok(Self::Unknown)
+            }
             Err(error) => Err(Error::Io(error.to_string())),
         }
     }
@@ -125,6 +147,10 @@ impl Flushed {
 }
 
 /// Only a read that fails twice shows damage.
-fn read_twice(db: &DB, family: &ColumnFamily, key: &[u8]) -> Result<Option<Vec<u8>>, rocksdb::Error> {
+fn read_twice(
+    db: &DB,
+    family: &ColumnFamily,
+    key: &[u8],
+) -> Result<Option<Vec<u8>>, rocksdb::Error> {
     db.get_cf(family, key).or_else(|_| db.get_cf(family, key))
 }

@@ -1,8 +1,10 @@
-//! Reads RocksDB's write-ahead log without RocksDB, which passes over zeros in silence, drops the rest of a block for one
-//! wrong checksum, and refuses the whole database for a batch that makes no sense.
+//! Reads RocksDB's write-ahead log without RocksDB, which passes over zeros in silence, drops the
+//! rest of a block for one wrong checksum, and refuses the whole database for a batch that makes no
+//! sense.
 //!
-//! The log consists of numbered files with [records](crate::framing). A batch is one record, or is cut into fragments at
-//! the ends of blocks. A file begins with a record that describes its predecessor, unless it is the first of a process.
+//! The log consists of numbered files with [records](crate::framing). A batch is one record, or is
+//! cut into fragments at the ends of blocks. A file begins with a record that describes its
+//! predecessor, unless it is the first of a process.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -56,8 +58,8 @@ pub(super) struct WalBatch {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Condition {
     Intact,
-    /// It is intact, but was found by a search behind damage. So it could be a part of a client's message, unless it has
-    /// the store's id.
+    /// It is intact, but was found by a search behind damage. So it could be a part of a client's
+    /// message, unless it has the store's id.
     Searched,
     /// Its checksum is wrong.
     Damaged,
@@ -80,9 +82,16 @@ struct Fragment<'a> {
 
 impl Wal {
     /// Reads the files in `directory` whose numbers are at least `first_live`.
-    pub(super) fn read(directory: &Path, first_live: u64, unreadable: Unreadable) -> Result<Self, Error> {
+    pub(super) fn read(
+        directory: &Path,
+        first_live: u64,
+        unreadable: Unreadable,
+    ) -> Result<Self, Error> {
         let files = list(directory).map_err(|error| unusable(directory, &error))?;
-        let mut wal = Self { exists: !files.is_empty(), ..Self::default() };
+        let mut wal = Self {
+            exists: !files.is_empty(),
+            ..Self::default()
+        };
         let mut previous = None;
         for (&number, path) in files.range(first_live..) {
             let file = unreadable.read(path)?;
@@ -90,11 +99,17 @@ impl Wal {
                 && expected.number >= first_live
                 && previous != Some(expected)
             {
-                wal.note_break(Position { file: number, offset: 0 });
+                wal.note_break(Position {
+                    file: number,
+                    offset: 0,
+                });
             }
             wal.read_file(number, &file);
 
-            previous = Some(Predecessor { number, len: file.len() as u64 });
+            previous = Some(Predecessor {
+                number,
+                len: file.len() as u64,
+            });
             if wal.first_break.is_some() {
                 wal.broken_files.push(file);
             }
@@ -110,7 +125,10 @@ impl Wal {
         let mut searched_end = 0;
 
         while end < file.len() {
-            let here = Position { file: number, offset: end };
+            let here = Position {
+                file: number,
+                offset: end,
+            };
             let start = framing::start_after(end);
             let fragment = fragment_at(file, start);
             assert!(fragment.end > end, "each step reads something");
@@ -135,7 +153,11 @@ impl Wal {
             }
 
             begun = match fragment.kind {
-                WHOLE | FIRST => Some(WalBatch { start: here, bytes: Vec::new(), condition }),
+                WHOLE | FIRST => Some(WalBatch {
+                    start: here,
+                    bytes: Vec::new(),
+                    condition,
+                }),
                 MIDDLE | LAST => begun,
                 _ => None,
             };
@@ -161,14 +183,20 @@ impl Wal {
 
     /// Whether nothing is damaged or missing up to the end of the batch that begins at `start`.
     pub(super) fn is_whole_through(&self, start: Position) -> bool {
-        self.first_break.is_none_or(|first_break| start < first_break)
+        self.first_break
+            .is_none_or(|first_break| start < first_break)
     }
 }
 
-/// Durably removes all from `position` on. The later files are emptied, because RocksDB opens no database without one.
+/// Durably removes all from `position` on. The later files are emptied, because RocksDB opens no
+/// database without one.
 pub(super) fn cut(directory: &Path, position: Position) -> io::Result<()> {
     for (&number, path) in list(directory)?.range(position.file..) {
-        let len = if number == position.file { position.offset as u64 } else { 0 };
+        let len = if number == position.file {
+            position.offset as u64
+        } else {
+            0
+        };
         let file = File::options().write(true).open(path)?;
         file.set_len(len)?;
         file.sync_data()?;
@@ -181,7 +209,12 @@ fn list(directory: &Path) -> io::Result<BTreeMap<u64, PathBuf>> {
     let mut files = BTreeMap::new();
     for file in fs::read_dir(directory)? {
         let file = file?;
-        if let Some(Ok(number)) = file.file_name().to_string_lossy().strip_suffix(SUFFIX).map(str::parse) {
+        if let Some(Ok(number)) = file
+            .file_name()
+            .to_string_lossy()
+            .strip_suffix(SUFFIX)
+            .map(str::parse)
+        {
             files.insert(number, file.path());
         }
     }
@@ -195,22 +228,42 @@ fn predecessor_of(file: &[u8]) -> Option<Predecessor> {
     Some(Predecessor { number, len })
 }
 
-/// The record at `start`. If that is damaged, its length is not trusted: it reaches to the next intact record.
+/// The record at `start`. If that is damaged, its length is not trusted: it reaches to the next
+/// intact record.
 fn fragment_at(file: &[u8], start: usize) -> Fragment<'_> {
     if let Some(record) = framing::intact_record(file, start) {
-        return Fragment { kind: record.kind, data: record.data, end: record.end, is_intact: true };
+        return Fragment {
+            kind: record.kind,
+            data: record.data,
+            end: record.end,
+            is_intact: true,
+        };
     }
 
     let block_end = framing::block_end(start).min(file.len());
-    let end = (start + 1..block_end).find(|at| begins_batch(file, *at)).unwrap_or(block_end);
+    let end = (start + 1..block_end)
+        .find(|at| begins_batch(file, *at))
+        .unwrap_or(block_end);
     match file.get(start + HEADER_LEN - 1..end) {
-        Some([kind, data @ ..]) => Fragment { kind: *kind, data, end, is_intact: false },
-        _ => Fragment { kind: 0, data: &[], end, is_intact: false },
+        Some([kind, data @ ..]) => Fragment {
+            kind: *kind,
+            data,
+            end,
+            is_intact: false,
+        },
+        _ => Fragment {
+            kind: 0,
+            data: &[],
+            end,
+            is_intact: false,
+        },
     }
 }
 
-/// Whether an intact record that begins a batch lies at `start`. No other record can follow one in the same block.
+/// Whether an intact record that begins a batch lies at `start`. No other record can follow one in
+/// the same block.
 fn begins_batch(file: &[u8], start: usize) -> bool {
     // The kind is looked at first, because it costs far less than a checksum.
-    matches!(file.get(start + HEADER_LEN - 1), Some(&(WHOLE | FIRST))) && framing::intact_record(file, start).is_some()
+    matches!(file.get(start + HEADER_LEN - 1), Some(&(WHOLE | FIRST)))
+        && framing::intact_record(file, start).is_some()
 }

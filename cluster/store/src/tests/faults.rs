@@ -1,7 +1,9 @@
-//! The store and the log writer on a [faulty device](super::device), compared with the memory store.
+//! The store and the log writer on a [faulty device](super::device), compared with the memory
+//! store.
 //!
-//! A seed fixes the requests and the faults. The threads' timing varies, so a failure may need several runs to return.
-//! `STORE_SEEDS=300 cargo test --workspace --lib -- faults::` runs more seeds.
+//! A seed fixes the requests and the faults. The threads' timing varies, so a failure may need
+//! several runs to return. `STORE_SEEDS=300 cargo test --workspace --lib -- faults::` runs more
+//! seeds.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicUsize;
@@ -19,9 +21,13 @@ const ROUNDS: usize = 5;
 const REQUESTS: usize = 150;
 const GROUPS: [GroupId; 3] = [1, 2, 3];
 /// So that a short run has many files, flushes and compactions.
-const SIZES: Sizes = Sizes { memtable: 64 << 10, file: 48 << 10 };
+const SIZES: Sizes = Sizes {
+    memtable: 64 << 10,
+    file: 48 << 10,
+};
 
-/// Records the lists of writes that the writer makes of the requests, and which requests it reports before a crash.
+/// Records the lists of writes that the writer makes of the requests, and which requests it reports
+/// before a crash.
 struct Recorder {
     store: RocksStore,
     device: Arc<Mutex<Device>>,
@@ -33,7 +39,9 @@ struct Recorder {
 impl Recorder {
     /// Waits until `count` requests are reported, or the store has failed.
     fn await_reports(&self, count: usize) {
-        while self.count.load(Ordering::Relaxed) < count && self.store.disk.between_commits(|_| Ok(())).is_ok() {
+        while self.count.load(Ordering::Relaxed) < count
+            && self.store.disk.between_commits(|_| Ok(())).is_ok()
+        {
             std::thread::park_timeout(std::time::Duration::from_micros(50));
         }
     }
@@ -62,50 +70,99 @@ impl Wrapper for Recorder {
 
 /// Each request sets its group's commit index to its own number.
 fn numbers(store: &dyn LogStore) -> Result<Vec<u64>, Error> {
-    GROUPS.iter().map(|group| Ok(store.state(*group)?.map_or(0, |state| state.commit))).collect()
+    GROUPS
+        .iter()
+        .map(|group| Ok(store.state(*group)?.map_or(0, |state| state.commit)))
+        .collect()
 }
 
 fn contents(store: &dyn LogStore) -> Result<impl PartialEq + use<>, Error> {
-    let of = |group| Ok((store.entries(group, 1, 0..u64::MAX, usize::MAX)?, store.snapshot_chunk(group, 1, 1, 0)?));
+    let of = |group| {
+        Ok((
+            store.entries(group, 1, 0..u64::MAX, usize::MAX)?,
+            store.snapshot_chunk(group, 1, 1, 0)?,
+        ))
+    };
     GROUPS.into_iter().map(of).collect::<Result<Vec<_>, _>>()
 }
 
 fn random_write(random: &mut Random, group: GroupId, number: u64, last: &mut u64) -> Write {
     match random.below(40) {
-        0 => Write::DropGeneration { group, generation: 1 },
+        0 => Write::DropGeneration {
+            group,
+            generation: 1,
+        },
         1 => {
             // The long one does not fit into a journal.
             let data = entry(0, number, if random.below(8) == 0 { MIB } else { 3_000 }).data;
-            Write::SnapshotChunk { group, generation: 1, snapshot_index: 1, number: 0, data }
+            Write::SnapshotChunk {
+                group,
+                generation: 1,
+                snapshot_index: 1,
+                number: 0,
+                data,
+            }
         }
         2..16 => {
             let start = last.saturating_sub(random.below(20) as u64);
             remove(group, 1, start..start + random.below(12) as u64)
         }
         _ => {
-            let (stored_last, first) = (*last, (*last + 1).saturating_sub(random.below(8) as u64 / 6).max(1));
+            let (stored_last, first) = (
+                *last,
+                (*last + 1)
+                    .saturating_sub(random.below(8) as u64 / 6)
+                    .max(1),
+            );
             *last = first + random.below(2) as u64;
             let entries = (first..=*last).map(|index| match random.below(6) {
-                0 => suite::holder(index, number, &[random.below(5) as u8, random.below(200) as u8]),
+                0 => suite::holder(
+                    index,
+                    number,
+                    &[random.below(5) as u8, random.below(200) as u8],
+                ),
                 size => entry(index, number, [20, 20, 900, 6_000, 40_000][size - 1]),
             });
-            Write::Append { group, generation: 1, entries: entries.collect(), stored_last }
+            Write::Append {
+                group,
+                generation: 1,
+                entries: entries.collect(),
+                stored_last,
+            }
         }
     }
 }
 
 /// Submits random requests, with upkeep and reads beside them. Ends early if the writer fails.
-fn exercise(recorder: Arc<Wrapped<Recorder>>, model: &MemoryStore, random: &mut Random) -> Result<(), String> {
+fn exercise(
+    recorder: Arc<Wrapped<Recorder>>,
+    model: &MemoryStore,
+    random: &mut Random,
+) -> Result<(), String> {
     let writer = Writer::start(recorder.clone(), |_| {}).expect("a thread");
     let mut lasts = GROUPS.map(|group| model.last_index(group, 1).expect("it works").unwrap_or(0));
-    let first = numbers(model).expect("it works").into_iter().max().unwrap_or(0) + 1;
+    let first = numbers(model)
+        .expect("it works")
+        .into_iter()
+        .max()
+        .unwrap_or(0)
+        + 1;
     let store = &recorder.0.store;
     for number in (first..).take(REQUESTS) {
         let (at, sync) = (random.below(GROUPS.len()), random.below(3) == 0);
         let group = GROUPS[at];
-        let writes =
-            vec![random_write(random, group, number, &mut lasts[at]), Write::State { group, state: state(number) }];
-        let done = Some(Done { listener: recorder.clone(), group, number: if sync { number } else { 0 } });
+        let writes = vec![
+            random_write(random, group, number, &mut lasts[at]),
+            Write::State {
+                group,
+                state: state(number),
+            },
+        ];
+        let done = Some(Done {
+            listener: recorder.clone(),
+            group,
+            number: if sync { number } else { 0 },
+        });
         if writer.submit(Request { writes, sync, done }).is_err() {
             break;
         }
@@ -114,19 +171,31 @@ fn exercise(recorder: Arc<Wrapped<Recorder>>, model: &MemoryStore, random: &mut 
         }
         if random.below(10) == 0 {
             IS_UPKEEP.set(true);
-            let _may_fail = if random.below(4) == 0 { store.upkeep.sweep() } else { store.upkeep.collect() };
+            let _may_fail = if random.below(4) == 0 {
+                store.upkeep.sweep()
+            } else {
+                store.upkeep.collect()
+            };
             IS_UPKEEP.set(false);
         }
-        match LogStore::entries(store, group, 1, lasts[at].saturating_sub(8)..u64::MAX, usize::MAX) {
-            Err(error) if error.is_damage() => return Err(format!("a read reports damage: {error}")),
+        match LogStore::entries(
+            store,
+            group,
+            1,
+            lasts[at].saturating_sub(8)..u64::MAX,
+            usize::MAX,
+        ) {
+            Err(error) if error.is_damage() => {
+                return Err(format!("a read reports damage: {error}"));
+            }
             _ => {}
         }
     }
     Ok(())
 }
 
-/// Checks that `store` has the contents after a prefix of `written` that has all `reported` requests, and makes `model`
-/// equal to it.
+/// Checks that `store` has the contents after a prefix of `written` that has all `reported`
+/// requests, and makes `model` equal to it.
 fn compare(
     store: &RocksStore,
     model: &MemoryStore,
@@ -136,13 +205,30 @@ fn compare(
     let text = |error: Error| error.to_string();
     let (found, mut written) = (numbers(store).map_err(text)?, written.into_iter());
     while numbers(model).map_err(text)? != found {
-        model.write(&written.next().ok_or("the states are those of no prefix of the writes")?, true).map_err(text)?;
+        model
+            .write(
+                &written
+                    .next()
+                    .ok_or("the states are those of no prefix of the writes")?,
+                true,
+            )
+            .map_err(text)?;
     }
-    if GROUPS.iter().zip(&found).any(|(group, found)| reported.get(group).is_some_and(|reported| found < reported)) {
-        return Err(format!("it has the requests {found:?}, but {reported:?} were reported as synced"));
+    if GROUPS
+        .iter()
+        .zip(&found)
+        .any(|(group, found)| reported.get(group).is_some_and(|reported| found < reported))
+    {
+        return Err(format!(
+            "it has the requests {found:?}, but {reported:?} were reported as synced"
+        ));
     }
     let is_equal = contents(store).map_err(text)? == contents(model).map_err(text)?;
-    if is_equal { Ok(()) } else { Err("the contents differ".into()) }
+    if is_equal {
+        Ok(())
+    } else {
+        Err("the contents differ".into())
+    }
 }
 
 fn run(seed: u64, bug: Option<Bug>) -> Result<(), String> {
@@ -150,24 +236,53 @@ fn run(seed: u64, bug: Option<Bug>) -> Result<(), String> {
     let (mut directory, mut killed_on) = (Directory::new(), None::<Arc<Mutex<Device>>>);
     let (mut written, mut reported) = (Vec::new(), BTreeMap::new());
     for round in 0..ROUNDS {
-        let faults = [Fault::PowerCut, Fault::PowerCut, Fault::PowerCut, Fault::Kill, Fault::Full, Fault::FailingReads];
-        let (fault, calls_max) = (faults[random.below(faults.len())], [60, 900, 900][random.below(3)]);
+        let faults = [
+            Fault::PowerCut,
+            Fault::PowerCut,
+            Fault::PowerCut,
+            Fault::Kill,
+            Fault::Full,
+            Fault::FailingReads,
+        ];
+        let (fault, calls_max) = (
+            faults[random.below(faults.len())],
+            [60, 900, 900][random.below(3)],
+        );
         let (when, earlier) = ((fault, 1 + random.below(calls_max)), killed_on.take());
-        let attached =
-            Device::attach(&directory, earlier.as_deref().map(lock).as_deref(), when, bug, Random(seed << 8));
+        let attached = Device::attach(
+            &directory,
+            earlier.as_deref().map(lock).as_deref(),
+            when,
+            bug,
+            Random(seed << 8),
+        );
         let fail = |problem: String| format!("seed {seed}, round {round}, {when:?}: {problem}");
         match directory.open_with(SIZES) {
             Ok(store) if lock(&attached.0).image.is_none() => {
-                // A copy is compared, because the device may fail to read. The lock keeps RocksDB's threads from writing.
+                // A copy is compared, because the device may fail to read. The lock keeps RocksDB's
+                // threads from writing.
                 let copy = (lock(&attached.0), killed(&directory)).1;
-                let recovered = copy.open_with(SIZES).map_err(|error| fail(error.to_string()))?;
-                compare(&recovered, &model, std::mem::take(&mut written), &reported).map_err(fail)?;
-                let (device, (no_writes, no_reports, count)) = (attached.0.clone(), Default::default());
-                let recorder = Recorder { store, device, written: no_writes, reported: no_reports, count };
+                let recovered = copy
+                    .open_with(SIZES)
+                    .map_err(|error| fail(error.to_string()))?;
+                compare(&recovered, &model, std::mem::take(&mut written), &reported)
+                    .map_err(fail)?;
+                let (device, (no_writes, no_reports, count)) =
+                    (attached.0.clone(), Default::default());
+                let recorder = Recorder {
+                    store,
+                    device,
+                    written: no_writes,
+                    reported: no_reports,
+                    count,
+                };
                 let recorder = Arc::new(Wrapped(recorder));
                 exercise(recorder.clone(), &model, &mut random).map_err(fail)?;
                 lock(&attached.0).crash();
-                (written, reported) = (lock(&recorder.0.written).clone(), lock(&recorder.0.reported).clone());
+                (written, reported) = (
+                    lock(&recorder.0.written).clone(),
+                    lock(&recorder.0.reported).clone(),
+                );
             }
             Err(error) if error.is_damage() || matches!(fault, Fault::PowerCut | Fault::Kill) => {
                 return Err(fail(error.to_string()));
@@ -179,22 +294,37 @@ fn run(seed: u64, bug: Option<Bug>) -> Result<(), String> {
         // What a killed process has not synced can still be lost in a power cut.
         killed_on = (fault != Fault::PowerCut).then(|| attached.0.clone());
     }
-    let store = directory.open_with(SIZES).map_err(|error| format!("seed {seed}: {error}"))?;
-    compare(&store, &model, written, &reported).map_err(|problem| format!("seed {seed}: {problem}"))?;
+    let store = directory
+        .open_with(SIZES)
+        .map_err(|error| format!("seed {seed}: {error}"))?;
+    compare(&store, &model, written, &reported)
+        .map_err(|problem| format!("seed {seed}: {problem}"))?;
     Ok(())
 }
 
 #[test]
 fn no_fault_below_the_store_loses_a_synced_write_or_tears_one() {
-    for seed in 1..=std::env::var("STORE_SEEDS").map_or(SEEDS, |seeds| seeds.parse().expect("a number")) {
+    for seed in
+        1..=std::env::var("STORE_SEEDS").map_or(SEEDS, |seeds| seeds.parse().expect("a number"))
+    {
         assert_eq!(run(seed, None), Ok(()));
     }
 }
 
 #[test]
 fn every_missing_sync_is_caught() {
-    for bug in [Bug::Records, Bug::Copies, Bug::Directory, Bug::Log, Bug::Ring, Bug::LogBeforeDeletion] {
+    for bug in [
+        Bug::Records,
+        Bug::Copies,
+        Bug::Directory,
+        Bug::Log,
+        Bug::Ring,
+        Bug::LogBeforeDeletion,
+    ] {
         let caught = (1..=CAUGHT_WITHIN).find_map(|seed| run(seed, Some(bug)).err());
-        eprintln!("{bug:?}: {}", caught.unwrap_or_else(|| panic!("{bug:?} is not caught")));
+        eprintln!(
+            "{bug:?}: {}",
+            caught.unwrap_or_else(|| panic!("{bug:?} is not caught"))
+        );
     }
 }

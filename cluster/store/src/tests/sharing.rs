@@ -5,12 +5,23 @@ use crate::suite::{BODY_LEN, holder};
 
 /// Makes the group's log one entry with these bodies.
 fn hold(group: GroupId, fillers: &[u8]) -> Write {
-    Write::Append { group, generation: 1, entries: vec![holder(1, 1, fillers)], stored_last: 1 }
+    Write::Append {
+        group,
+        generation: 1,
+        entries: vec![holder(1, 1, fillers)],
+        stored_last: 1,
+    }
 }
 
 /// The number of stored bodies, and of their holders.
 fn records(store: &RocksStore) -> [usize; 2] {
-    let rows = || store.disk.db.iterator_cf(store.entries(), rocksdb::IteratorMode::Start).flatten();
+    let rows = || {
+        store
+            .disk
+            .db
+            .iterator_cf(store.entries(), rocksdb::IteratorMode::Start)
+            .flatten()
+    };
     [keys::BODY_KEY_LEN, keys::BODY_KEY_LEN + keys::ENTRY_KEY_LEN]
         .map(|len| rows().filter(|(key, _)| key.len() == len).count())
 }
@@ -18,8 +29,13 @@ fn records(store: &RocksStore) -> [usize; 2] {
 /// A store in which groups 1 and 2 hold a body that is in a blob file.
 fn flushed() -> Result<Directory, Error> {
     let directory = Directory::new();
-    let states = [1, 2].map(|group| Write::State { group, state: state(0) });
-    directory.open()?.write(&[states, [hold(1, &[7]), hold(2, &[7])]].concat(), true)?;
+    let states = [1, 2].map(|group| Write::State {
+        group,
+        state: state(0),
+    });
+    directory
+        .open()?
+        .write(&[states, [hold(1, &[7]), hold(2, &[7])]].concat(), true)?;
     directory.open()?;
     Ok(directory)
 }
@@ -30,7 +46,10 @@ fn a_body_is_written_once_and_goes_with_its_last_holder_after_a_restart() -> Res
         |group| remove(group, 1, 1..2),
         |group| remove(group, 1, 0..u64::MAX),
         |group| append(group, 1..2, 2, 1),
-        |group| Write::DropGeneration { group, generation: 1 },
+        |group| Write::DropGeneration {
+            group,
+            generation: 1,
+        },
         |group| Write::DropGroup { group },
     ];
     for removal in removals {
@@ -38,17 +57,44 @@ fn a_body_is_written_once_and_goes_with_its_last_holder_after_a_restart() -> Res
         let store = directory.open()?;
         store.write(&[hold(1, &[7, 7]), hold(2, &[7, 8])], false)?;
         store.write(&[hold(3, &[7]), removal(3)], false)?;
-        assert!(store.disk.files.list().expect("a directory").values().sum::<u64>() < 3 * BODY_LEN as u64);
+        assert!(
+            store
+                .disk
+                .files
+                .list()
+                .expect("a directory")
+                .values()
+                .sum::<u64>()
+                < 3 * BODY_LEN as u64
+        );
         drop(store);
         let store = directory.open()?;
         assert_eq!(records(&store), [2, 3]);
         store.write(&[removal(2)], false)?;
-        assert_eq!((records(&store), store.entry(1, 1, 1)?), ([1, 1], Some(holder(1, 1, &[7, 7]))));
-        store.write(&[removal(1), hold(3, &[7]), hold(4, &[9]), removal(4)], false)?;
-        assert_eq!((records(&store), store.entry(3, 1, 1)?), ([1, 1], Some(holder(1, 1, &[7]))));
+        assert_eq!(
+            (records(&store), store.entry(1, 1, 1)?),
+            ([1, 1], Some(holder(1, 1, &[7, 7])))
+        );
+        store.write(
+            &[removal(1), hold(3, &[7]), hold(4, &[9]), removal(4)],
+            false,
+        )?;
+        assert_eq!(
+            (records(&store), store.entry(3, 1, 1)?),
+            ([1, 1], Some(holder(1, 1, &[7])))
+        );
         store.write(&[removal(3)], false)?;
-        store.disk.db.compact_range_cf(store.entries(), None::<&[u8]>, None::<&[u8]>);
-        assert_eq!((records(&store), store.disk.places().from(std::ops::Bound::Unbounded).count()), ([0, 0], 0));
+        store
+            .disk
+            .db
+            .compact_range_cf(store.entries(), None::<&[u8]>, None::<&[u8]>);
+        assert_eq!(
+            (
+                records(&store),
+                store.disk.places().from(std::ops::Bound::Unbounded).count()
+            ),
+            ([0, 0], 0)
+        );
     }
     Ok(())
 }
@@ -60,10 +106,20 @@ fn a_damaged_body_is_damage_of_its_holders_until_any_holder_is_written() -> Resu
         damage(&directory, ".blob", |bytes| bytes[1_000..3_000].fill(0));
         let store = directory.open()?;
         assert_eq!(store.entry_from_memory(1, 1, 1), Poll::Pending);
-        assert_eq!(store.entry(1, 1, 1), Err(Error::Corrupt { group: 1, index: 1 }));
-        assert_eq!(LogStore::entries(&store, 2, 1, 0..9, 0), Err(Error::Corrupt { group: 2, index: 1 }));
+        assert_eq!(
+            store.entry(1, 1, 1),
+            Err(Error::Corrupt { group: 1, index: 1 })
+        );
+        assert_eq!(
+            LogStore::entries(&store, 2, 1, 0..9, 0),
+            Err(Error::Corrupt { group: 2, index: 1 })
+        );
         store.write(&[hold(written, &[7])], true)?;
-        assert!([1, 2, written].iter().all(|group| store.entry(*group, 1, 1) == Ok(Some(holder(1, 1, &[7])))));
+        assert!(
+            [1, 2, written]
+                .iter()
+                .all(|group| store.entry(*group, 1, 1) == Ok(Some(holder(1, 1, &[7]))))
+        );
     }
     Ok(())
 }
@@ -76,10 +132,32 @@ fn a_stripped_entry_keeps_the_bodies_that_are_there_and_gets_the_others() -> Res
     let stripped = sender.stripped_entry(3, 1, 1)?.expect("it is stored");
     let [had, lacked] = [0, 1].map(|nth| stripped.references[nth].key);
     let drops = [1, 2].map(|group| Write::DropGroup { group });
-    store.write(&[&[Write::AppendStripped { group: 3, generation: 1, stripped }], &drops[..]].concat(), false)?;
+    store.write(
+        &[
+            &[Write::AppendStripped {
+                group: 3,
+                generation: 1,
+                stripped,
+            }],
+            &drops[..],
+        ]
+        .concat(),
+        false,
+    )?;
     assert!(store.has_body(&had) && !store.has_body(&lacked) && store.entry(3, 1, 1).is_err());
-    store.write(&[Write::Body { group: 3, key: lacked, data: vec![8; BODY_LEN].into(), holes: Vec::new() }], false)?;
-    assert_eq!((store.entry(3, 1, 1)?, store.shared_bytes(3, 1)), (Some(holder(1, 1, &[7, 8])), 2 * BODY_LEN as u64));
+    store.write(
+        &[Write::Body {
+            group: 3,
+            key: lacked,
+            data: vec![8; BODY_LEN].into(),
+            holes: Vec::new(),
+        }],
+        false,
+    )?;
+    assert_eq!(
+        (store.entry(3, 1, 1)?, store.shared_bytes(3, 1)),
+        (Some(holder(1, 1, &[7, 8])), 2 * BODY_LEN as u64)
+    );
     Ok(())
 }
 
@@ -96,13 +174,19 @@ fn a_body_is_salvaged_from_a_file_that_rocksdb_cannot_use_and_stays_shared() -> 
     for part in [".sst", "MANIFEST"] {
         let (directory, new) = (flushed()?, Directory::new());
         // The table with the identity also has the states.
-        damage(&directory, part, |bytes| match bytes.windows(7).any(|name| name == b"rabbits") {
-            true => {}
-            false => bytes.truncate(bytes.len() - 10),
+        damage(&directory, part, |bytes| {
+            match bytes.windows(7).any(|name| name == b"rabbits") {
+                true => {}
+                false => bytes.truncate(bytes.len() - 10),
+            }
         });
         let new = new.open()?;
         warren_cluster::group::salvage::copy(&directory.open_damaged(), &new, false, &|_, _| true)?;
-        assert_eq!((records(&new), new.entry(2, 1, 1)?), ([1, 2], Some(holder(1, 1, &[7]))), "{part}");
+        assert_eq!(
+            (records(&new), new.entry(2, 1, 1)?),
+            ([1, 2], Some(holder(1, 1, &[7]))),
+            "{part}"
+        );
     }
     Ok(())
 }
@@ -114,7 +198,10 @@ fn an_entry_that_is_replaced_during_every_read_is_not_corrupt() -> Result<(), Er
     store.write(&[hold(1, &[0])], false)?;
     let read = store.twice(|mode| {
         let stripped = store.read_stripped((1, 1, 1), mode)?.expect("it is stored");
-        store.write(&[hold(1, &[filler.fetch_add(1, Ordering::Relaxed) as u8])], false)?;
+        store.write(
+            &[hold(1, &[filler.fetch_add(1, Ordering::Relaxed) as u8])],
+            false,
+        )?;
         join(1, stripped, |key| store.read_body(key, mode)).map(Some)
     });
     assert!(read?.is_some());
@@ -124,10 +211,23 @@ fn an_entry_that_is_replaced_during_every_read_is_not_corrupt() -> Result<(), Er
 #[test]
 fn bodies_count_for_the_limit_of_a_read_and_upkeep_frees_their_space() -> Result<(), Error> {
     let directory = Directory::new();
-    let entries: Vec<_> = (1..=3).map(|index| holder(index, 1, &[index as u8])).collect();
-    directory.open()?.write(&[Write::Append { group: 1, generation: 1, entries, stored_last: 0 }], true)?;
+    let entries: Vec<_> = (1..=3)
+        .map(|index| holder(index, 1, &[index as u8]))
+        .collect();
+    directory.open()?.write(
+        &[Write::Append {
+            group: 1,
+            generation: 1,
+            entries,
+            stored_last: 0,
+        }],
+        true,
+    )?;
     let store = directory.open()?;
-    assert_eq!(LogStore::entries(&store, 1, 1, 0..9, 3 * BODY_LEN)?.len(), 2);
+    assert_eq!(
+        LogStore::entries(&store, 1, 1, 0..9, 3 * BODY_LEN)?.len(),
+        2
+    );
     store.write(&[Write::DropGroup { group: 1 }], false)?;
     store.upkeep.sweep().expect("a healthy disk");
     assert!(store.disk.files.list().expect("a directory").is_empty());

@@ -5,7 +5,10 @@ use crate::suite::remove;
 use crate::tests::{Directory, append_one};
 use crate::{LogEntry, LogStore, RocksStore, Sizes, Write};
 
-const SIZES: Sizes = Sizes { file: MIB, ..Sizes::MAX };
+const SIZES: Sizes = Sizes {
+    file: MIB,
+    ..Sizes::MAX
+};
 /// The lengths of entries that lie in RocksDB, and in blob files.
 const LENS: [usize; 2] = [500, 16 << 10];
 const GROUPS: u64 = 10;
@@ -15,26 +18,48 @@ const BYTES: u64 = 20 * MIB;
 fn fill(store: &RocksStore, len: usize) -> u64 {
     let (data, last) = (Bytes::from(vec![7; len]), BYTES / GROUPS / len as u64);
     for index in 1..=last {
-        let append = |group| append_one(group, LogEntry { index, term: 1, kind: 0, data: data.clone() });
-        store.write(&Vec::from_iter((0..GROUPS).map(append)), false).expect("a write");
+        let append = |group| {
+            append_one(
+                group,
+                LogEntry {
+                    index,
+                    term: 1,
+                    kind: 0,
+                    data: data.clone(),
+                },
+            )
+        };
+        store
+            .write(&Vec::from_iter((0..GROUPS).map(append)), false)
+            .expect("a write");
     }
     store.disk.db.flush_cf(store.entries()).expect("a flush");
     last
 }
 
 fn stored(store: &RocksStore) -> u64 {
-    let files = store.disk.files.list().unwrap_or_else(|_| [(0, u64::MAX / 2)].into());
-    number(&store.disk.db, store.entries(), "rocksdb.total-sst-files-size") + files.values().sum::<u64>()
+    let files = store
+        .disk
+        .files
+        .list()
+        .unwrap_or_else(|_| [(0, u64::MAX / 2)].into());
+    number(
+        &store.disk.db,
+        store.entries(),
+        "rocksdb.total-sst-files-size",
+    ) + files.values().sum::<u64>()
 }
 
-/// Calls `sweep` until at most `most` bytes are stored. RocksDB's automatic compactions run concurrently.
+/// Calls `sweep` until at most `most` bytes are stored. RocksDB's automatic compactions run
+/// concurrently.
 fn settles_at(store: &RocksStore, most: u64, sweep: fn(&Upkeep) -> Result<(), Error>) {
     for _ in 0..6000 {
         sweep(&store.upkeep).expect("upkeep");
         if stored(store) <= most {
             return;
         }
-        // Polling without a pause would keep taking the database's lock, which the compaction needs too.
+        // Polling without a pause would keep taking the database's lock, which the compaction needs
+        // too.
         std::thread::park_timeout(Duration::from_millis(10));
     }
     panic!("{} bytes are stored, {most} were expected", stored(store));
@@ -48,10 +73,16 @@ fn space_comes_back_in_proportion_to_what_has_gone() {
         let (last, full) = (fill(&store, len), stored(&store));
         assert!(full >= BYTES);
         for (groups, left) in [(0..3, 7), (3..6, 4), (6..9, 1)] {
-            store.write(&Vec::from_iter(groups.map(|group| remove(group, 1, 1..last + 1))), false).expect("a write");
+            store
+                .write(
+                    &Vec::from_iter(groups.map(|group| remove(group, 1, 1..last + 1))),
+                    false,
+                )
+                .expect("a write");
             settles_at(&store, full * left / GROUPS + MIB, Upkeep::sweep);
         }
-        let kept = LogStore::entries(&store, 9, 1, 0..u64::MAX, usize::MAX).expect("a readable store");
+        let kept =
+            LogStore::entries(&store, 9, 1, 0..u64::MAX, usize::MAX).expect("a readable store");
         assert_eq!(kept.len() as u64, last);
     }
 }
@@ -62,7 +93,12 @@ fn the_thread_frees_dropped_groups_after_a_crash() {
         let directory = Directory::new();
         let store = directory.open_with(SIZES).expect("a new store");
         fill(&store, len);
-        store.write(&Vec::from_iter((1..GROUPS).map(|group| Write::DropGroup { group })), true).expect("a write");
+        store
+            .write(
+                &Vec::from_iter((1..GROUPS).map(|group| Write::DropGroup { group })),
+                true,
+            )
+            .expect("a write");
         drop(store);
         let mut store = directory.open_with(SIZES).expect("the same store");
         store.upkeep.start().expect("a thread");
@@ -76,7 +112,10 @@ fn a_copy_that_has_failed_is_not_tried_again_until_its_file_changes() -> Result<
     let store = directory.open_with(SIZES)?;
     let last = fill(&store, LENS[1]);
     let store = (drop(store), directory.open_with(SIZES)?).1;
-    store.write(&Vec::from_iter((2..GROUPS).map(|group| Write::DropGroup { group })), false)?;
+    store.write(
+        &Vec::from_iter((2..GROUPS).map(|group| Write::DropGroup { group })),
+        false,
+    )?;
     // This file opens, and fails to read.
     let unreadable = store.disk.files.path(2);
     std::fs::remove_file(&unreadable)
@@ -104,13 +143,32 @@ fn replaced_snapshots_give_their_disk_back() {
             number,
             data: Bytes::from(vec![7; MIB as usize]),
         };
-        let writes =
-            [chunk(0), chunk(1), Write::RemoveSnapshot { group: 1, generation: 1, snapshot_index: snapshot_index - 1 }];
+        let writes = [
+            chunk(0),
+            chunk(1),
+            Write::RemoveSnapshot {
+                group: 1,
+                generation: 1,
+                snapshot_index: snapshot_index - 1,
+            },
+        ];
         store.write(&writes, false).expect("a write");
         store.upkeep.sweep().expect("upkeep");
-        let size = number(&store.disk.db, store.replicas(), "rocksdb.total-sst-files-size");
-        assert!(size < 64 * MIB, "{size} bytes after snapshot {snapshot_index}");
+        let size = number(
+            &store.disk.db,
+            store.replicas(),
+            "rocksdb.total-sst-files-size",
+        );
+        assert!(
+            size < 64 * MIB,
+            "{size} bytes after snapshot {snapshot_index}"
+        );
     }
     assert_eq!(store.snapshot_chunk(1, 1, 38, 0), Ok(None));
-    assert!(store.snapshot_chunk(1, 1, 39, 1).expect("a readable store").is_some());
+    assert!(
+        store
+            .snapshot_chunk(1, 1, 39, 1)
+            .expect("a readable store")
+            .is_some()
+    );
 }

@@ -181,8 +181,8 @@ async fn rpc(publisher: &Connection, consumer: &Connection) -> Outcome {
     Ok(())
 }
 
-/// A channel that lasts as long as its connection. lapin closes a dropped channel in the background, and fails the
-/// connection's own close if that has begun meanwhile.
+/// A channel that lasts as long as its connection. lapin closes a dropped channel in the
+/// background, and fails the connection's own close if that has begun meanwhile.
 async fn open_channel(connection: &Connection) -> lapin::Result<lapin::Channel> {
     connection.create_channel().await.inspect(|channel| std::mem::forget(channel.clone()))
 }

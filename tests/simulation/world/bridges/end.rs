@@ -18,7 +18,8 @@ pub(super) struct End {
     node: NodeId,
     key: u64,
     local: Local,
-    /// It stands for another broker, which knows no origins or leases, and does not say which queue refuses.
+    /// It stands for another broker, which knows no origins or leases, and does not say which queue
+    /// refuses.
     is_remote: bool,
     delay_ms: u64,
     now_ms: u64,
@@ -43,7 +44,11 @@ impl End {
     pub(super) fn open(world: &mut World, node: NodeId, is_remote: bool, delay_ms: u64) -> Self {
         world.next_session += 1;
         let key = world.next_session;
-        if let Some(process) = world.nodes.get_mut(&node).and_then(|node| node.process.as_mut()) {
+        if let Some(process) = world
+            .nodes
+            .get_mut(&node)
+            .and_then(|node| node.process.as_mut())
+        {
             process.open_session(
                 key,
                 None,
@@ -53,7 +58,14 @@ impl End {
             process.internal(key, world.now_us, |state| state.session_mut().open("/"));
             world.turn(node, key, Turn::Look);
         }
-        Self { node, key, is_remote, delay_ms, now_ms: world.now_ms(), ..Self::default() }
+        Self {
+            node,
+            key,
+            is_remote,
+            delay_ms,
+            now_ms: world.now_ms(),
+            ..Self::default()
+        }
     }
 
     pub(super) fn with_bug(self, mutation: Option<Mutation>) -> Self {
@@ -61,7 +73,8 @@ impl End {
     }
 
     pub(super) fn close(&mut self) {
-        self.sent.push_back((self.now_ms + self.delay_ms, Sent::Close));
+        self.sent
+            .push_back((self.now_ms + self.delay_ms, Sent::Close));
     }
 
     /// The broker notices after this time that the end's owner is gone.
@@ -76,7 +89,11 @@ impl End {
 
     /// Whether a real end would wake its owner.
     pub(super) fn has_news(&self) -> bool {
-        self.is_over() || self.events.front().is_some_and(|(at_ms, _)| *at_ms <= self.now_ms)
+        self.is_over()
+            || self
+                .events
+                .front()
+                .is_some_and(|(at_ms, _)| *at_ms <= self.now_ms)
     }
 
     /// Passes on what is due in both directions.
@@ -88,12 +105,20 @@ impl End {
         }
         let (key, before) = (self.key, (self.sent.len(), self.events.len()));
         let act = |state: &mut State| {
-            self.local.failure = self.exchange(state).err().or_else(|| self.local.failure.take());
+            self.local.failure = self
+                .exchange(state)
+                .err()
+                .or_else(|| self.local.failure.take());
             if self.is_over() {
                 state.close();
             }
         };
-        if node.process.as_mut().and_then(|process| process.internal(key, world.now_us, act)).is_none() {
+        if node
+            .process
+            .as_mut()
+            .and_then(|process| process.internal(key, world.now_us, act))
+            .is_none()
+        {
             self.local.failure = Some(Refusal::new(Reason::Forced, "the session has ended"));
         } else if self.is_over() || before != (self.sent.len(), self.events.len()) {
             world.turn(self.node, key, Turn::Look);
@@ -121,7 +146,9 @@ impl End {
                     message.origin.take_if(|_| self.is_remote);
                     message.is_repeat &= self.mutation != Some(Mutation::HidesRepeats);
                 }
-                Event::Missed(number, _) if self.is_remote => event = Event::Refused(*number, false),
+                Event::Missed(number, _) if self.is_remote => {
+                    event = Event::Refused(*number, false)
+                }
                 _ => {}
             }
             self.events.push_back((self.now_ms + self.delay_ms, event));
@@ -132,18 +159,27 @@ impl End {
 
 impl Port for End {
     fn next_event(&mut self) -> Option<Event> {
-        self.events.pop_front_if(|(at_ms, _)| *at_ms <= self.now_ms).map(|(_, event)| event)
+        self.events
+            .pop_front_if(|(at_ms, _)| *at_ms <= self.now_ms)
+            .map(|(_, event)| event)
     }
 
     fn check(&self) -> Result<()> {
-        self.local.failure.clone().map(Error::of_session).map_or(Ok(()), Err)
+        self.local
+            .failure
+            .clone()
+            .map(Error::of_session)
+            .map_or(Ok(()), Err)
     }
 
     fn send(&mut self, mut command: Command) {
         if let Command::Consume(consumer) = &mut command {
-            consumer.holder.take_if(|_| self.is_remote || self.mutation == Some(Mutation::KeepsOldHolder));
+            consumer
+                .holder
+                .take_if(|_| self.is_remote || self.mutation == Some(Mutation::KeepsOldHolder));
         }
-        self.sent.push_back((self.now_ms + self.delay_ms, Sent::Command(command)));
+        self.sent
+            .push_back((self.now_ms + self.delay_ms, Sent::Command(command)));
     }
 
     fn has_room(&self, _: &Message) -> bool {
@@ -153,13 +189,16 @@ impl Port for End {
     fn publish(&mut self, message: &mut Message, mut queues: Queues) -> Result<()> {
         self.published += 1;
         match self.mutation {
-            Some(Mutation::AcksUnconfirmed) => self.events.push_back((0, Event::Confirmed(self.published, false))),
+            Some(Mutation::AcksUnconfirmed) => self
+                .events
+                .push_back((0, Event::Confirmed(self.published, false))),
             Some(Mutation::RetriesAllQueues) => queues = Queues::All,
             _ => {}
         }
         let mut message = Box::new(message.clone());
         message.origin.take_if(|_| self.is_remote);
-        self.sent.push_back((self.now_ms + self.delay_ms, Sent::Publish(message, queues)));
+        self.sent
+            .push_back((self.now_ms + self.delay_ms, Sent::Publish(message, queues)));
         Ok(())
     }
 

@@ -1,4 +1,5 @@
-//! Stands in for the shells of a node's bridges: performs the effects of the real [`Leases`], and turns the real [`Pump`].
+//! Stands in for the shells of a node's bridges: performs the effects of the real [`Leases`], and
+//! turns the real [`Pump`].
 
 use tokio::sync::{oneshot, watch};
 use warren_bridge::definition::{DeleteAfter, Job};
@@ -56,12 +57,21 @@ struct Attempt {
 }
 
 fn process(world: &World, node: NodeId) -> &NodeProcess {
-    world.nodes[&node].process.as_ref().expect("a host ends with its process")
+    world.nodes[&node]
+        .process
+        .as_ref()
+        .expect("a host ends with its process")
 }
 
 impl Host {
     pub(super) fn new(own: NodeIncarnation) -> Self {
-        Self { own, leases: Leases::new(own), is_retiring: false, tick_ms: 0, run: None }
+        Self {
+            own,
+            leases: Leases::new(own),
+            is_retiring: false,
+            tick_ms: 0,
+            run: None,
+        }
     }
 
     pub(super) fn is_pumping(&self) -> bool {
@@ -69,8 +79,15 @@ impl Host {
     }
 
     pub(super) fn crash(self, shared: &mut Shared) {
-        let ends = self.run.and_then(|run| run.attempt).map(|attempt| [attempt.source, attempt.destination]);
-        shared.orphans.extend(ends.into_iter().flatten().map(|end| end.break_after(HEARTBEATS_MS)));
+        let ends = self
+            .run
+            .and_then(|run| run.attempt)
+            .map(|attempt| [attempt.source, attempt.destination]);
+        shared.orphans.extend(
+            ends.into_iter()
+                .flatten()
+                .map(|end| end.break_after(HEARTBEATS_MS)),
+        );
     }
 
     pub(super) fn step(&mut self, world: &mut World, setup: &Setup, shared: &mut Shared) {
@@ -80,7 +97,10 @@ impl Host {
             self.decide(world);
             world.after_step(node, Ok(()));
         }
-        if let Some(run) = self.run.take_if(|run| !run.step(world, node, setup, shared)) {
+        if let Some(run) = self
+            .run
+            .take_if(|run| !run.step(world, node, setup, shared))
+        {
             self.leases.on_ended(run.assignment.holder.bridge);
         }
     }
@@ -91,7 +111,13 @@ impl Host {
         let is_retiring = self.is_retiring || reachable.len() < 2;
         reachable.retain(|other| *other == node || world.mutation != Some(Mutation::SkipsHandover));
         let leads = &|group| process.directory.leads(group);
-        let facts = Facts { now_ms: world.now_ms(), catalog: process.catalog(), reachable, leads, is_retiring };
+        let facts = Facts {
+            now_ms: world.now_ms(),
+            catalog: process.catalog(),
+            reachable,
+            leads,
+            is_retiring,
+        };
         for effect in self.leases.decide(&facts) {
             world.say(|| format!("the bridges of node {node}: {:.150}", format!("{effect:?}")));
             match effect {
@@ -105,7 +131,13 @@ impl Host {
                         Some(Mutation::ForgetsLatestLandmark) => recorded.landmarks.latest = None,
                         _ => {}
                     }
-                    let (assignment, memory) = (*assignment, Memory { checkpoint: recorded, ..Memory::default() });
+                    let (assignment, memory) = (
+                        *assignment,
+                        Memory {
+                            checkpoint: recorded,
+                            ..Memory::default()
+                        },
+                    );
                     self.run = Some(Run {
                         assignment,
                         stop: None,
@@ -116,7 +148,10 @@ impl Host {
                         wake_ms: 0,
                     });
                 }
-                Effect::Stop(_, stop) => self.run.iter_mut().for_each(|run| (run.stop, run.wake_ms) = (Some(stop), 0)),
+                Effect::Stop(_, stop) => self
+                    .run
+                    .iter_mut()
+                    .for_each(|run| (run.stop, run.wake_ms) = (Some(stop), 0)),
                 Effect::CleanUp(number, ..) => self.leases.on_ended(number),
             }
         }
@@ -125,10 +160,23 @@ impl Host {
 
 impl Run {
     /// Returns false once the run has ended.
-    fn step(&mut self, world: &mut World, node: NodeId, setup: &Setup, shared: &mut Shared) -> bool {
+    fn step(
+        &mut self,
+        world: &mut World,
+        node: NodeId,
+        setup: &Setup,
+        shared: &mut Shared,
+    ) -> bool {
         let now_ms = world.now_ms();
         self.record(world, node);
-        let Some(Attempt { pump, source, destination, demand, deadline_ms }) = &mut self.attempt else {
+        let Some(Attempt {
+            pump,
+            source,
+            destination,
+            demand,
+            deadline_ms,
+        }) = &mut self.attempt
+        else {
             if self.stop.is_some() || self.memory.checkpoint.remaining == Some(0) {
                 return self.recording.is_some();
             } else if self.wake_ms <= now_ms {
@@ -139,24 +187,44 @@ impl Run {
         };
         source.carry(world);
         destination.carry(world);
-        let has_new_demand = demand.as_mut().is_some_and(|demand| demand.borrow_and_update().has_changed());
+        let has_new_demand = demand
+            .as_mut()
+            .is_some_and(|demand| demand.borrow_and_update().has_changed());
         if deadline_ms.is_some_and(|deadline_ms| deadline_ms <= now_ms || source.is_over()) {
             if source.is_closed {
                 pump.on_closed();
             }
             (self.memory, self.wake_ms) = (pump.memory, now_ms + RECONNECT_MS);
-            shared.orphans.extend([source, destination].map(|end| std::mem::take(end).break_after(0)));
+            shared
+                .orphans
+                .extend([source, destination].map(|end| std::mem::take(end).break_after(0)));
             self.attempt = None;
         } else if deadline_ms.is_none()
-            && (self.wake_ms <= now_ms || has_new_demand || source.has_news() || destination.has_news())
+            && (self.wake_ms <= now_ms
+                || has_new_demand
+                || source.has_news()
+                || destination.has_news())
         {
-            let factor = if world.mutation == Some(Mutation::OverstatesDemand) { 2 } else { 1 };
-            let read = demand.as_ref().map(|demand| move || *demand.borrow() * factor);
+            let factor = if world.mutation == Some(Mutation::OverstatesDemand) {
+                2
+            } else {
+                1
+            };
+            let read = demand
+                .as_ref()
+                .map(|demand| move || *demand.borrow() * factor);
             let demand = read.as_ref().map(|read| read as _);
-            let input = Input { now_ms, demand, recorded: self.recorded, is_stopping: self.stop.is_some() };
+            let input = Input {
+                now_ms,
+                demand,
+                recorded: self.recorded,
+                is_stopping: self.stop.is_some(),
+            };
             let edit = |message: &mut Message| {
-                (message.exchange, message.queue) =
-                    (EXCHANGE.into(), (setup.kind != Kind::Fanout).then(|| TARGET.into()));
+                (message.exchange, message.queue) = (
+                    EXCHANGE.into(),
+                    (setup.kind != Kind::Fanout).then(|| TARGET.into()),
+                );
                 Ok(true)
             };
             let next = match self.stop {
@@ -166,11 +234,13 @@ impl Run {
             self.memory = pump.memory;
             match next {
                 Ok(Next::Wake(wake_ms)) => self.wake_ms = wake_ms,
-                Err(error) if setup.life == Life::Ordinary => {
-                    world.checker.fail(format!("a bridge has failed: {}", error.text))
-                }
+                Err(error) if setup.life == Life::Ordinary => world
+                    .checker
+                    .fail(format!("a bridge has failed: {}", error.text)),
                 _ => {
-                    world.say(|| format!("the pump of node {node} ends: {next:?}, {:?}", self.memory));
+                    world.say(|| {
+                        format!("the pump of node {node} ends: {next:?}, {:?}", self.memory)
+                    });
                     source.close();
                     *deadline_ms = Some(now_ms + CLOSE_MS);
                 }
@@ -183,15 +253,22 @@ impl Run {
         if let Some((checkpoint, mut answer)) = self.recording.take() {
             match answer.try_recv() {
                 Ok(_) => (self.recorded, self.wake_ms) = (checkpoint, 0),
-                Err(oneshot::error::TryRecvError::Empty) => self.recording = Some((checkpoint, answer)),
+                Err(oneshot::error::TryRecvError::Empty) => {
+                    self.recording = Some((checkpoint, answer))
+                }
                 Err(oneshot::error::TryRecvError::Closed) => {}
             }
         }
         if self.recording.is_none() && self.memory.checkpoint != self.recorded {
             let version = world.catalog_of(node).version();
-            let change =
-                self.assignment.record(self.memory.checkpoint, version).expect("only shovels have checkpoints");
-            self.recording = Some((self.memory.checkpoint, process(world, node).client.ask(change)));
+            let change = self
+                .assignment
+                .record(self.memory.checkpoint, version)
+                .expect("only shovels have checkpoints");
+            self.recording = Some((
+                self.memory.checkpoint,
+                process(world, node).client.ask(change),
+            ));
             world.after_step(node, Ok(()));
         }
     }
@@ -201,28 +278,56 @@ impl Run {
             Job::Shovel(shovel) => (shovel.delete_after, None),
             Job::Link(_) => {
                 let (demand_tx, demand) = watch::channel(0);
-                let group = world.catalog_of(node).queue("/", TARGET).expect("it is federated").group;
-                process(world, node).directory.deliver_always(group, Inbound::WatchDemand(demand_tx));
+                let group = world
+                    .catalog_of(node)
+                    .queue("/", TARGET)
+                    .expect("it is federated")
+                    .group;
+                process(world, node)
+                    .directory
+                    .deliver_always(group, Inbound::WatchDemand(demand_tx));
                 (DeleteAfter::Never, Some(demand))
             }
         };
         let mut open = |is_remote, delay_ms| {
-            End::open(world, if is_remote { STEADY_NODE } else { node }, is_remote, delay_ms).with_bug(world.mutation)
+            End::open(
+                world,
+                if is_remote { STEADY_NODE } else { node },
+                is_remote,
+                delay_ms,
+            )
+            .with_bug(world.mutation)
         };
         let holder = Some(self.assignment.holder);
-        let mut consumer = Consumer { queue: SOURCE.into(), prefetch: setup.prefetch, holder, ..Consumer::default() };
+        let mut consumer = Consumer {
+            queue: SOURCE.into(),
+            prefetch: setup.prefetch,
+            holder,
+            ..Consumer::default()
+        };
         let mut source_kind = SourceKind::Queue;
         if setup.kind == Kind::Stream {
             source_kind = SourceKind::RemoteStream;
             consumer.arguments.insert("x-stream-offset", "first");
         }
         Attempt {
-            pump: Pump::new(Plan { consumer, delete_after, source: source_kind }, self.memory),
+            pump: Pump::new(
+                Plan {
+                    consumer,
+                    delete_after,
+                    source: source_kind,
+                },
+                self.memory,
+            ),
             // A local source is delayed too, so that the faults come while messages move.
             source: open(setup.is_source_remote, setup.delay_ms),
             destination: open(
                 setup.is_destination_remote,
-                if setup.is_destination_remote { setup.delay_ms } else { 0 },
+                if setup.is_destination_remote {
+                    setup.delay_ms
+                } else {
+                    0
+                },
             ),
             demand,
             deadline_ms: None,

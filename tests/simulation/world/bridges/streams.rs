@@ -1,4 +1,5 @@
-//! A run in which a shovel reads another broker's stream, which is deleted and declared again while the shovel is away.
+//! A run in which a shovel reads another broker's stream, which is deleted and declared again while
+//! the shovel is away.
 
 use std::ops::Range;
 
@@ -18,7 +19,12 @@ impl World {
     /// The nodes must not have started yet.
     pub(crate) fn run_stream_shovel(&mut self) -> Result<(), Violation> {
         let life = *self.work.pick(&[Life::Ordinary, Life::Faulty]);
-        let setup = Setup { kind: Kind::Stream, life, is_source_remote: true, ..Setup::draw(&mut self.work) };
+        let setup = Setup {
+            kind: Kind::Stream,
+            life,
+            is_source_remote: true,
+            ..Setup::draw(&mut self.work)
+        };
         self.run_setup(setup)
     }
 }
@@ -40,12 +46,15 @@ impl Bridging<'_> {
 
         let read = self.read_numbers();
         if self.setup.life == Life::Ordinary && read != expected {
-            return Err(Violation(format!("messages were repeated, or are out of order: {read:?}")));
+            return Err(Violation(format!(
+                "messages were repeated, or are out of order: {read:?}"
+            )));
         }
         Ok(())
     }
 
-    /// The new stream is shorter or longer than the old one. A longer one may begin with the same message.
+    /// The new stream is shorter or longer than the old one. A longer one may begin with the same
+    /// message.
     fn draw_new_stream(&mut self) -> Vec<u8> {
         let len = self.world.work.from(1, 2 * u64::from(OLD_LEN)) as u8;
         let mut numbers = Vec::from_iter(OLD_LEN..OLD_LEN + len);
@@ -55,13 +64,23 @@ impl Bridging<'_> {
         numbers
     }
 
-    /// Replaces the stream while no node runs the shovel, so that the next holder has only the stored checkpoint.
+    /// Replaces the stream while no node runs the shovel, so that the next holder has only the
+    /// stored checkpoint.
     fn replace_stream(&mut self, numbers: &[u8]) -> Result<(), Violation> {
-        self.until("the faults are over", |run| run.awake().count() == 3 && run.world.is_whole())?;
+        self.until("the faults are over", |run| {
+            run.awake().count() == 3 && run.world.is_whole()
+        })?;
         self.set_retiring(true);
-        self.until("the shovel has stopped", |run| run.hosts.values().all(|host| !host.leases.has_leases()))?;
+        self.until("the shovel has stopped", |run| {
+            run.hosts.values().all(|host| !host.leases.has_leases())
+        })?;
 
-        let group = self.world.catalog_of(1).queue("/", SOURCE).expect("the stream exists").group;
+        let group = self
+            .world
+            .catalog_of(1)
+            .queue("/", SOURCE)
+            .expect("the stream exists")
+            .group;
         self.world.change(1, Change::DeleteQueue { group })?;
         let mut arguments = Table::new();
         arguments.insert("x-queue-type", "stream");
@@ -79,7 +98,11 @@ impl Bridging<'_> {
     }
 
     fn read_numbers(&self) -> Vec<u8> {
-        self.readers[TARGET].got.iter().map(|(number, _)| *number).collect()
+        self.readers[TARGET]
+            .got
+            .iter()
+            .map(|(number, _)| *number)
+            .collect()
     }
 
     fn has_read(&self, numbers: &[u8]) -> bool {

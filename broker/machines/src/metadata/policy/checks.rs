@@ -50,22 +50,36 @@ pub fn check_definition(definition: &Definition, operator: bool) -> Result<(), S
         }
         if key == RETRY_TYPE && value != "disabled" && !definition.contains_key(RETRY_MIN) {
             let kind = value.as_str().unwrap_or_default();
-            return Err(format!("{RETRY_MIN} is required when {RETRY_TYPE} is {kind}"));
+            return Err(format!(
+                "{RETRY_MIN} is required when {RETRY_TYPE} is {kind}"
+            ));
         }
     }
-    if definition.keys().filter(|key| key.starts_with("federation-upstream")).count() > 1 {
+    if definition
+        .keys()
+        .filter(|key| key.starts_with("federation-upstream"))
+        .count()
+        > 1
+    {
         return Err(format!(
-            "cannot specify federation-upstream, federation-upstream-set or {UPSTREAM_PATTERN} together"
+            "cannot specify federation-upstream, federation-upstream-set or {UPSTREAM_PATTERN} \
+             together"
         ));
     }
-    if let Some(Err(error)) = definition.get(UPSTREAM_PATTERN).and_then(Value::as_str).map(Pattern::new) {
-        return Err(format!("{UPSTREAM_PATTERN} should be regular expression but is invalid: {error}"));
+    if let Some(Err(error)) = definition
+        .get(UPSTREAM_PATTERN)
+        .and_then(Value::as_str)
+        .map(Pattern::new)
+    {
+        return Err(format!(
+            "{UPSTREAM_PATTERN} should be regular expression but is invalid: {error}"
+        ));
     }
     let number = |key: &str| definition.get(key).and_then(Value::as_u64);
     match (number(RETRY_MIN), number(RETRY_MAX)) {
-        (Some(min), Some(max)) if max < min => {
-            Err(format!("{RETRY_MAX} ({max}) must not be smaller than {RETRY_MIN} ({min})"))
-        }
+        (Some(min), Some(max)) if max < min => Err(format!(
+            "{RETRY_MAX} ({max}) must not be smaller than {RETRY_MIN} ({min})"
+        )),
         _ => Ok(()),
     }
 }
@@ -82,8 +96,9 @@ fn term(value: &Value) -> String {
         }
         Value::Array(values) => format!("[{}]", all(values.iter().map(term).collect())),
         Value::Object(fields) => {
-            let field =
-                |(key, value): (&String, &Value)| format!("{} => {}", term(&Value::from(key.as_str())), term(value));
+            let field = |(key, value): (&String, &Value)| {
+                format!("{} => {}", term(&Value::from(key.as_str())), term(value))
+            };
             format!("#{{{}}}", all(fields.iter().map(field).collect()))
         }
         Value::Null | Value::Bool(_) | Value::Number(_) => value.to_string(),
@@ -112,7 +127,9 @@ pub(crate) fn positive(value: &Value) -> bool {
 }
 
 pub(crate) fn filter_size(value: &Value) -> bool {
-    value.as_u64().is_some_and(|bytes| (16..=255).contains(&bytes))
+    value
+        .as_u64()
+        .is_some_and(|bytes| (16..=255).contains(&bytes))
 }
 
 pub(crate) fn segment_size(value: &Value) -> bool {
@@ -128,7 +145,10 @@ pub(crate) fn strategy(value: &Value) -> bool {
 }
 
 pub(crate) fn overflow(value: &Value) -> bool {
-    one_of(value, &["drop-head", "reject-publish", "reject-publish-dlx"])
+    one_of(
+        value,
+        &["drop-head", "reject-publish", "reject-publish-dlx"],
+    )
 }
 
 pub(crate) fn mode(value: &Value) -> bool {
@@ -136,11 +156,22 @@ pub(crate) fn mode(value: &Value) -> bool {
 }
 
 pub(crate) fn locator(value: &Value) -> bool {
-    one_of(value, &["client-local", "balanced", "random", "least-leaders", "min-masters"])
+    one_of(
+        value,
+        &[
+            "client-local",
+            "balanced",
+            "random",
+            "least-leaders",
+            "min-masters",
+        ],
+    )
 }
 
 pub(crate) fn group_by(value: &Value) -> bool {
-    value.as_str().is_some_and(|text| text.parse::<GroupBy>().is_ok())
+    value
+        .as_str()
+        .is_some_and(|text| text.parse::<GroupBy>().is_ok())
 }
 
 pub(crate) fn retry_type(value: &Value) -> bool {

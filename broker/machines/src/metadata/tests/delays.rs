@@ -4,18 +4,27 @@ use super::*;
 
 fn delayed(name: &str) -> Change {
     let mut declare = exchange(name, "x-delayed-message");
-    declare.arguments.insert("x-delayed-type", Value::LongStr("direct".into()));
+    declare
+        .arguments
+        .insert("x-delayed-type", Value::LongStr("direct".into()));
     Change::DeclareExchange(declare)
 }
 
-/// The names of the queues that a message with this delay is routed to. Hidden queues are in brackets.
+/// The names of the queues that a message with this delay is routed to. Hidden queues are in
+/// brackets.
 fn routed_with_delay(node: &Node, exchange: &str, delay: Option<Value>) -> Vec<String> {
     let mut headers = Table::new();
     if let Some(delay) = delay {
         headers.insert("x-delay", delay);
     }
-    let arrival = RoutingInput { headers: Some(&headers), ..RoutingInput::by_key(&["k"]) };
-    let queues = node.catalog().route("/", exchange, &arrival).expect("an exchange");
+    let arrival = RoutingInput {
+        headers: Some(&headers),
+        ..RoutingInput::by_key(&["k"])
+    };
+    let queues = node
+        .catalog()
+        .route("/", exchange, &arrival)
+        .expect("an exchange");
     let shown = queues.iter().map(|queue| match queue.is_delay() {
         true => format!("({})", queue.name),
         false => queue.name.to_string(),
@@ -32,25 +41,47 @@ fn a_delayed_exchange_holds_back_messages_with_a_delay() {
     for delay in [Value::I8(1), Value::U32(u32::MAX), Value::I64(i64::MAX)] {
         assert_eq!(routed_with_delay(&node, "later", Some(delay)), ["(later)"]);
     }
-    let decimal = Value::Decimal { scale: 1, value: 15 };
-    for delay in [Value::LongStr("5".into()), Value::F32(1.5), Value::F64(1e300), decimal] {
+    let decimal = Value::Decimal {
+        scale: 1,
+        value: 15,
+    };
+    for delay in [
+        Value::LongStr("5".into()),
+        Value::F32(1.5),
+        Value::F64(1e300),
+        decimal,
+    ] {
         assert_eq!(routed_with_delay(&node, "later", Some(delay)), ["(later)"]);
     }
-    for none in [Value::I32(0), Value::I32(-5), Value::LongStr("soon".into()), Value::Void] {
+    for none in [
+        Value::I32(0),
+        Value::I32(-5),
+        Value::LongStr("soon".into()),
+        Value::Void,
+    ] {
         assert_eq!(routed_with_delay(&node, "later", Some(none)), ["q"]);
     }
     assert_eq!(routed_with_delay(&node, "later", None), ["q"]);
 
-    // The message reaches the delayed exchange through a fanout exchange, which is also bound to a queue.
+    // The message reaches the delayed exchange through a fanout exchange, which is also bound to a
+    // queue.
     node.apply(&Change::DeclareExchange(exchange("front", "fanout")));
-    node.apply(&Change::Bind(bind("front", Destination::Exchange("later".into()), "")));
+    node.apply(&Change::Bind(bind(
+        "front",
+        Destination::Exchange("later".into()),
+        "",
+    )));
     node.apply(&Change::DeclareQueue(declare("now")));
     node.apply(&Change::Bind(bind("front", to_queue("now"), "")));
-    assert_eq!(routed_with_delay(&node, "front", Some(Value::I32(5))), ["(later)", "now"]);
+    assert_eq!(
+        routed_with_delay(&node, "front", Some(Value::I32(5))),
+        ["(later)", "now"]
+    );
     check_delays(&node, &["later"]);
 }
 
-/// Checks that exactly these exchanges have hidden queues, and that those cannot be looked up by name.
+/// Checks that exactly these exchanges have hidden queues, and that those cannot be looked up by
+/// name.
 fn check_delays(node: &Node, exchanges: &[&str]) {
     let catalog = node.catalog();
     let hidden = catalog.all_queues().filter(|queue| queue.is_hidden());
@@ -58,7 +89,9 @@ fn check_delays(node: &Node, exchanges: &[&str]) {
     assert_eq!(hidden, exchanges);
     for name in exchanges {
         assert!(catalog.queue("/", name).is_none());
-        let group = catalog.exchange("/", name).and_then(|exchange| exchange.delay_group());
+        let group = catalog
+            .exchange("/", name)
+            .and_then(|exchange| exchange.delay_group());
         assert!(group.is_some_and(|group| catalog.queue_by_group(group).is_some()));
     }
 }
@@ -67,7 +100,8 @@ fn check_delays(node: &Node, exchanges: &[&str]) {
 fn a_hidden_queue_is_placed_and_deleted_with_its_exchange() {
     let mut node = Node::bootstrapped();
     let effects = node.apply(&delayed("later"));
-    let declared = |effect: &Effect| matches!(effect, Effect::QueueDeclared(queue) if queue.is_delay());
+    let declared =
+        |effect: &Effect| matches!(effect, Effect::QueueDeclared(queue) if queue.is_delay());
     assert!(effects.iter().any(declared));
     let group = node.catalog().exchange("/", "later").expect("declared").id;
 
@@ -78,13 +112,31 @@ fn a_hidden_queue_is_placed_and_deleted_with_its_exchange() {
     check_delays(&node, &["later"]);
     let restored = node.restored();
     check_delays(&restored, &["later"]);
-    let placed = restored.catalog().queue_by_group(group).expect("placed").clone();
-    assert_eq!((placed.wanted(), placed.replicas()), (&[2, 3][..], &[1, 2, 3][..]));
+    let placed = restored
+        .catalog()
+        .queue_by_group(group)
+        .expect("placed")
+        .clone();
+    assert_eq!(
+        (placed.wanted(), placed.replicas()),
+        (&[2, 3][..], &[1, 2, 3][..])
+    );
     let placement_epoch = placed.moves().expect("a move that is to be carried out");
-    node.apply(&Change::QueueMoved { group, placement_epoch });
+    node.apply(&Change::QueueMoved {
+        group,
+        placement_epoch,
+    });
     check_delays(&node, &["later"]);
-    let placed = node.restored().catalog().queue_by_group(group).expect("placed").clone();
-    assert_eq!((placed.replicas(), placed.preferred_leader()), (&[2, 3][..], 3));
+    let placed = node
+        .restored()
+        .catalog()
+        .queue_by_group(group)
+        .expect("placed")
+        .clone();
+    assert_eq!(
+        (placed.replicas(), placed.preferred_leader()),
+        (&[2, 3][..], 3)
+    );
 
     // A client's queue with the same name is a separate queue.
     node.apply(&Change::DeclareQueue(declare("later")));
@@ -95,14 +147,17 @@ fn a_hidden_queue_is_placed_and_deleted_with_its_exchange() {
         name: "later".into(),
         if_unused: false,
     }));
-    let deleted = |effect: &Effect| matches!(effect, Effect::QueueDeleted(queue) if queue.group == group);
+    let deleted =
+        |effect: &Effect| matches!(effect, Effect::QueueDeleted(queue) if queue.group == group);
     assert!(effects.iter().any(deleted));
     check_delays(&node, &[]);
     assert!(node.catalog().queue("/", "later").is_some());
 
     node.apply(&delayed("later"));
     let effects = node.apply(&Change::DeleteVhost { name: "/".into() });
-    let ended = effects.iter().filter(|effect| matches!(effect, Effect::QueueDeleted(_)));
+    let ended = effects
+        .iter()
+        .filter(|effect| matches!(effect, Effect::QueueDeleted(_)));
     assert_eq!(ended.count(), 2);
     assert_eq!(node.catalog().all_queues().count(), 0);
 }
@@ -119,20 +174,34 @@ fn a_delayed_exchange_needs_a_type_and_replicas() {
         declare
     };
     for (kind, text) in [
-        (None, "Invalid argument, 'x-delayed-type' must be an existing exchange type"),
+        (
+            None,
+            "Invalid argument, 'x-delayed-type' must be an existing exchange type",
+        ),
         (Some("nope"), "unknown exchange type 'nope'"),
-        (Some("x-delayed-message"), "Invalid argument, 'x-delayed-message' can't be used for 'x-delayed-type'"),
+        (
+            Some("x-delayed-message"),
+            "Invalid argument, 'x-delayed-message' can't be used for 'x-delayed-type'",
+        ),
     ] {
         let refusal = node.refused(&Change::DeclareExchange(with_type(kind)));
-        assert_eq!((refusal.reason(), refusal.to_string()), (Reason::PreconditionFailed, text.to_owned()));
+        assert_eq!(
+            (refusal.reason(), refusal.to_string()),
+            (Reason::PreconditionFailed, text.to_owned())
+        );
     }
-    let homeless = DeclareExchange { delays: None, ..with_type(Some("topic")) };
+    let homeless = DeclareExchange {
+        delays: None,
+        ..with_type(Some("topic"))
+    };
     node.refused(&Change::DeclareExchange(homeless));
     node.apply(&Change::DeclareExchange(with_type(Some("topic"))));
     let pattern = bind("later", to_queue("q"), "#.#.#");
     node.apply(&Change::DeclareQueue(declare("q")));
     assert!(
-        node.refused(&Change::Bind(pattern)).to_string().contains("wildcards"),
+        node.refused(&Change::Bind(pattern))
+            .to_string()
+            .contains("wildcards"),
         "bindings are those of its own type"
     );
 }

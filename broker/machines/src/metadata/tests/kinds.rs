@@ -1,11 +1,17 @@
-//! Exchange types whose routes depend on where a message is published, or that store messages: `x-local-random` and
-//! `x-recent-history`.
+//! Exchange types whose routes depend on where a message is published, or that store messages:
+//! `x-local-random` and `x-recent-history`.
 
 use super::*;
 
-/// The names of the queues that a message published at `node` is routed to. History queues are in brackets.
+/// The names of the queues that a message published at `node` is routed to. History queues are in
+/// brackets.
 fn routed(catalog: &Catalog, exchange: &str, node: u64, draw: u64, headers: &Table) -> Vec<String> {
-    let arrival = RoutingInput { headers: Some(headers), draw, node, ..RoutingInput::by_key(&["k"]) };
+    let arrival = RoutingInput {
+        headers: Some(headers),
+        draw,
+        node,
+        ..RoutingInput::by_key(&["k"])
+    };
     let queues = catalog.route("/", exchange, &arrival).expect("an exchange");
     let shown = queues.iter().map(|queue| match queue.is_history() {
         true => format!("({})", queue.name),
@@ -21,7 +27,10 @@ fn a_local_random_exchange_chooses_among_the_queues_of_that_node() {
     let led_by = |leader| Placement::on(vec![1, 2, 3], leader);
     for (name, leader) in [("a", 1), ("b", 1), ("c", 2)] {
         let placement = led_by(leader);
-        node.apply(&Change::DeclareQueue(DeclareQueue { placement, ..declare(name) }));
+        node.apply(&Change::DeclareQueue(DeclareQueue {
+            placement,
+            ..declare(name)
+        }));
         node.apply(&Change::Bind(bind("near", to_queue(name), "")));
     }
     let home = process(2, 1);
@@ -34,19 +43,39 @@ fn a_local_random_exchange_chooses_among_the_queues_of_that_node() {
     let none = Table::new();
     let chosen = |at: u64| -> BTreeSet<Vec<String>> {
         let draws = 0..16;
-        draws.map(|draw| routed(node.catalog(), "near", at, draw, &none)).collect()
+        draws
+            .map(|draw| routed(node.catalog(), "near", at, draw, &none))
+            .collect()
     };
     let one = |name: &str| vec![name.to_owned()];
     assert_eq!(chosen(1), BTreeSet::from([one("a"), one("b")]));
     assert_eq!(chosen(2), BTreeSet::from([one("c"), one("own")]));
-    assert_eq!(chosen(3), BTreeSet::from([vec![]]), "nothing is led from there");
+    assert_eq!(
+        chosen(3),
+        BTreeSet::from([vec![]]),
+        "nothing is led from there"
+    );
 
-    let quorum = [("x-queue-type".into(), Value::from("quorum"))].into_iter().collect();
-    node.apply(&Change::DeclareQueue(DeclareQueue { arguments: quorum, ..declare("q") }));
+    let quorum = [("x-queue-type".into(), Value::from("quorum"))]
+        .into_iter()
+        .collect();
+    node.apply(&Change::DeclareQueue(DeclareQueue {
+        arguments: quorum,
+        ..declare("q")
+    }));
     for (refused, text) in [
-        (bind("near", to_queue("a"), "k"), "Non empty binding 'k' key not permitted"),
-        (bind("near", to_queue("q"), ""), "Queue type rabbit_quorum_queue not valid for this exchange type"),
-        (bind("near", Destination::Exchange("near".into()), ""), "Destination not found"),
+        (
+            bind("near", to_queue("a"), "k"),
+            "Non empty binding 'k' key not permitted",
+        ),
+        (
+            bind("near", to_queue("q"), ""),
+            "Queue type rabbit_quorum_queue not valid for this exchange type",
+        ),
+        (
+            bind("near", Destination::Exchange("near".into()), ""),
+            "Destination not found",
+        ),
     ] {
         assert_eq!(node.refused(&Change::Bind(refused)).to_string(), text);
     }
@@ -63,14 +92,25 @@ fn a_recent_history_exchange_stores_the_messages_that_it_routes() {
             ..exchange("news", "x-recent-history")
         }
     };
-    for (len, printed) in [(Value::I32(0), "0"), (Value::I64(-3), "-3"), (Value::from("5"), "<<\"5\">>")] {
+    for (len, printed) in [
+        (Value::I32(0), "0"),
+        (Value::I64(-3), "-3"),
+        (Value::from("5"), "<<\"5\">>"),
+    ] {
         let refusal = node.refused(&Change::DeclareExchange(declare_history(Some(len))));
-        let text = format!("Invalid argument {printed}, 'x-recent-history-length' must be a positive integer");
+        let text = format!(
+            "Invalid argument {printed}, 'x-recent-history-length' must be a positive integer"
+        );
         assert_eq!(refusal.to_string(), text);
     }
-    let homeless = DeclareExchange { delays: None, ..declare_history(None) };
+    let homeless = DeclareExchange {
+        delays: None,
+        ..declare_history(None)
+    };
     node.refused(&Change::DeclareExchange(homeless));
-    node.apply(&Change::DeclareExchange(declare_history(Some(Value::I8(5)))));
+    node.apply(&Change::DeclareExchange(declare_history(Some(Value::I8(
+        5,
+    )))));
     node.apply(&Change::DeclareQueue(declare("q")));
     node.apply(&Change::Bind(bind("news", to_queue("q"), "any")));
     let (none, not_stored) = (Table::new(), table(["x-recent-history-no-store=true"]));
@@ -78,11 +118,22 @@ fn a_recent_history_exchange_stores_the_messages_that_it_routes() {
         let catalog = node.catalog();
         assert_eq!(routed(catalog, "news", 1, 0, &none), ["(news)", "q"]);
         assert_eq!(routed(catalog, "news", 1, 0, &not_stored), ["q"]);
-        let group = catalog.exchange("/", "news").and_then(|exchange| exchange.history_group());
-        let history = catalog.queue_by_group(group.expect("it keeps one")).expect("placed");
-        assert_eq!((history.settings.len_max, history.preferred_leader()), (Some(5), 2));
+        let group = catalog
+            .exchange("/", "news")
+            .and_then(|exchange| exchange.history_group());
+        let history = catalog
+            .queue_by_group(group.expect("it keeps one"))
+            .expect("placed");
+        assert_eq!(
+            (history.settings.len_max, history.preferred_leader()),
+            (Some(5), 2)
+        );
         assert!(catalog.queue("/", "news").is_none());
     }
-    node.apply(&Change::DeleteExchange(DeleteExchange { vhost: "/".into(), name: "news".into(), if_unused: false }));
+    node.apply(&Change::DeleteExchange(DeleteExchange {
+        vhost: "/".into(),
+        name: "news".into(),
+        if_unused: false,
+    }));
     assert_eq!(node.catalog().all_queues().count(), 1);
 }

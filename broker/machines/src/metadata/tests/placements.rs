@@ -31,14 +31,19 @@ fn new_queues_are_placed_on_live_nodes_with_the_declaring_node_first() {
     check(&node, &[2, 3, 4], 3, &[2, 3, 4]);
     check(&node, &[2, 3], 3, &[2, 3, 1]);
     let placement = Placement::on(vec![1, 3], 1);
-    node.apply(&Change::DeclareQueue(DeclareQueue { placement, ..declare("q") }));
+    node.apply(&Change::DeclareQueue(DeclareQueue {
+        placement,
+        ..declare("q")
+    }));
     check(&node, &[1, 2, 3, 4], 2, &[2, 4]);
 }
 
 #[test]
 fn a_moved_queue_keeps_its_identity() {
     let mut node = Node::bootstrapped();
-    let Outcome::Queue(queue) = node.outcome(&Change::DeclareQueue(declare("q"))) else { panic!("not declared") };
+    let Outcome::Queue(queue) = node.outcome(&Change::DeclareQueue(declare("q"))) else {
+        panic!("not declared")
+    };
     let group = queue.group;
     let before = node.catalog().routing_version();
     assert_eq!(queue.founders(), [1, 2, 3]);
@@ -46,7 +51,11 @@ fn a_moved_queue_keeps_its_identity() {
     let check = |node: &Node, replicas: &[u64], wanted: &[u64]| {
         let by_name = node.catalog().queue("/", "q").expect("it is there").clone();
         assert_eq!((by_name.replicas(), by_name.wanted()), (replicas, wanted));
-        let by_group = node.catalog().queue_by_group(group).expect("it is there").clone();
+        let by_group = node
+            .catalog()
+            .queue_by_group(group)
+            .expect("it is there")
+            .clone();
         assert_eq!(by_group.placement, by_name.placement);
         by_name
     };
@@ -55,25 +64,50 @@ fn a_moved_queue_keeps_its_identity() {
     assert!(node.catalog().routing_version() > before);
     // Until the group has moved, its replicas are on both the old and the new nodes.
     let moving = check(&node, &[1, 2, 3, 4, 5], &[3, 4, 5]);
-    assert_eq!((moving.founders(), moving.preferred_leader()), (&[1, 2, 3][..], 4));
+    assert_eq!(
+        (moving.founders(), moving.preferred_leader()),
+        (&[1, 2, 3][..], 4)
+    );
     let first = moving.moves().expect("it moves");
 
     // Changing the leader does not start a new move. Changing the replicas does.
     node.apply(&place(&[5, 4, 3], 5));
-    assert_eq!(check(&node, &[1, 2, 3, 4, 5], &[5, 4, 3]).moves(), Some(first));
+    assert_eq!(
+        check(&node, &[1, 2, 3, 4, 5], &[5, 4, 3]).moves(),
+        Some(first)
+    );
     node.apply(&place(&[1, 4], 0));
-    let second = check(&node, &[1, 2, 3, 4, 5], &[1, 4]).moves().expect("it moves");
+    let second = check(&node, &[1, 2, 3, 4, 5], &[1, 4])
+        .moves()
+        .expect("it moves");
     assert_ne!(first, second);
-    assert!(node.apply(&Change::QueueMoved { group, placement_epoch: first }).len() == 1, "only the answer");
+    assert!(
+        node.apply(&Change::QueueMoved {
+            group,
+            placement_epoch: first
+        })
+        .len()
+            == 1,
+        "only the answer"
+    );
     check(&node, &[1, 2, 3, 4, 5], &[1, 4]);
-    node.apply(&Change::QueueMoved { group, placement_epoch: second });
+    node.apply(&Change::QueueMoved {
+        group,
+        placement_epoch: second,
+    });
     assert_eq!(check(&node, &[1, 4], &[1, 4]).moves(), None);
     // A placement that only adds replicas is a move too: they have to catch up.
     node.apply(&place(&[1, 2, 4], 1));
     let grown = check(&node, &[1, 4, 2], &[1, 2, 4]);
-    assert_eq!((grown.moves().is_some(), grown.founders()), (true, &[1, 2, 3][..]));
+    assert_eq!(
+        (grown.moves().is_some(), grown.founders()),
+        (true, &[1, 2, 3][..])
+    );
     for replicas in [&[][..], &[1, 1], &[0]] {
-        assert!(matches!(node.refused(&place(replicas, 0)), Refusal::Malformed(_)));
+        assert!(matches!(
+            node.refused(&place(replicas, 0)),
+            Refusal::Malformed(_)
+        ));
     }
 }
 
@@ -89,7 +123,11 @@ fn a_node_stays_drained_until_it_restarts() {
         version: version::LATEST,
         sessions_from: 0,
     };
-    let drains = |node: &Node| node.catalog().nodes().any(|(id, known)| id == 2 && known.draining);
+    let drains = |node: &Node| {
+        node.catalog()
+            .nodes()
+            .any(|(id, known)| id == 2 && known.draining)
+    };
     let drain = |draining| Change::DrainNode { node: 2, draining };
     assert!(matches!(node.refused(&drain(true)), Refusal::Malformed(_)));
     node.apply(&up(1));
@@ -108,12 +146,23 @@ fn a_node_stays_drained_until_it_restarts() {
 #[test]
 fn a_placement_must_suit_its_queue() {
     let mut node = Node::bootstrapped();
-    let home = Placement::Transient { home: process(1, 1) };
+    let home = Placement::Transient {
+        home: process(1, 1),
+    };
     let nowhere = Placement::on(Vec::new(), 0);
     for placement in [home, nowhere] {
-        let refusal = node.refused(&Change::DeclareQueue(DeclareQueue { placement, ..declare("q") }));
+        let refusal = node.refused(&Change::DeclareQueue(DeclareQueue {
+            placement,
+            ..declare("q")
+        }));
         assert!(matches!(refusal, Refusal::Malformed(_)));
     }
-    let exclusive = DeclareQueue { exclusive_owner: Some(session(1)), ..declare("q") };
-    assert!(matches!(node.refused(&Change::DeclareQueue(exclusive)), Refusal::Malformed(_)));
+    let exclusive = DeclareQueue {
+        exclusive_owner: Some(session(1)),
+        ..declare("q")
+    };
+    assert!(matches!(
+        node.refused(&Change::DeclareQueue(exclusive)),
+        Refusal::Malformed(_)
+    ));
 }

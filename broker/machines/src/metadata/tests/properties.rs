@@ -41,16 +41,31 @@ fn any_arguments() -> impl Strategy<Value = Table> {
 
 fn any_queue() -> impl Strategy<Value = Change> {
     let owner = prop::option::weighted(0.2, any_session());
-    (name(VHOSTS), name(QUEUES), any::<bool>(), any::<bool>(), owner, any_arguments(), any_process()).prop_map(
-        |(vhost, name, durable, auto_delete, exclusive_owner, arguments, home)| {
-            let mut queue =
-                DeclareQueue { vhost: vhost.into(), durable, auto_delete, exclusive_owner, arguments, ..declare(name) };
-            if queue.is_transient() {
-                queue.placement = Placement::Transient { home };
-            }
-            Change::DeclareQueue(queue)
-        },
+    (
+        name(VHOSTS),
+        name(QUEUES),
+        any::<bool>(),
+        any::<bool>(),
+        owner,
+        any_arguments(),
+        any_process(),
     )
+        .prop_map(
+            |(vhost, name, durable, auto_delete, exclusive_owner, arguments, home)| {
+                let mut queue = DeclareQueue {
+                    vhost: vhost.into(),
+                    durable,
+                    auto_delete,
+                    exclusive_owner,
+                    arguments,
+                    ..declare(name)
+                };
+                if queue.is_transient() {
+                    queue.placement = Placement::Transient { home };
+                }
+                Change::DeclareQueue(queue)
+            },
+        )
 }
 
 fn any_exchange() -> impl Strategy<Value = Change> {
@@ -65,15 +80,27 @@ fn any_exchange() -> impl Strategy<Value = Change> {
         "x-random",
         "x-delayed-message",
     ]);
-    (name(VHOSTS), name(EXCHANGES), kind, any::<bool>(), any::<bool>(), any_arguments()).prop_map(
-        |(vhost, name, kind, durable, auto_delete, mut arguments)| {
+    (
+        name(VHOSTS),
+        name(EXCHANGES),
+        kind,
+        any::<bool>(),
+        any::<bool>(),
+        any_arguments(),
+    )
+        .prop_map(|(vhost, name, kind, durable, auto_delete, mut arguments)| {
             let declare = exchange(name, kind);
             if declare.delays.is_some() {
                 arguments.insert("x-delayed-type", Value::LongStr("fanout".into()));
             }
-            Change::DeclareExchange(DeclareExchange { vhost: vhost.into(), durable, auto_delete, arguments, ..declare })
-        },
-    )
+            Change::DeclareExchange(DeclareExchange {
+                vhost: vhost.into(),
+                durable,
+                auto_delete,
+                arguments,
+                ..declare
+            })
+        })
 }
 
 fn any_bind() -> impl Strategy<Value = Bind> {
@@ -81,14 +108,22 @@ fn any_bind() -> impl Strategy<Value = Bind> {
         name(QUEUES).prop_map(to_queue),
         name(EXCHANGES).prop_map(|name| Destination::Exchange(name.into())),
     ];
-    (name(VHOSTS), name(EXCHANGES), destination, name(KEYS), any_arguments(), any_session()).prop_map(
-        |(vhost, source, destination, key, arguments, session)| Bind {
-            vhost: vhost.into(),
-            arguments,
-            session,
-            ..bind(source, destination, key)
-        },
+    (
+        name(VHOSTS),
+        name(EXCHANGES),
+        destination,
+        name(KEYS),
+        any_arguments(),
+        any_session(),
     )
+        .prop_map(
+            |(vhost, source, destination, key, arguments, session)| Bind {
+                vhost: vhost.into(),
+                arguments,
+                session,
+                ..bind(source, destination, key)
+            },
+        )
 }
 
 fn any_policy() -> impl Strategy<Value = SetPolicy> {
@@ -98,8 +133,17 @@ fn any_policy() -> impl Strategy<Value = SetPolicy> {
         r#"{"delivery-limit":2,"max-length":9}"#,
     ];
     let definition = prop::sample::select(definitions.to_vec());
-    let apply_to = prop::sample::select(vec![ApplyTo::All, ApplyTo::QuorumQueues, ApplyTo::Exchanges]);
-    let fields = (name(VHOSTS), name(&["p1", "p2"]), name(&["", "1", "x", "("]), any::<bool>());
+    let apply_to = prop::sample::select(vec![
+        ApplyTo::All,
+        ApplyTo::QuorumQueues,
+        ApplyTo::Exchanges,
+    ]);
+    let fields = (
+        name(VHOSTS),
+        name(&["p1", "p2"]),
+        name(&["", "1", "x", "("]),
+        any::<bool>(),
+    );
     (fields, apply_to, 0..2i64, definition).prop_map(
         |((vhost, name, pattern, operator), apply_to, priority, definition)| SetPolicy {
             vhost: vhost.into(),
@@ -186,22 +230,48 @@ fn any_change() -> impl Strategy<Value = Change> {
 /// Replaces the queue indexes in a generated change with the group ids of existing queues.
 fn resolve(change: &Change, catalog: &Catalog) -> Change {
     let groups: Vec<_> = catalog.all_queues().map(|queue| queue.group).collect();
-    let pick = |number: u64| groups.get(usize::try_from(number).unwrap_or_default()).copied().unwrap_or(number);
+    let pick = |number: u64| {
+        groups
+            .get(usize::try_from(number).unwrap_or_default())
+            .copied()
+            .unwrap_or(number)
+    };
     match change.clone() {
         Change::DeleteQueue { group } => Change::DeleteQueue { group: pick(group) },
         Change::DiscardQueue { group } => Change::DiscardQueue { group: pick(group) },
-        Change::ForceQueueRecovery { group, survivors, .. } => {
+        Change::ForceQueueRecovery {
+            group, survivors, ..
+        } => {
             let group = pick(group);
-            let known_epoch = catalog.queue_by_group(group).map_or(0, |queue| queue.recovery_epoch());
-            Change::ForceQueueRecovery { group, survivors, known_epoch }
+            let known_epoch = catalog
+                .queue_by_group(group)
+                .map_or(0, |queue| queue.recovery_epoch());
+            Change::ForceQueueRecovery {
+                group,
+                survivors,
+                known_epoch,
+            }
         }
         Change::QueueMoved { group, .. } => {
             let group = pick(group);
-            let placement_epoch = catalog.queue_by_group(group).and_then(|queue| queue.moves());
-            Change::QueueMoved { group, placement_epoch: placement_epoch.unwrap_or_default() }
+            let placement_epoch = catalog
+                .queue_by_group(group)
+                .and_then(|queue| queue.moves());
+            Change::QueueMoved {
+                group,
+                placement_epoch: placement_epoch.unwrap_or_default(),
+            }
         }
-        Change::SkipEntry { group, entry } => Change::SkipEntry { group: pick(group), entry },
-        Change::PlaceQueue { group, replicas, leader, .. } => Change::pin_queue(pick(group), replicas, leader),
+        Change::SkipEntry { group, entry } => Change::SkipEntry {
+            group: pick(group),
+            entry,
+        },
+        Change::PlaceQueue {
+            group,
+            replicas,
+            leader,
+            ..
+        } => Change::pin_queue(pick(group), replicas, leader),
         other => other,
     }
 }
@@ -211,19 +281,36 @@ fn check_invariants(node: &Node) {
     let mut queues = 0;
     for (vhost, space) in &catalog.vhosts {
         assert_eq!(&space.vhost.name, vhost);
-        assert!(space.ended.iter().all(|group| catalog.groups[group].is_ended()));
+        assert!(
+            space
+                .ended
+                .iter()
+                .all(|group| catalog.groups[group].is_ended())
+        );
         queues += space.ended.len();
         for (name, queue) in &space.queues {
             queues += 1;
             assert_eq!((&queue.vhost, &queue.name), (vhost, name));
-            assert_eq!(catalog.queue_by_group(queue.group).map(|own| own.group), Some(queue.group));
-            let routed =
-                catalog.route(vhost, "", &RoutingInput::by_key(&[name])).expect("the default exchange is always there");
+            assert_eq!(
+                catalog.queue_by_group(queue.group).map(|own| own.group),
+                Some(queue.group)
+            );
+            let routed = catalog
+                .route(vhost, "", &RoutingInput::by_key(&[name]))
+                .expect("the default exchange is always there");
             assert!(matches!(routed.as_slice(), [own] if own.group == queue.group));
             assert_eq!(queue.is_transient(), !queue.durable);
             assert_eq!(queue.is_transient(), queue.replicas().is_empty());
-            assert!(queue.wanted().iter().all(|node| queue.replicas().contains(node)));
-            assert_eq!(queue.moves().is_some(), queue.wanted().len() < queue.replicas().len());
+            assert!(
+                queue
+                    .wanted()
+                    .iter()
+                    .all(|node| queue.replicas().contains(node))
+            );
+            assert_eq!(
+                queue.moves().is_some(),
+                queue.wanted().len() < queue.replicas().len()
+            );
             if let Some(home) = queue.home() {
                 assert!(catalog.transient.contains(&(home, queue.group)));
             }
@@ -233,64 +320,120 @@ fn check_invariants(node: &Node) {
             check_policies(catalog, queue);
         }
         for exchange in space.exchanges.values() {
-            assert!(exchange.policies.is_same(&space.policies_of_exchange(&exchange.name)));
+            assert!(
+                exchange
+                    .policies
+                    .is_same(&space.policies_of_exchange(&exchange.name))
+            );
         }
         for (key, binding) in &space.bindings {
             assert_eq!(key, &view::BindingKey::of(binding));
-            assert!(space.incoming.contains_key(&(binding.destination.clone(), key.clone())));
-            assert!(space.exchanges.contains_key(&*binding.source), "a binding without a source");
+            assert!(
+                space
+                    .incoming
+                    .contains_key(&(binding.destination.clone(), key.clone()))
+            );
+            assert!(
+                space.exchanges.contains_key(&*binding.source),
+                "a binding without a source"
+            );
             match (&binding.destination, &binding.target) {
                 (Destination::Queue(name), Target::Queue(group)) => {
-                    let queue = space.queues.get(&**name).expect("a binding to a queue that is there");
+                    let queue = space
+                        .queues
+                        .get(&**name)
+                        .expect("a binding to a queue that is there");
                     assert_eq!(queue.group, *group);
                 }
                 (Destination::Exchange(name), Target::Exchange(target)) => {
                     assert_eq!(name, target);
-                    assert!(space.exchanges.contains_key(&**name), "a binding without a destination");
+                    assert!(
+                        space.exchanges.contains_key(&**name),
+                        "a binding without a destination"
+                    );
                 }
                 other => panic!("{other:?}"),
             }
         }
         assert_eq!(space.bindings.len(), space.incoming.len());
         for exchange in space.exchanges.values() {
-            let transient = catalog.transient_exchanges.contains(&(vhost.clone(), exchange.name.clone()));
+            let transient = catalog
+                .transient_exchanges
+                .contains(&(vhost.clone(), exchange.name.clone()));
             assert_eq!(transient, !exchange.durable);
             check_routes(catalog, space, exchange);
         }
-        let all: Vec<_> = space.exchanges.values().flat_map(|exchange| space.outgoing(&exchange.name)).collect();
+        let all: Vec<_> = space
+            .exchanges
+            .values()
+            .flat_map(|exchange| space.outgoing(&exchange.name))
+            .collect();
         assert_eq!(all.len(), space.bindings.len());
     }
-    let delayed = catalog.vhosts.values().flat_map(|space| space.exchanges.values());
-    let delayed: BTreeSet<_> = delayed.filter_map(|exchange| exchange.delay_group()).collect();
-    let hidden = catalog.all_queues().filter(|queue| queue.is_hidden() && !queue.is_ended());
+    let delayed = catalog
+        .vhosts
+        .values()
+        .flat_map(|space| space.exchanges.values());
+    let delayed: BTreeSet<_> = delayed
+        .filter_map(|exchange| exchange.delay_group())
+        .collect();
+    let hidden = catalog
+        .all_queues()
+        .filter(|queue| queue.is_hidden() && !queue.is_ended());
     assert_eq!(delayed, hidden.map(|queue| queue.group).collect());
     assert_eq!(catalog.groups.len(), queues + delayed.len());
     let mut load = BTreeMap::<u64, Load>::new();
     for queue in catalog.all_queues() {
         if let Some(layout) = layouts::Layout::of(queue) {
-            queue.wanted().iter().for_each(|node| load.entry(*node).or_default().replicas += 1);
+            queue
+                .wanted()
+                .iter()
+                .for_each(|node| load.entry(*node).or_default().replicas += 1);
             load.entry(queue.preferred_leader()).or_default().leaders += 1;
             assert!(catalog.layouts[&layout].contains(&queue.group));
         }
     }
     let leaders = load.values().map(|load| load.leaders);
-    assert_eq!(catalog.layouts().map(|(_, count)| count).sum::<usize>(), leaders.sum::<usize>());
+    assert_eq!(
+        catalog.layouts().map(|(_, count)| count).sum::<usize>(),
+        leaders.sum::<usize>()
+    );
     assert!(catalog.load.iter().eq(load.iter()));
-    let homes = catalog.all_queues().filter(|queue| queue.is_transient()).count();
+    let homes = catalog
+        .all_queues()
+        .filter(|queue| queue.is_transient())
+        .count();
     assert_eq!(catalog.transient.len(), homes);
-    let owned = catalog.all_queues().filter(|queue| queue.exclusive_owner.is_some() && !queue.is_ended()).count();
+    let owned = catalog
+        .all_queues()
+        .filter(|queue| queue.exclusive_owner.is_some() && !queue.is_ended())
+        .count();
     assert_eq!(catalog.exclusive.len(), owned);
-    let exchanges: Vec<_> = catalog.vhosts.values().flat_map(|space| space.exchanges.values()).collect();
-    let transient = exchanges.iter().filter(|exchange| !exchange.durable).count();
+    let exchanges: Vec<_> = catalog
+        .vhosts
+        .values()
+        .flat_map(|space| space.exchanges.values())
+        .collect();
+    let transient = exchanges
+        .iter()
+        .filter(|exchange| !exchange.durable)
+        .count();
     assert_eq!(catalog.transient_exchanges.len(), transient);
     let ids: BTreeSet<_> = exchanges.iter().map(|exchange| exchange.id).collect();
-    assert_eq!(ids, node.matchers.keys().copied().collect(), "an actor for each exchange and no other");
+    assert_eq!(
+        ids,
+        node.matchers.keys().copied().collect(),
+        "an actor for each exchange and no other"
+    );
     for (user, vhost, _) in catalog.permissions() {
         assert!(catalog.user(user).is_some() && catalog.vhost(vhost).is_some());
     }
     for (user, vhost, topics) in catalog.all_topic_permissions() {
         assert!(catalog.user(user).is_some() && catalog.vhost(vhost).is_some());
-        assert!(topics.iter().next().is_some(), "topic permissions of nothing");
+        assert!(
+            topics.iter().next().is_some(),
+            "topic permissions of nothing"
+        );
     }
     for (vhost, component, ..) in catalog.parameters() {
         assert!((vhost.is_empty() && component.is_empty()) || catalog.vhost(vhost).is_some());
@@ -299,7 +442,10 @@ fn check_invariants(node: &Node) {
         if let Some(home) = queue.home()
             && let Some(known) = catalog.nodes.get(&home.node)
         {
-            assert!(home.incarnation >= known.process.incarnation, "a transient queue of a run that ended");
+            assert!(
+                home.incarnation >= known.process.incarnation,
+                "a transient queue of a run that ended"
+            );
             assert!(home.incarnation > known.process.incarnation || known.live);
         }
     }
@@ -309,10 +455,21 @@ fn check_invariants(node: &Node) {
 fn check_policies(catalog: &Catalog, queue: &Queue) {
     let policies = catalog.policies_of_queue(&queue.vhost, queue.kind, &queue.name);
     assert!(policies.is_same(&queue.policies));
-    assert_eq!(queue.settings, policies.settings(queue.kind, &queue.arguments.unpack(), catalog.version()));
+    assert_eq!(
+        queue.settings,
+        policies.settings(queue.kind, &queue.arguments.unpack(), catalog.version())
+    );
     let is_declared = queue.settings == Arguments::read(queue.kind, &queue.arguments.unpack());
-    assert!(is_declared || queue.configured > 0, "settings that nobody was told of");
-    assert_eq!(catalog.queue_by_group(queue.group).map(|known| known.configured), Some(queue.configured));
+    assert!(
+        is_declared || queue.configured > 0,
+        "settings that nobody was told of"
+    );
+    assert_eq!(
+        catalog
+            .queue_by_group(queue.group)
+            .map(|known| known.configured),
+        Some(queue.configured)
+    );
 }
 
 /// The incrementally updated routes equal those built from the current bindings.
@@ -329,7 +486,10 @@ fn check_routes(catalog: &Catalog, space: &view::VhostContents, exchange: &Excha
     let headers = table(["a=1"]);
     for key in ["", "a", "a.b", "a.b.c"] {
         let keys = [key];
-        let arrival = RoutingInput { headers: Some(&headers), ..RoutingInput::by_key(&keys) };
+        let arrival = RoutingInput {
+            headers: Some(&headers),
+            ..RoutingInput::by_key(&keys)
+        };
         let targets = |matcher: &Matcher| {
             let mut out = Vec::new();
             matcher.matches(&arrival, &mut out);
@@ -337,7 +497,9 @@ fn check_routes(catalog: &Catalog, space: &view::VhostContents, exchange: &Excha
         };
         let found = targets(&exchange.routes());
         assert_eq!(found, targets(&matcher), "{exchange:?} {key}");
-        let queues = catalog.route(&exchange.vhost, &exchange.name, &arrival).expect("it is there");
+        let queues = catalog
+            .route(&exchange.vhost, &exchange.name, &arrival)
+            .expect("it is there");
         let groups: BTreeSet<_> = queues.iter().map(|queue| queue.group).collect();
         assert_eq!(groups.len(), queues.len(), "a queue is named once");
         if !exchange.name.is_empty() {

@@ -23,8 +23,15 @@ impl Cluster {
     /// Node `n` is in the zone that the `n`th letter names, or in none for a dot.
     fn founded(zones: &str, rules: Rules) -> Self {
         let (node, reconciler) = (Node::bootstrapped(), Reconciler::new(rules));
-        let mut cluster = Self { node, reconciler, now_ms: 0, full_disks: Vec::new() };
-        (1..).zip(zones.chars()).for_each(|(id, zone)| cluster.start(id, zone));
+        let mut cluster = Self {
+            node,
+            reconciler,
+            now_ms: 0,
+            full_disks: Vec::new(),
+        };
+        (1..)
+            .zip(zones.chars())
+            .for_each(|(id, zone)| cluster.start(id, zone));
         cluster
     }
 
@@ -42,9 +49,21 @@ impl Cluster {
 
     fn join(&mut self, zones: &str) {
         for zone in zones.chars() {
-            let node = self.node.catalog().nodes().map(|(id, _)| id).max().expect("a founder") + 1;
+            let node = self
+                .node
+                .catalog()
+                .nodes()
+                .map(|(id, _)| id)
+                .max()
+                .expect("a founder")
+                + 1;
             let (name, address) = (format!("n{node}"), format!("n{node}:1"));
-            self.node.apply(&Change::JoinNode { node, name, address, data_dir_id: 1 });
+            self.node.apply(&Change::JoinNode {
+                node,
+                name,
+                address,
+                data_dir_id: 1,
+            });
             self.start(node, zone);
         }
     }
@@ -56,10 +75,23 @@ impl Cluster {
 
     /// Declares a queue as a client of node 1 does.
     fn declare(&mut self, name: &str, arguments: Table) -> u64 {
-        let mut queue = DeclareQueue { arguments, ..declare(name) };
+        let mut queue = DeclareQueue {
+            arguments,
+            ..declare(name)
+        };
         let locator = arguments::LeaderLocator::ClientLocal;
-        queue.placement = place_replicas(self.node.catalog(), 1, &[], &[], RULES.group_size, locator, &queue);
-        let Outcome::Queue(queue) = self.node.outcome(&Change::DeclareQueue(queue)) else { panic!("not declared") };
+        queue.placement = place_replicas(
+            self.node.catalog(),
+            1,
+            &[],
+            &[],
+            RULES.group_size,
+            locator,
+            &queue,
+        );
+        let Outcome::Queue(queue) = self.node.outcome(&Change::DeclareQueue(queue)) else {
+            panic!("not declared")
+        };
         queue.group
     }
 
@@ -71,30 +103,57 @@ impl Cluster {
 
     fn declare_on(&mut self, name: &str, replicas: &[u64]) {
         let placement = Placement::on(replicas.to_vec(), replicas[0]);
-        self.node.apply(&Change::DeclareQueue(DeclareQueue { placement, ..declare(name) }));
+        self.node.apply(&Change::DeclareQueue(DeclareQueue {
+            placement,
+            ..declare(name)
+        }));
     }
 
     /// What the reconciler wants after `ms` more milliseconds.
     fn plan_after(&mut self, ms: u64) -> Vec<(Change, Option<Reason>)> {
         let has_disk_alarm = |node| self.full_disks.contains(&node);
-        let facts = |now_ms, leads| Facts { now_ms, leads, hears: &|_| true, has_disk_alarm: &has_disk_alarm };
-        assert!(self.reconciler.tick(self.node.catalog(), &facts(self.now_ms, false)).is_empty());
+        let facts = |now_ms, leads| Facts {
+            now_ms,
+            leads,
+            hears: &|_| true,
+            has_disk_alarm: &has_disk_alarm,
+        };
+        assert!(
+            self.reconciler
+                .tick(self.node.catalog(), &facts(self.now_ms, false))
+                .is_empty()
+        );
         self.now_ms += ms;
-        self.reconciler.tick(self.node.catalog(), &facts(self.now_ms, true))
+        self.reconciler
+            .tick(self.node.catalog(), &facts(self.now_ms, true))
     }
 
     /// Applies what the reconciler wants after `ms`. Returns the reasons of the moves.
     fn act_after(&mut self, ms: u64) -> Vec<Reason> {
         let planned = self.plan_after(ms);
-        planned.iter().for_each(|(change, _)| drop(self.node.apply(change)));
-        planned.into_iter().filter_map(|(_, reason)| reason).collect()
+        planned
+            .iter()
+            .for_each(|(change, _)| drop(self.node.apply(change)));
+        planned
+            .into_iter()
+            .filter_map(|(_, reason)| reason)
+            .collect()
     }
 
     fn finish_moves(&mut self) {
         loop {
-            let moving = self.node.catalog().layouts().find_map(|(queue, _)| Some((queue.group, queue.moves()?)));
-            let Some((group, placement_epoch)) = moving else { return };
-            self.node.apply(&Change::QueueMoved { group, placement_epoch });
+            let moving = self
+                .node
+                .catalog()
+                .layouts()
+                .find_map(|(queue, _)| Some((queue.group, queue.moves()?)));
+            let Some((group, placement_epoch)) = moving else {
+                return;
+            };
+            self.node.apply(&Change::QueueMoved {
+                group,
+                placement_epoch,
+            });
         }
     }
 
@@ -118,15 +177,26 @@ impl Cluster {
     }
 
     fn loads(&self) -> Vec<Load> {
-        self.node.catalog().nodes().map(|(id, _)| self.node.catalog().load(id)).collect()
+        self.node
+            .catalog()
+            .nodes()
+            .map(|(id, _)| self.node.catalog().load(id))
+            .collect()
     }
 
     #[track_caller]
     fn assert_spread(&self, size: usize) {
         let catalog = self.node.catalog();
         for queue in catalog.all_queues() {
-            let in_zones = queue.wanted().iter().map(|node| catalog.count_in_zone_of(*node, queue.wanted()));
-            assert_eq!((queue.wanted().len(), in_zones.max()), (size, Some(size.div_ceil(3))), "{queue:?}");
+            let in_zones = queue
+                .wanted()
+                .iter()
+                .map(|node| catalog.count_in_zone_of(*node, queue.wanted()));
+            assert_eq!(
+                (queue.wanted().len(), in_zones.max()),
+                (size, Some(size.div_ceil(3))),
+                "{queue:?}"
+            );
         }
     }
 }
@@ -135,12 +205,18 @@ impl Cluster {
 fn queues_grow_a_few_at_a_time_once_the_new_nodes_have_been_up_for_a_while() {
     let mut cluster = Cluster::founded(".", RULES);
     cluster.declare_many(10);
-    cluster.node.apply(&Change::DeclareExchange(DeclareExchange {
-        arguments: table(["x-delayed-type=direct"]),
-        delays: Some(Placement::on(vec![1], 1)),
-        ..exchange("later", "x-delayed-message")
-    }));
-    assert_eq!(cluster.node.catalog().all_queues().count(), 11, "one is hidden");
+    cluster
+        .node
+        .apply(&Change::DeclareExchange(DeclareExchange {
+            arguments: table(["x-delayed-type=direct"]),
+            delays: Some(Placement::on(vec![1], 1)),
+            ..exchange("later", "x-delayed-message")
+        }));
+    assert_eq!(
+        cluster.node.catalog().all_queues().count(),
+        11,
+        "one is hidden"
+    );
     cluster.join("..");
     assert_eq!(cluster.act_after(RULES.delay_ms - 1), []);
     assert_eq!(cluster.act_after(1_000), [Reason::Repair { up: 1 }; 4]);
@@ -148,28 +224,63 @@ fn queues_grow_a_few_at_a_time_once_the_new_nodes_have_been_up_for_a_while() {
     cluster.finish_moves();
     cluster.settle();
     cluster.assert_spread(3);
-    assert!(cluster.loads().iter().all(|load| (3..=4).contains(&load.leaders)), "{:?}", cluster.loads());
-    assert!(cluster.node.catalog().nodes().all(|(_, node)| !node.awaits_share));
+    assert!(
+        cluster
+            .loads()
+            .iter()
+            .all(|load| (3..=4).contains(&load.leaders)),
+        "{:?}",
+        cluster.loads()
+    );
+    assert!(
+        cluster
+            .node
+            .catalog()
+            .nodes()
+            .all(|(_, node)| !node.awaits_share)
+    );
 }
 
 #[test]
 fn the_queue_with_the_fewest_replicas_comes_first() {
-    let mut cluster = Cluster::founded("...", Rules { moves_max: 1, ..RULES });
+    let mut cluster = Cluster::founded(
+        "...",
+        Rules {
+            moves_max: 1,
+            ..RULES
+        },
+    );
     cluster.declare_on("two", &[1, 2]);
     cluster.declare_on("one", &[3]);
-    assert_eq!(cluster.act_after(RULES.delay_ms), [Reason::Repair { up: 1 }]);
-    assert_eq!((cluster.wanted("one").len(), cluster.wanted("two").len()), (3, 2));
+    assert_eq!(
+        cluster.act_after(RULES.delay_ms),
+        [Reason::Repair { up: 1 }]
+    );
+    assert_eq!(
+        (cluster.wanted("one").len(), cluster.wanted("two").len()),
+        (3, 2)
+    );
 }
 
 #[test]
 fn nothing_moves_while_the_reconciler_is_paused_or_off() {
-    let mut off = Cluster::founded("...", Rules { is_enabled: false, ..RULES });
+    let mut off = Cluster::founded(
+        "...",
+        Rules {
+            is_enabled: false,
+            ..RULES
+        },
+    );
     off.declare_on("q", &[1]);
     assert_eq!(off.settle(), 0);
     let mut cluster = Cluster::founded("...", RULES);
     cluster.declare_on("q", &[1]);
     for (is_paused, moves) in [(true, 0), (false, 1)] {
-        let pause = Parameter { name: PAUSE_PARAMETER.into(), value: is_paused.to_string(), ..Parameter::default() };
+        let pause = Parameter {
+            name: PAUSE_PARAMETER.into(),
+            value: is_paused.to_string(),
+            ..Parameter::default()
+        };
         cluster.node.apply(&Change::SetParameter(pause));
         assert_eq!(cluster.settle(), moves);
     }
@@ -187,25 +298,54 @@ fn a_chosen_size_is_kept_unless_a_target_is_larger() {
     cluster.node.apply(&Change::pin_queue(group, vec![1, 2], 1));
     cluster.finish_moves();
     cluster.settle();
-    assert_eq!(["small", "large", "target"].map(|name| cluster.wanted(name).len()), [1, 5, 4]);
+    assert_eq!(
+        ["small", "large", "target"].map(|name| cluster.wanted(name).len()),
+        [1, 5, 4]
+    );
     assert_eq!(cluster.wanted("pinned"), [1, 2]);
-    cluster.reconciler = Reconciler::new(Rules { group_size_min: 3, ..RULES });
+    cluster.reconciler = Reconciler::new(Rules {
+        group_size_min: 3,
+        ..RULES
+    });
     cluster.settle();
-    assert_eq!(["small", "large", "pinned"].map(|name| cluster.wanted(name).len()), [3, 5, 3]);
+    assert_eq!(
+        ["small", "large", "pinned"].map(|name| cluster.wanted(name).len()),
+        [3, 5, 3]
+    );
 }
 
 #[test]
 fn a_node_that_is_excluded_draining_or_full_gets_no_replica() {
     let mut cluster = Cluster::founded("....", RULES);
     cluster.declare_on("q", &[1]);
-    let group = cluster.node.catalog().queue("/", "q").expect("declared").group;
-    let wish = Wish { excluded: vec![2], ..Wish::default() };
-    cluster.node.apply(&Change::PlaceQueue { group, replicas: vec![1], leader: 1, wish, expected: None });
-    cluster.node.apply(&Change::DrainNode { node: 3, draining: true });
+    let group = cluster
+        .node
+        .catalog()
+        .queue("/", "q")
+        .expect("declared")
+        .group;
+    let wish = Wish {
+        excluded: vec![2],
+        ..Wish::default()
+    };
+    cluster.node.apply(&Change::PlaceQueue {
+        group,
+        replicas: vec![1],
+        leader: 1,
+        wish,
+        expected: None,
+    });
+    cluster.node.apply(&Change::DrainNode {
+        node: 3,
+        draining: true,
+    });
     cluster.full_disks.push(4);
     assert_eq!(cluster.settle(), 0);
     cluster.full_disks.clear();
-    cluster.node.apply(&Change::DrainNode { node: 3, draining: false });
+    cluster.node.apply(&Change::DrainNode {
+        node: 3,
+        draining: false,
+    });
     cluster.settle();
     assert_eq!(cluster.wanted("q"), [1, 3, 4]);
 }
@@ -223,33 +363,58 @@ fn a_node_that_is_down_is_replaced_late_and_only_by_a_spare_node() {
     cluster.join(".");
     assert_eq!(cluster.act_after(RULES.replace_after_ms - 1), []);
     assert_eq!(cluster.settle(), 1);
-    assert_eq!((cluster.wanted("q"), cluster.wanted("alone")), (vec![1, 2, 4], vec![3]), "only a majority can move");
+    assert_eq!(
+        (cluster.wanted("q"), cluster.wanted("alone")),
+        (vec![1, 2, 4], vec![3]),
+        "only a majority can move"
+    );
 }
 
 #[test]
 fn a_node_that_returns_while_its_replicas_are_being_replaced_gets_its_share_back() {
-    let mut cluster = Cluster::founded("....", Rules { moves_max: 12, ..RULES });
+    let mut cluster = Cluster::founded(
+        "....",
+        Rules {
+            moves_max: 12,
+            ..RULES
+        },
+    );
     cluster.declare_many(12);
     cluster.kill(3);
     let planned = cluster.plan_after(RULES.replace_after_ms);
     cluster.start(3, '.');
-    planned.iter().for_each(|(change, _)| drop(cluster.node.apply(change)));
+    planned
+        .iter()
+        .for_each(|(change, _)| drop(cluster.node.apply(change)));
     cluster.finish_moves();
     assert_eq!(cluster.loads()[2].replicas, 0);
     cluster.settle();
-    assert!(cluster.loads().iter().all(|load| load.replicas == 9), "{:?}", cluster.loads());
+    assert!(
+        cluster.loads().iter().all(|load| load.replicas == 9),
+        "{:?}",
+        cluster.loads()
+    );
 }
 
 #[test]
 fn a_move_to_a_node_that_has_died_holds_up_no_other_and_is_planned_anew() {
-    let mut cluster = Cluster::founded("...", Rules { moves_max: 1, ..RULES });
+    let mut cluster = Cluster::founded(
+        "...",
+        Rules {
+            moves_max: 1,
+            ..RULES
+        },
+    );
     cluster.declare_on("first", &[1, 2]);
     assert_eq!(cluster.act_after(RULES.delay_ms).len(), 1);
     cluster.kill(3);
     cluster.start(4, '.');
     cluster.declare_on("second", &[1, 2]);
     assert_eq!(cluster.act_after(RULES.delay_ms).len(), 1);
-    assert_eq!((cluster.wanted("first"), cluster.wanted("second")), (vec![1, 2, 3], vec![1, 2, 4]));
+    assert_eq!(
+        (cluster.wanted("first"), cluster.wanted("second")),
+        (vec![1, 2, 3], vec![1, 2, 4])
+    );
     cluster.act_after(RULES.replace_after_ms);
     assert_eq!(cluster.wanted("first"), [1, 2, 4]);
 }
@@ -259,7 +424,12 @@ fn an_operators_change_wins_over_a_move_that_was_planned_before_it() {
     let mut cluster = Cluster::founded("...", RULES);
     cluster.declare_on("q", &[1]);
     let planned = cluster.plan_after(RULES.delay_ms);
-    let group = cluster.node.catalog().queue("/", "q").expect("declared").group;
+    let group = cluster
+        .node
+        .catalog()
+        .queue("/", "q")
+        .expect("declared")
+        .group;
     cluster.node.apply(&Change::pin_queue(group, vec![2], 2));
     cluster.node.apply(&planned[0].0);
     cluster.finish_moves();
@@ -279,7 +449,10 @@ fn no_zone_of_three_gets_or_keeps_a_majority() {
     grown.settle();
     grown.assert_spread(3);
     grown.join("bc");
-    grown.reconciler = Reconciler::new(Rules { group_size: 5, ..RULES });
+    grown.reconciler = Reconciler::new(Rules {
+        group_size: 5,
+        ..RULES
+    });
     grown.settle();
     grown.assert_spread(5);
 }
@@ -288,7 +461,10 @@ fn no_zone_of_three_gets_or_keeps_a_majority() {
 fn the_failure_of_a_zone_gives_no_other_zone_a_majority() {
     let mut cluster = Cluster::founded("abcabc", RULES);
     cluster.declare_many(12);
-    let even = cluster.declare("even", table(["x-queue-type=quorum", "x-quorum-initial-group-size=4"]));
+    let even = cluster.declare(
+        "even",
+        table(["x-queue-type=quorum", "x-quorum-initial-group-size=4"]),
+    );
     cluster.kill(3);
     cluster.kill(6);
     cluster.declare("meanwhile", Table::new());
@@ -300,14 +476,21 @@ fn the_failure_of_a_zone_gives_no_other_zone_a_majority() {
     assert_eq!(cluster.node.catalog().load(3), Load::default());
     cluster.start(3, 'c');
     cluster.settle();
-    assert_eq!(cluster.node.catalog().load(3).replicas, 6, "it gets its share again");
+    assert_eq!(
+        cluster.node.catalog().load(3).replicas,
+        6,
+        "it gets its share again"
+    );
 }
 
 #[test]
 fn a_single_replica_stays_on_its_node() {
     let mut cluster = Cluster::founded("...", RULES);
     for number in 0..8 {
-        cluster.declare(&format!("q{number}"), table(["x-queue-type=quorum", "x-quorum-initial-group-size=1"]));
+        cluster.declare(
+            &format!("q{number}"),
+            table(["x-queue-type=quorum", "x-quorum-initial-group-size=1"]),
+        );
     }
     cluster.join(".");
     assert_eq!(cluster.settle(), 0);
@@ -323,13 +506,24 @@ fn new_nodes_get_their_share_of_many_queues_with_few_moves() {
     cluster.assert_spread(3);
     let loads = cluster.loads();
     assert!(
-        loads.iter().all(|load| load.replicas.abs_diff(QUEUES / 2) <= 1 && load.leaders <= QUEUES / 5),
+        loads
+            .iter()
+            .all(|load| load.replicas.abs_diff(QUEUES / 2) <= 1 && load.leaders <= QUEUES / 5),
         "{loads:?}"
     );
-    assert!(loads[3..].iter().all(|new| new.leaders >= QUEUES / 6), "{loads:?}");
+    assert!(
+        loads[3..].iter().all(|new| new.leaders >= QUEUES / 6),
+        "{loads:?}"
+    );
     assert!(moves <= QUEUES * 5 / 2, "{moves} moves");
     assert_eq!(cluster.settle(), 0);
     let restored = cluster.node.restored();
-    let count = |node: &Node| Vec::from_iter(node.catalog().layouts().map(|(queue, count)| (queue.group, count)));
+    let count = |node: &Node| {
+        Vec::from_iter(
+            node.catalog()
+                .layouts()
+                .map(|(queue, count)| (queue.group, count)),
+        )
+    };
     assert_eq!(count(&restored), count(&cluster.node));
 }

@@ -3,15 +3,20 @@
 use super::*;
 
 fn request(id: u64) -> Request {
-    Request { node: 2, incarnation: 1, id }
+    Request {
+        node: 2,
+        incarnation: 1,
+        id,
+    }
 }
 
 /// Applies the change as request `id`. Returns the reply; `None` if the outcome is unknown.
 fn reply(node: &mut Node, id: u64, change: &Change) -> Option<Result<(), (Reason, String)>> {
     match node.apply_payload(&change.encode(request(id))).pop() {
-        Some(Effect::Answer { outcome: Outcome::Refused(refusal), .. }) => {
-            Some(Err((refusal.reason(), refusal.to_string())))
-        }
+        Some(Effect::Answer {
+            outcome: Outcome::Refused(refusal),
+            ..
+        }) => Some(Err((refusal.reason(), refusal.to_string()))),
         Some(Effect::Answer { .. }) => Some(Ok(())),
         Some(Effect::OutcomeUnknown(_)) => None,
         other => panic!("the last effect is {other:?}"),
@@ -19,7 +24,11 @@ fn reply(node: &mut Node, id: u64, change: &Change) -> Option<Result<(), (Reason
 }
 
 fn add_user() -> Change {
-    Change::AddUser(AddUser { name: "u".into(), password: None, tags: Vec::new() })
+    Change::AddUser(AddUser {
+        name: "u".into(),
+        password: None,
+        tags: Vec::new(),
+    })
 }
 
 fn delete_user() -> Change {
@@ -36,7 +45,11 @@ fn a_retry_gets_the_first_reply_although_the_state_has_changed() {
         (4, Change::Bind(bind("amq.direct", to_queue("q"), "k"))),
         (5, Change::DeclareQueue(declare("q"))),
     ];
-    let replies = |node: &mut Node| changes.each_ref().map(|(id, change)| reply(node, *id, change));
+    let replies = |node: &mut Node| {
+        changes
+            .each_ref()
+            .map(|(id, change)| reply(node, *id, change))
+    };
     let first = replies(&mut node);
     let succeeded = first.each_ref().map(|reply| *reply == Some(Ok(())));
     assert_eq!(succeeded, [false, true, false, false, true]);
@@ -51,10 +64,17 @@ fn a_retry_gets_the_first_reply_although_the_state_has_changed() {
 fn a_request_that_was_refused_before_an_upgrade_is_not_performed_after_it() {
     let mut node = Node::bootstrapped_with(version::FIRST);
     node.index += 1;
-    let before = Meta { index: node.index, version: version::FIRST, ..Meta::default() };
+    let before = Meta {
+        index: node.index,
+        version: version::FIRST,
+        ..Meta::default()
+    };
     let change = Change::All(vec![Change::DeclareQueue(declare("q"))]);
-    node.machine.apply(&before, &change.encode(request(1)), &mut Vec::new());
-    node.apply(&Change::RaiseVersion { version: version::STREAM_PROTOCOL });
+    node.machine
+        .apply(&before, &change.encode(request(1)), &mut Vec::new());
+    node.apply(&Change::RaiseVersion {
+        version: version::STREAM_PROTOCOL,
+    });
     assert!(matches!(reply(&mut node, 1, &change), Some(Err(_))));
     assert!(node.catalog().queue("/", "q").is_none());
 }

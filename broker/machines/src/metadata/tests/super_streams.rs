@@ -4,28 +4,71 @@ use super::*;
 fn a_super_stream_is_made_and_deleted_as_a_whole_or_not_at_all() {
     let (mut node, vhost) = (Node::bootstrapped(), "/".into());
     let declaration = |node: &Node, name: &str, partitions: &[&str]| {
-        let partitions = partitions.iter().map(|name| ((*name).to_owned(), "key".to_owned())).collect();
-        let new = SuperStream { name: name.into(), partitions, arguments: table(["x-queue-type=stream"]) };
-        new.declaration(node.catalog(), &vhost, (1, &[1], 1), &[], 0).expect("the names are free")
+        let partitions = partitions
+            .iter()
+            .map(|name| ((*name).to_owned(), "key".to_owned()))
+            .collect();
+        let new = SuperStream {
+            name: name.into(),
+            partitions,
+            arguments: table(["x-queue-type=stream"]),
+        };
+        new.declaration(node.catalog(), &vhost, (1, &[1], 1), &[], 0)
+            .expect("the names are free")
     };
-    let (orders, Change::All(mut late)) =
-        (declaration(&node, "orders", &["b", "a"]), declaration(&node, "late", &["c", "d"]))
-    else {
+    let (orders, Change::All(mut late)) = (
+        declaration(&node, "orders", &["b", "a"]),
+        declaration(&node, "late", &["c", "d"]),
+    ) else {
         unreachable!("it is several changes")
     };
     node.apply(&orders);
-    let partitions = node.catalog().partitions(&vhost, "orders").expect("it exists");
-    assert_eq!(Vec::from_iter(partitions.iter().map(|(queue, _)| queue.name.as_str())), ["b", "a"]);
+    let partitions = node
+        .catalog()
+        .partitions(&vhost, "orders")
+        .expect("it exists");
+    assert_eq!(
+        Vec::from_iter(partitions.iter().map(|(queue, _)| queue.name.as_str())),
+        ["b", "a"]
+    );
 
     // The last binding has lost its stream.
     late.remove(3);
     let effects = node.apply(&Change::All(late));
-    assert!(matches!(effects[..], [Effect::Answer { outcome: Outcome::Refused(_), .. }]), "{effects:?}");
-    assert_eq!((node.catalog().stream_count(), node.catalog().exchange(&vhost, "late").is_none()), (2, true));
+    assert!(
+        matches!(
+            effects[..],
+            [Effect::Answer {
+                outcome: Outcome::Refused(_),
+                ..
+            }]
+        ),
+        "{effects:?}"
+    );
+    assert_eq!(
+        (
+            node.catalog().stream_count(),
+            node.catalog().exchange(&vhost, "late").is_none()
+        ),
+        (2, true)
+    );
 
     let mut restored = MetadataMachine::new();
-    restored.restore(&node.machine.snapshot()).expect("a valid snapshot");
+    restored
+        .restore(&node.machine.snapshot())
+        .expect("a valid snapshot");
     assert_eq!(restored.catalog().stream_count(), 2);
-    node.apply(&node.catalog().super_stream_deletion(&vhost, "orders").expect("it exists"));
-    assert_eq!((node.catalog().stream_count(), node.catalog().exchange(&vhost, "orders").is_none()), (0, true));
+    node.apply(
+        &node
+            .catalog()
+            .super_stream_deletion(&vhost, "orders")
+            .expect("it exists"),
+    );
+    assert_eq!(
+        (
+            node.catalog().stream_count(),
+            node.catalog().exchange(&vhost, "orders").is_none()
+        ),
+        (0, true)
+    );
 }

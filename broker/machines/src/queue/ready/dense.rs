@@ -1,11 +1,11 @@
-//! A queue of consecutively numbered messages, stored in chunks: growing it copies no messages, and memory is freed as
-//! it drains. A clone shares the chunks until they change.
+//! A queue of consecutively numbered messages, stored in chunks: growing it copies no messages, and
+//! memory is freed as it drains. A clone shares the chunks until they change.
 //!
-//! The chunks between the two ends are packed into runs (`runs.rs`). A chunk begins at a multiple of [`CHUNK_LEN`] on every
-//! replica, so a snapshot copies those as they are.
+//! The chunks between the two ends are packed into runs (`runs.rs`). A chunk begins at a multiple
+//! of [`CHUNK_LEN`] on every replica, so a snapshot copies those as they are.
 //!
-//! A message that is removed from the middle leaves a tombstone, so that the positions of the others stay the same.
-//! Tombstones at the head are removed.
+//! A message that is removed from the middle leaves a tombstone, so that the positions of the
+//! others stay the same. Tombstones at the head are removed.
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
@@ -17,7 +17,8 @@ use crate::base::LogRef;
 
 /// The length of a full chunk.
 const CHUNK_LEN: usize = 512;
-/// So many chunks at the head are not packed. They cover the largest lease, whose messages are looked up one by one.
+/// So many chunks at the head are not packed. They cover the largest lease, whose messages are
+/// looked up one by one.
 const PLAIN_CHUNKS: usize = 18;
 /// The queue may hold one tombstone for each message, and this many more.
 const TOMBSTONES_MAX: usize = 1_024;
@@ -45,7 +46,9 @@ impl Chunk {
     #[inline]
     fn positions_mut(&mut self) -> &mut Vec<LogRef> {
         self.unpack();
-        let Self::Plain(positions) = self else { unreachable!("it was just unpacked") };
+        let Self::Plain(positions) = self else {
+            unreachable!("it was just unpacked")
+        };
         Arc::make_mut(positions)
     }
 }
@@ -53,7 +56,8 @@ impl Chunk {
 /// A queue of consecutively numbered messages, stored in chunks.
 #[derive(Clone, Debug)]
 pub(in crate::queue) struct DenseQueue {
-    /// All chunks but the first and the last are full. Only a sole one can be empty. The first is not packed.
+    /// All chunks but the first and the last are full. Only a sole one can be empty. The first is
+    /// not packed.
     chunks: VecDeque<Chunk>,
     /// How many positions at the start of the first chunk were removed already.
     head: usize,
@@ -65,7 +69,12 @@ pub(in crate::queue) struct DenseQueue {
 
 impl DenseQueue {
     pub(super) const fn new() -> Self {
-        Self { chunks: VecDeque::new(), head: 0, len: 0, span: 0 }
+        Self {
+            chunks: VecDeque::new(),
+            head: 0,
+            len: 0,
+            span: 0,
+        }
     }
 
     pub(super) const fn len(&self) -> usize {
@@ -76,7 +85,8 @@ impl DenseQueue {
         self.span
     }
 
-    /// Whether there are so many tombstones that the first messages should move to sparse storage, which needs none.
+    /// Whether there are so many tombstones that the first messages should move to sparse storage,
+    /// which needs none.
     pub(super) const fn is_mostly_tombstones(&self) -> bool {
         self.span > 2 * self.len + TOMBSTONES_MAX
     }
@@ -85,7 +95,9 @@ impl DenseQueue {
     #[inline]
     pub(super) fn push(&mut self, seq: u64, log_ref: LogRef) {
         match self.chunks.back_mut() {
-            Some(last) if self.span == 0 || !seq.is_multiple_of(CHUNK_LEN as u64) => last.positions_mut().push(log_ref),
+            Some(last) if self.span == 0 || !seq.is_multiple_of(CHUNK_LEN as u64) => {
+                last.positions_mut().push(log_ref)
+            }
             _ => self.push_chunk(log_ref),
         }
         self.len += 1;
@@ -93,7 +105,8 @@ impl DenseQueue {
     }
 
     fn push_chunk(&mut self, first: LogRef) {
-        if let Some(last @ Chunk::Plain(_)) = self.chunks.iter_mut().skip(PLAIN_CHUNKS).next_back() {
+        if let Some(last @ Chunk::Plain(_)) = self.chunks.iter_mut().skip(PLAIN_CHUNKS).next_back()
+        {
             *last = Chunk::Packed(runs::pack(&last.positions()).into());
         }
         // The first chunk grows as needed, so that a short queue does not allocate a full chunk.
@@ -132,7 +145,10 @@ impl DenseQueue {
                 self.chunks[0].positions_mut().clear();
             } else {
                 self.chunks.pop_front();
-                self.chunks.get_mut(PLAIN_CHUNKS - 1).into_iter().for_each(Chunk::unpack);
+                self.chunks
+                    .get_mut(PLAIN_CHUNKS - 1)
+                    .into_iter()
+                    .for_each(Chunk::unpack);
             }
         }
     }
@@ -145,7 +161,8 @@ impl DenseQueue {
         }
     }
 
-    /// Removes and returns the message at a position, and leaves a tombstone. Positions count from the first message.
+    /// Removes and returns the message at a position, and leaves a tombstone. Positions count from
+    /// the first message.
     pub(super) fn remove(&mut self, position: usize) -> Option<LogRef> {
         let (chunk, slot) = self.slot(position)?;
         let log_ref = std::mem::replace(&mut self.chunks[chunk].positions_mut()[slot], TOMBSTONE);
@@ -160,7 +177,12 @@ impl DenseQueue {
     #[inline]
     fn slot(&self, position: usize) -> Option<(usize, usize)> {
         let slot = (position < self.span).then(|| self.head + position)?;
-        Some(slot.checked_sub(self.first().len()).map_or((0, slot), |later| (1 + later / CHUNK_LEN, later % CHUNK_LEN)))
+        Some(
+            slot.checked_sub(self.first().len())
+                .map_or((0, slot), |later| {
+                    (1 + later / CHUNK_LEN, later % CHUNK_LEN)
+                }),
+        )
     }
 
     /// The message at a position; `None` for a tombstone or beyond the end.
@@ -170,7 +192,11 @@ impl DenseQueue {
             Chunk::Plain(positions) => positions[slot],
             Chunk::Packed(bytes) => {
                 let mut left = slot;
-                let is_it = |run: &Run| left.checked_sub(run.count as usize).map(|rest| left = rest).is_none();
+                let is_it = |run: &Run| {
+                    left.checked_sub(run.count as usize)
+                        .map(|rest| left = rest)
+                        .is_none()
+                };
                 let run = runs::unpack(bytes).find(is_it)?;
                 run.positions().nth(left)?
             }
@@ -180,8 +206,14 @@ impl DenseQueue {
 
     /// The messages, newest first.
     pub(super) fn newest(&self) -> impl Iterator<Item = LogRef> {
-        let positions = self.chunks.iter().rev().flat_map(|chunk| chunk.positions().into_owned().into_iter().rev());
-        positions.take(self.span).filter(|log_ref| *log_ref != TOMBSTONE)
+        let positions = self
+            .chunks
+            .iter()
+            .rev()
+            .flat_map(|chunk| chunk.positions().into_owned().into_iter().rev());
+        positions
+            .take(self.span)
+            .filter(|log_ref| *log_ref != TOMBSTONE)
     }
 
     /// Approximate memory use in bytes.
@@ -196,27 +228,41 @@ impl DenseQueue {
     /// The positions from this one on; `None` for a tombstone.
     pub(super) fn positions_from(&self, position: usize) -> impl Iterator<Item = Option<LogRef>> {
         let (chunk, slot) = self.slot(position).unwrap_or((self.chunks.len(), 0));
-        let positions = self.chunks.range(chunk..).flat_map(|chunk| chunk.positions().into_owned());
-        positions.skip(slot).map(|log_ref| (log_ref != TOMBSTONE).then_some(log_ref))
+        let positions = self
+            .chunks
+            .range(chunk..)
+            .flat_map(|chunk| chunk.positions().into_owned());
+        positions
+            .skip(slot)
+            .map(|log_ref| (log_ref != TOMBSTONE).then_some(log_ref))
     }
 
     /// Each chunk in its packed form.
     pub(super) fn packed(&self) -> impl Iterator<Item = Cow<'_, [u8]>> {
         let chunks = self.chunks.iter().enumerate().filter(|_| self.span > 0);
         chunks.map(|(at, chunk)| match chunk {
-            Chunk::Plain(positions) => runs::pack(&positions[if at == 0 { self.head } else { 0 }..]).into(),
+            Chunk::Plain(positions) => {
+                runs::pack(&positions[if at == 0 { self.head } else { 0 }..]).into()
+            }
             Chunk::Packed(bytes) => Cow::Borrowed(&**bytes),
         })
     }
 
     /// The log index of each message, or of several in a row with their number.
     pub(super) fn entries(&self) -> impl Iterator<Item = (u64, u32)> {
-        self.packed().flat_map(|bytes| Vec::from_iter(runs::unpack(&bytes).flat_map(Run::entries)))
+        self.packed()
+            .flat_map(|bytes| Vec::from_iter(runs::unpack(&bytes).flat_map(Run::entries)))
     }
 
-    /// Appends a chunk from [`DenseQueue::packed`], whose first position has the number `seq`. Returns its number of positions
-    /// and the size of its messages; `None` if it cannot follow the chunks before it.
-    pub(super) fn restore(&mut self, seq: u64, bytes: &[u8], last_index: &mut u64) -> Option<(usize, u64)> {
+    /// Appends a chunk from [`DenseQueue::packed`], whose first position has the number `seq`.
+    /// Returns its number of positions and the size of its messages; `None` if it cannot follow the
+    /// chunks before it.
+    pub(super) fn restore(
+        &mut self,
+        seq: u64,
+        bytes: &[u8],
+        last_index: &mut u64,
+    ) -> Option<(usize, u64)> {
         let room = CHUNK_LEN - (seq % CHUNK_LEN as u64) as usize;
         let (mut span, mut len, mut size) = (0, 0, 0);
         for run in runs::unpack(bytes) {
@@ -228,7 +274,12 @@ impl DenseQueue {
         }
         (span > 0 && (self.span == 0 || room == CHUNK_LEN)).then_some(())?;
         self.chunks.push_back(Chunk::Packed(bytes.into()));
-        self.chunks.iter_mut().take(PLAIN_CHUNKS).next_back().into_iter().for_each(Chunk::unpack);
+        self.chunks
+            .iter_mut()
+            .take(PLAIN_CHUNKS)
+            .next_back()
+            .into_iter()
+            .for_each(Chunk::unpack);
         (self.len, self.span) = (self.len + len, self.span + span);
         (self.first()[0] != TOMBSTONE).then_some((span, size))
     }
@@ -243,7 +294,10 @@ mod tests {
     fn restored(queue: &DenseQueue, mut seq: u64) -> DenseQueue {
         let (mut copy, mut last_index) = (DenseQueue::new(), 0);
         for chunk in queue.packed() {
-            seq += copy.restore(seq, &chunk, &mut last_index).expect("a valid chunk").0 as u64;
+            seq += copy
+                .restore(seq, &chunk, &mut last_index)
+                .expect("a valid chunk")
+                .0 as u64;
         }
         copy
     }
@@ -284,7 +338,14 @@ mod tests {
     fn a_backlog_of_one_size_takes_a_fraction_of_a_byte_for_each_message() {
         let mut queue = DenseQueue::new();
         for seq in 1..=2_000_000 {
-            queue.push(seq, LogRef { index: seq / 256 + 1, offset: 40 + 70 * (seq % 256) as u32, len: 64 });
+            queue.push(
+                seq,
+                LogRef {
+                    index: seq / 256 + 1,
+                    offset: 40 + 70 * (seq % 256) as u32,
+                    len: 64,
+                },
+            );
         }
         assert!(queue.memory() < queue.len() / 4, "{} bytes", queue.memory());
     }

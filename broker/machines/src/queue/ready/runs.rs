@@ -1,8 +1,9 @@
 //! Packs the places of consecutive messages into runs.
 //!
-//! A *step* leads from one message to the next: by how much the log index grows, the gap, and the length. The gap is the
-//! distance from the previous message's end in the same entry, or else the offset. Messages of one size repeat one step, and
-//! take a few bytes for each batch. Others take about two bytes each.
+//! A *step* leads from one message to the next: by how much the log index grows, the gap, and the
+//! length. The gap is the distance from the previous message's end in the same entry, or else the
+//! offset. Messages of one size repeat one step, and take a few bytes for each batch. Others take
+//! about two bytes each.
 //!
 //! ```text
 //! token = varint(count << 2 | REPEAT)         the last step again, `count` times
@@ -21,7 +22,11 @@ const STEP: u64 = 2;
 const REMOVED: u64 = 3;
 
 /// Marks a removed message. No message has this value, since log indexes start at 1.
-pub(super) const TOMBSTONE: LogRef = LogRef { index: 0, offset: 0, len: 0 };
+pub(super) const TOMBSTONE: LogRef = LogRef {
+    index: 0,
+    offset: 0,
+    len: 0,
+};
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 struct Step {
@@ -32,17 +37,38 @@ struct Step {
 
 impl Step {
     fn between(last: LogRef, next: LogRef) -> Self {
-        let growth = next.index.checked_sub(last.index).expect("messages that were never delivered are in log order");
-        let end = if growth == 0 { last.offset.wrapping_add(last.len) } else { 0 };
-        Self { growth, gap: next.offset.wrapping_sub(end), len: next.len }
+        let growth = next
+            .index
+            .checked_sub(last.index)
+            .expect("messages that were never delivered are in log order");
+        let end = if growth == 0 {
+            last.offset.wrapping_add(last.len)
+        } else {
+            0
+        };
+        Self {
+            growth,
+            gap: next.offset.wrapping_sub(end),
+            len: next.len,
+        }
     }
 
     /// The message that `times` of these steps lead to, at least one.
     fn from(self, last: LogRef, times: u32) -> LogRef {
         let stride = self.gap.wrapping_add(self.len).wrapping_mul(times - 1);
-        let end = if self.growth == 0 { last.offset.wrapping_add(last.len).wrapping_add(stride) } else { 0 };
-        let index = last.index.saturating_add(self.growth.saturating_mul(times.into()));
-        LogRef { index, offset: end.wrapping_add(self.gap), len: self.len }
+        let end = if self.growth == 0 {
+            last.offset.wrapping_add(last.len).wrapping_add(stride)
+        } else {
+            0
+        };
+        let index = last
+            .index
+            .saturating_add(self.growth.saturating_mul(times.into()));
+        LogRef {
+            index,
+            offset: end.wrapping_add(self.gap),
+            len: self.len,
+        }
     }
 }
 
@@ -58,12 +84,17 @@ pub(super) struct Run {
 impl Run {
     /// Its positions, with [`TOMBSTONE`] for a tombstone.
     pub(super) fn positions(self) -> impl Iterator<Item = LogRef> {
-        (1..=self.count).map(move |nth| self.step.map_or(TOMBSTONE, |step| step.from(self.before, nth)))
+        (1..=self.count).map(move |nth| {
+            self.step
+                .map_or(TOMBSTONE, |step| step.from(self.before, nth))
+        })
     }
 
     /// The number of its messages, and their size in bytes.
     pub(super) fn messages(self) -> (u32, u64) {
-        self.step.map_or((0, 0), |step| (self.count, u64::from(self.count) * u64::from(step.len)))
+        self.step.map_or((0, 0), |step| {
+            (self.count, u64::from(self.count) * u64::from(step.len))
+        })
     }
 
     /// The indexes of its log entries, each with its number of messages.
@@ -73,7 +104,9 @@ impl Run {
             Some(Step { growth: 0, .. }) => (1, self.count),
             Some(_) => (self.count as usize, 1),
         };
-        self.positions().take(entries).map(move |log_ref| (log_ref.index, each))
+        self.positions()
+            .take(entries)
+            .map(move |log_ref| (log_ref.index, each))
     }
 }
 
@@ -82,14 +115,20 @@ pub(super) fn pack(positions: &[LogRef]) -> Vec<u8> {
     let (mut out, mut last, mut last_step) = (Vec::new(), TOMBSTONE, None::<Step>);
     // The token that counts, and its count so far.
     let mut open = (REPEAT, 0);
-    let close =
-        |(kind, count): (u64, u64), out: &mut Vec<u8>| (count > 0).then(|| encode_varint(count << 2 | kind, out));
+    let close = |(kind, count): (u64, u64), out: &mut Vec<u8>| {
+        (count > 0).then(|| encode_varint(count << 2 | kind, out))
+    };
     for &position in positions {
-        let step = (position != TOMBSTONE).then(|| Step::between(std::mem::replace(&mut last, position), position));
+        let step = (position != TOMBSTONE)
+            .then(|| Step::between(std::mem::replace(&mut last, position), position));
         let kind = match (step, last_step) {
             (None, _) => REMOVED,
             (Some(step), Some(before)) if step == before => REPEAT,
-            (Some(step), Some(before)) if (step.growth, step.gap) == (before.growth, before.gap) => LENGTH,
+            (Some(step), Some(before))
+                if (step.growth, step.gap) == (before.growth, before.gap) =>
+            {
+                LENGTH
+            }
             (Some(_), _) => STEP,
         };
         if kind != open.0 {
@@ -121,16 +160,34 @@ pub(super) fn unpack(mut bytes: &[u8]) -> impl Iterator<Item = Run> {
         let token = decode_varint(&mut bytes).ok()?;
         let (kind, number) = (token & 3, u32::try_from(token >> 2).ok()?);
         match kind {
-            REMOVED => return Some(Run { before: last, step: None, count: number }),
+            REMOVED => {
+                return Some(Run {
+                    before: last,
+                    step: None,
+                    count: number,
+                });
+            }
             LENGTH => step.len = number,
             STEP => {
-                let (growth, gap) = (decode_varint(&mut bytes).ok()?, decode_varint(&mut bytes).ok()?);
-                step = Step { growth, gap: gap.try_into().ok()?, len: number };
+                let (growth, gap) = (
+                    decode_varint(&mut bytes).ok()?,
+                    decode_varint(&mut bytes).ok()?,
+                );
+                step = Step {
+                    growth,
+                    gap: gap.try_into().ok()?,
+                    len: number,
+                };
             }
             _ => {}
         }
-        let run = Run { before: last, step: Some(step), count: if kind == REPEAT { number } else { 1 } };
-        last = (run.count > 0 && step.from(last, 1).index > 0).then(|| step.from(last, run.count))?;
+        let run = Run {
+            before: last,
+            step: Some(step),
+            count: if kind == REPEAT { number } else { 1 },
+        };
+        last =
+            (run.count > 0 && step.from(last, 1).index > 0).then(|| step.from(last, run.count))?;
         Some(run)
     })
 }

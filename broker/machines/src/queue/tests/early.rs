@@ -1,4 +1,5 @@
-//! Early deliveries with random settings: real sessions and a leader with a preview, whose uncommitted entries get lost.
+//! Early deliveries with random settings: real sessions and a leader with a preview, whose
+//! uncommitted entries get lost.
 
 use std::collections::VecDeque;
 
@@ -9,7 +10,10 @@ use super::generate::config;
 use super::*;
 use crate::client::{Accepted, ChannelId, QueueClient, QueueNotice, RequestKind, Share};
 
-const CHANNEL: ChannelId = ChannelId { number: 1, opening: 1 };
+const CHANNEL: ChannelId = ChannelId {
+    number: 1,
+    opening: 1,
+};
 const SESSIONS: usize = 3;
 
 #[derive(Clone, Debug)]
@@ -29,8 +33,8 @@ enum Step {
     End,
     Commit,
     Wait(u64),
-    /// A new leader keeps this many of the uncommitted entries. If the flag is set, events on their way are lost;
-    /// otherwise they arrive after those of the new leader.
+    /// A new leader keeps this many of the uncommitted entries. If the flag is set, events on their
+    /// way are lost; otherwise they arrive after those of the new leader.
     Fail(usize, bool),
 }
 
@@ -83,7 +87,11 @@ impl Client {
     }
 
     fn new(id: u64) -> Self {
-        let id = SessionId { node: 1, incarnation: 1, id };
+        let id = SessionId {
+            node: 1,
+            incarnation: 1,
+            id,
+        };
         let mut core = QueueClient::new(id, 1);
         core.speculates = Self::speculates(id);
         Self {
@@ -110,7 +118,8 @@ struct World {
     next_id: u32,
     /// The payloads of the committed entries.
     log: BTreeMap<u64, Bytes>,
-    /// The payload of each message number that a client has got. No two publishes have the same one.
+    /// The payload of each message number that a client has got. No two publishes have the same
+    /// one.
     delivered: BTreeMap<u64, Bytes>,
     /// How many publishes were delivered under a second number.
     repeated: usize,
@@ -147,7 +156,8 @@ impl World {
             Step::Publish(priority, ttl_ms) => {
                 (0..if self.next_id.is_multiple_of(4) { 5 } else { 1 }).for_each(|nth| {
                     let name = format!("{}.{nth}", self.next_id);
-                    let key = ["", "a", "b", "c", "d", "e", "f"][(self.next_id as usize + nth / 2) % 7];
+                    let key =
+                        ["", "a", "b", "c", "d", "e", "f"][(self.next_id as usize + nth / 2) % 7];
                     let message = Publish {
                         priority,
                         ttl_ms,
@@ -175,12 +185,20 @@ impl World {
                     upto: (prefetch == 0).then_some(0),
                     ..queue::Attach::default()
                 });
-                client.core.ask(CHANNEL, RequestKind::Attach(consumer), &attach, now_ms);
+                client
+                    .core
+                    .ask(CHANNEL, RequestKind::Attach(consumer), &attach, now_ms);
                 client.consumers.push(consumer);
-                client.links.extend((prefetch == 0).then(|| (consumer, Link::default())));
+                client
+                    .links
+                    .extend((prefetch == 0).then(|| (consumer, Link::default())));
             }
             Step::Grant(credit, drain, echo) => {
-                for (consumer, link) in client.links.iter_mut().filter(|(_, link)| link.drain.is_none()) {
+                for (consumer, link) in client
+                    .links
+                    .iter_mut()
+                    .filter(|(_, link)| link.drain.is_none())
+                {
                     link.upto = link.delivered + credit;
                     link.upto_max = link.upto_max.max(link.upto);
                     link.drain = (drain || echo).then_some(drain);
@@ -189,16 +207,30 @@ impl World {
             }
             Step::Cancel => {
                 if let Some(consumer) = client.consumers.pop() {
-                    let cancel = Command::Cancel(queue::Cancel { consumer, requeue: false });
-                    client.core.ask(CHANNEL, RequestKind::Cancel(consumer), &cancel, now_ms);
+                    let cancel = Command::Cancel(queue::Cancel {
+                        consumer,
+                        requeue: false,
+                    });
+                    client
+                        .core
+                        .ask(CHANNEL, RequestKind::Cancel(consumer), &cancel, now_ms);
                 }
             }
             Step::Get(no_ack) if !client.core.has_requests() => {
                 client.no_ack = no_ack;
-                client.core.read(CHANNEL, Some(queue::Get { no_ack, ..queue::Get::default() }), now_ms);
+                client.core.read(
+                    CHANNEL,
+                    Some(queue::Get {
+                        no_ack,
+                        ..queue::Get::default()
+                    }),
+                    now_ms,
+                );
             }
             Step::Get(_) => {}
-            Step::Purge => client.core.ask(CHANNEL, RequestKind::Purge, &Command::Purge, now_ms),
+            Step::Purge => client
+                .core
+                .ask(CHANNEL, RequestKind::Purge, &Command::Purge, now_ms),
             Step::Receive => self.receive(who),
             Step::End => {
                 let ended = std::mem::replace(client, Client::new(self.next_id.into())).id;
@@ -229,7 +261,10 @@ impl World {
             Ok::<_, &str>(())
         });
         assert_eq!(sent, Ok(()));
-        if let Some(request) = self.clients[who].core.take_resync(Share::of(0), self.meta.time_ms) {
+        if let Some(request) = self.clients[who]
+            .core
+            .take_resync(Share::of(0), self.meta.time_ms)
+        {
             self.machine.resync(&request, &mut effects);
             if let Some(preview) = &self.preview {
                 preview.repeat(&self.machine, request.session(), &mut early);
@@ -247,10 +282,18 @@ impl World {
             if preview.release(&self.machine, self.meta.time_ms, true, &mut early) {
                 preview.confirm(self.meta.time_ms);
             }
-            self.early.extend(early[repeated..].iter().filter_map(|(effect, _)| number(effect)));
+            self.early.extend(
+                early[repeated..]
+                    .iter()
+                    .filter_map(|(effect, _)| number(effect)),
+            );
             let shrinks = self.next_id.is_multiple_of(50);
             let lease = preview.grow_lease(&self.machine);
-            lease.or_else(|| shrinks.then(|| preview.shrink_lease(&self.machine)).flatten())
+            lease.or_else(|| {
+                shrinks
+                    .then(|| preview.shrink_lease(&self.machine))
+                    .flatten()
+            })
         });
         self.send_with(effects, early);
         if let Some(lease) = lease {
@@ -260,7 +303,11 @@ impl World {
 
     /// Adds a batch to the latest entry or to a new one.
     fn propose(&mut self, batch: &Bytes) {
-        if self.uncommitted.back().is_none_or(|(last, _)| last.term < self.meta.term) || !self.next_id.is_multiple_of(3)
+        if self
+            .uncommitted
+            .back()
+            .is_none_or(|(last, _)| last.term < self.meta.term)
+            || !self.next_id.is_multiple_of(3)
         {
             self.meta.index += 1;
             self.uncommitted.push_back((self.meta, Vec::new()));
@@ -268,7 +315,11 @@ impl World {
                 preview.open_entry(&self.meta, &Bytes::new());
             }
         }
-        self.uncommitted.back_mut().expect("there is an entry").1.extend(batch);
+        self.uncommitted
+            .back_mut()
+            .expect("there is an entry")
+            .1
+            .extend(batch);
         if let Some(preview) = &mut self.preview {
             preview.add(batch);
         }
@@ -283,9 +334,11 @@ impl World {
         self.log.insert(meta.index, payload.into());
         check(&self.machine);
         let chunks = self.machine.snapshot();
-        self.machine = QueueMachine::restore(self.machine.base().declared.clone(), &chunks).expect("its own snapshot");
+        self.machine = QueueMachine::restore(self.machine.base().declared.clone(), &chunks)
+            .expect("its own snapshot");
         assert_eq!(self.machine.snapshot(), chunks);
-        self.early.retain(|seq| !effects.iter().any(|effect| number(effect) == Some(*seq)));
+        self.early
+            .retain(|seq| !effects.iter().any(|effect| number(effect) == Some(*seq)));
         if let Some(preview) = &mut self.preview {
             effects.retain(|effect| !preview.was_sent(effect));
         }
@@ -296,11 +349,14 @@ impl World {
         self.preview = None;
         self.uncommitted.truncate(kept);
         for client in &mut self.clients {
-            client.late.extend(client.inbox.drain(..).filter(|_| !are_lost));
+            client
+                .late
+                .extend(client.inbox.drain(..).filter(|_| !are_lost));
             client.core.rewind(self.meta.time_ms);
         }
         self.meta.term += 1;
-        // Like a real leader, this one serves only when it has applied the entries of earlier terms.
+        // Like a real leader, this one serves only when it has applied the entries of earlier
+        // terms.
         (0..kept).for_each(|_| self.commit());
         self.lost += self.early.drain(..).count();
         let mut effects = Vec::new();
@@ -317,17 +373,31 @@ impl World {
     }
 
     fn send_with(&mut self, effects: Vec<Effect>, early: Vec<Early>) {
-        let effects: Vec<Early> = effects.into_iter().map(|effect| (effect, None)).chain(early).collect();
-        let read = |at: LogRef| self.log[&at.index].slice(at.offset as usize..).slice(..at.len as usize);
+        let effects: Vec<Early> = effects
+            .into_iter()
+            .map(|effect| (effect, None))
+            .chain(early)
+            .collect();
+        let read = |at: LogRef| {
+            self.log[&at.index]
+                .slice(at.offset as usize..)
+                .slice(..at.len as usize)
+        };
         for client in &mut self.clients {
-            let mut events = Events { term: self.meta.term, ..Events::default() };
-            let mut own = effects.iter().filter(|(effect, _)| effect.session() == Some(client.id)).peekable();
+            let mut events = Events {
+                term: self.meta.term,
+                ..Events::default()
+            };
+            let mut own = effects
+                .iter()
+                .filter(|(effect, _)| effect.session() == Some(client.id))
+                .peekable();
             if own.peek().is_some() {
                 for (effect, payload) in own.cloned() {
                     if let Some(payload) = &payload {
                         // The publishers that allow no speculation send persistent messages.
-                        let is_allowed =
-                            client.core.speculates && !Stored::decode(payload).expect("a message").persistent;
+                        let is_allowed = client.core.speculates
+                            && !Stored::decode(payload).expect("a message").persistent;
                         assert!(
                             is_allowed && self.machine.base.config.kind == Kind::Classic,
                             "{effect:?} must wait for its commit"
@@ -344,7 +414,12 @@ impl World {
     fn receive(&mut self, who: usize) {
         let (client, now_ms) = (&mut self.clients[who], self.meta.time_ms);
         let is_late = client.inbox.is_empty() && self.next_id.is_multiple_of(2);
-        let Some(events) = (if is_late { &mut client.late } else { &mut client.inbox }).pop_front() else {
+        let Some(events) = (if is_late {
+            &mut client.late
+        } else {
+            &mut client.inbox
+        })
+        .pop_front() else {
             return;
         };
         client.core.apply(&events, now_ms, &mut Vec::new());
@@ -352,22 +427,39 @@ impl World {
             let (seq, consumer) = (delivery.seq, delivery.consumer);
             match self.clients[who].core.accept(&events, delivery, now_ms) {
                 Accepted::Drop => {}
-                Accepted::Return => drop(self.clients[who].core.settle(Outcome::Release, seq, consumer, now_ms)),
+                Accepted::Return => drop(self.clients[who].core.settle(
+                    Outcome::Release,
+                    seq,
+                    consumer,
+                    now_ms,
+                )),
                 Accepted::Deliver | Accepted::Got(..) => {
                     let mut held = self.clients.iter().flat_map(|client| &client.held);
-                    assert!(held.all(|(other, _)| *other != seq), "message {seq} has two holders");
+                    assert!(
+                        held.all(|(other, _)| *other != seq),
+                        "message {seq} has two holders"
+                    );
                     if let Some(link) = self.clients[who].links.get_mut(&consumer) {
                         link.delivered += 1;
-                        assert!(link.delivered <= link.upto_max, "message {seq} exceeds the credit");
+                        assert!(
+                            link.delivered <= link.upto_max,
+                            "message {seq} exceeds the credit"
+                        );
                     }
-                    let is_first = self.delivered.values().all(|payload| *payload != delivery.payload);
+                    let is_first = self
+                        .delivered
+                        .values()
+                        .all(|payload| *payload != delivery.payload);
                     let before = self.delivered.insert(seq, delivery.payload.clone());
                     self.repeated += usize::from(!is_first && before.is_none());
                     assert!(
                         before.is_none_or(|before| before == delivery.payload),
                         "two messages have the number {seq}"
                     );
-                    assert!(is_first || delivery.redelivered, "message {seq} comes again unmarked");
+                    assert!(
+                        is_first || delivery.redelivered,
+                        "message {seq} comes again unmarked"
+                    );
                     if consumer > 0 || !self.clients[who].no_ack {
                         self.check_strict_order(seq, &delivery.payload);
                         self.clients[who].held.push_back((seq, consumer));
@@ -390,15 +482,32 @@ impl World {
     }
 
     fn check_strict_order(&mut self, seq: u64, payload: &[u8]) {
-        let Some(grouping) = self.machine.base.config.settings.grouping.as_ref().filter(|it| it.concurrency == 1)
+        let Some(grouping) = self
+            .machine
+            .base
+            .config
+            .settings
+            .grouping
+            .as_ref()
+            .filter(|it| it.concurrency == 1)
         else {
             return;
         };
         let key = grouping.by.key(payload);
-        if let Some(before) = self.latest.insert(key.as_bytes().to_vec(), seq).filter(|_| !key.is_empty()) {
-            assert!(before <= seq, "message {seq} comes after its successor {before}");
+        if let Some(before) = self
+            .latest
+            .insert(key.as_bytes().to_vec(), seq)
+            .filter(|_| !key.is_empty())
+        {
+            assert!(
+                before <= seq,
+                "message {seq} comes after its successor {before}"
+            );
             let mut held = self.clients.iter().flat_map(|client| &client.held);
-            assert!(held.all(|(other, _)| *other != before), "message {seq} comes while {before} is unsettled");
+            assert!(
+                held.all(|(other, _)| *other != before),
+                "message {seq} comes while {before} is unsettled"
+            );
         }
     }
 
@@ -407,11 +516,17 @@ impl World {
         for _ in 0..10 {
             self.meta.time_ms += 1_100;
             for who in 0..SESSIONS {
-                self.clients[who].core.tick(self.meta.time_ms, u64::MAX, &mut Vec::new());
+                self.clients[who]
+                    .core
+                    .tick(self.meta.time_ms, u64::MAX, &mut Vec::new());
                 self.flush(who);
-                // A basic.get is repeated for as long as a handover waits for a session that needs its timer.
+                // A basic.get is repeated for as long as a handover waits for a session that needs
+                // its timer.
                 for round in 1..=1_000 {
-                    assert!(round < 1_000 || self.machine.handover.is_some(), "the sessions come to rest");
+                    assert!(
+                        round < 1_000 || self.machine.handover.is_some(),
+                        "the sessions come to rest"
+                    );
                     if self.uncommitted.is_empty() && self.clients[who].inbox.is_empty() {
                         break;
                     }
@@ -424,9 +539,21 @@ impl World {
         }
         assert!(self.machine.handover.is_none(), "the handover has ended");
         for client in &self.clients {
-            for (consumer, link) in client.links.iter().filter(|(id, _)| client.consumers.contains(id)) {
-                let attach = self.machine.base().attached(client.id, *consumer).expect("the link has survived");
-                assert_eq!((link.drain, attach.upto), (None, Some(link.upto)), "its answer and its credit");
+            for (consumer, link) in client
+                .links
+                .iter()
+                .filter(|(id, _)| client.consumers.contains(id))
+            {
+                let attach = self
+                    .machine
+                    .base()
+                    .attached(client.id, *consumer)
+                    .expect("the link has survived");
+                assert_eq!(
+                    (link.drain, attach.upto),
+                    (None, Some(link.upto)),
+                    "its answer and its credit"
+                );
             }
             let slot = self.machine.base.session_slots.get(&client.id);
             let unacked = self.machine.unacked.iter();
@@ -467,23 +594,42 @@ fn a_client_keeps_what_it_got_early_when_the_leader_fails() {
         lost.set(lost.get() + world.lost);
         repeated.set(repeated.get() + world.repeated);
     });
-    assert!(repeated.get() > 5, "only {} delivered publishes were lost", repeated.get());
-    assert!(lost.get() > 20, "only {} early deliveries were lost", lost.get());
+    assert!(
+        repeated.get() > 5,
+        "only {} delivered publishes were lost",
+        repeated.get()
+    );
+    assert!(
+        lost.get() > 20,
+        "only {} early deliveries were lost",
+        lost.get()
+    );
 }
 
 #[test]
 fn a_link_with_credit_for_one_message_waits_for_no_commit() {
     for drain in [false, true] {
         let mut world = World::new(Config::default());
-        for step in [Step::Publish(None, None), Step::Attach(0, 0), Step::Grant(1, drain, false)] {
+        for step in [
+            Step::Publish(None, None),
+            Step::Attach(0, 0),
+            Step::Grant(1, drain, false),
+        ] {
             world.step(0, &step);
         }
         world.finish();
-        world.propose(&system(&Command::Lease(queue::Lease { messages: 8, speculates: false })));
+        world.propose(&system(&Command::Lease(queue::Lease {
+            messages: 8,
+            speculates: false,
+        })));
         world.preview = None;
         world.commit();
         for delivered in 2..=5 {
-            for step in [Step::Settle(Outcome::Ack), Step::Grant(1, drain, false), Step::Receive] {
+            for step in [
+                Step::Settle(Outcome::Ack),
+                Step::Grant(1, drain, false),
+                Step::Receive,
+            ] {
                 world.step(0, &step);
             }
             assert_eq!(world.delivered.len(), delivered, "drain: {drain}");
@@ -499,22 +645,33 @@ fn a_link_with_credit_for_one_message_waits_for_no_commit() {
 fn a_successor_waits_for_the_commit_of_its_predecessors_acknowledgement_and_other_keys_do_not() {
     for (second, is_early) in [("a", false), ("b", true)] {
         let mut config = Config::default();
-        config.settings.grouping =
-            Some(Box::new(Grouping { by: "routing-key".parse().expect("valid"), concurrency: 1 }));
+        config.settings.grouping = Some(Box::new(Grouping {
+            by: "routing-key".parse().expect("valid"),
+            concurrency: 1,
+        }));
         let mut world = World::new(config);
         for (exchange, key) in [(b"1", "a"), (b"2", second)] {
             world.clients[1].core.publish(
-                &Publish { exchange, routing_key: key.as_bytes(), ..table::MESSAGE },
+                &Publish {
+                    exchange,
+                    routing_key: key.as_bytes(),
+                    ..table::MESSAGE
+                },
                 None,
                 0,
             );
         }
         world.step(0, &Step::Attach(1, 0));
         world.finish();
-        world.propose(&system(&Command::Lease(queue::Lease { messages: 8, speculates: false })));
+        world.propose(&system(&Command::Lease(queue::Lease {
+            messages: 8,
+            speculates: false,
+        })));
         world.preview = None;
         world.commit();
-        [Step::Settle(Outcome::Ack), Step::Receive].iter().for_each(|step| world.step(0, step));
+        [Step::Settle(Outcome::Ack), Step::Receive]
+            .iter()
+            .for_each(|step| world.step(0, step));
         assert_eq!(world.delivered.len(), 1 + usize::from(is_early));
         world.fail(0, true);
         world.step(0, &Step::End);
@@ -537,13 +694,19 @@ fn with_idle_consumer(config: Config) -> World {
 fn a_delivered_publish_that_is_lost_comes_again_when_its_consumer_has_room() {
     let mut world = with_idle_consumer(Config::default());
     world.step(0, &Step::Receive);
-    assert_eq!((world.delivered.len(), world.machine.base.totals.published), (1, 0));
+    assert_eq!(
+        (world.delivered.len(), world.machine.base.totals.published),
+        (1, 0)
+    );
     world.fail(0, true);
     world.finish();
     assert_eq!(world.delivered.len(), 1);
     world.step(0, &Step::Settle(Outcome::Ack));
     world.finish();
-    assert_eq!((world.repeated, world.machine.base.totals.redelivered), (1, 1));
+    assert_eq!(
+        (world.repeated, world.machine.base.totals.redelivered),
+        (1, 1)
+    );
 }
 
 #[test]
@@ -551,7 +714,14 @@ fn a_lost_publish_that_nobody_has_got_is_not_marked() {
     let mut world = with_idle_consumer(Config::default());
     world.fail(0, true);
     world.finish();
-    assert_eq!((world.lost, world.delivered.len(), world.machine.base.totals.redelivered), (1, 1, 0));
+    assert_eq!(
+        (
+            world.lost,
+            world.delivered.len(),
+            world.machine.base.totals.redelivered
+        ),
+        (1, 1, 0)
+    );
 }
 
 #[test]
@@ -562,7 +732,10 @@ fn a_message_that_the_next_leader_refuses_was_not_delivered() {
     world.step(0, &Step::Receive);
     world.fail(0, true);
     world.finish();
-    assert_eq!(world.delivered.len() as u64 + world.machine.base.totals.refused, 1);
+    assert_eq!(
+        world.delivered.len() as u64 + world.machine.base.totals.refused,
+        1
+    );
 }
 
 #[test]
@@ -573,6 +746,9 @@ fn a_leader_that_leaves_ends_a_lease_that_is_still_growing() {
     world.step(0, &Step::Settle(Outcome::Ack));
     let preview = world.preview.as_mut().expect("a leader has one");
     assert!(!preview.is_unused(&world.machine) && world.machine.lease.messages == 0);
-    assert_eq!(preview.end_lease(&world.machine), Some(queue::Lease::default()));
+    assert_eq!(
+        preview.end_lease(&world.machine),
+        Some(queue::Lease::default())
+    );
     assert_eq!(preview.grow_lease(&world.machine), None);
 }

@@ -6,8 +6,8 @@ use warren_proto::record::Origin;
 
 use super::*;
 
-/// One step of a test: a session's action, or an event that affects the session or the queue. Numeric fields select
-/// among existing items, such as the unacked messages.
+/// One step of a test: a session's action, or an event that affects the session or the queue.
+/// Numeric fields select among existing items, such as the unacked messages.
 #[derive(Clone, Debug)]
 pub(super) enum Step {
     Publish {
@@ -84,7 +84,8 @@ pub(super) enum Step {
         skip: u64,
         len: u32,
     },
-    /// Applies new settings. Their version is the previous version plus `later`, so 0 repeats the previous version.
+    /// Applies new settings. Their version is the previous version plus `later`, so 0 repeats the
+    /// previous version.
     Configure {
         later: u64,
         config: Box<Config>,
@@ -103,7 +104,11 @@ pub(super) struct Options {
 
 fn options() -> impl Strategy<Value = Options> {
     use proptest::option::weighted;
-    let origin = (7..9u64, 1..30u64).prop_map(|(group, id)| Origin { group, id, floor: id.saturating_sub(6) });
+    let origin = (7..9u64, 1..30u64).prop_map(|(group, id)| Origin {
+        group,
+        id,
+        floor: id.saturating_sub(6),
+    });
     (
         weighted(0.25, 0..6_000u64),
         weighted(0.3, prop_oneof![0..8u8, 28..40u8]),
@@ -165,8 +170,11 @@ fn step() -> impl Strategy<Value = Step> {
 
 pub(super) fn config() -> impl Strategy<Value = Config> {
     use proptest::option::weighted;
-    let overflow =
-        prop_oneof![Just(Overflow::DropHead), Just(Overflow::RejectPublish), Just(Overflow::RejectPublishDlx)];
+    let overflow = prop_oneof![
+        Just(Overflow::DropHead),
+        Just(Overflow::RejectPublish),
+        Just(Overflow::RejectPublishDlx)
+    ];
     let kind = prop_oneof![Just(Kind::Classic), Just(Kind::Quorum)];
     let first = (
         kind,
@@ -182,19 +190,30 @@ pub(super) fn config() -> impl Strategy<Value = Config> {
         any::<bool>(),
         proptest::bool::weighted(0.3),
         weighted(0.5, 0..9u8),
-        weighted(0.4, (any::<bool>(), any::<bool>(), 1..4_000u64, 1..8_000u64)),
+        weighted(
+            0.4,
+            (any::<bool>(), any::<bool>(), 1..4_000u64, 1..8_000u64),
+        ),
         any::<bool>(),
     );
     // No message has a correlation id.
     let by = prop_oneof![5 => Just(GroupBy::RoutingKey), 1 => Just(GroupBy::CorrelationId)];
     let grouping = weighted(
         0.5,
-        (by, prop_oneof![Just(1), 0..4u32]).prop_map(|(by, concurrency)| Box::new(Grouping { by, concurrency })),
+        (by, prop_oneof![Just(1), 0..4u32])
+            .prop_map(|(by, concurrency)| Box::new(Grouping { by, concurrency })),
     );
     (first, second, grouping).prop_map(|(first, second, grouping)| {
         let (kind, delivery_limit, auto_delete, message_ttl_ms, expires_ms, len_max) = first;
-        let (bytes_max, overflow, dead_letters, single_active_consumer, priority_max, delayed_retry, deduplicates) =
-            second;
+        let (
+            bytes_max,
+            overflow,
+            dead_letters,
+            single_active_consumer,
+            priority_max,
+            delayed_retry,
+            deduplicates,
+        ) = second;
         Config {
             bounds: Default::default(),
             kind,
@@ -211,11 +230,13 @@ pub(super) fn config() -> impl Strategy<Value = Config> {
                 priority_max,
                 deduplicates,
                 grouping,
-                delayed_retry: delayed_retry.map(|(failed, returned, min_ms, max_ms)| DelayedRetry {
-                    failed,
-                    returned,
-                    min_ms,
-                    max_ms,
+                delayed_retry: delayed_retry.map(|(failed, returned, min_ms, max_ms)| {
+                    DelayedRetry {
+                        failed,
+                        returned,
+                        min_ms,
+                        max_ms,
+                    }
                 }),
                 ..Arguments::default()
             },
@@ -225,12 +246,17 @@ pub(super) fn config() -> impl Strategy<Value = Config> {
 
 /// Settings of a queue without optional features.
 pub(super) fn plain() -> impl Strategy<Value = Config> {
-    (proptest::option::of(0..3u32), proptest::bool::weighted(0.2)).prop_map(|(delivery_limit, auto_delete)| Config {
-        bounds: Default::default(),
-        kind: Kind::Quorum,
-        auto_delete,
-        settings: Arguments { delivery_limit, ..Arguments::default() },
-    })
+    (proptest::option::of(0..3u32), proptest::bool::weighted(0.2)).prop_map(
+        |(delivery_limit, auto_delete)| Config {
+            bounds: Default::default(),
+            kind: Kind::Quorum,
+            auto_delete,
+            settings: Arguments {
+                delivery_limit,
+                ..Arguments::default()
+            },
+        },
+    )
 }
 
 pub(super) fn steps(len: usize) -> impl Strategy<Value = Vec<(usize, Step)>> {

@@ -6,25 +6,56 @@ use warren_proto::record::system;
 use super::table::MESSAGE;
 use super::*;
 
-const SESSION: SessionId = SessionId { node: 1, incarnation: 1, id: 1 };
+const SESSION: SessionId = SessionId {
+    node: 1,
+    incarnation: 1,
+    id: 1,
+};
 
 /// Applies one batch, and returns the numbers of the delivered messages.
 fn apply(machine: &mut QueueMachine, index: u64, fill: impl FnOnce(&mut BatchWriter)) -> Vec<u64> {
-    let (mut batch, mut effects) = (BatchWriter::new(SESSION, machine.base.last_seq(SESSION) + 1), Vec::new());
+    let (mut batch, mut effects) = (
+        BatchWriter::new(SESSION, machine.base.last_seq(SESSION) + 1),
+        Vec::new(),
+    );
     fill(&mut batch);
-    machine.apply(&Meta { version: version::FIRST, time_ms: 1, ..meta(index) }, &batch.finish(), &mut effects);
+    machine.apply(
+        &Meta {
+            version: version::FIRST,
+            time_ms: 1,
+            ..meta(index)
+        },
+        &batch.finish(),
+        &mut effects,
+    );
     effects
         .iter()
-        .filter_map(|effect| if let Effect::Deliver { seq, .. } = effect { Some(*seq) } else { None })
+        .filter_map(|effect| {
+            if let Effect::Deliver { seq, .. } = effect {
+                Some(*seq)
+            } else {
+                None
+            }
+        })
         .collect()
 }
 
 /// Its entries all have the first version, as if its leader had not heard of the switch yet.
 fn grouped(concurrency: u32) -> QueueMachine {
     let (mut machine, mut config) = (QueueMachine::new(Config::default()), Config::default());
-    config.settings.grouping = Some(Box::new(Grouping { by: GroupBy::RoutingKey, concurrency }));
+    config.settings.grouping = Some(Box::new(Grouping {
+        by: GroupBy::RoutingKey,
+        concurrency,
+    }));
     let configure = system(&Command::Configure(config.to_proto(1)));
-    machine.apply(&Meta { version: version::FIRST, ..meta(1) }, &configure, &mut Vec::new());
+    machine.apply(
+        &Meta {
+            version: version::FIRST,
+            ..meta(1)
+        },
+        &configure,
+        &mut Vec::new(),
+    );
     machine
 }
 
@@ -37,12 +68,25 @@ fn one_job_behind_a_flood_is_the_next() {
     const FLOOD: u64 = 200_000;
     let mut machine = grouped(0);
     apply(&mut machine, 2, |batch| {
-        (0..FLOOD).for_each(|_| batch.publish(&Publish { routing_key: b"large", ..MESSAGE }));
-        batch.push(&Command::Attach(queue::Attach { consumer: 1, prefetch: 4, ..Default::default() }));
-        batch.publish(&Publish { routing_key: b"small", ..MESSAGE });
+        (0..FLOOD).for_each(|_| {
+            batch.publish(&Publish {
+                routing_key: b"large",
+                ..MESSAGE
+            })
+        });
+        batch.push(&Command::Attach(queue::Attach {
+            consumer: 1,
+            prefetch: 4,
+            ..Default::default()
+        }));
+        batch.publish(&Publish {
+            routing_key: b"small",
+            ..MESSAGE
+        });
     });
-    let next =
-        apply(&mut restored(&machine), 3, |batch| batch.settle(Outcome::Ack, &[NumberRange { first: 1, len: 1 }]));
+    let next = apply(&mut restored(&machine), 3, |batch| {
+        batch.settle(Outcome::Ack, &[NumberRange { first: 1, len: 1 }])
+    });
     assert_eq!(next, [FLOOD + 1]);
 }
 
@@ -52,38 +96,92 @@ fn a_key_takes_little_memory_and_none_once_its_messages_are_gone() {
     let mut machine = grouped(1);
     let empty = machine.attribute_index.memory();
     apply(&mut machine, 2, |batch| {
-        (0..KEYS)
-            .for_each(|key| batch.publish(&Publish { routing_key: format!("account-{key}").as_bytes(), ..MESSAGE }));
+        (0..KEYS).for_each(|key| {
+            batch.publish(&Publish {
+                routing_key: format!("account-{key}").as_bytes(),
+                ..MESSAGE
+            })
+        });
     });
     assert!(machine.memory() < 150 * KEYS, "{} bytes", machine.memory());
-    let get = Command::Get(queue::Get { no_ack: true, ..Default::default() });
-    let delivered = apply(&mut machine, 3, |batch| (0..KEYS).for_each(|_| batch.push(&get)));
+    let get = Command::Get(queue::Get {
+        no_ack: true,
+        ..Default::default()
+    });
+    let delivered = apply(&mut machine, 3, |batch| {
+        (0..KEYS).for_each(|_| batch.push(&get))
+    });
     assert!(delivered.into_iter().eq(1..=KEYS as u64));
-    assert_eq!((machine.stats().message_groups, machine.attribute_index.memory()), (0, empty));
+    assert_eq!(
+        (
+            machine.stats().message_groups,
+            machine.attribute_index.memory()
+        ),
+        (0, empty)
+    );
 }
 
 #[test]
 fn a_queue_keeps_the_keys_of_a_bounded_number_of_exchanges() {
     let mut machine = QueueMachine::new(Config::default());
     let publish = |batch: &mut BatchWriter, cache| {
-        let key = queue::DeduplicationKey { cache, ttl_ms: Some(cache), len_max: 1, ..Default::default() };
-        let annotations = queue::Annotations { deduplication: Some(key), ..Default::default() };
-        batch.publish(&Publish { annotations: &prost::Message::encode_to_vec(&annotations), ..MESSAGE });
+        let key = queue::DeduplicationKey {
+            cache,
+            ttl_ms: Some(cache),
+            len_max: 1,
+            ..Default::default()
+        };
+        let annotations = queue::Annotations {
+            deduplication: Some(key),
+            ..Default::default()
+        };
+        batch.publish(&Publish {
+            annotations: &prost::Message::encode_to_vec(&annotations),
+            ..MESSAGE
+        });
     };
-    apply(&mut machine, 1, |batch| (1..=300).for_each(|cache| publish(batch, cache)));
+    apply(&mut machine, 1, |batch| {
+        (1..=300).for_each(|cache| publish(batch, cache))
+    });
     machine = restored(&machine);
-    apply(&mut machine, 2, |batch| [300, 45, 44].into_iter().for_each(|cache| publish(batch, cache)));
-    assert_eq!((machine.base.recent_keys.len(), machine.backlog()), (256, 301));
+    apply(&mut machine, 2, |batch| {
+        [300, 45, 44]
+            .into_iter()
+            .for_each(|cache| publish(batch, cache))
+    });
+    assert_eq!(
+        (machine.base.recent_keys.len(), machine.backlog()),
+        (256, 301)
+    );
 }
 
 #[test]
 fn keys_with_endless_times_do_not_keep_a_cache_for_themselves() {
     let mut machine = QueueMachine::new(Config::default());
     apply(&mut machine, 1, |batch| {
-        for (low, ttl_ms) in [(1, u64::MAX), (2, u64::MAX), (3, 60), (4, 60), (3, 60), (4, 60)] {
-            let key = queue::DeduplicationKey { cache: 1, low, ttl_ms: Some(ttl_ms), len_max: 2, high: 0 };
-            let annotations = queue::Annotations { deduplication: Some(key), ..Default::default() };
-            batch.publish(&Publish { annotations: &prost::Message::encode_to_vec(&annotations), ..MESSAGE });
+        for (low, ttl_ms) in [
+            (1, u64::MAX),
+            (2, u64::MAX),
+            (3, 60),
+            (4, 60),
+            (3, 60),
+            (4, 60),
+        ] {
+            let key = queue::DeduplicationKey {
+                cache: 1,
+                low,
+                ttl_ms: Some(ttl_ms),
+                len_max: 2,
+                high: 0,
+            };
+            let annotations = queue::Annotations {
+                deduplication: Some(key),
+                ..Default::default()
+            };
+            batch.publish(&Publish {
+                annotations: &prost::Message::encode_to_vec(&annotations),
+                ..MESSAGE
+            });
         }
     });
     assert_eq!(machine.backlog(), 4);

@@ -1,5 +1,5 @@
-//! A simple model of the queue, to compare the machine with. It keeps no indexes or counters: each method looks at all
-//! messages and consumers.
+//! A simple model of the queue, to compare the machine with. It keeps no indexes or counters: each
+//! method looks at all messages and consumers.
 
 use warren_proto::record::Origin;
 
@@ -19,8 +19,8 @@ struct Message {
     failed: u32,
     holder: Option<Holder>,
     delayed_until_ms: Option<u64>,
-    /// The message's deduplication key, if any, represented by its whole encoded properties. That works because the
-    /// properties of such test messages differ only in the key.
+    /// The message's deduplication key, if any, represented by its whole encoded properties. That
+    /// works because the properties of such test messages differ only in the key.
     key: Option<Vec<u8>>,
     priority: u8,
     expires_ms: Option<u64>,
@@ -40,8 +40,8 @@ impl Message {
 #[derive(Clone, Copy, Debug)]
 struct Holder {
     session: SessionId,
-    /// `consumer` and `delivery` are the consumer's number and the delivery's number. For a basic.get, they are 0 and
-    /// the command's sequence number.
+    /// `consumer` and `delivery` are the consumer's number and the delivery's number. For a
+    /// basic.get, they are 0 and the command's sequence number.
     consumer: u32,
     delivery: u64,
     delivered_ms: u64,
@@ -54,8 +54,8 @@ struct ModelConsumer {
     last_id: u64,
     written: u64,
     cancelled: bool,
-    /// The logical time at which the consumer last moved to the back of the round-robin order; `None` while it has no
-    /// credit.
+    /// The logical time at which the consumer last moved to the back of the round-robin order;
+    /// `None` while it has no credit.
     joined_rotation: Option<u64>,
 }
 
@@ -88,7 +88,10 @@ pub(super) struct Model {
 
 impl Model {
     pub(super) fn new(config: Config) -> Self {
-        Self { config, ..Self::default() }
+        Self {
+            config,
+            ..Self::default()
+        }
     }
 
     pub(super) fn take_effects(&mut self) -> Vec<Effect> {
@@ -97,28 +100,50 @@ impl Model {
 
     /// The indexes of the log entries that hold a message.
     pub(super) fn live(&self) -> BTreeSet<u64> {
-        let dead_letters = self.dead_letters.values().map(|(letter, _)| letter.log_ref.index);
+        let dead_letters = self
+            .dead_letters
+            .values()
+            .map(|(letter, _)| letter.log_ref.index);
         let living = self.messages.values().map(|message| message.log_ref.index);
         living.chain(dead_letters).collect()
     }
 
     pub(super) fn counts(&self) -> (u64, u64, u64) {
-        let unacked = self.messages.values().filter(|message| message.holder.is_some()).count();
+        let unacked = self
+            .messages
+            .values()
+            .filter(|message| message.holder.is_some())
+            .count();
         let consumers = self.attached().count();
-        let ready = self.messages.values().filter(|message| message.is_ready()).count();
+        let ready = self
+            .messages
+            .values()
+            .filter(|message| message.is_ready())
+            .count();
         (ready as u64, unacked as u64, consumers as u64)
     }
 
     /// The number of requeued messages that are delayed.
     pub(super) fn delayed(&self) -> u64 {
-        let delayed = self.messages.values().filter(|message| message.delayed_until_ms.is_some());
+        let delayed = self
+            .messages
+            .values()
+            .filter(|message| message.delayed_until_ms.is_some());
         delayed.count() as u64
     }
 
     /// The unacked messages of a session.
     pub(super) fn unacked_by(&self, session: SessionId) -> Vec<u64> {
-        let unacked = |message: &Message| message.holder.is_some_and(|holder| holder.session == session);
-        self.messages.iter().filter(|(_, message)| unacked(message)).map(|(seq, _)| *seq).collect()
+        let unacked = |message: &Message| {
+            message
+                .holder
+                .is_some_and(|holder| holder.session == session)
+        };
+        self.messages
+            .iter()
+            .filter(|(_, message)| unacked(message))
+            .map(|(seq, _)| *seq)
+            .collect()
     }
 
     pub(super) fn last_seq(&self, session: SessionId) -> u64 {
@@ -127,8 +152,12 @@ impl Model {
 
     /// A session's consumers, each with the number of its last delivery.
     pub(super) fn consumers_of(&self, session: SessionId) -> Vec<(u32, u64)> {
-        let of = self.consumers.iter().filter(|consumer| consumer.session == session);
-        of.map(|consumer| (consumer.attach.consumer, consumer.last_id)).collect()
+        let of = self
+            .consumers
+            .iter()
+            .filter(|consumer| consumer.session == session);
+        of.map(|consumer| (consumer.attach.consumer, consumer.last_id))
+            .collect()
     }
 
     pub(super) fn dead_letters(&self) -> Vec<(u64, (DeadLetter, Route))> {
@@ -136,25 +165,47 @@ impl Model {
     }
 
     pub(super) fn first_dead(&self) -> u64 {
-        self.dead_letters.keys().next().copied().unwrap_or(self.dead_letter_count)
+        self.dead_letters
+            .keys()
+            .next()
+            .copied()
+            .unwrap_or(self.dead_letter_count)
     }
 
-    /// The earliest deadline: a message's expiry, the end of a retry delay, a consumer timeout or the queue's expiry.
+    /// The earliest deadline: a message's expiry, the end of a retry delay, a consumer timeout or
+    /// the queue's expiry.
     pub(super) fn next_due(&self) -> Option<u64> {
         if self.ended {
             return None;
         }
         let ready = self.messages.values().filter(|message| message.is_ready());
         let expires = ready.filter_map(|message| message.expires_ms);
-        let rested = self.messages.values().filter_map(|message| message.delayed_until_ms);
-        let late = self.messages.values().filter_map(|message| self.next_timeout_ms(message.holder?));
-        expires.chain(rested).chain(late).chain(self.next_idle_check()).min()
+        let rested = self
+            .messages
+            .values()
+            .filter_map(|message| message.delayed_until_ms);
+        let late = self
+            .messages
+            .values()
+            .filter_map(|message| self.next_timeout_ms(message.holder?));
+        expires
+            .chain(rested)
+            .chain(late)
+            .chain(self.next_idle_check())
+            .min()
     }
 
     fn next_idle_check(&self) -> Option<u64> {
-        let after = self.config.settings.expires_ms.filter(|_| self.attached().count() == 0)?;
+        let after = self
+            .config
+            .settings
+            .expires_ms
+            .filter(|_| self.attached().count() == 0)?;
         let check_ms = self.time_ms + (after / 4).max(5_000);
-        Some(self.last_used_ms.map_or(0, |used| check_ms.min(used + after)))
+        Some(
+            self.last_used_ms
+                .map_or(0, |used| check_ms.min(used + after)),
+        )
     }
 
     fn consumer(&self, session: SessionId, number: u32) -> Option<&ModelConsumer> {
@@ -163,20 +214,30 @@ impl Model {
     }
 
     fn next_timeout_ms(&self, holder: Holder) -> Option<u64> {
-        let timeout_ms = self.consumer(holder.session, holder.consumer)?.attach.timeout_ms;
+        let timeout_ms = self
+            .consumer(holder.session, holder.consumer)?
+            .attach
+            .timeout_ms;
         (timeout_ms > 0).then_some(holder.delivered_ms + timeout_ms)
     }
 
     /// Advances the clock to a new entry's time, and handles the deadlines that have passed.
     pub(super) fn advance_time(&mut self, time_ms: u64) {
-        let was_frozen = self.next_idle_check().is_some_and(|due_ms| time_ms > due_ms + 2_000);
+        let was_frozen = self
+            .next_idle_check()
+            .is_some_and(|due_ms| time_ms > due_ms + 2_000);
         self.time_ms = time_ms;
         if was_frozen {
             self.record_use();
         }
-        let delayed = self.messages.iter().filter_map(|(seq, message)| Some((message.delayed_until_ms?, *seq)));
+        let delayed = self
+            .messages
+            .iter()
+            .filter_map(|(seq, message)| Some((message.delayed_until_ms?, *seq)));
         for (_, seq) in BTreeSet::from_iter(delayed.filter(|(until_ms, _)| *until_ms <= time_ms)) {
-            self.messages.entry(seq).and_modify(|message| message.delayed_until_ms = None);
+            self.messages
+                .entry(seq)
+                .and_modify(|message| message.delayed_until_ms = None);
             self.update_turns();
         }
         self.expire();
@@ -186,9 +247,13 @@ impl Model {
             .filter(|consumer| {
                 let holders = self.messages.values().filter_map(|message| message.holder);
                 holders
-                    .filter(|holder| (holder.session, holder.consumer) == (consumer.session, consumer.attach.consumer))
+                    .filter(|holder| {
+                        (holder.session, holder.consumer)
+                            == (consumer.session, consumer.attach.consumer)
+                    })
                     .any(|holder| {
-                        self.next_timeout_ms(holder).is_some_and(|next_timeout_ms| next_timeout_ms <= time_ms)
+                        self.next_timeout_ms(holder)
+                            .is_some_and(|next_timeout_ms| next_timeout_ms <= time_ms)
                     })
             })
             .map(|consumer| (consumer.session, consumer.attach.consumer))
@@ -200,7 +265,8 @@ impl Model {
         if self.config.settings.expires_ms.is_some() && self.last_used_ms.is_none() {
             self.last_used_ms = Some(time_ms);
         }
-        if let (Some(last_used_ms), Some(expires_ms)) = (self.last_used_ms, self.config.settings.expires_ms)
+        if let (Some(last_used_ms), Some(expires_ms)) =
+            (self.last_used_ms, self.config.settings.expires_ms)
             && !self.ended
             && self.attached().count() == 0
             && last_used_ms + expires_ms <= time_ms
@@ -214,19 +280,28 @@ impl Model {
             return;
         }
         let mut consumers = self.consumers.iter_mut();
-        let known = consumers.find(|other| (other.session, other.attach.consumer) == (session, consumer));
+        let known =
+            consumers.find(|other| (other.session, other.attach.consumer) == (session, consumer));
         let known = known.expect("the consumer has unacked messages");
         let was_cancelled = std::mem::replace(&mut known.cancelled, true);
         if !was_cancelled {
-            self.effects.push(Effect::ConsumerTimedOut { session, consumer });
+            self.effects
+                .push(Effect::ConsumerTimedOut { session, consumer });
         }
         let late = |message: &Message| {
             message.holder.is_some_and(|holder| {
                 (holder.session, holder.consumer) == (session, consumer)
-                    && self.next_timeout_ms(holder).is_some_and(|next_timeout_ms| next_timeout_ms <= self.time_ms)
+                    && self
+                        .next_timeout_ms(holder)
+                        .is_some_and(|next_timeout_ms| next_timeout_ms <= self.time_ms)
             })
         };
-        let late: Vec<u64> = self.messages.iter().filter(|(_, message)| late(message)).map(|(seq, _)| *seq).collect();
+        let late: Vec<u64> = self
+            .messages
+            .iter()
+            .filter(|(_, message)| late(message))
+            .map(|(seq, _)| *seq)
+            .collect();
         for seq in late {
             self.requeue(seq, false);
         }
@@ -245,7 +320,11 @@ impl Model {
     fn remove_dead(&mut self, seq: u64, reason: Reason) {
         let message = self.messages.remove(&seq).expect("the message exists");
         self.update_turns();
-        self.dead_letter(message.log_ref, reason, message.failed + u32::from(reason == Reason::Rejected));
+        self.dead_letter(
+            message.log_ref,
+            reason,
+            message.failed + u32::from(reason == Reason::Rejected),
+        );
     }
 
     fn dead_letter(&mut self, log_ref: LogRef, reason: Reason, failed: u32) {
@@ -254,7 +333,16 @@ impl Model {
             let time_ms = self.time_ms;
             self.dead_letters.insert(
                 self.dead_letter_count,
-                (DeadLetter { log_ref, reason, time_ms, failed, modified: None }, self.config.route()),
+                (
+                    DeadLetter {
+                        log_ref,
+                        reason,
+                        time_ms,
+                        failed,
+                        modified: None,
+                    },
+                    self.config.route(),
+                ),
             );
         }
     }
@@ -273,7 +361,11 @@ impl Model {
             let counted = |config: &Config| config.settings.bytes_max.is_some();
             if counted(&self.config) != counted(config) {
                 for message in self.messages.values_mut() {
-                    message.size = if counted(config) { u64::from(message.log_ref.len) } else { 0 };
+                    message.size = if counted(config) {
+                        u64::from(message.log_ref.len)
+                    } else {
+                        0
+                    };
                 }
             }
             if self.config.settings.expires_ms != config.settings.expires_ms {
@@ -288,9 +380,17 @@ impl Model {
 
     /// The message that a length limit drops.
     fn first_ready(&self) -> Option<u64> {
-        let ready = self.messages.iter().filter(|(_, message)| message.is_ready());
-        let first =
-            ready.max_by_key(|(seq, message)| (message.group.is_none(), message.priority, std::cmp::Reverse(**seq)));
+        let ready = self
+            .messages
+            .iter()
+            .filter(|(_, message)| message.is_ready());
+        let first = ready.max_by_key(|(seq, message)| {
+            (
+                message.group.is_none(),
+                message.priority,
+                std::cmp::Reverse(**seq),
+            )
+        });
         first.map(|(seq, _)| *seq)
     }
 
@@ -300,7 +400,9 @@ impl Model {
             .iter()
             .filter(|(_, message)| message.is_ready())
             .filter_map(|(seq, message)| Some((message.expires_ms?, *seq)));
-        let mut due: Vec<_> = due.filter(|(expires_ms, _)| *expires_ms <= self.time_ms).collect();
+        let mut due: Vec<_> = due
+            .filter(|(expires_ms, _)| *expires_ms <= self.time_ms)
+            .collect();
         due.sort_unstable();
         for (_, seq) in due {
             self.remove_dead(seq, Reason::Expired);
@@ -316,8 +418,16 @@ impl Model {
         if self.config.settings.overflow != Overflow::DropHead {
             return;
         }
-        while self.config.settings.len_max.is_some_and(|max| self.ready() > max)
-            || self.config.settings.bytes_max.is_some_and(|max| self.ready_size() > max)
+        while self
+            .config
+            .settings
+            .len_max
+            .is_some_and(|max| self.ready() > max)
+            || self
+                .config
+                .settings
+                .bytes_max
+                .is_some_and(|max| self.ready_size() > max)
         {
             let next = self.first_ready().expect("there are ready messages");
             self.remove_dead(next, Reason::MaxLen);
@@ -332,8 +442,8 @@ impl Model {
         {
             return;
         }
-        let key =
-            (self.config.settings.deduplicates && stored.properties.len() > 2).then(|| stored.properties.to_vec());
+        let key = (self.config.settings.deduplicates && stored.properties.len() > 2)
+            .then(|| stored.properties.to_vec());
         if key.is_some() && self.messages.values().any(|message| message.key == key) {
             if let Some(Origin { group, id, floor }) = stored.origin {
                 self.received_origins.insert((group, id));
@@ -344,19 +454,35 @@ impl Model {
         }
         let quorum = self.config.kind == Kind::Quorum;
         let body = stored.body.len() + if quorum { stored.properties.len() } else { 0 };
-        let size = if self.config.settings.bytes_max.is_some() { body as u64 } else { 0 };
+        let size = if self.config.settings.bytes_max.is_some() {
+            body as u64
+        } else {
+            0
+        };
         let group = self.group_of(&stored);
         let credit_available = group.as_ref().is_none_or(|group| self.has_room(group))
-            && self.consumers.iter().any(|consumer| self.has_credit(consumer));
+            && self
+                .consumers
+                .iter()
+                .any(|consumer| self.has_credit(consumer));
         let dead_letters = if stored.origin.is_some() || !self.config.settings.is_at_least_once() {
             0
         } else {
             self.dead_letters.len()
         };
         let len = self.ready() + self.delayed() + dead_letters as u64;
-        let is_full = self.config.settings.len_max.is_some_and(|max| len + 1 > max)
-            || self.config.settings.bytes_max.is_some_and(|max| self.ready_size() + size > max);
-        let overflows = is_full && !credit_available && self.config.settings.overflow != Overflow::DropHead;
+        let is_full = self
+            .config
+            .settings
+            .len_max
+            .is_some_and(|max| len + 1 > max)
+            || self
+                .config
+                .settings
+                .bytes_max
+                .is_some_and(|max| self.ready_size() + size > max);
+        let overflows =
+            is_full && !credit_available && self.config.settings.overflow != Overflow::DropHead;
         let dies = overflows
             && self.config.settings.overflow == Overflow::RejectPublishDlx
             && self.config.settings.dead_letter_exchange.is_some();
@@ -375,13 +501,24 @@ impl Model {
             return;
         }
         let absent = if quorum { 4 } else { 0 };
-        let max = if quorum { 31 } else { self.config.settings.priority_max.unwrap_or(0) };
+        let max = if quorum {
+            31
+        } else {
+            self.config.settings.priority_max.unwrap_or(0)
+        };
         let own_priority = stored.priority.map_or(absent, |priority| priority.min(max));
-        let priority = if group.is_some() { absent } else { own_priority };
+        let priority = if group.is_some() {
+            absent
+        } else {
+            own_priority
+        };
         let count = self.published.entry(priority).or_default();
         *count += 1;
         let seq = (u64::from(priority ^ absent) << 56) | *count;
-        let ttl_ms = [stored.ttl_ms, self.config.settings.message_ttl_ms].into_iter().flatten().min();
+        let ttl_ms = [stored.ttl_ms, self.config.settings.message_ttl_ms]
+            .into_iter()
+            .flatten()
+            .min();
         let message = Message {
             log_ref,
             acquired: 0,
@@ -409,14 +546,23 @@ impl Model {
             .attached()
             .zip(0..)
             .min_by_key(|(consumer, order)| (std::cmp::Reverse(consumer.attach.priority), *order))
-            .map(|(consumer, _)| (consumer.session, consumer.attach.consumer, consumer.attach.priority));
+            .map(|(consumer, _)| {
+                (
+                    consumer.session,
+                    consumer.attach.consumer,
+                    consumer.attach.priority,
+                )
+            });
         let Some((session, number, priority)) = best else {
             self.active = None;
             return;
         };
-        let active = self.active.and_then(|(session, number)| self.consumer(session, number));
+        let active = self
+            .active
+            .and_then(|(session, number)| self.consumer(session, number));
         let stays = active.is_some_and(|active| {
-            let is_preempted = self.config.kind == Kind::Quorum && priority > active.attach.priority;
+            let is_preempted =
+                self.config.kind == Kind::Quorum && priority > active.attach.priority;
             !active.cancelled && (!is_preempted || self.unsettled(active) > 0)
         });
         if !stays {
@@ -429,7 +575,9 @@ impl Model {
             return false;
         }
         let is_preempted = self.config.kind == Kind::Quorum
-            && self.attached().any(|other| other.attach.priority > consumer.attach.priority);
+            && self
+                .attached()
+                .any(|other| other.attach.priority > consumer.attach.priority);
         self.active != Some((consumer.session, consumer.attach.consumer)) || is_preempted
     }
 
@@ -443,9 +591,9 @@ impl Model {
 
     fn unsettled(&self, consumer: &ModelConsumer) -> u64 {
         let unacked = |message: &&Message| {
-            message
-                .holder
-                .is_some_and(|holder| (holder.session, holder.consumer) == (consumer.session, consumer.attach.consumer))
+            message.holder.is_some_and(|holder| {
+                (holder.session, holder.consumer) == (consumer.session, consumer.attach.consumer)
+            })
         };
         self.messages.values().filter(unacked).count() as u64
     }
@@ -458,7 +606,11 @@ impl Model {
         !consumer.cancelled
             && !self.is_standby(consumer)
             && !self.is_allowance_used_up(consumer)
-            && if unlimited { unwritten < UNWRITTEN_MAX } else { unsettled < limit }
+            && if unlimited {
+                unwritten < UNWRITTEN_MAX
+            } else {
+                unsettled < limit
+            }
     }
 
     fn is_allowance_used_up(&self, consumer: &ModelConsumer) -> bool {
@@ -466,12 +618,16 @@ impl Model {
         allowance.is_some_and(|allowance| self.unsettled(consumer) >= allowance)
     }
 
-    /// Removes cancelled consumers without unsettled deliveries, and updates which consumers are in the rotation.
+    /// Removes cancelled consumers without unsettled deliveries, and updates which consumers are in
+    /// the rotation.
     fn update_rotation(&mut self) {
         self.update_turns();
         self.choose_active();
-        let gone: Vec<bool> =
-            self.consumers.iter().map(|consumer| consumer.cancelled && self.unsettled(consumer) == 0).collect();
+        let gone: Vec<bool> = self
+            .consumers
+            .iter()
+            .map(|consumer| consumer.cancelled && self.unsettled(consumer) == 0)
+            .collect();
         let mut gone = gone.into_iter();
         self.consumers.retain(|_| gone.next() != Some(true));
         for at in 0..self.consumers.len() {
@@ -486,14 +642,32 @@ impl Model {
     }
 
     fn reply(&mut self, session: SessionId, seq: u64, kind: ReplyKind) {
-        self.effects.push(Effect::Reply { session, seq, reply: queue::Reply { kind: Some(kind) } });
+        self.effects.push(Effect::Reply {
+            session,
+            seq,
+            reply: queue::Reply { kind: Some(kind) },
+        });
     }
 
     fn deliver_effect(&self, seq: u64) -> Effect {
         let message = &self.messages[&seq];
-        let Holder { session, consumer, delivery, .. } = message.holder.expect("a held message");
-        let (delivery_id, get_seq) = if consumer == 0 { (0, delivery) } else { (delivery, 0) };
-        let Message { log_ref, acquired, failed, .. } = message.clone();
+        let Holder {
+            session,
+            consumer,
+            delivery,
+            ..
+        } = message.holder.expect("a held message");
+        let (delivery_id, get_seq) = if consumer == 0 {
+            (0, delivery)
+        } else {
+            (delivery, 0)
+        };
+        let Message {
+            log_ref,
+            acquired,
+            failed,
+            ..
+        } = message.clone();
         let redelivered = acquired > 0;
         Effect::Deliver {
             session,
@@ -513,7 +687,12 @@ impl Model {
     fn add_unacked(&mut self, session: SessionId, consumer: u32, delivery: u64) -> Option<u64> {
         let seq = self.next_ready()?;
         let message = self.messages.get_mut(&seq)?;
-        message.holder = Some(Holder { session, consumer, delivery, delivered_ms: self.time_ms });
+        message.holder = Some(Holder {
+            session,
+            consumer,
+            delivery,
+            delivered_ms: self.time_ms,
+        });
         self.effects.push(self.deliver_effect(seq));
         self.update_turns();
         Some(seq)
@@ -526,8 +705,8 @@ impl Model {
         self.enforce_limits();
     }
 
-    /// Notifies the session of each consumer that would get more messages if it had not used up its allowance. This
-    /// happens once per allowance.
+    /// Notifies the session of each consumer that would get more messages if it had not used up its
+    /// allowance. This happens once per allowance.
     fn notify_more_waits(&mut self) {
         if self.next_ready().is_none() {
             return;
@@ -544,25 +723,38 @@ impl Model {
     }
 
     fn more_waits(&mut self, session: SessionId, consumer: u32) {
-        self.reply(session, 0, ReplyKind::MoreWaits(queue::MoreWaits { consumer }));
+        self.reply(
+            session,
+            0,
+            ReplyKind::MoreWaits(queue::MoreWaits { consumer }),
+        );
     }
 
     fn deliver_to_consumers(&mut self) {
         loop {
             self.update_rotation();
             let turn = |consumer: &&mut ModelConsumer| {
-                (std::cmp::Reverse(consumer.attach.priority), consumer.joined_rotation.expect("it is in the rotation"))
+                (
+                    std::cmp::Reverse(consumer.attach.priority),
+                    consumer.joined_rotation.expect("it is in the rotation"),
+                )
             };
-            let candidates = self.consumers.iter_mut().filter(|consumer| consumer.joined_rotation.is_some());
+            let candidates = self
+                .consumers
+                .iter_mut()
+                .filter(|consumer| consumer.joined_rotation.is_some());
             let Some(next) = candidates.min_by_key(turn) else {
                 return;
             };
-            let (session, number, delivery) = (next.session, next.attach.consumer, next.last_id + 1);
+            let (session, number, delivery) =
+                (next.session, next.attach.consumer, next.last_id + 1);
             if self.next_ready().is_none() {
                 return;
             }
-            let next =
-                self.consumers.iter_mut().find(|other| (other.session, other.attach.consumer) == (session, number));
+            let next = self
+                .consumers
+                .iter_mut()
+                .find(|other| (other.session, other.attach.consumer) == (session, number));
             let next = next.expect("found before");
             next.last_id = delivery;
             self.now += 1;
@@ -577,16 +769,31 @@ impl Model {
         message.holder = None;
         message.acquired += 1;
         message.failed += u32::from(failed);
-        if self.config.settings.delivery_limit.is_some_and(|limit| failed && message.failed > limit) {
+        if self
+            .config
+            .settings
+            .delivery_limit
+            .is_some_and(|limit| failed && message.failed > limit)
+        {
             self.remove_dead(seq, Reason::DeliveryLimit);
-        } else if message.expires_ms.is_some_and(|expires_ms| expires_ms <= self.time_ms) {
+        } else if message
+            .expires_ms
+            .is_some_and(|expires_ms| expires_ms <= self.time_ms)
+        {
             self.remove_dead(seq, Reason::Expired);
         } else if let Some(delayed_retry) = self.config.settings.delayed_retry
-            && (if failed { delayed_retry.failed } else { delayed_retry.returned })
+            && (if failed {
+                delayed_retry.failed
+            } else {
+                delayed_retry.returned
+            })
         {
-            let wait_ms = (delayed_retry.min_ms * u64::from(message.failed.max(1))).min(delayed_retry.max_ms);
+            let wait_ms =
+                (delayed_retry.min_ms * u64::from(message.failed.max(1))).min(delayed_retry.max_ms);
             let until_ms = self.time_ms + wait_ms;
-            let until_ms = message.expires_ms.map_or(until_ms, |expires_ms| expires_ms.min(until_ms));
+            let until_ms = message
+                .expires_ms
+                .map_or(until_ms, |expires_ms| expires_ms.min(until_ms));
             message.delayed_until_ms = Some(until_ms).filter(|until_ms| *until_ms > self.time_ms);
         }
         self.update_rotation();

@@ -1,5 +1,5 @@
-//! Compares the machine with the model, for random commands of several sessions: with duplicate batches, gaps, ended
-//! sessions, late settlements and snapshots.
+//! Compares the machine with the model, for random commands of several sessions: with duplicate
+//! batches, gaps, ended sessions, late settlements and snapshots.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -41,7 +41,13 @@ struct World {
 
 impl World {
     fn new(config: Config) -> Self {
-        let current: Vec<_> = (1..=4).map(|id| SessionId { node: 1 + id % 2, incarnation: 1, id }).collect();
+        let current: Vec<_> = (1..=4)
+            .map(|id| SessionId {
+                node: 1 + id % 2,
+                incarnation: 1,
+                id,
+            })
+            .collect();
         Self {
             model: Model::new(config.clone()),
             machine: QueueMachine::new(config.clone()),
@@ -63,28 +69,60 @@ impl World {
     fn step(&mut self, who: usize, step: &Step) {
         let session = self.current[who % self.current.len()];
         match step {
-            Step::Publish { messages, body, options } => {
+            Step::Publish {
+                messages,
+                body,
+                options,
+            } => {
                 (0..*messages).for_each(|_| self.queue(session, Sent::Publish(*body, *options)));
             }
-            Step::Settle { outcome, picks, stale } => {
-                // If this session has no unacked messages, settle for the next session that has some.
+            Step::Settle {
+                outcome,
+                picks,
+                stale,
+            } => {
+                // If this session has no unacked messages, settle for the next session that has
+                // some.
                 let holds = |session: &SessionId| !self.model.unacked_by(*session).is_empty();
-                let mut others = self.current.iter().copied().cycle().skip(who).take(self.current.len());
+                let mut others = self
+                    .current
+                    .iter()
+                    .copied()
+                    .cycle()
+                    .skip(who)
+                    .take(self.current.len());
                 let session = others.find(holds).unwrap_or(session);
                 let unacked = self.model.unacked_by(session);
                 let mut ranges = Vec::new();
                 for pick in picks {
                     if *stale {
-                        ranges.push(NumberRange { first: u64::from(*pick) / 8, len: 1 + u32::from(*pick) % 4 });
+                        ranges.push(NumberRange {
+                            first: u64::from(*pick) / 8,
+                            len: 1 + u32::from(*pick) % 4,
+                        });
                     } else if !unacked.is_empty() {
                         NumberRange::push(&mut ranges, unacked[usize::from(*pick) % unacked.len()]);
                     }
                 }
                 if !ranges.is_empty() {
-                    self.queue(session, Sent::Other(Command::Settle { outcome: *outcome, ranges }));
+                    self.queue(
+                        session,
+                        Sent::Other(Command::Settle {
+                            outcome: *outcome,
+                            ranges,
+                        }),
+                    );
                 }
             }
-            &Step::Attach { number, prefetch, priority, no_ack, exclusive, timeout_ms, allowance } => {
+            &Step::Attach {
+                number,
+                prefetch,
+                priority,
+                no_ack,
+                exclusive,
+                timeout_ms,
+                allowance,
+            } => {
                 let attach = queue::Attach {
                     allowance,
                     consumer: number,
@@ -102,25 +140,47 @@ impl World {
             }
             &Step::Allow { number, allowance } => {
                 let echo = 1 + u64::from(allowance.unwrap_or(0));
-                let grant = queue::Grant { consumer: number, allowance, echo, ..queue::Grant::default() };
+                let grant = queue::Grant {
+                    consumer: number,
+                    allowance,
+                    echo,
+                    ..queue::Grant::default()
+                };
                 self.queue(session, Sent::Other(Command::Grant(grant)));
             }
             &Step::Cancel { number, requeue } => {
-                let cancel = queue::Cancel { consumer: number, requeue };
+                let cancel = queue::Cancel {
+                    consumer: number,
+                    requeue,
+                };
                 self.queue(session, Sent::Other(Command::Cancel(cancel)));
             }
             &Step::Get { no_ack } => self.queue(
                 session,
-                Sent::Other(Command::Get(queue::Get { no_ack, peek_position: 0, is_acked_by_session: false })),
+                Sent::Other(Command::Get(queue::Get {
+                    no_ack,
+                    peek_position: 0,
+                    is_acked_by_session: false,
+                })),
             ),
             Step::Purge => self.queue(session, Sent::Other(Command::Purge)),
             Step::Stat => self.queue(session, Sent::Other(Command::Stat)),
-            &Step::Delete { if_unused, if_empty } => {
-                let delete = queue::Delete { if_unused, if_empty, ..Default::default() };
+            &Step::Delete {
+                if_unused,
+                if_empty,
+            } => {
+                let delete = queue::Delete {
+                    if_unused,
+                    if_empty,
+                    ..Default::default()
+                };
                 self.queue(session, Sent::Other(Command::Delete(delete)));
             }
             &Step::Credit { number, written } => {
-                let credit = queue::Written { consumer: number, written };
+                let credit = queue::Written {
+                    consumer: number,
+                    written,
+                };
                 self.queue(session, Sent::Other(Command::Written(credit)));
             }
             Step::Send { repeat } => {
@@ -156,7 +216,8 @@ impl World {
             Step::SessionDown => {
                 self.start_entry();
                 self.model.session_down(session);
-                self.entry.extend_from_slice(&system(&Command::SessionDown(session)));
+                self.entry
+                    .extend_from_slice(&system(&Command::SessionDown(session)));
                 self.apply();
                 // All commands that the session had sent arrive again after it has ended.
                 let sent = self.sessions.get(&session).map_or(0, |(_, sent)| *sent);
@@ -167,7 +228,10 @@ impl World {
             &Step::NodeDown { incarnation } => {
                 self.start_entry();
                 self.model.node_down(session.node, incarnation);
-                let down = Command::NodeDown { node: session.node, incarnation };
+                let down = Command::NodeDown {
+                    node: session.node,
+                    incarnation,
+                };
                 self.entry.extend_from_slice(&system(&down));
                 self.apply();
                 for other in self.current.clone() {
@@ -180,13 +244,16 @@ impl World {
                 self.start_entry();
                 self.model.node_unreachable(session.node, incarnation);
                 let node = session.node;
-                self.entry.extend_from_slice(&system(&Command::NodeUnreachable { node, incarnation }));
+                self.entry
+                    .extend_from_slice(&system(&Command::NodeUnreachable { node, incarnation }));
                 self.apply();
             }
             Step::Resync { next } => {
                 self.apply();
                 let mut consumers = self.model.consumers_of(session);
-                consumers.iter_mut().for_each(|(_, id)| *id = id.saturating_sub(*next));
+                consumers
+                    .iter_mut()
+                    .for_each(|(_, id)| *id = id.saturating_sub(*next));
                 consumers.push((77, 0));
                 let request = queue::Resync {
                     node: session.node,
@@ -208,7 +275,10 @@ impl World {
             }
             &Step::RepliesReceived { less } => {
                 let upto = self.model.last_seq(session).saturating_sub(less);
-                self.queue(session, Sent::Other(Command::RepliesReceived(queue::RepliesReceived { upto })));
+                self.queue(
+                    session,
+                    Sent::Other(Command::RepliesReceived(queue::RepliesReceived { upto })),
+                );
             }
             &Step::Tick { wait_ms } => {
                 self.apply();
@@ -222,7 +292,11 @@ impl World {
                 let ranges = vec![NumberRange { first, len }];
                 self.start_entry();
                 self.model.remove_dead_letters(&ranges);
-                self.entry.extend_from_slice(&system(&Command::RemoveDeadLetters(Exit::DeadLettered, ranges)));
+                self.entry
+                    .extend_from_slice(&system(&Command::RemoveDeadLetters(
+                        Exit::DeadLettered,
+                        ranges,
+                    )));
             }
             Step::Configure { later, config } => {
                 self.version += later;
@@ -241,7 +315,8 @@ impl World {
                 self.start_entry();
                 self.model.configure(self.version, &config);
                 let configure = config.to_proto(self.version);
-                self.entry.extend_from_slice(&system(&Command::Configure(configure)));
+                self.entry
+                    .extend_from_slice(&system(&Command::Configure(configure)));
             }
             Step::Snapshot => {
                 self.apply();
@@ -273,7 +348,10 @@ impl World {
     }
 
     fn meta(&self) -> Meta {
-        Meta { time_ms: self.time_ms, ..meta(self.index) }
+        Meta {
+            time_ms: self.time_ms,
+            ..meta(self.index)
+        }
     }
 
     /// Adds a batch with a range of the session's commands to the entry.
@@ -313,7 +391,10 @@ impl World {
             }
         }
         let bytes = batch.finish();
-        let batch = batches(&bytes).next().expect("one batch").expect("the test has encoded it");
+        let batch = batches(&bytes)
+            .next()
+            .expect("one batch")
+            .expect("the test has encoded it");
         let expected: Vec<_> = batch
             .commands()
             .map(|command| {
@@ -348,39 +429,67 @@ impl World {
         check(&self.machine);
         check(&self.restored);
         let stats = self.machine.stats();
-        assert_eq!((stats.ready, stats.unacked, stats.consumers), self.model.counts());
+        assert_eq!(
+            (stats.ready, stats.unacked, stats.consumers),
+            self.model.counts()
+        );
         let dead_letters: Vec<_> = self
             .machine
             .base()
             .dead_letters(0)
             .map(|(id, letter)| {
-                (id, (letter.clone(), self.machine.base().dead_letter(id).expect("it has a route").1.clone()))
+                (
+                    id,
+                    (
+                        letter.clone(),
+                        self.machine
+                            .base()
+                            .dead_letter(id)
+                            .expect("it has a route")
+                            .1
+                            .clone(),
+                    ),
+                )
             })
             .collect();
         assert_eq!(dead_letters, self.model.dead_letters());
         self.check_deadline();
         for session in self.machine.base().sessions() {
-            assert_eq!(self.machine.base().last_seq(session), self.model.last_seq(session));
+            assert_eq!(
+                self.machine.base().last_seq(session),
+                self.model.last_seq(session)
+            );
         }
         self.check_entries();
         self.check_order(&effects);
     }
 
-    /// Checks that the machine's deadline is no later than the model's. The deadline must not be in the past either (0
-    /// means at once), or the leader would keep proposing useless ticks.
+    /// Checks that the machine's deadline is no later than the model's. The deadline must not be in
+    /// the past either (0 means at once), or the leader would keep proposing useless ticks.
     fn check_deadline(&self) {
         let (deadline, due) = (self.machine.next_deadline(), self.model.next_due());
         assert_eq!(deadline, self.restored.next_deadline());
         if let Some(due) = due {
-            assert!(deadline.is_some_and(|deadline| deadline <= due), "{deadline:?} is after {due}");
+            assert!(
+                deadline.is_some_and(|deadline| deadline <= due),
+                "{deadline:?} is after {due}"
+            );
         }
         assert!(deadline.is_none_or(|deadline| deadline == 0 || deadline > self.time_ms));
     }
 
     fn check_entries(&mut self) {
         let live = self.model.live();
-        assert!(self.machine.live().into_iter().flatten().eq(live.iter().copied()));
-        assert!((0..=self.index + 1).all(|index| self.machine.is_live(index) == live.contains(&index)));
+        assert!(
+            self.machine
+                .live()
+                .into_iter()
+                .flatten()
+                .eq(live.iter().copied())
+        );
+        assert!(
+            (0..=self.index + 1).all(|index| self.machine.is_live(index) == live.contains(&index))
+        );
         let (mut freed, mut again) = (Vec::new(), Vec::new());
         self.machine.take_freed(&mut freed);
         self.restored.take_freed(&mut again);
@@ -391,17 +500,27 @@ impl World {
         assert_eq!(distinct.len(), freed.len(), "an entry was freed twice");
         assert!(freed.iter().all(|index| !live.contains(index)));
         let gone: BTreeSet<u64> = self.live.difference(&live).copied().collect();
-        let newly: BTreeSet<u64> = freed.into_iter().filter(|index| *index != self.index).collect();
+        let newly: BTreeSet<u64> = freed
+            .into_iter()
+            .filter(|index| *index != self.index)
+            .collect();
         assert_eq!(newly, gone);
         self.live = live;
     }
 
-    /// Checks that messages of one priority are first delivered in the order of their numbers. A message that was taken
-    /// back is delivered again without the `redelivered` flag, so only its first delivery is checked.
-    /// The model checks the order of message groups.
+    /// Checks that messages of one priority are first delivered in the order of their numbers. A
+    /// message that was taken back is delivered again without the `redelivered` flag, so only its
+    /// first delivery is checked. The model checks the order of message groups.
     fn check_order(&mut self, effects: &[Effect]) {
-        for effect in effects.iter().filter(|_| !self.model.has_had_message_groups()) {
-            if let Effect::Deliver { seq, redelivered: false, .. } = effect
+        for effect in effects
+            .iter()
+            .filter(|_| !self.model.has_had_message_groups())
+        {
+            if let Effect::Deliver {
+                seq,
+                redelivered: false,
+                ..
+            } = effect
                 && self.delivered.insert(*seq)
             {
                 let last = self.first_delivered.entry(seq >> 56).or_insert(0);
@@ -478,7 +597,8 @@ proptest! {
             damaged[at] ^= with;
         }
         if let Ok(mut machine) = QueueMachine::restore(config, &[Bytes::from(damaged)]) {
-            // The damaged bytes may decode to another valid state. The machine must then apply entries without a panic.
+            // The damaged bytes may decode to another valid state. The machine must then apply
+            // entries without a panic.
             let mut effects = Vec::new();
             for session in world.current.clone() {
                 machine.apply(&meta(world.index + 1), &system(&Command::SessionDown(session)), &mut effects);
@@ -496,7 +616,11 @@ fn an_empty_snapshot_is_refused() {
 #[test]
 fn a_large_snapshot_comes_in_chunks() {
     let mut machine = QueueMachine::new(Config::default());
-    let session = SessionId { node: 1, incarnation: 1, id: 1 };
+    let session = SessionId {
+        node: 1,
+        incarnation: 1,
+        id: 1,
+    };
     for index in 1..=2_600 {
         let mut batch = BatchWriter::new(session, (index - 1) * 500 + 1);
         // Messages of one size would be one run of the index.
@@ -520,8 +644,15 @@ fn a_large_snapshot_comes_in_chunks() {
         machine.apply(&meta(index), &batch.finish(), &mut Vec::new());
     }
     let chunks = machine.snapshot();
-    assert_eq!(chunks.iter().map(|chunk| chunk.len() >> 20).collect::<Vec<_>>(), [1, 0]);
-    let restored = QueueMachine::restore(Config::default(), &chunks).expect("a machine can restore its own snapshot");
+    assert_eq!(
+        chunks
+            .iter()
+            .map(|chunk| chunk.len() >> 20)
+            .collect::<Vec<_>>(),
+        [1, 0]
+    );
+    let restored = QueueMachine::restore(Config::default(), &chunks)
+        .expect("a machine can restore its own snapshot");
     check(&restored);
     assert_eq!(restored.snapshot(), chunks);
     assert_eq!(restored.stats(), machine.stats());
@@ -532,14 +663,23 @@ fn a_queue_thinned_out_in_the_middle_keeps_its_order() {
     const MESSAGES: u64 = 20_000;
     let config = Config::default();
     let mut machine = QueueMachine::new(config.clone());
-    let session = SessionId { node: 1, incarnation: 1, id: 1 };
-    // Every 97th message has no TTL. The others, including the first message, expire at three different times.
+    let session = SessionId {
+        node: 1,
+        incarnation: 1,
+        id: 1,
+    };
+    // Every 97th message has no TTL. The others, including the first message, expire at three
+    // different times.
     let stays = |number: u64| number.is_multiple_of(97);
     let mut expected = Vec::new();
     let mut batch = BatchWriter::new(session, 1);
     for number in 1..=MESSAGES {
         let ttl_ms = (!stays(number)).then_some(1_000 * (1 + number % 3));
-        batch.publish(&Publish { ttl_ms, properties: &[0, 0], ..Publish::default() });
+        batch.publish(&Publish {
+            ttl_ms,
+            properties: &[0, 0],
+            ..Publish::default()
+        });
         expected.extend(stays(number).then_some(number));
     }
     machine.apply(&meta(1), &batch.finish(), &mut Vec::new());
@@ -547,7 +687,8 @@ fn a_queue_thinned_out_in_the_middle_keeps_its_order() {
         machine.apply(&meta(index), &system(&Command::Tick), &mut Vec::new());
         check(&machine);
         let chunks = machine.snapshot();
-        let restored = QueueMachine::restore(config.clone(), &chunks).expect("a machine can restore its own snapshot");
+        let restored = QueueMachine::restore(config.clone(), &chunks)
+            .expect("a machine can restore its own snapshot");
         check(&restored);
         assert_eq!(restored.snapshot(), chunks);
         machine = restored;
@@ -555,7 +696,11 @@ fn a_queue_thinned_out_in_the_middle_keeps_its_order() {
     assert_eq!(machine.backlog(), expected.len() as u64);
     let mut batch = BatchWriter::new(session, MESSAGES + 1);
     for _ in &expected {
-        batch.push(&Command::Get(queue::Get { no_ack: true, peek_position: 0, is_acked_by_session: false }));
+        batch.push(&Command::Get(queue::Get {
+            no_ack: true,
+            peek_position: 0,
+            is_acked_by_session: false,
+        }));
     }
     let mut effects = Vec::new();
     machine.apply(&meta(6), &batch.finish(), &mut effects);

@@ -1,5 +1,6 @@
-//! Test cases as text files: commands, a line of dashes, and the expected effects and counts. Other paragraphs are
-//! comments. With `UPDATE_EXPECT=1` in the environment, the test writes the actual results into the files instead.
+//! Test cases as text files: commands, a line of dashes, and the expected effects and counts. Other
+//! paragraphs are comments. With `UPDATE_EXPECT=1` in the environment, the test writes the actual
+//! results into the files instead.
 //!
 //! ```text
 //! new [OPTION]...                    creates an empty queue. Options: limit=N (delivery limit), auto-delete, quorum,
@@ -39,8 +40,8 @@
 //! leader                             prints the effects that a new leader performs
 //! ```
 //!
-//! The tests of a protocol's machine include this file too. The module above it has `Subject`, `check`, `summary`,
-//! `push_own` and `describe_own`.
+//! The tests of a protocol's machine include this file too. The module above it has `Subject`,
+//! `check`, `summary`, `push_own` and `describe_own`.
 //!
 //! A session is a letter, followed by `@NODE.INCARNATION` unless that is 1.1.
 
@@ -61,7 +62,10 @@ pub(super) fn check_file(name: &str) {
     let mut actual = String::new();
     for paragraph in text.trim_end().split("\n\n") {
         if let Some((commands, _)) = paragraph.split_once("\n----") {
-            let result: String = commands.lines().map(|command| world.perform(command)).collect();
+            let result: String = commands
+                .lines()
+                .map(|command| world.perform(command))
+                .collect();
             write!(actual, "{commands}\n----\n{result}\n").expect("a string grows");
         } else {
             writeln!(actual, "{paragraph}\n").expect("a string grows");
@@ -71,7 +75,10 @@ pub(super) fn check_file(name: &str) {
     if std::env::var_os("UPDATE_EXPECT").is_some() {
         std::fs::write(path, actual).expect("the case file can be written");
     } else {
-        assert_eq!(text, actual, "{name}: run with UPDATE_EXPECT=1 and look at what changed");
+        assert_eq!(
+            text, actual,
+            "{name}: run with UPDATE_EXPECT=1 and look at what changed"
+        );
     }
 }
 
@@ -89,11 +96,17 @@ fn session(name: &str) -> SessionId {
     let (letter, node) = name.split_once('@').unwrap_or((name, "1.1"));
     let (node, incarnation) = node.split_once('.').expect("NODE.INCARNATION");
     let letter = letter.bytes().next().expect("a letter");
-    SessionId { node: number(node), incarnation: number(incarnation), id: u64::from(letter - b'a') + 1 }
+    SessionId {
+        node: number(node),
+        incarnation: number(incarnation),
+        id: u64::from(letter - b'a') + 1,
+    }
 }
 
 pub(super) fn number<T: std::str::FromStr>(text: &str) -> T {
-    text.parse().ok().unwrap_or_else(|| panic!("not a number: {text:?}"))
+    text.parse()
+        .ok()
+        .unwrap_or_else(|| panic!("not a number: {text:?}"))
 }
 
 fn name(session: SessionId) -> String {
@@ -108,7 +121,10 @@ pub(super) fn ranges(text: &str) -> Vec<NumberRange> {
     let range = |range: &str| {
         let (first, last) = range.split_once('-').unwrap_or((range, range));
         let (first, last): (u64, u64) = (number(first), number(last));
-        NumberRange { first, len: (last - first) as u32 + 1 }
+        NumberRange {
+            first,
+            len: (last - first) as u32 + 1,
+        }
     };
     text.split(',').map(range).collect()
 }
@@ -124,7 +140,10 @@ fn expand(command: &str) -> Vec<String> {
 
 /// The value of the option `key=value`.
 pub(super) fn option<T: std::str::FromStr>(words: &[&str], key: &str) -> Option<T> {
-    words.iter().find_map(|word| word.strip_prefix(key)?.strip_prefix('=')).map(number)
+    words
+        .iter()
+        .find_map(|word| word.strip_prefix(key)?.strip_prefix('='))
+        .map(number)
 }
 
 /// The settings that a line specifies.
@@ -204,24 +223,28 @@ impl World {
             }
             ["configure", version, ..] => {
                 let configure = config(&words).to_proto(number(version));
-                self.apply(&warren_proto::record::system(&Command::Configure(configure)));
+                self.apply(&warren_proto::record::system(&Command::Configure(
+                    configure,
+                )));
             }
             ["tick"] => self.apply(&warren_proto::record::system(&Command::Tick)),
             ["lease", messages] => {
                 let messages = number(messages);
-                self.apply(&warren_proto::record::system(&Command::Lease(queue::Lease {
-                    messages,
-                    speculates: false,
-                })));
+                self.apply(&warren_proto::record::system(&Command::Lease(
+                    queue::Lease {
+                        messages,
+                        speculates: false,
+                    },
+                )));
             }
             ["new-term"] => {
                 self.term += 1;
                 return self.perform("tick");
             }
             ["end-handover"] => self.apply(&warren_proto::record::system(&Command::EndHandover)),
-            ["delivered", ids] => {
-                self.apply(&warren_proto::record::system(&Command::RemoveDeadLetters(Exit::DeadLettered, ranges(ids))))
-            }
+            ["delivered", ids] => self.apply(&warren_proto::record::system(
+                &Command::RemoveDeadLetters(Exit::DeadLettered, ranges(ids)),
+            )),
             ["balance"] => {
                 let balance = self.machine.balance();
                 let gone = balance
@@ -236,13 +259,21 @@ impl World {
                 self.time_ms += ms;
                 return String::new();
             }
-            ["down", who] => self.apply(&warren_proto::record::system(&Command::SessionDown(session(who)))),
+            ["down", who] => self.apply(&warren_proto::record::system(&Command::SessionDown(
+                session(who),
+            ))),
             ["node-down", node, incarnation] => {
-                let command = Command::NodeDown { node: number(node), incarnation: number(incarnation) };
+                let command = Command::NodeDown {
+                    node: number(node),
+                    incarnation: number(incarnation),
+                };
                 self.apply(&warren_proto::record::system(&command));
             }
             ["node-unreachable", node, incarnation] => {
-                let command = Command::NodeUnreachable { node: number(node), incarnation: number(incarnation) };
+                let command = Command::NodeUnreachable {
+                    node: number(node),
+                    incarnation: number(incarnation),
+                };
                 self.apply(&warren_proto::record::system(&command));
             }
             ["resync", who, ref consumers @ ..] => {
@@ -254,29 +285,46 @@ impl World {
                         ..queue::ResyncConsumer::default()
                     }
                 };
-                let SessionId { node, incarnation, id } = session(who);
+                let SessionId {
+                    node,
+                    incarnation,
+                    id,
+                } = session(who);
                 let consumers = consumers.iter().map(consumer).collect();
                 self.machine.resync(
-                    &queue::Resync { node, incarnation, id, consumers, number: 7, ..queue::Resync::default() },
+                    &queue::Resync {
+                        node,
+                        incarnation,
+                        id,
+                        consumers,
+                        number: 7,
+                        ..queue::Resync::default()
+                    },
                     &mut self.effects,
                 );
             }
             ["snapshot"] => {
                 let chunks = self.machine.snapshot();
                 let config = self.machine.base().declared.clone();
-                self.machine = Subject::restore(config, &chunks).expect("a machine can restore its own snapshot");
+                self.machine = Subject::restore(config, &chunks)
+                    .expect("a machine can restore its own snapshot");
                 assert_eq!(self.machine.snapshot(), chunks);
             }
             ["leader"] => self.machine.entered_leader(&mut self.effects),
             [who, "again", from, ref to @ ..] => {
                 let (id, from): (_, usize) = (session(who), number(from));
-                let to = to.first().map_or_else(|| self.sent[&id].len(), |to| number(to));
+                let to = to
+                    .first()
+                    .map_or_else(|| self.sent[&id].len(), |to| number(to));
                 let commands = self.sent[&id][from - 1..to].to_vec();
                 self.send(id, from as u64, &commands);
             }
             [who, ..] => {
                 let id = session(who);
-                let commands = line.trim_start().strip_prefix(who).expect("the line starts with the session");
+                let commands = line
+                    .trim_start()
+                    .strip_prefix(who)
+                    .expect("the line starts with the session");
                 let mut commands: Vec<String> = commands.split(';').flat_map(expand).collect();
                 let sent = self.sent.entry(id).or_default();
                 if commands[0] == "skip" {
@@ -313,7 +361,11 @@ impl World {
     fn apply(&mut self, payload: &[u8]) {
         self.index += 1;
         self.time_ms += 1_000;
-        let meta = Meta { term: self.term, time_ms: self.time_ms, ..meta(self.index) };
+        let meta = Meta {
+            term: self.term,
+            time_ms: self.time_ms,
+            ..meta(self.index)
+        };
         self.machine.apply(&meta, payload, &mut self.effects);
     }
 
@@ -324,7 +376,8 @@ impl World {
             match similar {
                 [first, .., last] if similar.len() > 5 => {
                     let dots = format!("... {} more ...", similar.len() - 2);
-                    writeln!(text, "{}\n{dots}\n{}", describe(first), describe(last)).expect("a string grows");
+                    writeln!(text, "{}\n{dots}\n{}", describe(first), describe(last))
+                        .expect("a string grows");
                 }
                 _ => similar.iter().for_each(|effect| {
                     writeln!(text, "{}", describe(effect)).expect("a string grows");
@@ -363,7 +416,11 @@ fn push(batch: &mut BatchWriter, command: &str) {
             let body = [Bytes::from(vec![b'x'; option(&words, "body").unwrap_or(0)])];
             let origin = option::<String>(&words, "origin").map(|text| {
                 let parts: Vec<u64> = text.split(':').map(number).collect();
-                Origin { group: parts[0], id: parts[1], floor: parts[2] }
+                Origin {
+                    group: parts[0],
+                    id: parts[1],
+                    floor: parts[2],
+                }
             });
             let deduplication = option(&words, "exchange").map(|cache| queue::DeduplicationKey {
                 cache,
@@ -377,7 +434,9 @@ fn push(batch: &mut BatchWriter, command: &str) {
                     deduplication,
                     ..Default::default()
                 }),
-                routing_key: option::<String>(&words, "group").as_ref().map_or(MESSAGE.routing_key, String::as_bytes),
+                routing_key: option::<String>(&words, "group")
+                    .as_ref()
+                    .map_or(MESSAGE.routing_key, String::as_bytes),
                 ttl_ms: option(&words, "ttl"),
                 priority: option(&words, "priority"),
                 origin,
@@ -391,7 +450,10 @@ fn push(batch: &mut BatchWriter, command: &str) {
             batch.push(&Command::RepliesReceived(queue::RepliesReceived { upto }));
         }
         "modify" => batch.push(&Command::Modify(queue::Modify {
-            messages: ranges(words[1]).into_iter().flat_map(NumberRange::numbers).collect(),
+            messages: ranges(words[1])
+                .into_iter()
+                .flat_map(NumberRange::numbers)
+                .collect(),
             is_failed: flag("failed"),
             is_undeliverable: flag("undeliverable"),
             annotations: Bytes::new(),
@@ -416,7 +478,11 @@ fn push(batch: &mut BatchWriter, command: &str) {
         "stat" => batch.push(&Command::Stat),
         "delete" => {
             let (if_unused, if_empty) = (flag("if-unused"), flag("if-empty"));
-            batch.push(&Command::Delete(queue::Delete { if_unused, if_empty, ..Default::default() }));
+            batch.push(&Command::Delete(queue::Delete {
+                if_unused,
+                if_empty,
+                ..Default::default()
+            }));
         }
         "attach" => batch.push(&Command::Attach(queue::Attach {
             consumer: number(words[1]),
@@ -440,23 +506,33 @@ fn push(batch: &mut BatchWriter, command: &str) {
             drain: flag("drain"),
         })),
         "cancel" => {
-            batch.push(&Command::Cancel(queue::Cancel { consumer: number(words[1]), requeue: flag("requeue") }));
+            batch.push(&Command::Cancel(queue::Cancel {
+                consumer: number(words[1]),
+                requeue: flag("requeue"),
+            }));
         }
         "receipt" => {
-            let receipts = ranges(words[3]).into_iter().map(|range| queue::EarlyReceipt {
-                consumer: number(words[1]),
-                delivery: number(words[2]),
-                message: range.first,
-                len: range.len,
-                acquired: option(&words, "acquired").unwrap_or(0),
-                is_settled: flag("settled"),
-            });
+            let receipts = ranges(words[3])
+                .into_iter()
+                .map(|range| queue::EarlyReceipt {
+                    consumer: number(words[1]),
+                    delivery: number(words[2]),
+                    message: range.first,
+                    len: range.len,
+                    acquired: option(&words, "acquired").unwrap_or(0),
+                    is_settled: flag("settled"),
+                });
             let receipts = receipts.collect();
             batch.push(&Command::EarlyReceipts(queue::EarlyReceipts { receipts }));
         }
-        "fenced" => batch.push(&Command::Fenced(queue::Fenced { term: number(words[1]) })),
+        "fenced" => batch.push(&Command::Fenced(queue::Fenced {
+            term: number(words[1]),
+        })),
         "credit" => {
-            batch.push(&Command::Written(queue::Written { consumer: number(words[1]), written: number(words[2]) }));
+            batch.push(&Command::Written(queue::Written {
+                consumer: number(words[1]),
+                written: number(words[2]),
+            }));
         }
         "down" => batch.push(&Command::SessionDown(session(words[1]))),
         _ => push_own(batch, &words),
@@ -479,13 +555,28 @@ pub(super) const MESSAGE: Publish<'static> = Publish {
     body: &[],
 };
 
-/// Whether `b` delivers the next message after `a`, to the same consumer and under the next delivery number.
+/// Whether `b` delivers the next message after `a`, to the same consumer and under the next
+/// delivery number.
 fn continues(a: &Effect, b: &Effect) -> bool {
     let key = |effect: &Effect, plus| {
-        if let Effect::Deliver { session, consumer, delivery_id, seq, redelivered: false, log_ref, .. } = effect
+        if let Effect::Deliver {
+            session,
+            consumer,
+            delivery_id,
+            seq,
+            redelivered: false,
+            log_ref,
+            ..
+        } = effect
             && *consumer > 0
         {
-            return Some((*session, *consumer, delivery_id + plus, seq + plus, log_ref.index));
+            return Some((
+                *session,
+                *consumer,
+                delivery_id + plus,
+                seq + plus,
+                log_ref.index,
+            ));
         }
         None
     };
@@ -496,20 +587,37 @@ fn describe(effect: &Effect) -> String {
     match effect {
         Effect::Applied { session, upto } => format!("{} applied {upto}", name(*session)),
         Effect::Refused { session, range } => {
-            format!("{} refused {}-{}", name(*session), range.first, range.first + u64::from(range.len) - 1)
+            format!(
+                "{} refused {}-{}",
+                name(*session),
+                range.first,
+                range.first + u64::from(range.len) - 1
+            )
         }
-        Effect::Reply { session, seq, reply: queue::Reply { kind: Some(kind) } }
-            if let Some(text) = describe_own(kind) =>
-        {
+        Effect::Reply {
+            session,
+            seq,
+            reply: queue::Reply { kind: Some(kind) },
+        } if let Some(text) = describe_own(kind) => {
             format!("{} reply {seq} {text}", name(*session))
         }
-        Effect::Reply { session, seq, reply } => {
-            let kind = reply.kind.as_ref().map(|kind| format!("{kind:?}")).unwrap_or_default();
-            // The Debug text is `Variant(Message { .. })`. The variant and the message have the same name, so print
-            // only the message.
+        Effect::Reply {
+            session,
+            seq,
+            reply,
+        } => {
+            let kind = reply
+                .kind
+                .as_ref()
+                .map(|kind| format!("{kind:?}"))
+                .unwrap_or_default();
+            // The Debug text is `Variant(Message { .. })`. The variant and the message have the
+            // same name, so print only the message.
             let kind = kind.replace("Attached { offset: None }", "Attached");
             let kind = kind.replace("Cancelled { queue_ended: false }", "Cancelled");
-            let kind = kind.split_once('(').map_or("", |(_, message)| message.trim_end_matches(')'));
+            let kind = kind
+                .split_once('(')
+                .map_or("", |(_, message)| message.trim_end_matches(')'));
             format!("{} reply {seq} {kind}", name(*session))
         }
         Effect::Deliver {
@@ -527,19 +635,30 @@ fn describe(effect: &Effect) -> String {
             let recipient = match *consumer {
                 0 => format!("get {get_seq}"),
                 COPIES => {
-                    return format!("{} copy {seq}/{delivery_id}/{get_seq} <- entry {}", name(*session), log_ref.index);
+                    return format!(
+                        "{} copy {seq}/{delivery_id}/{get_seq} <- entry {}",
+                        name(*session),
+                        log_ref.index
+                    );
                 }
                 _ => format!("{consumer}#{delivery_id}"),
             };
-            let mut text = format!("{} {recipient} <- message {seq}, entry {}", name(*session), log_ref.index);
+            let mut text = format!(
+                "{} {recipient} <- message {seq}, entry {}",
+                name(*session),
+                log_ref.index
+            );
             if *redelivered {
-                write!(text, ", again, acquired {acquired}, failed {failed}").expect("a string grows");
+                write!(text, ", again, acquired {acquired}, failed {failed}")
+                    .expect("a string grows");
             }
             text
         }
         Effect::Gap { session, expected } => format!("{} gap, expected {expected}", name(*session)),
         Effect::SessionEnded { session } => format!("{} session ended", name(*session)),
-        Effect::ConsumerTimedOut { session, consumer } => format!("{} {consumer} timed out", name(*session)),
+        Effect::ConsumerTimedOut { session, consumer } => {
+            format!("{} {consumer} timed out", name(*session))
+        }
         Effect::QueueEnded => "queue ended".to_owned(),
         Effect::FanOut(_) | Effect::Called { .. } => panic!("only an inbox has this effect"),
     }
@@ -549,13 +668,24 @@ fn describe(effect: &Effect) -> String {
 pub(super) fn keyed_properties(key: Option<u8>) -> Bytes {
     let headers = key.map(|key| {
         let mut headers = warren_model::types::Table::new();
-        headers.insert("x-deduplication-header", warren_model::types::Value::U8(key));
+        headers.insert(
+            "x-deduplication-header",
+            warren_model::types::Value::U8(key),
+        );
         headers
     });
-    let properties = warren_model::types::Properties { headers, ..warren_model::types::Properties::default() };
+    let properties = warren_model::types::Properties {
+        headers,
+        ..warren_model::types::Properties::default()
+    };
     properties.to_bytes()
 }
 
 pub(crate) fn meta(index: u64) -> Meta {
-    Meta { index, term: 1, time_ms: 1_000 * index, version: version::LATEST }
+    Meta {
+        index,
+        term: 1,
+        time_ms: 1_000 * index,
+        version: version::LATEST,
+    }
 }

@@ -1,4 +1,5 @@
-//! Parses the text of an SQL filter. As in RabbitMQ, keywords and the letters in numbers are in upper case.
+//! Parses the text of an SQL filter. As in RabbitMQ, keywords and the letters in numbers are in
+//! upper case.
 //!
 //! ```text
 //! condition   = conjunction { OR conjunction }
@@ -20,10 +21,11 @@ const CHARACTERS_MAX: usize = 4_096;
 const TOKENS_MAX: usize = 200;
 
 /// A sign comes before those that it begins with.
-const SIGNS: [&str; 15] = ["<>", "!=", "<=", ">=", "<", ">", "=", "+", "-", "*", "/", "%", "(", ")", ","];
+const SIGNS: [&str; 15] = [
+    "<>", "!=", "<=", ">=", "<", ">", "=", "+", "-", "*", "/", "%", "(", ")", ",",
+];
 /// These words are no names, in any case of letters.
-const RESERVED: &str =
-    "AND DATE ESCAPE EXISTS FALSE IN INF IS LEFT LIKE LOWER NAN NOT NULL OR RIGHT SUBSTRING TRUE UPPER UTC";
+const RESERVED: &str = "AND DATE ESCAPE EXISTS FALSE IN INF IS LEFT LIKE LOWER NAN NOT NULL OR RIGHT SUBSTRING TRUE UPPER UTC";
 
 enum Token<'a> {
     /// A sign or a reserved word.
@@ -68,7 +70,9 @@ fn take_token<'a>(rest: &mut &'a str) -> Option<Token<'a>> {
 
 /// Takes `prefix` off the front, and returns whether it was there.
 fn skip(rest: &mut &str, prefix: &str) -> bool {
-    rest.strip_prefix(prefix).map(|after| *rest = after).is_some()
+    rest.strip_prefix(prefix)
+        .map(|after| *rest = after)
+        .is_some()
 }
 
 /// Takes one character or more.
@@ -97,14 +101,22 @@ fn take_literal(rest: &mut &str) -> Option<Scalar<'static>> {
     if skip(rest, "0x") {
         let digits = take_while(rest, |digit| matches!(digit, '0'..='9' | 'A'..='F'))?;
         let byte = |at| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok();
-        return Some(Scalar::Text((0..digits.len()).step_by(2).map(byte).collect::<Option<_>>()?));
+        return Some(Scalar::Text(
+            (0..digits.len())
+                .step_by(2)
+                .map(byte)
+                .collect::<Option<_>>()?,
+        ));
     }
     let start = *rest;
     let is_digit = |digit: char| digit.is_ascii_digit();
     take_while(rest, is_digit)?;
     if skip(rest, ".") {
         take_while(rest, is_digit)?;
-        if ["E+", "E-", "E"].iter().any(|exponent| skip(rest, exponent)) {
+        if ["E+", "E-", "E"]
+            .iter()
+            .any(|exponent| skip(rest, exponent))
+        {
             take_while(rest, is_digit)?;
         }
     }
@@ -118,10 +130,17 @@ fn take_literal(rest: &mut &str) -> Option<Scalar<'static>> {
 /// Takes a reserved word, or a name with or without its section.
 fn take_name<'a>(rest: &mut &'a str) -> Option<Token<'a>> {
     let word = take_word(rest)?;
-    if RESERVED.split(' ').any(|reserved| reserved.eq_ignore_ascii_case(word)) {
+    if RESERVED
+        .split(' ')
+        .any(|reserved| reserved.eq_ignore_ascii_case(word))
+    {
         return Some(Token::Keyword(word));
     }
-    let qualified = if skip(rest, ".") { (word, take_word(rest)?) } else { ("a", word) };
+    let qualified = if skip(rest, ".") {
+        (word, take_word(rest)?)
+    } else {
+        ("a", word)
+    };
     Some(Token::Name(match qualified {
         ("a" | "application_properties", name) => Field::ApplicationProperty(name.to_owned()),
         ("p" | "properties", name) => Field::Property(property_named(name)?),
@@ -140,18 +159,26 @@ fn is_printable(text: &str) -> bool {
 }
 
 fn negated_if(is_negated: bool, expression: Expression) -> Expression {
-    if is_negated { Expression::Not(Box::new(expression)) } else { expression }
+    if is_negated {
+        Expression::Not(Box::new(expression))
+    } else {
+        expression
+    }
 }
 
 impl Parser<'_> {
     /// Takes the next token if it is this keyword.
     fn skip(&mut self, keyword: &str) -> bool {
-        matches!(self.0.front(), Some(Token::Keyword(next)) if *next == keyword) && self.0.pop_front().is_some()
+        matches!(self.0.front(), Some(Token::Keyword(next)) if *next == keyword)
+            && self.0.pop_front().is_some()
     }
 
     /// Takes the next token if it is one of these keywords, and returns its meaning.
     fn choose<T: Copy>(&mut self, choices: &[(&str, T)]) -> Option<T> {
-        choices.iter().find(|choice| self.skip(choice.0)).map(|choice| choice.1)
+        choices
+            .iter()
+            .find(|choice| self.skip(choice.0))
+            .map(|choice| choice.1)
     }
 
     fn string(&mut self) -> Option<String> {
@@ -181,8 +208,10 @@ impl Parser<'_> {
         if self.skip("NOT") {
             return Some(Expression::Not(Box::new(self.predicate()?)));
         }
-        let is_null_test =
-            matches!((self.0.front(), self.0.get(1)), (Some(Token::Name(_)), Some(Token::Keyword("IS"))));
+        let is_null_test = matches!(
+            (self.0.front(), self.0.get(1)),
+            (Some(Token::Name(_)), Some(Token::Keyword("IS")))
+        );
         let left = self.sum()?;
         if is_null_test && self.skip("IS") {
             let test = negated_if(self.skip("NOT"), Expression::IsNull(Box::new(left)));
@@ -194,16 +223,25 @@ impl Parser<'_> {
     /// Parses what `left` is compared with, if anything.
     fn comparison(&mut self, left: Expression) -> Option<Expression> {
         if let Some(is_negated) = self.choose(&[("=", false), ("<>", true), ("!=", true)]) {
-            return Some(negated_if(is_negated, Expression::Equal(Box::new([left, self.sum()?]))));
+            return Some(negated_if(
+                is_negated,
+                Expression::Equal(Box::new([left, self.sum()?])),
+            ));
         }
         if let Some(holds) = self.choose(&ORDERINGS) {
             return Some(Expression::Ordered(holds, Box::new([left, self.sum()?])));
         }
         let is_negated = self.skip("NOT");
         if self.skip("IN") {
-            Some(negated_if(is_negated, Expression::In(Box::new(left), self.list()?)))
+            Some(negated_if(
+                is_negated,
+                Expression::In(Box::new(left), self.list()?),
+            ))
         } else if self.skip("LIKE") {
-            Some(negated_if(is_negated, Expression::Like(Box::new(left), self.pattern()?)))
+            Some(negated_if(
+                is_negated,
+                Expression::Like(Box::new(left), self.pattern()?),
+            ))
         } else {
             (!is_negated).then_some(left)
         }
@@ -219,9 +257,19 @@ impl Parser<'_> {
 
     fn pattern(&mut self) -> Option<Like> {
         let pattern = self.string().filter(|pattern| is_printable(pattern))?;
-        let escape = if self.skip("ESCAPE") { Some(self.string()?.parse::<char>().ok()?) } else { None };
-        let final_escapes = pattern.chars().rev().take_while(|last| Some(*last) == escape).count();
-        final_escapes.is_multiple_of(2).then(|| Like::new(&pattern, escape, Dialect::Sql))
+        let escape = if self.skip("ESCAPE") {
+            Some(self.string()?.parse::<char>().ok()?)
+        } else {
+            None
+        };
+        let final_escapes = pattern
+            .chars()
+            .rev()
+            .take_while(|last| Some(*last) == escape)
+            .count();
+        final_escapes
+            .is_multiple_of(2)
+            .then(|| Like::new(&pattern, escape, Dialect::Sql))
     }
 
     fn sum(&mut self) -> Option<Expression> {
@@ -237,7 +285,11 @@ impl Parser<'_> {
     }
 
     fn product(&mut self) -> Option<Expression> {
-        let operators = [("*", Operator::Multiply), ("/", Operator::Divide), ("%", Operator::Remainder)];
+        let operators = [
+            ("*", Operator::Multiply),
+            ("/", Operator::Divide),
+            ("%", Operator::Remainder),
+        ];
         let mut left = self.signed()?;
         while let Some(operator) = self.choose(&operators) {
             left = Expression::Calculate(operator, Box::new([left, self.signed()?]));
@@ -250,17 +302,26 @@ impl Parser<'_> {
             return self.operand();
         };
         let zero = Expression::Constant(Scalar::Integer(0));
-        Some(Expression::Calculate(sign, Box::new([zero, self.operand()?])))
+        Some(Expression::Calculate(
+            sign,
+            Box::new([zero, self.operand()?]),
+        ))
     }
 
     fn operand(&mut self) -> Option<Expression> {
         match self.0.pop_front()? {
             Token::Keyword("(") => self.condition().filter(|_| self.skip(")")),
-            Token::Keyword("UTC") => (self.skip("(") && self.skip(")")).then_some(Expression::Field(Field::Now)),
-            Token::Keyword(word @ ("TRUE" | "FALSE")) => Some(Expression::Constant(Scalar::Bool(word == "TRUE"))),
+            Token::Keyword("UTC") => {
+                (self.skip("(") && self.skip(")")).then_some(Expression::Field(Field::Now))
+            }
+            Token::Keyword(word @ ("TRUE" | "FALSE")) => {
+                Some(Expression::Constant(Scalar::Bool(word == "TRUE")))
+            }
             Token::Keyword(_) => None,
             Token::Name(field) => Some(Expression::Field(field)),
-            Token::String(text) => Some(Expression::Constant(Scalar::Text(text.into_bytes().into()))),
+            Token::String(text) => {
+                Some(Expression::Constant(Scalar::Text(text.into_bytes().into())))
+            }
             Token::Literal(literal) => Some(Expression::Constant(literal)),
         }
     }

@@ -6,7 +6,8 @@ use crate::amqp10::Writer;
 
 const NOW_MS: u64 = 1_800_000_000_000;
 
-/// Writes the values of `name=type:value ...`, with the names as keys of this kind of section or filter.
+/// Writes the values of `name=type:value ...`, with the names as keys of this kind of section or
+/// filter.
 fn put_entries(out: &mut Writer<'_>, kind: &str, entries: &str) {
     for (name, value) in entries.split(' ').filter_map(|entry| entry.split_once('=')) {
         match kind {
@@ -27,7 +28,9 @@ fn put_entries(out: &mut Writer<'_>, kind: &str, entries: &str) {
             ("binary", text) => out.put(text.as_bytes()),
             ("hex", text) => {
                 let byte = |at| u8::from_str_radix(&text[at..at + 2], 16).expect("a number");
-                out.put(Value::of(&(0..text.len()).step_by(2).map(byte).collect::<Vec<_>>()));
+                out.put(Value::of(
+                    &(0..text.len()).step_by(2).map(byte).collect::<Vec<_>>(),
+                ));
             }
             _ => panic!("{value} has an unknown type"),
         }
@@ -41,7 +44,11 @@ fn filter(kind: &str, text: &str) -> BytesMut {
         out.put(0x120u64);
         out.put(text);
     } else {
-        out.put(if kind == "properties" { 0x173u64 } else { 0x174 });
+        out.put(if kind == "properties" {
+            0x173u64
+        } else {
+            0x174
+        });
         out.map(|map| put_entries(map, kind, text));
     }
     encoded
@@ -49,15 +56,27 @@ fn filter(kind: &str, text: &str) -> BytesMut {
 
 /// Whether the message with these kinds of sections and their entries matches, and at what cost.
 fn evaluate(filters: &[u8], given: &[(&str, &str)]) -> (bool, usize) {
-    let entries = |kind| given.iter().filter(move |line| line.0 == kind).map(|line| line.1);
+    let entries = |kind| {
+        given
+            .iter()
+            .filter(move |line| line.0 == kind)
+            .map(|line| line.1)
+    };
     let message = Writer::collect(|out| {
-        out.described(0x73).list(|list| entries("properties").for_each(|text| put_entries(list, "", text)));
-        out.described(0x74).map(|map| entries("application").for_each(|text| put_entries(map, "application", text)));
+        out.described(0x73)
+            .list(|list| entries("properties").for_each(|text| put_entries(list, "", text)));
+        out.described(0x74).map(|map| {
+            entries("application").for_each(|text| put_entries(map, "application", text))
+        });
         out.described(0x77).put(Value::Null);
     });
-    let priority = entries("priority").next().map(|text| text.parse().expect("a number"));
+    let priority = entries("priority")
+        .next()
+        .map(|text| text.parse().expect("a number"));
     let (sections, mut cost) = (Sections::read(&message).expect("it is valid"), 0);
-    let is_match = Expressions::parse(filters).expect("it is valid").matches(&sections, priority, NOW_MS, &mut cost);
+    let is_match = Expressions::parse(filters)
+        .expect("it is valid")
+        .matches(&sections, priority, NOW_MS, &mut cost);
     (is_match, cost)
 }
 
@@ -77,7 +96,9 @@ fn result(kind: &str, text: &str, given: &[(&str, &str)]) -> &'static str {
 
 #[test]
 fn cases() {
-    let lines = include_str!("cases.txt").lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
+    let lines = include_str!("cases.txt")
+        .lines()
+        .filter(|line| !line.is_empty() && !line.starts_with('#'));
     let lines: Vec<_> = lines.map(|line| line.replace('␊', "\n")).collect();
     let (mut given, mut wrong) = (Vec::new(), Vec::new());
     for line in &lines {
@@ -94,7 +115,11 @@ fn cases() {
 
 #[test]
 fn a_message_must_match_every_filter() {
-    let both = [filter("properties", "message-id=ulong:1"), filter("application", "a=true")].concat();
+    let both = [
+        filter("properties", "message-id=ulong:1"),
+        filter("application", "a=true"),
+    ]
+    .concat();
     let matches = |id, entry| evaluate(&both, &[("properties", id), ("application", entry)]).0;
     assert!(matches("id=ulong:1", "a=true"));
     assert!(!matches("id=ulong:2", "a=true"));
@@ -108,9 +133,16 @@ fn filters_have_a_limited_size() {
             ("application", "a=true ".repeat(16 + more)),
             ("sql", format!("a<>'{}'", "é".repeat(4_091 + more))),
             ("sql", format!("{}FALSE", "NOT ".repeat(199 + more))),
-            ("sql", format!("{}a{}", "(".repeat(99 + more), ")".repeat(99 + more))),
+            (
+                "sql",
+                format!("{}a{}", "(".repeat(99 + more), ")".repeat(99 + more)),
+            ),
         ] {
-            assert_eq!(result(kind, &text, &[("application", "a=true")]), expected, "{text}");
+            assert_eq!(
+                result(kind, &text, &[("application", "a=true")]),
+                expected,
+                "{text}"
+            );
         }
     }
     assert_eq!(result("sql", &"(".repeat(200), &[]), "invalid");
@@ -126,7 +158,10 @@ fn a_message_that_costs_too_much_does_not_match() {
         filter("application", "a=null").repeat(1_000),
     ] {
         let (is_match, cost) = evaluate(&filters, &given);
-        assert!(!is_match && (COST_MAX..COST_MAX + entry.len()).contains(&cost), "{cost}");
+        assert!(
+            !is_match && (COST_MAX..COST_MAX + entry.len()).contains(&cost),
+            "{cost}"
+        );
     }
 }
 

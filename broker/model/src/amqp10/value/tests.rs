@@ -13,7 +13,10 @@ fn each_encoding_is_read_and_written_again_as_the_same_value() {
         (b"\x52\xff", Value::U32(255)),
         (b"\x70\0\0\x01\0", Value::U32(256)),
         (b"\x44", Value::U64(0)),
-        (b"\x80\xff\xff\xff\xff\xff\xff\xff\xff", Value::U64(u64::MAX)),
+        (
+            b"\x80\xff\xff\xff\xff\xff\xff\xff\xff",
+            Value::U64(u64::MAX),
+        ),
         (b"\x51\xfe", Value::I8(-2)),
         (b"\x61\xff\xfe", Value::I16(-2)),
         (b"\x54\xfe", Value::I32(-2)),
@@ -37,22 +40,37 @@ fn each_encoding_is_read_and_written_again_as_the_same_value() {
 #[test]
 fn the_elements_of_an_array_share_their_descriptor() {
     let array = checked(b"\xe0\x08\x02\0\xa3\x01d\x50\x07\x08").expect("a valid array");
-    let Some(Value::Described(second)) = array.multiple().nth(1) else { panic!("{array:?}") };
+    let Some(Value::Described(second)) = array.multiple().nth(1) else {
+        panic!("{array:?}")
+    };
     assert_eq!(second.split(), Ok((Value::Symbol("d"), Value::U8(8))));
     assert_eq!(checked(&Writer::collect(|out| out.put(array))), Ok(array));
 }
 
 #[test]
 fn values_that_would_cost_more_than_their_bytes_are_refused() {
-    assert_eq!(checked(b"\xf0\0\0\0\x05\xff\xff\xff\xff\x40"), Err(Error::TooMany));
+    assert_eq!(
+        checked(b"\xf0\0\0\0\x05\xff\xff\xff\xff\x40"),
+        Err(Error::TooMany)
+    );
     let nulls = checked(b"\xe0\x02\xff\x40").expect("a valid array");
     let many = Writer::collect(|out| out.list(|list| (0..9).for_each(|_| list.put(nulls))));
     assert_eq!(checked(&many), Err(Error::TooMany));
     // 255 elements of two bytes share a descriptor of 250.
     let described = [&b"\xf0\0\0\x03\0\0\0\0\xff\0\xa3\xfa"[..], &[0x60; 761]].concat();
     assert_eq!(checked(&described), Err(Error::TooMany));
-    let wrap = |inner: BytesMut, _| Writer::collect(|out| out.list(|list| list.put(Value::of(&inner))));
-    assert_eq!(checked(&(0..DEPTH_MAX).fold(BytesMut::new(), wrap)), Err(Error::TooDeep));
-    assert!(matches!(checked(&b"\0\x44".repeat(1_000)), Err(Error::Invalid(_))));
-    assert!(matches!(checked(b"\xc1\x02\x01\x40"), Err(Error::Invalid(_))));
+    let wrap =
+        |inner: BytesMut, _| Writer::collect(|out| out.list(|list| list.put(Value::of(&inner))));
+    assert_eq!(
+        checked(&(0..DEPTH_MAX).fold(BytesMut::new(), wrap)),
+        Err(Error::TooDeep)
+    );
+    assert!(matches!(
+        checked(&b"\0\x44".repeat(1_000)),
+        Err(Error::Invalid(_))
+    ));
+    assert!(matches!(
+        checked(b"\xc1\x02\x01\x40"),
+        Err(Error::Invalid(_))
+    ));
 }

@@ -1,5 +1,5 @@
-//! Test cases in text files: each has commands, a line of dashes and the expected output. Other paragraphs are
-//! comments.
+//! Test cases in text files: each has commands, a line of dashes and the expected output. Other
+//! paragraphs are comments.
 //!
 //! With `UPDATE_CASES` in the environment, the test writes the actual output into the file instead.
 
@@ -9,7 +9,8 @@ use super::{ShortStr, Table, Value};
 
 const DASHES: &str = "----";
 
-/// Runs the cases of a file below `src/` in order. `run` executes one command and returns its output.
+/// Runs the cases of a file below `src/` in order. `run` executes one command and returns its
+/// output.
 pub(crate) fn check(file: &str, mut run: impl FnMut(&str) -> String) {
     let path = format!("{}/src/{file}", env!("CARGO_MANIFEST_DIR"));
     let text = std::fs::read_to_string(&path).expect("the file of cases is there");
@@ -43,10 +44,15 @@ pub(crate) fn check(file: &str, mut run: impl FnMut(&str) -> String) {
     for (actual, expected) in actual.lines().zip(text.lines()) {
         assert_eq!(actual, expected, "in {file}");
     }
-    panic!("{file} has {} lines and should have {}", text.lines().count(), actual.lines().count());
+    panic!(
+        "{file} has {} lines and should have {}",
+        text.lines().count(),
+        actual.lines().count()
+    );
 }
 
-/// Parses headers or arguments: `a=1` is an integer, `a=x` a string, `a=?` has no value (void), `a=true` is a boolean.
+/// Parses headers or arguments: `a=1` is an integer, `a=x` a string, `a=?` has no value (void),
+/// `a=true` is a boolean.
 pub(crate) fn table<'a>(fields: impl IntoIterator<Item = &'a str>) -> Table {
     let field = |field: &str| {
         let (name, value) = field.split_once('=').expect("fields are name=value");

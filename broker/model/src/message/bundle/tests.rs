@@ -16,7 +16,13 @@ fn data(body: &str) -> Vec<u8> {
 
 fn sub_entry(compression: u8, messages: u16, plain_len: usize, data: &[u8]) -> Vec<u8> {
     let lengths = [plain_len as u32, data.len() as u32].map(u32::to_be_bytes);
-    [&[SUB_ENTRY | compression << 4][..], &messages.to_be_bytes(), lengths.as_flattened(), data].concat()
+    [
+        &[SUB_ENTRY | compression << 4][..],
+        &messages.to_be_bytes(),
+        lengths.as_flattened(),
+        data,
+    ]
+    .concat()
 }
 
 fn compress(compression: u8, plain: &[u8]) -> Vec<u8> {
@@ -25,8 +31,15 @@ fn compress(compression: u8, plain: &[u8]) -> Vec<u8> {
         0 => out.write_all(plain),
         1 => flate2::write::GzEncoder::new(&mut out, Default::default()).write_all(plain),
         2 => snap::write::FrameEncoder::new(&mut out).write_all(plain),
-        3 => lz4_flex::frame::FrameEncoder::new(&mut out).auto_finish().write_all(plain),
-        _ => return ruzstd::encoding::compress_to_vec(plain, ruzstd::encoding::CompressionLevel::Fastest),
+        3 => lz4_flex::frame::FrameEncoder::new(&mut out)
+            .auto_finish()
+            .write_all(plain),
+        _ => {
+            return ruzstd::encoding::compress_to_vec(
+                plain,
+                ruzstd::encoding::CompressionLevel::Fastest,
+            );
+        }
     };
     written.expect("it writes to memory");
     out
@@ -36,7 +49,10 @@ fn payload(entries: &[(Vec<u8>, &str)]) -> Bytes {
     let mut builder = Builder::default();
     for (encoded, value) in entries {
         let entry = Entry::take(&mut &encoded[..]).expect("a whole entry");
-        builder.push(&Entry { filter_value: value.as_bytes(), ..entry });
+        builder.push(&Entry {
+            filter_value: value.as_bytes(),
+            ..entry
+        });
     }
     let ((head, body), mut out) = (builder.finish(), BytesMut::new());
     Publish {
@@ -54,7 +70,10 @@ fn bodies(payload: Bytes, from: u32) -> Vec<(u32, String)> {
     let body = |(nth, payload, _): (u32, Bytes, usize)| {
         let message = Message::read(&payload).expect("a publish payload");
         assert_eq!(message.stored.routing_key, b"s");
-        (nth, String::from_utf8_lossy(&message.body(&payload)).into_owned())
+        (
+            nth,
+            String::from_utf8_lossy(&message.body(&payload)).into_owned(),
+        )
     };
     messages(payload, from, usize::MAX).map(body).collect()
 }
@@ -64,8 +83,17 @@ fn sub_entries_of_every_compression_are_unpacked() {
     let plain = [simple(&data("b")), simple(b"not AMQP")].concat();
     for compression in 0..=COMPRESSION_MAX {
         let packed = sub_entry(compression, 2, plain.len(), &compress(compression, &plain));
-        let payload = payload(&[(simple(&data("a")), ""), (packed, ""), (simple(&data("c")), "")]);
-        let all = [(0, "a".into()), (1, "b".into()), (2, "not AMQP".into()), (3, "c".to_owned())];
+        let payload = payload(&[
+            (simple(&data("a")), ""),
+            (packed, ""),
+            (simple(&data("c")), ""),
+        ]);
+        let all = [
+            (0, "a".into()),
+            (1, "b".into()),
+            (2, "not AMQP".into()),
+            (3, "c".to_owned()),
+        ];
         assert_eq!(bodies(payload.clone(), 0), all, "compression {compression}");
         assert_eq!(bodies(payload, 2), all[2..]);
     }
@@ -74,11 +102,15 @@ fn sub_entries_of_every_compression_are_unpacked() {
 #[test]
 fn a_sub_entry_that_lies_keeps_its_offsets_and_is_not_decompressed_beyond_its_claim() {
     let bomb = compress(1, &simple(&vec![0; 1 << 20]));
-    for (lying, data) in
-        [(sub_entry(1, 60_000, 9, b"garbage"), &b"garbage"[..]), (sub_entry(1, 60_000, 9, &bomb), &bomb)]
-    {
+    for (lying, data) in [
+        (sub_entry(1, 60_000, 9, b"garbage"), &b"garbage"[..]),
+        (sub_entry(1, 60_000, 9, &bomb), &bomb),
+    ] {
         let payload = payload(&[(lying, ""), (simple(b"after"), "")]);
-        let expected = [(0, String::from_utf8_lossy(data).into_owned()), (60_000, "after".into())];
+        let expected = [
+            (0, String::from_utf8_lossy(data).into_owned()),
+            (60_000, "after".into()),
+        ];
         assert_eq!(bodies(payload, 0), expected);
     }
 }
@@ -90,7 +122,10 @@ fn entries_keep_their_filter_values_when_the_first_ones_are_dropped() {
     for dropped in 0..values.len() {
         let mut rest = Unpacker::new(without_first(&payload, dropped as u32));
         for (value, nth) in values[dropped..].iter().zip(0..) {
-            assert_eq!(rest.message(nth).map(|(_, value)| value), Ok(value.as_bytes()));
+            assert_eq!(
+                rest.message(nth).map(|(_, value)| value),
+                Ok(value.as_bytes())
+            );
         }
         assert_eq!(rest.message((values.len() - dropped) as u32), Err(u32::MAX));
     }

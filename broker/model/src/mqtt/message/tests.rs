@@ -6,10 +6,13 @@ use warren_proto::record::{Publish, Stored};
 
 use super::*;
 use crate::amqp10::sections::{
-    APPLICATION_PROPERTIES, DATA, HEADER, MESSAGE_ANNOTATIONS, PROPERTIES, Property, Sections, VALUE,
+    APPLICATION_PROPERTIES, DATA, HEADER, MESSAGE_ANNOTATIONS, PROPERTIES, Property, Sections,
+    VALUE,
 };
 use crate::amqp10::{Value, Writer};
-use crate::mqtt::properties::{CONTENT_TYPE, CORRELATION_DATA, PAYLOAD_FORMAT, USER_PROPERTY, as_text, put};
+use crate::mqtt::properties::{
+    CONTENT_TYPE, CORRELATION_DATA, PAYLOAD_FORMAT, USER_PROPERTY, as_text, put,
+};
 use crate::types::{self, Table, Value as Field, peek_properties};
 
 const NOW_MS: u64 = 1_700_000_000_000;
@@ -17,39 +20,87 @@ const URN: &str = "urn:uuid:0a0a0a0a-0a0a-0a0a-0a0a-0a0a0a0a0a0a";
 
 fn forwarded(single: &[(u8, &[u8])], user: &[(&str, &str)]) -> Bytes {
     let mut out = Vec::new();
-    single.iter().for_each(|(id, value)| put(&mut out, *id, &[value]));
-    user.iter().for_each(|(name, value)| put(&mut out, USER_PROPERTY, &[name.as_bytes(), value.as_bytes()]));
+    single
+        .iter()
+        .for_each(|(id, value)| put(&mut out, *id, &[value]));
+    user.iter().for_each(|(name, value)| {
+        put(
+            &mut out,
+            USER_PROPERTY,
+            &[name.as_bytes(), value.as_bytes()],
+        )
+    });
     out.into()
 }
 
 fn store(head: &Head, body: Bytes, annotations: &Annotations) -> Bytes {
     let mut payload = BytesMut::new();
-    let Head { format, properties, attributes: MessageAttributes { persistent, ttl_ms, .. }, .. } = head.clone();
-    let (annotations, properties, body) = (&annotations.encode_to_vec()[..], &properties[..], &[body][..]);
-    Publish { format, persistent, ttl_ms, annotations, exchange: b"e", properties, body, ..Publish::default() }
-        .encode(&mut payload);
+    let Head {
+        format,
+        properties,
+        attributes: MessageAttributes {
+            persistent, ttl_ms, ..
+        },
+        ..
+    } = head.clone();
+    let (annotations, properties, body) = (
+        &annotations.encode_to_vec()[..],
+        &properties[..],
+        &[body][..],
+    );
+    Publish {
+        format,
+        persistent,
+        ttl_ms,
+        annotations,
+        exchange: b"e",
+        properties,
+        body,
+        ..Publish::default()
+    }
+    .encode(&mut payload);
     payload.freeze()
 }
 
 fn head(qos: Qos, received_ms: u64, message_expiry_s: Option<u32>, forwarded: Bytes) -> Head {
-    let properties = &Properties { message_expiry_s, forwarded, ..Properties::default() };
-    Incoming { qos, retain: true, client_id: "c", received_ms, properties }.head("my topics", Mapping::Plain)
+    let properties = &Properties {
+        message_expiry_s,
+        forwarded,
+        ..Properties::default()
+    };
+    Incoming {
+        qos,
+        retain: true,
+        client_id: "c",
+        received_ms,
+        properties,
+    }
+    .head("my topics", Mapping::Plain)
 }
 
 fn from_mqtt(qos: Qos, expiry_s: Option<u32>, forwarded: Bytes) -> Bytes {
-    store(&head(qos, NOW_MS, expiry_s, forwarded), "body".into(), &Annotations::default())
+    store(
+        &head(qos, NOW_MS, expiry_s, forwarded),
+        "body".into(),
+        &Annotations::default(),
+    )
 }
 
 fn from_091(properties: &types::Properties) -> Outgoing {
     let encoded = properties.to_bytes();
-    let head = Head::of_properties(encoded.clone(), peek_properties(&encoded).expect("valid")).expect("valid");
+    let head = Head::of_properties(encoded.clone(), peek_properties(&encoded).expect("valid"))
+        .expect("valid");
     to_mqtt(&store(&head, "body".into(), &Annotations::default()))
 }
 
 fn from_10(sections: impl FnOnce(&mut Writer<'_>)) -> Outgoing {
     let sections = Writer::collect(sections).freeze();
     let incoming = crate::amqp10::message::Incoming::read(&sections).expect("valid");
-    to_mqtt(&store(&incoming.head, incoming.body, &Annotations::default()))
+    to_mqtt(&store(
+        &incoming.head,
+        incoming.body,
+        &Annotations::default(),
+    ))
 }
 
 fn content(payload: &Bytes) -> Content<'_> {
@@ -57,7 +108,9 @@ fn content(payload: &Bytes) -> Content<'_> {
 }
 
 fn to_mqtt(payload: &Bytes) -> Outgoing {
-    Outgoing::of(&content(payload), Mapping::Plain, |since_ms| NOW_MS.saturating_sub(since_ms))
+    Outgoing::of(&content(payload), Mapping::Plain, |since_ms| {
+        NOW_MS.saturating_sub(since_ms)
+    })
 }
 
 fn to_091(payload: &Bytes) -> types::Properties {
@@ -73,7 +126,12 @@ fn to_10(payload: &Bytes) -> BytesMut {
 }
 
 fn table<const N: usize>(fields: [(&'static str, Field); N]) -> Option<Table> {
-    Some(fields.into_iter().map(|(name, field)| (name.into(), field)).collect())
+    Some(
+        fields
+            .into_iter()
+            .map(|(name, field)| (name.into(), field))
+            .collect(),
+    )
 }
 
 fn text(text: &'static str) -> Field {
@@ -82,29 +140,55 @@ fn text(text: &'static str) -> Field {
 
 #[test]
 fn the_stored_form_does_not_change() {
-    let head = head(Qos::ExactlyOnce, 9, Some(7), forwarded(&[(RESPONSE_TOPIC, b"a/b")], &[]));
+    let head = head(
+        Qos::ExactlyOnce,
+        9,
+        Some(7),
+        forwarded(&[(RESPONSE_TOPIC, b"a/b")], &[]),
+    );
     let stored = b"\x1e\0\x01c\0\0\0\x07\0\0\0\0\0\0\0\x09\0\x09my topics\0\x03a.b\x08\0\x03a/b";
     assert_eq!((head.format as u8, &head.properties[..]), (2, &stored[..]));
-    assert_eq!((head.attributes.persistent, head.attributes.ttl_ms), (true, Some(7_000)));
+    assert_eq!(
+        (head.attributes.persistent, head.attributes.ttl_ms),
+        (true, Some(7_000))
+    );
 }
 
 #[test]
 fn nothing_is_lost_or_copied_between_mqtt_clients() {
-    let sent =
-        [&[PAYLOAD_FORMAT, 1], &forwarded(&[(RESPONSE_TOPIC, b"a.b")], &[("b", "1"), ("a", ""), ("b", "2")])[..]];
+    let sent = [
+        &[PAYLOAD_FORMAT, 1],
+        &forwarded(
+            &[(RESPONSE_TOPIC, b"a.b")],
+            &[("b", "1"), ("a", ""), ("b", "2")],
+        )[..],
+    ];
     let payload = from_mqtt(Qos::AtLeastOnce, None, sent.concat().into());
-    let got = Outgoing::of(&content(&payload), Mapping::Plain, |_| panic!("the message does not expire"));
-    assert_eq!((got.qos, got.retain, got.expiry_s), (Qos::AtLeastOnce, true, None));
-    assert_eq!([&got.client_id[..], &got.forwarded, &got.payload], [b"c", &sent.concat()[..], b"body"]);
+    let got = Outgoing::of(&content(&payload), Mapping::Plain, |_| {
+        panic!("the message does not expire")
+    });
+    assert_eq!(
+        (got.qos, got.retain, got.expiry_s),
+        (Qos::AtLeastOnce, true, None)
+    );
+    assert_eq!(
+        [&got.client_id[..], &got.forwarded, &got.payload],
+        [b"c", &sent.concat()[..], b"body"]
+    );
     assert!(
-        [got.client_id, got.forwarded, got.payload].iter().all(|part| payload.as_ptr_range().contains(&part.as_ptr()))
+        [got.client_id, got.forwarded, got.payload]
+            .iter()
+            .all(|part| payload.as_ptr_range().contains(&part.as_ptr()))
     );
     assert!(publisher_of(&Stored::decode(&payload).expect("a message")).1);
 }
 
 #[test]
 fn the_expiry_is_reduced_by_the_time_waited() {
-    let removed = Annotations { is_expiration_removed: true, ..Annotations::default() };
+    let removed = Annotations {
+        is_expiration_removed: true,
+        ..Annotations::default()
+    };
     for (interval_s, received_ms, annotations, left_s) in [
         (10, NOW_MS - 3_500, &Annotations::default(), Some(7)),
         (10, NOW_MS - 9_999, &Annotations::default(), Some(1)),
@@ -115,47 +199,105 @@ fn the_expiry_is_reduced_by_the_time_waited() {
         (u32::MAX, NOW_MS, &Annotations::default(), Some(u32::MAX)),
         (10, NOW_MS - 20_000, &removed, None),
     ] {
-        let payload =
-            store(&head(Qos::AtMostOnce, received_ms, Some(interval_s), Bytes::new()), "body".into(), annotations);
-        assert_eq!(to_mqtt(&payload).expiry_s, left_s, "{interval_s} s from {received_ms}");
+        let payload = store(
+            &head(Qos::AtMostOnce, received_ms, Some(interval_s), Bytes::new()),
+            "body".into(),
+            annotations,
+        );
+        assert_eq!(
+            to_mqtt(&payload).expiry_s,
+            left_s,
+            "{interval_s} s from {received_ms}"
+        );
         let expiration = to_091(&payload).expiration;
-        assert_eq!(expiration.map(|text| crate::message::expiration_ms(&text).is_ok()), left_s.map(|_| true));
+        assert_eq!(
+            expiration.map(|text| crate::message::expiration_ms(&text).is_ok()),
+            left_s.map(|_| true)
+        );
     }
 }
 
 #[test]
 fn amqp_091_gets_properties_and_sorted_headers() {
-    let plain = types::Properties { delivery_mode: Some(1), ..Default::default() };
-    assert_eq!(to_091(&from_mqtt(Qos::AtMostOnce, None, Bytes::new())), plain);
-    let single: [(u8, &[u8]); 3] = [(CONTENT_TYPE, b"a/b"), (RESPONSE_TOPIC, b"r/s"), (CORRELATION_DATA, b"id")];
-    let sent = forwarded(&single, &[("b", "1"), ("a", "2"), ("b", "3"), (&"n".repeat(256), "4")]);
+    let plain = types::Properties {
+        delivery_mode: Some(1),
+        ..Default::default()
+    };
+    assert_eq!(
+        to_091(&from_mqtt(Qos::AtMostOnce, None, Bytes::new())),
+        plain
+    );
+    let single: [(u8, &[u8]); 3] = [
+        (CONTENT_TYPE, b"a/b"),
+        (RESPONSE_TOPIC, b"r/s"),
+        (CORRELATION_DATA, b"id"),
+    ];
+    let sent = forwarded(
+        &single,
+        &[("b", "1"), ("a", "2"), ("b", "3"), (&"n".repeat(256), "4")],
+    );
     let expected = types::Properties {
         content_type: Some("a/b".into()),
-        headers: table([("a", text("2")), ("b", text("1")), ("x-reply-to-topic", text("r.s"))]),
+        headers: table([
+            ("a", text("2")),
+            ("b", text("1")),
+            ("x-reply-to-topic", text("r.s")),
+        ]),
         delivery_mode: Some(2),
         correlation_id: Some("id".into()),
         expiration: Some("5000".into()),
         timestamp: Some(NOW_MS / 1_000),
         ..Default::default()
     };
-    assert_eq!(to_091(&from_mqtt(Qos::ExactlyOnce, Some(5), sent)), expected);
-    let odd = forwarded(&[(CONTENT_TYPE, "é".as_bytes()), (CORRELATION_DATA, b"\xff")], &[]);
-    let headers = table([("x-correlation-id", Field::LongStr(Bytes::from_static(b"\xff")))]);
-    assert_eq!(to_091(&from_mqtt(Qos::AtMostOnce, None, odd)), types::Properties { headers, ..plain });
+    assert_eq!(
+        to_091(&from_mqtt(Qos::ExactlyOnce, Some(5), sent)),
+        expected
+    );
+    let odd = forwarded(
+        &[(CONTENT_TYPE, "é".as_bytes()), (CORRELATION_DATA, b"\xff")],
+        &[],
+    );
+    let headers = table([(
+        "x-correlation-id",
+        Field::LongStr(Bytes::from_static(b"\xff")),
+    )]);
+    assert_eq!(
+        to_091(&from_mqtt(Qos::AtMostOnce, None, odd)),
+        types::Properties { headers, ..plain }
+    );
 }
 
 #[test]
 fn amqp_10_gets_annotations_properties_and_one_data_section() {
-    for (data, id) in [(URN.as_bytes(), Value::Uuid([10; 16])), (b"id", Value::Binary(b"id"))] {
-        let single: [(u8, &[u8]); 3] = [(CONTENT_TYPE, b"a/b"), (RESPONSE_TOPIC, b"r/s t"), (CORRELATION_DATA, data)];
-        let sent = forwarded(&single, &[("x-a", "1"), ("x-é", "2"), ("b", "3"), ("b", "4")]);
+    for (data, id) in [
+        (URN.as_bytes(), Value::Uuid([10; 16])),
+        (b"id", Value::Binary(b"id")),
+    ] {
+        let single: [(u8, &[u8]); 3] = [
+            (CONTENT_TYPE, b"a/b"),
+            (RESPONSE_TOPIC, b"r/s t"),
+            (CORRELATION_DATA, data),
+        ];
+        let sent = forwarded(
+            &single,
+            &[("x-a", "1"), ("x-é", "2"), ("b", "3"), ("b", "4")],
+        );
         let all = to_10(&from_mqtt(Qos::AtLeastOnce, Some(5), sent));
         let got = Sections::read(&all).expect("valid");
-        assert_eq!((got.header().durable, got.header().ttl_ms), (true, Some(5_000)));
-        assert_eq!(got.annotations.get("x-a"), Some("1".into()));
-        assert_eq!(got.property(Property::ReplyTo), "/exchanges/my%20topics/r.s%20t".into());
         assert_eq!(
-            (got.property(Property::CorrelationId), got.property(Property::ContentType)),
+            (got.header().durable, got.header().ttl_ms),
+            (true, Some(5_000))
+        );
+        assert_eq!(got.annotations.get("x-a"), Some("1".into()));
+        assert_eq!(
+            got.property(Property::ReplyTo),
+            "/exchanges/my%20topics/r.s%20t".into()
+        );
+        assert_eq!(
+            (
+                got.property(Property::CorrelationId),
+                got.property(Property::ContentType)
+            ),
             (id, Value::Symbol("a/b"))
         );
         let own = [("x-é".into(), "2".into()), ("b".into(), "3".into())];
@@ -167,8 +309,14 @@ fn amqp_10_gets_annotations_properties_and_one_data_section() {
 #[test]
 fn simple_headers_of_amqp_091_become_user_properties() {
     let got = from_091(&types::Properties::default());
-    assert_eq!((got.qos, got.retain, got.expiry_s), (Qos::AtMostOnce, false, None));
-    assert_eq!([got.client_id, got.forwarded, got.payload], ["", "", "body"]);
+    assert_eq!(
+        (got.qos, got.retain, got.expiry_s),
+        (Qos::AtMostOnce, false, None)
+    );
+    assert_eq!(
+        [got.client_id, got.forwarded, got.payload],
+        ["", "", "body"]
+    );
     let headers = table([
         ("text", text("é")),
         ("number", Field::I8(-3)),
@@ -184,7 +332,8 @@ fn simple_headers_of_amqp_091_become_user_properties() {
         ("x-reply-to-topic", text("r.#")),
         ("x-correlation-id", text("id")),
     ]);
-    let (content_type, expiration, reply_to) = (Some("a/b".into()), Some("1500".into()), Some("lost".into()));
+    let (content_type, expiration, reply_to) =
+        (Some("a/b".into()), Some("1500".into()), Some("lost".into()));
     let got = from_091(&types::Properties {
         content_type,
         headers,
@@ -193,20 +342,47 @@ fn simple_headers_of_amqp_091_become_user_properties() {
         reply_to,
         ..Default::default()
     });
-    let user = [("text", "é"), ("number", "-3"), ("truth", "true"), ("void", ""), ("time", "9"), ("float", "1.5")];
-    let expected = forwarded(&[(CONTENT_TYPE, b"a/b"), (RESPONSE_TOPIC, b"r/%23"), (CORRELATION_DATA, b"id")], &user);
-    assert_eq!((got.qos, got.expiry_s, got.forwarded), (Qos::ExactlyOnce, Some(2), expected));
+    let user = [
+        ("text", "é"),
+        ("number", "-3"),
+        ("truth", "true"),
+        ("void", ""),
+        ("time", "9"),
+        ("float", "1.5"),
+    ];
+    let expected = forwarded(
+        &[
+            (CONTENT_TYPE, b"a/b"),
+            (RESPONSE_TOPIC, b"r/%23"),
+            (CORRELATION_DATA, b"id"),
+        ],
+        &user,
+    );
+    assert_eq!(
+        (got.qos, got.expiry_s, got.forwarded),
+        (Qos::ExactlyOnce, Some(2), expected)
+    );
 }
 
 #[test]
 fn simple_values_of_amqp_10_become_user_properties() {
     let properties = |out: &mut Writer<'_>, reply_to: &str, id: Value<'_>| {
-        let fields = [Value::Null, Value::Null, Value::Null, Value::Null, reply_to.into(), id, Value::Symbol("a/b")];
-        out.described(PROPERTIES).list(|list| fields.iter().for_each(|field| list.put(*field)));
+        let fields = [
+            Value::Null,
+            Value::Null,
+            Value::Null,
+            Value::Null,
+            reply_to.into(),
+            id,
+            Value::Symbol("a/b"),
+        ];
+        out.described(PROPERTIES)
+            .list(|list| fields.iter().for_each(|field| list.put(*field)));
     };
     let got = from_10(|out| {
         out.described(HEADER).list(|list| list.put(true));
-        out.described(MESSAGE_ANNOTATIONS).map(|map| map.symbol_key("x-a").put(u64::MAX));
+        out.described(MESSAGE_ANNOTATIONS)
+            .map(|map| map.symbol_key("x-a").put(u64::MAX));
         properties(out, "/exchanges/e/r.s%20t", Value::Uuid([10; 16]));
         out.described(APPLICATION_PROPERTIES).map(|map| {
             map.string_key("binary").put(Value::Binary(b"b"));
@@ -215,23 +391,35 @@ fn simple_values_of_amqp_10_become_user_properties() {
         out.described(DATA).put(Value::Binary(b"bo"));
         out.described(DATA).put(Value::Binary(b"dy"));
     });
-    let single: [(u8, &[u8]); 3] =
-        [(CONTENT_TYPE, b"a/b"), (RESPONSE_TOPIC, b"r/s t"), (CORRELATION_DATA, URN.as_bytes())];
+    let single: [(u8, &[u8]); 3] = [
+        (CONTENT_TYPE, b"a/b"),
+        (RESPONSE_TOPIC, b"r/s t"),
+        (CORRELATION_DATA, URN.as_bytes()),
+    ];
     let expected = forwarded(&single, &[("x-a", "18446744073709551615"), ("time", "9")]);
-    assert_eq!((got.qos, got.forwarded, got.payload), (Qos::ExactlyOnce, expected, "body".into()));
+    assert_eq!(
+        (got.qos, got.forwarded, got.payload),
+        (Qos::ExactlyOnce, expected, "body".into())
+    );
     let got = from_10(|out| {
         properties(out, "/queues/q", Value::Null);
         out.described(VALUE).put("ab");
     });
-    assert_eq!(got.forwarded, forwarded(&[(CONTENT_TYPE, b"message/vnd.rabbitmq.amqp")], &[]));
+    assert_eq!(
+        got.forwarded,
+        forwarded(&[(CONTENT_TYPE, b"message/vnd.rabbitmq.amqp")], &[])
+    );
     assert_eq!(got.payload, b"\0\x53\x77\xa1\x02ab"[..]);
 }
 
 #[test]
 fn very_many_user_properties_stay_within_the_limits_of_amqp() {
     let names = Vec::from_iter((0..40_000).map(|number| number.to_string()));
-    let payload =
-        from_mqtt(Qos::AtMostOnce, None, forwarded(&[], &Vec::from_iter(names.iter().map(|name| (&**name, "")))));
+    let payload = from_mqtt(
+        Qos::AtMostOnce,
+        None,
+        forwarded(&[], &Vec::from_iter(names.iter().map(|name| (&**name, "")))),
+    );
     assert!(Sections::read(&to_10(&payload)).is_ok());
     assert!(content(&payload).properties().len() <= crate::message::CONVERTED_LEN_MAX);
 }
@@ -243,18 +431,34 @@ fn topics_become_routing_keys_and_come_back() {
         (Mapping::Plain, "a.b/c*d%2E", "a.b.c*d%2E", "a/b/c*d%2E"),
         (Mapping::Plain, "+/a/#", "*.a.#", "*/a/%23"),
         (Mapping::Plain, "spBv1.0/a", "spBv1.0.a", "spBv1/0/a"),
-        (Mapping::Sparkplug, "spBv1.0/a.b", "spBv1___0.a.b", "spBv1.0/a/b"),
+        (
+            Mapping::Sparkplug,
+            "spBv1.0/a.b",
+            "spBv1___0.a.b",
+            "spBv1.0/a/b",
+        ),
         (Mapping::Sparkplug, "spAv12.34", "spAv12___34", "spAv12.34"),
-        (Mapping::Sparkplug, "spBv1.x/a___1", "spBv1.x.a___1", "spBv1/x/a___1"),
+        (
+            Mapping::Sparkplug,
+            "spBv1.x/a___1",
+            "spBv1.x.a___1",
+            "spBv1/x/a___1",
+        ),
         (Mapping::Exact, "a.b/*/%2E", "a%2Eb.%2A.%252E", "a.b/*/%2E"),
     ] {
         let mut got = "old".to_owned();
         mapping.topic(key, &mut got);
-        assert_eq!((mapping.routing_key(topic).as_deref(), &*got), (Some(key), back));
+        assert_eq!(
+            (mapping.routing_key(topic).as_deref(), &*got),
+            (Some(key), back)
+        );
     }
     assert!(Mapping::Plain.routing_key(&"a".repeat(255)).is_some());
     assert_eq!(
-        [Mapping::Plain.routing_key(&"a".repeat(256)), Mapping::Exact.routing_key(&".".repeat(86))],
+        [
+            Mapping::Plain.routing_key(&"a".repeat(256)),
+            Mapping::Exact.routing_key(&".".repeat(86))
+        ],
         [None, None]
     );
 }

@@ -1,15 +1,20 @@
-//! Decides which time a majority of the nodes agrees on, and whose clocks are wrong. It reads no clock.
+//! Decides which time a majority of the nodes agrees on, and whose clocks are wrong. It reads no
+//! clock.
 //!
-//! The voters are those of the metadata's group, and this node. Each votes with its own clock, never with a corrected one.
-//! A clock is *backed* if those of most voters are close to it. A voter that is not heard counts against every clock.
+//! The voters are those of the metadata's group, and this node. Each votes with its own clock,
+//! never with a corrected one. A clock is *backed* if those of most voters are close to it. A voter
+//! that is not heard counts against every clock.
 //!
-//! An agreement lasts for the life of the process, because the node's clock does not jump. Only another one replaces it.
+//! An agreement lasts for the life of the process, because the node's clock does not jump. Only
+//! another one replaces it.
 //!
-//! If the new time is later, that is a [`Correction`], and no time that has passed. A node learns of one in four ways:
+//! If the new time is later, that is a [`Correction`], and no time that has passed. A node learns
+//! of one in four ways:
 //!
 //! - It sees its own agreement jump.
 //! - It has just started, and agrees on a later time than a peer that still has the old agreement.
-//! - It has just started, and a majority has the time to which its wall clock was set while it last ran.
+//! - It has just started, and a majority has the time to which its wall clock was set while it last
+//!   ran.
 //! - A peer tells it.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,13 +25,14 @@ use warren_proto::group::{ClockOpinion, Correction};
 
 use super::{QUERY_INTERVAL_MS, ROUND_TRIP_MAX_MS};
 
-/// Clocks that differ by less than this many milliseconds agree. Smaller skew is left to the operators, because network
-/// delay distorts the measurement.
+/// Clocks that differ by less than this many milliseconds agree. Smaller skew is left to the
+/// operators, because network delay distorts the measurement.
 pub const SKEW_MIN_MS: u64 = 10_000;
-/// A node stays skewed until its skew is below this. Without the hysteresis, a clock that has drifted to
-/// [`SKEW_MIN_MS`] would change its state with every measurement.
+/// A node stays skewed until its skew is below this. Without the hysteresis, a clock that has
+/// drifted to [`SKEW_MIN_MS`] would change its state with every measurement.
 const SKEW_END_MS: u64 = SKEW_MIN_MS / 2;
-/// A reading votes for this long, which allows for two lost answers. After that its node may have another clock.
+/// A reading votes for this long, which allows for two lost answers. After that its node may have
+/// another clock.
 const READING_MS: u64 = 3 * QUERY_INTERVAL_MS;
 
 /// What a node knows about the time from before its start.
@@ -87,30 +93,52 @@ impl Agreement {
         if let Some(agreed_ms) = self.agreed_ms {
             return ClockOffset::Agreed(agreed_ms);
         }
-        let earliest_ms = self.readings.values().map(|reading| reading.offset_ms).fold(0, i64::min);
+        let earliest_ms = self
+            .readings
+            .values()
+            .map(|reading| reading.offset_ms)
+            .fold(0, i64::min);
         ClockOffset::Disputed { earliest_ms }
     }
 
-    /// The nodes whose clocks are far from the agreed time, which may include this one. Without an agreed time there are
-    /// none, because any clock may be right.
+    /// The nodes whose clocks are far from the agreed time, which may include this one. Without an
+    /// agreed time there are none, because any clock may be right.
     pub(crate) fn skewed(&self) -> &BTreeSet<NodeId> {
         &self.skewed
     }
 
     /// Sets the voters of the metadata's group. `now_ms` is this node's clock.
     pub(crate) fn set_voters(&mut self, voters: &[NodeId], now_ms: u64) {
-        assert!(!voters.is_empty(), "a node that knows no voter would agree with itself");
+        assert!(
+            !voters.is_empty(),
+            "a node that knows no voter would agree with itself"
+        );
         self.voters = voters.iter().copied().chain([self.own]).collect();
         self.decide(now_ms);
     }
 
     /// Records that the clock of `node` is `offset_ms` ahead of this node's, which shows `now_ms`.
-    pub(crate) fn compare(&mut self, node: NodeId, offset_ms: i64, opinion: ClockOpinion, now_ms: u64) {
+    pub(crate) fn compare(
+        &mut self,
+        node: NodeId,
+        offset_ms: i64,
+        opinion: ClockOpinion,
+        now_ms: u64,
+    ) {
         if node == self.own {
             return;
         }
-        let agreed_ms = opinion.agreed_offset_ms.map(|agreed_ms| offset_ms.saturating_add(agreed_ms));
-        self.readings.insert(node, Reading { offset_ms, agreed_ms, taken_ms: now_ms });
+        let agreed_ms = opinion
+            .agreed_offset_ms
+            .map(|agreed_ms| offset_ms.saturating_add(agreed_ms));
+        self.readings.insert(
+            node,
+            Reading {
+                offset_ms,
+                agreed_ms,
+                taken_ms: now_ms,
+            },
+        );
 
         let told = opinion.correction.unwrap_or_default();
         if !self.is_in_future(told, now_ms) {
@@ -120,13 +148,20 @@ impl Agreement {
         self.decide(now_ms);
     }
 
-    /// Whether the agreed time has not reached a correction. Then that is not in force here yet, or was taken back.
+    /// Whether the agreed time has not reached a correction. Then that is not in force here yet, or
+    /// was taken back.
     fn is_in_future(&self, correction: Correction, now_ms: u64) -> bool {
-        let Some(agreed_ms) = self.agreed_ms else { return false };
-        correction.at_ms > now_ms.saturating_add_signed(agreed_ms).saturating_add(SKEW_MIN_MS)
+        let Some(agreed_ms) = self.agreed_ms else {
+            return false;
+        };
+        correction.at_ms
+            > now_ms
+                .saturating_add_signed(agreed_ms)
+                .saturating_add(SKEW_MIN_MS)
     }
 
-    /// Goes on with the time that is `elected_ms` ahead of this node's clock, and notes whether that is a correction.
+    /// Goes on with the time that is `elected_ms` ahead of this node's clock, and notes whether
+    /// that is a correction.
     fn adopt(&mut self, elected_ms: i64, now_ms: u64) {
         let before_ms = self.agreed_ms.replace(elected_ms);
         if self.is_in_future(self.correction, now_ms) {
@@ -134,8 +169,12 @@ impl Agreement {
         }
 
         // A node that has just started has had no agreement, so it goes by those of its peers.
-        let fresh = self.readings.values().filter(|reading| reading.is_fresh(now_ms));
-        let mut former_ms = before_ms.or_else(|| fresh.filter_map(|reading| reading.agreed_ms).min());
+        let fresh = self
+            .readings
+            .values()
+            .filter(|reading| reading.is_fresh(now_ms));
+        let mut former_ms =
+            before_ms.or_else(|| fresh.filter_map(|reading| reading.agreed_ms).min());
         if elected_ms == 0
             && let Some(set) = self.wall_clock_set.take()
             && self.correction.at_ms < set.at_ms
@@ -148,19 +187,29 @@ impl Agreement {
             return;
         }
 
-        // A peer may have told this node of the same jump. To count one twice would only make deadlines late.
+        // A peer may have told this node of the same jump. To count one twice would only make
+        // deadlines late.
         let at_ms = now_ms.saturating_add_signed(elected_ms);
         let known = self.correction;
-        let is_known = at_ms.abs_diff(known.at_ms) < READING_MS && known.by_ms.saturating_add(SKEW_MIN_MS) > jump_ms;
-        let by_ms = if is_known { known.by_ms.max(jump_ms) } else { known.by_ms.saturating_add(jump_ms) };
-        self.correction = Correction { at_ms: at_ms.max(known.at_ms), by_ms };
+        let is_known = at_ms.abs_diff(known.at_ms) < READING_MS
+            && known.by_ms.saturating_add(SKEW_MIN_MS) > jump_ms;
+        let by_ms = if is_known {
+            known.by_ms.max(jump_ms)
+        } else {
+            known.by_ms.saturating_add(jump_ms)
+        };
+        self.correction = Correction {
+            at_ms: at_ms.max(known.at_ms),
+            by_ms,
+        };
     }
 
     fn decide(&mut self, now_ms: u64) {
         if self.voters.is_empty() {
             return;
         }
-        self.readings.retain(|node, reading| self.voters.contains(node) || reading.is_fresh(now_ms));
+        self.readings
+            .retain(|node, reading| self.voters.contains(node) || reading.is_fresh(now_ms));
         let mut votes = vec![0];
         for (node, reading) in &self.readings {
             if self.voters.contains(node) && reading.is_fresh(now_ms) {
@@ -172,12 +221,15 @@ impl Agreement {
             self.adopt(elected_ms, now_ms);
         }
 
-        // If all voters are heard and no majority of them agrees, no node is a better leader than another.
+        // If all voters are heard and no majority of them agrees, no node is a better leader than
+        // another.
         if elected_ms.is_none() && votes.len() > 1 && votes.len() == self.voters.len() {
             self.skewed.clear();
             return;
         }
-        let Some(agreed_ms) = self.agreed_ms else { return };
+        let Some(agreed_ms) = self.agreed_ms else {
+            return;
+        };
         let mut skewed = BTreeSet::new();
         if agreed_ms != 0 {
             skewed.insert(self.own);
@@ -202,23 +254,34 @@ impl Agreement {
         if self.is_backed(0, limit_ms, votes) {
             return Some(0);
         }
-        let backed = votes.iter().copied().filter(|vote| self.is_backed(*vote, SKEW_MIN_MS, votes));
+        let backed = votes
+            .iter()
+            .copied()
+            .filter(|vote| self.is_backed(*vote, SKEW_MIN_MS, votes));
         let earliest_ms = backed.filter(|vote| *vote != 0).min()?;
         // The agreed time must not jitter with the error of the measurements.
         match self.agreed_ms {
-            Some(agreed_ms) if agreed_ms.abs_diff(earliest_ms) <= ROUND_TRIP_MAX_MS => Some(agreed_ms),
+            Some(agreed_ms) if agreed_ms.abs_diff(earliest_ms) <= ROUND_TRIP_MAX_MS => {
+                Some(agreed_ms)
+            }
             _ => Some(earliest_ms),
         }
     }
 
     fn is_backed(&self, offset_ms: i64, limit_ms: u64, votes: &[i64]) -> bool {
-        let close = votes.iter().filter(|vote| vote.abs_diff(offset_ms) < limit_ms);
+        let close = votes
+            .iter()
+            .filter(|vote| vote.abs_diff(offset_ms) < limit_ms);
         2 * close.count() > self.voters.len()
     }
 
     /// The smallest difference at which the clock of `node` disagrees with another.
     fn limit_ms(&self, node: NodeId) -> u64 {
-        if self.skewed.contains(&node) { SKEW_END_MS } else { SKEW_MIN_MS }
+        if self.skewed.contains(&node) {
+            SKEW_END_MS
+        } else {
+            SKEW_MIN_MS
+        }
     }
 }
 
@@ -230,7 +293,8 @@ mod tests {
 
     const HOUR: i64 = 3_600_000;
 
-    /// The view of node 1 among `voters` nodes, after it has heard these offsets from the nodes 2, 3 and so on.
+    /// The view of node 1 among `voters` nodes, after it has heard these offsets from the nodes 2,
+    /// 3 and so on.
     fn after(voters: NodeId, offsets: &[i64]) -> Agreement {
         let mut agreement = Agreement::new(1, Memory::default());
         agreement.set_voters(&Vec::from_iter(1..=voters), 0);
@@ -248,19 +312,31 @@ mod tests {
 
     #[test]
     fn only_a_majority_of_all_voters_agrees_on_a_time() {
-        check(&Agreement::new(1, Memory::default()), Disputed { earliest_ms: 0 }, &[]);
+        check(
+            &Agreement::new(1, Memory::default()),
+            Disputed { earliest_ms: 0 },
+            &[],
+        );
         check(&after(1, &[]), Agreed(0), &[]);
         check(&after(2, &[HOUR]), Disputed { earliest_ms: 0 }, &[]);
         check(&after(3, &[]), Disputed { earliest_ms: 0 }, &[]);
         check(&after(3, &[-HOUR]), Disputed { earliest_ms: -HOUR }, &[]);
-        check(&after(3, &[HOUR, -HOUR]), Disputed { earliest_ms: -HOUR }, &[]);
+        check(
+            &after(3, &[HOUR, -HOUR]),
+            Disputed { earliest_ms: -HOUR },
+            &[],
+        );
         check(&after(3, &[2_000]), Agreed(0), &[]);
         check(&after(3, &[HOUR, 3]), Agreed(0), &[2]);
         check(&after(3, &[HOUR + 5, HOUR]), Agreed(HOUR), &[1]);
         check(&after(5, &[4, HOUR]), Disputed { earliest_ms: 0 }, &[]);
         check(&after(5, &[HOUR, HOUR, 4, 5]), Agreed(0), &[2, 3]);
         // The nodes 4 and 5 are no voters.
-        check(&after(3, &[HOUR, -HOUR, HOUR, HOUR]), Disputed { earliest_ms: -HOUR }, &[]);
+        check(
+            &after(3, &[HOUR, -HOUR, HOUR, HOUR]),
+            Disputed { earliest_ms: -HOUR },
+            &[],
+        );
     }
 
     #[test]
@@ -285,20 +361,34 @@ mod tests {
     #[test]
     fn a_clock_near_the_limit_keeps_its_state() {
         let mut agreement = after(3, &[0, 0]);
-        for (offset_ms, agreed_ms) in
-            [(-9_990, 0), (-10_010, -10_010), (-9_990, -10_010), (-12_000, -12_000), (-4_000, 0)]
-        {
+        for (offset_ms, agreed_ms) in [
+            (-9_990, 0),
+            (-10_010, -10_010),
+            (-9_990, -10_010),
+            (-12_000, -12_000),
+            (-4_000, 0),
+        ] {
             agreement.compare(2, offset_ms, ClockOpinion::default(), 0);
             agreement.compare(3, offset_ms, ClockOpinion::default(), 0);
-            check(&agreement, Agreed(agreed_ms), if agreed_ms == 0 { &[] } else { &[1] });
+            check(
+                &agreement,
+                Agreed(agreed_ms),
+                if agreed_ms == 0 { &[] } else { &[1] },
+            );
         }
     }
 
     const NOW: u64 = 1_000 * HOUR.unsigned_abs();
-    const CORRECTED: Correction = Correction { at_ms: NOW, by_ms: HOUR.unsigned_abs() };
+    const CORRECTED: Correction = Correction {
+        at_ms: NOW,
+        by_ms: HOUR.unsigned_abs(),
+    };
 
     fn opinion(agreed_offset_ms: i64, correction: Correction) -> ClockOpinion {
-        ClockOpinion { agreed_offset_ms: Some(agreed_offset_ms), correction: Some(correction) }
+        ClockOpinion {
+            agreed_offset_ms: Some(agreed_offset_ms),
+            correction: Some(correction),
+        }
     }
 
     fn started(voters: &[NodeId], memory: Memory) -> Agreement {
@@ -317,7 +407,10 @@ mod tests {
 
         for _ in 0..2 {
             agreement.compare(2, 0, opinion(0, CORRECTED), NOW);
-            assert_eq!((agreement.offset(), agreement.correction()), (Agreed(0), CORRECTED));
+            assert_eq!(
+                (agreement.offset(), agreement.correction()),
+                (Agreed(0), CORRECTED)
+            );
         }
     }
 
@@ -332,8 +425,14 @@ mod tests {
 
     #[test]
     fn a_wall_clock_that_was_set_is_a_correction_only_if_a_majority_has_its_time() {
-        let set = Correction { at_ms: NOW - 1, ..CORRECTED };
-        let memory = Memory { wall_clock_set: Some(set), ..Memory::default() };
+        let set = Correction {
+            at_ms: NOW - 1,
+            ..CORRECTED
+        };
+        let memory = Memory {
+            wall_clock_set: Some(set),
+            ..Memory::default()
+        };
         assert_eq!(started(&[1], memory).correction(), CORRECTED);
 
         let mut agreement = started(&[1, 2, 3], memory);
@@ -345,8 +444,17 @@ mod tests {
 
     #[test]
     fn a_correction_that_was_taken_back_is_forgotten() {
-        let wrong = Correction { at_ms: 2 * NOW, by_ms: NOW };
-        let mut agreement = started(&[1, 2, 3], Memory { correction: wrong, ..Memory::default() });
+        let wrong = Correction {
+            at_ms: 2 * NOW,
+            by_ms: NOW,
+        };
+        let mut agreement = started(
+            &[1, 2, 3],
+            Memory {
+                correction: wrong,
+                ..Memory::default()
+            },
+        );
         for _ in 0..2 {
             agreement.compare(2, 0, opinion(0, wrong), NOW);
             assert_eq!(agreement.correction(), Correction::default());

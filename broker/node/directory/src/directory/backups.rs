@@ -1,4 +1,5 @@
-//! How long this node's queues keep a backup's snapshots. The lease is the node's, so that a renewal wakes no queue.
+//! How long this node's queues keep a backup's snapshots. The lease is the node's, so that a
+//! renewal wakes no queue.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -7,8 +8,9 @@ use warren_machines::backup::{IDLE_TIMEOUT_MS, RENEW_MS};
 
 use super::Directory;
 
-/// The last part of a lease. It begins only when the node notices that a renewal is overdue, and again when a peer changes:
-/// the node itself may have been frozen or cut off, or its clock may have jumped.
+/// The last part of a lease. It begins only when the node notices that a renewal is overdue, and
+/// again when a peer changes: the node itself may have been frozen or cut off, or its clock may
+/// have jumped.
 const GRACE_MS: u64 = 2 * RENEW_MS;
 /// A backup that is forgotten gets a new lease, if a queue still has its snapshot.
 const LEASES_MAX: usize = 256;
@@ -22,7 +24,10 @@ struct Lease {
 
 impl Lease {
     fn new(now_ms: u64) -> Self {
-        Self { until_ms: now_ms + IDLE_TIMEOUT_MS - GRACE_MS, overdue_at: None }
+        Self {
+            until_ms: now_ms + IDLE_TIMEOUT_MS - GRACE_MS,
+            overdue_at: None,
+        }
     }
 }
 
@@ -35,7 +40,10 @@ impl BackupLeases {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Lease>> {
         let mut leases = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if leases.len() >= LEASES_MAX {
-            let oldest = leases.iter().min_by_key(|(_, lease)| lease.until_ms).map(|(id, _)| *id);
+            let oldest = leases
+                .iter()
+                .min_by_key(|(_, lease)| lease.until_ms)
+                .map(|(id, _)| *id);
             leases.retain(|id, _| Some(*id) != oldest);
         }
         leases
@@ -47,7 +55,10 @@ impl BackupLeases {
         // The clock may have been set back.
         lease.until_ms = lease.until_ms.min(now_ms + IDLE_TIMEOUT_MS);
         if now_ms >= lease.until_ms && lease.overdue_at != Some(changes) {
-            *lease = Lease { until_ms: now_ms + GRACE_MS, overdue_at: Some(changes) };
+            *lease = Lease {
+                until_ms: now_ms + GRACE_MS,
+                overdue_at: Some(changes),
+            };
         }
         (now_ms < lease.until_ms).then_some(lease.until_ms)
     }
@@ -59,7 +70,8 @@ impl Directory {
         self.backups.lock().insert(id, Lease::new(now_ms));
     }
 
-    /// When to ask again whether the backup goes on; `None` if it is abandoned. An unknown backup gets a whole lease.
+    /// When to ask again whether the backup goes on; `None` if it is abandoned. An unknown backup
+    /// gets a whole lease.
     pub fn check_backup(&self, id: u64, now_ms: u64) -> Option<u64> {
         self.backups.check(id, self.running.changes().count, now_ms)
     }
@@ -75,13 +87,22 @@ mod tests {
         assert_eq!(leases.check(1, 0, 0), Some(IDLE_TIMEOUT_MS - GRACE_MS));
         assert_eq!(leases.check(1, 0, thawed_ms), Some(thawed_ms + GRACE_MS));
         assert_eq!(leases.check(1, 0, thawed_ms + GRACE_MS), None);
-        assert_eq!(leases.check(1, 1, thawed_ms + GRACE_MS), Some(thawed_ms + 2 * GRACE_MS));
+        assert_eq!(
+            leases.check(1, 1, thawed_ms + GRACE_MS),
+            Some(thawed_ms + 2 * GRACE_MS)
+        );
     }
 
     #[test]
     fn the_oldest_leases_are_forgotten() {
         let (leases, count) = (BackupLeases::default(), 2 * LEASES_MAX as u64);
         (0..count).for_each(|id| _ = leases.check(id, 0, id));
-        assert!(leases.lock().keys().copied().eq(count + 1 - LEASES_MAX as u64..count));
+        assert!(
+            leases
+                .lock()
+                .keys()
+                .copied()
+                .eq(count + 1 - LEASES_MAX as u64..count)
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Keeps this node's [`Agreement`] about the time, and tells the queues and the operator what it decides.
+//! Keeps this node's [`Agreement`] about the time, and tells the queues and the operator what it
+//! decides.
 
 use std::sync::{PoisonError, RwLock};
 
@@ -17,26 +18,37 @@ pub(super) struct Clocks {
 
 impl Clocks {
     pub(super) fn new(own: NodeId) -> Self {
-        Self { agreement: RwLock::new(Agreement::new(own, Memory::default())), offset: SharedClockOffset::default() }
+        Self {
+            agreement: RwLock::new(Agreement::new(own, Memory::default())),
+            offset: SharedClockOffset::default(),
+        }
     }
 }
 
 impl Directory {
-    /// Sets where the offset of this node's clock is published, and what the node knew before its start.
+    /// Sets where the offset of this node's clock is published, and what the node knew before its
+    /// start.
     pub fn with_clock(mut self, offset: SharedClockOffset, memory: Memory) -> Self {
         offset.set_correction(memory.correction);
-        self.clocks = Clocks { agreement: RwLock::new(Agreement::new(self.node, memory)), offset };
+        self.clocks = Clocks {
+            agreement: RwLock::new(Agreement::new(self.node, memory)),
+            offset,
+        };
         self
     }
 
     /// Whether the node's clock is far from the majority's, so that it should lead no queue.
     pub fn is_skewed(&self, node: NodeId) -> bool {
-        let agreement = self.clocks.agreement.read().unwrap_or_else(PoisonError::into_inner);
+        let agreement = self
+            .clocks
+            .agreement
+            .read()
+            .unwrap_or_else(PoisonError::into_inner);
         agreement.skewed().contains(&node)
     }
 
-    /// Sets the voters of the metadata's group, a majority of which has to agree on the time. There must be at least one.
-    /// `now_ms` is this node's clock.
+    /// Sets the voters of the metadata's group, a majority of which has to agree on the time. There
+    /// must be at least one. `now_ms` is this node's clock.
     pub fn set_clock_voters(&self, voters: &[NodeId], now_ms: u64) {
         self.change_agreement(|agreement| agreement.set_voters(voters, now_ms));
     }
@@ -47,7 +59,11 @@ impl Directory {
     }
 
     fn change_agreement(&self, change: impl FnOnce(&mut Agreement)) {
-        let mut agreement = self.clocks.agreement.write().unwrap_or_else(PoisonError::into_inner);
+        let mut agreement = self
+            .clocks
+            .agreement
+            .write()
+            .unwrap_or_else(PoisonError::into_inner);
         let skewed_before = agreement.skewed().clone();
         let corrected_before_ms = agreement.correction().by_ms;
         change(&mut agreement);
@@ -61,15 +77,23 @@ impl Directory {
 
         if correction.by_ms >= corrected_before_ms.saturating_add(crate::clock::SKEW_MIN_MS) {
             let by_s = (correction.by_ms - corrected_before_ms) / 1_000;
-            tracing::info!(by_s, "the cluster's time was set forward; deadlines do not count that");
+            tracing::info!(
+                by_s,
+                "the cluster's time was set forward; deadlines do not count that"
+            );
         }
         if let ClockOffset::Agreed(offset_ms) = offset
             && skewed.contains(&self.node)
             && !skewed_before.contains(&self.node)
         {
             let off_s = -offset_ms / 1_000;
-            tracing::warn!(off_s, "this node's clock differs from those of the other nodes; it uses their time");
-            tracing::warn!("this node leads no queue that another node can lead: set its clock, and restart it");
+            tracing::warn!(
+                off_s,
+                "this node's clock differs from those of the other nodes; it uses their time"
+            );
+            tracing::warn!(
+                "this node leads no queue that another node can lead: set its clock, and restart it"
+            );
         }
         for node in skewed_before.symmetric_difference(&skewed) {
             self.running.tell(|| Inbound::DrainChanged(*node));

@@ -13,23 +13,27 @@ use crate::statistics::{Lengths, QueueGauges};
 
 const OPENING: &str = "opening";
 
-/// One replica as its node sees it. Nodes of different builds exchange this, so the field names must not change.
+/// One replica as its node sees it. Nodes of different builds exchange this, so the field names
+/// must not change.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Replica {
     pub group: u64,
     pub node: u64,
-    /// `leader`, `follower`, `candidate`, `repairing`, `crashed`, or `opening` until the sweep has reached it. Of a dormant
-    /// queue without a leader, the replica that would be elected says `leader`.
+    /// `leader`, `follower`, `candidate`, `repairing`, `crashed`, or `opening` until the sweep has
+    /// reached it. Of a dormant queue without a leader, the replica that would be elected says
+    /// `leader`.
     pub role: String,
     pub is_dormant: bool,
     /// The group's voters, as known to this replica.
     pub voters: Vec<u64>,
     /// The group's learners, as known to this replica.
     pub learners: Vec<u64>,
-    /// Whether this replica may have lost its log, and has no vote until it has caught up. Also set while it is opening.
+    /// Whether this replica may have lost its log, and has no vote until it has caught up. Also set
+    /// while it is opening.
     pub may_have_lost_log: bool,
-    /// Whether it has what could be read from an old or damaged store, although it may have lost its log.
+    /// Whether it has what could be read from an old or damaged store, although it may have lost
+    /// its log.
     pub is_salvaged: bool,
     /// Whether it has no vote because it repairs its log.
     pub is_repairing: bool,
@@ -52,7 +56,8 @@ pub struct Replica {
     /// The whole Raft status, which only the replica's own node has.
     #[serde(skip)]
     pub raft: Option<Status>,
-    /// The index of the last entry that the counts include; `None` if they are no guide to the queue's contents.
+    /// The index of the last entry that the counts include; `None` if they are no guide to the
+    /// queue's contents.
     pub counted_at: Option<u64>,
     pub lengths: Lengths,
     /// The gauges that the state machine knows: all but those of memory.
@@ -82,7 +87,12 @@ impl Replica {
         let may_take_over = |voter: &u64| status.role == Role::Leader && core.has_caught_up(*voter);
         Self {
             voters: core.members().to_vec(),
-            caught_up_voters: core.members().iter().copied().filter(may_take_over).collect(),
+            caught_up_voters: core
+                .members()
+                .iter()
+                .copied()
+                .filter(may_take_over)
+                .collect(),
             learners: core.learners().to_vec(),
             may_have_lost_log: core.may_have_lost_log(),
             is_salvaged: status.is_salvaged,
@@ -106,14 +116,20 @@ impl Replica {
         }
     }
 
-    /// The replica whose counts are closest to the truth while a queue has no leader, if any knows the queue's contents.
+    /// The replica whose counts are closest to the truth while a queue has no leader, if any knows
+    /// the queue's contents.
     pub fn stand_in(replicas: &[Self]) -> Option<&Self> {
-        replicas.iter().filter(|replica| replica.counted_at.is_some()).max_by_key(|replica| replica.counted_at)
+        replicas
+            .iter()
+            .filter(|replica| replica.counted_at.is_some())
+            .max_by_key(|replica| replica.counted_at)
     }
 
     /// The running replica that knows most about the group.
     pub fn best_informed(replicas: &[Self]) -> Option<&Self> {
-        let informed = replicas.iter().filter(|replica| !replica.may_have_lost_log && replica.crash.is_none());
+        let informed = replicas
+            .iter()
+            .filter(|replica| !replica.may_have_lost_log && replica.crash.is_none());
         informed.max_by_key(|replica| replica.applied)
     }
 
@@ -124,7 +140,13 @@ impl Replica {
 
     /// The answer for a replica that has not been read from the store.
     pub fn opening(group: u64, node: u64) -> Self {
-        Self { group, node, role: OPENING.to_owned(), may_have_lost_log: true, ..Self::default() }
+        Self {
+            group,
+            node,
+            role: OPENING.to_owned(),
+            may_have_lost_log: true,
+            ..Self::default()
+        }
     }
 
     /// Whether nothing is known of its log yet: it may be intact, or lost.

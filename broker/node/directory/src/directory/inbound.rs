@@ -1,4 +1,5 @@
-//! The messages for the actors of queues and of the metadata, and the size limit for their mailboxes.
+//! The messages for the actors of queues and of the metadata, and the size limit for their
+//! mailboxes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -31,7 +32,8 @@ pub enum Inbound {
     Batch {
         /// The sender's node, which is redirected if this replica is not the leader.
         from: NodeId,
-        /// Batches encoded as in `record.rs`, or encoded metadata changes if this is the metadata group.
+        /// Batches encoded as in `record.rs`, or encoded metadata changes if this is the metadata
+        /// group.
         bytes: Bytes,
         /// This message's reservation in the mailbox's byte budget.
         room: MailboxPermit,
@@ -43,7 +45,8 @@ pub enum Inbound {
         /// This message's reservation in the mailbox's byte budget.
         room: MailboxPermit,
     },
-    /// An event for the session with this number, through which the queue sends its dead letters or has sent them.
+    /// An event for the session with this number, through which the queue sends its dead letters or
+    /// has sent them.
     DeadLetterEvent(u64, Box<SessionEvent>),
     /// A session asks the leader to resend its unsettled deliveries.
     Resync(queue::Resync),
@@ -56,7 +59,8 @@ pub enum Inbound {
     },
     /// Messages to and from the given node may have been lost.
     PeerLinkReset(NodeId),
-    /// The peer link to the given node has room again. For this node: its sessions have taken a round of an inbox.
+    /// The peer link to the given node has room again. For this node: its sessions have taken a
+    /// round of an inbox.
     PeerLinkWritable(NodeId),
     /// A node asks who leads the group: see [`LeaderQuery`](warren_proto::node::LeaderQuery).
     LeaderQuery { from: NodeId, can_wait: bool },
@@ -66,10 +70,11 @@ pub enum Inbound {
     Configured(Arc<Queue>),
     /// The queue's target replicas and preferred leader.
     Placed(Arc<Queue>),
-    /// A node started or stopped handing its queues over, because of maintenance, clock skew or a sick disk.
+    /// A node started or stopped handing its queues over, because of maintenance, clock skew or a
+    /// sick disk.
     DrainChanged(NodeId),
-    /// A node is about to leave the cluster, so the metadata group's leader removes that node from the group. This
-    /// notice expires unless it is repeated.
+    /// A node is about to leave the cluster, so the metadata group's leader removes that node from
+    /// the group. This notice expires unless it is repeated.
     NodeLeaving(NodeId),
     /// The queue's leader asks which placement epoch this replica knows.
     ReplicaQuery(NodeId),
@@ -80,11 +85,12 @@ pub enum Inbound {
         /// The placement epoch that the replica knows.
         placement_epoch: u64,
     },
-    /// The replica was removed from its group: stop, and delete all data except the Raft state that a later replica on
-    /// this node must honour. The listener is notified when the deletion is on disk.
+    /// The replica was removed from its group: stop, and delete all data except the Raft state that
+    /// a later replica on this node must honour. The listener is notified when the deletion is on
+    /// disk.
     Retire(Arc<dyn Persisted>),
-    /// Restart a crashed replica: all log writes that it had submitted are now complete. The number identifies the
-    /// restart request, so that a stale notification is ignored.
+    /// Restart a crashed replica: all log writes that it had submitted are now complete. The number
+    /// identifies the restart request, so that a stale notification is ignored.
     Restart(u64),
     /// An operator wants a crashed replica to start again.
     Resume,
@@ -102,8 +108,12 @@ pub enum Inbound {
         /// Receives the next page of messages.
         answer: oneshot::Sender<BrowsedPart>,
     },
-    /// Ask a protocol's machine: see [`Rules::query`](warren_machines::base::Rules::query). Only the leader answers.
-    Query { question: String, answer: oneshot::Sender<String> },
+    /// Ask a protocol's machine: see [`Rules::query`](warren_machines::base::Rules::query). Only
+    /// the leader answers.
+    Query {
+        question: String,
+        answer: oneshot::Sender<String>,
+    },
     /// Sample arriving messages for the live tail. Only the leader answers.
     Tail {
         /// The number of the first sample to return.
@@ -111,7 +121,8 @@ pub enum Inbound {
         /// Receives the samples.
         answer: oneshot::Sender<BrowsedPart>,
     },
-    /// Keep a federation link told how many more messages the consumers can take. A follower says 0.
+    /// Keep a federation link told how many more messages the consumers can take. A follower
+    /// says 0.
     WatchDemand(watch::Sender<u64>),
     /// Perform a step of a backup. Only the leader answers.
     Backup {
@@ -147,10 +158,19 @@ impl Inbound {
 pub struct MailboxPermit(Option<(Arc<[AtomicUsize; 2]>, usize, usize)>);
 
 impl MailboxPermit {
-    /// Reserves `bytes` unless the total would exceed `most`. An empty mailbox accepts one message of any size.
-    fn take(waiting: &Arc<[AtomicUsize; 2]>, kind: usize, bytes: usize, most: usize) -> Option<Self> {
-        let fits = |before: usize| (before == 0 || before + bytes <= most).then_some(before + bytes);
-        waiting[kind].fetch_update(Ordering::Relaxed, Ordering::Relaxed, fits).ok()?;
+    /// Reserves `bytes` unless the total would exceed `most`. An empty mailbox accepts one message
+    /// of any size.
+    fn take(
+        waiting: &Arc<[AtomicUsize; 2]>,
+        kind: usize,
+        bytes: usize,
+        most: usize,
+    ) -> Option<Self> {
+        let fits =
+            |before: usize| (before == 0 || before + bytes <= most).then_some(before + bytes);
+        waiting[kind]
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, fits)
+            .ok()?;
         Some(Self(Some((waiting.clone(), kind, bytes))))
     }
 }
@@ -163,7 +183,8 @@ impl Drop for MailboxPermit {
     }
 }
 
-/// A mailbox with separate byte limits for batches and Raft messages. Senders resend what it refuses.
+/// A mailbox with separate byte limits for batches and Raft messages. Senders resend what it
+/// refuses.
 #[derive(Debug)]
 pub(super) struct Bounded<M> {
     mailbox: M,
@@ -173,7 +194,10 @@ pub(super) struct Bounded<M> {
 
 impl<M: Mailbox<Inbound>> Bounded<M> {
     pub(super) fn new(mailbox: M) -> Self {
-        Self { mailbox, waiting: Arc::default() }
+        Self {
+            mailbox,
+            waiting: Arc::default(),
+        }
     }
 }
 
@@ -184,7 +208,8 @@ impl<M: Mailbox<Inbound>> Mailbox<Inbound> for Bounded<M> {
             Inbound::Raft { bytes, room } => (room, bytes, 1),
             _ => return self.mailbox.offer(message),
         };
-        *room = MailboxPermit::take(&self.waiting, kind, bytes.len(), WAITING_BYTES_MAX).ok_or(Refused::Full)?;
+        *room = MailboxPermit::take(&self.waiting, kind, bytes.len(), WAITING_BYTES_MAX)
+            .ok_or(Refused::Full)?;
         self.mailbox.offer(message)
     }
 

@@ -7,13 +7,16 @@ use prost::Message as _;
 use warren_cluster::NodeId;
 use warren_cluster::transport::Port;
 use warren_machines::client::ChannelId;
-use warren_proto::node::{DirectReply, DirectReplyQuery, DirectReplyStatus, NodeMessage, node_message::Kind};
+use warren_proto::node::{
+    DirectReply, DirectReplyQuery, DirectReplyStatus, NodeMessage, node_message::Kind,
+};
 use warren_proto::record::SessionId;
 
 use super::{Directory, SessionEvent};
 use crate::direct_reply::{CountGuard, Registry, Reply, Token};
 
-/// An encoded direct reply. It counts towards the replier's bytes in transit until the peer link drops it.
+/// An encoded direct reply. It counts towards the replier's bytes in transit until the peer link
+/// drops it.
 struct Payload {
     bytes: Vec<u8>,
     _in_transit: Option<CountGuard>,
@@ -41,11 +44,16 @@ impl Directory {
         if node == self.node {
             return self.deliver_reply(reply);
         }
-        let message =
-            DirectReply { vhost: reply.vhost.as_str().to_owned(), queue: reply.token.name(), payload: reply.payload };
+        let message = DirectReply {
+            vhost: reply.vhost.as_str().to_owned(),
+            queue: reply.token.name(),
+            payload: reply.payload,
+        };
         let kind = Some(Kind::DirectReply(message));
-        let payload =
-            Bytes::from_owner(Payload { bytes: NodeMessage { kind }.encode_to_vec(), _in_transit: reply.in_transit });
+        let payload = Bytes::from_owner(Payload {
+            bytes: NodeMessage { kind }.encode_to_vec(),
+            _in_transit: reply.in_transit,
+        });
         if self.post(node, Port::NODE, 0, payload).is_err() {
             tracing::debug!(node, "a reply was dropped: the peer link is full or down");
         }
@@ -95,8 +103,9 @@ impl Directory {
 
     /// Another node asks whether a requester exists on this node.
     pub fn reply_asked(&self, from: NodeId, query: DirectReplyQuery) {
-        let exists = Token::parse(&query.queue)
-            .is_some_and(|token| self.is_here(token.session) && self.replies.contains(&token, &query.vhost));
+        let exists = Token::parse(&query.queue).is_some_and(|token| {
+            self.is_here(token.session) && self.replies.contains(&token, &query.vhost)
+        });
         let answer = DirectReplyStatus {
             queue: query.queue,
             exists,
@@ -117,9 +126,13 @@ impl Directory {
         if answer.incarnation == self.incarnation
             && let Some(mailbox) = mailbox
         {
-            // The mailbox bound can be ignored: there is one answer per query, and a channel has one query at a time.
+            // The mailbox bound can be ignored: there is one answer per query, and a channel has
+            // one query at a time.
             mailbox.force_send(SessionEvent::ReplyQueueStatus {
-                channel: ChannelId { number, opening: answer.opening },
+                channel: ChannelId {
+                    number,
+                    opening: answer.opening,
+                },
                 queue: answer.queue,
                 exists: answer.exists,
             });

@@ -16,8 +16,16 @@ pub struct Round {
 
 impl Round {
     /// `on_taken` is called when the last session has dropped the round.
-    pub fn new(group: GroupId, messages: Vec<Bytes>, on_taken: impl Fn() + Send + Sync + 'static) -> Arc<Self> {
-        Arc::new(Self { group, messages, on_taken: Box::new(on_taken) })
+    pub fn new(
+        group: GroupId,
+        messages: Vec<Bytes>,
+        on_taken: impl Fn() + Send + Sync + 'static,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            group,
+            messages,
+            on_taken: Box::new(on_taken),
+        })
     }
 }
 

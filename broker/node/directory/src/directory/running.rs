@@ -1,5 +1,5 @@
-//! The actors that are told at once when another node changes. A dormant replica is not among them: it finds out from
-//! [`PeerChanges`] what it has missed.
+//! The actors that are told at once when another node changes. A dormant replica is not among them:
+//! it finds out from [`PeerChanges`] what it has missed.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -21,7 +21,9 @@ pub struct PeerChanges {
 impl PeerChanges {
     /// Whether the peer has changed after the first `count` changes.
     pub fn has_changed(&self, peer: NodeId, count: u64) -> bool {
-        self.latest.iter().any(|(node, number)| *node == peer && *number > count)
+        self.latest
+            .iter()
+            .any(|(node, number)| *node == peer && *number > count)
     }
 }
 
@@ -50,7 +52,8 @@ impl Running {
         self.lock().1.clone()
     }
 
-    /// Sends a message to each actor, even if its mailbox is full. That is safe for what follows from a change of a node.
+    /// Sends a message to each actor, even if its mailbox is full. That is safe for what follows
+    /// from a change of a node.
     pub fn tell(&self, message: impl Fn() -> Inbound) {
         self.tell_change(None, message);
     }
@@ -66,6 +69,8 @@ impl Running {
         }
         let mailboxes = Vec::from_iter(mailboxes.values().cloned());
         drop(state);
-        mailboxes.iter().for_each(|mailbox| mailbox.force_send(message()));
+        mailboxes
+            .iter()
+            .for_each(|mailbox| mailbox.force_send(message()));
     }
 }

@@ -1,4 +1,5 @@
-//! Ends this node's sessions: tells their queues, and retries until each queue has acknowledged the end.
+//! Ends this node's sessions: tells their queues, and retries until each queue has acknowledged the
+//! end.
 //!
 //! ```text
 //! session's node:  end_session_in, retry_session_ends ──SessionDown──▶ queue's leader
@@ -18,11 +19,14 @@ use super::{Directory, FANOUT_WIDTH, SessionEvent};
 
 /// The maximum number of pending "session ended" notices.
 const PENDING_ENDS_MAX: usize = 65_536;
-/// A notice is repeated at its first, second and fourth retry, and so on. From this one on, the pause stays the same.
+/// A notice is repeated at its first, second and fourth retry, and so on. From this one on, the
+/// pause stays the same.
 const RETRIES_PAUSE_MAX: u32 = 8;
-/// How many notices of one session are under way. Few clients wait for them, and others wait behind them.
+/// How many notices of one session are under way. Few clients wait for them, and others wait behind
+/// them.
 const WINDOW: usize = FANOUT_WIDTH / 4;
-/// At this retry a notice leaves the window: queues that are down must not keep the session alive in the others.
+/// At this retry a notice leaves the window: queues that are down must not keep the session alive
+/// in the others.
 const STALLED_AGE: u8 = 2;
 
 /// A "session ended" notice: the queue that it is for, and the session.
@@ -82,15 +86,22 @@ impl PendingEnds {
 
     /// Makes the next retry repeat all notices, because some may have been lost.
     pub(super) fn hurry(&self) {
-        self.lock().sent.values_mut().for_each(|sent| sent.retries = 0);
+        self.lock()
+            .sent
+            .values_mut()
+            .for_each(|sent| sent.retries = 0);
     }
 
-    /// Removes a notice, if it is pending. Returns whether it was the queue's last, and the queue that takes its place.
+    /// Removes a notice, if it is pending. Returns whether it was the queue's last, and the queue
+    /// that takes its place.
     fn remove(&self, group: GroupId, session: SessionId) -> Option<(bool, Option<GroupId>)> {
         let mut ends = self.lock();
         let is_in_window = ends.sent.remove(&(group, session))?.age < STALLED_AGE;
         let is_last = ends.sessions(group).next().is_none();
-        Some((is_last, is_in_window.then(|| ends.next_waiting(session)).flatten()))
+        Some((
+            is_last,
+            is_in_window.then(|| ends.next_waiting(session)).flatten(),
+        ))
     }
 
     /// The notices to repeat at this retry, sorted by queue, and those to send for the first time.
@@ -100,8 +111,12 @@ impl PendingEnds {
         let (mut due, mut next) = (Vec::new(), Vec::new());
         for (end, Sent { retries, age }) in &mut ends.sent {
             (*retries, *age) = (retries.wrapping_add(1), age.saturating_add(1));
-            due.extend((retries.is_power_of_two() || retries.is_multiple_of(RETRIES_PAUSE_MAX)).then_some(*end));
-            room.entry(end.1).and_modify(|room| *room = room.saturating_sub((*age < STALLED_AGE).into()));
+            due.extend(
+                (retries.is_power_of_two() || retries.is_multiple_of(RETRIES_PAUSE_MAX))
+                    .then_some(*end),
+            );
+            room.entry(end.1)
+                .and_modify(|room| *room = room.saturating_sub((*age < STALLED_AGE).into()));
         }
         for (session, room) in room {
             next.extend((0..room).map_while(|_| Some((ends.next_waiting(session)?, session))));
@@ -111,19 +126,27 @@ impl PendingEnds {
 }
 
 impl Directory {
-    /// Calls [`Directory::end_session_in`] for each of a session's queues, for a few of them at a time.
+    /// Calls [`Directory::end_session_in`] for each of a session's queues, for a few of them at a
+    /// time.
     pub fn end_session(&self, groups: impl IntoIterator<Item = GroupId>, session: SessionId) {
         let mut first = VecDeque::from_iter(groups);
         if first.len() > WINDOW {
-            self.pending_ends.lock().waiting.insert(session, first.split_off(WINDOW));
+            self.pending_ends
+                .lock()
+                .waiting
+                .insert(session, first.split_off(WINDOW));
         }
-        first.into_iter().for_each(|group| self.end_session_in(group, session));
+        first
+            .into_iter()
+            .for_each(|group| self.end_session_in(group, session));
     }
 
-    /// Tells a queue that a session of this node has ended, and unsubscribes the session from its leader changes.
+    /// Tells a queue that a session of this node has ended, and unsubscribes the session from its
+    /// leader changes.
     ///
-    /// The notice is resent until the queue acknowledges it. If too many notices are pending already, the queue's
-    /// leader finds the ended session when it next compares its sessions with this node.
+    /// The notice is resent until the queue acknowledges it. If too many notices are pending
+    /// already, the queue's leader finds the ended session when it next compares its sessions with
+    /// this node.
     pub fn end_session_in(&self, group: GroupId, session: SessionId) {
         self.pending_ends.insert(group, session);
         self.tell_end(group, &[session]);
@@ -141,7 +164,8 @@ impl Directory {
     fn tell_end(&self, group: GroupId, sessions: &[SessionId]) {
         let leader = {
             let mut groups = self.groups();
-            // Recreate the directory's record of the group, which may have been removed with its last watching session.
+            // Recreate the directory's record of the group, which may have been removed with its
+            // last watching session.
             let entry = groups.entry(group).or_default();
             if entry.leader.is_none() {
                 entry.leader = self.home(group);
@@ -160,43 +184,57 @@ impl Directory {
     /// Tells queues again which sessions of this node have ended. To be called about once a second.
     pub fn retry_session_ends(&self) {
         let (pending, next) = self.pending_ends.retry();
-        next.into_iter().for_each(|(group, session)| self.end_session_in(group, session));
+        next.into_iter()
+            .for_each(|(group, session)| self.end_session_in(group, session));
         for ends in pending.chunk_by(|one, other| one.0 == other.0) {
             let group = ends[0].0;
             let sessions: Vec<SessionId> = ends.iter().map(|(_, session)| *session).collect();
             if self.view.queue_by_group(group).is_some() {
                 self.tell_end(group, &sessions);
             } else {
-                sessions.into_iter().for_each(|session| self.end_acknowledged(group, session));
+                sessions
+                    .into_iter()
+                    .for_each(|session| self.end_acknowledged(group, session));
             }
         }
     }
 
-    /// Acknowledges the end of a session to the session's node, once a queue led from this node has applied it.
+    /// Acknowledges the end of a session to the session's node, once a queue led from this node has
+    /// applied it.
     pub fn end_applied(&self, group: GroupId, session: SessionId) {
         if session.node == self.node {
             self.end_acknowledged(group, session);
         } else {
-            let ended = SessionEnded { group, incarnation: session.incarnation, id: session.id };
+            let ended = SessionEnded {
+                group,
+                incarnation: session.incarnation,
+                id: session.id,
+            };
             self.tell(session.node, Kind::SessionEnded(ended));
         }
     }
 
     /// Stops resending the end of a local session to a queue, which has acknowledged it.
     pub fn end_acknowledged(&self, group: GroupId, session: SessionId) {
-        let Some((is_last, next)) = self.pending_ends.remove(group, session) else { return };
+        let Some((is_last, next)) = self.pending_ends.remove(group, session) else {
+            return;
+        };
         if is_last {
             self.forget(group);
         }
-        next.into_iter().for_each(|group| self.end_session_in(group, session));
+        next.into_iter()
+            .for_each(|group| self.end_session_in(group, session));
     }
 
-    /// Ends a failed local session, which can no longer list its queues, in all queues that it watches.
+    /// Ends a failed local session, which can no longer list its queues, in all queues that it
+    /// watches.
     pub fn end_failed_session(&self, session: SessionId) {
         self.close_session(session);
         let used: Vec<GroupId> = {
             let groups = self.groups();
-            let used = groups.iter().filter(|(_, entry)| entry.watchers.contains(&session));
+            let used = groups
+                .iter()
+                .filter(|(_, entry)| entry.watchers.contains(&session));
             used.map(|(group, _)| *group).collect()
         };
         self.end_session(used, session);
@@ -205,12 +243,16 @@ impl Directory {
     /// Tells the sessions of this node that use the queue to close.
     pub fn close_sessions_of_queue(&self, group: GroupId, reason: &str) {
         let groups = self.groups();
-        let Some(entry) = groups.get(&group) else { return };
+        let Some(entry) = groups.get(&group) else {
+            return;
+        };
         let sessions = self.sessions();
         for watcher in &entry.watchers {
             if let Some(mailbox) = sessions.get(&watcher.id) {
                 // The mailbox bound can be ignored: this message ends the session.
-                mailbox.force_send(SessionEvent::Close { reason: reason.into() });
+                mailbox.force_send(SessionEvent::Close {
+                    reason: reason.into(),
+                });
             }
         }
     }
@@ -222,15 +264,29 @@ mod tests {
 
     #[test]
     fn the_window_passes_queues_that_are_down_and_does_not_grow() {
-        let (ends, session, window) =
-            (PendingEnds::default(), SessionId { node: 1, incarnation: 1, id: 1 }, WINDOW as u64);
+        let (ends, session, window) = (
+            PendingEnds::default(),
+            SessionId {
+                node: 1,
+                incarnation: 1,
+                id: 1,
+            },
+            WINDOW as u64,
+        );
         (0..window).for_each(|group| ends.insert(group, session));
-        ends.lock().waiting.insert(session, (window..100 * window).collect());
+        ends.lock()
+            .waiting
+            .insert(session, (window..100 * window).collect());
         assert_eq!(ends.retry().1, []);
         let next = ends.retry().1;
         assert_eq!(next.len(), WINDOW);
-        next.into_iter().for_each(|(group, session)| ends.insert(group, session));
-        assert_eq!(ends.remove(0, session), Some((true, None)), "it has left the window");
+        next.into_iter()
+            .for_each(|(group, session)| ends.insert(group, session));
+        assert_eq!(
+            ends.remove(0, session),
+            Some((true, None)),
+            "it has left the window"
+        );
         assert_eq!(ends.retry().1, []);
         assert_eq!(ends.remove(window, session), Some((true, Some(2 * window))));
     }

@@ -10,12 +10,18 @@ use warren_cluster::group::Event;
 use super::{Directory, Inbound};
 
 impl Directory {
-    /// The evidence against the node's disk. `None` if the disk is well, or the node cannot be reached.
+    /// The evidence against the node's disk. `None` if the disk is well, or the node cannot be
+    /// reached.
     pub fn sickness(&self, node: NodeId) -> Option<Sickness> {
-        self.sick.read().unwrap_or_else(PoisonError::into_inner).get(&node).copied()
+        self.sick
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
+            .get(&node)
+            .copied()
     }
 
-    /// Whether the node's disk hangs or is far slower than the majority's, so that the node should lead nothing.
+    /// Whether the node's disk hangs or is far slower than the majority's, so that the node should
+    /// lead nothing.
     pub fn is_sick(&self, node: NodeId) -> bool {
         self.sickness(node).is_some()
     }
@@ -33,7 +39,8 @@ impl Directory {
         nodes
     }
 
-    /// Replaces the sick nodes, and tells the running replicas of each change. Returns the nodes that were sick before.
+    /// Replaces the sick nodes, and tells the running replicas of each change. Returns the nodes
+    /// that were sick before.
     pub fn set_sick_nodes(&self, nodes: BTreeMap<NodeId, Sickness>) -> BTreeMap<NodeId, Sickness> {
         let mut sick = self.sick.write().unwrap_or_else(PoisonError::into_inner);
         let before = std::mem::replace(&mut *sick, nodes.clone());
@@ -42,7 +49,8 @@ impl Directory {
         for node in nodes.keys() {
             if !before.contains_key(node) {
                 self.running.tell(|| Inbound::DrainChanged(*node));
-                // The sick node's threads may be blocked. The sessions then have to wake its dormant followers.
+                // The sick node's threads may be blocked. The sessions then have to wake its
+                // dormant followers.
                 self.node_down(*node);
             }
         }

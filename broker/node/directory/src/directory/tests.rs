@@ -40,12 +40,19 @@ impl Transport for Unlinked {
 }
 
 fn alone() -> Directory {
-    let node_incarnation = NodeIncarnation { node: 1, incarnation: 1 };
+    let node_incarnation = NodeIncarnation {
+        node: 1,
+        incarnation: 1,
+    };
     Directory::new(node_incarnation, View::new(), Arc::new(Unlinked))
 }
 
 fn session(node: NodeId, incarnation: u64) -> SessionId {
-    SessionId { node, incarnation, id: 1 }
+    SessionId {
+        node,
+        incarnation,
+        id: 1,
+    }
 }
 
 #[test]
@@ -58,17 +65,28 @@ fn bytes_that_wait_for_an_actor_are_bounded() {
     for _ in 0..3 {
         assert_eq!(mailbox.offer(Inbound::batch(2, large.clone())), Ok(()));
     }
-    assert_eq!(mailbox.offer(Inbound::batch(2, large.clone())), Err(Refused::Full));
+    assert_eq!(
+        mailbox.offer(Inbound::batch(2, large.clone())),
+        Err(Refused::Full)
+    );
     let sent = directory.send(7, &Leader::Local(mailbox.clone()), large.clone());
     assert_eq!(sent, Err(NotSent::Full), "its session sends it again");
     // Raft messages have their own budget, and control messages need none.
     assert_eq!(mailbox.offer(Inbound::raft(large.clone())), Ok(()));
     assert_eq!(mailbox.offer(Inbound::PeerLinkReset(2)), Ok(()));
     kept.0.lock().expect("one thread").remove(0);
-    assert_eq!(mailbox.offer(Inbound::batch(2, large)), Ok(()), "one was taken out");
+    assert_eq!(
+        mailbox.offer(Inbound::batch(2, large)),
+        Ok(()),
+        "one was taken out"
+    );
     kept.0.lock().expect("one thread").clear();
     let huge = Bytes::from(vec![0; WAITING_BYTES_MAX + 1]);
-    assert_eq!(mailbox.offer(Inbound::batch(2, huge)), Ok(()), "it would never fit");
+    assert_eq!(
+        mailbox.offer(Inbound::batch(2, huge)),
+        Ok(()),
+        "it would never fit"
+    );
 }
 
 #[test]
@@ -80,9 +98,18 @@ fn an_incarnation_counts_as_ended_until_it_is_back() {
     assert!(!directory.has_ended(session(2, 6)) && !directory.has_ended(session(3, 5)));
     directory.marked_alive(2, 5, 0);
     assert!(!directory.has_ended(session(2, 5)) && directory.has_ended(session(2, 4)));
-    assert_eq!(directory.peer_is(2, PeerState::Dead { incarnation: 5 }), None);
-    assert!(!directory.has_ended(session(2, 5)), "this node may be the one that is cut off");
-    assert_eq!(directory.peer_is(2, PeerState::Up { incarnation: 6 }), Some(5));
+    assert_eq!(
+        directory.peer_is(2, PeerState::Dead { incarnation: 5 }),
+        None
+    );
+    assert!(
+        !directory.has_ended(session(2, 5)),
+        "this node may be the one that is cut off"
+    );
+    assert_eq!(
+        directory.peer_is(2, PeerState::Up { incarnation: 6 }),
+        Some(5)
+    );
     assert!(directory.has_ended(session(2, 5)) && !directory.has_ended(session(2, 6)));
 }
 
@@ -127,14 +154,20 @@ fn an_abandoned_leader_is_ignored_whatever_its_term() {
 #[test]
 fn sessions_of_a_run_that_was_counted_as_ended_do_not_come_back_with_it() {
     let directory = alone();
-    let numbered = |incarnation, id| SessionId { id, ..session(2, incarnation) };
+    let numbered = |incarnation, id| SessionId {
+        id,
+        ..session(2, incarnation)
+    };
     directory.marked_alive(2, 5, 0);
     assert!(!directory.has_ended(numbered(5, 1)));
     directory.marked_down(2, 5);
     directory.marked_alive(2, 5, 4);
     assert!(directory.has_ended(numbered(5, 3)) && !directory.has_ended(numbered(5, 4)));
     directory.marked_alive(2, 5, 0);
-    assert!(directory.has_ended(numbered(5, 3)), "an earlier word of it was late");
+    assert!(
+        directory.has_ended(numbered(5, 3)),
+        "an earlier word of it was late"
+    );
     directory.marked_alive(2, 6, 0);
     directory.marked_down(2, 5);
     assert!(directory.has_ended(numbered(5, 4)) && !directory.has_ended(numbered(6, 1)));
@@ -160,5 +193,8 @@ fn a_term_without_a_leader_does_not_hide_the_leader_of_an_earlier_one() {
     directory.watch(7, session(1, 1));
     directory.leader_is(7, (0, 6), None);
     directory.leader_is(7, (0, 5), Some(2));
-    assert!(matches!(directory.watch(7, session(1, 1)), Leader::Remote(2)));
+    assert!(matches!(
+        directory.watch(7, session(1, 1)),
+        Leader::Remote(2)
+    ));
 }

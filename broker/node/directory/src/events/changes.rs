@@ -1,10 +1,12 @@
-//! The events of changes of the metadata. The node that has asked for a change publishes them, because only it knows the user.
+//! The events of changes of the metadata. The node that has asked for a change publishes them,
+//! because only it knows the user.
 
 use std::collections::BTreeSet;
 
 use serde_json::{Value as Json, json};
 use warren_machines::metadata::{
-    Binding, Catalog, Change, DescribeVhost, Destination, Effect, Exchange, Limits, Parameter, Queue, SetPolicy,
+    Binding, Catalog, Change, DescribeVhost, Destination, Effect, Exchange, Limits, Parameter,
+    Queue, SetPolicy,
 };
 use warren_model::name::{UserName, VhostName};
 use warren_model::types::Table;
@@ -37,13 +39,19 @@ impl Changes {
         }
     }
 
-    /// Attributes the effects since the last call. `None`: they are old, because the node is still catching up.
+    /// Attributes the effects since the last call. `None`: they are old, because the node is still
+    /// catching up.
     pub fn attribute(&mut self, author: Option<Author>) {
         let effects = std::mem::take(&mut self.current);
-        self.answered.extend(author.filter(|_| !effects.is_empty()).map(|author| (author, effects)));
+        self.answered.extend(
+            author
+                .filter(|_| !effects.is_empty())
+                .map(|author| (author, effects)),
+        );
     }
 
-    /// Reports the events of the changes that have led from the catalog `before` to the published one.
+    /// Reports the events of the changes that have led from the catalog `before` to the published
+    /// one.
     pub fn report(&mut self, events: &Events, before: &Catalog) {
         let (after, mut searched) = (&*events.view.catalog(), Searched::default());
         for (author, effects) in std::mem::take(&mut self.answered) {
@@ -53,7 +61,13 @@ impl Changes {
                 Author::Unknown => Some("unknown"),
                 Author::OtherNode => None,
             };
-            let mut reporter = Reporter { events, before, after, author, searched: &mut searched };
+            let mut reporter = Reporter {
+                events,
+                before,
+                after,
+                author,
+                searched: &mut searched,
+            };
             effects.iter().for_each(|effect| reporter.effect(effect));
         }
     }
@@ -91,7 +105,11 @@ impl Reporter<'_> {
     }
 
     fn effect(&mut self, effect: &Effect) {
-        let had_ended = |queue: &Queue| self.before.queue_by_group(queue.group).is_some_and(|known| known.is_ended());
+        let had_ended = |queue: &Queue| {
+            self.before
+                .queue_by_group(queue.group)
+                .is_some_and(|known| known.is_ended())
+        };
         match effect {
             Effect::SettingChanged(change) => self.setting(change),
             _ if self.author.is_none() => {}
@@ -99,22 +117,28 @@ impl Reporter<'_> {
                 self.publish_table("queue.created", || self.queue_fields(queue));
             }
             Effect::QueueDeleted(queue) if queue.is_listed() => self.queue_deleted(queue),
-            Effect::QueueConfigured(queue) if queue.is_ended() && !had_ended(queue) => self.queue_deleted(queue),
-            Effect::ExchangeDeclared(exchange) => self.publish_table("exchange.created", || exchange_fields(exchange)),
+            Effect::QueueConfigured(queue) if queue.is_ended() && !had_ended(queue) => {
+                self.queue_deleted(queue)
+            }
+            Effect::ExchangeDeclared(exchange) => {
+                self.publish_table("exchange.created", || exchange_fields(exchange))
+            }
             Effect::ExchangeDeleted(exchange) => {
                 self.publish_table("exchange.deleted", || {
                     fields(json!({"vhost": exchange.vhost, "name": exchange.name}))
                 });
             }
             Effect::BindingsDropped(all) if self.events.wants("binding.deleted") => {
-                all.iter().for_each(|binding| self.binding("binding.deleted", binding));
+                all.iter()
+                    .for_each(|binding| self.binding("binding.deleted", binding));
             }
             Effect::NodeUp(process) => self.node("node.up", process.node),
             Effect::NodeDown(process) => self.node("node.down", process.node),
             Effect::NodesChanged if !std::mem::replace(&mut self.searched.nodes, true) => {
-                for (key, one, other) in
-                    [("node.deleted", self.before, self.after), ("node.added", self.after, self.before)]
-                {
+                for (key, one, other) in [
+                    ("node.deleted", self.before, self.after),
+                    ("node.added", self.after, self.before),
+                ] {
                     one.nodes()
                         .filter(|(node, _)| other.node(*node).is_none())
                         .for_each(|(node, _)| self.node(key, node));
@@ -133,7 +157,9 @@ impl Reporter<'_> {
 
     fn queue_fields(&self, queue: &Queue) -> Table {
         let name = |node| self.after.node(node).map_or("", |node| &node.name);
-        let leader = queue.first_leader().or_else(|| queue.nodes().first().copied());
+        let leader = queue
+            .first_leader()
+            .or_else(|| queue.nodes().first().copied());
         let object = json!({
             "vhost": queue.vhost,
             "name": queue.name,
@@ -154,7 +180,9 @@ impl Reporter<'_> {
 
     fn binding(&self, key: &str, binding: &Binding) {
         let is_inbox = |catalog: &Catalog| match &binding.destination {
-            Destination::Queue(name) => catalog.queue(&binding.vhost, name).is_some_and(|queue| queue.is_inbox()),
+            Destination::Queue(name) => catalog
+                .queue(&binding.vhost, name)
+                .is_some_and(|queue| queue.is_inbox()),
             Destination::Exchange(_) => false,
         };
         if is_inbox(self.before) || is_inbox(self.after) {
@@ -177,7 +205,10 @@ impl Reporter<'_> {
         let events = self.events;
         match change {
             Change::AddVhost(vhost) => {
-                events.summarize("vhost", format!("Virtual host '{}' was created", vhost.name));
+                events.summarize(
+                    "vhost",
+                    format!("Virtual host '{}' was created", vhost.name),
+                );
                 self.publish("vhost.created", vhost_fields(vhost));
             }
             Change::SetVhost(vhost) => self.publish("vhost.updated", vhost_fields(vhost)),
@@ -189,7 +220,10 @@ impl Reporter<'_> {
                 events.summarize("user", format!("User '{}' was created", user.name));
                 self.publish("user.created", json!({"name": user.name}));
                 if !user.tags.is_empty() {
-                    self.publish("user.tags.set", json!({"name": user.name, "tags": user.tags}));
+                    self.publish(
+                        "user.tags.set",
+                        json!({"name": user.name, "tags": user.tags}),
+                    );
                 }
             }
             Change::DeleteUser { name } => {
@@ -197,72 +231,161 @@ impl Reporter<'_> {
                 self.publish("user.deleted", json!({"name": name}));
             }
             Change::ChangePassword { name, password } => {
-                let key = if password.is_some() { "user.password.changed" } else { "user.password.cleared" };
+                let key = if password.is_some() {
+                    "user.password.changed"
+                } else {
+                    "user.password.cleared"
+                };
                 self.publish(key, json!({"name": name}));
             }
-            Change::SetTags { name, tags } => self.publish("user.tags.set", json!({"name": name, "tags": tags})),
-            Change::SetUserLimits { user, limits } => self.limits("user", ("username", user), limits),
-            Change::SetVhostLimits { vhost, limits } => self.limits("vhost", ("vhost", vhost), limits),
+            Change::SetTags { name, tags } => {
+                self.publish("user.tags.set", json!({"name": name, "tags": tags}))
+            }
+            Change::SetUserLimits { user, limits } => {
+                self.limits("user", ("username", user), limits)
+            }
+            Change::SetVhostLimits { vhost, limits } => {
+                self.limits("vhost", ("vhost", vhost), limits)
+            }
             Change::SetPermissions(set) => self.publish("permission.created", json!(set)),
             Change::SetTopicPermission(set) => self.publish("topic.permission.created", json!(set)),
             Change::ClearPermissions { user, vhost } => {
                 self.publish("permission.deleted", json!({"user": user, "vhost": vhost}));
             }
-            Change::ClearTopicPermission { user, vhost, exchange } => {
-                self.publish("topic.permission.deleted", json!({"user": user, "vhost": vhost, "exchange": exchange}));
+            Change::ClearTopicPermission {
+                user,
+                vhost,
+                exchange,
+            } => {
+                self.publish(
+                    "topic.permission.deleted",
+                    json!({"user": user, "vhost": vhost, "exchange": exchange}),
+                );
             }
             Change::SetPolicy(set) => {
-                events.summarize("policy", format!("{} was set", policy_title(&set.vhost, &set.name, set.operator)));
+                events.summarize(
+                    "policy",
+                    format!(
+                        "{} was set",
+                        policy_title(&set.vhost, &set.name, set.operator)
+                    ),
+                );
                 if set.operator {
-                    self.parameter(&set.vhost, "operator_policy", &set.name, Some(policy_fields(set)));
+                    self.parameter(
+                        &set.vhost,
+                        "operator_policy",
+                        &set.name,
+                        Some(policy_fields(set)),
+                    );
                 }
-                self.publish("policy.set", merged(policy_fields(set), json!({"vhost": set.vhost, "name": set.name})));
+                self.publish(
+                    "policy.set",
+                    merged(
+                        policy_fields(set),
+                        json!({"vhost": set.vhost, "name": set.name}),
+                    ),
+                );
                 self.policies_of_queues(&set.vhost);
             }
-            Change::ClearPolicy { vhost, name, operator } => {
-                events.summarize("policy", format!("{} was deleted", policy_title(vhost, name, *operator)));
+            Change::ClearPolicy {
+                vhost,
+                name,
+                operator,
+            } => {
+                events.summarize(
+                    "policy",
+                    format!("{} was deleted", policy_title(vhost, name, *operator)),
+                );
                 if *operator {
                     self.parameter(vhost, "operator_policy", name, None);
                 }
-                let key = if *operator { "operator.policy.cleared" } else { "policy.cleared" };
+                let key = if *operator {
+                    "operator.policy.cleared"
+                } else {
+                    "policy.cleared"
+                };
                 self.publish(key, json!({"vhost": vhost, "name": name}));
                 self.policies_of_queues(vhost);
             }
-            Change::SetParameter(Parameter { vhost, component, name, value, .. }) => {
-                self.parameter(vhost, component, name, Some(serde_json::from_str(value).unwrap_or_default()));
+            Change::SetParameter(Parameter {
+                vhost,
+                component,
+                name,
+                value,
+                ..
+            }) => {
+                self.parameter(
+                    vhost,
+                    component,
+                    name,
+                    Some(serde_json::from_str(value).unwrap_or_default()),
+                );
             }
-            Change::ClearParameter { vhost, component, name } => self.parameter(vhost, component, name, None),
+            Change::ClearParameter {
+                vhost,
+                component,
+                name,
+            } => self.parameter(vhost, component, name, None),
             _ => {}
         }
     }
 
     fn parameter(&self, vhost: &str, component: &str, name: &str, value: Option<Json>) {
-        let key = if value.is_some() { "parameter.set" } else { "parameter.cleared" };
-        let (vhost, component) = if vhost.is_empty() { (None, "global") } else { (Some(vhost), component) };
-        self.publish(key, json!({"vhost": vhost, "component": component, "name": name, "value": value}));
+        let key = if value.is_some() {
+            "parameter.set"
+        } else {
+            "parameter.cleared"
+        };
+        let (vhost, component) = if vhost.is_empty() {
+            (None, "global")
+        } else {
+            (Some(vhost), component)
+        };
+        self.publish(
+            key,
+            json!({"vhost": vhost, "component": component, "name": name, "value": value}),
+        );
     }
 
     fn limits(&self, kind: &str, (field, owner): (&str, &str), Limits(limits): &Limits) {
-        let key = format!("{kind}.limits.{}", if limits.is_empty() { "cleared" } else { "set" });
-        self.publish(&key, merged(json!(limits), json!({"name": "limits", field: owner})));
+        let key = format!(
+            "{kind}.limits.{}",
+            if limits.is_empty() { "cleared" } else { "set" }
+        );
+        self.publish(
+            &key,
+            merged(json!(limits), json!({"name": "limits", field: owner})),
+        );
     }
 
     /// Reports the vhost's queues to which other policies apply now.
     fn policies_of_queues(&mut self, vhost: &VhostName) {
         let [updated, cleared] = ["queue.policy.updated", "queue.policy.cleared"];
-        let is_wanted = self.author.is_some() && (self.events.wants(updated) || self.events.wants(cleared));
+        let is_wanted =
+            self.author.is_some() && (self.events.wants(updated) || self.events.wants(cleared));
         if !is_wanted || !self.searched.policies.insert(vhost.clone()) {
             return;
         }
         for queue in self.after.queues(vhost) {
-            let (old, new) = (self.before.queue_by_group(queue.group).map(|known| &known.policies), &queue.policies);
+            let (old, new) = (
+                self.before
+                    .queue_by_group(queue.group)
+                    .map(|known| &known.policies),
+                &queue.policies,
+            );
             if old.is_none_or(|old| old.is_same(new)) {
                 continue;
             }
             match new.user.as_ref().or(new.operator.as_ref()) {
                 Some(policy) => {
-                    let effective = SetPolicy { definition: new.definition(), ..policy.set.clone() };
-                    self.publish(updated, merged(policy_fields(&effective), queue_name(queue)));
+                    let effective = SetPolicy {
+                        definition: new.definition(),
+                        ..policy.set.clone()
+                    };
+                    self.publish(
+                        updated,
+                        merged(policy_fields(&effective), queue_name(queue)),
+                    );
                 }
                 None => self.publish(cleared, queue_name(queue)),
             }
@@ -310,5 +433,12 @@ fn policy_fields(set: &SetPolicy) -> Json {
 }
 
 fn policy_title(vhost: &str, name: &str, is_operator: bool) -> String {
-    format!("{} '{name}' in virtual host '{vhost}'", if is_operator { "Operator policy" } else { "Policy" })
+    format!(
+        "{} '{name}' in virtual host '{vhost}'",
+        if is_operator {
+            "Operator policy"
+        } else {
+            "Policy"
+        }
+    )
 }

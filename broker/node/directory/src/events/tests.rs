@@ -1,5 +1,7 @@
 use serde_json::json;
-use warren_machines::metadata::{Bind, Change, DeclareExchange, Destination, MetadataMachine, Request};
+use warren_machines::metadata::{
+    Bind, Change, DeclareExchange, Destination, MetadataMachine, Request,
+};
 use warren_model::exchange::Matcher;
 use warren_proto::machine::{Machine as _, Meta};
 use warren_proto::version;
@@ -12,18 +14,43 @@ fn events(is_enabled: bool, changes: &[Change]) -> Events {
         "user":{"name":"u","password":null,"tags":[]},"defaults":{"limits":{},"policies":[],"users":[]}}}"#;
     let bootstrap: Change = serde_json::from_str(bootstrap).expect("a change");
     for (index, change) in (1..).zip([&bootstrap].into_iter().chain(changes)) {
-        let meta = Meta { index, term: 1, time_ms: 1, version: version::LATEST };
-        machine.apply(&meta, &change.encode(Request { node: 1, incarnation: 1, id: index }), &mut Vec::new());
+        let meta = Meta {
+            index,
+            term: 1,
+            time_ms: 1,
+            version: version::LATEST,
+        };
+        machine.apply(
+            &meta,
+            &change.encode(Request {
+                node: 1,
+                incarnation: 1,
+                id: index,
+            }),
+            &mut Vec::new(),
+        );
     }
     if let Some(exchange) = machine.catalog().exchange("v", EVENT_EXCHANGE) {
         let mut matcher = Matcher::clone(&exchange.routes());
         for binding in machine.catalog().bindings_from("v", EVENT_EXCHANGE) {
-            matcher.bind(&binding.routing_key, &Table::new(), &binding.target, binding.rank(exchange.kind));
+            matcher.bind(
+                &binding.routing_key,
+                &Table::new(),
+                &binding.target,
+                binding.rank(exchange.kind),
+            );
         }
         exchange.publish_routes(matcher.into());
     }
     view.publish(machine.catalog().clone());
-    Events::new(view, Settings { is_enabled, vhost: "v".into(), backlog_bytes_max: 20_000 })
+    Events::new(
+        view,
+        Settings {
+            is_enabled,
+            vhost: "v".into(),
+            backlog_bytes_max: 20_000,
+        },
+    )
 }
 
 #[test]
@@ -47,22 +74,35 @@ fn an_event_that_can_reach_no_queue_is_not_even_made() {
             session: SessionId::SYSTEM,
         }),
     ];
-    for events in [events(true, &[]), events(true, &changes[..2]), events(false, &changes)] {
+    for events in [
+        events(true, &[]),
+        events(true, &changes[..2]),
+        events(false, &changes),
+    ] {
         events.publish("user.created", || unreachable!("nobody would get it"));
     }
-    assert_eq!(["user.created", "queue.created"].map(|key| events(true, &changes).wants(key)), [true, false]);
+    assert_eq!(
+        ["user.created", "queue.created"].map(|key| events(true, &changes).wants(key)),
+        [true, false]
+    );
 }
 
 #[test]
 fn a_full_backlog_drops_events_but_no_alarm_and_shows_the_gap() {
-    let (events, large) = (events(true, &[]), || fields(json!({"name": "x".repeat(4_000)})));
+    let (events, large) = (events(true, &[]), || {
+        fields(json!({"name": "x".repeat(4_000)}))
+    });
     let transition = Some(Transition::Opened(SessionId::SYSTEM, Box::default()));
     (0..3).for_each(|_| events.push(Event::new("queue.created", 0, large())));
     assert!(!events.take_gap());
-    events.push(Event { transition, ..Event::new(CONNECTION_CREATED, 0, large()) });
+    events.push(Event {
+        transition,
+        ..Event::new(CONNECTION_CREATED, 0, large())
+    });
     events.push(Event::new("alarm.set", 0, large()));
     assert!(events.take_gap() && !events.take_gap());
-    let keys = |is_alarmed| Vec::from_iter(events.take(is_alarmed).into_iter().map(|event| event.key));
+    let keys =
+        |is_alarmed| Vec::from_iter(events.take(is_alarmed).into_iter().map(|event| event.key));
     assert_eq!(keys(true), ["alarm.set"]);
     assert_eq!(keys(false), ["queue.created"; 2]);
     assert!(events.is_empty());
@@ -70,6 +110,10 @@ fn a_full_backlog_drops_events_but_no_alarm_and_shows_the_gap() {
 
 #[test]
 fn a_huge_field_is_left_out() {
-    let event = Event::new("key", 0, fields(json!({"name": "q", "value": "x".repeat(PROPERTIES_LEN_MAX)})));
+    let event = Event::new(
+        "key",
+        0,
+        fields(json!({"name": "q", "value": "x".repeat(PROPERTIES_LEN_MAX)})),
+    );
     assert_eq!(event.fields.unpack(), fields(json!({"name": "q"})));
 }

@@ -9,14 +9,16 @@ use warren_model::name::{ExchangeName, VhostName};
 
 use super::history::TimeSeries;
 use super::items::{Items, NodeQuota};
-use super::metrics::{Churn, ClientGauges, ExchangeMessages, Logins, Messages, MetricGroup, Traffic};
+use super::metrics::{
+    Churn, ClientGauges, ExchangeMessages, Logins, Messages, MetricGroup, Traffic,
+};
 use super::session::{SessionReport, Tally};
 
 /// How many login sources are counted separately. All further ones share one entry per protocol.
 const SOURCES_MAX: usize = 1_000;
 
-/// On a node with more connections, each device only has counters and rates. Its history and its counts by exchange and
-/// queue would take half as much memory as all the rest of it.
+/// On a node with more connections, each device only has counters and rates. Its history and its
+/// counts by exchange and queue would take half as much memory as all the rest of it.
 const DETAILED_MAX: usize = 1_000;
 
 /// Statistics of this node's client connections.
@@ -30,7 +32,8 @@ pub(super) struct Clients {
     /// By the protocols' labels.
     pub(super) protocols: BTreeMap<&'static str, ProtocolTotals>,
     pub(super) logins: BTreeMap<LoginSource, Logins>,
-    /// Limits how many message counters per exchange, route or queue this node keeps, over all channels and vhosts.
+    /// Limits how many message counters per exchange, route or queue this node keeps, over all
+    /// channels and vhosts.
     quota: NodeQuota,
 }
 
@@ -41,7 +44,8 @@ pub struct ProtocolTotals {
     pub gauges: ClientGauges,
 }
 
-/// Who tried to log in, and from where. Address and user are empty for the sources beyond [`SOURCES_MAX`].
+/// Who tried to log in, and from where. Address and user are empty for the sources beyond
+/// [`SOURCES_MAX`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct LoginSource {
     pub protocol: String,
@@ -103,22 +107,35 @@ impl Clients {
         all.messages.now.add(&report.tally.messages);
         all.traffic.now.replace(&old_traffic, &report.traffic);
         all.churn.now.add(&report.churn);
-        let mut gauges = ClientGauges { send_pend: report.send_pend, ..ClientGauges::default() };
+        let mut gauges = ClientGauges {
+            send_pend: report.send_pend,
+            ..ClientGauges::default()
+        };
         if !report.vhost.is_empty() {
             gauges.connections = 1;
             let is_first = connection.vhost.is_empty();
             all.churn.now.connection_created += u64::from(is_first);
             let vhost = self.vhosts.entry(report.vhost.clone()).or_default();
             // Traffic from before connection.open also counts for the vhost.
-            let before = if is_first { Traffic::default() } else { old_traffic };
+            let before = if is_first {
+                Traffic::default()
+            } else {
+                old_traffic
+            };
             vhost.messages.now.add(&report.tally.messages);
             vhost.traffic.now.replace(&before, &report.traffic);
-            vhost.routes.count_routes(&report.ended_routes, &mut self.quota);
+            vhost
+                .routes
+                .count_routes(&report.ended_routes, &mut self.quota);
             for channel in &report.channels {
                 vhost.routes.count_routes(&channel.items, &mut self.quota);
             }
             for (name, counted) in report.exchanges {
-                self.exchanges.entry((report.vhost.clone(), name)).or_default().now.add(&counted);
+                self.exchanges
+                    .entry((report.vhost.clone(), name))
+                    .or_default()
+                    .now
+                    .add(&counted);
             }
         }
         let now_ms = crate::clock::wall_ms();
@@ -128,7 +145,10 @@ impl Clients {
             let mut channel = known.remove(&reported.id.number).unwrap_or_default();
             if channel.opening != reported.id.opening {
                 self.quota.release(&channel.items);
-                *channel = Channel { opening: reported.id.opening, ..Channel::default() };
+                *channel = Channel {
+                    opening: reported.id.opening,
+                    ..Channel::default()
+                };
             }
             for (item, counted) in reported.items.iter().filter(|_| !is_brief) {
                 channel.items.count(item, counted, &mut self.quota);
@@ -140,7 +160,9 @@ impl Clients {
             channel.gauges = reported.gauges;
             connection.channels.insert(reported.id.number, channel);
         }
-        known.values().for_each(|closed| self.quota.release(&closed.items));
+        known
+            .values()
+            .for_each(|closed| self.quota.release(&closed.items));
         let of_protocol = self.protocols.entry(report.protocol).or_default();
         of_protocol.tally.add(&report.tally);
         of_protocol.gauges.replace(&connection.gauges, &gauges);
@@ -150,24 +172,43 @@ impl Clients {
         connection.vhost = report.vhost;
         if report.logins != Logins::default() {
             let (address, user) = (connection.address.clone(), report.user.to_string());
-            self.count_logins(LoginSource { protocol: report.protocol.to_owned(), address, user }, &report.logins);
+            self.count_logins(
+                LoginSource {
+                    protocol: report.protocol.to_owned(),
+                    address,
+                    user,
+                },
+                &report.logins,
+            );
         }
     }
 
     pub(super) fn count_logins(&mut self, mut source: LoginSource, logins: &Logins) {
         if self.logins.len() >= SOURCES_MAX && !self.logins.contains_key(&source) {
-            source = LoginSource { protocol: source.protocol, ..LoginSource::default() };
+            source = LoginSource {
+                protocol: source.protocol,
+                ..LoginSource::default()
+            };
         }
         self.logins.entry(source).or_default().add(logins);
     }
 
     pub(super) fn close(&mut self, session: u64) {
-        let Some(connection) = self.connections.remove(&session) else { return };
-        connection.channels.values().for_each(|channel| self.quota.release(&channel.items));
+        let Some(connection) = self.connections.remove(&session) else {
+            return;
+        };
+        connection
+            .channels
+            .values()
+            .for_each(|channel| self.quota.release(&channel.items));
         self.all.churn.now.connection_closed += connection.gauges.connections;
-        self.all.gauges.replace(&connection.gauges, &ClientGauges::default());
+        self.all
+            .gauges
+            .replace(&connection.gauges, &ClientGauges::default());
         if let Some(of_protocol) = self.protocols.get_mut(connection.protocol) {
-            of_protocol.gauges.replace(&connection.gauges, &ClientGauges::default());
+            of_protocol
+                .gauges
+                .replace(&connection.gauges, &ClientGauges::default());
         }
     }
 
@@ -180,13 +221,16 @@ impl Clients {
             connection.traffic.sample_as(tick, connection.is_brief);
             for channel in connection.channels.values_mut() {
                 channel.messages.sample_as(tick, connection.is_brief);
-                channel.items.prune(&connection.vhost, catalog, &mut self.quota);
+                channel
+                    .items
+                    .prune(&connection.vhost, catalog, &mut self.quota);
             }
         }
         self.vhosts.retain(|name, vhost| {
             vhost.messages.sample(tick);
             vhost.traffic.sample(tick);
-            // A deleted vhost has no queues, so pruning returns all its route counters to the quota.
+            // A deleted vhost has no queues, so pruning returns all its route counters to the
+            // quota.
             vhost.routes.prune(name, catalog, &mut self.quota);
             catalog.vhost(name).is_some()
         });

@@ -1,7 +1,9 @@
-//! The history of counters and gauges: rates over the last sample interval, and samples up to a day old.
+//! The history of counters and gauges: rates over the last sample interval, and samples up to a day
+//! old.
 //!
-//! Sampling is aligned to the wall clock: a tick is an interval of [`Clock::interval_ms`], counted from 1970. So
-//! samples from several nodes can be added up. A value that never changes needs no memory for its history.
+//! Sampling is aligned to the wall clock: a tick is an interval of [`Clock::interval_ms`], counted
+//! from 1970. So samples from several nodes can be added up. A value that never changes needs no
+//! memory for its history.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
@@ -10,11 +12,12 @@ use super::metrics::MetricGroup;
 
 /// The maximum number of samples that a request may ask for.
 const SAMPLES_MAX: u64 = 500;
-/// Maximum number of samples per range, summed over all rows of a node's answer to a query. The samples are computed
-/// under a lock that connections and queues need for their reports.
+/// Maximum number of samples per range, summed over all rows of a node's answer to a query. The
+/// samples are computed under a lock that connections and queues need for their reports.
 const LIST_SAMPLES_MAX: u64 = 20_000;
 
-/// One resolution of the history: a ring buffer in which each slot holds a value's delta over `ticks` ticks.
+/// One resolution of the history: a ring buffer in which each slot holds a value's delta over
+/// `ticks` ticks.
 struct Level {
     ticks: u64,
     /// The offset of this resolution's slots in [`Ring`].
@@ -22,15 +25,28 @@ struct Level {
     len: usize,
 }
 
-/// The resolutions of the history. With a tick of 5 s, they cover five minutes, one hour and one day.
+/// The resolutions of the history. With a tick of 5 s, they cover five minutes, one hour and one
+/// day.
 const LEVELS: [Level; 3] = [
-    Level { ticks: 1, from: 0, len: 60 },
-    Level { ticks: 12, from: 60, len: 60 },
-    Level { ticks: 360, from: 120, len: 48 },
+    Level {
+        ticks: 1,
+        from: 0,
+        len: 60,
+    },
+    Level {
+        ticks: 12,
+        from: 60,
+        len: 60,
+    },
+    Level {
+        ticks: 360,
+        from: 120,
+        len: 48,
+    },
 ];
 
-/// The history of one counter or gauge: its change per time slot, at each resolution. `f32` is exact for message counts
-/// and close enough for bytes.
+/// The history of one counter or gauge: its change per time slot, at each resolution. `f32` is
+/// exact for message counts and close enough for bytes.
 type Ring = [f32; 168];
 
 /// The time of a sample.
@@ -46,7 +62,10 @@ impl Clock {
     /// The clock at `now_ms`, in milliseconds since 1970.
     pub fn at(now_ms: u64, interval_ms: u64) -> Self {
         let interval_ms = interval_ms.max(1);
-        Self { tick: now_ms / interval_ms, interval_ms }
+        Self {
+            tick: now_ms / interval_ms,
+            interval_ms,
+        }
     }
 }
 
@@ -57,7 +76,8 @@ pub(super) struct TimeSeries<T> {
     /// The values at the tick `last`.
     sampled: T,
     last: u64,
-    /// One entry per field of `T`, or empty before the first change. A ring is allocated when its field first changes.
+    /// One entry per field of `T`, or empty before the first change. A ring is allocated when its
+    /// field first changes.
     rings: Vec<Option<Box<Ring>>>,
     /// In place of the rings: each field's change at the tick `last`.
     changes: Box<[f32]>,
@@ -76,16 +96,22 @@ impl<T: MetricGroup> TimeSeries<T> {
 
     /// Starts with `now` as the baseline, so that these values do not count as a change.
     pub(super) fn starting_at(now: T) -> Self {
-        Self { now, sampled: now, ..Self::default() }
+        Self {
+            now,
+            sampled: now,
+            ..Self::default()
+        }
     }
 
-    /// Like [`TimeSeries::sample`]. If it `is_brief`, it forgets the history and keeps only what the rates need.
+    /// Like [`TimeSeries::sample`]. If it `is_brief`, it forgets the history and keeps only what
+    /// the rates need.
     pub(super) fn sample_as(&mut self, tick: u64, is_brief: bool) {
         if !is_brief {
             self.sample(tick);
         } else if self.now != self.sampled {
-            self.changes =
-                (0..T::NAMES.len()).map(|index| change(self.sampled.at(index), self.now.at(index))).collect();
+            self.changes = (0..T::NAMES.len())
+                .map(|index| change(self.sampled.at(index), self.now.at(index)))
+                .collect();
             (self.sampled, self.last, self.rings) = (self.now, tick, Vec::new());
         } else {
             self.rings = Vec::new();
@@ -121,12 +147,17 @@ impl<T: MetricGroup> TimeSeries<T> {
     /// How much the statistic at `index` has changed between the time `tick` and the last sample.
     fn since(&self, index: usize, tick: u64, now: u64) -> f64 {
         let Some(Some(ring)) = self.rings.get(index) else {
-            return self.changes.get(index).filter(|_| tick < self.last).map_or(0.0, |change| f64::from(*change));
+            return self
+                .changes
+                .get(index)
+                .filter(|_| tick < self.last)
+                .map_or(0.0, |change| f64::from(*change));
         };
         // Use the finest resolution that reaches back to `tick`.
         let reaches = |level: &&Level| now / level.ticks <= tick / level.ticks + level.len as u64;
         let level = LEVELS.iter().find(reaches).unwrap_or(&LEVELS[2]);
-        let first = (tick / level.ticks + 1).max((now / level.ticks + 1).saturating_sub(level.len as u64));
+        let first =
+            (tick / level.ticks + 1).max((now / level.ticks + 1).saturating_sub(level.len as u64));
         // Slots after the last written one hold stale data from the ring's previous cycle.
         (first..=self.last / level.ticks)
             .map(|slot| f64::from(ring[level.from + (slot % level.len as u64) as usize]))
@@ -148,13 +179,23 @@ impl<T: MetricGroup> TimeSeries<T> {
         let value = |tick, index| {
             let since = self.since(index, tick, clock.tick);
             #[expect(clippy::cast_possible_truncation, reason = "see `Ring`")]
-            self.sampled.at(index).saturating_add_signed(-(since.round() as i64))
+            self.sampled
+                .at(index)
+                .saturating_add_signed(-(since.round() as i64))
         };
         let samples = ticks.into_iter().map(|tick| Sample {
             timestamp: tick * clock.interval_ms,
-            values: indexes.clone().map(|index| value(tick, index)).collect::<Vec<_>>().into(),
+            values: indexes
+                .clone()
+                .map(|index| value(tick, index))
+                .collect::<Vec<_>>()
+                .into(),
         });
-        Reading { now: self.now, rates, samples: samples.collect() }
+        Reading {
+            now: self.now,
+            rates,
+            samples: samples.collect(),
+        }
     }
 }
 
@@ -172,19 +213,26 @@ impl Span {
         (age_s > 0 && samples <= SAMPLES_MAX).then_some(Self { age_s, incr_s })
     }
 
-    /// Shortens the range to its share of [`LIST_SAMPLES_MAX`] in a list of `rows` rows, but not below one interval.
+    /// Shortens the range to its share of [`LIST_SAMPLES_MAX`] in a list of `rows` rows, but not
+    /// below one interval.
     fn for_rows(self, rows: usize) -> Self {
         let intervals = (LIST_SAMPLES_MAX / rows.max(1) as u64).max(1);
-        Self { age_s: self.age_s.min(self.incr_s.saturating_mul(intervals)), ..self }
+        Self {
+            age_s: self.age_s.min(self.incr_s.saturating_mul(intervals)),
+            ..self
+        }
     }
 
-    /// The clock ticks to report a sample for, newest first: one every `incr_s`, going back `age_s` from now.
+    /// The clock ticks to report a sample for, newest first: one every `incr_s`, going back `age_s`
+    /// from now.
     fn ticks(self, clock: Clock) -> Vec<u64> {
         let step = (self.incr_s.saturating_mul(1_000) / clock.interval_ms).max(1);
         let count = (self.age_s.saturating_mul(1_000) / clock.interval_ms / step).min(SAMPLES_MAX);
         // Align to multiples of the step, so that charts do not jitter between refreshes.
         let newest = clock.tick / step;
-        (0..=count).map_while(|back| Some(newest.checked_sub(back)? * step)).collect()
+        (0..=count)
+            .map_while(|back| Some(newest.checked_sub(back)? * step))
+            .collect()
     }
 }
 
@@ -203,16 +251,19 @@ pub struct Spans {
 }
 
 impl Spans {
-    /// Parses a request's parameters. The error is the prefix of the first invalid `*_age` and `*_incr` pair, such as
-    /// `lengths`.
+    /// Parses a request's parameters. The error is the prefix of the first invalid `*_age` and
+    /// `*_incr` pair, such as `lengths`.
     pub fn read<'a>(parameter: impl Fn(&str) -> Option<&'a str>) -> Result<Self, &'static str> {
         let span = |name: &'static str| {
-            let number = |what| parameter(&format!("{name}_{what}")).map(|text| text.parse::<u64>().ok());
+            let number =
+                |what| parameter(&format!("{name}_{what}")).map(|text| text.parse::<u64>().ok());
             match (number("age"), number("incr")) {
                 (None, _) | (_, None) => Ok(None),
-                (Some(age), Some(incr)) => {
-                    age.zip(incr).and_then(|(age, incr)| Span::new(age, incr)).map(Some).ok_or(name)
-                }
+                (Some(age), Some(incr)) => age
+                    .zip(incr)
+                    .and_then(|(age, incr)| Span::new(age, incr))
+                    .map(Some)
+                    .ok_or(name),
             }
         };
         Ok(Self {
@@ -247,7 +298,8 @@ pub struct Sample<T> {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Reading<T> {
     pub now: T,
-    /// Per-second rates over the last sample interval, in the order of [`MetricGroup::NAMES`]. Empty if nothing changed.
+    /// Per-second rates over the last sample interval, in the order of [`MetricGroup::NAMES`].
+    /// Empty if nothing changed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub rates: Vec<f64>,
     /// Past values, newest first. Empty unless samples were requested.
@@ -255,7 +307,8 @@ pub struct Reading<T> {
     pub samples: Vec<Sample<T>>,
 }
 
-/// A field of a reading in the HTTP API. Only one with samples allocates, because lists have thousands of them.
+/// A field of a reading in the HTTP API. Only one with samples allocates, because lists have
+/// thousands of them.
 #[derive(Serialize)]
 #[serde(untagged)]
 enum Field {
@@ -267,7 +320,10 @@ enum Field {
 impl<T: MetricGroup> Reading<T> {
     /// Values without a history.
     pub fn of(now: T) -> Self {
-        Self { now, ..Self::default() }
+        Self {
+            now,
+            ..Self::default()
+        }
     }
 
     /// Adds another node's reading for the same object.
@@ -281,9 +337,13 @@ impl<T: MetricGroup> Reading<T> {
             self.samples.clone_from(&other.samples);
             return;
         }
-        // Keep only the timestamps that both readings have: a node that lags slightly lacks the newest sample.
+        // Keep only the timestamps that both readings have: a node that lags slightly lacks the
+        // newest sample.
         self.samples.retain_mut(|sample| {
-            let same = other.samples.iter().find(|other| other.timestamp == sample.timestamp);
+            let same = other
+                .samples
+                .iter()
+                .find(|other| other.timestamp == sample.timestamp);
             let Some(same) = same else {
                 return other.samples.is_empty();
             };
@@ -299,26 +359,39 @@ impl<T: MetricGroup> Reading<T> {
 
     /// The values in the HTTP API's format: the fields `X` and `X_details` for each.
     pub fn fields(&self) -> impl Iterator<Item = (&'static str, impl Serialize)> {
-        let both =
-            |index| [(T::NAMES[index], Field::Now(self.now.at(index))), (T::DETAILS[index], self.details(index))];
+        let both = |index| {
+            [
+                (T::NAMES[index], Field::Now(self.now.at(index))),
+                (T::DETAILS[index], self.details(index)),
+            ]
+        };
         (0..T::NAMES.len()).flat_map(both)
     }
 
     /// The [`Reading::fields`] as an object, such as `message_stats`.
     pub fn to_json(&self) -> Map<String, Value> {
-        self.fields().map(|(name, field)| (name.to_owned(), json!(field))).collect()
+        self.fields()
+            .map(|(name, field)| (name.to_owned(), json!(field)))
+            .collect()
     }
 
     /// The rate of the metric `name`, per second.
     pub fn rate(&self, name: &str) -> f64 {
-        T::NAMES.iter().zip(&self.rates).find(|(known, _)| **known == name).map_or(0.0, |(_, rate)| *rate)
+        T::NAMES
+            .iter()
+            .zip(&self.rates)
+            .find(|(known, _)| **known == name)
+            .map_or(0.0, |(_, rate)| *rate)
     }
 
     /// The value or rate at a JSON path: `X` or `X_details.rate`.
     pub fn metric(&self, path: &[String]) -> Option<f64> {
         match path {
             #[expect(clippy::cast_precision_loss, reason = "to sort by")]
-            [name] => Some(self.now.at(T::NAMES.iter().position(|known| known == name)?) as f64),
+            [name] => Some(
+                self.now
+                    .at(T::NAMES.iter().position(|known| known == name)?) as f64,
+            ),
             [name, what] if what == "rate" => Some(self.rate(name.strip_suffix("_details")?)),
             _ => None,
         }
@@ -337,8 +410,10 @@ impl<T: MetricGroup> Reading<T> {
             let change = value(newest).wrapping_sub(value(oldest)).cast_signed() as f64;
             (sum / self.samples.len() as f64, change / seconds)
         };
-        let samples =
-            self.samples.iter().map(|sample| json!({ "sample": value(sample), "timestamp": sample.timestamp }));
+        let samples = self
+            .samples
+            .iter()
+            .map(|sample| json!({ "sample": value(sample), "timestamp": sample.timestamp }));
         Field::Samples(json!({
             "rate": rate,
             "samples": samples.collect::<Vec<_>>(),
@@ -354,15 +429,25 @@ mod tests {
     use super::*;
 
     fn lengths(messages: u64) -> Lengths {
-        Lengths { messages, ..Lengths::default() }
+        Lengths {
+            messages,
+            ..Lengths::default()
+        }
     }
 
     fn clock(tick: u64) -> Clock {
-        Clock { tick, interval_ms: 5_000 }
+        Clock {
+            tick,
+            interval_ms: 5_000,
+        }
     }
 
     /// Increments a value at each of `ticks`, then reads it at `now`.
-    fn grown(ticks: std::ops::RangeInclusive<u64>, now: u64, span: Option<Span>) -> Reading<Lengths> {
+    fn grown(
+        ticks: std::ops::RangeInclusive<u64>,
+        now: u64,
+        span: Option<Span>,
+    ) -> Reading<Lengths> {
         let mut track = TimeSeries::<Lengths>::default();
         for tick in ticks {
             track.now.messages += 1;
@@ -376,9 +461,13 @@ mod tests {
         for is_brief in [false, true] {
             let mut track = TimeSeries::starting_at(lengths(100));
             assert!(track.read(clock(9), None).rates.is_empty());
-            for (tick, messages, rate) in
-                [(10, 150, 10.0), (11, 150, 0.0), (12, 100, -10.0), (13, 100, 0.0), (200, 105, 1.0)]
-            {
+            for (tick, messages, rate) in [
+                (10, 150, 10.0),
+                (11, 150, 0.0),
+                (12, 100, -10.0),
+                (13, 100, 0.0),
+                (200, 105, 1.0),
+            ] {
                 track.now = lengths(messages);
                 track.sample_as(tick, is_brief);
                 let reading = track.read(clock(tick), None);
@@ -395,7 +484,12 @@ mod tests {
         let first = 1_000_000 * 360;
         let last = first + 2 * 48 * 360;
         let count = last - first + 1;
-        for (age_s, incr_s, slack) in [(60, 5, 0), (300, 5, 0), (3_600, 60, 12), (86_000, 1_800, 360)] {
+        for (age_s, incr_s, slack) in [
+            (60, 5, 0),
+            (300, 5, 0),
+            (3_600, 60, 12),
+            (86_000, 1_800, 360),
+        ] {
             let reading = grown(first..=last, last, Span::new(age_s, incr_s));
             assert_eq!(reading.samples.len() as u64, age_s / incr_s + 1);
             for sample in &reading.samples {
@@ -430,7 +524,12 @@ mod tests {
         let mut one = grown(100..=120, 120, span);
         one.add(&grown(110..=120, 120, span));
         assert_eq!((one.now.messages, one.rates[0]), (32, 0.4));
-        let newest: Vec<u64> = one.samples.iter().take(3).map(|sample| sample.values.messages).collect();
+        let newest: Vec<u64> = one
+            .samples
+            .iter()
+            .take(3)
+            .map(|sample| sample.values.messages)
+            .collect();
         assert_eq!(newest, [32, 30, 28]);
         // Add the reading of a node that lags by one tick.
         one.add(&grown(110..=119, 119, span));
@@ -469,9 +568,18 @@ mod tests {
                 _ => None,
             })
         };
-        let span = Span { age_s: 60, incr_s: 5 };
+        let span = Span {
+            age_s: 60,
+            incr_s: 5,
+        };
         assert_eq!(read("60", "5").map(|spans| spans.lengths), Ok(Some(span)));
-        for (age, incr) in [("60", "0"), ("0", "5"), ("x", "5"), ("6000", "1"), ("-1", "5")] {
+        for (age, incr) in [
+            ("60", "0"),
+            ("0", "5"),
+            ("x", "5"),
+            ("6000", "1"),
+            ("-1", "5"),
+        ] {
             assert_eq!(read(age, incr), Err("lengths"), "{age} {incr}");
         }
         assert_eq!(Spans::read(|_| None), Ok(Spans::default()));

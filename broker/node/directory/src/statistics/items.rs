@@ -1,7 +1,8 @@
 //! A channel's message counts, itemized by exchange and queue.
 //!
-//! A channel collects [`Items`] between reports, and the node adds them to its own. Both are bounded: beyond the
-//! limit, new combinations are not itemized. Totals are counted elsewhere and are always complete.
+//! A channel collects [`Items`] between reports, and the node adds them to its own. Both are
+//! bounded: beyond the limit, new combinations are not itemized. Totals are counted elsewhere and
+//! are always complete.
 
 use rustc_hash::FxHashMap;
 use serde::{Deserialize, Serialize};
@@ -42,7 +43,11 @@ impl Item {
     /// Whether the exchange and queue that this item names exist, and the queue is listed.
     pub fn is_visible(&self, vhost: &str, catalog: &Catalog) -> bool {
         let has_exchange = |name: &str| name.is_empty() || catalog.exchange(vhost, name).is_some();
-        let has_queue = |group| catalog.queue_by_group(group).is_some_and(|queue| queue.is_listed());
+        let has_queue = |group| {
+            catalog
+                .queue_by_group(group)
+                .is_some_and(|queue| queue.is_listed())
+        };
         match self {
             Self::Exchange(name) => has_exchange(name.as_str()),
             Self::Route(name, group) => has_queue(*group) && has_exchange(name.as_str()),
@@ -60,9 +65,14 @@ impl Items {
         self.0.iter()
     }
 
-    /// Adds to the message counters of an exchange, route or queue. One that has no counters yet is skipped if `MAX`
-    /// others are tracked already.
-    pub(super) fn count<const MAX: usize>(&mut self, item: &Item, counted: &Messages, quota: &mut Quota<MAX>) {
+    /// Adds to the message counters of an exchange, route or queue. One that has no counters yet is
+    /// skipped if `MAX` others are tracked already.
+    pub(super) fn count<const MAX: usize>(
+        &mut self,
+        item: &Item,
+        counted: &Messages,
+        quota: &mut Quota<MAX>,
+    ) {
         if let Some(known) = self.0.get_mut(item) {
             known.add(counted);
         } else if quota.0 < MAX && *counted != Messages::default() {
@@ -73,7 +83,10 @@ impl Items {
 
     /// Adds the [`Item::Route`] entries of `other`.
     pub(super) fn count_routes<const MAX: usize>(&mut self, other: &Self, quota: &mut Quota<MAX>) {
-        for (item, counted) in other.iter().filter(|(item, _)| matches!(item, Item::Route(..))) {
+        for (item, counted) in other
+            .iter()
+            .filter(|(item, _)| matches!(item, Item::Route(..)))
+        {
             self.count(item, counted, quota);
         }
     }

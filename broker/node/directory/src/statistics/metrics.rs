@@ -58,7 +58,8 @@ macro_rules! metrics {
             }
 
             fn replace(&mut self, old: &Self, new: &Self) {
-                // Adding first avoids underflow. If the sum did wrap, the next update would correct it.
+                // Adding first avoids underflow. If the sum did wrap, the next update would correct
+                // it.
                 $(self.$field = self.$field.wrapping_add(new.$field).wrapping_sub(old.$field);)*
             }
         }
@@ -239,7 +240,21 @@ impl QueueGauges {
 }
 
 impl From<Messages> for ExchangeMessages {
-    fn from(Messages { publish, confirm, return_unroutable, drop_unroutable, .. }: Messages) -> Self {
-        Self { publish_in: publish, publish_out: 0, confirm, return_unroutable, drop_unroutable }
+    fn from(
+        Messages {
+            publish,
+            confirm,
+            return_unroutable,
+            drop_unroutable,
+            ..
+        }: Messages,
+    ) -> Self {
+        Self {
+            publish_in: publish,
+            publish_out: 0,
+            confirm,
+            return_unroutable,
+            drop_unroutable,
+        }
     }
 }

@@ -1,6 +1,7 @@
 //! Statistics of the queues that this node leads, per queue and in total.
 //!
-//! A replica without a leader reports too. The totals include it once it is chosen as the queue's stand-in.
+//! A replica without a leader reports too. The totals include it once it is chosen as the queue's
+//! stand-in.
 
 use std::sync::Arc;
 
@@ -18,7 +19,8 @@ use super::history::TimeSeries;
 use super::metrics::{DeadLettered, Disk, Lengths, Messages, MetricGroup, QueueGauges};
 use super::session::Pace;
 
-/// On a node that reports for more queues than this, the dormant ones keep no history. It takes more memory than they do.
+/// On a node that reports for more queues than this, the dormant ones keep no history. It takes
+/// more memory than they do.
 const HISTORIES_MAX: usize = 1_000;
 
 /// The statistics that a queue's leader reports, or a replica that has no leader.
@@ -47,7 +49,8 @@ pub struct QueueReport {
     pub raft: Option<Status>,
 }
 
-/// The counters of the queues' balances, each counted while this node leads its queue. They never decrease.
+/// The counters of the queues' balances, each counted while this node leads its queue. They never
+/// decrease.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Turnover {
     pub taken_in: u64,
@@ -58,7 +61,9 @@ pub struct Turnover {
 impl Turnover {
     fn advance(&mut self, old: &Balance, new: &Balance) {
         self.taken_in += new.taken_in.saturating_sub(old.taken_in);
-        new.gone.iter().for_each(|(exit, count)| self.gone[exit as usize] += count.saturating_sub(old.gone[exit]));
+        new.gone.iter().for_each(|(exit, count)| {
+            self.gone[exit as usize] += count.saturating_sub(old.gone[exit])
+        });
     }
 }
 
@@ -78,13 +83,16 @@ pub(super) struct Queues {
     pub(super) leaderless: FxHashSet<GroupId>,
     /// Those of `queues` that the next sample looks at. No periodic work goes through the others.
     sampled: FxHashSet<GroupId>,
-    /// Those of `queues` whose [`Standing`] has changed since it was last asked for, each with what it was then.
+    /// Those of `queues` whose [`Standing`] has changed since it was last asked for, each with what
+    /// it was then.
     changed: FxHashMap<GroupId, Standing>,
     pub(super) lengths: TimeSeries<Lengths>,
     pub(super) gauges: QueueGauges,
-    /// Message totals since the node started, counting each queue only while this node leads it. Never decreases.
+    /// Message totals since the node started, counting each queue only while this node leads it.
+    /// Never decreases.
     pub(super) messages: Messages,
-    /// Disk reads and writes since the node started, counting each queue only while this node leads it.
+    /// Disk reads and writes since the node started, counting each queue only while this node leads
+    /// it.
     pub(super) disk: Disk,
     /// Dead letters since the node started, indexed by queue type and dead-letter strategy.
     pub(super) dead_lettered: [[DeadLettered; 3]; 3],
@@ -122,7 +130,10 @@ pub struct QueueChanges {
 
 impl QueueState {
     fn standing(&self) -> Standing {
-        Standing { is_led: self.last.leads() && self.queue.is_listed(), is_consumed: self.last.gauges.consumers > 0 }
+        Standing {
+            is_led: self.last.leads() && self.queue.is_listed(),
+            is_consumed: self.last.gauges.consumers > 0,
+        }
     }
 
     /// What the queue adds to the node's totals.
@@ -152,8 +163,8 @@ fn strategy(report: &QueueReport) -> usize {
 impl Queues {
     pub(super) fn report(&mut self, queue: &Arc<Queue>, report: QueueReport) {
         let state = self.queues.entry(queue.group).or_insert_with(|| {
-            // Counts from before this replica became the leader are the baseline, not a change. A transient queue has
-            // had no other leader, so its baseline is zero.
+            // Counts from before this replica became the leader are the baseline, not a change. A
+            // transient queue has had no other leader, so its baseline is zero.
             self.changed.insert(queue.group, Standing::default());
             let before = report.raft.map(|_| report).unwrap_or_default();
             Box::new(QueueState {
@@ -173,7 +184,8 @@ impl Queues {
         }
         // A message that leaves a delayed exchange is no dead letter to its users.
         if report.leads() && !queue.is_delay() {
-            self.messages.replace(&state.last.messages, &report.messages);
+            self.messages
+                .replace(&state.last.messages, &report.messages);
             self.disk.replace(&state.last.disk, &report.disk);
             self.dead_lettered[queue.kind as usize][strategy(&report)]
                 .replace(&state.last.dead_lettered, &report.dead_lettered);
@@ -189,15 +201,23 @@ impl Queues {
 
     /// Changes a queue's state, and the totals with it.
     fn update(&mut self, group: GroupId, change: impl FnOnce(&mut QueueState)) {
-        let Some(state) = self.queues.get_mut(&group) else { return };
+        let Some(state) = self.queues.get_mut(&group) else {
+            return;
+        };
         let (old, standing) = (state.share(), state.standing());
         change(state);
         self.sampled.insert(group);
         if state.standing() != standing {
             self.changed.entry(group).or_insert(standing);
         }
-        let (new, vhost) = (state.share(), self.vhosts.entry(state.queue.vhost.clone()).or_default());
-        for (lengths, gauges) in [(&mut self.lengths, &mut self.gauges), (&mut vhost.0, &mut vhost.1)] {
+        let (new, vhost) = (
+            state.share(),
+            self.vhosts.entry(state.queue.vhost.clone()).or_default(),
+        );
+        for (lengths, gauges) in [
+            (&mut self.lengths, &mut self.gauges),
+            (&mut vhost.0, &mut vhost.1),
+        ] {
             lengths.now.replace(&old.0, &new.0);
             gauges.replace(&old.1, &new.1);
         }
@@ -215,7 +235,9 @@ impl Queues {
         self.lengths.sample(tick);
         let are_many = self.queues.len() > HISTORIES_MAX;
         self.sampled.retain(|group| {
-            let Some(queue) = self.queues.get_mut(group) else { return false };
+            let Some(queue) = self.queues.get_mut(group) else {
+                return false;
+            };
             let is_brief = are_many && queue.is_dormant;
             queue.messages.sample_as(tick, is_brief);
             queue.lengths.sample_as(tick, is_brief);
@@ -233,9 +255,16 @@ impl Statistics {
     pub fn take_queue_changes(&self) -> QueueChanges {
         let (mut queues, mut changes) = (self.queues(), QueueChanges::default());
         for (group, before) in std::mem::take(&mut queues.changed) {
-            let now = queues.queues.get(&group).map_or(before, |state| state.standing());
-            changes.taken_over.extend((now.is_led && !before.is_led).then_some(group));
-            changes.abandoned.extend((before.is_consumed && !now.is_consumed).then_some(group));
+            let now = queues
+                .queues
+                .get(&group)
+                .map_or(before, |state| state.standing());
+            changes
+                .taken_over
+                .extend((now.is_led && !before.is_led).then_some(group));
+            changes
+                .abandoned
+                .extend((before.is_consumed && !now.is_consumed).then_some(group));
         }
         changes
     }
@@ -252,13 +281,17 @@ impl Statistics {
         if let Some(report) = report.filter(|_| reports(queue)) {
             queues.report(queue, report);
             queues.leaderless.remove(&queue.group);
-            queues.update(queue.group, |state| (state.is_chosen, state.is_dormant) = (true, true));
+            queues.update(queue.group, |state| {
+                (state.is_chosen, state.is_dormant) = (true, true)
+            });
         }
     }
 
     /// Notes that a queue is dormant, and its latest metadata.
     pub fn note_dormant(&self, queue: &Arc<Queue>) {
-        self.queues().update(queue.group, |state| (state.queue, state.is_dormant) = (queue.clone(), true));
+        self.queues().update(queue.group, |state| {
+            (state.queue, state.is_dormant) = (queue.clone(), true)
+        });
     }
 
     /// Counts the creation of a queue. Called by the node of its first leader.
@@ -268,18 +301,26 @@ impl Statistics {
 
     /// Counts the deletion of a queue if this node leads it, and removes its statistics.
     pub fn queue_deleted(&self, queue: &Queue) {
-        let last = self.queues().queues.get(&queue.group).map(|state| state.last);
+        let last = self
+            .queues()
+            .queues
+            .get(&queue.group)
+            .map(|state| state.last);
         if let Some(last) = last.filter(QueueReport::leads) {
-            self.clients().all.churn.now.queue_deleted += u64::from(!queue.is_delay() && !queue.is_inbox());
+            self.clients().all.churn.now.queue_deleted +=
+                u64::from(!queue.is_delay() && !queue.is_inbox());
             // The metadata can remove a queue without a word to its machine.
             self.queues().turnover.gone[Exit::Deleted as usize] += last.lengths.messages;
         }
         self.queues().forget(queue.group);
     }
 
-    /// Says whether this node's replica is the stand-in of a queue, unless that has got a leader meanwhile.
+    /// Says whether this node's replica is the stand-in of a queue, unless that has got a leader
+    /// meanwhile.
     pub fn choose(&self, group: GroupId, is_chosen: bool) {
-        self.queues().update(group, |state| state.is_chosen = is_chosen || state.last.leads());
+        self.queues().update(group, |state| {
+            state.is_chosen = is_chosen || state.last.leads()
+        });
     }
 }
 
@@ -292,10 +333,15 @@ pub struct Reporter {
 
 impl Reporter {
     pub fn new(statistics: Arc<Statistics>) -> Self {
-        Self { statistics, pace: Pace::default(), last: None }
+        Self {
+            statistics,
+            pace: Pace::default(),
+            last: None,
+        }
     }
 
-    /// Reports the statistics if a report is due and they have changed. The leader calls this after any activity.
+    /// Reports the statistics if a report is due and they have changed. The leader calls this after
+    /// any activity.
     #[inline]
     pub fn note(&mut self, queue: &Arc<Queue>, now_ms: u64, report: impl FnOnce() -> QueueReport) {
         if self.pace.is_due(now_ms) && reports(queue) {
@@ -307,7 +353,8 @@ impl Reporter {
         }
     }
 
-    /// Reports what a replica without a leader knows. If it `is_alone`, no other one can be a better stand-in.
+    /// Reports what a replica without a leader knows. If it `is_alone`, no other one can be a
+    /// better stand-in.
     pub fn offer(&mut self, queue: &Arc<Queue>, mut report: QueueReport, is_alone: bool) {
         report.gauges.stand_ins = 1;
         if reports(queue) && (self.last.replace(report) != Some(report) || queue.is_ended()) {

@@ -1,5 +1,5 @@
-//! The layers between a client's socket and its protocol, such as TLS. Plain TCP has none, and so no copy and no indirect
-//! call.
+//! The layers between a client's socket and its protocol, such as TLS. Plain TCP has none, and so
+//! no copy and no indirect call.
 
 use std::io::{self, IoSlice};
 use std::rc::Rc;
@@ -14,18 +14,22 @@ use warren_session::session::describe::ConnectionInfo;
 
 /// Maximum number of slices in one vectored write.
 pub(super) const SLICES: usize = 64;
-/// The most consecutive reads of a layer that yield no data. The second one finds the socket empty, unless it is flooded.
+/// The most consecutive reads of a layer that yield no data. The second one finds the socket empty,
+/// unless it is flooded.
 pub(super) const EMPTY_READS_MAX: usize = 2;
 
-/// Transforms the bytes of one connection. Like a socket that does not block, it fails with `WouldBlock` if it must wait.
+/// Transforms the bytes of one connection. Like a socket that does not block, it fails with
+/// `WouldBlock` if it must wait.
 pub trait Layer {
-    /// Reads from below, and appends all that it can decode to `input`: nothing wakes the connection for bytes that a
-    /// layer holds back. Returns how many bytes it has appended; 0 at the end of the input.
+    /// Reads from below, and appends all that it can decode to `input`: nothing wakes the
+    /// connection for bytes that a layer holds back. Returns how many bytes it has appended; 0 at
+    /// the end of the input.
     fn read(&mut self, below: Stack<'_>, input: &mut BytesMut) -> io::Result<usize>;
 
-    /// Writes its own pending bytes and a first part of `output`, which may be empty. Returns the length of that part only
-    /// when the operating system has all of its encoding, because a delivery counts as sent by these bytes. Until then, each call has an
-    /// output that begins with the same bytes. Returns 0 if neither it nor a layer below has anything to write.
+    /// Writes its own pending bytes and a first part of `output`, which may be empty. Returns the
+    /// length of that part only when the operating system has all of its encoding, because a
+    /// delivery counts as sent by these bytes. Until then, each call has an output that begins with
+    /// the same bytes. Returns 0 if neither it nor a layer below has anything to write.
     fn write(&mut self, below: Stack<'_>, output: &[IoSlice<'_>]) -> io::Result<usize>;
 
     /// Says goodbye to the client, if the socket accepts that at once.
@@ -45,7 +49,10 @@ pub trait Layer {
 pub type NewLayer = Box<dyn Fn() -> io::Result<Box<dyn Layer>> + Send + Sync>;
 
 /// A socket and some layers on it, the lowest first.
-pub struct Stack<'a>(pub(super) &'a TcpStream, pub(super) &'a mut [Box<dyn Layer>]);
+pub struct Stack<'a>(
+    pub(super) &'a TcpStream,
+    pub(super) &'a mut [Box<dyn Layer>],
+);
 
 impl Stack<'_> {
     /// As [`Layer::read`]. The bare socket makes room for `len` bytes, and reads at most `len_max`.
@@ -77,12 +84,18 @@ pub(super) struct Layered {
 }
 
 impl Layered {
-    /// What the runtime knows of the socket's input; `None` if a read has found it empty since the last arrival.
+    /// What the runtime knows of the socket's input; `None` if a read has found it empty since the
+    /// last arrival.
     pub(super) fn readiness(&self) -> Option<io::Result<Ready>> {
         self.stream.ready(Interest::READABLE).now_or_never()
     }
 
-    pub(super) fn read(&mut self, input: &mut BytesMut, len: usize, len_max: usize) -> io::Result<usize> {
+    pub(super) fn read(
+        &mut self,
+        input: &mut BytesMut,
+        len: usize,
+        len_max: usize,
+    ) -> io::Result<usize> {
         Stack(&self.stream, &mut self.layers).read(input, len, len_max)
     }
 

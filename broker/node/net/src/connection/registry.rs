@@ -19,7 +19,8 @@ use super::{AlarmsChanged, ConnectionActor, Describe};
 
 /// A connection that does not answer within this time is missing in the listing.
 const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// So many connections are asked at a time, so that the queues on their threads do not wait behind a whole fleet.
+/// So many connections are asked at a time, so that the queues on their threads do not wait behind
+/// a whole fleet.
 const DESCRIBED_AT_ONCE: usize = 2_048;
 /// How often a node that stops checks whether its connections have ended.
 const CLOSE_POLL: Duration = Duration::from_millis(20);
@@ -28,7 +29,8 @@ const CLOSE_POLL: Duration = Duration::from_millis(20);
 #[derive(Clone, Default)]
 pub struct Registry {
     connections: Arc<Mutex<FxHashMap<u64, Addr<ConnectionActor>>>>,
-    /// Has a weak reference for each socket of the node's connections. A relayed connection has two sockets.
+    /// Has a weak reference for each socket of the node's connections. A relayed connection has two
+    /// sockets.
     all_sockets: Arc<()>,
     /// The same for the connections of one [`Service`](super::Service).
     own_sockets: Arc<()>,
@@ -40,11 +42,16 @@ pub(crate) type CountedSocket = [Weak<()>; 2];
 impl Registry {
     /// The same registry for another service, whose sockets are counted apart.
     pub fn with_own_count(&self) -> Self {
-        Self { own_sockets: Arc::default(), ..self.clone() }
+        Self {
+            own_sockets: Arc::default(),
+            ..self.clone()
+        }
     }
 
     fn connections(&self) -> MutexGuard<'_, FxHashMap<u64, Addr<ConnectionActor>>> {
-        self.connections.lock().unwrap_or_else(PoisonError::into_inner)
+        self.connections
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn insert(&self, session: SessionId, connection: Addr<ConnectionActor>) {
@@ -95,9 +102,17 @@ impl Registry {
     pub async fn describe_some(&self, sessions: Vec<u64>) -> Vec<ConnectionInfo> {
         let mut described = Vec::with_capacity(sessions.len());
         for part in sessions.chunks(DESCRIBED_AT_ONCE) {
-            let connections = part.iter().filter_map(|session| self.connections().get(session).cloned());
-            let asked = connections.map(|connection| connection.send(Describe).timeout(DESCRIBE_TIMEOUT));
-            described.extend(join_all(asked).await.into_iter().filter_map(|one| one.ok().flatten()));
+            let connections = part
+                .iter()
+                .filter_map(|session| self.connections().get(session).cloned());
+            let asked =
+                connections.map(|connection| connection.send(Describe).timeout(DESCRIBE_TIMEOUT));
+            described.extend(
+                join_all(asked)
+                    .await
+                    .into_iter()
+                    .filter_map(|one| one.ok().flatten()),
+            );
         }
         described
     }
@@ -107,7 +122,12 @@ impl Registry {
         let Some(connection) = self.connections().get(&session).cloned() else {
             return false;
         };
-        mailbox::force_send_to(&connection, SessionEvent::Close { reason: reason.into() });
+        mailbox::force_send_to(
+            &connection,
+            SessionEvent::Close {
+                reason: reason.into(),
+            },
+        );
         true
     }
 
@@ -127,13 +147,15 @@ impl Registry {
         }
     }
 
-    /// Closes the connections, and waits up to `within` for their end. A node that only `drains` keeps those whose client
-    /// has the property `ignore-maintenance`.
+    /// Closes the connections, and waits up to `within` for their end. A node that only `drains`
+    /// keeps those whose client has the property `ignore-maintenance`.
     pub async fn close_all(&self, drains: bool, within: Duration) {
         let mut closing = self.connections().clone();
         if drains {
             for connection in self.describe().await {
-                if connection.client_properties.get("ignore-maintenance") == Some(&Value::Bool(true)) {
+                if connection.client_properties.get("ignore-maintenance")
+                    == Some(&Value::Bool(true))
+                {
                     closing.remove(&connection.session.id);
                 }
             }
@@ -146,7 +168,9 @@ impl Registry {
             closing.retain(|session, _| self.connections().contains_key(session));
             match closing.len() {
                 0 => return,
-                left if Instant::now() >= until => return tracing::warn!(left, "connections did not end in time"),
+                left if Instant::now() >= until => {
+                    return tracing::warn!(left, "connections did not end in time");
+                }
                 _ => sleep(CLOSE_POLL).await,
             }
         }

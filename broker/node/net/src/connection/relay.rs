@@ -1,5 +1,5 @@
-//! Hands the socket of a client to whoever relays it to another broker. The actor and its session stay, so that operators
-//! can list and close the connection.
+//! Hands the socket of a client to whoever relays it to another broker. The actor and its session
+//! stay, so that operators can list and close the connection.
 
 use std::cell::RefCell;
 use std::io;
@@ -20,13 +20,17 @@ use super::{ConnectionActor, READ_MIN};
 /// Connects clients to the broker that still has their vhost.
 pub trait Relay: Send + Sync {
     /// Logs in there as the client. `password` is `None` after a login by certificate.
-    fn dial(&self, client: ConnectionInfo, password: Option<Bytes>)
-    -> LocalBoxFuture<'static, Result<Dialed, Refusal>>;
+    fn dial(
+        &self,
+        client: ConnectionInfo,
+        password: Option<Bytes>,
+    ) -> LocalBoxFuture<'static, Result<Dialed, Refusal>>;
 }
 
-/// Tells a client that its vhost is open, and relays until either end closes. It gets the client's socket, the input that
-/// was read ahead, and a signal to close both ends, with the reason.
-pub type Dialed = Box<dyn FnOnce(Socket, BytesMut, oneshot::Receiver<String>) -> LocalBoxFuture<'static, ()>>;
+/// Tells a client that its vhost is open, and relays until either end closes. It gets the client's
+/// socket, the input that was read ahead, and a signal to close both ends, with the reason.
+pub type Dialed =
+    Box<dyn FnOnce(Socket, BytesMut, oneshot::Receiver<String>) -> LocalBoxFuture<'static, ()>>;
 
 /// A client's socket, with its layers. A read or write that is cancelled loses nothing.
 pub struct Socket(RefCell<Layered>);
@@ -42,7 +46,10 @@ pub(super) enum State {
 impl Socket {
     /// Returns 0 at the end of the input.
     pub async fn read(&self, input: &mut BytesMut) -> io::Result<usize> {
-        self.when(Interest::READABLE, || self.0.borrow_mut().read(input, READ_MIN, usize::MAX)).await
+        self.when(Interest::READABLE, || {
+            self.0.borrow_mut().read(input, READ_MIN, usize::MAX)
+        })
+        .await
     }
 
     /// Writes a part of `output`, which must not be empty, and removes it.
@@ -58,14 +65,22 @@ impl Socket {
         drop(socket2::SockRef::from(&*self.0.borrow().stream).shutdown(std::net::Shutdown::Write));
     }
 
-    async fn when(&self, interest: Interest, mut attempt: impl FnMut() -> io::Result<usize>) -> io::Result<usize> {
+    async fn when(
+        &self,
+        interest: Interest,
+        mut attempt: impl FnMut() -> io::Result<usize>,
+    ) -> io::Result<usize> {
         let stream = Rc::clone(&self.0.borrow().stream);
         loop {
             // A socket that is always ready must not keep the thread.
             tokio::task::consume_budget().await;
             stream.ready(interest).await?;
             match attempt() {
-                Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => {}
+                Err(error)
+                    if matches!(
+                        error.kind(),
+                        io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted
+                    ) => {}
                 result => return result,
             }
         }
@@ -88,15 +103,23 @@ impl ConnectionActor {
             // The relay may have ended by itself.
             drop(stop_tx.send(reason));
         }
-        if session.phase() != Phase::Dialing || !session.output().is_empty() || !matches!(self.relay, State::None) {
+        if session.phase() != Phase::Dialing
+            || !session.output().is_empty()
+            || !matches!(self.relay, State::None)
+        {
             return;
         }
         self.relay = State::Dialing;
-        let (password, counted) = (session.password(), self.port.service.connections.count_socket());
+        let (password, counted) = (
+            session.password(),
+            self.port.service.connections.count_socket(),
+        );
         let dialed = self.port.service.relay.dial(self.core.describe(), password);
         context.spawn(dialed.into_actor(self).map(|dialed, actor, context| {
             actor.relay = State::None;
-            actor.act(context, |session| session.on_dialed(dialed.as_ref().map(drop).map_err(Refusal::clone)));
+            actor.act(context, |session| {
+                session.on_dialed(dialed.as_ref().map(drop).map_err(Refusal::clone))
+            });
             if let Ok(run) = dialed
                 && actor.core.session().phase() == Phase::Relayed
                 && let Some(socket) = actor.socket.take()

@@ -1,5 +1,5 @@
-//! A stream that reports when a client's socket can be read. It can be paused to slow the client down, and is fair to
-//! other connections of the thread.
+//! A stream that reports when a client's socket can be read. It can be paused to slow the client
+//! down, and is fair to other connections of the thread.
 
 use std::cell::{Cell, RefCell};
 use std::pin::Pin;
@@ -19,7 +19,8 @@ pub(super) struct Gate {
     state: Cell<State>,
     /// The connection has unfinished work, so it needs a turn even if the socket has no input.
     has_work: Cell<bool>,
-    /// The connection read so much in its last turn that it must wait in line with the other busy connections.
+    /// The connection read so much in its last turn that it must wait in line with the other busy
+    /// connections.
     is_busy: Cell<bool>,
     waker: RefCell<Option<Waker>>,
 }
@@ -40,7 +41,8 @@ impl Gate {
         }
     }
 
-    /// Sets whether the connection needs another turn without new input. Other connections get their turns first.
+    /// Sets whether the connection needs another turn without new input. Other connections get
+    /// their turns first.
     pub(super) fn set_has_work(&self, has_work: bool) {
         if self.has_work.replace(has_work) != has_work
             && let Some(waker) = self.waker.take()
@@ -49,7 +51,8 @@ impl Gate {
         }
     }
 
-    /// Sets whether the connection's next turn has to wait in line with those of other busy connections.
+    /// Sets whether the connection's next turn has to wait in line with those of other busy
+    /// connections.
     pub(super) fn set_busy(&self, is_busy: bool) {
         self.is_busy.set(is_busy);
     }
@@ -78,16 +81,26 @@ pub(super) struct Readiness {
     next_turn: Option<LocalBoxFuture<'static, ()>>,
 }
 
-/// Lets the other tasks of the thread run. A busy connection first waits for those that were busy before it.
+/// Lets the other tasks of the thread run. A busy connection first waits for those that were busy
+/// before it.
 async fn wait_for_turn(is_busy: bool) {
     let busy_turn = BUSY_TURN.with(Arc::clone);
-    let _permit = if is_busy { busy_turn.acquire().await.ok() } else { None };
+    let _permit = if is_busy {
+        busy_turn.acquire().await.ok()
+    } else {
+        None
+    };
     yield_fairly().await;
 }
 
 impl Readiness {
     pub(super) fn new(socket: Rc<TcpStream>, gate: Rc<Gate>) -> Self {
-        Self { socket, gate, yielded: false, next_turn: None }
+        Self {
+            socket,
+            gate,
+            yielded: false,
+            next_turn: None,
+        }
     }
 }
 
@@ -100,8 +113,8 @@ impl Stream for Readiness {
             State::Open => {}
             State::Paused if has_work => {}
             State::Paused => {
-                // A paused connection gives up its place in the line of busy connections, or it would block those
-                // behind it.
+                // A paused connection gives up its place in the line of busy connections, or it
+                // would block those behind it.
                 self.next_turn = None;
                 self.gate.waker.replace(Some(context.waker().clone()));
                 return Poll::Pending;
@@ -143,10 +156,14 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("a bound address");
         let (client, accepted) = tokio::join!(TcpStream::connect(address), listener.accept());
-        (client.expect("connected"), Rc::new(accepted.expect("accepted").0))
+        (
+            client.expect("connected"),
+            Rc::new(accepted.expect("accepted").0),
+        )
     }
 
-    /// Many clients always have more input, and another one sends single bytes that have to be read in time.
+    /// Many clients always have more input, and another one sends single bytes that have to be read
+    /// in time.
     #[tokio::test]
     async fn a_quiet_client_gets_a_turn_between_those_of_clients_that_never_stop_sending() {
         const ROUNDS: u64 = 200;
@@ -182,6 +199,9 @@ mod tests {
             turns.get()
         });
         let turns = turns.await;
-        assert!(turns <= 3 * ROUNDS, "{turns} turns of the busy clients while the other one had {ROUNDS}");
+        assert!(
+            turns <= 3 * ROUNDS,
+            "{turns} turns of the busy clients while the other one had {ROUNDS}"
+        );
     }
 }

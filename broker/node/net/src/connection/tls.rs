@@ -1,7 +1,7 @@
 //! TLS as a [`Layer`]. It must be the lowest one.
 //!
-//! Received records are decrypted into the connection's input. The output is encrypted in parts: the next part only when
-//! the operating system has accepted the previous one.
+//! Received records are decrypted into the connection's input. The output is encrypted in parts:
+//! the next part only when the operating system has accepted the previous one.
 
 use std::cell::RefCell;
 use std::io::{self, IoSlice, Read, Write};
@@ -17,11 +17,13 @@ use super::layer::{EMPTY_READS_MAX, Layer, NewLayer, Stack};
 
 /// Size of one read from the socket and of one part of the output, enough for several TLS records.
 const PART_LEN: usize = 64 << 10;
-/// Limit for ciphertext that waits for the socket. Only a client that provokes alerts and does not read reaches it.
+/// Limit for ciphertext that waits for the socket. Only a client that provokes alerts and does not
+/// read reaches it.
 const UNSENT_LEN_MAX: usize = 4 * PART_LEN;
 
 thread_local! {
-    /// Buffer for encrypted input. Shared by all connections of a thread, since it is only used during one read.
+    /// Buffer for encrypted input. Shared by all connections of a thread, since it is only used
+    /// during one read.
     static ENCRYPTED: RefCell<BytesMut> = RefCell::default();
     /// The same for plaintext, during one read or write.
     static PLAIN: RefCell<Vec<u8>> = RefCell::new(vec![0; PART_LEN]);
@@ -32,7 +34,8 @@ struct Tls {
     session: SslStream<Ciphertext>,
     /// The handshake is complete.
     is_established: bool,
-    /// Number of plaintext bytes at the start of the output whose ciphertext is not yet fully written to the socket.
+    /// Number of plaintext bytes at the start of the output whose ciphertext is not yet fully
+    /// written to the socket.
     encrypted_len: usize,
     /// The client has closed its side, or TLS has failed.
     is_closed: bool,
@@ -52,7 +55,8 @@ impl Layer for Tls {
                 return Ok(0);
             }
             ENCRYPTED.with_borrow_mut(BytesMut::clear);
-            let read = ENCRYPTED.with_borrow_mut(|encrypted| below.read(encrypted, PART_LEN, PART_LEN))?;
+            let read =
+                ENCRYPTED.with_borrow_mut(|encrypted| below.read(encrypted, PART_LEN, PART_LEN))?;
             self.is_closed = read == 0;
             self.session.get_mut().unread = 0..read;
             let decrypted = PLAIN.with_borrow_mut(|plain| self.decrypt(plain, input))?;
@@ -69,10 +73,15 @@ impl Layer for Tls {
             self.encrypted_len = PLAIN.with_borrow_mut(|plain| {
                 // OpenSSL makes at least one record for each write, so the slices are joined first.
                 let len = plain.as_mut_slice().write_vectored(output)?;
-                // Records add far less than a sixteenth, so the buffer is not copied for each of them.
+                // Records add far less than a sixteenth, so the buffer is not copied for each of
+                // them.
                 self.session.get_mut().unsent.reserve(len + len / 16);
-                // No error here must pass for `WouldBlock`, because waiting for the socket would not help.
-                self.session.write_all(&plain[..len]).map(|()| len).map_err(io::Error::other)
+                // No error here must pass for `WouldBlock`, because waiting for the socket would
+                // not help.
+                self.session
+                    .write_all(&plain[..len])
+                    .map(|()| len)
+                    .map_err(io::Error::other)
             })?;
         }
         self.flush(below)?;
@@ -82,7 +91,8 @@ impl Layer for Tls {
     fn close(&mut self, below: Stack<'_>) {
         // This fails if the handshake has failed, whose alert is sent instead.
         let _failed = self.session.shutdown();
-        // A failed write is ignored: a client that no longer reads does not get the TLS close notification.
+        // A failed write is ignored: a client that no longer reads does not get the TLS close
+        // notification.
         let _unsent = self.flush(below);
     }
 
@@ -100,7 +110,13 @@ impl Layer for Tls {
 impl Tls {
     fn new(credentials: &Credentials) -> io::Result<Self> {
         let session = SslStream::new(credentials.session()?, Ciphertext::default())?;
-        Ok(Self { session, is_established: false, encrypted_len: 0, is_closed: false, has_reported: false })
+        Ok(Self {
+            session,
+            is_established: false,
+            encrypted_len: 0,
+            is_closed: false,
+            has_reported: false,
+        })
     }
 
     /// Consumes all ciphertext that was read. OpenSSL keeps an incomplete record.
@@ -108,7 +124,10 @@ impl Tls {
         let before = input.len();
         let error = loop {
             let step = match self.is_established {
-                true => self.session.ssl_read(plain).map(|len| input.extend_from_slice(&plain[..len])),
+                true => self
+                    .session
+                    .ssl_read(plain)
+                    .map(|len| input.extend_from_slice(&plain[..len])),
                 false => self.session.accept().map(|()| clear_errors()),
             };
             match step {
@@ -142,22 +161,46 @@ impl Tls {
         }
         self.has_reported = true;
         let session = self.session.ssl();
-        let suite = session.current_cipher().and_then(|suite| suite.standard_name());
-        let [key_exchange, cipher, hash] = names(&suite.unwrap_or_default().to_lowercase()).map(str::to_owned);
-        let peer = session.peer_certificate().and_then(|peer| Certificate::parse(&peer.to_der().ok()?));
-        Some(TlsInfo { protocol: session.version_str().to_lowercase(), key_exchange, cipher, hash, peer })
+        let suite = session
+            .current_cipher()
+            .and_then(|suite| suite.standard_name());
+        let [key_exchange, cipher, hash] =
+            names(&suite.unwrap_or_default().to_lowercase()).map(str::to_owned);
+        let peer = session
+            .peer_certificate()
+            .and_then(|peer| Certificate::parse(&peer.to_der().ok()?));
+        Some(TlsInfo {
+            protocol: session.version_str().to_lowercase(),
+            key_exchange,
+            cipher,
+            hash,
+            peer,
+        })
     }
 }
 
-/// Key exchange, cipher and MAC in the notation of RabbitMQ's listings, from IANA's name of a suite in lower case.
+/// Key exchange, cipher and MAC in the notation of RabbitMQ's listings, from IANA's name of a suite
+/// in lower case.
 fn names(suite: &str) -> [&str; 3] {
     let suite = suite.trim_start_matches("tls_");
     let (key_exchange, rest) = suite.split_once("_with_").unwrap_or(("any", suite));
-    let (cipher, hash) = rest.rsplit_once('_').filter(|(_, hash)| hash.starts_with("sha")).unwrap_or((rest, ""));
-    [key_exchange, cipher, if cipher.ends_with("cbc") { hash } else { "aead" }]
+    let (cipher, hash) = rest
+        .rsplit_once('_')
+        .filter(|(_, hash)| hash.starts_with("sha"))
+        .unwrap_or((rest, ""));
+    [
+        key_exchange,
+        cipher,
+        if cipher.ends_with("cbc") {
+            hash
+        } else {
+            "aead"
+        },
+    ]
 }
 
-/// What OpenSSL reads and writes instead of the socket, so that one system call carries several records.
+/// What OpenSSL reads and writes instead of the socket, so that one system call carries several
+/// records.
 #[derive(Default)]
 struct Ciphertext {
     /// A range of [`ENCRYPTED`]. Empty except during [`Tls::read`].
@@ -170,7 +213,8 @@ impl Read for Ciphertext {
         if self.unread.is_empty() {
             return Err(io::ErrorKind::WouldBlock.into());
         }
-        let len = ENCRYPTED.with_borrow(|encrypted| (&encrypted[self.unread.clone()]).read(buffer))?;
+        let len =
+            ENCRYPTED.with_borrow(|encrypted| (&encrypted[self.unread.clone()]).read(buffer))?;
         self.unread.start += len;
         Ok(len)
     }

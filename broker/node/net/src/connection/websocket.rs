@@ -1,10 +1,12 @@
 //! WebSocket (RFC 6455) as a [`Layer`], without extensions.
 //!
-//! The payloads of the client's frames are one byte stream. They pass as they arrive, so the layer holds at most the client's
-//! HTTP request, the start of one frame and one pong. An idle connection has no buffer.
+//! The payloads of the client's frames are one byte stream. They pass as they arrive, so the layer
+//! holds at most the client's HTTP request, the start of one frame and one pong. An idle connection
+//! has no buffer.
 //!
-//! The layer cuts the output into binary frames as it likes, unless the protocol [has messages](Settings::has_messages). Such
-//! a protocol begins each one with [`framing`], and the layer only looks for their ends, where its own frames fit in.
+//! The layer cuts the output into binary frames as it likes, unless the protocol [has
+//! messages](Settings::has_messages). Such a protocol begins each one with [`framing`], and the
+//! layer only looks for their ends, where its own frames fit in.
 
 use std::cell::RefCell;
 use std::io::{self, IoSlice};
@@ -17,18 +19,22 @@ use warren_machines::auth::PlainCredentials;
 use warren_session::session::describe::ConnectionInfo;
 use warren_session::session::{Payload, Session, Upgrade};
 
-use self::frame::{BINARY, CLOSE, NORMAL, PING, PONG, PROTOCOL_ERROR, Reader, TEXT, put_header, whole_frames_len};
+use self::frame::{
+    BINARY, CLOSE, NORMAL, PING, PONG, PROTOCOL_ERROR, Reader, TEXT, put_header, whole_frames_len,
+};
 use super::layer::{EMPTY_READS_MAX, Layer, NewLayer, SLICES, Stack};
 
 mod frame;
 
-/// Size of one read from below, and the most that one outgoing frame has with its header. TLS encrypts as much at a time.
+/// Size of one read from below, and the most that one outgoing frame has with its header. TLS
+/// encrypts as much at a time.
 const PART_LEN: usize = 64 << 10;
 /// Limits for the HTTP request. A browser's cookies are most of it.
 const REQUEST_LEN_MAX: usize = 16 << 10;
 const HEADERS_MAX: usize = 100;
 thread_local! {
-    /// Buffer for input. Shared by all connections of a thread, since it is only used during one read.
+    /// Buffer for input. Shared by all connections of a thread, since it is only used during one
+    /// read.
     static RECEIVED: RefCell<BytesMut> = RefCell::default();
 }
 
@@ -36,9 +42,11 @@ thread_local! {
 pub struct Settings {
     /// Without a trailing slash.
     pub path: String,
-    /// Sites whose pages may connect; empty: all. Clients other than browsers name no origin, and are not restricted.
+    /// Sites whose pages may connect; empty: all. Clients other than browsers name no origin, and
+    /// are not restricted.
     pub origins: Vec<String>,
-    /// The best one first. A client must offer one of these, or none at all if the protocol has messages.
+    /// The best one first. A client must offer one of these, or none at all if the protocol has
+    /// messages.
     pub subprotocols: &'static [&'static str],
     /// Whether each of the protocol's frames is sent as one message, and messages may be text.
     pub has_messages: bool,
@@ -70,7 +78,8 @@ struct WebSocket {
     /// Until the session has been told.
     upgrade: Option<Box<Upgrade>>,
     reader: Reader,
-    /// The response, a pong, or a frame's header. It is written before `unwritten_len` bytes of the output.
+    /// The response, a pong, or a frame's header. It is written before `unwritten_len` bytes of the
+    /// output.
     unsent: BytesMut,
     unwritten_len: usize,
     /// Set when the input has ended: the status for the close frame.
@@ -120,7 +129,11 @@ impl Layer for WebSocket {
                 if self.has_messages {
                     self.unwritten_len = whole_frames_len(output, PART_LEN);
                 } else if !output.is_empty() {
-                    self.unwritten_len = output.iter().map(|slice| slice.len()).sum::<usize>().min(PART_LEN - 4);
+                    self.unwritten_len = output
+                        .iter()
+                        .map(|slice| slice.len())
+                        .sum::<usize>()
+                        .min(PART_LEN - 4);
                     put_header(&mut self.unsent, BINARY, self.unwritten_len);
                 }
             }
@@ -174,7 +187,11 @@ impl Layer for WebSocket {
 
 impl WebSocket {
     fn new(settings: &Arc<Settings>) -> Self {
-        Self { settings: Some(Arc::clone(settings)), has_messages: settings.has_messages, ..Self::default() }
+        Self {
+            settings: Some(Arc::clone(settings)),
+            has_messages: settings.has_messages,
+            ..Self::default()
+        }
     }
 
     fn receive(&mut self, bytes: &[u8], input: &mut BytesMut) {
@@ -186,17 +203,30 @@ impl WebSocket {
             return;
         };
         let earlier = self.request.len();
-        self.request.extend_from_slice(&bytes[..bytes.len().min(REQUEST_LEN_MAX - earlier)]);
+        self.request
+            .extend_from_slice(&bytes[..bytes.len().min(REQUEST_LEN_MAX - earlier)]);
         match settings.answer(&self.request) {
             Ok(None) => {}
-            Ok(Some(Accepted { len, response, credentials })) => {
-                (self.settings, self.request, self.unsent) = (None, Vec::new(), response.as_str().into());
-                self.upgrade = self.has_messages.then(|| Box::new(Upgrade { framing, credentials }));
+            Ok(Some(Accepted {
+                len,
+                response,
+                credentials,
+            })) => {
+                (self.settings, self.request, self.unsent) =
+                    (None, Vec::new(), response.as_str().into());
+                self.upgrade = self.has_messages.then(|| {
+                    Box::new(Upgrade {
+                        framing,
+                        credentials,
+                    })
+                });
                 self.receive(&bytes[len - earlier..], input);
             }
             Err((status, reason)) => {
                 let headers = "connection: close\r\nsec-websocket-version: 13\r\ncontent-length: 0";
-                self.unsent = format!("HTTP/1.1 {status}\r\n{headers}\r\n\r\n").as_str().into();
+                self.unsent = format!("HTTP/1.1 {status}\r\n{headers}\r\n\r\n")
+                    .as_str()
+                    .into();
                 (self.end, self.fault) = (Some(PROTOCOL_ERROR), Some(reason));
             }
         }
@@ -214,28 +244,52 @@ impl Settings {
         const BAD: &str = "400 Bad Request";
         let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
         let mut request = httparse::Request::new(&mut headers);
-        let len = match request.parse(bytes).map_err(|_| (BAD, "the request is not HTTP"))? {
+        let len = match request
+            .parse(bytes)
+            .map_err(|_| (BAD, "the request is not HTTP"))?
+        {
             httparse::Status::Complete(len) => len,
             httparse::Status::Partial if bytes.len() < REQUEST_LEN_MAX => return Ok(None),
             httparse::Status::Partial => {
-                return Err(("431 Request Header Fields Too Large", "the request is too long"));
+                return Err((
+                    "431 Request Header Fields Too Large",
+                    "the request is too long",
+                ));
             }
         };
         let values = |name: &'static str| {
-            let named = request.headers.iter().filter(move |header| header.name.eq_ignore_ascii_case(name));
+            let named = request
+                .headers
+                .iter()
+                .filter(move |header| header.name.eq_ignore_ascii_case(name));
             named.map(|header| str::from_utf8(header.value).unwrap_or_default())
         };
-        let words = |name| values(name).flat_map(|value| value.split(',')).map(str::trim);
+        let words = |name| {
+            values(name)
+                .flat_map(|value| value.split(','))
+                .map(str::trim)
+        };
         let has = |name, word: &str| words(name).any(|given| given.eq_ignore_ascii_case(word));
-        let is_allowed = |origin: &str| self.origins.iter().any(|own| own == "*" || own.eq_ignore_ascii_case(origin));
+        let is_allowed = |origin: &str| {
+            self.origins
+                .iter()
+                .any(|own| own == "*" || own.eq_ignore_ascii_case(origin))
+        };
 
-        if request.path.and_then(|path| path.split('?').next()).map(|path| path.trim_end_matches('/'))
+        if request
+            .path
+            .and_then(|path| path.split('?').next())
+            .map(|path| path.trim_end_matches('/'))
             != Some(&self.path)
         {
             return Err(("404 Not Found", "the request has another path"));
         }
-        let upgrades = request.method == Some("GET") && has("connection", "upgrade") && has("upgrade", "websocket");
-        let Some(key) = values("sec-websocket-key").next().filter(|_| upgrades && has("sec-websocket-version", "13"))
+        let upgrades = request.method == Some("GET")
+            && has("connection", "upgrade")
+            && has("upgrade", "websocket");
+        let Some(key) = values("sec-websocket-key")
+            .next()
+            .filter(|_| upgrades && has("sec-websocket-version", "13"))
         else {
             return Err((BAD, "the request is not for version 13 of WebSocket"));
         };
@@ -243,28 +297,42 @@ impl Settings {
             return Err(("403 Forbidden", "the page's origin is not allowed"));
         }
         let offered = || words("sec-websocket-protocol").filter(|name| !name.is_empty());
-        let subprotocol = match self.subprotocols.iter().find(|own| offered().any(|name| name == **own)) {
+        let subprotocol = match self
+            .subprotocols
+            .iter()
+            .find(|own| offered().any(|name| name == **own))
+        {
             Some(name) => format!("Sec-WebSocket-Protocol: {name}\r\n"),
             None if self.has_messages && offered().next().is_none() => String::new(),
             None => return Err((BAD, "the request does not offer the listener's subprotocol")),
         };
-        let accept =
-            STANDARD.encode(openssl::sha::sha1(format!("{key}258EAFA5-E914-47DA-95CA-C5AB0DC85B11").as_bytes()));
+        let accept = STANDARD.encode(openssl::sha::sha1(
+            format!("{key}258EAFA5-E914-47DA-95CA-C5AB0DC85B11").as_bytes(),
+        ));
         let response = format!(
             "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
              Sec-WebSocket-Accept: {accept}\r\n{subprotocol}\r\n"
         );
-        Ok(Some(Accepted { len, response, credentials: values("authorization").find_map(basic_login) }))
+        Ok(Some(Accepted {
+            len,
+            response,
+            credentials: values("authorization").find_map(basic_login),
+        }))
     }
 }
 
 /// Reads the header `Authorization: Basic …` (RFC 7617).
 fn basic_login(header: &str) -> Option<PlainCredentials> {
-    let (_, encoded) = header.split_once(' ').filter(|(scheme, _)| scheme.eq_ignore_ascii_case("basic"))?;
+    let (_, encoded) = header
+        .split_once(' ')
+        .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("basic"))?;
     let decoded = STANDARD.decode(encoded.trim()).ok()?;
     let colon = decoded.iter().position(|byte| *byte == b':')?;
     let user = str::from_utf8(&decoded[..colon]).ok()?.to_owned();
-    Some(PlainCredentials { user, password: decoded[colon + 1..].to_vec().into() })
+    Some(PlainCredentials {
+        user,
+        password: decoded[colon + 1..].to_vec().into(),
+    })
 }
 
 #[cfg(test)]

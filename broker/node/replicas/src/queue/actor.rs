@@ -1,10 +1,11 @@
 //! The actor around a [`SupervisedReplica`]: its mailbox, timers and clock.
 //!
-//! While the mailbox is empty, short messages bypass it, and their sender's thread handles them [inline]. So a connection
-//! and its queue share a thread, and a follower's append needs none but the link's and the writer's.
+//! While the mailbox is empty, short messages bypass it, and their sender's thread handles them
+//! [inline]. So a connection and its queue share a thread, and a follower's append needs none but
+//! the link's and the writer's.
 //!
-//! The replica still gets one message at a time, in order: the bypass only has messages while the mailbox has none, and
-//! whoever takes one from either has locked the replica first.
+//! The replica still gets one message at a time, in order: the bypass only has messages while the
+//! mailbox has none, and whoever takes one from either has locked the replica first.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError, Weak};
@@ -29,14 +30,17 @@ use super::timer::QueueTimer;
 const TICK: Duration = Duration::from_millis(100);
 /// The most messages that a thread handles inline for one replica at a time.
 const BYPASS_LEN_MAX: usize = 4;
-/// The longest message that is handled inline. For a longer one, working in parallel pays for the wake-up.
+/// The longest message that is handled inline. For a longer one, working in parallel pays for the
+/// wake-up.
 const BYPASS_BYTES_MAX: usize = 4 << 10;
 /// Only workers handle a queue with more ready messages inline: one command can affect them all.
 const QUICK_BACKLOG_MAX: u64 = 1 << 16;
 
-/// Replicas are opened on threads of their own, so many at a time that a deep backlog does not keep the others waiting.
+/// Replicas are opened on threads of their own, so many at a time that a deep backlog does not keep
+/// the others waiting.
 static OPENING: Semaphore = Semaphore::const_new(4);
-/// All replicas tick at multiples of [`TICK`] after this. So they share a wake-up, and their heartbeats a frame.
+/// All replicas tick at multiples of [`TICK`] after this. So they share a wake-up, and their
+/// heartbeats a frame.
 static FIRST_TICK: LazyLock<Instant> = LazyLock::new(Instant::now);
 
 /// The actor that runs one replica of a durable queue.
@@ -82,32 +86,50 @@ impl QueueActor {
         let (capacity, turn) = super::allowance(replica.queue());
         let (sender, receiver) = channel::channel(capacity);
         let (address, state, bypass) = (Addr::new(sender), Mutex::default(), Mutex::default());
-        let mailbox = Arc::new_cyclic(|own| Shared { own: own.clone(), address, state, bypass });
+        let mailbox = Arc::new_cyclic(|own| Shared {
+            own: own.clone(),
+            address,
+            state,
+            bypass,
+        });
         let shared = mailbox.clone();
         arbiter.spawn(async move {
             let is_unopened = replica.is_unopened();
             let begin = move || {
-                replica.begin(own_ms()).unwrap_or_else(|error| fatal::stop_group(&error));
+                replica
+                    .begin(own_ms())
+                    .unwrap_or_else(|error| fatal::stop_group(&error));
                 replica
             };
             let replica = match is_unopened {
                 true => {
                     let _permit = OPENING.acquire().await;
                     // It only fails if the node stops.
-                    let Ok(replica) = tokio::task::spawn_blocking(begin).await else { return };
+                    let Ok(replica) = tokio::task::spawn_blocking(begin).await else {
+                        return;
+                    };
                     replica
                 }
                 false => begin(),
             };
-            *lock(&shared.state) =
-                Some(State { replica, ticking: None, timer: QueueTimer::default(), is_filtering: false });
+            *lock(&shared.state) = Some(State {
+                replica,
+                ticking: None,
+                timer: QueueTimer::default(),
+                is_filtering: false,
+            });
             Context::with_receiver(receiver).run(Self { shared, turn });
         });
         mailbox
     }
 
-    /// Calls `act` with the current time. If that returns true, the actor stops. Otherwise it sets the timers.
-    fn run(&mut self, ctx: &mut Context<Self>, act: impl FnOnce(&mut State, u64) -> Result<bool, Error>) {
+    /// Calls `act` with the current time. If that returns true, the actor stops. Otherwise it sets
+    /// the timers.
+    fn run(
+        &mut self,
+        ctx: &mut Context<Self>,
+        act: impl FnOnce(&mut State, u64) -> Result<bool, Error>,
+    ) {
         let mut locked = lock(&self.shared.state);
         let Some(state) = &mut *locked else { return };
         let began_ms = own_ms();
@@ -139,7 +161,11 @@ impl State {
     }
 
     fn lacks_filter_turn(&self) -> bool {
-        !self.is_filtering && self.replica.replica().is_some_and(|replica| replica.awaits_filter_turn())
+        !self.is_filtering
+            && self
+                .replica
+                .replica()
+                .is_some_and(|replica| replica.awaits_filter_turn())
     }
 
     /// Gets the stream's filters a turn if they wait for one. The mailbox is served meanwhile.
@@ -148,9 +174,13 @@ impl State {
             return;
         }
         self.is_filtering = true;
-        let rested = fut::wrap_future(FilterTurn::wait()).then(|turn: FilterTurn, actor: &mut QueueActor, ctx| {
-            fut::wrap_future(turn.take(&mut || actor.run(ctx, |state, now| state.replica.filter(now).map(|()| false))))
-        });
+        let rested = fut::wrap_future(FilterTurn::wait()).then(
+            |turn: FilterTurn, actor: &mut QueueActor, ctx| {
+                fut::wrap_future(turn.take(&mut || {
+                    actor.run(ctx, |state, now| state.replica.filter(now).map(|()| false))
+                }))
+            },
+        );
         ctx.spawn(rested.map(|(), actor: &mut QueueActor, ctx| {
             if let Some(state) = &mut *lock(&actor.shared.state) {
                 state.is_filtering = false;
@@ -159,7 +189,8 @@ impl State {
         }));
     }
 
-    /// Runs the Raft ticks only while the replica needs them. The first comes after at least half a tick.
+    /// Runs the Raft ticks only while the replica needs them. The first comes after at least half a
+    /// tick.
     fn run_ticks(&mut self, ctx: &mut Context<QueueActor>) {
         match (self.replica.needs_ticks(), self.ticking) {
             (true, None) => {
@@ -223,16 +254,26 @@ impl Shared {
     /// Leaves the messages of the bypass to the actor. Its mailbox is empty if there are any.
     fn post_bypass(&self, bypass: &mut Bypass) {
         bypass.posted += bypass.messages.len();
-        bypass.messages.drain(..).for_each(|message| force_send_to(&self.address, message));
+        bypass
+            .messages
+            .drain(..)
+            .for_each(|message| force_send_to(&self.address, message));
     }
 
-    /// Handles the messages of the bypass for as long as this thread may. Returns whether the replica lacks a timer then.
+    /// Handles the messages of the bypass for as long as this thread may. Returns whether the
+    /// replica lacks a timer then.
     fn handle_inline(&self, state: &mut State, thread: Thread) -> bool {
-        let is_quick = |it: &QueueReplica| it.core().is_quick() && it.machine().backlog() <= QUICK_BACKLOG_MAX;
+        let is_quick =
+            |it: &QueueReplica| it.core().is_quick() && it.machine().backlog() <= QUICK_BACKLOG_MAX;
         for _ in 0..BYPASS_LEN_MAX {
             let may = thread == Thread::Worker || state.replica.replica().is_some_and(is_quick);
-            let Some(message) = lock(&self.bypass).messages.pop_front_if(|_| may) else { break };
-            state.replica.handle(message, own_ms()).unwrap_or_else(|error| fatal::stop_group(&error));
+            let Some(message) = lock(&self.bypass).messages.pop_front_if(|_| may) else {
+                break;
+            };
+            state
+                .replica
+                .handle(message, own_ms())
+                .unwrap_or_else(|error| fatal::stop_group(&error));
         }
         state.lacks_timer(own_ms())
     }
@@ -240,7 +281,9 @@ impl Shared {
 
 impl Job for Shared {
     fn run(self: Arc<Self>, thread: Thread) {
-        let handle = |mut state: MutexGuard<'_, Option<State>>| Some(self.handle_inline(state.as_mut()?, thread));
+        let handle = |mut state: MutexGuard<'_, Option<State>>| {
+            Some(self.handle_inline(state.as_mut()?, thread))
+        };
         let lacks_timer = self.state.try_lock().ok().and_then(handle) == Some(true);
         let mut bypass = lock(&self.bypass);
         self.post_bypass(&mut bypass);
@@ -279,11 +322,18 @@ impl Handler<Inbound> for QueueActor {
     type Result = ();
 
     fn handle(&mut self, message: Inbound, ctx: &mut Self::Context) {
-        let (ends, shared) = (matches!(message, Inbound::Stop { .. } | Inbound::Retire(_)), self.shared.clone());
+        let (ends, shared) = (
+            matches!(message, Inbound::Stop { .. } | Inbound::Retire(_)),
+            self.shared.clone(),
+        );
         self.run(ctx, |state, now| {
             lock(&shared.bypass).posted -= 1;
             let handled = state.replica.handle(message, now);
-            if ends { Ok(true) } else { handled.map(|()| false) }
+            if ends {
+                Ok(true)
+            } else {
+                handled.map(|()| false)
+            }
         });
     }
 }

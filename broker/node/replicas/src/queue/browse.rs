@@ -1,5 +1,5 @@
-//! Reads messages for an operator who browses a queue. It reads one small part at a time, so that the queue can do its
-//! normal work in between.
+//! Reads messages for an operator who browses a queue. It reads one small part at a time, so that
+//! the queue can do its normal work in between.
 
 use bytes::Bytes;
 use warren_machines::base::{BrowseFrom, BrowsedMessage, BrowsedPart, MessageState};
@@ -8,12 +8,13 @@ use warren_proto::record::MessageTimes;
 
 use super::readers::{StreamLog, end_of_lost};
 
-/// Limits for one part, in messages and in bytes. The message that exceeds the byte limit is still included.
+/// Limits for one part, in messages and in bytes. The message that exceeds the byte limit is still
+/// included.
 const MESSAGES_MAX: usize = 128;
 const BYTES_MAX: usize = 512 << 10;
 
-/// Reads one part of the queue's messages, starting at `from`. Once the part has a message, it ends before an entry that
-/// has to be fetched.
+/// Reads one part of the queue's messages, starting at `from`. Once the part has a message, it ends
+/// before an entry that has to be fetched.
 pub(super) fn listed(log: &mut dyn StreamLog, from: BrowseFrom) -> BrowsedPart {
     let from = from.start(log.machine().numbers());
     // Fetches one extra message to find out whether there is a next part.
@@ -21,12 +22,18 @@ pub(super) fn listed(log: &mut dyn StreamLog, from: BrowseFrom) -> BrowsedPart {
     let (mut part, mut bytes) = (BrowsedPart::default(), 0);
     let mut entry = None;
     for (number, log_ref, state, deliveries) in found {
-        if part.messages.len() == MESSAGES_MAX || bytes >= BYTES_MAX || (bytes > 0 && !log.fetch(log_ref.index)) {
+        if part.messages.len() == MESSAGES_MAX
+            || bytes >= BYTES_MAX
+            || (bytes > 0 && !log.fetch(log_ref.index))
+        {
             part.next = Some(number);
             break;
         }
         // Messages that were published together share an entry.
-        if entry.as_ref().is_none_or(|(index, _)| *index != log_ref.index) {
+        if entry
+            .as_ref()
+            .is_none_or(|(index, _)| *index != log_ref.index)
+        {
             entry = log.entry(log_ref.index).map(|read| (log_ref.index, read));
         }
         let Some((_, (time_ms, payload))) = &entry else {
@@ -53,7 +60,11 @@ pub(super) fn listed(log: &mut dyn StreamLog, from: BrowseFrom) -> BrowsedPart {
 
 /// The same for a stream.
 pub(super) fn stream(log: &mut dyn StreamLog, from: BrowseFrom) -> BrowsedPart {
-    let (mut part, mut bytes, from) = (BrowsedPart::default(), 0, from.start(log.machine().numbers()));
+    let (mut part, mut bytes, from) = (
+        BrowsedPart::default(),
+        0,
+        from.start(log.machine().numbers()),
+    );
     let stream = log.stream();
     let Some((mut index, mut offset)) = stream.entry_before(from) else {
         return part;
@@ -74,9 +85,11 @@ pub(super) fn stream(log: &mut dyn StreamLog, from: BrowseFrom) -> BrowsedPart {
             if offset <= from || span.len == 0 {
                 continue;
             }
-            for (nth, payload, cost) in
-                bundle::messages(span.payload(&payload), from.saturating_sub(first) as u32, usize::MAX)
-            {
+            for (nth, payload, cost) in bundle::messages(
+                span.payload(&payload),
+                from.saturating_sub(first) as u32,
+                usize::MAX,
+            ) {
                 let number = first + u64::from(nth);
                 if part.messages.len() == MESSAGES_MAX || bytes >= BYTES_MAX {
                     part.next = Some(number);
@@ -95,7 +108,12 @@ pub(super) fn stream(log: &mut dyn StreamLog, from: BrowseFrom) -> BrowsedPart {
             }
         }
         match stream.entry_after(index) {
-            Some(next) if bytes > 0 && !log.fetch(next) => return BrowsedPart { next: Some(offset), ..part },
+            Some(next) if bytes > 0 && !log.fetch(next) => {
+                return BrowsedPart {
+                    next: Some(offset),
+                    ..part
+                };
+            }
             Some(next) => index = next,
             None => return part,
         }

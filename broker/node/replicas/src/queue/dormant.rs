@@ -1,10 +1,11 @@
 //! The record of a dormant replica, and the reasons to wake it that no message brings.
 //!
-//! A dormant queue needs no leader. If its leader's node goes away, the replica that would be elected becomes its *stand-in*:
-//! it reports the queue's counts, and campaigns first when the queue wakes. Nothing else depends on that choice.
+//! A dormant queue needs no leader. If its leader's node goes away, the replica that would be
+//! elected becomes its *stand-in*: it reports the queue's counts, and campaigns first when the
+//! queue wakes. Nothing else depends on that choice.
 //!
-//! It uses no actor and no clock. [`Dormant::chore`] depends only on the record and the [`Facts`], so no reason gets lost
-//! between two looks.
+//! It uses no actor and no clock. [`Dormant::chore`] depends only on the record and the [`Facts`],
+//! so no reason gets lost between two looks.
 
 use std::sync::Arc;
 
@@ -33,9 +34,22 @@ pub struct Facts<'a> {
 
 impl<'a> Facts<'a> {
     pub fn new(environment: &'a Environment, now_ms: u64) -> Self {
-        let (directory, catalog) = (&*environment.directory, environment.metadata.view().catalog());
-        let in_maintenance = catalog.nodes().filter(|(_, node)| node.draining).map(|(id, _)| id).collect();
-        Self { directory, changes: directory.running().changes(), up: directory.reachable(), in_maintenance, now_ms }
+        let (directory, catalog) = (
+            &*environment.directory,
+            environment.metadata.view().catalog(),
+        );
+        let in_maintenance = catalog
+            .nodes()
+            .filter(|(_, node)| node.draining)
+            .map(|(id, _)| id)
+            .collect();
+        Self {
+            directory,
+            changes: directory.running().changes(),
+            up: directory.reachable(),
+            in_maintenance,
+            now_ms,
+        }
     }
 
     pub fn is_up(&self, node: NodeId) -> bool {
@@ -47,12 +61,15 @@ impl<'a> Facts<'a> {
     }
 
     fn drains(&self, node: NodeId) -> bool {
-        self.in_maintenance.contains(&node) || self.directory.is_skewed(node) || self.directory.is_sick(node)
+        self.in_maintenance.contains(&node)
+            || self.directory.is_skewed(node)
+            || self.directory.is_sick(node)
     }
 
     /// Whether the session has ended with a process of its node.
     pub(super) fn has_ended(&self, session: SessionId) -> bool {
-        let is_earlier = session.node == self.directory.node() && session.incarnation != self.directory.incarnation();
+        let is_earlier = session.node == self.directory.node()
+            && session.incarnation != self.directory.incarnation();
         is_earlier || self.directory.has_ended(session)
     }
 }
@@ -112,7 +129,11 @@ pub(super) fn is_at_rest(machine: &AnyMachine) -> bool {
 
 /// The machine's next deadline on this node's clock; `u64::MAX` if it has none.
 pub(super) fn deadline_ms(core: &mut GroupCore<AnyMachine>, now_ms: u64) -> u64 {
-    core.machine().next_deadline().map_or(u64::MAX, |deadline_ms| core.local_time_ms(deadline_ms, now_ms))
+    core.machine()
+        .next_deadline()
+        .map_or(u64::MAX, |deadline_ms| {
+            core.local_time_ms(deadline_ms, now_ms)
+        })
 }
 
 impl Dormant {
@@ -136,7 +157,11 @@ impl Dormant {
             has_doubtful_sessions: false,
             is_asked_for: false,
             is_behind: false,
-            listing: if group.leader() == Some(own) { Listing::Leader } else { Listing::None },
+            listing: if group.leader() == Some(own) {
+                Listing::Leader
+            } else {
+                Listing::None
+            },
             group,
             machine: Parked::new(machine),
         }
@@ -155,9 +180,16 @@ impl Dormant {
         }
         // A leader has dealt with the nodes that were down when it fell dormant.
         let leads = self.group.leader() == Some(own);
-        let is_news = |node| if leads { facts.changes.has_changed(node, seen) } else { is_doubtful(node) };
+        let is_news = |node| {
+            if leads {
+                facts.changes.has_changed(node, seen)
+            } else {
+                is_doubtful(node)
+            }
+        };
         self.has_doubtful_sessions |= self.sessions.iter().any(|session| is_news(session.node));
-        // An outage must not count as time in which the queue was unused, and a new term starts that time again.
+        // An outage must not count as time in which the queue was unused, and a new term starts
+        // that time again.
         if queue.settings.expires_ms.is_some() && !facts.reaches_majority(self.group.members()) {
             self.group.depose(own);
         }
@@ -165,11 +197,18 @@ impl Dormant {
 
     /// The members that can be reached, and are not known to have the same log.
     pub fn doubted<'a>(&'a self, facts: &'a Facts<'_>) -> impl Iterator<Item = NodeId> + 'a {
-        self.group.members().iter().copied().filter(|member| facts.is_up(*member) && !self.group.is_level(*member))
+        self.group
+            .members()
+            .iter()
+            .copied()
+            .filter(|member| facts.is_up(*member) && !self.group.is_level(*member))
     }
 
     pub(super) fn digest(&self, own: NodeId, queue: &Queue) -> Digest {
-        Digest { has_messages: self.has_messages, ..self.group.digest(own, queue.group) }
+        Digest {
+            has_messages: self.has_messages,
+            ..self.group.digest(own, queue.group)
+        }
     }
 
     /// Whether consumers hold messages.
@@ -181,29 +220,45 @@ impl Dormant {
         self.group.leader().is_some_and(|leader| leader != own)
     }
 
-    /// When to look at the record again. A follower leaves that to its leader. A deadline that has passed is a chore, or waits
-    /// for a node.
+    /// When to look at the record again. A follower leaves that to its leader. A deadline that has
+    /// passed is a chore, or waits for a node.
     pub fn deadline_ms(&self, facts: &Facts<'_>) -> Option<u64> {
         if self.follows(facts.directory.node()) {
             return None;
         }
-        let leases = self.backups.iter().filter_map(|id| facts.directory.check_backup(*id, facts.now_ms));
-        leases.chain([self.deadline_ms]).filter(|at_ms| (facts.now_ms + 1..u64::MAX).contains(at_ms)).min()
+        let leases = self
+            .backups
+            .iter()
+            .filter_map(|id| facts.directory.check_backup(*id, facts.now_ms));
+        leases
+            .chain([self.deadline_ms])
+            .filter(|at_ms| (facts.now_ms + 1..u64::MAX).contains(at_ms))
+            .min()
     }
 
     /// Whether this replica is the first choice for a leader among those that can be reached.
     pub(super) fn is_first(&self, queue: &Queue, facts: &Facts<'_>) -> bool {
-        let up = queue.replicas().iter().copied().filter(|node| facts.is_up(*node));
-        up.min_by_key(|node| (facts.drains(*node), *node != queue.preferred_leader())) == Some(facts.directory.node())
+        let up = queue
+            .replicas()
+            .iter()
+            .copied()
+            .filter(|node| facts.is_up(*node));
+        up.min_by_key(|node| (facts.drains(*node), *node != queue.preferred_leader()))
+            == Some(facts.directory.node())
     }
 
-    /// How this node should report for the queue. While a comparison is due, no node begins or stops to. That does not
-    /// hold for a sick peer, which may not even know the queue yet.
+    /// How this node should report for the queue. While a comparison is due, no node begins or
+    /// stops to. That does not hold for a sick peer, which may not even know the queue yet.
     pub(super) fn wanted_listing(&self, queue: &Queue, facts: &Facts<'_>) -> Listing {
         match self.group.leader() {
             Some(leader) if leader == facts.directory.node() => Listing::Leader,
             Some(_) => Listing::None,
-            None if self.doubted(facts).any(|peer| !facts.directory.is_sick(peer)) => self.listing,
+            None if self
+                .doubted(facts)
+                .any(|peer| !facts.directory.is_sick(peer)) =>
+            {
+                self.listing
+            }
             None if !self.is_first(queue, facts) => Listing::None,
             None if facts.reaches_majority(self.group.members()) => Listing::Leader,
             None => Listing::StandIn,
@@ -212,23 +267,41 @@ impl Dormant {
 
     /// Whether the replica has to be woken, and how soon.
     pub(super) fn chore(&self, queue: &Queue, facts: &Facts<'_>) -> Option<Urgency> {
-        let (own, members, is_up_to_date) =
-            (facts.directory.node(), self.group.members(), facts.directory.is_up_to_date());
+        let (own, members, is_up_to_date) = (
+            facts.directory.node(),
+            self.group.members(),
+            facts.directory.is_up_to_date(),
+        );
         let is_in_use = self.has_messages || self.has_consumers;
-        let in_turn = if is_in_use { Urgency::InUse } else { Urgency::Empty };
+        let in_turn = if is_in_use {
+            Urgency::InUse
+        } else {
+            Urgency::Empty
+        };
         if self.group.recovery_epoch() < queue.recovery_epoch() {
             return Some(in_turn);
         }
         if !facts.reaches_majority(members) || (self.follows(own) && !self.is_behind) {
             return None;
         }
-        let has_sessions_to_check = self.sessions.iter().any(|session| facts.has_ended(*session))
+        let has_sessions_to_check = self
+            .sessions
+            .iter()
+            .any(|session| facts.has_ended(*session))
             || (self.has_doubtful_sessions && (self.has_consumers || self.has_unacked));
         // An empty queue gets its new settings with its next command.
-        let (has_new_settings, has_deadline) = (queue.configured > self.config_version, self.deadline_ms < u64::MAX);
+        let (has_new_settings, has_deadline) = (
+            queue.configured > self.config_version,
+            self.deadline_ms < u64::MAX,
+        );
         let is_moving = queue.moves().is_some() || !is_same_set(members, queue.wanted());
-        let can_move = queue.wanted().iter().all(|node| members.contains(node) || facts.is_up(*node));
-        if ((has_sessions_to_check || self.is_asked_for) && self.has_unacked) || (has_new_settings && has_deadline) {
+        let can_move = queue
+            .wanted()
+            .iter()
+            .all(|node| members.contains(node) || facts.is_up(*node));
+        if ((has_sessions_to_check || self.is_asked_for) && self.has_unacked)
+            || (has_new_settings && has_deadline)
+        {
             Some(Urgency::Messages)
         } else if self.deadline_ms <= facts.now_ms {
             Some(Urgency::Deadline)
@@ -237,24 +310,46 @@ impl Dormant {
                 || self.is_asked_for
                 || has_sessions_to_check
                 || queue.is_ended()
-                || self.backups.iter().any(|id| facts.directory.check_backup(*id, facts.now_ms).is_none())
+                || self
+                    .backups
+                    .iter()
+                    .any(|id| facts.directory.check_backup(*id, facts.now_ms).is_none())
                 || (has_new_settings && (is_in_use || queue.settings.expires_ms.is_some()))
-                || (is_up_to_date && ((is_moving && can_move) || self.should_hand_over(queue, facts)));
+                || (is_up_to_date
+                    && ((is_moving && can_move) || self.should_hand_over(queue, facts)));
             is_due.then_some(in_turn)
         }
     }
 
-    /// Whether this replica leads and another one should. A clock that is off is no reason while nothing is stamped with it.
+    /// Whether this replica leads and another one should. A clock that is off is no reason while
+    /// nothing is stamped with it.
     fn should_hand_over(&self, queue: &Queue, facts: &Facts<'_>) -> bool {
         let own = facts.directory.node();
-        let is_better = |node: NodeId| node == queue.preferred_leader() || facts.in_maintenance.contains(&own);
-        let mut others = self.group.members().iter().copied().filter(|member| *member != own);
+        let is_better =
+            |node: NodeId| node == queue.preferred_leader() || facts.in_maintenance.contains(&own);
+        let mut others = self
+            .group
+            .members()
+            .iter()
+            .copied()
+            .filter(|member| *member != own);
         self.group.leader() == Some(own)
-            && others.any(|member| is_better(member) && self.group.is_level(member) && !facts.drains(member))
+            && others.any(|member| {
+                is_better(member) && self.group.is_level(member) && !facts.drains(member)
+            })
     }
 
-    pub(super) fn unpack(machine: Parked, queue: &Queue, environment: &Environment) -> Arc<AnyMachine> {
-        let kind = || environment.kinds.of(queue).expect("the replica was opened with its machine");
+    pub(super) fn unpack(
+        machine: Parked,
+        queue: &Queue,
+        environment: &Environment,
+    ) -> Arc<AnyMachine> {
+        let kind = || {
+            environment
+                .kinds
+                .of(queue)
+                .expect("the replica was opened with its machine")
+        };
         machine.unpack(|| kind().new_machine(queue, &environment.directory))
     }
 
@@ -262,26 +357,56 @@ impl Dormant {
     fn status(&self, own: NodeId, listing: Listing) -> (Status, u64) {
         let (status, reads) = self.group.status(own);
         match listing {
-            Listing::Leader => (Status { role: Role::Leader, leader: Some(own), ..status }, reads),
+            Listing::Leader => (
+                Status {
+                    role: Role::Leader,
+                    leader: Some(own),
+                    ..status
+                },
+                reads,
+            ),
             Listing::StandIn | Listing::None => (status, reads),
         }
     }
 
     /// When the oldest message was stored, and its timestamp property. Waits for the disk.
-    fn head(&self, machine: &AnyMachine, queue: &Queue, environment: &Environment) -> Option<(u64, Option<u64>)> {
-        let at = machine.approximate_head().filter(|_| environment.reads_head_messages)?;
-        let (stored_ms, payload) = environment.io.read_dormant(queue.group, &self.group, at.index)?;
-        Some((stored_ms, payload.get(at.range()).and_then(|message| timestamp(&payload.slice_ref(message)))))
+    fn head(
+        &self,
+        machine: &AnyMachine,
+        queue: &Queue,
+        environment: &Environment,
+    ) -> Option<(u64, Option<u64>)> {
+        let at = machine
+            .approximate_head()
+            .filter(|_| environment.reads_head_messages)?;
+        let (stored_ms, payload) =
+            environment
+                .io
+                .read_dormant(queue.group, &self.group, at.index)?;
+        Some((
+            stored_ms,
+            payload
+                .get(at.range())
+                .and_then(|message| timestamp(&payload.slice_ref(message))),
+        ))
     }
 
     /// The statistics for this listing. May wait for the disk.
-    pub(super) fn report(&self, listing: Listing, queue: &Queue, environment: &Environment) -> Option<QueueReport> {
-        let machine = (listing != Listing::None).then(|| Self::unpack(self.machine.clone(), queue, environment))?;
+    pub(super) fn report(
+        &self,
+        listing: Listing,
+        queue: &Queue,
+        environment: &Environment,
+    ) -> Option<QueueReport> {
+        let machine = (listing != Listing::None)
+            .then(|| Self::unpack(self.machine.clone(), queue, environment))?;
         let (status, reads) = self.status(environment.io.node, listing);
         let mut replica = QueueReport {
             raft: Some(status),
             utilisation: f64::from(machine.backlog() == 0),
-            head_timestamp: self.head(&machine, queue, environment).and_then(|(_, timestamp)| timestamp),
+            head_timestamp: self
+                .head(&machine, queue, environment)
+                .and_then(|(_, timestamp)| timestamp),
             ..QueueReport::default()
         };
         replica.disk.reads = reads;
@@ -298,7 +423,10 @@ impl Dormant {
         in_detail: bool,
         facts: &Facts<'_>,
     ) -> Replica {
-        let (own, machine) = (environment.io.node, Self::unpack(self.machine.clone(), queue, environment));
+        let (own, machine) = (
+            environment.io.node,
+            Self::unpack(self.machine.clone(), queue, environment),
+        );
         let listing = self.wanted_listing(queue, facts);
         let ((status, reads), voters) = (self.status(own, listing), self.group.members());
         let details = in_detail.then(|| {
@@ -310,7 +438,8 @@ impl Dormant {
                 memory: machine.memory() as u64,
             }
         });
-        let may_take_over = |voter: &NodeId| listing == Listing::Leader && self.group.is_level(*voter);
+        let may_take_over =
+            |voter: &NodeId| listing == Listing::Leader && self.group.is_level(*voter);
         let role = match listing {
             Listing::Leader => "leader",
             _ if status.leader.is_some() || facts.reaches_majority(voters) => "follower",

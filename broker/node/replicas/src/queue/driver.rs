@@ -1,4 +1,5 @@
-//! What a replica of one kind of machine does besides applying it. Nearly all of that is the leader's work.
+//! What a replica of one kind of machine does besides applying it. Nearly all of that is the
+//! leader's work.
 
 use std::ops::Range;
 
@@ -10,15 +11,15 @@ use super::browse;
 use super::readers::StreamLog;
 use super::replica::QueueReplica;
 
-/// A leader's work for its machine. A replica gets a new driver whenever its term or its role changes, unless it becomes the
-/// leader or stays a follower. `now_ms` is the node's clock.
+/// A leader's work for its machine. A replica gets a new driver whenever its term or its role
+/// changes, unless it becomes the leader or stays a follower. `now_ms` is the node's clock.
 #[allow(unused_variables, reason = "the defaults do nothing")]
 pub trait Driver: Send {
     /// The replica has become the leader.
     fn elected(&mut self, replica: &mut QueueReplica, now_ms: u64) {}
 
-    /// Called whenever all effects of the applied entries are performed. Returns whether there is something new to propose
-    /// or to poll.
+    /// Called whenever all effects of the applied entries are performed. Returns whether there is
+    /// something new to propose or to poll.
     fn work(&mut self, replica: &mut QueueReplica, now_ms: u64) -> Result<bool, Error> {
         Ok(false)
     }
@@ -62,7 +63,10 @@ pub trait Driver: Send {
 
     /// The index of the log entry that [`Driver::browse`] reads first.
     fn first_entry(&self, machine: &dyn MessageMachine, from: BrowseFrom) -> Option<u64> {
-        machine.list(from.start(machine.numbers()), 1).first().map(|(_, log_ref, ..)| log_ref.index)
+        machine
+            .list(from.start(machine.numbers()), 1)
+            .first()
+            .map(|(_, log_ref, ..)| log_ref.index)
     }
 
     /// Reads one part of the messages for an operator.

@@ -1,7 +1,8 @@
 //! The leader's steps from a queue's deletion to its removal.
 //!
-//! A deletion begins in the queue's log or in the metadata, and the leader carries it to the other one. Clients see no
-//! queue from then on, but its group stays until the targets have all its dead letters.
+//! A deletion begins in the queue's log or in the metadata, and the leader carries it to the other
+//! one. Clients see no queue from then on, but its group stays until the targets have all its dead
+//! letters.
 
 use bytes::Bytes;
 use warren_directory::metadata::MetadataClient;
@@ -9,10 +10,11 @@ use warren_machines::base::MessageMachine;
 use warren_machines::metadata::{Change, Queue};
 use warren_proto::record::{Command, system};
 
-/// A step is repeated after this time, and then after twice as long up to the second value. The metadata give a change
-/// up if they have no majority for long.
+/// A step is repeated after this time, and then after twice as long up to the second value. The
+/// metadata give a change up if they have no majority for long.
 const REPEAT_MS: (u64, u64) = (10_000, 160_000);
-/// How long the last replies may hold up the deletion. Those for a node that is down may never be sent.
+/// How long the last replies may hold up the deletion. Those for a node that is down may never be
+/// sent.
 const REPLIES_MS: u64 = 1_000;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -28,8 +30,8 @@ enum Step {
 pub(super) struct Ending(Option<(Step, u64, u64)>);
 
 impl Ending {
-    /// Takes the next step, if one is due. Returns it if it is a command for the machine. `is_announced` says that the
-    /// machine has ended, and that its last replies were sent.
+    /// Takes the next step, if one is due. Returns it if it is a command for the machine.
+    /// `is_announced` says that the machine has ended, and that its last replies were sent.
     #[inline]
     pub(super) fn advance(
         &mut self,
@@ -40,7 +42,9 @@ impl Ending {
     ) -> Option<Bytes> {
         let last = self.0.take();
         let awaits_replies = !is_announced
-            && last.is_none_or(|(step, at_ms, _)| step == Step::SendReplies && now_ms.abs_diff(at_ms) < REPLIES_MS);
+            && last.is_none_or(|(step, at_ms, _)| {
+                step == Step::SendReplies && now_ms.abs_diff(at_ms) < REPLIES_MS
+            });
         let step = match (queue.is_ended(), machine.base().has_dead_letters()) {
             (false, _) if !machine.base().ended => return None,
             (false, _) if awaits_replies => Step::SendReplies,
@@ -60,7 +64,9 @@ impl Ending {
         let metadata = metadata.on_behalf_of(&machine.base().ended_by);
         match step {
             Step::EndMachine => return Some(system(&Command::Delete(Default::default()))),
-            Step::SendReplies => tracing::debug!(queue = %queue.name, "a deletion waits for the last replies"),
+            Step::SendReplies => {
+                tracing::debug!(queue = %queue.name, "a deletion waits for the last replies")
+            }
             Step::ReleaseName => metadata.remove_queue(queue.group),
             Step::Remove => metadata.submit_later(Change::DiscardQueue { group: queue.group }),
         }

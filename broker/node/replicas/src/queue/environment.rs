@@ -19,15 +19,16 @@ pub trait Start: Send + Sync {
     /// Starts a transient queue. Its mailbox is passed to `register` before the actor runs.
     fn transient(&self, queue: Arc<Queue>, register: &mut dyn FnMut(MailboxRef<Inbound>));
 
-    /// Starts an actor that calls [`SupervisedReplica::begin`], and returns its mailbox. Must not wait for that actor.
+    /// Starts an actor that calls [`SupervisedReplica::begin`], and returns its mailbox. Must not
+    /// wait for that actor.
     fn replica(&self, replica: SupervisedReplica) -> MailboxRef<Inbound>;
 }
 
 /// When idle replicas fall dormant.
 #[derive(Clone, Copy, Debug)]
 pub struct Dormancy {
-    /// While fewer replicas than this are awake, a new one starts awake, and an idle one waits for `patience_ms`. They cost
-    /// a failover little, and their next command finds a leader.
+    /// While fewer replicas than this are awake, a new one starts awake, and an idle one waits for
+    /// `patience_ms`. They cost a failover little, and their next command finds a leader.
     pub awake_max: usize,
     pub patience_ms: u64,
     /// How long an idle replica stays awake otherwise.
@@ -36,7 +37,11 @@ pub struct Dormancy {
 
 impl Default for Dormancy {
     fn default() -> Self {
-        Self { awake_max: 128, patience_ms: 30_000, idle_ms: 1_000 }
+        Self {
+            awake_max: 128,
+            patience_ms: 30_000,
+            idle_ms: 1_000,
+        }
     }
 }
 
@@ -54,8 +59,8 @@ pub struct Environment {
     pub dormancy: Dormancy,
     /// `None` if leaders do not follow their clients.
     pub affinity: Option<Affinity>,
-    /// Whether statistics include the head message's timestamp. In a simulation, the reads for it would change which reads
-    /// the disk's faults hit.
+    /// Whether statistics include the head message's timestamp. In a simulation, the reads for it
+    /// would change which reads the disk's faults hit.
     pub reads_head_messages: bool,
     pub start: Box<dyn Start>,
     pub sweep: MailboxRef<SweepEvent>,

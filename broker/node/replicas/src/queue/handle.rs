@@ -7,9 +7,9 @@
 //!    └───────────────────── a message, or the sweep ──────────────────────┘
 //! ```
 //!
-//! No wake-up is lost: the handle counts what it passes to the actor, and under the same lock the actor may only fall dormant
-//! if it has handled as many messages. Whoever holds that lock calls neither the directory's tables nor the log writer's
-//! listeners, which send to handles.
+//! No wake-up is lost: the handle counts what it passes to the actor, and under the same lock the
+//! actor may only fall dormant if it has handled as many messages. Whoever holds that lock calls
+//! neither the directory's tables nor the log writer's listeners, which send to handles.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -31,8 +31,8 @@ use super::kinds::is_of_protocol;
 use super::replica::{Leftovers, QueueReplica, Waking};
 use super::supervisor::SupervisedReplica;
 
-/// A message for the sweep. The mailbox bound can be ignored for all but digests: each follows from a change of a replica or
-/// a node, or is awaited by an operator.
+/// A message for the sweep. The mailbox bound can be ignored for all but digests: each follows from
+/// a change of a replica or a node, or is awaited by an operator.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub enum SweepEvent {
@@ -40,14 +40,24 @@ pub enum SweepEvent {
     Look(Arc<Handle>),
     /// Another node has changed, or this one's maintenance mode.
     NodesChanged,
-    /// A peer's digests, which have arrived after this many [changes](warren_directory::directory::PeerChanges).
-    Digests { from: NodeId, changes_seen: u64, digests: Digests },
+    /// A peer's digests, which have arrived after this many
+    /// [changes](warren_directory::directory::PeerChanges).
+    Digests {
+        from: NodeId,
+        changes_seen: u64,
+        digests: Digests,
+    },
     /// See [`Inbound::Describe`].
-    Describe { handle: Arc<Handle>, in_detail: bool, answer: oneshot::Sender<Replica> },
+    Describe {
+        handle: Arc<Handle>,
+        in_detail: bool,
+        answer: oneshot::Sender<Replica>,
+    },
 }
 
 enum State {
-    /// `needs_actor`: the sweep has found that it cannot be dormant. `has_messages`: a peer has said so.
+    /// `needs_actor`: the sweep has found that it cannot be dormant. `has_messages`: a peer has
+    /// said so.
     Unopened {
         needs_actor: bool,
         has_messages: bool,
@@ -97,10 +107,18 @@ impl Handle {
             group: queue.group,
             own: own.clone(),
             environment: Arc::downgrade(environment),
-            inner: Mutex::new(Inner { queue, state: State::Unopened { needs_actor: false, has_messages: false } }),
+            inner: Mutex::new(Inner {
+                queue,
+                state: State::Unopened {
+                    needs_actor: false,
+                    has_messages: false,
+                },
+            }),
             is_busy: AtomicBool::new(false),
         });
-        environment.directory.register_dormant(handle.group, handle.clone());
+        environment
+            .directory
+            .register_dormant(handle.group, handle.clone());
         if starts {
             handle.wake(environment);
         }
@@ -120,7 +138,9 @@ impl Handle {
     }
 
     fn look(&self, environment: &Environment) {
-        environment.sweep.force_send(SweepEvent::Look(self.shared()));
+        environment
+            .sweep
+            .force_send(SweepEvent::Look(self.shared()));
     }
 
     /// Starts the actor, unless there is one.
@@ -131,20 +151,36 @@ impl Handle {
     /// `may_campaign` is false if a peer wakes the replica: that one leads or campaigns.
     fn start(&self, inner: &mut Inner, environment: &Arc<Environment>, may_campaign: bool) {
         let waking = match std::mem::replace(&mut inner.state, State::Gone) {
-            State::Dormant(record, leftovers) => Some(Waking { record, leftovers, may_campaign }),
+            State::Dormant(record, leftovers) => Some(Waking {
+                record,
+                leftovers,
+                may_campaign,
+            }),
             State::Unopened { .. } => None,
             other @ (State::Awake { .. } | State::Gone) => return inner.state = other,
         };
         self.is_busy.store(true, Ordering::Relaxed);
         environment.awake.fetch_add(1, Ordering::Relaxed);
-        environment.directory.running().enter(self.group, self.shared());
+        environment
+            .directory
+            .running()
+            .enter(self.group, self.shared());
         METRICS.wake_ups.inc();
         METRICS.awake_replicas.inc();
-        let replica = SupervisedReplica::new(inner.queue.clone(), self.shared(), environment.clone(), waking);
-        inner.state = State::Awake { mailbox: environment.start.replica(replica), sent: 0 };
+        let replica = SupervisedReplica::new(
+            inner.queue.clone(),
+            self.shared(),
+            environment.clone(),
+            waking,
+        );
+        inner.state = State::Awake {
+            mailbox: environment.start.replica(replica),
+            sent: 0,
+        };
     }
 
-    /// Must be called when the handle stops passing messages to its actor. Returns how many changes of peers that has seen.
+    /// Must be called when the handle stops passing messages to its actor. Returns how many changes
+    /// of peers that has seen.
     fn stop(&self, environment: &Environment) -> u64 {
         self.is_busy.store(false, Ordering::Relaxed);
         environment.awake.fetch_sub(1, Ordering::Relaxed);
@@ -152,8 +188,8 @@ impl Handle {
         environment.directory.running().leave(self.group)
     }
 
-    /// Replaces the actor by the record from `take_apart`, which gets the result of [`Handle::stop`], if the actor has
-    /// `handled` all that was sent to it.
+    /// Replaces the actor by the record from `take_apart`, which gets the result of
+    /// [`Handle::stop`], if the actor has `handled` all that was sent to it.
     pub(super) fn fall_dormant(
         &self,
         environment: &Environment,
@@ -166,7 +202,10 @@ impl Handle {
         }
         inner.state = match take_apart(self.stop(environment)) {
             Some((record, leftovers)) => State::Dormant(Box::new(record), leftovers),
-            None => State::Unopened { needs_actor: true, has_messages: true },
+            None => State::Unopened {
+                needs_actor: true,
+                has_messages: true,
+            },
         };
         self.look(environment);
         true
@@ -192,7 +231,9 @@ impl Handle {
             Inbound::Placed(queue) | Inbound::Configured(queue) => {
                 let environment = self.environment.upgrade().ok_or(Refused::Closed)?;
                 // The actor finds out whether the log has to be applied again.
-                if matches!(inner.state, State::Dormant(..)) && queue.skipped_entries != inner.queue.skipped_entries {
+                if matches!(inner.state, State::Dormant(..))
+                    && queue.skipped_entries != inner.queue.skipped_entries
+                {
                     self.start(&mut inner, &environment, false);
                 }
                 inner.queue = queue.clone();
@@ -208,7 +249,11 @@ impl Handle {
                     self.look(&environment);
                 }
                 (Inbound::Describe { in_detail, answer }, _) => {
-                    environment.sweep.force_send(SweepEvent::Describe { handle: self.shared(), in_detail, answer });
+                    environment.sweep.force_send(SweepEvent::Describe {
+                        handle: self.shared(),
+                        in_detail,
+                        answer,
+                    });
                 }
                 (Inbound::LeaderQuery { can_wait: true, .. }, State::Dormant(record, _)) => {
                     if !std::mem::replace(&mut record.is_asked_for, true) {
@@ -218,7 +263,11 @@ impl Handle {
                 // Their senders ask again.
                 (Inbound::LeaderQuery { can_wait: true, .. } | Inbound::Compare(..), _) => {}
                 (message, _) => {
-                    self.start(&mut inner, &environment, !matches!(message, Inbound::Raft { .. }));
+                    self.start(
+                        &mut inner,
+                        &environment,
+                        !matches!(message, Inbound::Raft { .. }),
+                    );
                     return inner.pass(message, is_forced);
                 }
             }
@@ -230,7 +279,10 @@ impl Handle {
     /// Handles [`Inbound::Stop`] and [`Inbound::Retire`], which need no actor.
     fn end(&self, mut inner: MutexGuard<'_, Inner>, message: Inbound) -> Result<(), Refused> {
         let environment = self.environment.upgrade().ok_or(Refused::Closed)?;
-        let (state, queue) = (std::mem::replace(&mut inner.state, State::Gone), inner.queue.clone());
+        let (state, queue) = (
+            std::mem::replace(&mut inner.state, State::Gone),
+            inner.queue.clone(),
+        );
         drop(inner);
         environment.options.disk_space.forget(self.group);
         let (statistics, io) = (environment.directory.statistics(), &environment.io);
@@ -264,14 +316,28 @@ impl Handle {
         let (record, queue) = match state {
             State::Gone => return Found::Gone,
             State::Awake { .. } => return Found::Awake,
-            State::Unopened { needs_actor: false, .. } => return Found::Unopened,
+            State::Unopened {
+                needs_actor: false, ..
+            } => return Found::Unopened,
             State::Unopened { has_messages, .. } => {
                 // The leader wakes a replica that it is to add.
-                let is_added = queue.moves().is_some() && !queue.founders().contains(&environment.io.node);
-                let is_awaited = is_added && environment.io.stored(self.group).is_ok_and(|it| it.is_none());
+                let is_added =
+                    queue.moves().is_some() && !queue.founders().contains(&environment.io.node);
+                let is_awaited = is_added
+                    && environment
+                        .io
+                        .stored(self.group)
+                        .is_ok_and(|it| it.is_none());
                 let is_due = facts.reaches_majority(queue.replicas()) && !is_awaited;
-                let urgency = if *has_messages { Urgency::InUse } else { Urgency::Empty };
-                return Found::Asleep { chore: is_due.then_some(urgency), record: None };
+                let urgency = if *has_messages {
+                    Urgency::InUse
+                } else {
+                    Urgency::Empty
+                };
+                return Found::Asleep {
+                    chore: is_due.then_some(urgency),
+                    record: None,
+                };
             }
             State::Dormant(record, _) => {
                 record.refresh(queue, facts);
@@ -281,31 +347,54 @@ impl Handle {
         drop(inner);
         let listing = record.wanted_listing(&queue, facts);
         if listing != record.listing {
-            let report = contain(|| record.report(listing, &queue, environment)).unwrap_or_default();
+            let report =
+                contain(|| record.report(listing, &queue, environment)).unwrap_or_default();
             // If the replica has been awake meanwhile, the sweep is about to look again.
             if let State::Dormant(now, _) = &mut self.lock().state
-                && now.digest(environment.io.node, &queue) == record.digest(environment.io.node, &queue)
+                && now.digest(environment.io.node, &queue)
+                    == record.digest(environment.io.node, &queue)
             {
                 now.listing = listing;
-                environment.directory.statistics().list_dormant(&queue, report);
+                environment
+                    .directory
+                    .statistics()
+                    .list_dormant(&queue, report);
             }
         }
-        Found::Asleep { chore: record.chore(&queue, facts), record: Some(record) }
+        Found::Asleep {
+            chore: record.chore(&queue, facts),
+            record: Some(record),
+        }
     }
 
     /// Reads an unopened replica from the store, and leaves it dormant if it can be.
     pub(crate) fn load(&self, environment: &Environment, facts: &Facts<'_>) {
-        let is_unopened = |inner: &Inner| matches!(inner.state, State::Unopened { needs_actor: false, .. });
-        let Some(queue) = Some(self.lock()).filter(|inner| is_unopened(inner)).map(|inner| inner.queue.clone()) else {
+        let is_unopened = |inner: &Inner| {
+            matches!(
+                inner.state,
+                State::Unopened {
+                    needs_actor: false,
+                    ..
+                }
+            )
+        };
+        let Some(queue) = Some(self.lock())
+            .filter(|inner| is_unopened(inner))
+            .map(|inner| inner.queue.clone())
+        else {
             return;
         };
         // The actor meets the same panic or error, and deals with it.
-        let record = contain(|| QueueReplica::load(&queue, environment, facts)).ok().flatten();
+        let record = contain(|| QueueReplica::load(&queue, environment, facts))
+            .ok()
+            .flatten();
         let mut inner = self.lock();
         if is_unopened(&inner) && inner.queue.skipped_entries == queue.skipped_entries {
             match (record, &mut inner.state) {
                 (None, State::Unopened { needs_actor, .. }) => *needs_actor = true,
-                (record, state) => *state = State::Dormant(Box::new(record.expect("it is unopened")), None),
+                (record, state) => {
+                    *state = State::Dormant(Box::new(record.expect("it is unopened")), None)
+                }
             }
         }
     }
@@ -313,14 +402,16 @@ impl Handle {
     /// The digest that a dormant replica sends to a peer, if it doubts that one.
     pub(crate) fn digest_for(&self, peer: NodeId, own: NodeId) -> Option<Digest> {
         match &*self.lock() {
-            Inner { queue, state: State::Dormant(record, _) } if !record.group.is_level(peer) => {
-                Some(record.digest(own, queue))
-            }
+            Inner {
+                queue,
+                state: State::Dormant(record, _),
+            } if !record.group.is_level(peer) => Some(record.digest(own, queue)),
             _ => None,
         }
     }
 
-    /// Takes note of a peer's digest. Returns a dormant replica's own; one that is awake answers by itself.
+    /// Takes note of a peer's digest. Returns a dormant replica's own; one that is awake answers by
+    /// itself.
     pub(crate) fn compare(
         &self,
         (own, peer): (NodeId, NodeId),
@@ -338,7 +429,9 @@ impl Handle {
             }
             State::Unopened { has_messages, .. } => *has_messages |= digest.has_messages,
             // If this is refused, the peer asks again.
-            State::Awake { .. } if !is_answer => _ = inner.pass(Inbound::Compare(peer, digest), false),
+            State::Awake { .. } if !is_answer => {
+                _ = inner.pass(Inbound::Compare(peer, digest), false)
+            }
             State::Awake { .. } | State::Gone => {}
         }
         None
@@ -360,14 +453,17 @@ impl Handle {
                 record.refresh(queue, facts);
                 let (record, queue) = (Dormant::clone(record), queue.clone());
                 drop(inner);
-                if let Ok(described) = contain(|| record.describe(&queue, environment, in_detail, facts)) {
+                if let Ok(described) =
+                    contain(|| record.describe(&queue, environment, in_detail, facts))
+                {
                     drop(answer.send(described));
                 }
             }
             State::Unopened { .. } if facts.reaches_majority(queue.replicas()) => {
                 drop(answer.send(Replica::opening(self.group, environment.io.node)));
             }
-            // Without a majority the sweep never wakes it, and an operator may need to know what it has.
+            // Without a majority the sweep never wakes it, and an operator may need to know what it
+            // has.
             _ => {
                 self.start(&mut inner, environment, false);
                 let _ = inner.pass(Inbound::Describe { in_detail, answer }, true);
@@ -378,10 +474,20 @@ impl Handle {
     /// For a simulation's checks: the replica as it would wake. It must not be given any message.
     pub fn peek(&self, now_ms: u64) -> Option<QueueReplica> {
         let (inner, environment) = (self.lock(), self.environment.upgrade()?);
-        let State::Dormant(record, _) = &inner.state else { return None };
-        let waking = Waking { record: record.clone(), leftovers: None, may_campaign: false };
+        let State::Dormant(record, _) = &inner.state else {
+            return None;
+        };
+        let waking = Waking {
+            record: record.clone(),
+            leftovers: None,
+            may_campaign: false,
+        };
         let facts = Facts::new(&environment, now_ms);
-        Some(QueueReplica::resume(inner.queue.clone(), &environment, waking, &facts).ok()?.0)
+        Some(
+            QueueReplica::resume(inner.queue.clone(), &environment, waking, &facts)
+                .ok()?
+                .0,
+        )
     }
 
     /// Whether this node reports for the queue, while it is dormant.
@@ -392,7 +498,9 @@ impl Handle {
 
 impl Inner {
     fn pass(&mut self, message: Inbound, is_forced: bool) -> Result<(), Refused> {
-        let State::Awake { mailbox, sent } = &mut self.state else { return Err(Refused::Closed) };
+        let State::Awake { mailbox, sent } = &mut self.state else {
+            return Err(Refused::Closed);
+        };
         match is_forced {
             true => mailbox.force_send(message),
             false => mailbox.offer(message)?,

@@ -52,14 +52,24 @@ impl Kinds {
         if is_of_protocol(queue) {
             self.named(&queue.name)
         } else {
-            Ok(if queue.kind == Kind::Stream { STREAM } else { QUEUE })
+            Ok(if queue.kind == Kind::Stream {
+                STREAM
+            } else {
+                QUEUE
+            })
         }
     }
 
     /// The machine of a protocol's queue with this name, or why this node cannot run it.
     pub fn named(&self, name: &str) -> Result<MachineKind, String> {
-        let found = self.0.iter().find(|kind| name.starts_with(kind.name)).copied();
-        found.ok_or_else(|| format!("this node has no machine for '{name}': start a build that has its protocol"))
+        let found = self
+            .0
+            .iter()
+            .find(|kind| name.starts_with(kind.name))
+            .copied();
+        found.ok_or_else(|| {
+            format!("this node has no machine for '{name}': start a build that has its protocol")
+        })
     }
 }
 
@@ -70,6 +80,9 @@ pub(super) fn is_of_protocol(queue: &Queue) -> bool {
 impl MachineKind {
     /// An empty machine for the queue.
     pub fn new_machine(&self, queue: &Queue, directory: &Directory) -> AnyMachine {
-        (self.machine)(Config { bounds: directory.bounds(), ..super::declared(queue) })
+        (self.machine)(Config {
+            bounds: directory.bounds(),
+            ..super::declared(queue)
+        })
     }
 }

@@ -1,18 +1,19 @@
 //! Collects what a queue's leader has to send to sessions, and sends it as one message per session.
 //!
-//! A new leader first announces itself to every node. Otherwise sessions that have nothing to send would not find out
-//! which replica to ask for missed deliveries.
+//! A new leader first announces itself to every node. Otherwise sessions that have nothing to send
+//! would not find out which replica to ask for missed deliveries.
 //!
-//! If the peer link to a node is full, messages for its sessions must wait. The message that the full peer link refused
-//! stays encoded. Later deliveries are kept as log references, so that they take little memory, and are read from the
-//! log when the peer link has room.
+//! If the peer link to a node is full, messages for its sessions must wait. The message that the
+//! full peer link refused stays encoded. Later deliveries are kept as log references, so that they
+//! take little memory, and are read from the log when the peer link has room.
 //!
-//! Sessions of this node have no peer link that could be full. Their deliveries are deferred in the same way after a
-//! burst, until the queue's timer fires, so that the sessions can write or skip the burst's deliveries before more is
-//! read from the log.
+//! Sessions of this node have no peer link that could be full. Their deliveries are deferred in the
+//! same way after a burst, until the queue's timer fires, so that the sessions can write or skip
+//! the burst's deliveries before more is read from the log.
 //!
-//! A delivery whose message is still being fetched from the disk is deferred too. The node's later deliveries wait behind
-//! it, so that the log is read in order. Confirms and replies wait only behind effects for their own session.
+//! A delivery whose message is still being fetched from the disk is deferred too. The node's later
+//! deliveries wait behind it, so that the log is read in order. Confirms and replies wait only
+//! behind effects for their own session.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -38,7 +39,8 @@ pub(super) struct Outbox {
     buffers: FxHashMap<SessionId, Buffer>,
     /// Encoded messages that a full peer link has refused, by node, in order.
     stalled: FxHashMap<NodeId, Vec<Envelope>>,
-    /// For each node that must wait: the effects to send after its `stalled` messages. No list is empty.
+    /// For each node that must wait: the effects to send after its `stalled` messages. No list is
+    /// empty.
     deferred: FxHashMap<NodeId, VecDeque<Deferred>>,
     /// The number of deferred effects for each session that has any.
     deferred_counts: FxHashMap<SessionId, usize>,
@@ -66,8 +68,8 @@ type Payload = Poll<Option<Bytes>>;
 struct Deferred {
     effect: Effect,
     term: u64,
-    /// The publish payload, kept only if the log may no longer have it later: basic.get without acknowledgement removes
-    /// the message.
+    /// The publish payload, kept only if the log may no longer have it later: basic.get without
+    /// acknowledgement removes the message.
     payload: Option<Bytes>,
 }
 
@@ -81,7 +83,8 @@ impl Deferred {
 struct Buffer {
     events: Events,
     bytes: usize,
-    /// Whether nothing was added since the previous part was sent. An empty message would report a gap.
+    /// Whether nothing was added since the previous part was sent. An empty message would report a
+    /// gap.
     is_empty: bool,
 }
 
@@ -109,7 +112,8 @@ impl Outbox {
     pub(super) fn start_leading(&mut self, leader_epoch: LeaderEpoch) {
         self.leader_epoch = Some(leader_epoch);
         let own = self.directory.node();
-        self.directory.leader_is(self.group, leader_epoch, Some(own));
+        self.directory
+            .leader_is(self.group, leader_epoch, Some(own));
         for peer in self.directory.peers() {
             self.announce_to(peer);
         }
@@ -122,7 +126,9 @@ impl Outbox {
 
     /// Announces to a node that this replica leads; does nothing if it does not.
     pub(super) fn announce_to(&mut self, node: NodeId) {
-        let Some(leader_epoch) = self.leader_epoch else { return };
+        let Some(leader_epoch) = self.leader_epoch else {
+            return;
+        };
         if self.directory.tell_leader(node, self.group, leader_epoch) {
             self.uninformed.remove(&node);
         } else {
@@ -131,7 +137,12 @@ impl Outbox {
     }
 
     /// Adds an effect for its session. `payload` reads a message from the log.
-    pub(super) fn add<P: Into<Payload>>(&mut self, effect: Effect, term: u64, payload: impl FnOnce(LogRef) -> P) {
+    pub(super) fn add<P: Into<Payload>>(
+        &mut self,
+        effect: Effect,
+        term: u64,
+        payload: impl FnOnce(LogRef) -> P,
+    ) {
         match effect {
             Effect::SessionEnded { session } => {
                 if self.deferred_counts.contains_key(&session) {
@@ -141,14 +152,16 @@ impl Outbox {
             }
             Effect::QueueEnded => self.has_ended = true,
             _ => {
-                // A transient queue may delete the message of a basic.get right afterwards, so it is read now if possible.
+                // A transient queue may delete the message of a basic.get right afterwards, so it
+                // is read now if possible.
                 let is_kept = matches!(effect, Effect::Deliver { consumer: 1.., .. });
                 self.add_to_session(effect, term, is_kept, payload);
             }
         }
     }
 
-    /// Adds a delivery that is repeated after a resync. The message is unacked, so it stays in the log.
+    /// Adds a delivery that is repeated after a resync. The message is unacked, so it stays in the
+    /// log.
     pub(super) fn add_redelivery<P: Into<Payload>>(
         &mut self,
         effect: Effect,
@@ -163,8 +176,8 @@ impl Outbox {
         self.add_to_session(effect, term, false, |_| Some(payload));
     }
 
-    /// Buffers an effect for its session, or defers it if the session's node must wait. `is_kept` says whether the
-    /// message will still be in the log later.
+    /// Buffers an effect for its session, or defers it if the session's node must wait. `is_kept`
+    /// says whether the message will still be in the log later.
     fn add_to_session<P: Into<Payload>>(
         &mut self,
         effect: Effect,
@@ -172,12 +185,14 @@ impl Outbox {
         is_kept: bool,
         payload: impl FnOnce(LogRef) -> P,
     ) {
-        let Some(session) = effect.session() else { return };
+        let Some(session) = effect.session() else {
+            return;
+        };
         let must_wait = self.must_wait(session, &effect);
         let log_ref = effect.log_ref().filter(|_| !(must_wait && is_kept));
         let (payload, must_wait) = match log_ref.map(|at| payload(at).into()) {
-            // A leader that applies its log again after a restart repeats deliveries of messages that are long gone.
-            // `payload` has reported any other reason.
+            // A leader that applies its log again after a restart repeats deliveries of messages
+            // that are long gone. `payload` has reported any other reason.
             Some(Poll::Ready(None)) => return,
             Some(Poll::Ready(payload)) => (payload, must_wait),
             Some(Poll::Pending) => (None, true),
@@ -185,16 +200,23 @@ impl Outbox {
         };
         if must_wait {
             *self.deferred_counts.entry(session).or_default() += 1;
-            let deferred = Deferred { effect, term, payload };
+            let deferred = Deferred {
+                effect,
+                term,
+                payload,
+            };
             self.may_have_unread_get |= deferred.is_unread_get();
-            self.deferred.entry(session.node).or_default().push_back(deferred);
+            self.deferred
+                .entry(session.node)
+                .or_default()
+                .push_back(deferred);
         } else {
             self.add_to_buffer(session, effect, term, payload.unwrap_or_default());
         }
     }
 
-    /// Adds a delivery from a stream. It is never deferred, because nothing is read for nodes whose peer links are
-    /// full.
+    /// Adds a delivery from a stream. It is never deferred, because nothing is read for nodes whose
+    /// peer links are full.
     pub(super) fn add_stream_delivery(&mut self, effect: Effect, term: u64, payload: Bytes) {
         if let Some(session) = effect.session() {
             self.add_to_buffer(session, effect, term, payload);
@@ -240,16 +262,20 @@ impl Outbox {
         self.local_bytes > LOCAL_BURST_BYTES
     }
 
-    /// Allows the next burst of deliveries to sessions of this node. Must be called once other actors have had their
-    /// turn.
+    /// Allows the next burst of deliveries to sessions of this node. Must be called once other
+    /// actors have had their turn.
     pub(super) fn end_pause(&mut self) {
         self.local_bytes = 0;
     }
 
     /// Whether the answer to a basic.get waits for its message to be fetched.
     pub(super) fn has_unread_get(&mut self) -> bool {
-        self.may_have_unread_get =
-            self.may_have_unread_get && self.deferred.values().flatten().any(Deferred::is_unread_get);
+        self.may_have_unread_get = self.may_have_unread_get
+            && self
+                .deferred
+                .values()
+                .flatten()
+                .any(Deferred::is_unread_get);
         self.may_have_unread_get
     }
 
@@ -258,15 +284,17 @@ impl Outbox {
         self.deferred.keys().any(|node| !self.is_full(*node))
     }
 
-    /// Adds the deferred effects for peer links that have room again, until these are full or a message is being
-    /// fetched. `payload` reads a message from the log.
+    /// Adds the deferred effects for peer links that have room again, until these are full or a
+    /// message is being fetched. `payload` reads a message from the log.
     pub(super) fn send_deferred<P: Into<Payload>>(&mut self, mut payload: impl FnMut(LogRef) -> P) {
         for (node, mut deferred) in std::mem::take(&mut self.deferred) {
             let mut bytes = 0;
             while !self.is_full(node)
                 && let Some(mut next) = deferred.pop_front()
             {
-                let Some(session) = next.effect.session() else { continue };
+                let Some(session) = next.effect.session() else {
+                    continue;
+                };
                 let read = match (next.payload.take(), next.effect.log_ref()) {
                     (None, Some(at)) => payload(at).into(),
                     (kept, _) => Poll::Ready(Some(kept.unwrap_or_default())),
@@ -276,13 +304,14 @@ impl Outbox {
                     break;
                 };
                 uncount(&mut self.deferred_counts, session);
-                // If the message is no longer in the log, the delivery was settled or requeued in the meantime.
+                // If the message is no longer in the log, the delivery was settled or requeued in
+                // the meantime.
                 if let Some(message) = message {
                     bytes += message.len();
                     self.add_to_buffer(session, next.effect, next.term, message);
                 }
-                // Flush regularly, so that the loop stops reading messages from the log soon after the peer link is
-                // full again.
+                // Flush regularly, so that the loop stops reading messages from the log soon after
+                // the peer link is full again.
                 if bytes > EVENTS_BYTES_MAX {
                     bytes = 0;
                     self.send_to_node(node);
@@ -297,27 +326,41 @@ impl Outbox {
     /// Sends the collected messages for all sessions of a node.
     fn send_to_node(&mut self, node: NodeId) {
         let of_node = self.buffers.extract_if(|session, _| session.node == node);
-        for (session, buffer) in of_node.filter(|(_, buffer)| !buffer.is_empty).collect::<Vec<_>>() {
+        for (session, buffer) in of_node
+            .filter(|(_, buffer)| !buffer.is_empty)
+            .collect::<Vec<_>>()
+        {
             self.send(session, buffer.events);
         }
     }
 
-    /// Must be called when a session asks for its deliveries again. Removes the deferred deliveries to the consumers
-    /// that it names, because the resync repeats them.
+    /// Must be called when a session asks for its deliveries again. Removes the deferred deliveries
+    /// to the consumers that it names, because the resync repeats them.
     pub(super) fn on_resync(&mut self, request: &Resync) {
         if self.deferred_counts.contains_key(&request.session()) {
-            let named: BTreeSet<u32> = request.consumers.iter().map(|asked| asked.consumer).chain([COPIES]).collect();
-            self.drop_unread(|session, consumer, _| session == request.session() && named.contains(&consumer));
+            let named: BTreeSet<u32> = request
+                .consumers
+                .iter()
+                .map(|asked| asked.consumer)
+                .chain([COPIES])
+                .collect();
+            self.drop_unread(|session, consumer, _| {
+                session == request.session() && named.contains(&consumer)
+            });
         }
     }
 
-    /// Removes deferred deliveries whose messages were not read yet. `is_needless` gets the session and the consumer.
+    /// Removes deferred deliveries whose messages were not read yet. `is_needless` gets the session
+    /// and the consumer.
     pub(super) fn drop_unread(&mut self, is_needless: impl Fn(SessionId, u32, LogRef) -> bool) {
         self.deferred.retain(|_, of_node| {
             of_node.retain(|deferred| match deferred.effect {
-                Effect::Deliver { session, consumer, log_ref, .. }
-                    if deferred.payload.is_none() && is_needless(session, consumer, log_ref) =>
-                {
+                Effect::Deliver {
+                    session,
+                    consumer,
+                    log_ref,
+                    ..
+                } if deferred.payload.is_none() && is_needless(session, consumer, log_ref) => {
                     uncount(&mut self.deferred_counts, session);
                     false
                 }
@@ -327,7 +370,8 @@ impl Outbox {
         });
     }
 
-    /// Must be called when this replica stops leading. The new leader sends everything that is still missing.
+    /// Must be called when this replica stops leading. The new leader sends everything that is
+    /// still missing.
     pub(super) fn stop_leading(&mut self) {
         self.deferred.clear();
         self.deferred_counts.clear();
@@ -343,7 +387,12 @@ impl Outbox {
     fn buffer_of(&mut self, session: SessionId, term: u64) -> &mut Buffer {
         let (group, recovery_epoch) = (self.group, self.recovery_epoch);
         self.buffers.entry(session).or_insert_with(|| Buffer {
-            events: Events { group, recovery_epoch, term, ..Events::default() },
+            events: Events {
+                group,
+                recovery_epoch,
+                term,
+                ..Events::default()
+            },
             ..Buffer::default()
         })
     }
@@ -387,12 +436,19 @@ impl Outbox {
     /// Whether the queue has ended, and everything was sent. Sessions learn from the metadata
     /// that the queue is gone, and that must not overtake the reply to the session that deleted it.
     pub(super) fn has_announced_end(&self) -> bool {
-        self.has_ended && self.buffers.is_empty() && self.stalled.is_empty() && self.deferred.is_empty()
+        self.has_ended
+            && self.buffers.is_empty()
+            && self.stalled.is_empty()
+            && self.deferred.is_empty()
     }
 
     /// The nodes for which messages are waiting because their peer links were full.
     pub(super) fn stalled(&self) -> Vec<NodeId> {
-        self.stalled.keys().chain(self.deferred.keys()).copied().collect()
+        self.stalled
+            .keys()
+            .chain(self.deferred.keys())
+            .copied()
+            .collect()
     }
 
     /// Must be called when a peer link has room again. Sends the messages that it had refused.
@@ -414,12 +470,13 @@ impl Outbox {
         }
     }
 
-    /// Must be called when a peer link was reset. Discards what was waiting for it, since the sessions of that node
-    /// will ask for a resync.
+    /// Must be called when a peer link was reset. Discards what was waiting for it, since the
+    /// sessions of that node will ask for a resync.
     pub(super) fn on_peer_link_reset(&mut self, node: NodeId) {
         self.stalled.remove(&node);
         self.deferred.remove(&node);
-        self.deferred_counts.retain(|session, _| session.node != node);
+        self.deferred_counts
+            .retain(|session, _| session.node != node);
     }
 }
 

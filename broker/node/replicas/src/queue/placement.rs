@@ -1,5 +1,5 @@
-//! The leader's plan to bring a queue's Raft group to its decided placement: which membership changes and leader
-//! transfers are still necessary, and when to try them.
+//! The leader's plan to bring a queue's Raft group to its decided placement: which membership
+//! changes and leader transfers are still necessary, and when to try them.
 //!
 //! Has no clock and does no IO: the replica passes the time in and performs the next step.
 
@@ -17,14 +17,14 @@ const SPREAD_MS: u64 = 3_000;
 const REQUESTED_SPREAD_MS: u64 = 300;
 /// How often to ask a node whether it has created its replica.
 const ASK_INTERVAL_MS: u64 = 200;
-/// The bounds for the interval at which to check whether the metadata group has answered a read. Between them, the
-/// interval is the time that the read has taken so far.
+/// The bounds for the interval at which to check whether the metadata group has answered a read.
+/// Between them, the interval is the time that the read has taken so far.
 const READ_POLL_MS: u64 = 20;
 const READ_POLL_MAX_MS: u64 = 1_000;
 /// A leader transfer that did not succeed is tried again after this time.
 const TRANSFER_RETRY_MS: u64 = 5_000;
-/// If leadership returns to a node within this time after the node transferred it away because of clock skew, the node
-/// keeps it.
+/// If leadership returns to a node within this time after the node transferred it away because of
+/// clock skew, the node keeps it.
 const HANDED_BACK_MS: u64 = 60_000;
 
 /// A voter of the group, as its leader sees it.
@@ -35,7 +35,8 @@ pub(super) struct Voter {
     pub(super) is_up: bool,
     /// Whether the replica has caught up, so that it could lead at once.
     pub(super) has_caught_up: bool,
-    /// Whether the node hands its queues over: it is in maintenance mode, its clock is far off, or its disk is sick.
+    /// Whether the node hands its queues over: it is in maintenance mode, its clock is far off, or
+    /// its disk is sick.
     pub(super) drains: bool,
 }
 
@@ -48,10 +49,11 @@ pub(super) enum TransferReason {
     Automatic,
 }
 
-/// A linearizable read of the metadata, which a leader needs once in its term before it changes the group's members.
+/// A linearizable read of the metadata, which a leader needs once in its term before it changes the
+/// group's members.
 ///
-/// Its node may lag behind the node of an earlier leader. With an outdated placement it would add replicas again that
-/// the earlier leader has removed, and that their nodes are about to delete.
+/// Its node may lag behind the node of an earlier leader. With an outdated placement it would add
+/// replicas again that the earlier leader has removed, and that their nodes are about to delete.
 #[derive(Debug, Default)]
 enum MetadataRead {
     #[default]
@@ -72,18 +74,28 @@ pub(super) struct PlacementPlan {
     metadata_read: MetadataRead,
     /// When to check whether another replica should lead.
     transfer_check_ms: Option<u64>,
-    /// Nodes that have created their replica, with the epoch of the placement decision that they know.
+    /// Nodes that have created their replica, with the epoch of the placement decision that they
+    /// know.
     created_replicas: BTreeMap<NodeId, u64>,
     /// When to ask again the nodes that have not reported creating their replicas.
     ask_ms: Option<u64>,
-    /// The term and the time of the last attempt to hand the queue over because of this node's clock.
+    /// The term and the time of the last attempt to hand the queue over because of this node's
+    /// clock.
     skew_transfer: Option<(u64, u64)>,
 }
 
 impl PlacementPlan {
-    /// Must be called when the members or the leader may have to change: after a leader change or a new placement
-    /// decision, and when a node has come back. `drains` says whether this node hands its queues over.
-    pub(super) fn changed(&mut self, queue: &Queue, own: NodeId, drains: bool, reason: TransferReason, now_ms: u64) {
+    /// Must be called when the members or the leader may have to change: after a leader change or a
+    /// new placement decision, and when a node has come back. `drains` says whether this node hands
+    /// its queues over.
+    pub(super) fn changed(
+        &mut self,
+        queue: &Queue,
+        own: NodeId,
+        drains: bool,
+        reason: TransferReason,
+        now_ms: u64,
+    ) {
         self.needs_reconfiguration = true;
         if !drains && [0, own].contains(&queue.preferred_leader()) {
             return;
@@ -95,7 +107,10 @@ impl PlacementPlan {
             TransferReason::Automatic if drains => now_ms + spread % REQUESTED_SPREAD_MS,
             TransferReason::Automatic => now_ms + SETTLE_MS + spread % SPREAD_MS,
         };
-        self.transfer_check_ms = Some(self.transfer_check_ms.map_or(at_ms, |known| known.min(at_ms)));
+        self.transfer_check_ms = Some(
+            self.transfer_check_ms
+                .map_or(at_ms, |known| known.min(at_ms)),
+        );
     }
 
     /// Must be called when this replica becomes the leader.
@@ -103,8 +118,8 @@ impl PlacementPlan {
         self.metadata_read = MetadataRead::NotStarted;
     }
 
-    /// Whether this node has every placement that was decided before the term began. `start_read` must submit a change
-    /// to the metadata; it is called again if that times out.
+    /// Whether this node has every placement that was decided before the term began. `start_read`
+    /// must submit a change to the metadata; it is called again if that times out.
     pub(super) fn has_read_metadata(
         &mut self,
         start_read: impl FnOnce() -> oneshot::Receiver<Outcome>,
@@ -113,9 +128,16 @@ impl PlacementPlan {
         let result = match &mut self.metadata_read {
             MetadataRead::Done => return true,
             MetadataRead::NotStarted => Err(TryRecvError::Closed),
-            MetadataRead::Pending { answer, started_ms, poll_ms } => {
+            MetadataRead::Pending {
+                answer,
+                started_ms,
+                poll_ms,
+            } => {
                 if *poll_ms <= now_ms {
-                    *poll_ms = now_ms + now_ms.saturating_sub(*started_ms).clamp(READ_POLL_MS, READ_POLL_MAX_MS);
+                    *poll_ms = now_ms
+                        + now_ms
+                            .saturating_sub(*started_ms)
+                            .clamp(READ_POLL_MS, READ_POLL_MAX_MS);
                 }
                 answer.try_recv()
             }
@@ -124,8 +146,11 @@ impl PlacementPlan {
             Ok(_) => self.metadata_read = MetadataRead::Done,
             Err(TryRecvError::Empty) => {}
             Err(TryRecvError::Closed) => {
-                self.metadata_read =
-                    MetadataRead::Pending { answer: start_read(), started_ms: now_ms, poll_ms: now_ms + READ_POLL_MS };
+                self.metadata_read = MetadataRead::Pending {
+                    answer: start_read(),
+                    started_ms: now_ms,
+                    poll_ms: now_ms + READ_POLL_MS,
+                };
             }
         }
         matches!(self.metadata_read, MetadataRead::Done)
@@ -136,10 +161,12 @@ impl PlacementPlan {
         self.skew_transfer = Some((term, now_ms));
     }
 
-    /// Whether this node leads again soon after it handed the queue over because of clock skew. Each node judges the
-    /// clocks alone, so the others may not see it as skewed, and would hand the queue back every time.
+    /// Whether this node leads again soon after it handed the queue over because of clock skew.
+    /// Each node judges the clocks alone, so the others may not see it as skewed, and would hand
+    /// the queue back every time.
     pub(super) fn was_handed_back(&self, term: u64, now_ms: u64) -> bool {
-        self.skew_transfer.is_some_and(|(before, at_ms)| before != term && now_ms < at_ms + HANDED_BACK_MS)
+        self.skew_transfer
+            .is_some_and(|(before, at_ms)| before != term && now_ms < at_ms + HANDED_BACK_MS)
     }
 
     /// Whether the group's members may have to change.
@@ -173,7 +200,10 @@ impl PlacementPlan {
             MetadataRead::Pending { poll_ms, .. } => Some(poll_ms),
             MetadataRead::NotStarted | MetadataRead::Done => None,
         };
-        [self.transfer_check_ms, self.ask_ms, poll_ms].into_iter().flatten().min()
+        [self.transfer_check_ms, self.ask_ms, poll_ms]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Records that a node has created its replica and knows this placement decision.
@@ -181,19 +211,27 @@ impl PlacementPlan {
         self.created_replicas.insert(node, placement_epoch);
     }
 
-    /// The nodes whose replicas can be added to the group. They know the current placement decision; a node that only
-    /// knows an earlier one might still remove its replica.
+    /// The nodes whose replicas can be added to the group. They know the current placement
+    /// decision; a node that only knows an earlier one might still remove its replica.
     pub(super) fn created_replicas(&self, queue: &Queue) -> Vec<NodeId> {
         let wanted = queue.wanted().iter().copied();
-        let is_current = |node: &NodeId| self.created_replicas.get(node) == Some(&queue.placement_epoch());
+        let is_current =
+            |node: &NodeId| self.created_replicas.get(node) == Some(&queue.placement_epoch());
         wanted.filter(is_current).collect()
     }
 
     /// The nodes to ask now whether they have created their replicas.
-    pub(super) fn nodes_to_ask(&mut self, queue: &Queue, known: impl Fn(NodeId) -> bool, now_ms: u64) -> Vec<NodeId> {
+    pub(super) fn nodes_to_ask(
+        &mut self,
+        queue: &Queue,
+        known: impl Fn(NodeId) -> bool,
+        now_ms: u64,
+    ) -> Vec<NodeId> {
         let created = self.created_replicas(queue);
         let missing = queue.wanted().iter().copied();
-        let missing: Vec<NodeId> = missing.filter(|node| !known(*node) && !created.contains(node)).collect();
+        let missing: Vec<NodeId> = missing
+            .filter(|node| !known(*node) && !created.contains(node))
+            .collect();
         if missing.is_empty() {
             self.ask_ms = None;
             return missing;
@@ -205,8 +243,8 @@ impl PlacementPlan {
         missing
     }
 
-    /// The node to transfer leadership to, if a transfer is due. If this node is draining, any other replica can take
-    /// over; otherwise only the preferred leader can.
+    /// The node to transfer leadership to, if a transfer is due. If this node is draining, any
+    /// other replica can take over; otherwise only the preferred leader can.
     pub(super) fn transfer_target(
         &mut self,
         queue: &Queue,
@@ -215,22 +253,34 @@ impl PlacementPlan {
         voters: &[Voter],
         now_ms: u64,
     ) -> Option<NodeId> {
-        self.transfer_check_ms.take_if(|check_ms| *check_ms <= now_ms)?;
+        self.transfer_check_ms
+            .take_if(|check_ms| *check_ms <= now_ms)?;
         let is_preferred = |voter: &&Voter| voter.node == queue.preferred_leader();
-        let may =
-            |voter: &&Voter| voter.node != own && voter.is_up && !voter.drains && (is_draining || is_preferred(voter));
+        let may = |voter: &&Voter| {
+            voter.node != own
+                && voter.is_up
+                && !voter.drains
+                && (is_draining || is_preferred(voter))
+        };
         let candidates: Vec<&Voter> = voters.iter().filter(may).collect();
         if !candidates.is_empty() {
-            // Try again later, because a replica may lag behind or the transfer may fail. An unreachable node needs no
-            // retry: its return triggers a check.
+            // Try again later, because a replica may lag behind or the transfer may fail. An
+            // unreachable node needs no retry: its return triggers a check.
             self.transfer_check_ms = Some(now_ms + TRANSFER_RETRY_MS);
         }
         // The first candidate depends on the queue, so that leadership is spread over the nodes.
         let first = usize::try_from(queue.group % candidates.len().max(1) as u64).unwrap_or(0);
-        let mut caught_up =
-            candidates.iter().copied().cycle().skip(first).take(candidates.len()).filter(|voter| voter.has_caught_up);
+        let mut caught_up = candidates
+            .iter()
+            .copied()
+            .cycle()
+            .skip(first)
+            .take(candidates.len())
+            .filter(|voter| voter.has_caught_up);
         let preferred = caught_up.clone().find(is_preferred);
-        preferred.or_else(|| caught_up.next()).map(|voter| voter.node)
+        preferred
+            .or_else(|| caught_up.next())
+            .map(|voter| voter.node)
     }
 }
 

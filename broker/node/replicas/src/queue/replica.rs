@@ -1,8 +1,9 @@
-//! One replica of a durable queue: connects its Raft group, the state machine and the queue's sessions.
+//! One replica of a durable queue: connects its Raft group, the state machine and the queue's
+//! sessions.
 //!
-//! The leader collects all waiting commands into one log entry while earlier entries are being committed. It performs
-//! the machine's effects and sends replies and deliveries to sessions on all nodes. A follower applies entries, and
-//! reads a stream for the sessions of its own node.
+//! The leader collects all waiting commands into one log entry while earlier entries are being
+//! committed. It performs the machine's effects and sends replies and deliveries to sessions on all
+//! nodes. A follower applies entries, and reads a stream for the sessions of its own node.
 //!
 //! It uses no actor and no clock: its shell, `actor.rs`, passes in messages and the time.
 
@@ -58,8 +59,8 @@ mod reads;
 mod reclaim;
 mod sessions;
 
-/// How many resync requests are kept until this replica can answer them as the leader. A session repeats a request that
-/// is not answered.
+/// How many resync requests are kept until this replica can answer them as the leader. A session
+/// repeats a request that is not answered.
 const RESYNCS_MAX: usize = 4_096;
 
 /// One replica of a durable queue.
@@ -76,7 +77,8 @@ pub struct QueueReplica {
     credit: Credit,
     driver: Box<dyn Driver>,
     new_driver: fn() -> Box<dyn Driver>,
-    /// What is left of [`READING_TICKS`] since the last local read. The group counts them only for a leader.
+    /// What is left of [`READING_TICKS`] since the last local read. The group counts them only for
+    /// a leader.
     reading_ticks: u32,
     /// Resync requests that wait until this replica is the leader.
     pending_resyncs: Vec<queue::Resync>,
@@ -100,7 +102,8 @@ pub struct QueueReplica {
     losses_before: Option<Losses>,
     /// The entries that this leader has found partly lost, with their holes.
     partial_entries: BTreeMap<u64, Vec<std::ops::Range<usize>>>,
-    /// This is the only replica, its store may have forgotten entries, and the machine has not been told.
+    /// This is the only replica, its store may have forgotten entries, and the machine has not been
+    /// told.
     may_be_truncated: bool,
     reclaim: Reclaim,
     /// The consumer utilisation, measured while this replica leads.
@@ -108,7 +111,8 @@ pub struct QueueReplica {
     reporter: Reporter,
     /// Since when this replica knows of no leader that serves.
     leaderless_since_ms: Option<u64>,
-    /// Whether this replica has applied all entries that it has from other leaders. They may have confirmed any of those.
+    /// Whether this replica has applied all entries that it has from other leaders. They may have
+    /// confirmed any of those.
     is_level: bool,
     /// The cached timestamp of the head message; `None` if statistics reports leave it out.
     head_timestamp: Option<HeadTimestamp>,
@@ -117,10 +121,11 @@ pub struct QueueReplica {
     backups: BTreeMap<u64, Backup>,
     demand: DemandWatchers,
     ending: Ending,
-    /// The operators' questions that wait for the disk, each with the index of the entry that it needs, or for an
-    /// election or a commit.
+    /// The operators' questions that wait for the disk, each with the index of the entry that it
+    /// needs, or for an election or a commit.
     questions: Vec<(Option<u64>, Inbound)>,
-    /// Questions wait until this leader has applied this entry, which has the acknowledgements that came before them.
+    /// Questions wait until this leader has applied this entry, which has the acknowledgements that
+    /// came before them.
     awaited_index: u64,
 }
 
@@ -149,28 +154,44 @@ impl QueueReplica {
             }
             Inbound::Placed(queue) => {
                 self.queue = queue;
-                let (survivors, recovery_epoch) = (self.queue.founders().to_vec(), self.queue.recovery_epoch());
-                self.shell.core_mut().force_recovery(&survivors, recovery_epoch);
+                let (survivors, recovery_epoch) =
+                    (self.queue.founders().to_vec(), self.queue.recovery_epoch());
+                self.shell
+                    .core_mut()
+                    .force_recovery(&survivors, recovery_epoch);
                 self.check_placement(TransferReason::Requested, now_ms);
             }
             Inbound::ReplicaQuery(from) => {
                 let (group, placement_epoch) = (self.group(), self.queue.placement_epoch());
-                self.directory.tell(from, Kind::ReplicaStatus(ReplicaStatus { group, placement_epoch }));
+                self.directory.tell(
+                    from,
+                    Kind::ReplicaStatus(ReplicaStatus {
+                        group,
+                        placement_epoch,
+                    }),
+                );
             }
-            // Epoch 0 after a forced recovery: the sender is a replica that the recovery abandoned, and it has only now
-            // learned of the recovery. Sessions on its node may have ended in the meantime.
-            Inbound::ReplicaStatus { placement_epoch: 0, .. } if self.was_recovered() => {
+            // Epoch 0 after a forced recovery: the sender is a replica that the recovery abandoned,
+            // and it has only now learned of the recovery. Sessions on its node may have ended in
+            // the meantime.
+            Inbound::ReplicaStatus {
+                placement_epoch: 0, ..
+            } if self.was_recovered() => {
                 if self.role == Role::Leader {
                     self.check_sessions(None);
                     self.schedule_session_checks(now_ms);
                 }
             }
-            Inbound::ReplicaStatus { node, placement_epoch } => self.placement.replica_created(node, placement_epoch),
+            Inbound::ReplicaStatus {
+                node,
+                placement_epoch,
+            } => self.placement.replica_created(node, placement_epoch),
             Inbound::DrainChanged(_) => {
                 self.shell.handle(self.directory.sick_nodes_event());
                 self.check_placement(TransferReason::Requested, now_ms);
             }
-            // `NodeLeaving` is only for the metadata group, `Restart` and `Resume` only for crashed replicas.
+            // `NodeLeaving` is only for the metadata group, `Restart` and `Resume` only for crashed
+            // replicas.
             Inbound::NodeLeaving(_) | Inbound::Restart(_) | Inbound::Resume => return Ok(()),
             Inbound::Retire(listener) => {
                 self.dead_letters.stop();
@@ -189,7 +210,8 @@ impl QueueReplica {
                 self.resync(request)?;
             }
             Inbound::IncarnationEnded { node, incarnation } => {
-                // Only the leader ends sessions. A replica that leads later finds the ended ones in `check_sessions`.
+                // Only the leader ends sessions. A replica that leads later finds the ended ones in
+                // `check_sessions`.
                 if self.role == Role::Leader {
                     self.end_sessions_of(node, incarnation);
                 }
@@ -198,10 +220,14 @@ impl QueueReplica {
                 self.shell.handle(Event::PeerLinkReset(node));
                 self.outbox.on_peer_link_reset(node);
                 if self.role == Role::Leader {
-                    // The node may have missed this replica's leader announcement, and everything that was sent to it
-                    // since.
+                    // The node may have missed this replica's leader announcement, and everything
+                    // that was sent to it since.
                     let machine = self.shell.core().machine();
-                    if machine.base().sessions().any(|session| session.node == node) {
+                    if machine
+                        .base()
+                        .sessions()
+                        .any(|session| session.node == node)
+                    {
                         self.outbox.announce_to(node);
                     }
                     self.check_sessions(Some(node));
@@ -214,7 +240,13 @@ impl QueueReplica {
             Inbound::Compare(from, digest) => {
                 let digests = Vec::from_iter(self.shell.core_mut().compare(from, &digest));
                 if !digests.is_empty() {
-                    self.directory.tell(from, Kind::Digests(Digests { digests, is_answer: true }));
+                    self.directory.tell(
+                        from,
+                        Kind::Digests(Digests {
+                            digests,
+                            is_answer: true,
+                        }),
+                    );
                 }
             }
             Inbound::Configured(queue) => {
@@ -229,7 +261,9 @@ impl QueueReplica {
                 self.awaited_index = self.end_deferral(now_ms).unwrap_or(self.awaited_index);
                 self.ask(message, now_ms)?;
             }
-            Inbound::DeadLetterEvent(session, event) => self.dead_letters.on_event(session, *event, now_ms),
+            Inbound::DeadLetterEvent(session, event) => {
+                self.dead_letters.on_event(session, *event, now_ms)
+            }
             Inbound::WatchDemand(watcher) => self.demand.add(watcher),
             Inbound::Stop { delete } => {
                 self.dead_letters.stop();
@@ -263,7 +297,8 @@ impl QueueReplica {
         Ok(())
     }
 
-    /// Advances Raft's timers. Must be called every 100 ms while [`QueueReplica::needs_ticks`] returns true.
+    /// Advances Raft's timers. Must be called every 100 ms while [`QueueReplica::needs_ticks`]
+    /// returns true.
     pub fn tick(&mut self, now_ms: u64) -> Result<(), Error> {
         if self.shell.core().may_have_lost_log() && self.is_only_replica() {
             self.may_be_truncated = true;
@@ -286,22 +321,38 @@ impl QueueReplica {
             || self.reading_ticks > 0
     }
 
-    /// When to call [`QueueReplica::wake`]: at the next deadline of the state machine, and at the next time that other
-    /// work is due. `None` if nothing is due.
+    /// When to call [`QueueReplica::wake`]: at the next deadline of the state machine, and at the
+    /// next time that other work is due. `None` if nothing is due.
     pub fn next_wake(&mut self, now_ms: u64) -> Option<(Option<Deadline>, Option<u64>)> {
         if self.role != Role::Leader {
             let times = [
                 self.reclaim.due_ms(),
-                self.driver.next_wake_ms(self.machine(), now_ms).filter(|_| self.driver.is_local()),
+                self.driver
+                    .next_wake_ms(self.machine(), now_ms)
+                    .filter(|_| self.driver.is_local()),
             ];
-            return times.into_iter().flatten().min().map(|due_ms| (None, Some(due_ms)));
+            return times
+                .into_iter()
+                .flatten()
+                .min()
+                .map(|due_ms| (None, Some(due_ms)));
         }
-        let check_ms = [self.next_check_ms(now_ms), self.reporter.next_check_ms(), self.reclaim.due_ms()];
-        let check_ms = check_ms.into_iter().flatten().chain(self.backups.values().map(|backup| backup.check_ms)).min();
+        let check_ms = [
+            self.next_check_ms(now_ms),
+            self.reporter.next_check_ms(),
+            self.reclaim.due_ms(),
+        ];
+        let check_ms = check_ms
+            .into_iter()
+            .flatten()
+            .chain(self.backups.values().map(|backup| backup.check_ms))
+            .min();
         let core = self.shell.core_mut();
         let deadline_ms = core.machine().next_deadline();
-        let deadline =
-            deadline_ms.map(|deadline_ms| Deadline { deadline_ms, at_ms: core.local_time_ms(deadline_ms, now_ms) });
+        let deadline = deadline_ms.map(|deadline_ms| Deadline {
+            deadline_ms,
+            at_ms: core.local_time_ms(deadline_ms, now_ms),
+        });
         Some((deadline, check_ms))
     }
 
@@ -311,7 +362,9 @@ impl QueueReplica {
         let times = [
             self.proposals.next_ms.map(|at_ms| at_ms.max(now_ms)),
             self.dead_letters.next_tick_ms(self.machine(), now_ms),
-            self.session_checks_ms.first().map(|at_ms| (*at_ms).max(now_ms)),
+            self.session_checks_ms
+                .first()
+                .map(|at_ms| (*at_ms).max(now_ms)),
             self.outbox.is_pausing().then_some(now_ms),
             disconnected.and_then(|timeout_ms| self.unreachable_nodes.next_timeout_ms(timeout_ms)),
             self.driver.next_wake_ms(self.machine(), now_ms),
@@ -321,14 +374,19 @@ impl QueueReplica {
         times.into_iter().flatten().min()
     }
 
-    /// Does the work that waited for the queue's timer. Must be called at the times that [`QueueReplica::next_wake`]
-    /// returns. `is_due` says whether the machine's deadline has passed and no entry was requested for it yet.
+    /// Does the work that waited for the queue's timer. Must be called at the times that
+    /// [`QueueReplica::next_wake`] returns. `is_due` says whether the machine's deadline has passed
+    /// and no entry was requested for it yet.
     pub fn wake(&mut self, is_due: bool, now_ms: u64) -> Result<(), Error> {
         self.outbox.end_pause();
         if is_due && self.role == Role::Leader {
             self.pending.push(system(&Command::Tick));
         }
-        if self.session_checks_ms.first().is_some_and(|at_ms| *at_ms <= now_ms) {
+        if self
+            .session_checks_ms
+            .first()
+            .is_some_and(|at_ms| *at_ms <= now_ms)
+        {
             self.session_checks_ms.retain(|at_ms| *at_ms > now_ms);
             self.check_sessions(None);
         }
@@ -352,8 +410,8 @@ impl QueueReplica {
         self.drive(now_ms)
     }
 
-    /// Cleans up after a crash: ends the replica's dead-letter session and removes its statistics. Returns the last
-    /// counts, which may include a part of the entry on which it has crashed.
+    /// Cleans up after a crash: ends the replica's dead-letter session and removes its statistics.
+    /// Returns the last counts, which may include a part of the entry on which it has crashed.
     pub(super) fn abandon(mut self) -> Option<QueueReport> {
         self.dead_letters.stop();
         self.reporter.step_down(self.queue.group);
@@ -402,10 +460,13 @@ impl QueueReplica {
         self.pending.push(batch);
     }
 
-    /// A message's publish payload. `None` if it is being fetched: the driver then works again when it is there.
+    /// A message's publish payload. `None` if it is being fetched: the driver then works again when
+    /// it is there.
     pub fn read(&mut self, at: LogRef) -> Result<Option<Bytes>, Error> {
         let mut log = Log::of(&mut self.shell);
-        let Poll::Ready(payload) = log.poll(at) else { return Ok(None) };
+        let Poll::Ready(payload) = log.poll(at) else {
+            return Ok(None);
+        };
         log.end().map(|()| payload)
     }
 
@@ -425,14 +486,15 @@ impl QueueReplica {
         self.queue.group
     }
 
-    /// Proposes waiting commands, performs effects, sends dead letters and reports statistics. Must be called after
-    /// each message, tick or timer.
+    /// Proposes waiting commands, performs effects, sends dead letters and reports statistics. Must
+    /// be called after each message, tick or timer.
     fn drive(&mut self, now_ms: u64) -> Result<(), Error> {
         self.transfer_leadership(now_ms)?;
         self.report_unreachable_nodes(now_ms);
         self.report_truncation();
         self.propose_and_perform(now_ms)?;
-        // Each call sends only a limited number of dead letters, so that they do not hold up other work.
+        // Each call sends only a limited number of dead letters, so that they do not hold up other
+        // work.
         if let Some(batch) = self.send_dead_letters(now_ms)? {
             self.pending.push(batch);
             self.propose_and_perform(now_ms)?;
@@ -465,9 +527,13 @@ impl QueueReplica {
 
     /// Sends dead letters. Returns the command that removes those that are done.
     fn send_dead_letters(&mut self, now_ms: u64) -> Result<Option<Bytes>, Error> {
-        // Dead letters are sent through a session of this node's process. Until the node has caught up with the
-        // metadata, the cluster may not know this process, and then nobody would end the session if it failed.
-        if self.role != Role::Leader || !self.directory.is_up_to_date() || self.losses_before.is_some() {
+        // Dead letters are sent through a session of this node's process. Until the node has caught
+        // up with the metadata, the cluster may not know this process, and then nobody would end
+        // the session if it failed.
+        if self.role != Role::Leader
+            || !self.directory.is_up_to_date()
+            || self.losses_before.is_some()
+        {
             return Ok(None);
         }
         let mut log = Log::of(&mut self.shell);
@@ -487,7 +553,11 @@ impl QueueReplica {
             }
             self.credit.applied(self.shell.status().applied);
             self.outbox.recovery_epoch = self.shell.core().recovery_epoch();
-            self.outbox.credit = if self.role == Role::Follower { 0 } else { self.credit.per_session() };
+            self.outbox.credit = if self.role == Role::Follower {
+                0
+            } else {
+                self.credit.per_session()
+            };
             if self.outputs.is_empty() {
                 self.send_deferred()?;
                 if self.role == Role::Leader {
@@ -496,7 +566,13 @@ impl QueueReplica {
                 let has_request = (self.role == Role::Leader || self.driver.is_local())
                     && self.with_driver(|driver, replica| driver.work(replica, now_ms))?;
                 self.send_answers()?;
-                self.demand.tell(|| if self.role == Role::Leader { self.shell.core().machine().demand() } else { 0 });
+                self.demand.tell(|| {
+                    if self.role == Role::Leader {
+                        self.shell.core().machine().demand()
+                    } else {
+                        0
+                    }
+                });
                 let mut gone = self.outbox.flush();
                 gone.retain(|_| self.role != Role::Follower);
                 if gone.is_empty() && !has_request {
@@ -512,7 +588,8 @@ impl QueueReplica {
         }
     }
 
-    /// Sends the replies and deliveries that were deferred because a peer link was full, or for the disk.
+    /// Sends the replies and deliveries that were deferred because a peer link was full, or for the
+    /// disk.
     fn send_deferred(&mut self) -> Result<(), Error> {
         if !self.outbox.can_send_deferred() {
             return Ok(());
@@ -526,11 +603,13 @@ impl QueueReplica {
     fn repeat_notices(&mut self) -> Result<(), Error> {
         let mut effects = Vec::new();
         self.machine().repeat_notices(&mut effects);
-        effects.into_iter().try_for_each(|effect| self.effect(effect))
+        effects
+            .into_iter()
+            .try_for_each(|effect| self.effect(effect))
     }
 
-    /// After a failed read, the remaining effects are dropped. The preview and the role still follow the group, because
-    /// the replica goes on until its repair begins.
+    /// After a failed read, the remaining effects are dropped. The preview and the role still
+    /// follow the group, because the replica goes on until its repair begins.
     fn perform(&mut self, outputs: Vec<Output<Effect>>, now_ms: u64) -> Result<(), Error> {
         let mut result = Ok(());
         for output in outputs {
@@ -538,13 +617,18 @@ impl QueueReplica {
                 // The same poll has begun a repair, and the log cannot be read.
                 Output::Machine(_) if self.shell.core().is_repairing() => {}
                 Output::Machine(effect)
-                    if self.preview.as_mut().is_some_and(|preview| preview.was_sent(&effect)) || result.is_err() => {}
+                    if self
+                        .preview
+                        .as_mut()
+                        .is_some_and(|preview| preview.was_sent(&effect))
+                        || result.is_err() => {}
                 Output::Machine(effect) => result = self.effect(effect),
                 Output::Role { role, term, leader } => {
                     let changed = self.role_changed(role, term, leader, now_ms);
                     result = result.and(changed);
                 }
-                // A snapshot install or a membership change needs no action: sessions only see the leader's state.
+                // A snapshot install or a membership change needs no action: sessions only see the
+                // leader's state.
                 Output::Restored | Output::Members => {}
             }
         }
@@ -557,7 +641,13 @@ impl QueueReplica {
         log.end()
     }
 
-    fn role_changed(&mut self, role: Role, term: u64, leader: Option<NodeId>, now_ms: u64) -> Result<(), Error> {
+    fn role_changed(
+        &mut self,
+        role: Role,
+        term: u64,
+        leader: Option<NodeId>,
+        now_ms: u64,
+    ) -> Result<(), Error> {
         let was = std::mem::replace(&mut self.role, role);
         if std::mem::replace(&mut self.term, term) != term || role != Role::Leader {
             (self.proposals, self.awaited_index) = Default::default();
@@ -584,14 +674,16 @@ impl QueueReplica {
                     tracing::debug!(queue = %self.queue.name, term, "became the leader");
                     self.propose_losses()?;
                     // Applying the log again repeats the deliveries of messages that are long gone.
-                    self.outbox.drop_unread(|_, _, at| !self.shell.core().machine().holds(at.index));
+                    self.outbox
+                        .drop_unread(|_, _, at| !self.shell.core().machine().holds(at.index));
                     self.outbox.start_leading(self.leader_epoch(term));
                     self.placement.became_leader();
                     self.check_placement(TransferReason::Automatic, now_ms);
                     let mut effects = Vec::new();
                     self.shell.core().machine().entered_leader(&mut effects);
                     for request in std::mem::take(&mut self.pending_resyncs) {
-                        self.driver.on_resync(&request, &**self.shell.core().machine());
+                        self.driver
+                            .on_resync(&request, &**self.shell.core().machine());
                         self.shell.core().machine().resync(&request, &mut effects);
                     }
                     for effect in effects {
@@ -607,16 +699,19 @@ impl QueueReplica {
                         self.update_queue(queue);
                     }
                     self.propose_settings();
-                    // Report before the queue receives messages, because the first report is the baseline for rates.
+                    // Report before the queue receives messages, because the first report is the
+                    // baseline for rates.
                     self.report(now_ms);
                 }
             }
             Role::Elected => {}
             Role::Follower => {
-                // The waiting batches can be dropped: their sessions resend them to the next leader.
+                // The waiting batches can be dropped: their sessions resend them to the next
+                // leader.
                 self.pending.clear();
                 if leader != Some(self.io.node) {
-                    self.directory.leader_is(self.group(), self.leader_epoch(term), leader);
+                    self.directory
+                        .leader_is(self.group(), self.leader_epoch(term), leader);
                 }
             }
         }
@@ -634,25 +729,34 @@ impl QueueReplica {
         }
     }
 
-    /// Proposes the settings from the metadata, if they are newer than the machine's. Every new leader does this again;
-    /// the machine ignores versions that it knows.
+    /// Proposes the settings from the metadata, if they are newer than the machine's. Every new
+    /// leader does this again; the machine ignores versions that it knows.
     fn propose_settings(&mut self) {
         let version = self.queue.configured;
-        let known = self.shell.core().machine().base().config_version.max(self.proposed_settings);
+        let known = self
+            .shell
+            .core()
+            .machine()
+            .base()
+            .config_version
+            .max(self.proposed_settings);
         if self.role == Role::Leader && version > known && !self.queue.is_ended() {
             self.proposed_settings = version;
             let configure = super::config(&self.queue).to_proto(version);
-            self.pending.push_first(system(&Command::Configure(configure)));
+            self.pending
+                .push_first(system(&Command::Configure(configure)));
         }
     }
 
     fn on_batches(&mut self, from: NodeId, bytes: Bytes, now_ms: u64) {
-        // An elected replica collects batches although it cannot propose yet, because sessions already send to it.
+        // An elected replica collects batches although it cannot propose yet, because sessions
+        // already send to it.
         if self.role == Role::Follower {
             self.tell_leader(from);
             return;
         }
-        // A malformed batch must not reach the log: the machine would ignore it, and its session would not find out.
+        // A malformed batch must not reach the log: the machine would ignore it, and its session
+        // would not find out.
         if batches(&bytes).any(|batch| batch.is_err()) {
             tracing::warn!(queue = %self.queue.name, from = self.directory.name_of(from), "a node sent a malformed batch");
             return;
@@ -671,7 +775,10 @@ impl QueueReplica {
             return self.on_read(session, &read, now_ms);
         }
         let machine = self.shell.core().machine();
-        if !self.credit.accept(&bytes, |session| machine.base().last_seq(session)) {
+        if !self
+            .credit
+            .accept(&bytes, |session| machine.base().last_seq(session))
+        {
             METRICS.resent_batches.inc();
             return;
         }
@@ -688,10 +795,12 @@ impl QueueReplica {
             Role::Follower => status.leader.filter(|leader| *leader != self.io.node),
         };
         if from == self.io.node {
-            self.directory.leader_is(self.group(), self.leader_epoch(status.term), leader);
+            self.directory
+                .leader_is(self.group(), self.leader_epoch(status.term), leader);
         } else if let Some(leader) = leader {
             let leader_epoch = self.leader_epoch(status.term);
-            self.directory.tell(from, leader_is(self.group(), leader_epoch, leader));
+            self.directory
+                .tell(from, leader_is(self.group(), leader_epoch, leader));
         }
     }
 
@@ -702,11 +811,13 @@ impl QueueReplica {
     fn resync(&mut self, request: queue::Resync) -> Result<(), Error> {
         if self.role != Role::Leader {
             if self.role == Role::Follower {
-                // Tell the session who leads: it may have nothing else to send, and so no other way to find out.
+                // Tell the session who leads: it may have nothing else to send, and so no other way
+                // to find out.
                 self.tell_leader(request.node);
             }
             // Only a session's latest request needs an answer.
-            self.pending_resyncs.retain(|waiting| waiting.session() != request.session());
+            self.pending_resyncs
+                .retain(|waiting| waiting.session() != request.session());
             if self.pending_resyncs.len() < RESYNCS_MAX {
                 self.pending_resyncs.push(request);
             }
@@ -718,7 +829,8 @@ impl QueueReplica {
         self.outbox.stream_deliveries += request.delivered_locally;
         let mut effects = Vec::new();
         self.outbox.on_resync(&request);
-        self.driver.on_resync(&request, &**self.shell.core().machine());
+        self.driver
+            .on_resync(&request, &**self.shell.core().machine());
         let machine = self.shell.core().machine();
         machine.resync(&request, &mut effects);
         let mut early = Vec::new();
@@ -727,7 +839,8 @@ impl QueueReplica {
         }
         let mut log = Log::of(&mut self.shell);
         for effect in effects {
-            self.outbox.add_redelivery(effect, self.term, |at| log.poll(at));
+            self.outbox
+                .add_redelivery(effect, self.term, |at| log.poll(at));
         }
         log.end()?;
         self.send_early(early)
@@ -742,12 +855,19 @@ pub(super) struct Log<'a> {
 
 impl<'a> Log<'a> {
     fn of(shell: &'a mut GroupShell<AnyMachine>) -> Self {
-        Self { core: shell.core_mut(), failed: None }
+        Self {
+            core: shell.core_mut(),
+            failed: None,
+        }
     }
 
     /// Reads a message if that needs no disk, and fetches it otherwise.
     fn poll(&mut self, at: LogRef) -> Poll<Option<Bytes>> {
-        if self.core.fetch(at.index) { Poll::Ready(self.read(at)) } else { Poll::Pending }
+        if self.core.fetch(at.index) {
+            Poll::Ready(self.read(at))
+        } else {
+            Poll::Pending
+        }
     }
 
     pub(super) fn entry_with_holes(&mut self, index: u64) -> Option<Payload> {
@@ -797,8 +917,10 @@ impl StreamLog for Log<'_> {
     }
 
     fn entry(&mut self, index: u64) -> Option<(u64, Bytes)> {
-        // The caller reads any message of the entry, so the queue must have removed those that are lost.
+        // The caller reads any message of the entry, so the queue must have removed those that are
+        // lost.
         let (time_ms, payload, holes) = self.entry_with_holes(index)?;
-        (holes.is_empty() || !self.core.machine().has_messages_in(index, &holes)).then_some((time_ms, payload))
+        (holes.is_empty() || !self.core.machine().has_messages_in(index, &holes))
+            .then_some((time_ms, payload))
     }
 }

@@ -1,10 +1,13 @@
-//! The statistics that a queue's leader reports to its node, and the description of its state machine.
+//! The statistics that a queue's leader reports to its node, and the description of its state
+//! machine.
 
 use std::task::Poll;
 
 use bytes::Bytes;
 use warren_directory::directory::{Consumer, Replica};
-use warren_directory::statistics::{DeadLettered, Disk, Lengths, Messages, QueueGauges, QueueReport};
+use warren_directory::statistics::{
+    DeadLettered, Disk, Lengths, Messages, QueueGauges, QueueReport,
+};
 use warren_machines::base::{LogRef, MessageMachine, Stats};
 use warren_model::message::timestamp;
 use warren_proto::record::Exit;
@@ -24,7 +27,8 @@ impl HeadTimestamp {
         self.head.is_some()
     }
 
-    /// The timestamp of `head`. Calls `read` for its payload only if the head has changed or the last read failed.
+    /// The timestamp of `head`. Calls `read` for its payload only if the head has changed or the
+    /// last read failed.
     pub(super) fn refresh<P: Into<Poll<Option<Bytes>>>>(
         &mut self,
         head: Option<LogRef>,
@@ -67,7 +71,11 @@ pub(super) fn describe(machine: &dyn MessageMachine, utilisation: f64) -> Replic
         offsets: stats.offsets,
         published: stats.totals.published,
         migrated: stats.totals.migrated,
-        utilisation: if stats.consumers > 0 { utilisation } else { 0.0 },
+        utilisation: if stats.consumers > 0 {
+            utilisation
+        } else {
+            0.0
+        },
         consumers: consumers.collect(),
         ..Replica::default()
     }
@@ -86,11 +94,19 @@ pub(super) fn contents(stats: &Stats) -> (Lengths, QueueGauges) {
         message_groups: stats.message_groups,
         ..QueueGauges::default()
     };
-    (Lengths { messages, messages_ready: stats.ready, messages_unacknowledged: stats.unacked }, gauges)
+    (
+        Lengths {
+            messages,
+            messages_ready: stats.ready,
+            messages_unacknowledged: stats.unacked,
+        },
+        gauges,
+    )
 }
 
-/// Completes what a replica knows by itself with the statistics of its state machine. Of the message counters and
-/// gauges, `replica` has the deliveries to consumers of a stream, and its memory without the state machine.
+/// Completes what a replica knows by itself with the statistics of its state machine. Of the
+/// message counters and gauges, `replica` has the deliveries to consumers of a stream, and its
+/// memory without the state machine.
 pub fn report(machine: &dyn MessageMachine, replica: QueueReport) -> QueueReport {
     let stats = machine.stats();
     let (initial, local) = (&machine.base().initial_totals, &machine.base().local_totals);
@@ -113,7 +129,9 @@ pub fn report(machine: &dyn MessageMachine, replica: QueueReport) -> QueueReport
             get_empty: local.got_empty,
             deliver_get: deliver + deliver_no_ack + got,
             redeliver: totals.redelivered - initial.redelivered,
-            ack: totals.gone[Exit::Acknowledged] - initial.gone[Exit::Acknowledged] - local.acked_no_ack,
+            ack: totals.gone[Exit::Acknowledged]
+                - initial.gone[Exit::Acknowledged]
+                - local.acked_no_ack,
             ..Messages::default()
         },
         lengths,
@@ -131,9 +149,19 @@ pub fn report(machine: &dyn MessageMachine, replica: QueueReport) -> QueueReport
             confirmed: totals.gone[Exit::DeadLettered] - initial.gone[Exit::DeadLettered],
         },
         balance: machine.balance(),
-        strategy: settings.dead_letter_exchange.as_ref().map(|_| settings.dead_letter_strategy),
-        disk: Disk { reads: replica.disk.reads, writes: if is_transient { 0 } else { publish } },
-        utilisation: if stats.consumers > 0 { replica.utilisation } else { 0.0 },
+        strategy: settings
+            .dead_letter_exchange
+            .as_ref()
+            .map(|_| settings.dead_letter_strategy),
+        disk: Disk {
+            reads: replica.disk.reads,
+            writes: if is_transient { 0 } else { publish },
+        },
+        utilisation: if stats.consumers > 0 {
+            replica.utilisation
+        } else {
+            0.0
+        },
         ..replica
     }
 }
@@ -147,7 +175,10 @@ mod tests {
         let mut cache = HeadTimestamp::default();
         let mut reads = Vec::new();
         for (index, succeeds) in [(1, true), (1, true), (2, false), (2, true), (2, true)] {
-            let head = LogRef { index, ..LogRef::default() };
+            let head = LogRef {
+                index,
+                ..LogRef::default()
+            };
             cache.refresh(Some(head), |at| {
                 reads.push(at.index);
                 succeeds.then(Bytes::new)

@@ -7,10 +7,10 @@
 //!    └────── an operator resumes it, or skips the entry ─┘
 //! ```
 //!
-//! After a panic, the replica may be half-changed. It is dropped and opened again from its log, as after a restart of
-//! the node. All replicas apply the same entries, so an entry on which the state machine panics stops every replica of
-//! the queue, and nothing else. Sessions are told, and the operator can inspect the queue, skip the entry or delete the
-//! queue.
+//! After a panic, the replica may be half-changed. It is dropped and opened again from its log, as
+//! after a restart of the node. All replicas apply the same entries, so an entry on which the state
+//! machine panics stops every replica of the queue, and nothing else. Sessions are told, and the
+//! operator can inspect the queue, skip the entry or delete the queue.
 //!
 //! The supervisor also decides when an idle replica falls dormant: see `handle.rs`.
 //!
@@ -36,7 +36,8 @@ use super::environment::Environment;
 use super::handle::Handle;
 use super::replica::{QueueReplica, Waking};
 
-/// A replica that crashes more often than this within [`CRASHES_WITHIN_MS`] stays down, whatever the reasons are.
+/// A replica that crashes more often than this within [`CRASHES_WITHIN_MS`] stays down, whatever
+/// the reasons are.
 const CRASHES_MAX: usize = 3;
 /// The time window in which a replica's crashes count towards [`CRASHES_MAX`].
 const CRASHES_WITHIN_MS: u64 = 60_000;
@@ -45,7 +46,8 @@ enum State {
     /// Before [`SupervisedReplica::begin`].
     New(Option<Waking>),
     Running(Box<QueueReplica>),
-    /// The replica restarts when [`Inbound::Restart`] with this number arrives. `None`: it stays down.
+    /// The replica restarts when [`Inbound::Restart`] with this number arrives. `None`: it stays
+    /// down.
     Stopped(Option<u64>),
 }
 
@@ -68,7 +70,8 @@ pub struct SupervisedReplica {
     idle_check_ms: u64,
 }
 
-/// Counts in `warren_crashed_replicas`, and reports the replica's last counts, for as long as it exists.
+/// Counts in `warren_crashed_replicas`, and reports the replica's last counts, for as long as it
+/// exists.
 struct StaysDown {
     group: GroupId,
     reporter: Reporter,
@@ -79,8 +82,14 @@ impl StaysDown {
     fn new(queue: &Arc<Queue>, directory: &Directory, counts: Option<QueueReport>) -> Self {
         METRICS.crashed_replicas.inc();
         let mut reporter = Reporter::new(directory.statistics().clone());
-        counts.into_iter().for_each(|counts| reporter.offer(queue, counts, queue.replicas().len() == 1));
-        Self { group: queue.group, reporter, counts }
+        counts
+            .into_iter()
+            .for_each(|counts| reporter.offer(queue, counts, queue.replicas().len() == 1));
+        Self {
+            group: queue.group,
+            reporter,
+            counts,
+        }
     }
 }
 
@@ -144,13 +153,21 @@ impl SupervisedReplica {
             Ok(kind) => kind,
             Err(reason) => {
                 tracing::error!(queue = %queue.resource(), reason, "the queue's replica on this node stays down, and its data stay");
-                self.crashes.push((now_ms, Crash { reason, entry: None }));
+                self.crashes.push((
+                    now_ms,
+                    Crash {
+                        reason,
+                        entry: None,
+                    },
+                ));
                 self.stop(false);
                 return Ok(());
             }
         };
         let opened = contain(|| match waking {
-            Some(waking) => QueueReplica::resume(queue, environment, waking, &Facts::new(environment, now_ms)),
+            Some(waking) => {
+                QueueReplica::resume(queue, environment, waking, &Facts::new(environment, now_ms))
+            }
             None => QueueReplica::open(queue, kind, environment),
         });
         let (replica, beginning) = match opened {
@@ -162,43 +179,62 @@ impl SupervisedReplica {
         };
         self.state = State::Running(Box::new(replica));
         if self.stays_down.take().is_some() {
-            self.environment.directory.announce_crash(self.queue.group, true, None);
+            self.environment
+                .directory
+                .announce_crash(self.queue.group, true, None);
         }
-        self.try_run(now_ms, |replica| replica.begin(beginning, now_ms)).unwrap_or(Ok(()))
+        self.try_run(now_ms, |replica| replica.begin(beginning, now_ms))
+            .unwrap_or(Ok(()))
     }
 
     fn note_use(&mut self, now_ms: u64) {
         (self.used_ms, self.idle_check_ms) = (now_ms, now_ms + self.environment.dormancy.idle_ms);
     }
 
-    /// Lets the replica fall dormant if it has been idle for long enough. Must follow [`Self::wake`]. If it returns true, the
-    /// actor must stop.
+    /// Lets the replica fall dormant if it has been idle for long enough. Must follow
+    /// [`Self::wake`]. If it returns true, the actor must stop.
     pub fn fall_dormant(&mut self, now_ms: u64) -> Result<bool, Error> {
         let dormancy = self.environment.dormancy;
         if now_ms < self.idle_check_ms {
             return Ok(false);
         }
         self.idle_check_ms = now_ms + dormancy.idle_ms;
-        if self.environment.awake() <= dormancy.awake_max && now_ms.abs_diff(self.used_ms) < dormancy.patience_ms {
+        if self.environment.awake() <= dormancy.awake_max
+            && now_ms.abs_diff(self.used_ms) < dormancy.patience_ms
+        {
             return Ok(false);
         }
         let mut is_ready = false;
         let prepare = |replica: &mut QueueReplica| {
-            replica.prepare_dormancy(now_ms + dormancy.idle_ms, now_ms).map(|it| is_ready = it)
+            replica
+                .prepare_dormancy(now_ms + dormancy.idle_ms, now_ms)
+                .map(|it| is_ready = it)
         };
         self.try_run(now_ms, prepare).unwrap_or(Ok(()))?;
-        let take_apart = |changes_seen| match std::mem::replace(&mut self.state, State::Stopped(None)) {
-            State::Running(replica) => contain(|| replica.into_dormant(changes_seen, now_ms)).ok(),
-            State::New(_) | State::Stopped(_) => None,
-        };
-        Ok(is_ready && self.handle.fall_dormant(&self.environment, self.handled, take_apart))
+        let take_apart =
+            |changes_seen| match std::mem::replace(&mut self.state, State::Stopped(None)) {
+                State::Running(replica) => {
+                    contain(|| replica.into_dormant(changes_seen, now_ms)).ok()
+                }
+                State::New(_) | State::Stopped(_) => None,
+            };
+        Ok(is_ready
+            && self
+                .handle
+                .fall_dormant(&self.environment, self.handled, take_apart))
     }
 
-    /// Handles one message. Must not be called again after [`Inbound::Stop`] and [`Inbound::Retire`].
+    /// Handles one message. Must not be called again after [`Inbound::Stop`] and
+    /// [`Inbound::Retire`].
     pub fn handle(&mut self, message: Inbound, now_ms: u64) -> Result<(), Error> {
         self.handled += 1;
-        if matches!(message, Inbound::Batch { .. } | Inbound::Raft { .. } | Inbound::Resync(_) | Inbound::Browse { .. })
-        {
+        if matches!(
+            message,
+            Inbound::Batch { .. }
+                | Inbound::Raft { .. }
+                | Inbound::Resync(_)
+                | Inbound::Browse { .. }
+        ) {
             self.note_use(now_ms);
         }
         if let Inbound::Placed(queue) | Inbound::Configured(queue) = &message {
@@ -211,13 +247,17 @@ impl SupervisedReplica {
         if matches!(self.state, State::Stopped(_)) {
             return self.handle_stopped(message, now_ms);
         }
-        // If the replica crashes while it handles `Stop` or `Retire`, the requested deletion must still happen.
+        // If the replica crashes while it handles `Stop` or `Retire`, the requested deletion must
+        // still happen.
         let last = match &message {
             Inbound::Stop { delete } => Some(Inbound::Stop { delete: *delete }),
             Inbound::Retire(listener) => Some(Inbound::Retire(listener.clone())),
             _ => None,
         };
-        match (self.try_run(now_ms, |replica| replica.handle(message, now_ms)), last) {
+        match (
+            self.try_run(now_ms, |replica| replica.handle(message, now_ms)),
+            last,
+        ) {
             (Some(Ok(())), None) => {
                 self.discard_log_if_due(now_ms);
                 Ok(())
@@ -228,9 +268,12 @@ impl SupervisedReplica {
         }
     }
 
-    /// Empties and restarts the replica, if its disk needs the room for a snapshot and its peers have its entries.
+    /// Empties and restarts the replica, if its disk needs the room for a snapshot and its peers
+    /// have its entries.
     fn discard_log_if_due(&mut self, now_ms: u64) {
-        let is_due = self.replica().is_some_and(|replica| replica.core().must_discard_log());
+        let is_due = self
+            .replica()
+            .is_some_and(|replica| replica.core().must_discard_log());
         if is_due && self.run(now_ms, QueueReplica::discard_log).is_some() {
             self.stop(true);
         }
@@ -238,7 +281,8 @@ impl SupervisedReplica {
 
     /// Passes a Raft tick to the replica, if it is running.
     pub fn tick(&mut self, now_ms: u64) -> Result<(), Error> {
-        self.try_run(now_ms, |replica| replica.tick(now_ms)).unwrap_or(Ok(()))
+        self.try_run(now_ms, |replica| replica.tick(now_ms))
+            .unwrap_or(Ok(()))
     }
 
     /// Whether the replica is running and needs Raft ticks.
@@ -246,26 +290,41 @@ impl SupervisedReplica {
         self.replica().is_some_and(QueueReplica::needs_ticks)
     }
 
-    /// When to call [`Self::wake`]: at the state machine's next deadline, and at the next time that other work is due.
-    /// `None` if the replica is stopped.
+    /// When to call [`Self::wake`]: at the state machine's next deadline, and at the next time that
+    /// other work is due. `None` if the replica is stopped.
     pub fn next_wake(&mut self, now_ms: u64) -> Option<(Option<Deadline>, Option<u64>)> {
-        if self.handle.is_busy() && !self.replica().is_some_and(|replica| replica.core().is_working()) {
+        if self.handle.is_busy()
+            && !self
+                .replica()
+                .is_some_and(|replica| replica.core().is_working())
+        {
             self.handle.set_quiet();
         }
         // The clock may have been set back.
-        self.idle_check_ms = self.idle_check_ms.min(now_ms + self.environment.dormancy.idle_ms);
-        let (deadline, check_ms) = self.run(now_ms, |replica| replica.next_wake(now_ms))?.unwrap_or_default();
-        Some((deadline, Some(check_ms.map_or(self.idle_check_ms, |check_ms| check_ms.min(self.idle_check_ms)))))
+        self.idle_check_ms = self
+            .idle_check_ms
+            .min(now_ms + self.environment.dormancy.idle_ms);
+        let (deadline, check_ms) = self
+            .run(now_ms, |replica| replica.next_wake(now_ms))?
+            .unwrap_or_default();
+        Some((
+            deadline,
+            Some(check_ms.map_or(self.idle_check_ms, |check_ms| {
+                check_ms.min(self.idle_check_ms)
+            })),
+        ))
     }
 
     /// Tells the replica, if it is running, that its timer has fired: see [`QueueReplica::wake`].
     pub fn wake(&mut self, is_due: bool, now_ms: u64) -> Result<(), Error> {
-        self.try_run(now_ms, |replica| replica.wake(is_due, now_ms)).unwrap_or(Ok(()))
+        self.try_run(now_ms, |replica| replica.wake(is_due, now_ms))
+            .unwrap_or(Ok(()))
     }
 
     /// Gives a stream's filter expressions a turn, if the replica is running.
     pub(super) fn filter(&mut self, now_ms: u64) -> Result<(), Error> {
-        self.try_run(now_ms, |replica| replica.filter(now_ms)).unwrap_or(Ok(()))
+        self.try_run(now_ms, |replica| replica.filter(now_ms))
+            .unwrap_or(Ok(()))
     }
 
     /// Frees memory that the replica only needs while the queue is active.
@@ -312,12 +371,17 @@ impl SupervisedReplica {
         self.crashes.iter().map(|(_, crash)| crash)
     }
 
-    /// Records a real or simulated panic and stops the replica. It restarts unless it has crashed too often, or twice
-    /// at the same entry.
+    /// Records a real or simulated panic and stops the replica. It restarts unless it has crashed
+    /// too often, or twice at the same entry.
     pub fn crashed(&mut self, panic: &Panic, now_ms: u64) {
         let entry = self.replica().and_then(|replica| replica.core().applying());
-        self.crashes.retain(|(at_ms, _)| now_ms < at_ms + CRASHES_WITHIN_MS);
-        let is_repeated = entry.is_some() && self.crashes.iter().any(|(_, earlier)| earlier.entry == entry);
+        self.crashes
+            .retain(|(at_ms, _)| now_ms < at_ms + CRASHES_WITHIN_MS);
+        let is_repeated = entry.is_some()
+            && self
+                .crashes
+                .iter()
+                .any(|(_, earlier)| earlier.entry == entry);
         let restarts = !is_repeated && self.crashes.len() < CRASHES_MAX;
         let reason = panic.to_string();
         tracing::error!(queue = %self.queue.resource(), entry, %panic, restarts, "the queue's replica on this node has crashed");
@@ -337,19 +401,29 @@ impl SupervisedReplica {
         }
         let Environment { directory, io, .. } = &*self.environment;
         if restarts {
-            io.after_writes(self.queue.group, self.restarts, Arc::new(RestartAfterWrites(self.handle.clone())));
+            io.after_writes(
+                self.queue.group,
+                self.restarts,
+                Arc::new(RestartAfterWrites(self.handle.clone())),
+            );
         } else {
-            self.stays_down.get_or_insert_with(|| Box::new(StaysDown::new(&self.queue, directory, counts)));
+            self.stays_down
+                .get_or_insert_with(|| Box::new(StaysDown::new(&self.queue, directory, counts)));
             directory.announce_crash(self.queue.group, false, None);
         }
     }
 
-    /// Handles a change to the list of skipped entries. The replica applies its log again, unless its snapshot is
-    /// already past these entries.
+    /// Handles a change to the list of skipped entries. The replica applies its log again, unless
+    /// its snapshot is already past these entries.
     fn skipped_entries_changed(&mut self) -> Result<(), Error> {
         let stored = self.environment.io.stored(self.queue.group)?;
         let snapshot_index = stored.map_or(0, |state| state.snapshot_index);
-        if self.queue.skipped_entries.last().is_some_and(|entry| *entry > snapshot_index) {
+        if self
+            .queue
+            .skipped_entries
+            .last()
+            .is_some_and(|entry| *entry > snapshot_index)
+        {
             self.crashes.clear();
             self.stop(true);
         }
@@ -373,9 +447,15 @@ impl SupervisedReplica {
             Inbound::LeaderQuery { from, .. } | Inbound::Batch { from, .. } if stays_down => {
                 directory.announce_crash(group, false, Some(from));
             }
-            Inbound::Resync(request) if stays_down => directory.announce_crash(group, false, Some(request.node)),
+            Inbound::Resync(request) if stays_down => {
+                directory.announce_crash(group, false, Some(request.node))
+            }
             Inbound::Describe { answer, .. } => {
-                let counts = self.stays_down.as_ref().and_then(|down| down.counts).unwrap_or_default();
+                let counts = self
+                    .stays_down
+                    .as_ref()
+                    .and_then(|down| down.counts)
+                    .unwrap_or_default();
                 let description = Replica {
                     group,
                     node: io.node,
@@ -391,9 +471,11 @@ impl SupervisedReplica {
             }
             Inbound::Retire(listener) => io.retire_stored(group, listener)?,
             Inbound::Stop { delete: true } => io.delete_stored(group),
-            Inbound::Group(Event::SnapshotStaged { generation, .. }) => io.delete_staged(group, generation),
-            // The other messages only matter to a running replica, or report changes that the replica looks up anyway
-            // when it restarts.
+            Inbound::Group(Event::SnapshotStaged { generation, .. }) => {
+                io.delete_staged(group, generation)
+            }
+            // The other messages only matter to a running replica, or report changes that the
+            // replica looks up anyway when it restarts.
             _ => {}
         }
         Ok(())

@@ -1,7 +1,8 @@
 //! Samples the messages that arrive at a queue's leader, for the console's live tail.
 //!
-//! Sampling starts with the first read and stops when no read has come for a while. It is not replicated and does not affect
-//! the queue. Messages are sampled on arrival, so one that the queue then rejects, or that a session resends, can appear too.
+//! Sampling starts with the first read and stops when no read has come for a while. It is not
+//! replicated and does not affect the queue. Messages are sampled on arrival, so one that the queue
+//! then rejects, or that a session resends, can appear too.
 
 use std::collections::VecDeque;
 
@@ -18,14 +19,16 @@ const BODY_BYTES_MAX: usize = 16 << 10;
 /// Larger sub-entries are not sampled: decompressing them would hold up the stream.
 const SUB_ENTRY_BYTES_MAX: usize = 256 << 10;
 
-/// A queue's message sampler for the console's live tail. Boxed, because most queues are never tailed.
+/// A queue's message sampler for the console's live tail. Boxed, because most queues are never
+/// tailed.
 #[derive(Default)]
 pub(super) struct Tail(Option<Box<Sampler>>);
 
 #[derive(Default)]
 struct Sampler {
     expires_ms: u64,
-    /// The number of the next sample. It starts at the current time, so numbers keep rising after a leader change.
+    /// The number of the next sample. It starts at the current time, so numbers keep rising after a
+    /// leader change.
     next: u64,
     /// The sampled messages, oldest first.
     samples: VecDeque<BrowsedMessage>,
@@ -33,7 +36,9 @@ struct Sampler {
 
 impl Tail {
     pub(super) fn is_sampling(&self, now_ms: u64) -> bool {
-        self.0.as_ref().is_some_and(|sampler| now_ms <= sampler.expires_ms)
+        self.0
+            .as_ref()
+            .is_some_and(|sampler| now_ms <= sampler.expires_ms)
     }
 
     /// Samples the publishes in `batches`, if the queue is being tailed.
@@ -43,32 +48,52 @@ impl Tail {
             self.0 = None;
             return;
         }
-        let payloads = publishes(batches).map(|(offset, len)| batches.slice(offset as usize..(offset + len) as usize));
-        for (_, message, _) in
-            payloads.flat_map(|payload| bundle::messages(payload, 0, SUB_ENTRY_BYTES_MAX)).take(sampler.budget(now_ms))
+        let payloads = publishes(batches)
+            .map(|(offset, len)| batches.slice(offset as usize..(offset + len) as usize));
+        for (_, message, _) in payloads
+            .flat_map(|payload| bundle::messages(payload, 0, SUB_ENTRY_BYTES_MAX))
+            .take(sampler.budget(now_ms))
         {
             sampler.push(&message, now_ms);
         }
     }
 
-    /// Restarts the idle timeout, and returns the samples from number `from` on and the number to ask for next.
+    /// Restarts the idle timeout, and returns the samples from number `from` on and the number to
+    /// ask for next.
     pub(super) fn read(&mut self, from: u64, now_ms: u64) -> BrowsedPart {
-        let sampler = self.0.get_or_insert_with(|| Box::new(Sampler { next: now_ms, ..Sampler::default() }));
+        let sampler = self.0.get_or_insert_with(|| {
+            Box::new(Sampler {
+                next: now_ms,
+                ..Sampler::default()
+            })
+        });
         sampler.expires_ms = now_ms + IDLE_TIMEOUT_MS;
-        let new = sampler.samples.iter().filter(|sample| sample.number >= from);
-        BrowsedPart { messages: new.cloned().collect(), next: Some(sampler.next) }
+        let new = sampler
+            .samples
+            .iter()
+            .filter(|sample| sample.number >= from);
+        BrowsedPart {
+            messages: new.cloned().collect(),
+            next: Some(sampler.next),
+        }
     }
 }
 
 impl Sampler {
     /// How many more samples the rate limit allows now.
     fn budget(&self, now_ms: u64) -> usize {
-        let recent = self.samples.iter().rev().take_while(|sample| sample.time_ms + 1_000 > now_ms);
+        let recent = self
+            .samples
+            .iter()
+            .rev()
+            .take_while(|sample| sample.time_ms + 1_000 > now_ms);
         SAMPLES_PER_SECOND.saturating_sub(recent.count())
     }
 
     fn push(&mut self, payload: &[u8], now_ms: u64) {
-        let Ok(stored) = Stored::decode(payload) else { return };
+        let Ok(stored) = Stored::decode(payload) else {
+            return;
+        };
         // The body is the last part of the payload.
         let head = &payload[..payload.len() - stored.body.len()];
         let (body, truncated_bytes) = format::truncated_body(&stored, BODY_BYTES_MAX);
@@ -95,7 +120,14 @@ mod tests {
 
     #[test]
     fn samples_are_bounded_in_rate_number_and_size() {
-        let mut batch = BatchWriter::new(SessionId { node: 1, incarnation: 1, id: 1 }, 1);
+        let mut batch = BatchWriter::new(
+            SessionId {
+                node: 1,
+                incarnation: 1,
+                id: 1,
+            },
+            1,
+        );
         batch.publish(&Publish {
             persistent: true,
             priority: None,

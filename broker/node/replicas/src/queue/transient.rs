@@ -1,7 +1,8 @@
-//! A transient queue: the same state machine as for a durable queue, but without a log, in the memory of one node.
+//! A transient queue: the same state machine as for a durable queue, but without a log, in the
+//! memory of one node.
 //!
-//! Each mailbox message takes the place of a log entry. The entry is kept as long as any of its messages is in the
-//! queue: in memory, or paged out to a file if memory is short.
+//! Each mailbox message takes the place of a log entry. The entry is kept as long as any of its
+//! messages is in the queue: in memory, or paged out to a file if memory is short.
 //!
 //! It uses no actor and no clock: its shell, `transient/actor.rs`, passes in messages and the time.
 
@@ -44,12 +45,14 @@ mod entries;
 mod paging;
 mod pool;
 
-/// The Raft term in events to sessions. Always the same, because a transient queue has no elections.
+/// The Raft term in events to sessions. Always the same, because a transient queue has no
+/// elections.
 const TERM: u64 = 1;
 
 /// What passes the messages of an inbox on to the sessions of its node.
 pub trait FanOut {
-    /// Whether publishes have to wait. [`Inbound::PeerLinkWritable`] for this node follows when that may have changed.
+    /// Whether publishes have to wait. [`Inbound::PeerLinkWritable`] for this node follows when
+    /// that may have changed.
     fn is_busy(&self) -> bool;
 
     /// Performs an effect of this entry. Returns what is left of it for the outbox.
@@ -102,11 +105,14 @@ impl TransientQueue {
     ) -> Self {
         let machine = kind.new_machine(&queue, &directory);
         let outbox = Outbox::new(queue.group, directory.clone());
-        let dead_letters = DeadLetterPublisher::new(queue.clone(), directory.clone(), metadata.view().clone());
+        let dead_letters =
+            DeadLetterPublisher::new(queue.clone(), directory.clone(), metadata.view().clone());
         let reporter = Reporter::new(directory.statistics().clone());
         directory.statistics().queue_created(&queue);
         Self {
-            inbox: kind.fan_out.map(|new| new(queue.clone(), directory.clone(), metadata.clone())),
+            inbox: kind
+                .fan_out
+                .map(|new| new(queue.clone(), directory.clone(), metadata.clone())),
             queue,
             directory,
             metadata,
@@ -129,7 +135,8 @@ impl TransientQueue {
         }
     }
 
-    /// To be called once, before the first message: applies settings that have changed since the declaration.
+    /// To be called once, before the first message: applies settings that have changed since the
+    /// declaration.
     pub fn begin(&mut self, now_ms: u64) {
         if let Some(queue) = self.metadata.view().queue_by_group(self.group()) {
             self.apply_settings(queue, now_ms);
@@ -153,11 +160,13 @@ impl TransientQueue {
                 self.machine.resync(&request, &mut effects);
                 for effect in effects {
                     let entries = &self.entries;
-                    self.outbox.add_redelivery(effect, TERM, |at| entries.poll(at));
+                    self.outbox
+                        .add_redelivery(effect, TERM, |at| entries.poll(at));
                 }
             }
             Inbound::IncarnationEnded { node, incarnation } => {
-                let knows = |session: SessionId| session.node == node && session.incarnation <= incarnation;
+                let knows =
+                    |session: SessionId| session.node == node && session.incarnation <= incarnation;
                 if self.machine.base().sessions().any(knows) {
                     self.apply(system(&Command::NodeDown { node, incarnation }), now_ms);
                 }
@@ -177,10 +186,14 @@ impl TransientQueue {
                 self.entries.end_turn();
                 return;
             }
-            Inbound::DeadLetterEvent(session, event) => self.dead_letters.on_event(session, *event, now_ms),
+            Inbound::DeadLetterEvent(session, event) => {
+                self.dead_letters.on_event(session, *event, now_ms)
+            }
             Inbound::WatchDemand(watcher) => self.demand.add(watcher),
             Inbound::Tail { from, answer } => drop(answer.send(self.tail.read(from, now_ms))),
-            Inbound::Describe { in_detail, answer } => drop(answer.send(self.describe(in_detail, now_ms))),
+            Inbound::Describe { in_detail, answer } => {
+                drop(answer.send(self.describe(in_detail, now_ms)))
+            }
             Inbound::Stop { .. } => {
                 self.dead_letters.stop();
                 self.reporter.hurry();
@@ -188,7 +201,11 @@ impl TransientQueue {
                 self.directory.statistics().queue_deleted(&self.queue);
                 return;
             }
-            Inbound::Query { question, answer } => drop(self.machine.query(&question).map(|found| answer.send(found))),
+            Inbound::Query { question, answer } => drop(
+                self.machine
+                    .query(&question)
+                    .map(|found| answer.send(found)),
+            ),
             // These messages only concern replicated queues.
             Inbound::Group(_)
             | Inbound::Raft { .. }
@@ -207,9 +224,13 @@ impl TransientQueue {
         self.flush(now_ms);
     }
 
-    /// When to call [`Self::wake`]: the state machine's next deadline, and the time of the next check for other work.
+    /// When to call [`Self::wake`]: the state machine's next deadline, and the time of the next
+    /// check for other work.
     pub fn next_wake(&self, now_ms: u64) -> (Option<Deadline>, Option<u64>) {
-        let due = self.machine.next_deadline().map(|deadline_ms| Deadline { deadline_ms, at_ms: deadline_ms });
+        let due = self.machine.next_deadline().map(|deadline_ms| Deadline {
+            deadline_ms,
+            at_ms: deadline_ms,
+        });
         let resumes = self.outbox.is_pausing().then_some(now_ms);
         let checks = [
             resumes,
@@ -224,7 +245,8 @@ impl TransientQueue {
         (due, checks.into_iter().flatten().min())
     }
 
-    /// Does the work that waited for the timer. `is_due` says that the state machine's deadline has passed.
+    /// Does the work that waited for the timer. `is_due` says that the state machine's deadline has
+    /// passed.
     pub fn wake(&mut self, is_due: bool, now_ms: u64) {
         self.outbox.end_pause();
         self.entries.wake();
@@ -239,7 +261,9 @@ impl TransientQueue {
     /// Requests the queue's deletion after a panic, because there is no log to rebuild it from.
     pub fn crashed(&self, panic: &Panic) {
         tracing::error!(queue = %self.queue.resource(), %panic, "a transient queue has crashed and is deleted");
-        self.metadata.submit_later(Change::DiscardQueue { group: self.queue.group });
+        self.metadata.submit_later(Change::DiscardQueue {
+            group: self.queue.group,
+        });
     }
 
     /// Read access to the state machine.
@@ -263,24 +287,40 @@ impl TransientQueue {
 
     fn apply_throttled(&mut self, now_ms: u64) {
         // One batch at a time, because each can make the dead letters too many.
-        while let Some(bytes) =
-            self.throttled.take(0, self.machine.base().throttles_publishes().then_some(now_ms)).pop()
+        while let Some(bytes) = self
+            .throttled
+            .take(
+                0,
+                self.machine.base().throttles_publishes().then_some(now_ms),
+            )
+            .pop()
         {
             self.apply_or_defer(bytes, now_ms);
         }
-        METRICS.throttled_proposals.inc_by((!self.throttled.is_empty()).into());
-        METRICS.discarded_batches.inc_by(self.throttled.take_discarded().count() as u64);
+        METRICS
+            .throttled_proposals
+            .inc_by((!self.throttled.is_empty()).into());
+        METRICS
+            .discarded_batches
+            .inc_by(self.throttled.take_discarded().count() as u64);
     }
 
     fn apply_or_defer(&mut self, bytes: Bytes, now_ms: u64) {
-        if !self.deferred.defer(&bytes, |bytes| must_wait(&self.entries, &self.inbox, bytes), now_ms) {
+        if !self.deferred.defer(
+            &bytes,
+            |bytes| must_wait(&self.entries, &self.inbox, bytes),
+            now_ms,
+        ) {
             self.apply_batch(bytes, now_ms);
         }
     }
 
     fn apply_deferred(&mut self, now_ms: u64) {
         self.inbox.iter_mut().for_each(|inbox| inbox.work());
-        while let Some(bytes) = self.deferred.pop(|bytes| must_wait(&self.entries, &self.inbox, bytes), now_ms) {
+        while let Some(bytes) = self
+            .deferred
+            .pop(|bytes| must_wait(&self.entries, &self.inbox, bytes), now_ms)
+        {
             self.apply_batch(bytes, now_ms);
         }
     }
@@ -297,14 +337,19 @@ impl TransientQueue {
     fn apply(&mut self, bytes: Bytes, now_ms: u64) {
         self.index += 1;
         self.time_ms = self.time_ms.max(now_ms);
-        let meta =
-            Meta { index: self.index, term: TERM, time_ms: self.time_ms, version: warren_cluster::version::LATEST };
+        let meta = Meta {
+            index: self.index,
+            term: TERM,
+            time_ms: self.time_ms,
+            version: warren_cluster::version::LATEST,
+        };
         self.machine.apply(&meta, &bytes, &mut self.effects);
         if self.machine.is_live(self.index) {
             self.entries.insert(self.index, self.time_ms, &bytes);
         }
         self.send(&bytes, now_ms);
-        self.utilisation.note(self.machine.backlog() > 0, self.time_ms);
+        self.utilisation
+            .note(self.machine.backlog() > 0, self.time_ms);
         self.machine.take_freed(&mut self.freed);
     }
 
@@ -316,10 +361,11 @@ impl TransientQueue {
                 None => Some(effect),
             };
             let Some(effect) = effect else { continue };
-            self.outbox.add(effect, TERM, |at| match at.index == self.index {
-                true => Poll::Ready(Some(payload_at(entry, at))),
-                false => self.entries.poll(at),
-            });
+            self.outbox
+                .add(effect, TERM, |at| match at.index == self.index {
+                    true => Poll::Ready(Some(payload_at(entry, at))),
+                    false => self.entries.poll(at),
+                });
         }
         self.inbox.iter_mut().for_each(|inbox| inbox.work());
     }
@@ -330,7 +376,9 @@ impl TransientQueue {
         }
         let mut source = Memory(&*self.machine, &self.entries);
         let delivered = self.dead_letters.work(&mut source, now_ms);
-        delivered.into_iter().for_each(|command| self.apply(command, now_ms));
+        delivered
+            .into_iter()
+            .for_each(|command| self.apply(command, now_ms));
         if self.outbox.can_send_deferred() {
             let entries = &self.entries;
             self.outbox.send_deferred(|at| entries.poll(at));
@@ -349,14 +397,21 @@ impl TransientQueue {
             }
         }
         let is_announced = self.outbox.has_announced_end();
-        if let Some(end) = self.ending.advance((&self.queue, &*self.machine), is_announced, &self.metadata, now_ms) {
+        if let Some(end) = self.ending.advance(
+            (&self.queue, &*self.machine),
+            is_announced,
+            &self.metadata,
+            now_ms,
+        ) {
             self.accept(end, now_ms);
             return self.flush(now_ms);
         }
         self.report(now_ms);
         // A basic.get without acknowledgement removes its message before that is fetched.
         if !self.outbox.has_unread_get() {
-            self.freed.drain(..).for_each(|index| self.entries.remove(index));
+            self.freed
+                .drain(..)
+                .for_each(|index| self.entries.remove(index));
         }
         self.entries.end_turn();
     }
@@ -366,7 +421,9 @@ impl TransientQueue {
             let head = self.machine.approximate_head();
             let mut replica = QueueReport {
                 utilisation: self.utilisation.share(now_ms),
-                head_timestamp: self.head_timestamp.refresh(head, |at| self.entries.try_payload(at)),
+                head_timestamp: self
+                    .head_timestamp
+                    .refresh(head, |at| self.entries.try_payload(at)),
                 ..QueueReport::default()
             };
             replica.messages.deliver = self.outbox.stream_deliveries;
@@ -393,11 +450,23 @@ impl TransientQueue {
 
     fn check_sessions(&mut self, node: NodeId) {
         let mut asked: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
-        for session in self.machine.base().sessions().filter(|session| session.node == node) {
-            asked.entry(session.incarnation).or_default().push(session.id);
+        for session in self
+            .machine
+            .base()
+            .sessions()
+            .filter(|session| session.node == node)
+        {
+            asked
+                .entry(session.incarnation)
+                .or_default()
+                .push(session.id);
         }
         for (incarnation, ids) in asked {
-            let check = SessionCheck { group: self.group(), incarnation, ids };
+            let check = SessionCheck {
+                group: self.group(),
+                incarnation,
+                ids,
+            };
             self.directory.tell(node, Kind::SessionCheck(check));
         }
     }
@@ -410,7 +479,8 @@ impl TransientQueue {
             head_age_ms: stored_ms.map(|stored_ms| now_ms.saturating_sub(stored_ms)),
             head_timestamp: payload.as_ref().and_then(timestamp),
             cached: details.cached,
-            memory: (self.machine.memory() + size_of::<Self>()) as u64 + self.entries.memory() as u64,
+            memory: (self.machine.memory() + size_of::<Self>()) as u64
+                + self.entries.memory() as u64,
         }
     }
 
@@ -455,7 +525,8 @@ impl StreamLog for Memory<'_> {
         self.0
     }
 
-    /// Returns an entry's time and payload. The time is always 0: transient queues do not record it.
+    /// Returns an entry's time and payload. The time is always 0: transient queues do not record
+    /// it.
     fn entry(&mut self, index: u64) -> Option<(u64, Bytes)> {
         Some((0, self.1.entry(index)?))
     }

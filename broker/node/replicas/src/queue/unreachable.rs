@@ -1,8 +1,8 @@
-//! Tracks which nodes are unreachable, and since when. After a timeout the queue requeues the messages of their
-//! sessions.
+//! Tracks which nodes are unreachable, and since when. After a timeout the queue requeues the
+//! messages of their sessions.
 //!
-//! Every replica does this, so that a new leader knows how long a node has been unreachable already. Has no clock: the
-//! replica passes the time in.
+//! Every replica does this, so that a new leader knows how long a node has been unreachable
+//! already. Has no clock: the replica passes the time in.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +24,10 @@ pub(super) struct UnreachableNodes {
 impl UnreachableNodes {
     /// Records that a node has become unreachable.
     pub(super) fn insert(&mut self, node: NodeId, now_ms: u64) {
-        let unreachable = Unreachable { since_ms: now_ms, is_reported: false };
+        let unreachable = Unreachable {
+            since_ms: now_ms,
+            is_reported: false,
+        };
         self.nodes.entry(node).or_insert(unreachable);
     }
 
@@ -33,13 +36,16 @@ impl UnreachableNodes {
         self.nodes.remove(&node);
     }
 
-    /// Starts all timeouts again. The time in which this replica had no majority says nothing about the other nodes.
+    /// Starts all timeouts again. The time in which this replica had no majority says nothing about
+    /// the other nodes.
     pub(super) fn restart(&mut self, now_ms: u64) {
-        self.nodes.values_mut().for_each(|unreachable| unreachable.since_ms = now_ms);
+        self.nodes
+            .values_mut()
+            .for_each(|unreachable| unreachable.since_ms = now_ms);
     }
 
-    /// Must be called when this replica becomes the leader: the commands of the previous leader may not have been
-    /// committed, so they are repeated.
+    /// Must be called when this replica becomes the leader: the commands of the previous leader may
+    /// not have been committed, so they are repeated.
     pub(super) fn became_leader(&mut self) {
         for unreachable in self.nodes.values_mut() {
             unreachable.is_reported = false;
@@ -48,20 +54,28 @@ impl UnreachableNodes {
 
     /// Counts the nodes as reported about which there is nothing to report.
     pub(super) fn waive(&mut self, is_needless: impl Fn(NodeId) -> bool) {
-        self.nodes.iter_mut().for_each(|(node, unreachable)| unreachable.is_reported |= is_needless(*node));
+        self.nodes
+            .iter_mut()
+            .for_each(|(node, unreachable)| unreachable.is_reported |= is_needless(*node));
     }
 
     /// When [`UnreachableNodes::timed_out`] next returns a node.
     pub(super) fn next_timeout_ms(&self, timeout_ms: u64) -> Option<u64> {
-        let unreported = self.nodes.values().filter(|unreachable| !unreachable.is_reported);
-        unreported.map(|unreachable| unreachable.since_ms.saturating_add(timeout_ms)).min()
+        let unreported = self
+            .nodes
+            .values()
+            .filter(|unreachable| !unreachable.is_reported);
+        unreported
+            .map(|unreachable| unreachable.since_ms.saturating_add(timeout_ms))
+            .min()
     }
 
     /// The nodes that have been unreachable for at least `timeout_ms`. Returns each of them once.
     pub(super) fn timed_out(&mut self, timeout_ms: u64, now_ms: u64) -> Vec<NodeId> {
         let mut timed_out = Vec::new();
         for (node, unreachable) in &mut self.nodes {
-            if !unreachable.is_reported && unreachable.since_ms.saturating_add(timeout_ms) <= now_ms {
+            if !unreachable.is_reported && unreachable.since_ms.saturating_add(timeout_ms) <= now_ms
+            {
                 unreachable.is_reported = true;
                 timed_out.push(*node);
             }

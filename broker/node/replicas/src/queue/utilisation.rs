@@ -1,4 +1,5 @@
-//! Consumer utilisation: the fraction of time in which messages did not have to wait for a consumer, as a moving average.
+//! Consumer utilisation: the fraction of time in which messages did not have to wait for a
+//! consumer, as a moving average.
 
 /// The half-life of the moving average.
 const HALF_LIFE_MS: f64 = 1_000.0;
@@ -16,12 +17,20 @@ pub(super) struct Utilisation {
 impl Utilisation {
     /// Starts at full utilisation, because no message has waited yet.
     pub(super) fn begin(now_ms: u64) -> Self {
-        Self { share: 1.0, since_ms: now_ms, has_waiting_messages: false }
+        Self {
+            share: 1.0,
+            since_ms: now_ms,
+            has_waiting_messages: false,
+        }
     }
 
     /// The average after a long time without a change.
     pub(super) fn settled(has_waiting_messages: bool) -> Self {
-        Self { share: f64::from(!has_waiting_messages), since_ms: 0, has_waiting_messages }
+        Self {
+            share: f64::from(!has_waiting_messages),
+            since_ms: 0,
+            has_waiting_messages,
+        }
     }
 
     /// Records whether messages wait for a consumer now. Cheap if nothing has changed.
@@ -37,7 +46,10 @@ impl Utilisation {
     /// The utilisation at `now_ms`, from 0 to 1.
     pub(super) fn share(&self, now_ms: u64) -> f64 {
         let target = if self.has_waiting_messages { 0.0 } else { 1.0 };
-        #[expect(clippy::cast_precision_loss, reason = "differences that large have no effect")]
+        #[expect(
+            clippy::cast_precision_loss,
+            reason = "differences that large have no effect"
+        )]
         let passed_ms = now_ms.saturating_sub(self.since_ms) as f64;
         target + (self.share - target) * (-passed_ms / HALF_LIFE_MS).exp2()
     }

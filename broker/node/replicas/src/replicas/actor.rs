@@ -1,5 +1,5 @@
-//! The actor that runs this node's metadata replica and the owner of its queue replicas. It provides their mailbox,
-//! timer and clock, and the threads that queue and exchange actors run on.
+//! The actor that runs this node's metadata replica and the owner of its queue replicas. It
+//! provides their mailbox, timer and clock, and the threads that queue and exchange actors run on.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -26,7 +26,8 @@ use warren_machines::metadata::{Bootstrap, Catalog, Change, Exchange, GROUP, Que
 
 use super::exchange::ExchangeActor;
 use super::metadata::{
-    Announcement, CutOff, ExchangeStep, MetadataReplica, PeerEvent, Recovery, Rollout, Setup, TICK_MS, Updates,
+    Announcement, CutOff, ExchangeStep, MetadataReplica, PeerEvent, Recovery, Rollout, Setup,
+    TICK_MS, Updates,
 };
 use super::owner::{Owner, OwnerEvent};
 use super::sweep::actor::{self as sweep_actor, SweepActor};
@@ -57,15 +58,18 @@ pub struct Environment {
     pub io: Io,
     /// The first voters of the metadata group; none if this node joined the cluster later.
     pub members: Vec<NodeId>,
-    /// Other nodes that this node knows from its configuration or from joining, not from the metadata.
+    /// Other nodes that this node knows from its configuration or from joining, not from the
+    /// metadata.
     pub peers: Vec<Peer>,
     /// Those of `peers` that come from the configuration.
     pub seeds: Vec<NodeId>,
-    /// The placement epoch that added this node to the metadata group; `u64::MAX` for a founding node.
+    /// The placement epoch that added this node to the metadata group; `u64::MAX` for a founding
+    /// node.
     pub placement_epoch: u64,
     /// The recovery epoch to store if the metadata replica is new.
     pub recovery_epoch: u64,
-    /// How long a node without data waits for an existing cluster to find it before it bootstraps one alone.
+    /// How long a node without data waits for an existing cluster to find it before it bootstraps
+    /// one alone.
     pub founds_alone_after: Duration,
     /// Whether the node knows that its cluster exists, even if it has no data.
     pub was_member: bool,
@@ -109,7 +113,10 @@ struct Threads {
 
 impl Threads {
     fn new(arbiters: Vec<ArbiterHandle>) -> Self {
-        Self { arbiters, next: AtomicUsize::new(1) }
+        Self {
+            arbiters,
+            next: AtomicUsize::new(1),
+        }
     }
 
     fn next(&self) -> &ArbiterHandle {
@@ -129,11 +136,25 @@ struct Starter {
 
 impl Start for Starter {
     fn transient(&self, queue: Arc<Queue>, register: &mut dyn FnMut(MailboxRef<Inbound>)) {
-        let (directory, client, pool) = (self.directory.clone(), self.client.clone(), self.transient_pool.clone());
-        let kind = self.kinds.of(&queue).expect("only a node's own protocols declare its inboxes");
-        let open = move |queue, now_ms| TransientQueue::new(queue, kind, directory, client, pool, now_ms);
+        let (directory, client, pool) = (
+            self.directory.clone(),
+            self.client.clone(),
+            self.transient_pool.clone(),
+        );
+        let kind = self
+            .kinds
+            .of(&queue)
+            .expect("only a node's own protocols declare its inboxes");
+        let open =
+            move |queue, now_ms| TransientQueue::new(queue, kind, directory, client, pool, now_ms);
         let register = |actor: Addr<TransientActor>| register(Arc::new(actor.recipient()));
-        TransientActor::start(self.threads.next(), queue, open, self.panics_on.clone(), register);
+        TransientActor::start(
+            self.threads.next(),
+            queue,
+            open,
+            self.panics_on.clone(),
+            register,
+        );
     }
 
     fn replica(&self, replica: SupervisedReplica) -> MailboxRef<Inbound> {
@@ -156,15 +177,19 @@ pub struct ReplicasActor {
 }
 
 impl ReplicasActor {
-    /// Opens the metadata replica and starts the actor on the caller's arbiter. Returns the actor's address, a
-    /// client for submitting metadata changes, and the sweep's mailbox.
+    /// Opens the metadata replica and starts the actor on the caller's arbiter. Returns the actor's
+    /// address, a client for submitting metadata changes, and the sweep's mailbox.
     pub fn start_here(env: Environment) -> (Addr<Self>, MetadataClient, MailboxRef<SweepEvent>) {
         let (sweep_tx, sweep_rx) = channel::channel(sweep_actor::MAILBOX);
         let sweep: MailboxRef<SweepEvent> = Arc::new(Addr::<SweepActor>::new(sweep_tx).recipient());
         let mut client = None;
         let address = Self::create(|ctx| {
             ctx.set_mailbox_capacity(MAILBOX);
-            let handle = MetadataClient::new(env.view.clone(), env.announce.process, ctx.address().recipient());
+            let handle = MetadataClient::new(
+                env.view.clone(),
+                env.announce.process,
+                ctx.address().recipient(),
+            );
             client = Some(handle.clone());
             let setup = Setup {
                 client: handle.clone(),
@@ -175,7 +200,10 @@ impl ReplicasActor {
                 seeds: env.seeds,
                 placement_epoch: env.placement_epoch,
                 recovery_epoch: env.recovery_epoch,
-                founds_alone_after_ticks: env.founds_alone_after.as_millis().div_ceil(TICK.as_millis()) as u64,
+                founds_alone_after_ticks: env
+                    .founds_alone_after
+                    .as_millis()
+                    .div_ceil(TICK.as_millis()) as u64,
                 was_member: env.was_member,
                 membership: env.membership,
                 recovery: env.recovery,
@@ -218,7 +246,8 @@ impl ReplicasActor {
                 awake: AtomicUsize::new(0),
             });
             let sweeper = SweepActor::new(Sweep::new(queues.clone(), Pace::default()));
-            env.sweep_arbiter.spawn_fn(move || drop(Context::with_receiver(sweep_rx).run(sweeper)));
+            env.sweep_arbiter
+                .spawn_fn(move || drop(Context::with_receiver(sweep_rx).run(sweeper)));
             let notices = Arc::new(ctx.address().recipient());
             Self {
                 metadata,
@@ -254,7 +283,8 @@ impl ReplicasActor {
         }
     }
 
-    /// Stops the node if it has a membership conflict with the existing cluster, and restarts it if its incarnation is too low.
+    /// Stops the node if it has a membership conflict with the existing cluster, and restarts it if
+    /// its incarnation is too low.
     fn check(&self) {
         if let Some(conflict) = self.metadata.conflict() {
             fatal::membership_conflict(conflict);
@@ -264,10 +294,14 @@ impl ReplicasActor {
         }
     }
 
-    /// Performs the effects of applied entries in order: updates the exchanges, publishes the catalog, then updates the
-    /// queues. The actor handles no other message meanwhile.
+    /// Performs the effects of applied entries in order: updates the exchanges, publishes the
+    /// catalog, then updates the queues. The actor handles no other message meanwhile.
     fn carry_out(&mut self, rollout: Rollout, ctx: &mut Context<Self>) {
-        let Rollout { exchanges, updates, applied } = rollout;
+        let Rollout {
+            exchanges,
+            updates,
+            applied,
+        } = rollout;
         for step in exchanges {
             match step {
                 ExchangeStep::Reset => self.exchanges.clear(),
@@ -276,18 +310,26 @@ impl ReplicasActor {
             }
         }
         let updates = self.send(updates, applied.catalog());
-        ctx.wait(join_all(updates).into_actor(self).map(move |_, actor, ctx| {
-            let decisions = actor.metadata.publish(applied);
-            actor.queues.reconcile(decisions);
-            actor.metadata.finish_rollout();
-            actor.check();
-            if actor.metadata.is_forgotten() {
-                fatal::forgotten("the metadata say that the node was removed from its cluster");
-            }
-            let drains = actor.metadata.drains();
-            actor.drains.send_if_modified(|known| std::mem::replace(known, drains) != drains);
-            actor.drive(ctx);
-        }));
+        ctx.wait(
+            join_all(updates)
+                .into_actor(self)
+                .map(move |_, actor, ctx| {
+                    let decisions = actor.metadata.publish(applied);
+                    actor.queues.reconcile(decisions);
+                    actor.metadata.finish_rollout();
+                    actor.check();
+                    if actor.metadata.is_forgotten() {
+                        fatal::forgotten(
+                            "the metadata say that the node was removed from its cluster",
+                        );
+                    }
+                    let drains = actor.metadata.drains();
+                    actor
+                        .drains
+                        .send_if_modified(|known| std::mem::replace(known, drains) != drains);
+                    actor.drive(ctx);
+                }),
+        );
     }
 
     fn start_exchange(&mut self, exchange: Arc<Exchange>) {
@@ -296,11 +338,16 @@ impl ReplicasActor {
         self.exchanges.insert(id, actor);
     }
 
-    /// Sends each exchange its binding changes in order. The futures complete once connections can see the changes.
+    /// Sends each exchange its binding changes in order. The futures complete once connections can
+    /// see the changes.
     fn send(&self, updates: Updates, catalog: &Catalog) -> Vec<impl Future<Output = ()> + use<>> {
         let catalog = Arc::new(catalog.clone());
-        let known = updates.into_iter().filter_map(|(id, updates)| Some((self.exchanges.get(&id)?.clone(), updates)));
-        known.map(|(actor, updates)| ExchangeActor::apply(actor, updates, Arc::clone(&catalog))).collect()
+        let known = updates
+            .into_iter()
+            .filter_map(|(id, updates)| Some((self.exchanges.get(&id)?.clone(), updates)));
+        known
+            .map(|(actor, updates)| ExchangeActor::apply(actor, updates, Arc::clone(&catalog)))
+            .collect()
     }
 }
 
@@ -308,12 +355,17 @@ impl Actor for ReplicasActor {
     type Context = Context<Self>;
 
     fn started(&mut self, ctx: &mut Self::Context) {
-        self.directory.register(GROUP, Arc::new(ctx.address().recipient()));
+        self.directory
+            .register(GROUP, Arc::new(ctx.address().recipient()));
         ctx.run_interval(TICK, |actor, ctx| {
             actor.metadata.tick();
             let cut_off = actor.metadata.cut_off();
-            actor.cut_off.send_if_modified(|known| std::mem::replace(known, cut_off) != cut_off);
-            actor.client.set_leads(actor.metadata.core().leader() == Some(actor.directory.node()));
+            actor
+                .cut_off
+                .send_if_modified(|known| std::mem::replace(known, cut_off) != cut_off);
+            actor
+                .client
+                .set_leads(actor.metadata.core().leader() == Some(actor.directory.node()));
             if actor.metadata.advances() {
                 actor.client.note_advance(own_ms());
             }

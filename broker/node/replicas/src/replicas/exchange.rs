@@ -1,4 +1,5 @@
-//! The actor of one exchange on one node: it owns the matcher, changes it, and publishes each new version.
+//! The actor of one exchange on one node: it owns the matcher, changes it, and publishes each new
+//! version.
 //!
 //! Messages do not come here; connections route with the published matcher.
 //!
@@ -7,11 +8,13 @@
 //!                <------ done --------
 //! ```
 //!
-//! The metadata actor awaits the answer before it publishes the catalog with the new bindings, and with it a new
-//! routing version: a reader that sees that version also sees these routes or newer ones.
+//! The metadata actor awaits the answer before it publishes the catalog with the new bindings, and
+//! with it a new routing version: a reader that sees that version also sees these routes or newer
+//! ones.
 //!
-//! If an update panics, the matcher is rebuilt from the catalog's bindings. If that panics too, the exchange refuses
-//! messages on this node, and each later change of its bindings tries the rebuild again.
+//! If an update panics, the matcher is rebuilt from the catalog's bindings. If that panics too, the
+//! exchange refuses messages on this node, and each later change of its bindings tries the rebuild
+//! again.
 
 use std::sync::Arc;
 
@@ -41,21 +44,21 @@ pub struct ExchangeRoutes {
 pub struct NeedsRebuild;
 
 impl ExchangeActor {
-    /// Starts the actor without bindings; existing ones are sent to it like new ones. An exchange must have only one
-    /// actor on a node.
+    /// Starts the actor without bindings; existing ones are sent to it like new ones. An exchange
+    /// must have only one actor on a node.
     pub fn start(arbiter: &ArbiterHandle, exchange: Arc<Exchange>) -> Addr<Self> {
         Self::start_in_arbiter(arbiter, move |_| Self(ExchangeRoutes::new(exchange)))
     }
 
-    /// Sends an exchange its updates in order, and returns once connections can see them. `catalog` is the state after
-    /// the last update.
+    /// Sends an exchange its updates in order, and returns once connections can see them. `catalog`
+    /// is the state after the last update.
     pub async fn apply(actor: Addr<Self>, updates: Vec<Update>, catalog: Arc<Catalog>) {
         for update in updates {
             match actor.send(update).await {
                 Ok(Ok(())) => {}
                 Ok(Err(NeedsRebuild)) => {
-                    // The rebuild uses the catalog, which includes the remaining updates, so they need not be sent.
-                    // Sending fails only if the node is stopping.
+                    // The rebuild uses the catalog, which includes the remaining updates, so they
+                    // need not be sent. Sending fails only if the node is stopping.
                     let _ = actor.send(Rebuild(catalog)).await;
                     return;
                 }
@@ -97,7 +100,8 @@ impl ExchangeRoutes {
         Ok(())
     }
 
-    /// Publishes a new matcher with the catalog's bindings, or [`Matcher::Failed`] if building it panics.
+    /// Publishes a new matcher with the catalog's bindings, or [`Matcher::Failed`] if building it
+    /// panics.
     fn rebuild(&mut self, catalog: &Catalog) {
         let exchange = Arc::clone(&self.exchange);
         let bindings = || catalog.bindings_from(&exchange.vhost, &exchange.name);
@@ -120,10 +124,17 @@ impl ExchangeRoutes {
         #[cfg(test)]
         self.panic_if_asked();
         let (Update::Bound(binding) | Update::Unbound(binding)) = update;
-        let (arguments, rank) = (binding.arguments.unpack(), binding.rank(self.exchange.matching()));
+        let (arguments, rank) = (
+            binding.arguments.unpack(),
+            binding.rank(self.exchange.matching()),
+        );
         match update {
-            Update::Bound(_) => matcher.bind(&binding.routing_key, &arguments, &binding.target, rank),
-            Update::Unbound(_) => matcher.unbind(&binding.routing_key, &arguments, &binding.target, rank),
+            Update::Bound(_) => {
+                matcher.bind(&binding.routing_key, &arguments, &binding.target, rank)
+            }
+            Update::Unbound(_) => {
+                matcher.unbind(&binding.routing_key, &arguments, &binding.target, rank)
+            }
         }
     }
 
@@ -155,7 +166,8 @@ impl Handler<Update> for ExchangeActor {
     }
 }
 
-/// Replaces the matcher with one for this catalog's bindings. Answered when every reader can see it.
+/// Replaces the matcher with one for this catalog's bindings. Answered when every reader can see
+/// it.
 #[derive(Message)]
 #[rtype(result = "()")]
 struct Rebuild(Arc<Catalog>);
@@ -185,7 +197,10 @@ impl Handler<Describe> for ExchangeActor {
     type Result = MessageResult<Describe>;
 
     fn handle(&mut self, _: Describe, _: &mut Self::Context) -> Self::Result {
-        MessageResult(Description { exchange: self.0.exchange.clone(), bindings: self.0.bindings })
+        MessageResult(Description {
+            exchange: self.0.exchange.clone(),
+            bindings: self.0.bindings,
+        })
     }
 }
 
@@ -232,26 +247,39 @@ mod tests {
     #[actix::test]
     async fn an_exchange_that_panics_is_rebuilt_or_refuses_messages() {
         let routed = |node: &Node, key: &str| {
-            let queues = node.catalog().route("/", "amq.topic", &RoutingInput::by_key(&[key]));
+            let queues = node
+                .catalog()
+                .route("/", "amq.topic", &RoutingInput::by_key(&[key]));
             queues.map(|queues| queues.len())
         };
         for (panics, expected) in [(1, Ok(1)), (2, Err(Unroutable::ExchangeFailed))] {
             let mut node = Node::bootstrapped();
             node.apply(&Change::DeclareQueue(declare("q")));
-            let routes = ExchangeRoutes::new(node.catalog().exchange("/", "amq.topic").expect("predeclared").clone());
+            let routes = ExchangeRoutes::new(
+                node.catalog()
+                    .exchange("/", "amq.topic")
+                    .expect("predeclared")
+                    .clone(),
+            );
             routes.panics.set(panics);
             let actor = ExchangeActor(routes).start();
 
             let mut batch = updates(&mut node, &Change::Bind(binding("a")));
             batch.extend(updates(&mut node, &Change::Bind(binding("b"))));
             ExchangeActor::apply(actor.clone(), batch, Arc::new(node.catalog().clone())).await;
-            assert_eq!((routed(&node, "a"), routed(&node, "b")), (expected, expected));
+            assert_eq!(
+                (routed(&node, "a"), routed(&node, "b")),
+                (expected, expected)
+            );
 
             // The next change repairs a failed exchange.
             let batch = updates(&mut node, &Change::Unbind(binding("b")));
             ExchangeActor::apply(actor.clone(), batch, Arc::new(node.catalog().clone())).await;
             assert_eq!((routed(&node, "a"), routed(&node, "b")), (Ok(1), Ok(0)));
-            assert_eq!(actor.send(Describe).await.expect("the actor runs").bindings, 1);
+            assert_eq!(
+                actor.send(Describe).await.expect("the actor runs").bindings,
+                1
+            );
         }
     }
 
@@ -259,12 +287,22 @@ mod tests {
     async fn exchange_actors_publish_what_they_are_told() {
         let mut node = Node::bootstrapped();
         node.apply(&Change::DeclareQueue(declare("q")));
-        let exchange = node.catalog().exchange("/", "amq.topic").expect("predeclared").clone();
+        let exchange = node
+            .catalog()
+            .exchange("/", "amq.topic")
+            .expect("predeclared")
+            .clone();
         let actor = ExchangeActor::start(&actix::Arbiter::current(), exchange.clone());
-        for (change, bindings) in [(Change::Bind(binding("a.#")), 1), (Change::Unbind(binding("a.#")), 0)] {
+        for (change, bindings) in [
+            (Change::Bind(binding("a.#")), 1),
+            (Change::Unbind(binding("a.#")), 0),
+        ] {
             let batch = updates(&mut node, &change);
             ExchangeActor::apply(actor.clone(), batch, Arc::new(node.catalog().clone())).await;
-            let routed = node.catalog().route("/", "amq.topic", &RoutingInput::by_key(&["a.b"])).expect("an exchange");
+            let routed = node
+                .catalog()
+                .route("/", "amq.topic", &RoutingInput::by_key(&["a.b"]))
+                .expect("an exchange");
             assert_eq!(routed.len(), bindings);
             let description = actor.send(Describe).await.expect("the actor runs");
             assert_eq!(description.bindings, bindings);

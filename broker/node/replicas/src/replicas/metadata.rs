@@ -1,16 +1,17 @@
-//! This node's replica of the metadata: applies what the group agreed on, publishes it for readers, and says which
-//! exchanges and queues this node should have.
+//! This node's replica of the metadata: applies what the group agreed on, publishes it for readers,
+//! and says which exchanges and queues this node should have.
 //!
 //! ```text
 //! MetadataClient ─Submit─▶ MetadataReplica ─▶ leader's log ─▶ apply ─▶ Rollout: exchanges, then the catalog, then queues
 //!                                                                      ─▶ the other nodes' barriers ─▶ answer
 //! ```
 //!
-//! A change is answered only when it holds on every reachable node: see `metadata/barriers.rs`.
-//! A request is repeated until it has been applied, so it may be logged twice; the machine skips duplicates.
+//! A change is answered only when it holds on every reachable node: see `metadata/barriers.rs`. A
+//! request is repeated until it has been applied, so it may be logged twice; the machine skips
+//! duplicates.
 //!
-//! No actor and no clock: its shell, `replicas/actor.rs`, feeds it what arrives, tells it the time and carries out its
-//! rollouts.
+//! No actor and no clock: its shell, `replicas/actor.rs`, feeds it what arrives, tells it the time
+//! and carries out its rollouts.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,7 +29,8 @@ use warren_directory::events::{Author, Changes};
 use warren_directory::metadata::{MetadataClient, Shared, Submit};
 use warren_machines::metadata::reconciler::{Reconciler, Rules};
 use warren_machines::metadata::{
-    Bootstrap, Catalog, Change, Effect, Exchange, GROUP, MetadataMachine, NodeIncarnation, Outcome, Queue, Request,
+    Bootstrap, Catalog, Change, Effect, Exchange, GROUP, MetadataMachine, NodeIncarnation, Outcome,
+    Queue, Request,
 };
 use warren_proto::node::{Barrier, BarrierPassed, LeaseGrant, LeaseRequest};
 
@@ -49,23 +51,27 @@ pub use membership::Conflict;
 pub const TICK_MS: u64 = 100;
 /// Ticks after which an unanswered request is sent again.
 const REPEAT_TICKS: u32 = 5;
-/// A request fails if neither it nor any other request of this node was answered for this many ticks.
+/// A request fails if neither it nor any other request of this node was answered for this many
+/// ticks.
 const WAIT_TICKS: u32 = 100;
-/// The interval in ticks at which the node resends "session ended" notices that queues have not acknowledged.
+/// The interval in ticks at which the node resends "session ended" notices that queues have not
+/// acknowledged.
 const ENDS_TICKS: u64 = 10;
 /// Ticks after which [`Inbound::NodeLeaving`] expires.
 const LEAVING_TICKS: u32 = 50;
-/// Ticks that a node without data waits before it bootstraps a cluster with others that have no data either.
+/// Ticks that a node without data waits before it bootstraps a cluster with others that have no
+/// data either.
 const FOUNDS_AFTER_TICKS: u64 = 10;
 /// The limit for this node's unanswered requests.
 const WAITING_MAX: usize = 65_536;
-/// How many of them are sent to the leader at a time. The others wait their turn, because repeating all requests of a
-/// burst would keep the leader from finishing any.
+/// How many of them are sent to the leader at a time. The others wait their turn, because repeating
+/// all requests of a burst would keep the leader from finishing any.
 const SENT_MAX: usize = 256;
-/// An entry gets no further change once it has this size. No change needs an id for fewer than 16 bytes.
+/// An entry gets no further change once it has this size. No change needs an id for fewer than 16
+/// bytes.
 const ENTRY_BYTES_MAX: usize = 16 * warren_machines::metadata::IDS_MAX as usize;
-/// While so many entries are uncommitted, the leader collects changes for the next one. Each entry costs every node a copy of
-/// the paths that it changes in the catalog, and a barrier.
+/// While so many entries are uncommitted, the leader collects changes for the next one. Each entry
+/// costs every node a copy of the paths that it changes in the catalog, and a barrier.
 const ENTRIES_AT_ONCE: u64 = 2;
 
 /// The node's services and settings that the replica needs.
@@ -78,18 +84,22 @@ pub struct Setup {
     pub io: Io,
     /// The first voters of the metadata group; none if this node joined the cluster later.
     pub members: Vec<NodeId>,
-    /// Other nodes that this one knows from its configuration or from joining, not from the metadata.
+    /// Other nodes that this one knows from its configuration or from joining, not from the
+    /// metadata.
     pub peers: Vec<Peer>,
     /// Those of `peers` that come from the configuration.
     pub seeds: Vec<NodeId>,
-    /// The epoch of the command that added this node; `u64::MAX` for one of the cluster's first nodes.
+    /// The epoch of the command that added this node; `u64::MAX` for one of the cluster's first
+    /// nodes.
     pub placement_epoch: u64,
     /// The recovery epoch to store if the replica is new.
     pub recovery_epoch: u64,
-    /// Ticks that a node without data waits before it bootstraps a cluster alone. Longer than the pause between two
-    /// attempts of other nodes to reach this one, so that an existing cluster finds it first.
+    /// Ticks that a node without data waits before it bootstraps a cluster alone. Longer than the
+    /// pause between two attempts of other nodes to reach this one, so that an existing cluster
+    /// finds it first.
     pub founds_alone_after_ticks: u64,
-    /// Whether the node knows that its cluster exists, even if it has no data. It then never bootstraps one.
+    /// Whether the node knows that its cluster exists, even if it has no data. It then never
+    /// bootstraps one.
     pub was_member: bool,
     /// The cluster membership that this node announces to its peers when a peer link connects.
     pub membership: Membership,
@@ -101,7 +111,8 @@ pub struct Setup {
     pub reconciler: Rules,
     /// The resource alarms of all nodes.
     pub alarms: Arc<Alarms>,
-    /// Ticks after which an unreachable node counts as down, and its sessions' messages go back to their queues.
+    /// Ticks after which an unreachable node counts as down, and its sessions' messages go back to
+    /// their queues.
     pub down_after_ticks: u32,
     /// Options of the metadata's Raft group, such as its limits.
     pub options: Options,
@@ -115,15 +126,18 @@ pub struct Announcement {
     pub address: String,
     /// Empty if the node names none.
     pub zone: String,
-    /// See [`Change::Advertise`]. It is sent apart from the rest, and only once the cluster's formats have it.
+    /// See [`Change::Advertise`]. It is sent apart from the rest, and only once the cluster's
+    /// formats have it.
     pub advertised: BTreeMap<String, (String, u16)>,
 }
 
-/// A forced recovery: the cluster continues with the surviving nodes and their data, and removes all other nodes.
+/// A forced recovery: the cluster continues with the surviving nodes and their data, and removes
+/// all other nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recovery {
     pub survivors: Vec<NodeId>,
-    /// The abandoned nodes' data directories with ids up to and including this one are banned from the cluster.
+    /// The abandoned nodes' data directories with ids up to and including this one are banned from
+    /// the cluster.
     pub until: u64,
     /// The cluster id after the recovery. Once the metadata have it, the recovery is done.
     pub cluster_id: String,
@@ -153,12 +167,14 @@ pub enum PeerEvent {
         /// The peer's current state.
         state: PeerState,
     },
-    /// The introduction that a peer sends when its peer link connects. It describes the cluster that the peer belongs
-    /// to.
+    /// The introduction that a peer sends when its peer link connects. It describes the cluster
+    /// that the peer belongs to.
     Introduced(Introduction),
-    /// Another node asks to be told once this one has applied an entry. It delays its answer to a client until then.
+    /// Another node asks to be told once this one has applied an entry. It delays its answer to a
+    /// client until then.
     BarrierAsked(NodeId, Barrier),
-    /// The reply to this node's [`Barrier`] request: the other node has applied the requested log entry.
+    /// The reply to this node's [`Barrier`] request: the other node has applied the requested log
+    /// entry.
     BarrierPassed(NodeId, BarrierPassed),
     /// Another node renews its read lease.
     LeaseAsked(NodeId, LeaseRequest),
@@ -177,8 +193,9 @@ pub enum ExchangeStep {
     End(u64),
 }
 
-/// The work that results from applied entries. The shell first starts and stops exchanges, then sends each its updates,
-/// both in order. Once readers see the updates, it calls [`MetadataReplica::publish`].
+/// The work that results from applied entries. The shell first starts and stops exchanges, then
+/// sends each its updates, both in order. Once readers see the updates, it calls
+/// [`MetadataReplica::publish`].
 #[must_use]
 pub struct Rollout {
     /// The exchange actors to start and stop.
@@ -205,7 +222,8 @@ impl Unpublished {
     }
 }
 
-/// Outcomes of changes, each with the sender on which its requester is answered, and [`Change::is_topology`].
+/// Outcomes of changes, each with the sender on which its requester is answered, and
+/// [`Change::is_topology`].
 type Answers = Vec<(oneshot::Sender<Outcome>, Outcome, bool)>;
 
 /// Changes of bindings by exchange.
@@ -248,38 +266,43 @@ pub struct MetadataReplica {
     leases: lease::Leases,
     /// The log index of the published catalog.
     published: u64,
-    /// The applied entries' decisions about queues. [`MetadataReplica::publish`] returns them after it has published
-    /// the catalog that contains them.
+    /// The applied entries' decisions about queues. [`MetadataReplica::publish`] returns them after
+    /// it has published the catalog that contains them.
     decisions: Vec<Decision>,
     /// What the applied entries have changed, for its events.
     changes: Changes,
     /// Queues that have had a forced recovery according to the applied entries.
     recovered_queues: Vec<GroupId>,
-    /// Replies to requesters, which wait until every reachable node has applied what this one has published.
+    /// Replies to requesters, which wait until every reachable node has applied what this one has
+    /// published.
     answers: Answers,
     /// Nodes that have begun or stopped to drain according to the applied entries.
     drains: Vec<NodeId>,
     /// The list of nodes has changed, and the peer links were not told yet.
     nodes_changed: bool,
     peers: BTreeMap<NodeId, PeerState>,
-    /// For how many ticks this leader has not heard the nodes that are alive according to the metadata.
+    /// For how many ticks this leader has not heard the nodes that are alive according to the
+    /// metadata.
     unreachable_ticks: BTreeMap<NodeId, u32>,
     suspects: BTreeMap<NodeId, suspects::Suspect>,
     isolation: isolation::Isolation,
     reconciler: Reconciler,
     /// Whether this incarnation is recorded as alive in the metadata.
     joined: bool,
-    /// This incarnation's sessions with lower numbers have ended: the node was marked down while they were open.
+    /// This incarnation's sessions with lower numbers have ended: the node was marked down while
+    /// they were open.
     sessions_from: u64,
     /// The cluster membership that each peer last announced when its peer link connected.
     introductions: BTreeMap<NodeId, Introduction>,
-    /// The node has started with data but without a cluster id, and no peer that it had met before has named one yet.
+    /// The node has started with data but without a cluster id, and no peer that it had met before
+    /// has named one yet.
     awaits_first_peer: bool,
     /// Consecutive ticks in which this node had no data, and no other node listed it as a member.
     unlisted_ticks: u32,
     /// The membership conflict with the existing cluster that forces this node to stop, if any.
     conflict: Option<Conflict>,
-    /// Nodes that are about to leave the cluster, with the ticks since the last [`Inbound::NodeLeaving`].
+    /// Nodes that are about to leave the cluster, with the ticks since the last
+    /// [`Inbound::NodeLeaving`].
     leaving: BTreeMap<NodeId, u32>,
     /// See [`stored_ids::last_declaration`], as of the start.
     last_declaration: u64,
@@ -294,7 +317,8 @@ impl MetadataReplica {
     pub fn open(setup: Setup, now_ms: u64) -> Result<Self, Error> {
         let machine = MetadataMachine::new();
         let options = Options {
-            // A change is answered only when every reachable node has applied it, so followers must not lag.
+            // A change is answered only when every reachable node has applied it, so followers must
+            // not lag.
             eager_commit: true,
             // Each node updates its own exchanges, queues and published catalog.
             effects_everywhere: true,
@@ -308,7 +332,8 @@ impl MetadataReplica {
             recovery_epoch: setup.recovery_epoch,
             ..setup.options.clone()
         };
-        let mut shell = GroupShell::open(setup.io.clone(), GROUP, &setup.members, machine, options)?;
+        let mut shell =
+            GroupShell::open(setup.io.clone(), GROUP, &setup.members, machine, options)?;
         if setup.was_member {
             shell.core_mut().await_existing_group(setup.recovery_epoch);
         }
@@ -348,13 +373,14 @@ impl MetadataReplica {
             ticks: 0,
             now_ms,
         };
-        replica.awaits_first_peer = !replica.has_no_data() && !replica.core().first_peers().is_empty();
+        replica.awaits_first_peer =
+            !replica.has_no_data() && !replica.core().first_peers().is_empty();
         replica.publish_membership();
         Ok(replica)
     }
 
-    /// Announces this incarnation to the cluster. Returns the work that the shell must do for the stored metadata, such
-    /// as starting the exchanges' actors.
+    /// Announces this incarnation to the cluster. Returns the work that the shell must do for the
+    /// stored metadata, such as starting the exchanges' actors.
     pub fn begin(&mut self) -> Rollout {
         self.shell.detect_unreachable_members();
         self.shell.handle(self.setup.directory.sick_nodes_event());
@@ -372,25 +398,28 @@ impl MetadataReplica {
         self.shell.core()
     }
 
-    /// Whether this incarnation is recorded as alive in the metadata, which proves that it has reached a majority.
+    /// Whether this incarnation is recorded as alive in the metadata, which proves that it has
+    /// reached a majority.
     pub fn has_joined(&self) -> bool {
         self.joined
     }
 
-    /// Whether the replica has a leader and its lease, and has not had to repeat requests without getting any answer.
+    /// Whether the replica has a leader and its lease, and has not had to repeat requests without
+    /// getting any answer.
     pub fn advances(&self) -> bool {
         let has_lease = self.setup.client.view().lease().is_held();
         self.shell.core().leader().is_some() && has_lease && self.unanswered_ticks < REPEAT_TICKS
     }
 
-    /// Proposes pending changes and applies committed entries. The caller must carry out the returned rollout before it
-    /// passes anything else to the replica.
+    /// Proposes pending changes and applies committed entries. The caller must carry out the
+    /// returned rollout before it passes anything else to the replica.
     pub fn drive(&mut self, now_ms: u64) -> Result<Option<Rollout>, Error> {
         self.now_ms = now_ms;
         self.send_requests();
         // Not what is unapplied: that also waits for this node's own disk.
         let status = self.shell.status();
-        let is_due = status.last_index < status.commit + ENTRIES_AT_ONCE || self.pending.len() >= SENT_MAX;
+        let is_due =
+            status.last_index < status.commit + ENTRIES_AT_ONCE || self.pending.len() >= SENT_MAX;
         if self.role == Role::Leader && !self.pending.is_empty() && is_due {
             // One entry has a limited number of ids, and a change takes many if it is made of many.
             let mut bytes = 0;
@@ -398,7 +427,11 @@ impl MetadataReplica {
                 bytes += command.len();
                 bytes - command.len() < ENTRY_BYTES_MAX
             };
-            let len = if self.may_reuse_id() { 0 } else { self.pending.iter().take_while(fits).count() };
+            let len = if self.may_reuse_id() {
+                0
+            } else {
+                self.pending.iter().take_while(fits).count()
+            };
             match self.shell.propose(&self.pending[..len], now_ms) {
                 Ok(()) => drop(self.pending.drain(..len)),
                 // The pending changes can be dropped: the requesting nodes retry them.
@@ -421,12 +454,16 @@ impl MetadataReplica {
         Rollout {
             exchanges: Vec::new(),
             updates: Updates::new(),
-            applied: Unpublished { catalog: Catalog::default(), index: 0, answers: Vec::new() },
+            applied: Unpublished {
+                catalog: Catalog::default(),
+                index: 0,
+                answers: Vec::new(),
+            },
         }
     }
 
-    /// Adds the last applied index, and the catalog at that index, to `rollout`: the work that results from newly applied
-    /// entries.
+    /// Adds the last applied index, and the catalog at that index, to `rollout`: the work that
+    /// results from newly applied entries.
     fn finish(&self, mut rollout: Rollout) -> Rollout {
         rollout.applied.index = self.shell.core().status().applied;
         rollout.applied.catalog = self.shell.core().machine().catalog().clone();
@@ -455,7 +492,8 @@ impl MetadataReplica {
         if applied {
             return Some(self.finish(rollout));
         }
-        // Entries without effects also advance the applied index, which barriers and grants of the lease wait for.
+        // Entries without effects also advance the applied index, which barriers and grants of the
+        // lease wait for.
         self.reach(self.published.max(self.shell.core().status().applied));
         None
     }
@@ -467,31 +505,47 @@ impl MetadataReplica {
         self.update_lease();
     }
 
-    /// Publishes the catalog of a rollout. Returns the decisions about queues, which the owner of this node's replicas
-    /// must apply before [`MetadataReplica::finish_rollout`].
+    /// Publishes the catalog of a rollout. Returns the decisions about queues, which the owner of
+    /// this node's replicas must apply before [`MetadataReplica::finish_rollout`].
     pub fn publish(&mut self, applied: Unpublished) -> Vec<Decision> {
-        let Unpublished { catalog, index, answers } = applied;
+        let Unpublished {
+            catalog,
+            index,
+            answers,
+        } = applied;
         self.use_version(catalog.version());
-        let Announcement { process, advertised, .. } = &mut self.setup.announce;
-        if self.joined && !advertised.is_empty() && catalog.version() >= warren_proto::version::STREAM_PROTOCOL {
-            self.setup
-                .client
-                .submit_later(Change::Advertise { process: *process, addresses: std::mem::take(advertised) });
+        let Announcement {
+            process,
+            advertised,
+            ..
+        } = &mut self.setup.announce;
+        if self.joined
+            && !advertised.is_empty()
+            && catalog.version() >= warren_proto::version::STREAM_PROTOCOL
+        {
+            self.setup.client.submit_later(Change::Advertise {
+                process: *process,
+                addresses: std::mem::take(advertised),
+            });
         }
         let before = self.setup.client.view().catalog();
         self.setup.client.view().publish(catalog);
         self.changes.report(self.setup.directory.events(), &before);
         self.publish_membership();
         self.reach(index);
-        if self.decisions.iter().any(|decision| matches!(decision, Decision::Joined)) {
+        if self
+            .decisions
+            .iter()
+            .any(|decision| matches!(decision, Decision::Joined))
+        {
             self.renew_lease();
         }
         if std::mem::take(&mut self.nodes_changed) {
             self.update_peers();
         }
         for group in std::mem::take(&mut self.recovered_queues) {
-            // Close the queue's sessions: the forced recovery may have lost commands that the queue had confirmed to
-            // them.
+            // Close the queue's sessions: the forced recovery may have lost commands that the queue
+            // had confirmed to them.
             let reason = "a queue went through a forced recovery";
             self.setup.directory.close_sessions_of_queue(group, reason);
         }
@@ -499,17 +553,23 @@ impl MetadataReplica {
         std::mem::take(&mut self.decisions)
     }
 
-    /// Ends a rollout after the owner has applied its decisions. [`MetadataReplica::drive`] must follow.
+    /// Ends a rollout after the owner has applied its decisions. [`MetadataReplica::drive`] must
+    /// follow.
     pub fn finish_rollout(&mut self) {
-        // Every local queue must know its latest placement first: a leader with a stale one would move its group back.
+        // Every local queue must know its latest placement first: a leader with a stale one would
+        // move its group back.
         if self.joined {
             self.setup.directory.caught_up();
         }
         for drained in std::mem::take(&mut self.drains) {
-            self.setup.directory.running().tell(|| Inbound::DrainChanged(drained));
+            self.setup
+                .directory
+                .running()
+                .tell(|| Inbound::DrainChanged(drained));
         }
-        let (topology, others) =
-            std::mem::take(&mut self.answers).into_iter().partition(|(.., is_topology)| *is_topology);
+        let (topology, others) = std::mem::take(&mut self.answers)
+            .into_iter()
+            .partition(|(.., is_topology)| *is_topology);
         self.wait_for_peers(topology, true);
         self.wait_for_peers(others, false);
     }
@@ -520,12 +580,21 @@ impl MetadataReplica {
             return self.changes.add(self.setup.directory.events(), effect);
         };
         self.changes.attribute(match self.is_own(*request) {
-            true => Some(self.requests.get(&request.id).map_or(Author::Unknown, |waiter| waiter.author.clone())),
+            true => Some(
+                self.requests
+                    .get(&request.id)
+                    .map_or(Author::Unknown, |waiter| waiter.author.clone()),
+            ),
             false => self.joined.then_some(Author::OtherNode),
         });
     }
 
-    fn is_own(&self, Request { node, incarnation, .. }: Request) -> bool {
+    fn is_own(
+        &self,
+        Request {
+            node, incarnation, ..
+        }: Request,
+    ) -> bool {
         NodeIncarnation { node, incarnation } == self.setup.announce.process
     }
 
@@ -541,16 +610,29 @@ impl MetadataReplica {
     fn effect(&mut self, effect: Effect, rollout: &mut Rollout) {
         match effect {
             Effect::Answer { request, outcome } => {
-                if let Some(Waiter { answers, is_topology, .. }) = self.take_waiter(request) {
+                if let Some(Waiter {
+                    answers,
+                    is_topology,
+                    ..
+                }) = self.take_waiter(request)
+                {
                     let outcomes = std::iter::repeat_n(outcome, answers.len());
                     let answers = answers.into_iter().zip(outcomes);
-                    rollout.applied.answers.extend(answers.map(|(answer, outcome)| (answer, outcome, is_topology)));
+                    rollout
+                        .applied
+                        .answers
+                        .extend(answers.map(|(answer, outcome)| (answer, outcome, is_topology)));
                 }
             }
-            // Dropping the waiter tells the requester that the change may or may not have taken effect.
+            // Dropping the waiter tells the requester that the change may or may not have taken
+            // effect.
             Effect::OutcomeUnknown(request) => drop(self.take_waiter(request)),
-            Effect::ExchangeDeclared(exchange) => rollout.exchanges.push(ExchangeStep::Begin(exchange)),
-            Effect::ExchangeDeleted(exchange) => rollout.exchanges.push(ExchangeStep::End(exchange.id)),
+            Effect::ExchangeDeclared(exchange) => {
+                rollout.exchanges.push(ExchangeStep::Begin(exchange))
+            }
+            Effect::ExchangeDeleted(exchange) => {
+                rollout.exchanges.push(ExchangeStep::End(exchange.id))
+            }
             Effect::Bound { exchange, binding } => {
                 let updates = rollout.updates.entry(exchange.id).or_default();
                 updates.push(Update::Bound(binding));
@@ -575,9 +657,15 @@ impl MetadataReplica {
                     self.mark_joined();
                 }
                 let known = self.shell.core().machine().catalog();
-                let known = known.nodes().find(|(_, node)| node.process == node_incarnation);
+                let known = known
+                    .nodes()
+                    .find(|(_, node)| node.process == node_incarnation);
                 let from = known.map_or(0, |(_, node)| node.sessions_from);
-                self.setup.directory.marked_alive(node_incarnation.node, node_incarnation.incarnation, from);
+                self.setup.directory.marked_alive(
+                    node_incarnation.node,
+                    node_incarnation.incarnation,
+                    from,
+                );
                 self.incarnation_ended(NodeIncarnation {
                     node: node_incarnation.node,
                     incarnation: node_incarnation.incarnation.saturating_sub(1),
@@ -605,19 +693,19 @@ impl MetadataReplica {
     /// Tells all local connections that a user or vhost was deleted. The affected ones close.
     fn close_connections(&self, deleted: &Deleted) {
         for session in self.setup.directory.session_mailboxes().0 {
-            // The mailbox bound can be ignored: only operators delete users and vhosts. Most connections ignore the
-            // event.
+            // The mailbox bound can be ignored: only operators delete users and vhosts. Most
+            // connections ignore the event.
             session.force_send(SessionEvent::Deleted(deleted.clone()));
         }
     }
 
-    /// The cluster marked this incarnation as down and requeued its clients' messages. Closes their connections and
-    /// announces the node again.
+    /// The cluster marked this incarnation as down and requeued its clients' messages. Closes their
+    /// connections and announces the node again.
     fn rejoin(&mut self) {
         tracing::warn!("the cluster marked this node down; its clients' sessions have ended");
         let (sessions, next) = self.setup.directory.session_mailboxes();
-        // Commands of the closed sessions may still be in flight when this incarnation is marked alive again. So the
-        // announcement says from which number on its sessions are valid.
+        // Commands of the closed sessions may still be in flight when this incarnation is marked
+        // alive again. So the announcement says from which number on its sessions are valid.
         self.sessions_from = next;
         for session in sessions {
             // The mailbox bound can be ignored: this message ends the connection.
@@ -628,7 +716,13 @@ impl MetadataReplica {
     }
 
     fn announce(&self) {
-        let Announcement { process, name, address, zone, .. } = self.setup.announce.clone();
+        let Announcement {
+            process,
+            name,
+            address,
+            zone,
+            ..
+        } = self.setup.announce.clone();
         self.setup.client.submit_later(Change::NodeUp {
             process,
             name,
@@ -640,8 +734,8 @@ impl MetadataReplica {
         });
     }
 
-    /// Called once this incarnation is recorded as alive in the metadata. All earlier changes have been applied here by
-    /// then.
+    /// Called once this incarnation is recorded as alive in the metadata. All earlier changes have
+    /// been applied here by then.
     fn mark_joined(&mut self) {
         if std::mem::replace(&mut self.joined, true) {
             return;
@@ -651,8 +745,8 @@ impl MetadataReplica {
         self.decisions.push(Decision::Joined);
     }
 
-    /// Looks up this incarnation's status after a snapshot install, which skips the entries that would have reported
-    /// it.
+    /// Looks up this incarnation's status after a snapshot install, which skips the entries that
+    /// would have reported it.
     fn find_own_incarnation(&mut self) {
         let own = self.setup.announce.process;
         let catalog = self.shell.core().machine().catalog();
@@ -661,27 +755,35 @@ impl MetadataReplica {
         match known {
             Some((incarnation, true)) if incarnation == own.incarnation => self.mark_joined(),
             Some((incarnation, _)) if incarnation >= own.incarnation => self.rejoin(),
-            // This incarnation is not in the metadata yet. The node repeats its announcement until it is answered.
+            // This incarnation is not in the metadata yet. The node repeats its announcement until
+            // it is answered.
             Some(_) | None => {}
         }
     }
 
     fn incarnation_ended(&self, node_incarnation: NodeIncarnation) {
-        self.setup.directory.marked_down(node_incarnation.node, node_incarnation.incarnation);
+        self.setup
+            .directory
+            .marked_down(node_incarnation.node, node_incarnation.incarnation);
         let NodeIncarnation { node, incarnation } = node_incarnation;
-        self.setup.directory.running().tell(|| Inbound::IncarnationEnded { node, incarnation });
+        self.setup
+            .directory
+            .running()
+            .tell(|| Inbound::IncarnationEnded { node, incarnation });
     }
 
-    /// After a snapshot install, handles the differences between the published and the restored catalog as if they had
-    /// come from log entries.
+    /// After a snapshot install, handles the differences between the published and the restored
+    /// catalog as if they had come from log entries.
     fn restored(&mut self, rollout: &mut Rollout) {
         let catalog = self.shell.core().machine().catalog().clone();
         let mut effects = Vec::new();
         catalog.changes_since(&self.setup.client.view().catalog(), &mut effects);
-        // Discard the work from earlier entries of this rollout: the differences to the published catalog include it.
+        // Discard the work from earlier entries of this rollout: the differences to the published
+        // catalog include it.
         rollout.exchanges = vec![ExchangeStep::Reset];
         rollout.updates.clear();
-        self.decisions.retain(|decision| matches!(decision, Decision::Joined));
+        self.decisions
+            .retain(|decision| matches!(decision, Decision::Joined));
         for effect in effects {
             if !matches!(effect, Effect::ExchangeDeleted(_)) {
                 self.effect(effect, rollout);
@@ -708,15 +810,26 @@ impl MetadataReplica {
         }
         tracing::info!("became metadata leader");
         if !self.shell.core().machine().catalog().is_bootstrapped() {
-            self.setup.client.submit_later(Change::Bootstrap(self.setup.bootstrap.clone()));
+            self.setup
+                .client
+                .submit_later(Change::Bootstrap(self.setup.bootstrap.clone()));
         }
         if let Some(recovery) = self.pending_recovery(self.shell.core().machine().catalog()) {
-            let Recovery { survivors, until, cluster_id } = recovery.clone();
+            let Recovery {
+                survivors,
+                until,
+                cluster_id,
+            } = recovery.clone();
             let names = Vec::from_iter(survivors.iter().map(|node| self.name_of(*node)));
             tracing::warn!(survivors = ?names, "forced recovery: removing the lost nodes");
-            self.setup.client.submit_later(Change::ForceRecovery { survivors, until, cluster_id });
+            self.setup.client.submit_later(Change::ForceRecovery {
+                survivors,
+                until,
+                cluster_id,
+            });
         }
-        // The previous leader's clients hold their messages until this one has marked its node down.
+        // The previous leader's clients hold their messages until this one has marked its node
+        // down.
         self.unreachable_ticks.clear();
         self.watch_nodes();
     }
@@ -728,7 +841,9 @@ impl MetadataReplica {
             return tracing::debug!("requests wait until this node is marked alive again");
         }
         let first = self.requests.values_mut().take(SENT_MAX);
-        let due = first.filter(|waiter| waiter.sent_at.is_none()).map(Waiter::send);
+        let due = first
+            .filter(|waiter| waiter.sent_at.is_none())
+            .map(Waiter::send);
         for command in due.collect::<Vec<_>>() {
             self.forward(command);
         }
@@ -739,13 +854,17 @@ impl MetadataReplica {
             Some(leader) if leader == self.setup.directory.node() => self.pending.push(command),
             Some(leader) => {
                 // If the peer link refuses the command, a later tick sends it again.
-                let _ = self.setup.directory.post(leader, Port::METADATA, GROUP, command);
+                let _ = self
+                    .setup
+                    .directory
+                    .post(leader, Port::METADATA, GROUP, command);
             }
             None => {}
         }
     }
 
-    /// Advances the timeouts by 100 ms and retries unanswered requests. [`MetadataReplica::drive`] must follow.
+    /// Advances the timeouts by 100 ms and retries unanswered requests. [`MetadataReplica::drive`]
+    /// must follow.
     pub fn tick(&mut self) {
         self.publish_clock_voters();
         self.ticks += 1;
@@ -760,7 +879,10 @@ impl MetadataReplica {
         };
         self.requests.retain(|_, waiter| {
             waiter.age += 1;
-            if waiter.sent_at.is_some_and(|at| waiter.age - at >= REPEAT_TICKS) {
+            if waiter
+                .sent_at
+                .is_some_and(|at| waiter.age - at >= REPEAT_TICKS)
+            {
                 again.push(waiter.send());
             }
             waiter.answers.is_empty() || waiter.age.min(self.unanswered_ticks) < WAIT_TICKS
@@ -801,7 +923,12 @@ impl MetadataReplica {
                 let description = warren_directory::directory::Replica {
                     group: GROUP,
                     node: self.setup.directory.node(),
-                    role: if self.role == Role::Leader { "leader" } else { "follower" }.to_owned(),
+                    role: if self.role == Role::Leader {
+                        "leader"
+                    } else {
+                        "follower"
+                    }
+                    .to_owned(),
                     foreign_nodes: self.foreign_nodes(),
                     ..warren_directory::directory::Replica::default().in_group(&self.shell)
                 };
@@ -831,9 +958,23 @@ impl MetadataReplica {
 
     /// Handles a change request from this node. [`MetadataReplica::drive`] must follow.
     pub fn submit(&mut self, message: Submit) {
-        let Submit { request: Request { id, .. }, command, answer, is_topology, shared, user } = message;
-        let Some(command) = command else { return answer.into_iter().for_each(|answer| self.put_in_force(answer)) };
-        if let Some(first) = shared.as_ref().and_then(|key| self.requests.get_mut(self.shared.get(key)?)) {
+        let Submit {
+            request: Request { id, .. },
+            command,
+            answer,
+            is_topology,
+            shared,
+            user,
+        } = message;
+        let Some(command) = command else {
+            return answer
+                .into_iter()
+                .for_each(|answer| self.put_in_force(answer));
+        };
+        if let Some(first) = shared
+            .as_ref()
+            .and_then(|key| self.requests.get_mut(self.shared.get(key)?))
+        {
             return first.answers.extend(answer);
         }
         self.shared.extend(shared.map(|key| (key, id)));
@@ -841,9 +982,20 @@ impl MetadataReplica {
             // Dropping the reply channel fails the request.
             return;
         }
-        let (answers, author) = (Vec::from_iter(answer), user.map_or(Author::Broker, Author::User));
-        let mut waiter = Waiter { command, answers, is_topology, author, age: 0, sent_at: None };
-        // The node's own changes, such as the end of another node, do not wait behind those of clients.
+        let (answers, author) = (
+            Vec::from_iter(answer),
+            user.map_or(Author::Broker, Author::User),
+        );
+        let mut waiter = Waiter {
+            command,
+            answers,
+            is_topology,
+            author,
+            age: 0,
+            sent_at: None,
+        };
+        // The node's own changes, such as the end of another node, do not wait behind those of
+        // clients.
         if waiter.answers.is_empty() {
             self.forward(waiter.send());
         }
@@ -863,7 +1015,12 @@ impl MetadataReplica {
     }
 
     fn is_live(&self, node: NodeId) -> bool {
-        self.shell.core().machine().catalog().node(node).is_some_and(|node| node.live)
+        self.shell
+            .core()
+            .machine()
+            .catalog()
+            .node(node)
+            .is_some_and(|node| node.live)
     }
 
     fn hears(&self, node: NodeId) -> bool {

@@ -1,8 +1,9 @@
 //! Exclusive queues that outlived their connections.
 //!
-//! A closing connection requests the deletion of its exclusive queues only once. If that fails for lack of a quorum, or
-//! a declaration is applied after it, the queues would stay locked until their node stops. So the node periodically
-//! looks for exclusive queues of its current incarnation whose session has ended, and retries until they are deleted.
+//! A closing connection requests the deletion of its exclusive queues only once. If that fails for
+//! lack of a quorum, or a declaration is applied after it, the queues would stay locked until their
+//! node stops. So the node periodically looks for exclusive queues of its current incarnation whose
+//! session has ended, and retries until they are deleted.
 
 use std::collections::BTreeMap;
 
@@ -23,24 +24,31 @@ pub(crate) struct Orphans {
 impl Orphans {
     /// Watches the sessions of the incarnation `node_incarnation`.
     pub(crate) fn new(node_incarnation: NodeIncarnation) -> Self {
-        Self { node_incarnation, asked: BTreeMap::new() }
+        Self {
+            node_incarnation,
+            asked: BTreeMap::new(),
+        }
     }
 
-    /// Calls `end` to delete the exclusive queues of every session that has ended. It retries for a session if the
-    /// previous request has completed or timed out and the queues still exist.
+    /// Calls `end` to delete the exclusive queues of every session that has ended. It retries for a
+    /// session if the previous request has completed or timed out and the queues still exist.
     pub(crate) fn sweep(
         &mut self,
         catalog: &Catalog,
         lives: impl Fn(SessionId) -> bool,
         end: impl Fn(SessionId) -> oneshot::Receiver<Outcome>,
     ) {
-        self.asked.retain(|_, outcome| matches!(outcome.try_recv(), Err(TryRecvError::Empty)));
+        self.asked
+            .retain(|_, outcome| matches!(outcome.try_recv(), Err(TryRecvError::Empty)));
         for owner in catalog.exclusive_owners(self.node_incarnation) {
             if self.asked.len() >= IN_FLIGHT_MAX {
                 return;
             }
             if !lives(owner) && !self.asked.contains_key(&owner) {
-                tracing::info!(session = owner.id, "exclusive queues outlived their connection and are deleted");
+                tracing::info!(
+                    session = owner.id,
+                    "exclusive queues outlived their connection and are deleted"
+                );
                 self.asked.insert(owner, end(owner));
             }
         }

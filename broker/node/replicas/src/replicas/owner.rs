@@ -1,5 +1,5 @@
-//! The shell of [`Replicas`]: looks up stored replicas, starts queue actors, passes metadata changes on to them, and
-//! deletes the data of removed replicas.
+//! The shell of [`Replicas`]: looks up stored replicas, starts queue actors, passes metadata
+//! changes on to them, and deletes the data of removed replicas.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -35,7 +35,8 @@ impl Persisted for Retired {
     }
 }
 
-/// The shell of [`Replicas`]: starts and notifies queue actors, and deletes the data of removed replicas.
+/// The shell of [`Replicas`]: starts and notifies queue actors, and deletes the data of removed
+/// replicas.
 pub struct Owner {
     replicas: Replicas,
     environment: Arc<Environment>,
@@ -45,9 +46,17 @@ pub struct Owner {
 }
 
 impl Owner {
-    /// The caller must pass messages from `notices` to [`Owner::notice`]. `skipped_entries` are those of the metadata.
-    pub fn new(environment: Arc<Environment>, notices: MailboxRef<OwnerEvent>, skipped_entries: &[u64]) -> Self {
-        let own = NodeIncarnation { node: environment.io.node, incarnation: environment.io.incarnation };
+    /// The caller must pass messages from `notices` to [`Owner::notice`]. `skipped_entries` are
+    /// those of the metadata.
+    pub fn new(
+        environment: Arc<Environment>,
+        notices: MailboxRef<OwnerEvent>,
+        skipped_entries: &[u64],
+    ) -> Self {
+        let own = NodeIncarnation {
+            node: environment.io.node,
+            incarnation: environment.io.incarnation,
+        };
         Self {
             replicas: Replicas::new(own),
             environment,
@@ -61,8 +70,8 @@ impl Owner {
         &self.replicas
     }
 
-    /// Applies the metadata's decisions to this node's queue replicas. The catalog that contains these decisions must
-    /// already be published.
+    /// Applies the metadata's decisions to this node's queue replicas. The catalog that contains
+    /// these decisions must already be published.
     pub fn reconcile(&mut self, mut decisions: Vec<Decision>) {
         // After a snapshot, the deletions from before the joining are among the later decisions.
         decisions.sort_by_key(|decision| matches!(decision, Decision::Joined));
@@ -74,15 +83,26 @@ impl Owner {
         for decision in decisions {
             let event = match decision {
                 // A queue that is declared and deleted in the same rollout never starts.
-                Decision::Placed(queue) | Decision::Configured(queue) if deleted.contains(&queue.group) => continue,
+                Decision::Placed(queue) | Decision::Configured(queue)
+                    if deleted.contains(&queue.group) =>
+                {
+                    continue;
+                }
                 Decision::Placed(queue) => {
                     let directory = &self.environment.directory;
                     // Until this node is up to date, it applies declarations again.
-                    let is_new = queue.placement_epoch() == 0 && self.replicas.state(queue.group).is_none();
-                    if is_new && directory.is_up_to_date() && queue.first_leader() == Some(directory.node()) {
+                    let is_new =
+                        queue.placement_epoch() == 0 && self.replicas.state(queue.group).is_none();
+                    if is_new
+                        && directory.is_up_to_date()
+                        && queue.first_leader() == Some(directory.node())
+                    {
                         directory.statistics().queue_created(&queue);
                     }
-                    Event::Placed { stored: self.stored(&queue), queue }
+                    Event::Placed {
+                        stored: self.stored(&queue),
+                        queue,
+                    }
                 }
                 Decision::Configured(queue) => {
                     if queue.is_ended() {
@@ -117,17 +137,21 @@ impl Owner {
 
     /// Performs an effect. Returns an event if one results immediately.
     fn perform(&mut self, effect: Effect) -> Option<Event> {
-        // The mailbox bound can be ignored: one message per metadata decision, and those depend on operators and nodes,
-        // not on client traffic.
+        // The mailbox bound can be ignored: one message per metadata decision, and those depend on
+        // operators and nodes, not on client traffic.
         let Environment { directory, io, .. } = &*self.environment;
         match effect {
             Effect::Start(queue) if queue.is_transient() => {
                 let group = queue.group;
-                self.environment.start.transient(queue, &mut |mailbox| directory.register(group, mailbox));
+                self.environment
+                    .start
+                    .transient(queue, &mut |mailbox| directory.register(group, mailbox));
             }
             Effect::Start(queue) => Handle::register(queue, &self.environment),
             Effect::Place(queue) => directory.deliver_always(queue.group, Inbound::Placed(queue)),
-            Effect::Configure(queue) => directory.deliver_always(queue.group, Inbound::Configured(queue)),
+            Effect::Configure(queue) => {
+                directory.deliver_always(queue.group, Inbound::Configured(queue))
+            }
             Effect::Retire(group) => {
                 if let Some(mailbox) = directory.replica_removed(group) {
                     mailbox.force_send(Inbound::Retire(self.retired.clone()));
@@ -155,15 +179,21 @@ impl Owner {
                 tracing::error!(
                     moved = known.map(|queue| queue.resource().to_string()),
                     id = group,
-                    "this node stores a queue whose declaration or move is lost, and keeps its messages: see \
-                     `warrenctl adopt_queue` in the guide on recovery"
+                    "this node stores a queue whose declaration or move is lost, and keeps its \
+                     messages: see `warrenctl adopt_queue` in the guide on recovery"
                 );
             }
             Effect::AnnounceAbandoned(queue) => {
                 let others = queue.replicas().iter().filter(|other| **other != io.node);
                 for other in others {
                     let group = queue.group;
-                    directory.tell(*other, Kind::ReplicaStatus(ReplicaStatus { group, placement_epoch: 0 }));
+                    directory.tell(
+                        *other,
+                        Kind::ReplicaStatus(ReplicaStatus {
+                            group,
+                            placement_epoch: 0,
+                        }),
+                    );
                 }
             }
         }
@@ -176,14 +206,19 @@ impl Owner {
         }
         // A read error is ignored here. It is reported when the replica is opened.
         let state = self.environment.io.stored(queue.group).ok().flatten()?;
-        Some(Stored { placement_epoch: state.placement_epoch, recovery_epoch: state.recovery_epoch })
+        Some(Stored {
+            placement_epoch: state.placement_epoch,
+            recovery_epoch: state.recovery_epoch,
+        })
     }
 
     fn joined(&self) -> Event {
         let stored = self.groups();
         let mut undeclared = BTreeSet::new();
         for (group, queue) in &stored {
-            if self.replicas.state(*group).is_none() && self.may_stem_from_lost_entry(*group, queue.as_deref()) {
+            if self.replicas.state(*group).is_none()
+                && self.may_stem_from_lost_entry(*group, queue.as_deref())
+            {
                 undeclared.insert(*group);
             }
         }
@@ -193,9 +228,13 @@ impl Owner {
     /// Whether a stored replica that does not run may be one that nobody has deleted or moved away.
     fn may_stem_from_lost_entry(&self, group: GroupId, queue: Option<&Queue>) -> bool {
         match self.environment.io.stored(group) {
-            Ok(Some(state)) if queue.is_some_and(|queue| state.placement_epoch <= queue.placement_epoch()) => false,
-            // A salvaged store may have lost the metadata's last entries, which leaves no trace in their log. A replica
-            // keeps that mark until it has run.
+            Ok(Some(state))
+                if queue.is_some_and(|queue| state.placement_epoch <= queue.placement_epoch()) =>
+            {
+                false
+            }
+            // A salvaged store may have lost the metadata's last entries, which leaves no trace in
+            // their log. A replica keeps that mark until it has run.
             Ok(Some(state)) => state.is_salvaged || self.has_skipped_entries(),
             // A tombstone has no messages.
             Ok(None) => false,
@@ -203,7 +242,8 @@ impl Owner {
         }
     }
 
-    /// Whether the metadata may lack entries. The store remembers lost ones after the configuration has stopped naming them.
+    /// Whether the metadata may lack entries. The store remembers lost ones after the configuration
+    /// has stopped naming them.
     fn has_skipped_entries(&self) -> bool {
         match self.environment.io.stored(warren_machines::metadata::GROUP) {
             Ok(state) => self.skips_entries || state.is_some_and(|state| state.has_given_up),
@@ -213,7 +253,16 @@ impl Owner {
 
     fn groups(&self) -> Vec<(GroupId, Option<Arc<Queue>>)> {
         let groups = self.environment.io.stored_groups().unwrap_or_default();
-        let queues = groups.into_iter().filter(|group| *group != warren_machines::metadata::GROUP);
-        queues.map(|group| (group, self.environment.metadata.view().queue_by_group(group))).collect()
+        let queues = groups
+            .into_iter()
+            .filter(|group| *group != warren_machines::metadata::GROUP);
+        queues
+            .map(|group| {
+                (
+                    group,
+                    self.environment.metadata.view().queue_by_group(group),
+                )
+            })
+            .collect()
     }
 }

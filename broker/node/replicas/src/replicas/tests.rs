@@ -8,7 +8,10 @@ use super::*;
 
 pub(crate) mod catalog;
 
-const OWN: NodeIncarnation = NodeIncarnation { node: 1, incarnation: 7 };
+const OWN: NodeIncarnation = NodeIncarnation {
+    node: 1,
+    incarnation: 7,
+};
 
 fn queue(placement: Placement) -> Arc<Queue> {
     Arc::new(Queue {
@@ -58,16 +61,25 @@ fn recovered(survivor: NodeId, replicas: &[NodeId], recovery_epoch: u64) -> Arc<
 }
 
 fn placed(queue: Arc<Queue>) -> Event {
-    Event::Placed { queue, stored: None }
+    Event::Placed {
+        queue,
+        stored: None,
+    }
 }
 
 fn stored(queue: Arc<Queue>, placement_epoch: u64, recovery_epoch: u64) -> Event {
-    let stored = Some(Stored { placement_epoch, recovery_epoch });
+    let stored = Some(Stored {
+        placement_epoch,
+        recovery_epoch,
+    });
     Event::Placed { queue, stored }
 }
 
 fn joined(stored: &[(GroupId, Option<Arc<Queue>>)]) -> Event {
-    Event::Joined { stored: stored.to_vec(), undeclared: BTreeSet::new() }
+    Event::Joined {
+        stored: stored.to_vec(),
+        undeclared: BTreeSet::new(),
+    }
 }
 
 fn name(effect: &Effect) -> &'static str {
@@ -89,8 +101,12 @@ fn state(replicas: &Replicas) -> &'static str {
         None => "gone",
         Some(State::Waiting(_)) => "waiting",
         Some(State::Running { .. }) => "running",
-        Some(State::Retiring { next: Next::Nothing }) => "retiring",
-        Some(State::Retiring { next: Next::Start(_) }) => "retiring, then starts",
+        Some(State::Retiring {
+            next: Next::Nothing,
+        }) => "retiring",
+        Some(State::Retiring {
+            next: Next::Start(_),
+        }) => "retiring, then starts",
         Some(State::Retiring { next: Next::Delete }) => "retiring, then deleted",
         Some(State::Deleting) => "deleting",
     }
@@ -100,12 +116,18 @@ fn state(replicas: &Replicas) -> &'static str {
 #[track_caller]
 fn check(steps: &[(Event, &str, &str)]) {
     let mut replicas = Replicas::new(OWN);
-    replicas.has_joined = !steps.iter().any(|(event, ..)| matches!(event, Event::Joined { .. }));
+    replicas.has_joined = !steps
+        .iter()
+        .any(|(event, ..)| matches!(event, Event::Joined { .. }));
     for (at, (event, effects, after)) in steps.iter().enumerate() {
         let mut out = Vec::new();
         replicas.handle(event.clone(), &mut out);
         let done: Vec<&str> = out.iter().map(name).collect();
-        assert_eq!((done.join(", ").as_str(), state(&replicas)), (*effects, *after), "step {at}");
+        assert_eq!(
+            (done.join(", ").as_str(), state(&replicas)),
+            (*effects, *after),
+            "step {at}"
+        );
     }
 }
 
@@ -167,7 +189,14 @@ fn decisions_that_a_restarted_node_applies_again_do_not_concern_a_later_replica(
 #[test]
 fn a_replica_whose_declaration_may_be_lost_stays_until_it_is_adopted() {
     check(&[
-        (Event::Joined { stored: vec![(9, None)], undeclared: [9].into() }, "report undeclared", "gone"),
+        (
+            Event::Joined {
+                stored: vec![(9, None)],
+                undeclared: [9].into(),
+            },
+            "report undeclared",
+            "gone",
+        ),
         (stored(on(&[1, 2, 3], 7), 0, 0), "start", "running"),
     ]);
 }
@@ -175,7 +204,11 @@ fn a_replica_whose_declaration_may_be_lost_stays_until_it_is_adopted() {
 #[test]
 fn what_is_left_of_earlier_runs_goes_once_the_node_has_joined() {
     check(&[(joined(&[(9, None)]), "delete stored", "gone")]);
-    check(&[(joined(&[(9, Some(on(&[2], 1)))]), "retire stored", "retiring")]);
+    check(&[(
+        joined(&[(9, Some(on(&[2], 1)))]),
+        "retire stored",
+        "retiring",
+    )]);
     // A later `Placed` event starts the replica.
     check(&[(joined(&[(9, Some(on(&[1], 1)))]), "", "gone")]);
     // The data of a queue that is being deleted is left to its actor, which still needs it.
@@ -189,23 +222,44 @@ fn what_is_left_of_earlier_runs_goes_once_the_node_has_joined() {
 #[test]
 fn a_replica_that_an_earlier_run_may_have_deleted_does_not_begin_anew() {
     let waits = || (placed(on(&[1, 2, 3], 0)), "", "waiting");
-    check(&[waits(), (Event::Deleted(9), "delete, delete stored", "deleting"), (joined(&[]), "", "gone")]);
-    check(&[waits(), (placed(on(&[2, 3], 4)), "", "gone"), (joined(&[]), "", "gone")]);
-    check(&[waits(), (placed(on(&[1, 2], 4)), "", "waiting"), (joined(&[]), "start", "running")]);
+    check(&[
+        waits(),
+        (Event::Deleted(9), "delete, delete stored", "deleting"),
+        (joined(&[]), "", "gone"),
+    ]);
+    check(&[
+        waits(),
+        (placed(on(&[2, 3], 4)), "", "gone"),
+        (joined(&[]), "", "gone"),
+    ]);
+    check(&[
+        waits(),
+        (placed(on(&[1, 2], 4)), "", "waiting"),
+        (joined(&[]), "start", "running"),
+    ]);
 }
 
 #[test]
 fn a_replica_that_a_forced_recovery_gave_up_does_not_come_back() {
     // Placed here again after the recovery: the replica starts without its old data.
     check(&[
-        (stored(recovered(2, &[1, 2], 5), 0, 0), "announce abandoned, retire stored", "retiring, then starts"),
+        (
+            stored(recovered(2, &[1, 2], 5), 0, 0),
+            "announce abandoned, retire stored",
+            "retiring, then starts",
+        ),
         (Event::Retired(9), "start", "running"),
     ]);
     check(&[
         (stored(on(&[1, 2, 3], 0), 0, 0), "start", "running"),
-        (stored(recovered(2, &[1, 2], 5), 0, 0), "announce abandoned, retire", "retiring, then starts"),
+        (
+            stored(recovered(2, &[1, 2], 5), 0, 0),
+            "announce abandoned, retire",
+            "retiring, then starts",
+        ),
     ]);
-    // The surviving replica starts with its data, and so does a replica that was added after the recovery.
+    // The surviving replica starts with its data, and so does a replica that was added after the
+    // recovery.
     check(&[(stored(recovered(1, &[1, 2], 5), 0, 0), "start", "running")]);
     check(&[(stored(recovered(2, &[1, 2], 5), 5, 5), "start", "running")]);
     // No replica of the queue survived the recovery, so none starts.
@@ -224,9 +278,15 @@ fn a_replica_that_a_forced_recovery_gave_up_does_not_come_back() {
 #[test]
 fn a_transient_queue_runs_on_its_home_in_one_run() {
     let transient = |incarnation| {
-        let home = NodeIncarnation { node: 1, incarnation };
+        let home = NodeIncarnation {
+            node: 1,
+            incarnation,
+        };
         placed(queue(Placement::Transient { home }))
     };
     check(&[(transient(6), "", "gone")]);
-    check(&[(transient(7), "start", "running"), (transient(7), "", "running")]);
+    check(&[
+        (transient(7), "start", "running"),
+        (transient(7), "", "running"),
+    ]);
 }

@@ -1,4 +1,5 @@
-//! The internal client as a protocol without bytes: keeps the session's events until the owner takes them.
+//! The internal client as a protocol without bytes: keeps the session's events until the owner
+//! takes them.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -22,11 +23,12 @@ use crate::session::limits::{ADMISSION_POLL_MS, LARGE_MESSAGE_BYTES};
 use crate::session::publish::Message;
 use crate::session::replies::{no_reply_consumer, wants_reply};
 use crate::session::{
-    Answer, Buffered, Confirm, End, Event, NackCause, Name, Parcel, Protocol, Reason, Refusal, Request, Session, Tags,
-    decided,
+    Answer, Buffered, Confirm, End, Event, NackCause, Name, Parcel, Protocol, Reason, Refusal,
+    Request, Session, Tags, decided,
 };
 
-/// After publishing this many bytes, the owner waits for a flush, because the memory limits count only flushed bytes.
+/// After publishing this many bytes, the owner waits for a flush, because the memory limits count
+/// only flushed bytes.
 const UNFLUSHED_BYTES_MAX: usize = 256 << 10;
 
 /// A [`Client`](super::Client) without its IO.
@@ -47,7 +49,8 @@ pub struct State {
     consumer: Option<(u32, Kind)>,
     /// Deliveries that the owner has not taken. They are not in the ledger yet.
     deliveries: VecDeque<Delivery>,
-    /// Untaken deliveries that are in the ledger, because their consumer is cancelled. They precede `deliveries`.
+    /// Untaken deliveries that are in the ledger, because their consumer is cancelled. They precede
+    /// `deliveries`.
     recorded: VecDeque<Received>,
     is_cancelling: bool,
     /// The next message to publish waits for the node's memory limits to admit it.
@@ -75,7 +78,11 @@ pub enum Reply {
 impl Protocol for State {
     /// RabbitMQ counts the HTTP API's messages as AMQP 0-9-1's.
     fn name(&self) -> &'static Name {
-        &Name { label: "amqp091", title: "Direct 0-9-1", version: "{'Direct',{0,9,1}}" }
+        &Name {
+            label: "amqp091",
+            title: "Direct 0-9-1",
+            version: "{'Direct',{0,9,1}}",
+        }
     }
 
     fn session(&self) -> &Session {
@@ -92,7 +99,8 @@ impl Protocol for State {
 
     fn on_event(&mut self, event: Event) {
         match event {
-            Event::Opened(result) => match result.and_then(|()| self.session.open_channel(1, true)) {
+            Event::Opened(result) => match result.and_then(|()| self.session.open_channel(1, true))
+            {
                 Ok(channel) => self.channel = Some(channel),
                 Err(refusal) => self.fail(refusal),
             },
@@ -107,9 +115,16 @@ impl Protocol for State {
                 self.deliveries.push_back(delivery);
                 self.record_if_cancelling();
             }
-            Event::Deliver(_, got) => self.reply = self.record(got).map(|got| Ok(Reply::Message(Box::new(got)))),
+            Event::Deliver(_, got) => {
+                self.reply = self
+                    .record(got)
+                    .map(|got| Ok(Reply::Message(Box::new(got))))
+            }
             Event::ConsumerEnded(.., error) => {
-                self.fail(error.unwrap_or_else(|| Refusal::new(Reason::NotFound, "the queue was deleted")));
+                self.fail(
+                    error
+                        .unwrap_or_else(|| Refusal::new(Reason::NotFound, "the queue was deleted")),
+                );
             }
             Event::Decided => {
                 let result = match self.unsent.take() {
@@ -148,7 +163,10 @@ impl Protocol for State {
 
     /// An announced message has begun. The owner counts its bytes.
     fn buffered(&self) -> Buffered {
-        Buffered { unfinished: self.is_announced.into(), ..Buffered::default() }
+        Buffered {
+            unfinished: self.is_announced.into(),
+            ..Buffered::default()
+        }
     }
 
     fn details(&self) -> Details {
@@ -190,20 +208,22 @@ impl State {
     }
 
     fn channel(&self) -> Result<ChannelId, Refusal> {
-        self.channel.ok_or_else(|| unavailable("the session has ended"))
+        self.channel
+            .ok_or_else(|| unavailable("the session has ended"))
     }
 
     /// Starts a request. [`State::take_reply`] returns its result.
     pub fn start(&mut self, request: Request<'_>) -> Result<(), Refusal> {
-        self.channel().map(|channel| self.session.request(channel, request))
+        self.channel()
+            .map(|channel| self.session.request(channel, request))
     }
 
     pub fn take_reply(&mut self) -> Option<Result<Reply, Refusal>> {
         self.reply.take()
     }
 
-    /// Records the size of the next message to publish, and returns true, unless that was done. A large one waits for a
-    /// turn, which decides whether it has room.
+    /// Records the size of the next message to publish, and returns true, unless that was done. A
+    /// large one waits for a turn, which decides whether it has room.
     pub(super) fn announce(&mut self, size: usize) -> bool {
         if std::mem::replace(&mut self.is_announced, true) {
             return false;
@@ -220,9 +240,12 @@ impl State {
         self.unsent.is_some()
     }
 
-    /// Whether flow control and the memory limits allow publishing the message given to [`State::announce`].
+    /// Whether flow control and the memory limits allow publishing the message given to
+    /// [`State::announce`].
     pub(super) fn has_room(&self) -> bool {
-        self.session.wants_input() && !self.has_undecided() && self.unflushed_bytes < UNFLUSHED_BYTES_MAX
+        self.session.wants_input()
+            && !self.has_undecided()
+            && self.unflushed_bytes < UNFLUSHED_BYTES_MAX
     }
 
     /// Publishes the message whose size was given to [`State::announce`]. If it is undecided,
@@ -241,17 +264,22 @@ impl State {
                 if wants_reply(&summary) {
                     return Err(no_reply_consumer());
                 }
-                (Head::of_properties(properties.clone(), summary)?, outgoing.body.clone())
+                (
+                    Head::of_properties(properties.clone(), summary)?,
+                    outgoing.body.clone(),
+                )
             }
             None => {
                 let read = Incoming::read(&outgoing.body);
-                let read = read.map_err(|error| Refusal::new(Reason::PreconditionFailed, error.to_string()))?;
+                let read = read
+                    .map_err(|error| Refusal::new(Reason::PreconditionFailed, error.to_string()))?;
                 (read.head, read.body)
             }
         };
         let mut address = (outgoing.exchange.as_str(), outgoing.routing_key.as_str());
         if let Some(forwarded) = &outgoing.forwarded {
-            (head.attributes.origin, head.attributes.is_repeat) = (forwarded.origin, forwarded.is_repeat);
+            (head.attributes.origin, head.attributes.is_repeat) =
+                (forwarded.origin, forwarded.is_repeat);
             head.attributes.note.clone_from(&forwarded.note);
             head.user_id = None;
             if let Some(queue) = &forwarded.queue {
@@ -259,8 +287,19 @@ impl State {
             }
         }
         self.unflushed_bytes += head.properties.len() + body.len();
-        let (exchange, routing_key, body) = (address.0.into(), address.1.into(), std::slice::from_ref(&body).into());
-        let mut message = Message { exchange, routing_key, head, body, is_mandatory: true, is_settled: false };
+        let (exchange, routing_key, body) = (
+            address.0.into(),
+            address.1.into(),
+            std::slice::from_ref(&body).into(),
+        );
+        let mut message = Message {
+            exchange,
+            routing_key,
+            head,
+            body,
+            is_mandatory: true,
+            is_settled: false,
+        };
         let Some(mut targets) = decided(self.session.route_on(self.channel()?, &message))? else {
             self.unsent = Some(Unsent::Publish(Box::new(outgoing.clone())));
             return Ok(());
@@ -271,32 +310,51 @@ impl State {
             match &forwarded.queues {
                 Queues::All => {}
                 Queues::Except(full) => {
-                    let (missed, others): (Vec<u64>, _) = targets.groups.iter().partition(|group| full.contains(group));
-                    misses.extend(missed.into_iter().map(|group| (self.forwarded, NackCause::Full(group))));
+                    let (missed, others): (Vec<u64>, _) = targets
+                        .groups
+                        .iter()
+                        .partition(|group| full.contains(group));
+                    misses.extend(
+                        missed
+                            .into_iter()
+                            .map(|group| (self.forwarded, NackCause::Full(group))),
+                    );
                     targets.groups = others.into();
                 }
                 Queues::Only(group) => {
-                    (targets.groups, targets.requesters, targets.is_unknown) = ([*group].into(), Vec::new(), false);
+                    (targets.groups, targets.requesters, targets.is_unknown) =
+                        ([*group].into(), Vec::new(), false);
                     self.session.drop_deleted(&mut targets);
                 }
             }
         }
-        (message.exchange, message.routing_key) =
-            (outgoing.exchange.as_str().into(), outgoing.routing_key.as_str().into());
+        (message.exchange, message.routing_key) = (
+            outgoing.exchange.as_str().into(),
+            outgoing.routing_key.as_str().into(),
+        );
         let is_routed = self.session.send(self.channel()?, &message, &targets, None);
-        let is_retry = outgoing.forwarded.as_ref().is_some_and(|it| matches!(it.queues, Queues::Only(_)));
+        let is_retry = outgoing
+            .forwarded
+            .as_ref()
+            .is_some_and(|it| matches!(it.queues, Queues::Only(_)));
         self.unrouted += u64::from(!is_routed && !is_retry);
         Ok(())
     }
 
     /// Whether a publish had no queue. Each is reported once.
     pub fn take_unrouted(&mut self) -> bool {
-        self.unrouted.checked_sub(1).map(|rest| self.unrouted = rest).is_some()
+        self.unrouted
+            .checked_sub(1)
+            .map(|rest| self.unrouted = rest)
+            .is_some()
     }
 
     /// What has become of the last message; `None` while it is undecided.
     pub(super) fn take_sent(&mut self) -> Option<Result<(), Refusal>> {
-        match self.unsent.take_if(|unsent| matches!(unsent, Unsent::Refused(_))) {
+        match self
+            .unsent
+            .take_if(|unsent| matches!(unsent, Unsent::Refused(_)))
+        {
             Some(Unsent::Refused(refusal)) => Some(Err(refusal)),
             _ => self.unsent.is_none().then_some(Ok(())),
         }
@@ -312,8 +370,9 @@ impl State {
         Ok(())
     }
 
-    /// The sequence number of a forwarded message that one of its queues has not taken. Such a message is still confirmed
-    /// once all its queues have answered, so misses must be taken before confirms.
+    /// The sequence number of a forwarded message that one of its queues has not taken. Such a
+    /// message is still confirmed once all its queues have answered, so misses must be taken before
+    /// confirms.
     pub fn take_miss(&mut self) -> Option<(u64, NackCause)> {
         self.session.misses.as_mut()?.pop_front()
     }
@@ -331,9 +390,19 @@ impl State {
         is_mover: bool,
         holder: Option<LeaseHolder>,
     ) -> Result<Arc<Queue>, Refusal> {
-        let consume = Consume { prefetch: options.0, is_mover, arguments: options.1, holder, ..Consume::default() };
+        let consume = Consume {
+            prefetch: options.0,
+            is_mover,
+            arguments: options.1,
+            holder,
+            ..Consume::default()
+        };
         let id = self.session.consume(self.channel()?, queue, tag, consume)?;
-        let queue = Arc::clone(self.session.catalog().expect_queue(self.session.vhost(), queue)?);
+        let queue = Arc::clone(
+            self.session
+                .catalog()
+                .expect_queue(self.session.vhost(), queue)?,
+        );
         (self.consumer, self.is_cancelling) = (Some((id, queue.kind)), false);
         Ok(queue)
     }
@@ -371,11 +440,23 @@ impl State {
     fn record(&mut self, parcel: Parcel) -> Option<Received> {
         let (delivery, message_count, kind) = match &parcel {
             Parcel::Delivery(delivery) => (delivery.clone(), 0, self.consumer?.1),
-            Parcel::Got { delivery, ready, kind, .. } => (delivery.clone(), *ready, *kind),
+            Parcel::Got {
+                delivery,
+                ready,
+                kind,
+                ..
+            } => (delivery.clone(), *ready, *kind),
             Parcel::Reply(_) => return None,
         };
-        let delivery_tag = self.session.deliver(self.channel?, parcel, |_, _, tag, _| tag)?;
-        Some(Received { delivery_tag, message_count, delivery, kind })
+        let delivery_tag = self
+            .session
+            .deliver(self.channel?, parcel, |_, _, tag, _| tag)?;
+        Some(Received {
+            delivery_tag,
+            message_count,
+            delivery,
+            kind,
+        })
     }
 
     pub fn settle(&mut self, tags: Tags, outcome: Settlement) -> Result<(), Refusal> {
@@ -385,11 +466,13 @@ impl State {
     /// Ends the consumer, and requeues its messages with unchanged delivery counts.
     pub fn requeue_all(&mut self) -> Result<(), Refusal> {
         self.drop_deliveries();
-        self.session.close_channel(self.channel()?, Settlement::Release);
+        self.session
+            .close_channel(self.channel()?, Settlement::Release);
         Ok(())
     }
 
-    /// Starts closing the session. The queues requeue its unsettled messages when they learn that it has ended.
+    /// Starts closing the session. The queues requeue its unsettled messages when they learn that
+    /// it has ended.
     pub fn close(&mut self) {
         self.is_closed = true;
         self.session.end(End::HangUp);
@@ -403,7 +486,13 @@ impl State {
     }
 
     fn drop_deliveries(&mut self) {
-        self.session.count_untaken(0, self.deliveries.drain(..).map(|delivery| delivery.payload.len()).sum());
+        self.session.count_untaken(
+            0,
+            self.deliveries
+                .drain(..)
+                .map(|delivery| delivery.payload.len())
+                .sum(),
+        );
         self.recorded.clear();
     }
 }
@@ -411,7 +500,9 @@ impl State {
 #[cfg(test)]
 mod tests {
     use crate::session::life::LINGER_MS;
-    use crate::session::{BatchSender, Completion, Drive as _, Effect, Endpoints, Limits, Neighbours};
+    use crate::session::{
+        BatchSender, Completion, Drive as _, Effect, Endpoints, Limits, Neighbours,
+    };
     use rand::SeedableRng as _;
     use rand::rngs::StdRng;
     use warren_directory::budget::NodeMemory;
@@ -449,7 +540,11 @@ mod tests {
 
     fn open_as(limits: &Limits, user: Principal) -> State {
         let principal = Arc::new(user);
-        let user = AddUser { name: "u".into(), password: None, tags: Vec::new() };
+        let user = AddUser {
+            name: "u".into(),
+            password: None,
+            tags: Vec::new(),
+        };
         let bootstrap = Change::Bootstrap(Bootstrap {
             version: 1,
             cluster_id: "c".into(),
@@ -459,17 +554,36 @@ mod tests {
             permissions: None,
             user,
         });
-        let request = Request { node: 1, incarnation: 1, id: 1 };
-        let meta = Meta { index: 1, term: 1, time_ms: 1, version: 1 };
+        let request = Request {
+            node: 1,
+            incarnation: 1,
+            id: 1,
+        };
+        let meta = Meta {
+            index: 1,
+            term: 1,
+            time_ms: 1,
+            version: 1,
+        };
         let (mut metadata, view) = (MetadataMachine::new(), View::new());
         metadata.apply(&meta, &bootstrap.encode(request), &mut Vec::new());
         view.publish(metadata.catalog().clone());
-        let id = SessionId { node: 1, incarnation: 1, id: 1 };
+        let id = SessionId {
+            node: 1,
+            incarnation: 1,
+            id: 1,
+        };
         let address = ([127, 0, 0, 1], 0).into();
-        let endpoints = Endpoints { peer: address, local: address, connected_at_ms: 0 };
+        let endpoints = Endpoints {
+            peer: address,
+            local: address,
+            connected_at_ms: 0,
+        };
         let (limits, rng) = (Arc::new(limits.clone()), StdRng::seed_from_u64(0));
-        let mut state =
-            State::new(Session::new(limits, &Neighbours::default(), id, endpoints, view, rng, 1), principal);
+        let mut state = State::new(
+            Session::new(limits, &Neighbours::default(), id, endpoints, view, rng, 1),
+            principal,
+        );
         state.act(|session| session.open("v"));
         answer(&mut state, &Ok(()));
         assert!(matches!(state.take_reply(), Some(Ok(_))));
@@ -482,34 +596,60 @@ mod tests {
         for is_applied in [true, false] {
             let mut state = open(&Limits::default());
             let channel = state.channel.expect("it is open");
-            state.session.ask(GROUP, channel, RequestKind::Purge, &Command::Purge);
+            state
+                .session
+                .ask(GROUP, channel, RequestKind::Purge, &Command::Purge);
             state.close();
             state.end_turn(&mut Discard);
             assert!(!state.session.is_over() && state.session.take_effects().is_empty());
             if is_applied {
-                let events = Events { group: GROUP, applied: 1, ..Events::default() };
+                let events = Events {
+                    group: GROUP,
+                    applied: 1,
+                    ..Events::default()
+                };
                 state.act(|session| session.on_event(SessionEvent::Events(events)));
             } else {
                 state.begin(1 + LINGER_MS);
             }
             state.end_turn(&mut Discard);
             assert!(state.session.is_over());
-            assert!(matches!(&state.session.take_effects()[..], [Effect::EndSession(groups)] if *groups == [GROUP]));
+            assert!(
+                matches!(&state.session.take_effects()[..], [Effect::EndSession(groups)] if *groups == [GROUP])
+            );
             let report = state.take_report().expect("the last report is always due");
-            assert_eq!((report.churn.channel_created, report.churn.channel_closed), (1, 1));
+            assert_eq!(
+                (report.churn.channel_created, report.churn.channel_closed),
+                (1, 1)
+            );
         }
     }
 
     #[test]
     fn no_message_follows_one_that_waits_for_the_backend_or_is_refused_by_it() {
         let (backend, subject) = (BackendKind::Http, String::new());
-        let remote = Remote { backend, subject, password: None, allows_resources: false, allows_topics: false };
-        let user = Principal { rights: Rights::Remote(remote), ..Principal::local("u".into()) };
+        let remote = Remote {
+            backend,
+            subject,
+            password: None,
+            allows_resources: false,
+            allows_topics: false,
+        };
+        let user = Principal {
+            rights: Rights::Remote(remote),
+            ..Principal::local("u".into())
+        };
         for given in [Ok(()), Err(Denial::Refused("no".into()))] {
             let mut state = open_as(&Limits::default(), user.clone());
-            let message =
-                Outgoing { exchange: "amq.topic".into(), properties: Some("\0\0".into()), ..Outgoing::default() };
-            assert_eq!((state.publish(&message), state.has_room(), state.take_sent()), (Ok(()), false, None));
+            let message = Outgoing {
+                exchange: "amq.topic".into(),
+                properties: Some("\0\0".into()),
+                ..Outgoing::default()
+            };
+            assert_eq!(
+                (state.publish(&message), state.has_room(), state.take_sent()),
+                (Ok(()), false, None)
+            );
             answer(&mut state, &given);
             state.end_turn(&mut Discard);
             let signs = [
@@ -524,15 +664,30 @@ mod tests {
 
     #[test]
     fn it_ends_when_its_login_expires() {
-        let user = Principal { expires_ms: Some(5), ..Principal::local("u".into()) };
-        let mut state = open_as(&Limits { wall_ms: || 5, ..Limits::default() }, user);
+        let user = Principal {
+            expires_ms: Some(5),
+            ..Principal::local("u".into())
+        };
+        let mut state = open_as(
+            &Limits {
+                wall_ms: || 5,
+                ..Limits::default()
+            },
+            user,
+        );
         state.begin(2);
-        assert_eq!(state.check_failure().map_err(|refusal| refusal.reason), Err(Reason::Expired));
+        assert_eq!(
+            state.check_failure().map_err(|refusal| refusal.reason),
+            Err(Reason::Expired)
+        );
     }
 
     #[test]
     fn a_large_message_waits_until_the_node_has_room() {
-        let limits = Limits { in_flight: NodeMemory::new(16 << 20), ..Limits::default() };
+        let limits = Limits {
+            in_flight: NodeMemory::new(16 << 20),
+            ..Limits::default()
+        };
         let (mut first, mut second) = (open(&limits), open(&limits));
         for state in [&mut first, &mut second] {
             state.announce(9 << 20);

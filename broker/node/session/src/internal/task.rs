@@ -1,4 +1,5 @@
-//! The shell of an internal client: a task on its owner's thread that owns the session's mailbox and timer.
+//! The shell of an internal client: a task on its owner's thread that owns the session's mailbox
+//! and timer.
 
 use std::cell::RefCell;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -33,9 +34,11 @@ pub(super) struct Handle {
 impl Handle {
     /// Registers a session of `user` with the node, and starts its task on this thread.
     pub(super) fn start(shared: &Arc<Shared>, user: Arc<Principal>, peer: IpAddr) -> Rc<Self> {
-        // The mailbox needs no bound of its own: credit bounds deliveries, and the unapplied commands bound the rest.
+        // The mailbox needs no bound of its own: credit bounds deliveries, and the unapplied
+        // commands bound the rest.
         let (events_tx, events_rx) = mpsc::unbounded_channel();
-        // Statistics and the firehose name a client by two socket addresses, of which only this much exists.
+        // Statistics and the firehose name a client by two socket addresses, of which only this
+        // much exists.
         let endpoints = Endpoints {
             peer: SocketAddr::new(peer, 0),
             local: SocketAddr::new(Ipv4Addr::LOCALHOST.into(), 0),

@@ -1,9 +1,9 @@
-//! What stands between clients and a backend: a time limit, a limit for calls in flight, one call for all who have the
-//! same question, a cache, and metrics.
+//! What stands between clients and a backend: a time limit, a limit for calls in flight, one call
+//! for all who have the same question, a cache, and metrics.
 //!
-//! Logins and permissions have a limit and a cache each, so that strangers cannot crowd out open connections.
-//! At the limit, addresses take turns with their logins, and users with their permissions. Reviews share one turn, and take a
-//! quarter of the limit at most.
+//! Logins and permissions have a limit and a cache each, so that strangers cannot crowd out open
+//! connections. At the limit, addresses take turns with their logins, and users with their
+//! permissions. Reviews share one turn, and take a quarter of the limit at most.
 
 use std::collections::VecDeque;
 use std::hash::{Hash, Hasher};
@@ -40,10 +40,22 @@ const REASON_BYTES_MAX: usize = 512;
 
 static METRICS: LazyLock<Metrics> = LazyLock::new(|| {
     let labels = ["backend", "check", "result"];
-    let requests = Opts::new("warren_auth_requests_total", "Checks that a login backend was asked for, by result");
-    let hits = Opts::new("warren_auth_cache_hits_total", "Checks that were answered without a request of their own");
-    let in_flight = Opts::new("warren_auth_requests_in_flight", "Checks that a login backend is working on");
-    let seconds = HistogramOpts::new("warren_auth_request_seconds", "Time that a login backend took for a check");
+    let requests = Opts::new(
+        "warren_auth_requests_total",
+        "Checks that a login backend was asked for, by result",
+    );
+    let hits = Opts::new(
+        "warren_auth_cache_hits_total",
+        "Checks that were answered without a request of their own",
+    );
+    let in_flight = Opts::new(
+        "warren_auth_requests_in_flight",
+        "Checks that a login backend is working on",
+    );
+    let seconds = HistogramOpts::new(
+        "warren_auth_request_seconds",
+        "Time that a login backend took for a check",
+    );
     Metrics {
         requests: register(IntCounterVec::new(requests, &labels)),
         hits: register(IntCounterVec::new(hits, &labels[..2])),
@@ -75,7 +87,8 @@ pub struct Gate {
     backend: Arc<dyn Backend>,
     /// Where the backend's calls run.
     runtime: Handle,
-    /// At most half of it is spent waiting for a permit. Otherwise, under overload, every call would begin too late.
+    /// At most half of it is spent waiting for a permit. Otherwise, under overload, every call
+    /// would begin too late.
     timeout: Duration,
     caching: Caching,
     salt: [u8; 16],
@@ -133,13 +146,17 @@ enum Entry<T> {
 
 impl<T> Default for Cache<T> {
     fn default() -> Self {
-        Self { entries: FxHashMap::default(), order: VecDeque::new() }
+        Self {
+            entries: FxHashMap::default(),
+            order: VecDeque::new(),
+        }
     }
 }
 
 impl<T> Cache<T> {
     fn insert(&mut self, key: Key, entry: Entry<T>) {
-        let is_outdated = |entry: &_| matches!(entry, Entry::Answered(_, until) if *until <= Instant::now());
+        let is_outdated =
+            |entry: &_| matches!(entry, Entry::Answered(_, until) if *until <= Instant::now());
         while let Some(oldest) = self.order.front()
             && (self.order.len() >= ANSWERS_MAX || is_outdated(&self.entries[oldest]))
         {
@@ -153,13 +170,26 @@ impl<T> Cache<T> {
 }
 
 impl<T> Lane<T> {
-    fn new(kind: BackendKind, check: &'static str, in_flight_max: usize, ttl: Duration) -> Arc<Self> {
+    fn new(
+        kind: BackendKind,
+        check: &'static str,
+        in_flight_max: usize,
+        ttl: Duration,
+    ) -> Arc<Self> {
         let permits = Arc::new(Semaphore::new(in_flight_max.min(Semaphore::MAX_PERMITS)));
         let lines = std::array::from_fn(|_| Semaphore::new(1));
-        let lane =
-            Self { labels: [kind.name(), check], ttl, permits, lines, answered: 0.into(), cache: Mutex::default() };
+        let lane = Self {
+            labels: [kind.name(), check],
+            ttl,
+            permits,
+            lines,
+            answered: 0.into(),
+            cache: Mutex::default(),
+        };
         // A rate needs its counter before the first event.
-        ["allowed", "refused", "failed"].into_iter().for_each(|result| lane.count(result, 0));
+        ["allowed", "refused", "failed"]
+            .into_iter()
+            .for_each(|result| lane.count(result, 0));
         Arc::new(lane)
     }
 
@@ -177,16 +207,22 @@ impl<T> Lane<T> {
         };
         match timeout_at(deadline, wait).await {
             Ok(permit) => Ok(permit.expect("the semaphores are never closed")),
-            // A session keeps its permissions after a failure, so a user must not be able to cause one.
-            Err(_) if is_behind_itself && self.answered.load(Relaxed) > answered => {
-                Err(Denial::Refused("the client has more questions than the backend can answer".into()))
-            }
-            Err(_) => Err(Denial::Failed("the requests before this one were not answered in time".into())),
+            // A session keeps its permissions after a failure, so a user must not be able to cause
+            // one.
+            Err(_) if is_behind_itself && self.answered.load(Relaxed) > answered => Err(
+                Denial::Refused("the client has more questions than the backend can answer".into()),
+            ),
+            Err(_) => Err(Denial::Failed(
+                "the requests before this one were not answered in time".into(),
+            )),
         }
     }
 
     fn count(&self, result: &str, requests: u64) {
-        METRICS.requests.with_label_values(&[self.labels[0], self.labels[1], result]).inc_by(requests);
+        METRICS
+            .requests
+            .with_label_values(&[self.labels[0], self.labels[1], result])
+            .inc_by(requests);
     }
 }
 
@@ -200,10 +236,29 @@ impl Gate {
         in_flight_max: usize,
         caching: Caching,
     ) -> Arc<Self> {
-        let logins = Lane::new(kind, "login", in_flight_max, if caching.logins { caching.ttl } else { Duration::ZERO });
+        let logins = Lane::new(
+            kind,
+            "login",
+            in_flight_max,
+            if caching.logins {
+                caching.ttl
+            } else {
+                Duration::ZERO
+            },
+        );
         let permissions = Lane::new(kind, "permission", in_flight_max, caching.ttl);
         let reviews = Semaphore::new(in_flight_max.div_ceil(4).min(Semaphore::MAX_PERMITS));
-        Arc::new(Self { kind, backend, runtime, timeout, caching, salt: rand::random(), logins, permissions, reviews })
+        Arc::new(Self {
+            kind,
+            backend,
+            runtime,
+            timeout,
+            caching,
+            salt: rand::random(),
+            logins,
+            permissions,
+            reviews,
+        })
     }
 
     pub(super) fn ttl(&self) -> Duration {
@@ -222,26 +277,54 @@ impl Gate {
         is_proven: bool,
         trace: &Trace,
     ) -> Result<Principal, Denial> {
-        // Only the HTTP service is told of a device and a virtual host, so for the others a fleet with one password is one login.
-        let place = (self.kind == BackendKind::Http).then_some((&credentials.vhost, &credentials.client_id));
-        let key = self.key((is_proven, &credentials.user, &credentials.password, place), trace);
+        // Only the HTTP service is told of a device and a virtual host, so for the others a fleet
+        // with one password is one login.
+        let place = (self.kind == BackendKind::Http)
+            .then_some((&credentials.vhost, &credentials.client_id));
+        let key = self.key(
+            (is_proven, &credentials.user, &credentials.password, place),
+            trace,
+        );
         let line = self.digest(source_of(credentials.peer))[0].into();
-        let (backend, credentials, trace) = (Arc::clone(&self.backend), credentials.clone(), trace.clone());
+        let (backend, credentials, trace) = (
+            Arc::clone(&self.backend),
+            credentials.clone(),
+            trace.clone(),
+        );
         let call = async move {
-            if is_proven { backend.authorize(&credentials, &trace) } else { backend.authenticate(&credentials, &trace) }
-                .await
+            if is_proven {
+                backend.authorize(&credentials, &trace)
+            } else {
+                backend.authenticate(&credentials, &trace)
+            }
+            .await
         };
         self.answer(&self.logins, line, key, Box::pin(call)).await
     }
 
-    pub(super) async fn ask(&self, inquiry: Inquiry, is_review: bool, trace: &Trace) -> Result<(), Denial> {
+    pub(super) async fn ask(
+        &self,
+        inquiry: Inquiry,
+        is_review: bool,
+        trace: &Trace,
+    ) -> Result<(), Denial> {
         let (_turn, line) = match is_review {
             true => (self.reviews.acquire().await.ok(), REVIEWS_LINE),
             false => (None, self.digest(&inquiry.user)[0].into()),
         };
         // A review must not share a call that is refused because its user asks too much.
-        let (key, backend, trace) = (self.key((is_review, &inquiry), trace), Arc::clone(&self.backend), trace.clone());
-        self.answer(&self.permissions, line, key, Box::pin(async move { backend.ask(&inquiry, &trace).await })).await
+        let (key, backend, trace) = (
+            self.key((is_review, &inquiry), trace),
+            Arc::clone(&self.backend),
+            trace.clone(),
+        );
+        self.answer(
+            &self.permissions,
+            line,
+            key,
+            Box::pin(async move { backend.ask(&inquiry, &trace).await }),
+        )
+        .await
     }
 
     /// A traced call has no key, because it must really be made.
@@ -263,7 +346,9 @@ impl Gate {
         key: Option<Key>,
         call: BoxFuture<'static, Result<T, Denial>>,
     ) -> BoxFuture<'static, Result<T, Denial>> {
-        let Some(key) = key else { return self.run(Arc::clone(lane), line, None, call) };
+        let Some(key) = key else {
+            return self.run(Arc::clone(lane), line, None, call);
+        };
         let mut cache = lane.cache();
         let known = cache.entries.get(&key).and_then(|entry| match entry {
             Entry::Pending(call) => Some(call.upgrade()?.boxed()),
@@ -276,11 +361,15 @@ impl Gate {
             return known;
         }
         let call = self.run(Arc::clone(lane), line, Some(key), call).shared();
-        cache.insert(key, Entry::Pending(call.downgrade().expect("the call has not begun")));
+        cache.insert(
+            key,
+            Entry::Pending(call.downgrade().expect("the call has not begun")),
+        );
         call.boxed()
     }
 
-    /// A call that has begun keeps its permit to its end, so a client cannot get more calls by disconnecting.
+    /// A call that has begun keeps its permit to its end, so a client cannot get more calls by
+    /// disconnecting.
     fn run<T: Clone + Send + Sync + 'static>(
         &self,
         lane: Arc<Lane<T>>,
@@ -288,27 +377,46 @@ impl Gate {
         key: Option<Key>,
         call: BoxFuture<'static, Result<T, Denial>>,
     ) -> BoxFuture<'static, Result<T, Denial>> {
-        let (runtime, timeout, Caching { ttl, refusals, .. }) = (self.runtime.clone(), self.timeout, self.caching);
+        let (runtime, timeout, Caching { ttl, refusals, .. }) =
+            (self.runtime.clone(), self.timeout, self.caching);
         let deadline = Instant::now() + timeout;
-        let late = move |_| Err(Denial::Failed(format!("no answer within {} ms", timeout.as_millis())));
+        let late = move |_| {
+            Err(Denial::Failed(format!(
+                "no answer within {} ms",
+                timeout.as_millis()
+            )))
+        };
         Box::pin(async move {
-            let permit = lane.permit(line, deadline - timeout / 2).await.inspect_err(|_| lane.count("failed", 1))?;
+            let permit = lane
+                .permit(line, deadline - timeout / 2)
+                .await
+                .inspect_err(|_| lane.count("failed", 1))?;
             let task = runtime.spawn(async move {
                 let in_flight = METRICS.in_flight.with_label_values(&lane.labels);
-                let timer = METRICS.seconds.with_label_values(&lane.labels).start_timer();
+                let timer = METRICS
+                    .seconds
+                    .with_label_values(&lane.labels)
+                    .start_timer();
                 in_flight.inc();
-                let call = contain_future(call).map(|outcome| outcome.unwrap_or_else(|_| crashed()));
-                let answer = timeout_at(deadline, call).await.unwrap_or_else(late).map_err(printable);
+                let call =
+                    contain_future(call).map(|outcome| outcome.unwrap_or_else(|_| crashed()));
+                let answer = timeout_at(deadline, call)
+                    .await
+                    .unwrap_or_else(late)
+                    .map_err(printable);
                 in_flight.dec();
                 drop((timer, permit));
                 let (result, ttl) = match &answer {
                     Ok(_) => ("allowed", lane.ttl),
                     Err(Denial::Refused(_) | Denial::Disclosed(_)) if refusals => ("refused", ttl),
-                    Err(Denial::Refused(_) | Denial::Disclosed(_)) => ("refused", ttl.min(DENIAL_TTL)),
+                    Err(Denial::Refused(_) | Denial::Disclosed(_)) => {
+                        ("refused", ttl.min(DENIAL_TTL))
+                    }
                     Err(Denial::Failed(_)) => ("failed", ttl.min(DENIAL_TTL)),
                 };
                 lane.count(result, 1);
-                lane.answered.fetch_add((!matches!(answer, Err(Denial::Failed(_)))).into(), Relaxed);
+                lane.answered
+                    .fetch_add((!matches!(answer, Err(Denial::Failed(_)))).into(), Relaxed);
                 // Without an entry, the cache was cleared after the question was asked.
                 if let Some(key) = key
                     && let Some(entry) = lane.cache().entries.get_mut(&key)
@@ -328,7 +436,8 @@ fn crashed<T>() -> Result<T, Denial> {
 
 /// Makes the reason one short line.
 fn printable(mut denial: Denial) -> Denial {
-    let (Denial::Refused(reason) | Denial::Disclosed(reason) | Denial::Failed(reason)) = &mut denial;
+    let (Denial::Refused(reason) | Denial::Disclosed(reason) | Denial::Failed(reason)) =
+        &mut denial;
     *reason = reason[..reason.floor_char_boundary(REASON_BYTES_MAX)].replace(char::is_control, " ");
     denial
 }

@@ -3,14 +3,22 @@
 use unicode_normalization::UnicodeNormalization as _;
 use unicode_normalization::char::is_combining_mark;
 
-/// Whether a directory may take the names for the same. Servers ignore case, some spaces, compatibility forms and
-/// invisible characters (RFC 4518), and Active Directory also ignores accents.
+/// Whether a directory may take the names for the same. Servers ignore case, some spaces,
+/// compatibility forms and invisible characters (RFC 4518), and Active Directory also ignores
+/// accents.
 pub fn is_same_in_directory(one: &str, other: &str) -> bool {
     let is_plain = |name: &str| name.bytes().all(|byte| byte.is_ascii_graphic());
-    if is_plain(one) && is_plain(other) { one.eq_ignore_ascii_case(other) } else { folded(one).eq(folded(other)) }
+    if is_plain(one) && is_plain(other) {
+        one.eq_ignore_ascii_case(other)
+    } else {
+        folded(one).eq(folded(other))
+    }
 }
 
 fn folded(name: &str) -> impl Iterator<Item = char> {
     let counts = |c: &char| c.is_ascii_graphic() || (c.is_alphanumeric() && !is_combining_mark(*c));
-    name.nfkd().flat_map(char::to_lowercase).flat_map(char::to_uppercase).filter(counts)
+    name.nfkd()
+        .flat_map(char::to_lowercase)
+        .flat_map(char::to_uppercase)
+        .filter(counts)
 }

@@ -11,7 +11,8 @@ use super::*;
 const LONG: Duration = Duration::from_secs(600);
 const READ: Question<&str> = Question::Queue(Access::Read, "q");
 
-/// Accepts the password `far`, and never answers for `local` and `hang`. It allows only the virtual host `v`.
+/// Accepts the password `far`, and never answers for `local` and `hang`. It allows only the virtual
+/// host `v`.
 #[derive(Default)]
 struct Server {
     calls: AtomicUsize,
@@ -34,7 +35,11 @@ impl Backend for Server {
         let local = Principal::local(credentials.user.as_str().into());
         Box::pin(async move {
             match &credentials.password.as_ref().expect("the tests give one").0[..] {
-                b"far" => Ok(Principal { authn: Http, rights: Rights::Remote(remote), ..local }),
+                b"far" => Ok(Principal {
+                    authn: Http,
+                    rights: Rights::Remote(remote),
+                    ..local
+                }),
                 b"local" | b"hang" => std::future::pending().await,
                 _ => Err(Denial::Refused("no\nway".into())),
             }
@@ -43,7 +48,13 @@ impl Backend for Server {
 
     fn ask<'a>(&'a self, inquiry: &'a Inquiry, _: &'a Trace) -> BoxFuture<'a, Result<(), Denial>> {
         self.calls.fetch_add(1, Relaxed);
-        Box::pin(async { if inquiry.vhost == "v" { Ok(()) } else { Err(Denial::Refused("no".into())) } })
+        Box::pin(async {
+            if inquiry.vhost == "v" {
+                Ok(())
+            } else {
+                Err(Denial::Refused("no".into()))
+            }
+        })
     }
 }
 
@@ -64,14 +75,37 @@ impl Node {
             defaults: Default::default(),
             vhost: "/".into(),
             permissions: None,
-            user: AddUser { name: "ann".into(), password, tags: vec!["administrator".into()] },
+            user: AddUser {
+                name: "ann".into(),
+                password,
+                tags: vec!["administrator".into()],
+            },
         });
         let (view, server) = (View::new(), Arc::new(Server::default()));
-        view.publish(Catalog::default().dry_run([bootstrap].iter()).expect("nothing is refused"));
+        view.publish(
+            Catalog::default()
+                .dry_run([bootstrap].iter())
+                .expect("nothing is refused"),
+        );
         let runtime = tokio::runtime::Handle::current();
-        let gate = Gate::new(Http, server.clone(), runtime, timeout, 2, Caching { ttl, refusals: true, logins: true });
+        let gate = Gate::new(
+            Http,
+            server.clone(),
+            runtime,
+            timeout,
+            2,
+            Caching {
+                ttl,
+                refusals: true,
+                logins: true,
+            },
+        );
         Self {
-            logins: Logins { chain: chain.to_vec(), gates: [(Http, gate)].into(), ..Logins::default() },
+            logins: Logins {
+                chain: chain.to_vec(),
+                gates: [(Http, gate)].into(),
+                ..Logins::default()
+            },
             view,
             server,
         }
@@ -95,7 +129,10 @@ impl Node {
     }
 
     async fn may_read(&self, principal: &Principal, vhost: &str) -> bool {
-        self.logins.ask(&self.view, principal, vhost, READ, &Trace::default()).await.is_ok()
+        self.logins
+            .ask(&self.view, principal, vhost, READ, &Trace::default())
+            .await
+            .is_ok()
     }
 
     fn calls(&self) -> usize {
@@ -105,12 +142,24 @@ impl Node {
 
 #[tokio::test]
 async fn a_namesake_has_a_local_users_rights_only_through_a_pair() {
-    let paired = BackendPair { authn: Http, authz: Internal };
+    let paired = BackendPair {
+        authn: Http,
+        authz: Internal,
+    };
     for (second, is_local) in [(Http.into(), false), (paired, true)] {
         let node = Node::new(&[Internal.into(), second], LONG, LONG);
-        let ann = node.log_in("ann", "far").await.expect("the server accepts it");
+        let ann = node
+            .log_in("ann", "far")
+            .await
+            .expect("the server accepts it");
         assert_eq!(ann.has_tag(&node.view.catalog(), "administrator"), is_local);
-        assert_eq!((node.may_read(&ann, "/").await, node.may_read(&ann, "v").await), (is_local, !is_local));
+        assert_eq!(
+            (
+                node.may_read(&ann, "/").await,
+                node.may_read(&ann, "v").await
+            ),
+            (is_local, !is_local)
+        );
         assert_eq!(node.log_in("bob", "far").await.is_err(), is_local);
     }
 }
@@ -118,7 +167,8 @@ async fn a_namesake_has_a_local_users_rights_only_through_a_pair() {
 #[tokio::test]
 async fn a_refusal_has_the_reason_of_each_backend() {
     let node = Node::new(&[Internal.into(), Http.into(), Ldap.into()], LONG, LONG);
-    let reasons = "internal: invalid credentials; http: no way; ldap: this node does not use the backend";
+    let reasons =
+        "internal: invalid credentials; http: no way; ldap: this node does not use the backend";
     assert_eq!(node.log_in("ann", "wrong").await, Err(reasons.into()));
 }
 
@@ -126,10 +176,17 @@ async fn a_refusal_has_the_reason_of_each_backend() {
 async fn the_same_question_is_one_call_until_its_answer_is_outdated() {
     for (ttl, calls) in [(LONG, 1), (Duration::ZERO, 2)] {
         let node = Node::new(&[Http.into()], LONG, ttl);
-        assert!(join_all((0..20).map(|_| node.log_in("bob", "far"))).await.iter().all(Result::is_ok));
+        assert!(
+            join_all((0..20).map(|_| node.log_in("bob", "far")))
+                .await
+                .iter()
+                .all(Result::is_ok)
+        );
         assert!(node.log_in("bob", "far").await.is_ok());
         assert_eq!(node.calls(), calls);
-        assert!(node.log_in("bobf", "ar").await.is_err() && node.log_in("bob", "other").await.is_err());
+        assert!(
+            node.log_in("bobf", "ar").await.is_err() && node.log_in("bob", "other").await.is_err()
+        );
         node.logins.clear_cache();
         assert!(node.log_in("bob", "far").await.is_ok());
         assert_eq!(node.calls(), calls + 3);
@@ -139,29 +196,49 @@ async fn the_same_question_is_one_call_until_its_answer_is_outdated() {
 #[tokio::test]
 async fn a_server_that_hangs_refuses_its_users() {
     let node = Node::new(&[Http.into()], Duration::from_millis(10), LONG);
-    assert_eq!(node.log_in("bob", "hang").await, Err("http: no answer within 10 ms".into()));
+    assert_eq!(
+        node.log_in("bob", "hang").await,
+        Err("http: no answer within 10 ms".into())
+    );
 }
 
 #[tokio::test]
 async fn logins_that_hang_hold_up_no_open_connection_and_are_not_overtaken() {
     let node = Node::new(&[Http.into(), Internal.into()], LONG, LONG);
-    let bob = node.log_in("bob", "far").await.expect("the server accepts it");
+    let bob = node
+        .log_in("bob", "far")
+        .await
+        .expect("the server accepts it");
     for stranger in ["a", "b", "c", "d"] {
         assert_eq!(node.log_in(stranger, "hang").now_or_never(), None);
     }
     assert!(node.may_read(&bob, "v").await);
-    assert_eq!(node.calls(), 4, "two logins hang, and clients that leave free no permit");
+    assert_eq!(
+        node.calls(),
+        4,
+        "two logins hang, and clients that leave free no permit"
+    );
     assert_eq!(node.log_in("ann", "local").now_or_never(), None);
 }
 
 #[tokio::test]
 async fn a_user_with_many_questions_takes_turns_with_the_others() {
     let node = Node::new(&[Http.into()], LONG, LONG);
-    let bob = node.log_in("bob", "far").await.expect("the server accepts it");
+    let bob = node
+        .log_in("bob", "far")
+        .await
+        .expect("the server accepts it");
     // One of the others may share a line with bob.
     let users = std::iter::repeat_n("bob", 24).chain(["a", "b", "c", "d"]);
     let calls = join_all(users.enumerate().map(async |(nth, name)| {
-        node.may_read(&Principal { name: name.into(), ..bob.clone() }, &nth.to_string()).await;
+        node.may_read(
+            &Principal {
+                name: name.into(),
+                ..bob.clone()
+            },
+            &nth.to_string(),
+        )
+        .await;
         node.calls()
     }))
     .await;

@@ -6,7 +6,9 @@ use std::sync::Arc;
 
 use warren_directory::direct_reply::is_reply_name;
 use warren_machines::auth::{Denial, Device, Question, Rights};
-use warren_machines::metadata::{Access, Destination, Permission, TopicPermissions, check_exchange_name};
+use warren_machines::metadata::{
+    Access, Destination, Permission, TopicPermissions, check_exchange_name,
+};
 use warren_model::exchange;
 
 use super::grants::Grants;
@@ -17,12 +19,14 @@ use super::{Reason, Refusal, Session, precondition};
 /// Maximum number of remembered successful checks.
 const GRANTED_MAX: usize = 12;
 
-/// What a protocol can have checked ahead of its use, or again. Requests and publishes make their own checks.
+/// What a protocol can have checked ahead of its use, or again. Requests and publishes make their
+/// own checks.
 #[derive(Clone, Copy)]
 pub enum Need<'a> {
     Queue(Access, &'a str),
     Exchange(Access, &'a str),
-    /// Publishing to this exchange, with this routing key if it is known. For the default exchange, the queue must exist.
+    /// Publishing to this exchange, with this routing key if it is known. For the default exchange,
+    /// the queue must exist.
     Publish(&'a str, Option<&'a str>),
     /// Publishing with this user id.
     UserId(&'a str),
@@ -39,20 +43,23 @@ pub(super) struct Permissions {
     pub(super) is_current: bool,
     /// A local user's permissions for topic exchanges; `None`: every routing key is allowed.
     topics: Option<Arc<TopicPermissions>>,
-    /// What a client with an id has said of itself, and `topics` with that filled in if they depend on it.
+    /// What a client with an id has said of itself, and `topics` with that filled in if they depend
+    /// on it.
     pub(super) device: Option<Box<Device>>,
     own_topics: Option<Box<TopicPermissions>>,
-    /// Recent successful checks of queues and exchanges, to save matching regular expressions or scopes again.
+    /// Recent successful checks of queues and exchanges, to save matching regular expressions or
+    /// scopes again.
     pub(super) granted: VecDeque<Question>,
-    /// The position of the token's scope that has allowed the last routing key. It probably allows the next one too.
+    /// The position of the token's scope that has allowed the last routing key. It probably allows
+    /// the next one too.
     topic_scope: usize,
     pub(super) grants: Grants,
     pub(super) review: Review,
 }
 
 impl Session {
-    /// Refuses unless the user may do this. After [`Reason::Undecided`], the protocol checks again at
-    /// [`Event::Decided`](super::Event::Decided).
+    /// Refuses unless the user may do this. After [`Reason::Undecided`], the protocol checks again
+    /// at [`Event::Decided`](super::Event::Decided).
     pub fn check(&mut self, need: Need<'_>) -> Result<(), Refusal> {
         match need {
             Need::Queue(access, name) => self.allow(Question::Queue(access, name)),
@@ -71,11 +78,19 @@ impl Session {
         if !std::mem::replace(&mut self.permissions.is_current, true) {
             self.read_permissions();
         }
-        if self.permissions.granted.iter().any(|granted| granted.map(String::as_str) == question) {
+        if self
+            .permissions
+            .granted
+            .iter()
+            .any(|granted| granted.map(String::as_str) == question)
+        {
             return Ok(());
         }
-        let undecided = || Refusal::new(Reason::Undecided, "the user's backend has not answered yet");
-        self.decide(question).ok_or_else(undecided)?.map_err(|denial| self.refusal(question, &denial))?;
+        let undecided =
+            || Refusal::new(Reason::Undecided, "the user's backend has not answered yet");
+        self.decide(question)
+            .ok_or_else(undecided)?
+            .map_err(|denial| self.refusal(question, &denial))?;
         if matches!(question, Question::Queue(..) | Question::Exchange(..))
             && !matches!(self.principal.rights, Rights::Remote(_))
         {
@@ -89,27 +104,48 @@ impl Session {
     }
 
     /// Refuses unless the user has at least one permission for a queue or exchange.
-    pub(super) fn allow_any<'a>(&mut self, question: impl Fn(Access) -> Question<&'a str>) -> Result<(), Refusal> {
+    pub(super) fn allow_any<'a>(
+        &mut self,
+        question: impl Fn(Access) -> Question<&'a str>,
+    ) -> Result<(), Refusal> {
         let mut questions = [Access::Configure, Access::Write, Access::Read].map(&question);
         // Refusals are not remembered, and would be asked for again each time.
         questions.sort_by_key(|question| !self.permissions.grants.has(*question));
-        let is_refused = |answer| matches!(answer, Some(Err(Denial::Refused(_) | Denial::Disclosed(_))));
-        let open = questions.into_iter().find(|question| !is_refused(self.decide(*question)));
+        let is_refused =
+            |answer| matches!(answer, Some(Err(Denial::Refused(_) | Denial::Disclosed(_))));
+        let open = questions
+            .into_iter()
+            .find(|question| !is_refused(self.decide(*question)));
         self.allow(open.unwrap_or_else(|| question(Access::Configure)))
     }
 
-    /// For topic exchanges: refuses unless the user may publish (or bind) with this routing key. To be called after
-    /// [`Session::allow`] has granted access to the exchange itself.
-    pub(super) fn allow_topic(&mut self, access: Access, exchange: &str, routing_key: &str) -> Result<(), Refusal> {
-        let topics = self.permissions.own_topics.as_deref().or(self.permissions.topics.as_deref());
+    /// For topic exchanges: refuses unless the user may publish (or bind) with this routing key. To
+    /// be called after [`Session::allow`] has granted access to the exchange itself.
+    pub(super) fn allow_topic(
+        &mut self,
+        access: Access,
+        exchange: &str,
+        routing_key: &str,
+    ) -> Result<(), Refusal> {
+        let topics = self
+            .permissions
+            .own_topics
+            .as_deref()
+            .or(self.permissions.topics.as_deref());
         let is_allowed = match &self.principal.rights {
-            Rights::All | Rights::Local => topics.is_none_or(|topics| topics.allows(access, exchange, routing_key)),
+            Rights::All | Rights::Local => {
+                topics.is_none_or(|topics| topics.allows(access, exchange, routing_key))
+            }
             Rights::Scopes(_) | Rights::Remote(_) => exchange.is_empty(),
         };
         if is_allowed {
             return Ok(());
         }
-        match self.catalog.get_or_insert_with(|| self.view.catalog()).exchange(&self.vhost, exchange) {
+        match self
+            .catalog
+            .get_or_insert_with(|| self.view.catalog())
+            .exchange(&self.vhost, exchange)
+        {
             Some(known) if known.kind == exchange::Kind::Topic => {
                 self.allow(Question::Topic(access, exchange, routing_key))
             }
@@ -117,24 +153,37 @@ impl Session {
         }
     }
 
-    /// Refuses unless the user may have the broker publish to this exchange later: with this key, or else with any. Nothing is
-    /// checked then, because those messages are confirmed already.
-    pub(super) fn allow_forwarded_key(&mut self, exchange: &str, key: Option<&str>) -> Result<(), Refusal> {
-        let (catalog, question) = (self.catalog(), Question::Topic(Access::Write, exchange, key.unwrap_or("#")));
+    /// Refuses unless the user may have the broker publish to this exchange later: with this key,
+    /// or else with any. Nothing is checked then, because those messages are confirmed already.
+    pub(super) fn allow_forwarded_key(
+        &mut self,
+        exchange: &str,
+        key: Option<&str>,
+    ) -> Result<(), Refusal> {
+        let (catalog, question) = (
+            self.catalog(),
+            Question::Topic(Access::Write, exchange, key.unwrap_or("#")),
+        );
         // An exchange that does not exist yet may become a topic exchange.
-        if catalog.exchange(&self.vhost, exchange).is_some_and(|it| it.kind != exchange::Kind::Topic)
+        if catalog
+            .exchange(&self.vhost, exchange)
+            .is_some_and(|it| it.kind != exchange::Kind::Topic)
             || exchange.is_empty()
         {
             return Ok(());
         }
-        match key.is_none() && self.principal.has_key_limit(&catalog, &self.vhost, exchange) {
+        match key.is_none()
+            && self
+                .principal
+                .has_key_limit(&catalog, &self.vhost, exchange)
+        {
             true => Err(self.refusal(question, &Denial::Refused(String::new()))),
             false => self.allow(question),
         }
     }
 
-    /// Refuses a message whose `user_id` property names another user, unless the session's user has the tag
-    /// `impersonator`.
+    /// Refuses a message whose `user_id` property names another user, unless the session's user has
+    /// the tag `impersonator`.
     pub(super) fn allow_user_id(&mut self, user_id: &str) -> Result<(), Refusal> {
         let is_own = self.principal.name == *user_id;
         if is_own && self.principal.is_local() {
@@ -149,11 +198,19 @@ impl Session {
             return Ok(());
         }
         let realm = if is_own { " of another backend" } else { "" };
-        precondition(format!("user_id property set to '{user_id}' but authenticated user was '{}'{realm}", self.user))
+        precondition(format!(
+            "user_id property set to '{user_id}' but authenticated user was '{}'{realm}",
+            self.user
+        ))
     }
 
     /// Refuses unless the user may add or remove this binding.
-    pub(super) fn allow_binding(&mut self, source: &str, destination: &Destination, key: &str) -> Result<(), Refusal> {
+    pub(super) fn allow_binding(
+        &mut self,
+        source: &str,
+        destination: &Destination,
+        key: &str,
+    ) -> Result<(), Refusal> {
         match destination {
             Destination::Queue(name) if is_reply_name(name) => {
                 let text = "cannot bind or unbind to a volatile (direct reply-to) queue";
@@ -171,12 +228,15 @@ impl Session {
     }
 
     pub(super) fn read_permissions(&mut self) {
-        let Rights::Local = self.principal.rights else { return };
+        let Rights::Local = self.principal.rights else {
+            return;
+        };
         let (catalog, known) = (self.catalog(), &mut self.permissions);
         let permission = catalog.permission(&self.principal.name, &self.vhost);
         let topics = catalog.topic_permissions(&self.principal.name, &self.vhost);
         if topics.map(Arc::as_ptr) != known.topics.as_ref().map(Arc::as_ptr) {
-            let own = || topics?.of_client(&self.principal.name, &self.vhost, known.device.as_ref()?);
+            let own =
+                || topics?.of_client(&self.principal.name, &self.vhost, known.device.as_ref()?);
             (known.own_topics, known.topics) = (own().map(Box::new), topics.cloned());
             known.review.is_outdated = true;
         }
@@ -190,8 +250,14 @@ impl Session {
     /// `None`: the backend is being asked.
     fn decide(&mut self, question: Question<&str>) -> Option<Result<(), Denial>> {
         if let (Rights::Scopes(scopes), Question::Topic(..)) = (&self.principal.rights, question) {
-            let escapes = self.permissions.device.as_ref().is_some_and(|device| device.escapes);
-            let Some(at) = scopes.find(&self.vhost, question, escapes, self.permissions.topic_scope) else {
+            let escapes = self
+                .permissions
+                .device
+                .as_ref()
+                .is_some_and(|device| device.escapes);
+            let Some(at) =
+                scopes.find(&self.vhost, question, escapes, self.permissions.topic_scope)
+            else {
                 return Some(Err(Denial::Refused(String::new())));
             };
             let likely = std::mem::replace(&mut self.permissions.topic_scope, at);
@@ -200,7 +266,9 @@ impl Session {
         }
         let catalog = self.catalog.get_or_insert_with(|| self.view.catalog());
         let decision = match (&self.permissions.own_topics, question) {
-            (Some(topics), Question::Topic(access, exchange, key)) => Some(topics.allows(access, exchange, key)),
+            (Some(topics), Question::Topic(access, exchange, key)) => {
+                Some(topics.allows(access, exchange, key))
+            }
             _ => self.principal.decide(catalog, &self.vhost, question),
         };
         match decision {
@@ -209,7 +277,11 @@ impl Session {
             // Nobody would hear the backend's answer.
             None if self.ending != Ending::No => None,
             None => self.permissions.review.decide(question).or_else(|| {
-                self.permissions.grants.decide(question, (self.now_ms, self.limits.logins.grace_ms), &mut self.effects)
+                self.permissions.grants.decide(
+                    question,
+                    (self.now_ms, self.limits.logins.grace_ms),
+                    &mut self.effects,
+                )
             }),
         }
     }
@@ -219,23 +291,38 @@ impl Session {
     fn refusal(&self, question: Question<&str>, denial: &Denial) -> Refusal {
         let (reason, what) = match question {
             Question::Vhost(_) => (Reason::NoVhostAccess, "access to".to_owned()),
-            Question::Queue(access, name) => (Reason::AccessRefused, format!("{access} access to queue '{name}' in")),
-            Question::Exchange(access, name) => {
-                (Reason::AccessRefused, format!("{access} access to exchange '{name}' in"))
-            }
-            Question::Topic(access, exchange, key) => {
-                (Reason::AccessRefused, format!("{access} access to topic '{key}' in exchange '{exchange}' in"))
-            }
+            Question::Queue(access, name) => (
+                Reason::AccessRefused,
+                format!("{access} access to queue '{name}' in"),
+            ),
+            Question::Exchange(access, name) => (
+                Reason::AccessRefused,
+                format!("{access} access to exchange '{name}' in"),
+            ),
+            Question::Topic(access, exchange, key) => (
+                Reason::AccessRefused,
+                format!("{access} access to topic '{key}' in exchange '{exchange}' in"),
+            ),
         };
-        let mut text = format!("{what} vhost '{}' refused for user '{}'", self.vhost, self.user);
+        let mut text = format!(
+            "{what} vhost '{}' refused for user '{}'",
+            self.vhost, self.user
+        );
         if let Rights::Remote(remote) = &self.principal.rights {
-            let (peer, backend, why) =
-                (self.endpoints.peer, remote.backend.name(), printable(&format!("{text}: {denial}")));
+            let (peer, backend, why) = (
+                self.endpoints.peer,
+                remote.backend.name(),
+                printable(&format!("{text}: {denial}")),
+            );
             tracing::warn!(%peer, backend, reason = %why, "a permission was refused");
             match denial {
                 Denial::Refused(_) => {}
-                Denial::Disclosed(why) => text += &format!(" by backend rabbit_auth_backend_{backend}: {why}"),
-                Denial::Failed(_) => text += &format!(", backend rabbit_auth_backend_{backend} returned an error"),
+                Denial::Disclosed(why) => {
+                    text += &format!(" by backend rabbit_auth_backend_{backend}: {why}")
+                }
+                Denial::Failed(_) => {
+                    text += &format!(", backend rabbit_auth_backend_{backend} returned an error")
+                }
             }
         }
         Refusal::new(reason, text)

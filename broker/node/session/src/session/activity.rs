@@ -1,12 +1,14 @@
-//! The events of a client: its login, and the starts and ends of its connection, channels and consumers.
+//! The events of a client: its login, and the starts and ends of its connection, channels and
+//! consumers.
 //!
-//! A session only notes what has happened, and only if its node publishes events. Its shell makes events of that at the end of
-//! the turn. Clients within the broker have none.
+//! A session only notes what has happened, and only if its node publishes events. Its shell makes
+//! events of that at the end of the turn. Clients within the broker have none.
 
 use serde_json::{Value as Json, json};
 use warren_directory::clock;
 use warren_directory::events::{
-    AUTHOR, CONNECTION_CLOSED, CONNECTION_CREATED, Event, Events, Transition, fields, fields_with, pid,
+    AUTHOR, CONNECTION_CLOSED, CONNECTION_CREATED, Event, Events, Transition, fields, fields_with,
+    pid,
 };
 use warren_machines::auth::Mechanism;
 use warren_machines::metadata::TrackedConnection;
@@ -56,15 +58,24 @@ impl Session {
     }
 
     pub(super) fn note_consumer_start(&mut self, id: u32) {
-        if let Some(facts) = self.consumers.get_mut(&id).and_then(|consumer| consumer.facts.as_mut()) {
+        if let Some(facts) = self
+            .consumers
+            .get_mut(&id)
+            .and_then(|consumer| consumer.facts.as_mut())
+        {
             self.activity.push(Activity::ConsumerStarted(facts.clone()));
             facts.arguments = None;
         }
     }
 
     pub(super) fn note_consumer_end(&mut self, consumer: &mut Consumer) {
-        self.activity
-            .extend(consumer.facts.take().filter(|facts| facts.arguments.is_none()).map(Activity::ConsumerEnded));
+        self.activity.extend(
+            consumer
+                .facts
+                .take()
+                .filter(|facts| facts.arguments.is_none())
+                .map(Activity::ConsumerEnded),
+        );
     }
 }
 
@@ -99,16 +110,28 @@ pub(super) fn report(protocol: &mut dyn Protocol, events: &Events) {
         };
         match activity {
             Activity::Login(name, mechanism, error) => {
-                let key = if error.is_none() { "user.authentication.success" } else { "user.authentication.failure" };
-                events.publish(key, || login_fields(&protocol.describe(), &name, mechanism, error));
+                let key = if error.is_none() {
+                    "user.authentication.success"
+                } else {
+                    "user.authentication.failure"
+                };
+                events.publish(key, || {
+                    login_fields(&protocol.describe(), &name, mechanism, error)
+                });
             }
-            Activity::Opened if events.wants(CONNECTION_CREATED) || events.wants(CONNECTION_CLOSED) => {
+            Activity::Opened
+                if events.wants(CONNECTION_CREATED) || events.wants(CONNECTION_CLOSED) =>
+            {
                 let connection = protocol.describe();
                 let transition = Transition::Opened(session.id, Box::new(connection.to_tracked()));
                 events.push(connection_event(CONNECTION_CREATED, connection, transition));
             }
             Activity::Closed if events.wants(CONNECTION_CLOSED) => {
-                events.push(connection_event(CONNECTION_CLOSED, protocol.describe(), Transition::Closed(session.id)));
+                events.push(connection_event(
+                    CONNECTION_CLOSED,
+                    protocol.describe(),
+                    Transition::Closed(session.id),
+                ));
             }
             Activity::ChannelOpened(number) if protocol.has_channels() => {
                 events.publish("channel.created", || channel_fields(number));
@@ -116,8 +139,12 @@ pub(super) fn report(protocol: &mut dyn Protocol, events: &Events) {
             Activity::ChannelClosed(number) if protocol.has_channels() => {
                 events.publish("channel.closed", || channel_fields(number));
             }
-            Activity::ConsumerStarted(consumer) => events.publish("consumer.created", || consumer_fields(*consumer)),
-            Activity::ConsumerEnded(consumer) => events.publish("consumer.deleted", || consumer_fields(*consumer)),
+            Activity::ConsumerStarted(consumer) => {
+                events.publish("consumer.created", || consumer_fields(*consumer))
+            }
+            Activity::ConsumerEnded(consumer) => {
+                events.publish("consumer.deleted", || consumer_fields(*consumer))
+            }
             Activity::Opened => events.note_gap(),
             Activity::Closed | Activity::ChannelOpened(_) | Activity::ChannelClosed(_) => {}
         }
@@ -128,17 +155,35 @@ impl ConnectionInfo {
     /// What the metadata keep of the connection, for the case that its node dies.
     pub fn to_tracked(&self) -> TrackedConnection {
         let property = |key: &str| {
-            let text = self.client_properties.get(key)?.as_str().filter(|text| text.len() <= LEN_MAX)?;
+            let text = self
+                .client_properties
+                .get(key)?
+                .as_str()
+                .filter(|text| text.len() <= LEN_MAX)?;
             Some((key.to_owned(), text.to_owned()))
         };
-        let properties = ["connection_name", "client_id"].into_iter().filter_map(property).collect();
-        TrackedConnection { name: self.name.clone(), user: self.user.clone(), vhost: self.vhost.clone(), properties }
+        let properties = ["connection_name", "client_id"]
+            .into_iter()
+            .filter_map(property)
+            .collect();
+        TrackedConnection {
+            name: self.name.clone(),
+            user: self.user.clone(),
+            vhost: self.vhost.clone(),
+            properties,
+        }
     }
 }
 
 /// The fields that logins and connections have in common, and those of `own`.
 fn socket_fields(connection: &ConnectionInfo, own: Json) -> Table {
-    let tls = |part: fn(&TlsInfo) -> Option<&String>| connection.tls.as_ref().and_then(part).map_or("", String::as_str);
+    let tls = |part: fn(&TlsInfo) -> Option<&String>| {
+        connection
+            .tls
+            .as_ref()
+            .and_then(part)
+            .map_or("", String::as_str)
+    };
     let mut all = fields(json!({
         "protocol": connection.protocol_version.replace(' ', ""),
         "host": connection.local.ip(),
@@ -158,7 +203,12 @@ fn socket_fields(connection: &ConnectionInfo, own: Json) -> Table {
     all
 }
 
-fn login_fields(connection: &ConnectionInfo, name: &str, mechanism: Mechanism, error: Option<String>) -> Table {
+fn login_fields(
+    connection: &ConnectionInfo,
+    name: &str,
+    mechanism: Mechanism,
+    error: Option<String>,
+) -> Table {
     let own = json!({
         "name": name,
         "connection_name": connection.name,
@@ -188,5 +238,8 @@ fn connection_event(key: &str, connection: ConnectionInfo, transition: Transitio
     });
     let mut fields = socket_fields(&connection, own);
     fields.insert("client_properties", connection.client_properties);
-    Event { transition: Some(transition), ..Event::new(key, clock::wall_ms(), fields) }
+    Event {
+        transition: Some(transition),
+        ..Event::new(key, clock::wall_ms(), fields)
+    }
 }

@@ -1,19 +1,23 @@
 //! Back-pressure for many publishers that are together faster than the node's queues.
 //!
-//! Each connection has a limit for unapplied commands, but hundreds of connections would still fill the node. A large
-//! message also cannot be paused halfway without holding its memory. So while the node has too many bytes in flight,
-//! connections with more than their share are not read, and large messages wait at their start until there is room.
+//! Each connection has a limit for unapplied commands, but hundreds of connections would still fill
+//! the node. A large message also cannot be paused halfway without holding its memory. So while the
+//! node has too many bytes in flight, connections with more than their share are not read, and
+//! large messages wait at their start until there is room.
 
 use warren_directory::budget::{HeldMemory, NodeMemory};
 
-use super::limits::{ADMISSION_POLL_MS, ADMISSION_WAIT_MS, RESERVATION_BYTES_MIN, RESERVATION_MS, STALLED_MS};
+use super::limits::{
+    ADMISSION_POLL_MS, ADMISSION_WAIT_MS, RESERVATION_BYTES_MIN, RESERVATION_MS, STALLED_MS,
+};
 
 /// One connection's part of the node's publishes in flight.
 #[derive(Debug)]
 pub(super) struct BackPressure {
     in_flight: HeldMemory,
     unapplied_bytes: usize,
-    /// The last time that a queue applied commands of this connection, or that the connection had none outstanding.
+    /// The last time that a queue applied commands of this connection, or that the connection had
+    /// none outstanding.
     progress_ms: u64,
     large_message: LargeMessage,
     is_paused: bool,
@@ -23,15 +27,16 @@ pub(super) struct BackPressure {
 #[derive(Clone, Copy, Debug)]
 enum LargeMessage {
     None,
-    /// The message waits for room in the node's limit on publishes in flight, and checks only at intervals. Otherwise
-    /// the connections whose publishes have just been applied would always get the room first.
+    /// The message waits for room in the node's limit on publishes in flight, and checks only at
+    /// intervals. Otherwise the connections whose publishes have just been applied would always get
+    /// the room first.
     Waiting {
         size: usize,
         since_ms: u64,
         check_ms: u64,
     },
-    /// The message's whole size is reserved. The client may never send the rest, so the reservation expires unless the
-    /// body keeps arriving.
+    /// The message's whole size is reserved. The client may never send the rest, so the reservation
+    /// expires unless the body keeps arriving.
     Admitted {
         size: usize,
         /// The bytes that were received when the reservation was last renewed.
@@ -58,43 +63,64 @@ impl BackPressure {
 
     /// Makes a large message that the client has announced wait for room before its body is read.
     pub(super) fn on_large_message(&mut self, size: usize, now_ms: u64) {
-        self.large_message = LargeMessage::Waiting { size, since_ms: now_ms, check_ms: now_ms };
+        self.large_message = LargeMessage::Waiting {
+            size,
+            since_ms: now_ms,
+            check_ms: now_ms,
+        };
     }
 
-    /// Updates the connection's bytes in flight, and decides whether to pause it. Must be called at the end of each
-    /// turn. `unfinished_bytes` are those of partly received messages.
+    /// Updates the connection's bytes in flight, and decides whether to pause it. Must be called at
+    /// the end of each turn. `unfinished_bytes` are those of partly received messages.
     pub(super) fn update(&mut self, unapplied_bytes: usize, unfinished_bytes: usize, now_ms: u64) {
         let before = std::mem::replace(&mut self.unapplied_bytes, unapplied_bytes);
         if before == 0 || unapplied_bytes < before {
             self.progress_ms = now_ms;
         }
-        // Stalled publishes, such as those to a queue without a majority, do not count as in flight: they must not slow
-        // down publishes to other queues.
+        // Stalled publishes, such as those to a queue without a majority, do not count as in
+        // flight: they must not slow down publishes to other queues.
         let is_stalled = now_ms >= self.progress_ms + STALLED_MS;
         let counted = if is_stalled { 0 } else { unapplied_bytes };
-        // Compute the share while this connection's previous reservation still counts as in flight. Otherwise a client
-        // could keep its reservation forever, by announcing one large message after the other.
+        // Compute the share while this connection's previous reservation still counts as in flight.
+        // Otherwise a client could keep its reservation forever, by announcing one large message
+        // after the other.
         let share = self.in_flight.share();
-        let admitted =
-            |size| LargeMessage::Admitted { size, received: unfinished_bytes, until_ms: now_ms + RESERVATION_MS };
+        let admitted = |size| LargeMessage::Admitted {
+            size,
+            received: unfinished_bytes,
+            until_ms: now_ms + RESERVATION_MS,
+        };
         self.large_message = match self.large_message {
             _ if unfinished_bytes == 0 => LargeMessage::None,
-            LargeMessage::Waiting { size, since_ms, check_ms } if now_ms >= check_ms => {
-                if share.is_none_or(|share| unapplied_bytes + size <= share) || now_ms >= since_ms + ADMISSION_WAIT_MS {
+            LargeMessage::Waiting {
+                size,
+                since_ms,
+                check_ms,
+            } if now_ms >= check_ms => {
+                if share.is_none_or(|share| unapplied_bytes + size <= share)
+                    || now_ms >= since_ms + ADMISSION_WAIT_MS
+                {
                     admitted(size)
                 } else {
                     let check_ms = now_ms + ADMISSION_POLL_MS;
-                    LargeMessage::Waiting { size, since_ms, check_ms }
+                    LargeMessage::Waiting {
+                        size,
+                        since_ms,
+                        check_ms,
+                    }
                 }
             }
-            LargeMessage::Admitted { size, received, .. } | LargeMessage::Stalled { size, received }
+            LargeMessage::Admitted { size, received, .. }
+            | LargeMessage::Stalled { size, received }
                 if unfinished_bytes >= received + RESERVATION_BYTES_MIN =>
             {
                 admitted(size)
             }
-            LargeMessage::Admitted { size, received, until_ms } if now_ms >= until_ms => {
-                LargeMessage::Stalled { size, received }
-            }
+            LargeMessage::Admitted {
+                size,
+                received,
+                until_ms,
+            } if now_ms >= until_ms => LargeMessage::Stalled { size, received },
             unchanged => unchanged,
         };
         let (reserved, is_paused) = match self.large_message {
@@ -134,7 +160,8 @@ mod tests {
 
     const MIB: usize = 1 << 20;
 
-    /// Creates `N` connections that share a limit of 16 MiB in flight, so that back-pressure starts at 8 MiB.
+    /// Creates `N` connections that share a limit of 16 MiB in flight, so that back-pressure starts
+    /// at 8 MiB.
     fn connections<const N: usize>() -> [BackPressure; N] {
         let node = NodeMemory::new(16 * MIB);
         std::array::from_fn(|_| BackPressure::new(node.clone()))

@@ -1,9 +1,10 @@
 //! Makes basic.get see what other clients of this node have published before it.
 //!
-//! Applications publish on one connection without waiting for confirms, and then expect basic.get on another connection
-//! to find the message. The two connections may be served by different threads, and the getter's thread may be faster.
-//! So when a queue answers a get with "empty", the session waits until every thread has read what its clients had sent.
-//! If this node has sent publishes to that queue since the get, the queue is asked once more; otherwise the client gets
+//! Applications publish on one connection without waiting for confirms, and then expect basic.get
+//! on another connection to find the message. The two connections may be served by different
+//! threads, and the getter's thread may be faster. So when a queue answers a get with "empty", the
+//! session waits until every thread has read what its clients had sent. If this node has sent
+//! publishes to that queue since the get, the queue is asked once more; otherwise the client gets
 //! basic.get-empty.
 
 use std::sync::Arc;
@@ -12,15 +13,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use actix::ArbiterHandle;
 use tokio::sync::{Semaphore, mpsc};
 
-/// How many counters of published batches the node has. Queues share them, by group id modulo this number.
+/// How many counters of published batches the node has. Queues share them, by group id modulo this
+/// number.
 const COUNTERS: usize = 64;
-/// How many times a thread must poll its sockets to have read them all. Once is not enough: the runtime polls a
-/// connection that has just been served after all others.
+/// How many times a thread must poll its sockets to have read them all. Once is not enough: the
+/// runtime polls a connection that has just been served after all others.
 const POLLS: usize = 3;
 
 thread_local! {
-    /// The busy connections of a thread take their turns one at a time, in order, and all other tasks run in between. So a
-    /// quiet client waits for one long turn, however many connections are busy.
+    /// The busy connections of a thread take their turns one at a time, in order, and all other
+    /// tasks run in between. So a quiet client waits for one long turn, however many connections
+    /// are busy.
     pub static BUSY_TURN: Arc<Semaphore> = Arc::new(Semaphore::new(1));
 }
 
@@ -44,14 +47,14 @@ impl PublishCounts {
         &self.0[group as usize % COUNTERS].0
     }
 
-    /// Counts a batch of publishes for the queue. To be called after it was sent: a get that reads the old count will
-    /// then reach the queue after the batch.
+    /// Counts a batch of publishes for the queue. To be called after it was sent: a get that reads
+    /// the old count will then reach the queue after the batch.
     pub(crate) fn increment(&self, group: u64) {
         self.counter(group).fetch_add(1, Ordering::Release);
     }
 
-    /// The queue's publish counter. Changes when publishes are sent to the queue. May also change for other queues,
-    /// which costs a needless second get.
+    /// The queue's publish counter. Changes when publishes are sent to the queue. May also change
+    /// for other queues, which costs a needless second get.
     pub(crate) fn count(&self, group: u64) -> u64 {
         self.counter(group).load(Ordering::Acquire)
     }
@@ -67,7 +70,8 @@ pub async fn all_connections_have_read(threads: Arc<[ArbiterHandle]>) {
             for _ in 0..POLLS {
                 tokio::task::yield_now().await;
             }
-            // By now, all busy connections with input are waiting for `BUSY_TURN`, ahead of this task.
+            // By now, all busy connections with input are waiting for `BUSY_TURN`, ahead of this
+            // task.
             let busy_turn = BUSY_TURN.with(Arc::clone);
             drop(busy_turn.acquire().await);
             drop(polling);

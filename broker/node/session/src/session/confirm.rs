@@ -1,10 +1,11 @@
-//! Publisher confirms of one channel: collects the answers of queues and packs them into as few acks and
-//! nacks as possible.
+//! Publisher confirms of one channel: collects the answers of queues and packs them into as few
+//! acks and nacks as possible.
 //!
-//! Each publish gets the next sequence number and waits for every queue that it was routed to. It is acked once all
-//! queues have confirmed it, and nacked as soon as one has refused it. Queues that end before they answer do not count,
-//! unless the publish had no other queue: then no queue has the message, and it is nacked. An ack with `multiple`
-//! covers all numbers below the lowest that still waits. Refused numbers in that range were nacked before.
+//! Each publish gets the next sequence number and waits for every queue that it was routed to. It
+//! is acked once all queues have confirmed it, and nacked as soon as one has refused it. Queues
+//! that end before they answer do not count, unless the publish had no other queue: then no queue
+//! has the message, and it is nacked. An ack with `multiple` covers all numbers below the lowest
+//! that still waits. Refused numbers in that range were nacked before.
 
 use std::collections::VecDeque;
 
@@ -38,7 +39,8 @@ enum Slot {
     },
     /// All queues have confirmed the publish, and the client was not told yet.
     Acked,
-    /// The publish needs no further confirm: the client has one, or an individual one is about to be sent.
+    /// The publish needs no further confirm: the client has one, or an individual one is about to
+    /// be sent.
     Done,
 }
 
@@ -50,26 +52,35 @@ pub(super) struct Confirms {
     slots: VecDeque<Slot>,
     /// Publish sequence numbers refused since the last [`Confirms::drain`], in no particular order.
     refused: Vec<(u64, NackCause)>,
-    /// Publish sequence numbers confirmed by all queues since the last [`Confirms::drain`], in no particular order.
+    /// Publish sequence numbers confirmed by all queues since the last [`Confirms::drain`], in no
+    /// particular order.
     acked: Vec<u64>,
 }
 
 impl Default for Confirms {
     fn default() -> Self {
-        Self { lowest: 1, slots: VecDeque::new(), refused: Vec::new(), acked: Vec::new() }
+        Self {
+            lowest: 1,
+            slots: VecDeque::new(),
+            refused: Vec::new(),
+            acked: Vec::new(),
+        }
     }
 }
 
 impl Confirms {
-    /// Adds a publish that was routed to this number of queues, and returns its sequence number. Without any queue it
-    /// is acknowledged at once.
+    /// Adds a publish that was routed to this number of queues, and returns its sequence number.
+    /// Without any queue it is acknowledged at once.
     pub(super) fn publish(&mut self, queues: u32) -> u64 {
         let tag = self.lowest + self.slots.len() as u64;
         if queues == 0 {
             self.slots.push_back(Slot::Acked);
             self.acked.push(tag);
         } else {
-            self.slots.push_back(Slot::Waiting { queues, is_held: false });
+            self.slots.push_back(Slot::Waiting {
+                queues,
+                is_held: false,
+            });
         }
         tag
     }
@@ -126,7 +137,8 @@ impl Confirms {
         }
     }
 
-    /// Publish sequence numbers confirmed by all queues since the last [`Confirms::drain`], in no particular order.
+    /// Publish sequence numbers confirmed by all queues since the last [`Confirms::drain`], in no
+    /// particular order.
     pub(super) fn acked(&self) -> &[u64] {
         &self.acked
     }
@@ -141,11 +153,15 @@ impl Confirms {
         !self.acked.is_empty() || !self.refused.is_empty()
     }
 
-    /// Adds the confirms for everything answered since the last call to `out`. Nacks come first, so that an ack with
-    /// `multiple` can cover their numbers.
+    /// Adds the confirms for everything answered since the last call to `out`. Nacks come first, so
+    /// that an ack with `multiple` can cover their numbers.
     pub(super) fn drain(&mut self, out: &mut Vec<Confirm>) {
         self.refused.sort_unstable_by_key(|(tag, _)| *tag);
-        out.extend(self.refused.drain(..).map(|(tag, cause)| Confirm::Nack { tag, cause }));
+        out.extend(
+            self.refused
+                .drain(..)
+                .map(|(tag, cause)| Confirm::Nack { tag, cause }),
+        );
         let mut covered = None;
         let mut count = 0;
         while let Some(slot) = self.slots.front()
@@ -159,7 +175,10 @@ impl Confirms {
             self.lowest += 1;
         }
         if let Some(tag) = covered {
-            out.push(Confirm::Ack { tag, multiple: count > 1 });
+            out.push(Confirm::Ack {
+                tag,
+                multiple: count > 1,
+            });
         }
         let mut acked = std::mem::take(&mut self.acked);
         acked.retain(|&tag| tag >= self.lowest);
@@ -172,7 +191,10 @@ impl Confirms {
                     "a publish is confirmed once, and only after all its queues have answered"
                 );
                 *slot = Slot::Done;
-                out.push(Confirm::Ack { tag, multiple: false });
+                out.push(Confirm::Ack {
+                    tag,
+                    multiple: false,
+                });
             }
         }
         self.acked = acked;

@@ -1,4 +1,5 @@
-//! Starts and ends consumers, and gets single messages. Requests are checked here before the queue is asked.
+//! Starts and ends consumers, and gets single messages. Requests are checked here before the queue
+//! is asked.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,18 +24,21 @@ use super::topology::check_arguments;
 use super::undecided::{Retry, decided};
 use super::{DONE, Event, Operation, Reason, Refusal, Session, Step, precondition};
 
-/// A consumer without a prefetch limit reports its progress to its queue once per this many deliveries.
+/// A consumer without a prefetch limit reports its progress to its queue once per this many
+/// deliveries.
 const REPORT_STEP: u64 = 500;
 
 /// A client's request for a new consumer.
 #[derive(Debug, Default)]
 pub struct Consume {
     pub no_ack: bool,
-    /// An exclusive consumer is refused if the queue has other consumers. Once it has started, others are refused.
+    /// An exclusive consumer is refused if the queue has other consumers. Once it has started,
+    /// others are refused.
     pub exclusive: bool,
     /// Maximum number of unacknowledged messages; 0: no limit.
     pub prefetch: u16,
-    /// The consumer gets only what [`Session::grant`] allows, so nothing at first. Its `prefetch` must be 0.
+    /// The consumer gets only what [`Session::grant`] allows, so nothing at first. Its `prefetch`
+    /// must be 0.
     pub has_link_credit: bool,
     /// See [`queue::Attach::is_mover`].
     pub is_mover: bool,
@@ -43,7 +47,8 @@ pub struct Consume {
     pub expressions: Bytes,
     /// Set for the consumer of a bridge.
     pub holder: Option<queue::LeaseHolder>,
-    /// For a consumer of a stream that gets [chunks](Session::deliver_chunk). Its `arguments` are then only shown.
+    /// For a consumer of a stream that gets [chunks](Session::deliver_chunk). Its `arguments` are
+    /// then only shown.
     pub chunks: Option<Box<StreamOptions>>,
 }
 
@@ -62,7 +67,8 @@ pub(super) struct Consumer {
     pub(super) is_link: bool,
     /// Maximum number of unacknowledged messages; 0: no limit.
     prefetch: u16,
-    /// How long a message may stay unacknowledged before the queue cancels the consumer; 0: no limit.
+    /// How long a message may stay unacknowledged before the queue cancels the consumer; 0: no
+    /// limit.
     pub(super) timeout_ms: u64,
     /// Number of messages sent to the client.
     sent: u64,
@@ -70,7 +76,8 @@ pub(super) struct Consumer {
     reported: u64,
     /// The size of the largest message sent to the client.
     largest: u64,
-    /// Number of deliveries that have timed out and that the client has not settled. They pause the consumer.
+    /// Number of deliveries that have timed out and that the client has not settled. They pause the
+    /// consumer.
     pub(super) timed_out: usize,
     /// The consumer's estimated memory, in bytes.
     bytes: usize,
@@ -84,26 +91,41 @@ impl Consumer {
         !self.no_ack && self.kind != Kind::Stream
     }
 
-    /// Whether the queue must be told now how many deliveries were written. The queue counts each unreported delivery
-    /// towards [`UNWRITTEN_BYTES_MAX`] with the size of the largest one.
+    /// Whether the queue must be told now how many deliveries were written. The queue counts each
+    /// unreported delivery towards [`UNWRITTEN_BYTES_MAX`] with the size of the largest one.
     fn must_report(&self) -> bool {
         let unreported = self.sent - self.reported;
         let is_unlimited = self.no_ack || self.prefetch == 0;
-        (is_unlimited && unreported >= REPORT_STEP) || unreported * self.largest >= UNWRITTEN_BYTES_MAX / 4
+        (is_unlimited && unreported >= REPORT_STEP)
+            || unreported * self.largest >= UNWRITTEN_BYTES_MAX / 4
     }
 }
 
 impl Session {
-    /// Checks the channel's number of consumers, the user's permission and the consumer's arguments, and asks the queue to
-    /// start the consumer. Returns the consumer's id. The channel then waits as after a [request](Session::request).
-    pub fn consume(&mut self, channel: ChannelId, queue: &str, tag: &str, consume: Consume) -> Result<u32, Refusal> {
+    /// Checks the channel's number of consumers, the user's permission and the consumer's
+    /// arguments, and asks the queue to start the consumer. Returns the consumer's id. The channel
+    /// then waits as after a [request](Session::request).
+    pub fn consume(
+        &mut self,
+        channel: ChannelId,
+        queue: &str,
+        tag: &str,
+        consume: Consume,
+    ) -> Result<u32, Refusal> {
         let max = self.limits.consumers_max;
-        let Some(ledger) = self.ledgers.get(channel) else { return precondition("the channel is closed") };
+        let Some(ledger) = self.ledgers.get(channel) else {
+            return precondition("the channel is closed");
+        };
         if max > 0 && ledger.consumers.len() >= max {
             let text = format!("reached maximum ({max}) of consumers per channel");
             return Err(Refusal::new(Reason::ClientLimit, text));
         }
-        let (id, group) = (self.next_consumer, self.catalog().queue(&self.vhost, queue).map(|queue| queue.group));
+        let (id, group) = (
+            self.next_consumer,
+            self.catalog()
+                .queue(&self.vhost, queue)
+                .map(|queue| queue.group),
+        );
         let progress = self.attach(channel, id, (queue, group), tag, consume)?;
         self.next_consumer = id.wrapping_add(1).max(1);
         self.proceed(channel, Ok(progress));
@@ -120,7 +142,14 @@ impl Session {
     ) -> Step {
         let Some(queue) = decided(self.readable(name))? else {
             check_arguments(&consume.arguments)?;
-            return Retry::Consume { id, queue: name.into(), group, tag: tag.into(), consume }.wait();
+            return Retry::Consume {
+                id,
+                queue: name.into(),
+                group,
+                tag: tag.into(),
+                consume,
+            }
+            .wait();
         };
         if group != Some(queue.group) {
             return Err(self.no_queue(name));
@@ -134,7 +163,8 @@ impl Session {
             channel: u32::from(channel.number),
             tag: tag.to_owned(),
             no_ack: consume.no_ack,
-            // Streams ignore `exclusive`, as in RabbitMQ: their consumers do not compete for messages.
+            // Streams ignore `exclusive`, as in RabbitMQ: their consumers do not compete for
+            // messages.
             exclusive: consume.exclusive && queue.kind != Kind::Stream,
             prefetch: u32::from(consume.prefetch),
             priority,
@@ -152,7 +182,8 @@ impl Session {
             speculates: self.queues.speculates,
             ..queue::Attach::default()
         };
-        // The tag, arguments and filters count twice per replica: in its state machine and in its log.
+        // The tag, arguments and filters count twice per replica: in its state machine and in its
+        // log.
         let stored = tag.len()
             + attach.filter.iter().map(String::len).sum::<usize>()
             + attach.arguments.len()
@@ -191,17 +222,27 @@ impl Session {
         }
         self.memory.consumers += bytes;
         self.consumers.insert(id, consumer);
-        self.ask(queue.group, channel, RequestKind::Attach(id), &Command::Attach(attach));
+        self.ask(
+            queue.group,
+            channel,
+            RequestKind::Attach(id),
+            &Command::Attach(attach),
+        );
         Operation::Queue(queue, Asked::Attach(id)).wait()
     }
 
     /// The ids of the consumers of one queue or of all, each with the group id of its queue.
     pub(super) fn consumer_queues(&self, only: Option<u64>) -> BTreeMap<u32, u64> {
-        let all = self.consumers.iter().map(|(id, consumer)| (*id, consumer.group));
-        all.filter(|(_, group)| only.is_none_or(|only| only == *group)).collect()
+        let all = self
+            .consumers
+            .iter()
+            .map(|(id, consumer)| (*id, consumer.group));
+        all.filter(|(_, group)| only.is_none_or(|only| only == *group))
+            .collect()
     }
 
-    /// Forgets a consumer without telling its queue, and frees its share of the channel's prefetch limit.
+    /// Forgets a consumer without telling its queue, and frees its share of the channel's prefetch
+    /// limit.
     pub(super) fn remove_consumer(&mut self, id: u32) -> Option<Consumer> {
         let mut consumer = self.consumers.remove(&id)?;
         self.note_consumer_end(&mut consumer);
@@ -213,62 +254,112 @@ impl Session {
     }
 
     pub(super) fn cancel(&mut self, consumer: u32) -> Step {
-        let Some(&Consumer { channel, group, .. }) = self.consumers.get(&consumer) else { return DONE };
-        let cancel = Command::Cancel(queue::Cancel { consumer, requeue: false });
+        let Some(&Consumer { channel, group, .. }) = self.consumers.get(&consumer) else {
+            return DONE;
+        };
+        let cancel = Command::Cancel(queue::Cancel {
+            consumer,
+            requeue: false,
+        });
         self.ask(group, channel, RequestKind::Cancel(consumer), &cancel);
         Operation::Cancel(consumer).wait()
     }
 
-    /// Ends a consumer whose user may no longer read from its queue. One that is still starting gets the refusal.
+    /// Ends a consumer whose user may no longer read from its queue. One that is still starting
+    /// gets the refusal.
     pub(super) fn end_consumer(&mut self, id: u32, refusal: Refusal, requeues: bool) {
-        let is_starting = match self.consumers.get(&id).and_then(|known| self.operations.get(&known.channel)) {
+        let is_starting = match self
+            .consumers
+            .get(&id)
+            .and_then(|known| self.operations.get(&known.channel))
+        {
             Some(Operation::Cancel(of)) if *of == id => return,
-            operation => matches!(operation, Some(Operation::Queue(_, Asked::Attach(of))) if *of == id),
+            operation => {
+                matches!(operation, Some(Operation::Queue(_, Asked::Attach(of))) if *of == id)
+            }
         };
-        let Some(consumer) = self.stop_consumer(id, is_starting || requeues) else { return };
+        let Some(consumer) = self.stop_consumer(id, is_starting || requeues) else {
+            return;
+        };
         match is_starting {
             true => self.resume(consumer.channel, |_, _| Err(refusal)),
-            false => self.events.push_back(Event::ConsumerEnded(consumer.channel, id, consumer.tag, Some(refusal))),
+            false => self.events.push_back(Event::ConsumerEnded(
+                consumer.channel,
+                id,
+                consumer.tag,
+                Some(refusal),
+            )),
         }
     }
 
-    /// Removes a consumer and tells its queue, without waiting. With `requeue`, and for a link, the queue takes back all
-    /// that the consumer holds.
+    /// Removes a consumer and tells its queue, without waiting. With `requeue`, and for a link, the
+    /// queue takes back all that the consumer holds.
     pub(super) fn stop_consumer(&mut self, id: u32, requeue: bool) -> Option<Consumer> {
         let consumer = self.remove_consumer(id)?;
         self.ack_unwritten(id, &consumer);
-        let cancel = Command::Cancel(queue::Cancel { consumer: id, requeue: requeue || consumer.is_link });
+        let cancel = Command::Cancel(queue::Cancel {
+            consumer: id,
+            requeue: requeue || consumer.is_link,
+        });
         if let Some(queue) = self.queues.known(consumer.group) {
-            // The reply goes to no channel, because the consumer's may wait for another request by then.
-            queue.ask(ChannelId::default(), RequestKind::Cancel(id), &cancel, self.now_ms);
+            // The reply goes to no channel, because the consumer's may wait for another request by
+            // then.
+            queue.ask(
+                ChannelId::default(),
+                RequestKind::Cancel(id),
+                &cancel,
+                self.now_ms,
+            );
         }
         Some(consumer)
     }
 
-    /// Sets how many unsettled messages a consumer may hold, within its own prefetch limit; `None`: no further limit.
+    /// Sets how many unsettled messages a consumer may hold, within its own prefetch limit; `None`:
+    /// no further limit.
     pub(super) fn set_allowance(&mut self, consumer: u32, allowance: Option<u32>) {
-        if let Some(queue) = self.consumers.get(&consumer).and_then(|known| self.queues.known(known.group)) {
+        if let Some(queue) = self
+            .consumers
+            .get(&consumer)
+            .and_then(|known| self.queues.known(known.group))
+        {
             queue.set_allowance(consumer, allowance, self.now_ms);
         }
     }
 
-    /// Replaces a consumer's link credit: it may get its deliveries up to number `upto`, counted from 1. If that lowers
-    /// the credit, deliveries that are on their way still arrive.
+    /// Replaces a consumer's link credit: it may get its deliveries up to number `upto`, counted
+    /// from 1. If that lowers the credit, deliveries that are on their way still arrive.
     ///
-    /// With `drain` or `echo`, [`Event::Granted`] follows those deliveries, unless the consumer ends or gets another grant
-    /// first. A drain is answered once the credit is used or nothing is ready, and leaves no credit.
+    /// With `drain` or `echo`, [`Event::Granted`] follows those deliveries, unless the consumer
+    /// ends or gets another grant first. A drain is answered once the credit is used or nothing is
+    /// ready, and leaves no credit.
     pub fn grant(&mut self, consumer: u32, upto: u64, drain: bool, echo: bool) {
-        if let Some(queue) = self.consumers.get(&consumer).and_then(|known| self.queues.known(known.group)) {
+        if let Some(queue) = self
+            .consumers
+            .get(&consumer)
+            .and_then(|known| self.queues.known(known.group))
+        {
             queue.grant(consumer, upto, drain, echo, self.now_ms);
         }
     }
 
-    /// Records that a delivery was written to the client: settles it if it needs no ack, and lets its queue send more.
-    pub(super) fn delivered(&mut self, SentDelivery { consumer, group, message, len }: SentDelivery) {
+    /// Records that a delivery was written to the client: settles it if it needs no ack, and lets
+    /// its queue send more.
+    pub(super) fn delivered(
+        &mut self,
+        SentDelivery {
+            consumer,
+            group,
+            message,
+            len,
+        }: SentDelivery,
+    ) {
         if let Some(message) = message {
-            self.queues.settle(Outcome::Ack, group, message, consumer, self.now_ms);
+            self.queues
+                .settle(Outcome::Ack, group, message, consumer, self.now_ms);
         }
-        let Some(known) = self.consumers.get_mut(&consumer) else { return };
+        let Some(known) = self.consumers.get_mut(&consumer) else {
+            return;
+        };
         (known.sent, known.largest) = (known.sent + 1, known.largest.max(u64::from(len)));
         if (known.kind == Kind::Stream || known.must_report())
             && let Some(queue) = self.queues.known(group)
@@ -276,20 +367,26 @@ impl Session {
             known.reported = known.sent;
             match known.kind {
                 Kind::Stream => queue.wrote(consumer),
-                Kind::Classic | Kind::Quorum => queue.report_written(consumer, known.sent, self.now_ms),
+                Kind::Classic | Kind::Quorum => {
+                    queue.report_written(consumer, known.sent, self.now_ms)
+                }
             }
         }
     }
 
     pub(super) fn get(&mut self, channel: ChannelId, queue: &str, no_ack: bool) -> Step {
         let Some(queue) = decided(self.readable(queue))? else {
-            return Retry::Get { queue: queue.into(), no_ack }.wait();
+            return Retry::Get {
+                queue: queue.into(),
+                no_ack,
+            }
+            .wait();
         };
         refuse_stream("basic.get", &queue)?;
         if queue.kind == Kind::Quorum && queue.settings.single_active_consumer {
             let text = format!(
-                "cannot obtain access to locked {}. basic.get operations are not supported by <<\"quorum\">> queues with \
-                 single active consumer",
+                "cannot obtain access to locked {}. basic.get operations are not supported by \
+                 <<\"quorum\">> queues with single active consumer",
                 queue.resource()
             );
             return Err(Refusal::new(Reason::Locked, text));
@@ -306,12 +403,24 @@ impl Session {
         publish_count: Option<u64>,
     ) -> Step {
         let is_acked_by_session = no_ack && !queue.is_transient();
-        let get = queue::Get { no_ack: no_ack && !is_acked_by_session, peek_position: 0, is_acked_by_session };
+        let get = queue::Get {
+            no_ack: no_ack && !is_acked_by_session,
+            peek_position: 0,
+            is_acked_by_session,
+        };
         self.read(&queue, channel, Some(get));
-        Operation::Queue(queue, Asked::Get { no_ack, publish_count }).wait()
+        Operation::Queue(
+            queue,
+            Asked::Get {
+                no_ack,
+                publish_count,
+            },
+        )
+        .wait()
     }
 
-    /// The queue, unless the user may not read from it, or it does not exist or is exclusive to another session.
+    /// The queue, unless the user may not read from it, or it does not exist or is exclusive to
+    /// another session.
     pub(super) fn readable(&mut self, name: &str) -> Result<Arc<Queue>, Refusal> {
         self.allow(Question::Queue(Access::Read, name))?;
         let catalog = self.catalog();
@@ -320,7 +429,8 @@ impl Session {
         Ok(Arc::clone(queue))
     }
 
-    /// How long a message may stay unacknowledged at the new consumer; 0: no limit, as always in classic queues.
+    /// How long a message may stay unacknowledged at the new consumer; 0: no limit, as always in
+    /// classic queues.
     fn consumer_timeout_ms(&self, queue: &Queue, consume: &Consume) -> Result<u64, Refusal> {
         const KEY: &str = "x-consumer-timeout";
         if queue.kind != Kind::Quorum && consume.arguments.contains(KEY) {
@@ -334,26 +444,35 @@ impl Session {
         match integer(queue, consume, KEY)? {
             None => Ok(queue.settings.consumer_timeout_ms.unwrap_or(of_node)),
             Some(own @ 0..) => Ok(own.unsigned_abs()),
-            Some(own) => {
-                precondition(format!("invalid arg '{KEY}' for {}: {{value_negative,{own}}}", queue.resource()))
-            }
+            Some(own) => precondition(format!(
+                "invalid arg '{KEY}' for {}: {{value_negative,{own}}}",
+                queue.resource()
+            )),
         }
     }
 }
 
 /// A consumer's argument that must be an integer.
 fn integer(queue: &Queue, consume: &Consume, key: &str) -> Result<Option<i64>, Refusal> {
-    let Some(value) = consume.arguments.get(key) else { return Ok(None) };
+    let Some(value) = consume.arguments.get(key) else {
+        return Ok(None);
+    };
     let (resource, kind) = (queue.resource(), value.type_name());
     match value.as_i64() {
-        None => precondition(format!("invalid arg '{key}' for {resource}: \"expected integer, got {kind}\"")),
+        None => precondition(format!(
+            "invalid arg '{key}' for {resource}: \"expected integer, got {kind}\""
+        )),
         number => Ok(number),
     }
 }
 
 /// Refuses a consumer's argument that the queue's type does not know.
 pub(super) fn refuse_argument<T>(key: &str, queue: &Queue) -> Result<T, Refusal> {
-    precondition(format!("invalid arg '{key}' for {} of queue type {}", queue.resource(), queue.kind.module()))
+    precondition(format!(
+        "invalid arg '{key}' for {} of queue type {}",
+        queue.resource(),
+        queue.kind.module()
+    ))
 }
 
 /// Refuses a request that streams do not support. `request` is its name in RabbitMQ's error text.
@@ -361,6 +480,9 @@ pub(super) fn refuse_stream(request: &str, queue: &Queue) -> Result<(), Refusal>
     if queue.kind != Kind::Stream {
         return Ok(());
     }
-    let text = format!("{request} not supported by stream queues {}", queue.resource());
+    let text = format!(
+        "{request} not supported by stream queues {}",
+        queue.resource()
+    );
     Err(Refusal::new(Reason::NotSupported, text))
 }

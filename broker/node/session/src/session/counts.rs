@@ -1,10 +1,12 @@
-//! The number of connections and channels for each virtual host and user, which limits are checked against.
+//! The number of connections and channels for each virtual host and user, which limits are checked
+//! against.
 //!
-//! Limits apply to the whole cluster, but each node only counts its own connections. When a connection or channel with
-//! a limit is opened, it is first included in the counts of its own node, then all reachable nodes are asked for
-//! theirs. If two are opened at the same time on different nodes, each sees the other. So a limit is never exceeded
-//! while the nodes reach each other, but both may be refused when one more would have been allowed. Connections of
-//! unreachable nodes are not counted. A new limit closes no existing connections, but counts them.
+//! Limits apply to the whole cluster, but each node only counts its own connections. When a
+//! connection or channel with a limit is opened, it is first included in the counts of its own
+//! node, then all reachable nodes are asked for theirs. If two are opened at the same time on
+//! different nodes, each sees the other. So a limit is never exceeded while the nodes reach each
+//! other, but both may be refused when one more would have been allowed. Connections of unreachable
+//! nodes are not counted. A new limit closes no existing connections, but counts them.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -29,13 +31,18 @@ impl std::ops::Add for LimitUsage {
     type Output = Self;
 
     fn add(self, other: Self) -> Self {
-        Self { vhost: self.vhost + other.vhost, user: self.user + other.user, channels: self.channels + other.channels }
+        Self {
+            vhost: self.vhost + other.vhost,
+            user: self.user + other.user,
+            channels: self.channels + other.channels,
+        }
     }
 }
 
 /// Asks the other nodes for their counts.
 pub trait OtherNodes: Send + Sync {
-    /// The connection and channel counts of the vhost and user, summed over all other nodes that answer.
+    /// The connection and channel counts of the vhost and user, summed over all other nodes that
+    /// answer.
     fn count(&self, vhost: VhostName, user: UserName) -> LocalBoxFuture<'static, LimitUsage>;
 }
 
@@ -61,12 +68,20 @@ impl ConnectionCounts {
     pub fn count(&self, vhost: &str, user: &str) -> LimitUsage {
         let counts = self.counts();
         let (connections, channels) = counts.users.get(user).copied().unwrap_or_default();
-        LimitUsage { vhost: counts.vhosts.get(vhost).copied().unwrap_or_default(), user: connections, channels }
+        LimitUsage {
+            vhost: counts.vhosts.get(vhost).copied().unwrap_or_default(),
+            user: connections,
+            channels,
+        }
     }
 
     /// The number of channels on this node.
     pub fn channels(&self) -> u64 {
-        self.counts().users.values().map(|(_, channels)| channels).sum()
+        self.counts()
+            .users
+            .values()
+            .map(|(_, channels)| channels)
+            .sum()
     }
 
     /// Counts a connection until the returned value is dropped.
@@ -75,7 +90,12 @@ impl ConnectionCounts {
         *counts.vhosts.entry(vhost.clone()).or_default() += 1;
         counts.users.entry(user.clone()).or_default().0 += 1;
         drop(counts);
-        CountedConnection { node: Arc::clone(self), vhost, user, channels: 0 }
+        CountedConnection {
+            node: Arc::clone(self),
+            vhost,
+            user,
+            channels: 0,
+        }
     }
 }
 
@@ -136,11 +156,25 @@ mod tests {
         let two = node.add("w".into(), "u".into());
         one.set_channels(3);
         let (vhost, user, channels) = (1, 2, 3);
-        assert_eq!(node.count("v", "u"), LimitUsage { vhost, user, channels });
+        assert_eq!(
+            node.count("v", "u"),
+            LimitUsage {
+                vhost,
+                user,
+                channels
+            }
+        );
         one.set_channels(1);
         drop(two);
         let (user, channels) = (1, 1);
-        assert_eq!(node.count("v", "u"), LimitUsage { vhost, user, channels });
+        assert_eq!(
+            node.count("v", "u"),
+            LimitUsage {
+                vhost,
+                user,
+                channels
+            }
+        );
         drop(one);
         assert_eq!(node.count("v", "u"), LimitUsage::default());
         assert!(node.counts().vhosts.is_empty() && node.counts().users.is_empty());

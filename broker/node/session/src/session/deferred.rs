@@ -1,8 +1,8 @@
 //! Sends a large message that was routed to many queues to a few of them at a time.
 //!
-//! Each queue gets a copy of the message. Sending all copies at once could exceed the limit on the bytes that queues
-//! have not applied yet. Until all copies are sent, the client's socket is not read and its further requests
-//! wait. [`Session::flush`] sends the copies.
+//! Each queue gets a copy of the message. Sending all copies at once could exceed the limit on the
+//! bytes that queues have not applied yet. Until all copies are sent, the client's socket is not
+//! read and its further requests wait. [`Session::flush`] sends the copies.
 //!
 //! Copies of an exchange's history and copies for the firehose take the same path.
 
@@ -22,8 +22,8 @@ pub(super) struct Deferred {
     messages: VecDeque<DeferredPublish>,
     /// Their total size.
     pub(super) bytes: usize,
-    /// The total size of the copies made since the last flush: of messages that were routed to several queues, of
-    /// histories, and for the firehose.
+    /// The total size of the copies made since the last flush: of messages that were routed to
+    /// several queues, of histories, and for the firehose.
     copied_bytes: usize,
 }
 
@@ -49,14 +49,22 @@ pub struct OwnedPublish {
 
 impl OwnedPublish {
     pub fn of(publish: &Publish<'_>) -> Self {
-        let without_body = Publish { body: &[], ..*publish };
+        let without_body = Publish {
+            body: &[],
+            ..*publish
+        };
         let mut head = BytesMut::with_capacity(without_body.payload_len());
         without_body.encode(&mut head);
-        Self { head, body: publish.body.to_vec() }
+        Self {
+            head,
+            body: publish.body.to_vec(),
+        }
     }
 
     pub fn as_publish(&self) -> Publish<'_> {
-        Stored::decode(&self.head).expect("`of` has encoded it").with_body(&self.body)
+        Stored::decode(&self.head)
+            .expect("`of` has encoded it")
+            .with_body(&self.body)
     }
 }
 
@@ -66,8 +74,8 @@ impl Session {
         self.send_to_queues(publish, targets, None, true);
     }
 
-    /// Sends a message to its queues: at once, or in later flushes if `is_copied` and the copies do not fit into the
-    /// session's limit on unapplied bytes.
+    /// Sends a message to its queues: at once, or in later flushes if `is_copied` and the copies do
+    /// not fit into the session's limit on unapplied bytes.
     #[inline]
     pub(super) fn send_to_queues(
         &mut self,
@@ -83,26 +91,36 @@ impl Session {
         let broadcast = self.queues.next_broadcast(&publish, groups.len());
         let is_large = is_copied && {
             self.deferred.copied_bytes += publish.payload_len() * groups.len();
-            self.queues.unapplied_bytes() + self.deferred.copied_bytes > self.limits.unapplied_bytes_max
+            self.queues.unapplied_bytes() + self.deferred.copied_bytes
+                > self.limits.unapplied_bytes_max
         };
         // A message must not overtake earlier deferred ones.
         if is_large || self.has_deferred_publishes() {
             let (message, targets) = (OwnedPublish::of(&publish), targets.clone());
             self.deferred.bytes += publish.payload_len();
-            self.deferred.messages.push_back(DeferredPublish { message, targets, confirm, done: 0, broadcast });
+            self.deferred.messages.push_back(DeferredPublish {
+                message,
+                targets,
+                confirm,
+                done: 0,
+                broadcast,
+            });
             return;
         }
         self.add_work(groups.len());
         for group in groups.iter() {
             publish.ttl_ms = targets.ttl_ms(*group, own_ttl_ms);
-            self.queues.client(*group).publish_copy(&publish, broadcast, confirm, self.now_ms);
+            self.queues
+                .client(*group)
+                .publish_copy(&publish, broadcast, confirm, self.now_ms);
         }
     }
 
-    /// Sends waiting batches to the queues' leaders. Then sends deferred copies of large messages and requests for
-    /// exchange histories, up to the session's limit on unapplied bytes.
+    /// Sends waiting batches to the queues' leaders. Then sends deferred copies of large messages
+    /// and requests for exchange histories, up to the session's limit on unapplied bytes.
     pub(super) fn flush(&mut self, sender: &mut impl BatchSender) {
-        let (max, now_ms, unwritten) = (self.limits.unapplied_bytes_max, self.now_ms, self.backlog());
+        let (max, now_ms, unwritten) =
+            (self.limits.unapplied_bytes_max, self.now_ms, self.backlog());
         self.queues.flush(unwritten, now_ms, sender);
         self.deferred.copied_bytes = 0;
         while let Some(next) = self.deferred.messages.front_mut()
@@ -110,11 +128,17 @@ impl Session {
         {
             let mut publish = next.message.as_publish();
             let (own_ttl_ms, len) = (publish.ttl_ms, publish.payload_len());
-            // Send at least one copy, or a message larger than `unapplied_bytes_max` would never be sent.
+            // Send at least one copy, or a message larger than `unapplied_bytes_max` would never be
+            // sent.
             let count = ((max - self.queues.unapplied_bytes()) / len).max(1);
             for group in next.targets.groups[next.done..].iter().take(count) {
                 publish.ttl_ms = next.targets.ttl_ms(*group, own_ttl_ms);
-                self.queues.client(*group).publish_copy(&publish, next.broadcast, next.confirm, now_ms);
+                self.queues.client(*group).publish_copy(
+                    &publish,
+                    next.broadcast,
+                    next.confirm,
+                    now_ms,
+                );
                 next.done += 1;
             }
             if next.done == next.targets.groups.len() {

@@ -119,7 +119,8 @@ pub struct ChannelInfo {
     pub amqp10: Option<Box<SessionInfo>>,
 }
 
-/// An AMQP 1.0 session. The numbers have the standard's names (section 2.5.6), as seen from the broker.
+/// An AMQP 1.0 session. The numbers have the standard's names (section 2.5.6), as seen from the
+/// broker.
 #[derive(Clone, Debug, Default)]
 pub struct SessionInfo {
     pub handle_max: u32,
@@ -147,8 +148,8 @@ pub struct LinkInfo {
     pub credit: u32,
     /// Of an incoming link: the messages that have no outcome yet.
     pub unconfirmed: u32,
-    /// Of an outgoing link: its queue, the encoded map of its filters (or nothing), and whether it is paused because it
-    /// has exceeded its consumer timeout.
+    /// Of an outgoing link: its queue, the encoded map of its filters (or nothing), and whether it
+    /// is paused because it has exceeded its consumer timeout.
     pub queue: Option<QueueName>,
     pub filter: Bytes,
     pub has_timed_out: bool,
@@ -173,8 +174,13 @@ pub struct TlsInfo {
 
 impl Session {
     pub(super) fn describe(&self, protocol: &'static Name, mut details: Details) -> ConnectionInfo {
-        details.channels.sort_unstable_by_key(|channel| channel.number);
-        details.channels.iter_mut().for_each(|channel| self.describe_channel(channel));
+        details
+            .channels
+            .sort_unstable_by_key(|channel| channel.number);
+        details
+            .channels
+            .iter_mut()
+            .for_each(|channel| self.describe_channel(channel));
         let (hold, memory) = (self.io.holding.get(), &self.memory);
         let state = match self.phase.name() {
             _ if self.is_blocked() => "blocked",
@@ -203,7 +209,9 @@ impl Session {
             timeout_s: details
                 .device
                 .as_ref()
-                .map_or((self.io.heartbeat_ms / 1_000) as u16, |device| device.keep_alive_s),
+                .map_or((self.io.heartbeat_ms / 1_000) as u16, |device| {
+                    device.keep_alive_s
+                }),
             device: details.device,
             own: details.own,
             frame_max: details.frame_max,
@@ -213,17 +221,25 @@ impl Session {
             send_pend: self.io.output.len() as u64,
             unapplied_bytes: self.queues.unapplied_bytes() as u64,
             unapplied_commands: self.queues.unapplied_commands(),
-            memory: (memory.buffers.bytes() + memory.unread.bytes() + memory.declared.bytes()) as u64,
+            memory: (memory.buffers.bytes() + memory.unread.bytes() + memory.declared.bytes())
+                as u64,
             connected_at_ms: self.endpoints.connected_at_ms,
         }
     }
 
     /// Adds what the session knows of a channel to what its protocol has said.
     fn describe_channel(&self, info: &mut ChannelInfo) {
-        let Some(ledger) = self.ledgers.by_number.get(&info.number) else { return };
+        let Some(ledger) = self.ledgers.by_number.get(&info.number) else {
+            return;
+        };
         info.gauges = ledger.gauges(info.gauges);
-        (info.confirm, info.transactional) = (ledger.confirms.is_some(), ledger.transaction.is_some());
-        for link in info.amqp10.iter_mut().flat_map(|session| &mut session.outgoing_links) {
+        (info.confirm, info.transactional) =
+            (ledger.confirms.is_some(), ledger.transaction.is_some());
+        for link in info
+            .amqp10
+            .iter_mut()
+            .flat_map(|session| &mut session.outgoing_links)
+        {
             let consumer = link.consumer.and_then(|id| self.consumers.get(&id));
             link.has_timed_out = consumer.is_some_and(|consumer| consumer.timed_out > 0);
         }
@@ -234,7 +250,10 @@ impl Session {
         // Without a socket, the traffic does not show whether anything has happened.
         is_due
             && !self.is_event_source
-            && (self.login.is_internal || self.tally.has_changed(self.io.traffic, self.io.output.len() as u64))
+            && (self.login.is_internal
+                || self
+                    .tally
+                    .has_changed(self.io.traffic, self.io.output.len() as u64))
     }
 
     /// `of_protocol` has the gauges of each channel, in the order of the ledgers.
@@ -243,7 +262,9 @@ impl Session {
             let gauges = ledger.gauges(gauges);
             ledger.tally.report(&mut self.tally, ledger.channel, gauges);
         }
-        let report = self.tally.take_report(self.io.traffic, self.io.output.len() as u64);
+        let report = self
+            .tally
+            .take_report(self.io.traffic, self.io.output.len() as u64);
         SessionReport {
             is_device: self.permissions.device.is_some(),
             user: self.user.clone(),

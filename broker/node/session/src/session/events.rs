@@ -22,18 +22,22 @@ use super::{Answer, Asking, Operation, OutputBacklog, Parcel, Reason, Refusal, S
 /// What a session tells its protocol. An event for a channel that has closed meanwhile is ignored.
 #[derive(Debug)]
 pub enum Event {
-    /// [`Session::log_in`] has succeeded. A protocol whose clients can be relayed offers at most these limits.
+    /// [`Session::log_in`] has succeeded. A protocol whose clients can be relayed offers at most
+    /// these limits.
     LoggedIn { channel_max: u16, frame_max: u32 },
     /// [`Session::log_in`] has failed, and the session is [refused](super::End::Refuse).
     LoginRefused(Refusal),
     /// The result of [`Session::open`]. After a refusal the protocol closes the connection.
     Opened(Result<(), Refusal>),
-    /// The result of [`Session::renew`]. After a refusal the protocol closes the connection. Otherwise it
-    /// [checks](Session::check) its links again, including the consumers with link credit.
+    /// The result of [`Session::renew`]. After a refusal the protocol closes the connection.
+    /// Otherwise it [checks](Session::check) its links again, including the consumers with link
+    /// credit.
     Renewed(Result<(), Refusal>),
-    /// The protocol [reviews](Session::review) what it holds other than consumers, and ends what is refused.
+    /// The protocol [reviews](Session::review) what it holds other than consumers, and ends what is
+    /// refused.
     Review,
-    /// The protocol repeats at once each publish and check that was refused as [`Reason::Undecided`].
+    /// The protocol repeats at once each publish and check that was refused as
+    /// [`Reason::Undecided`].
     Decided,
     /// The result of the channel's [request](Session::request).
     Answered(ChannelId, Result<Answer, Refusal>),
@@ -43,21 +47,25 @@ pub enum Event {
     Returned(ChannelId, Box<Message<'static>>),
     /// A message for the client.
     Deliver(ChannelId, Parcel),
-    /// The consumer with this id and tag has ended, because of its queue, or with this error because of its user's permissions
-    /// or because it has not settled a message in time. The client can still settle what it has.
+    /// The consumer with this id and tag has ended, because of its queue, or with this error
+    /// because of its user's permissions or because it has not settled a message in time. The
+    /// client can still settle what it has.
     ConsumerEnded(ChannelId, u32, String, Option<Refusal>),
-    /// A consumer with link credit has held the deliveries with these tags for too long, and their messages are requeued.
-    /// It is paused until the client has settled them.
+    /// A consumer with link credit has held the deliveries with these tags for too long, and their
+    /// messages are requeued. It is paused until the client has settled them.
     TimedOut(ChannelId, Vec<u64>),
-    /// The answer to this consumer's [grant](Session::grant), with about how many messages are ready.
+    /// The answer to this consumer's [grant](Session::grant), with about how many messages are
+    /// ready.
     Granted(ChannelId, u32, u64),
-    /// Whether this consumer with link credit is a quorum queue's single active consumer. A state may be repeated.
+    /// Whether this consumer with link credit is a quorum queue's single active consumer. A state
+    /// may be repeated.
     Active(ChannelId, u32, bool),
     /// The answer to the [call](Session::call) with this number.
     Replied(ChannelId, u8, Box<Result<Reply, Refusal>>),
     /// A protocol's machine sends messages, which precede the answers that have come with them.
     Copies(Vec<Delivery>),
-    /// The inbox has the messages at these positions for the client. The protocol must not keep the round.
+    /// The inbox has the messages at these positions for the client. The protocol must not keep the
+    /// round.
     Round(Arc<Round>, Vec<u32>),
     /// A protocol's machine tells the session something that it has not asked for.
     Told(Bytes),
@@ -111,7 +119,8 @@ pub enum Completion {
     CatchUp(ChannelId),
 }
 
-/// A queue's events whose deliveries are being passed on. They are accepted one at a time, because each fills the output.
+/// A queue's events whose deliveries are being passed on. They are accepted one at a time, because
+/// each fills the output.
 pub(super) struct Arrived {
     events: Events,
     deliveries: std::vec::IntoIter<Delivery>,
@@ -134,22 +143,39 @@ impl Session {
             SessionEvent::QueueGone { group } => self.on_queue_gone(group),
             SessionEvent::QueueCrashed { group } => {
                 if self.notify(|session, out| session.queues.crashed(group, out)) {
-                    self.fail(Refusal::new(Reason::InternalError, self.crashed_text(group)));
+                    self.fail(Refusal::new(
+                        Reason::InternalError,
+                        self.crashed_text(group),
+                    ));
                 }
             }
-            SessionEvent::Deleted(Deleted::User(name)) if name == self.principal.name && self.principal.is_local() => {
+            SessionEvent::Deleted(Deleted::User(name))
+                if name == self.principal.name && self.principal.is_local() =>
+            {
                 self.permissions.review.is_revoked = true;
-                self.fail(Refusal::new(Reason::Forced, format!("user '{name}' is deleted")));
+                self.fail(Refusal::new(
+                    Reason::Forced,
+                    format!("user '{name}' is deleted"),
+                ));
             }
             SessionEvent::Deleted(Deleted::Vhost(name)) if name == self.vhost => {
-                self.fail(Refusal::new(Reason::Forced, format!("vhost '{name}' is deleted")));
+                self.fail(Refusal::new(
+                    Reason::Forced,
+                    format!("vhost '{name}' is deleted"),
+                ));
             }
             SessionEvent::Deleted(_) => {}
             SessionEvent::Close { reason } => self.fail(Refusal::new(Reason::Forced, reason)),
             // A direct reply is delivered at most once, and cannot be fetched from a log later.
             SessionEvent::Reply(_) if self.backlog().is_overflowing() => {}
-            SessionEvent::Reply(reply) => self.events.push_back(Event::Deliver(reply.channel, Parcel::Reply(reply))),
-            SessionEvent::ReplyQueueStatus { channel, queue, exists } => self.on_requester(channel, &queue, exists),
+            SessionEvent::Reply(reply) => self
+                .events
+                .push_back(Event::Deliver(reply.channel, Parcel::Reply(reply))),
+            SessionEvent::ReplyQueueStatus {
+                channel,
+                queue,
+                exists,
+            } => self.on_requester(channel, &queue, exists),
         }
     }
 
@@ -158,7 +184,9 @@ impl Session {
         match completion {
             Completion::Submit(channel, outcome) => {
                 self.submitted = self.submitted.saturating_sub(1);
-                self.resume(channel, |session, operation| session.on_outcome(channel, operation, outcome));
+                self.resume(channel, |session, operation| {
+                    session.on_outcome(channel, operation, outcome)
+                });
             }
             Completion::EndExclusive => self.on_exclusive_deleted(),
             Completion::CountConnections(channel, others) => self.on_other_counts(channel, others),
@@ -166,13 +194,18 @@ impl Session {
             Completion::Renew(result) => self.on_token_checked(result),
             Completion::Ask(asking, answer, ttl_ms) => self.on_asked(*asking, answer, ttl_ms),
             Completion::CatchUp(channel) => {
-                self.resume(channel, |session, operation| session.on_caught_up(channel, operation));
+                self.resume(channel, |session, operation| {
+                    session.on_caught_up(channel, operation)
+                });
             }
         }
     }
 
     fn on_queue_events(&mut self, mut events: Events) {
-        assert!(self.arrived.is_none(), "the protocol has not had the last events");
+        assert!(
+            self.arrived.is_none(),
+            "the protocol has not had the last events"
+        );
         let Some(client) = self.queues.known(events.group) else {
             return;
         };
@@ -181,8 +214,13 @@ impl Session {
             METRICS.confirm.observe(Duration::from_millis(waited_ms));
         }
         client.apply(&events, self.now_ms, &mut self.notices);
-        if events.deliveries.first().is_some_and(|delivery| delivery.consumer == COPIES) {
-            self.events.push_back(Event::Copies(std::mem::take(&mut events.deliveries)));
+        if events
+            .deliveries
+            .first()
+            .is_some_and(|delivery| delivery.consumer == COPIES)
+        {
+            self.events
+                .push_back(Event::Copies(std::mem::take(&mut events.deliveries)));
         }
         for (_, reply) in &events.replies {
             if matches!(&reply.kind, Some(Reply::Cancelled(cancelled)) if cancelled.queue_ended) {
@@ -199,7 +237,8 @@ impl Session {
 
     fn stop_routing_to(&mut self, group: u64) {
         let catalog = self.catalog();
-        self.ended_queues.retain(|other| *other != group && catalog.has_queue(*other));
+        self.ended_queues
+            .retain(|other| *other != group && catalog.has_queue(*other));
         self.ended_queues.push(group);
         self.routes.trim(0);
     }
@@ -214,12 +253,14 @@ impl Session {
         self.events.pop_front()
     }
 
-    /// Decides what becomes of the next delivery that has arrived. If the output has no room, it is fetched again later.
+    /// Decides what becomes of the next delivery that has arrived. If the output has no room, it is
+    /// fetched again later.
     fn next_delivery(&mut self) -> Option<Event> {
         let (bytes, now_ms) = (self.unread_bytes(), self.now_ms);
         let arrived = self.arrived.as_mut()?;
         let Some(mut delivery) = arrived.deliveries.next() else {
-            // Some replies, such as the one to a consumer's cancellation, come after the deliveries.
+            // Some replies, such as the one to a consumer's cancellation, come after the
+            // deliveries.
             if let Some(client) = self.queues.known(arrived.events.group) {
                 client.finish(&arrived.events, now_ms, &mut self.notices);
             }
@@ -229,7 +270,14 @@ impl Session {
         };
         delivery.redelivered |= Stored::peek_repeat(&delivery.payload);
         let (events, group) = (&arrived.events, arrived.events.group);
-        if self.queues.skip(events, &delivery, OutputBacklog { bytes, ..arrived.backlog }) {
+        if self.queues.skip(
+            events,
+            &delivery,
+            OutputBacklog {
+                bytes,
+                ..arrived.backlog
+            },
+        ) {
             return None;
         }
         match self.queues.known(group)?.accept(events, &delivery, now_ms) {
@@ -243,9 +291,16 @@ impl Session {
             Accepted::Got(channel, ready) => match self.operations.remove(&channel) {
                 Some(Operation::Queue(queue, Asked::Get { no_ack, .. })) => {
                     if no_ack && !queue.is_transient() {
-                        self.queues.settle(Settlement::Ack, group, delivery.seq, 0, self.now_ms);
+                        self.queues
+                            .settle(Settlement::Ack, group, delivery.seq, 0, self.now_ms);
                     }
-                    let got = Parcel::Got { delivery, ready, group, kind: queue.kind, no_ack };
+                    let got = Parcel::Got {
+                        delivery,
+                        ready,
+                        group,
+                        kind: queue.kind,
+                        no_ack,
+                    };
                     return Some(Event::Deliver(channel, got));
                 }
                 Some(Operation::CopyHistory(history)) => {
@@ -253,7 +308,8 @@ impl Session {
                     self.proceed(channel, progress);
                 }
                 other => {
-                    self.operations.extend(other.map(|operation| (channel, operation)));
+                    self.operations
+                        .extend(other.map(|operation| (channel, operation)));
                     self.give_back(group, &delivery);
                 }
             },
@@ -265,7 +321,13 @@ impl Session {
 
     /// Requeues a message that nobody waits for any more. That does not count as a failed delivery.
     pub(super) fn give_back(&mut self, group: u64, delivery: &Delivery) {
-        self.queues.settle(Settlement::Release, group, delivery.seq, delivery.consumer, self.now_ms);
+        self.queues.settle(
+            Settlement::Release,
+            group,
+            delivery.seq,
+            delivery.consumer,
+            self.now_ms,
+        );
     }
 
     fn on_queue_gone(&mut self, group: u64) {
@@ -273,12 +335,18 @@ impl Session {
         self.events.push_back(Event::QueueGone(group));
         for (id, _) in self.consumer_queues(Some(group)) {
             let ended = self.remove_consumer(id);
-            self.events.extend(ended.map(|consumer| Event::ConsumerEnded(consumer.channel, id, consumer.tag, None)));
+            self.events
+                .extend(ended.map(|consumer| {
+                    Event::ConsumerEnded(consumer.channel, id, consumer.tag, None)
+                }));
         }
     }
 
     /// Handles the notices of queue clients that are waiting, and those that `act` adds.
-    pub(super) fn notify<T>(&mut self, act: impl FnOnce(&mut Self, &mut Vec<QueueNotice>) -> T) -> T {
+    pub(super) fn notify<T>(
+        &mut self,
+        act: impl FnOnce(&mut Self, &mut Vec<QueueNotice>) -> T,
+    ) -> T {
         let mut notices = std::mem::take(&mut self.notices);
         let result = act(self, &mut notices);
         for notice in notices.drain(..) {
@@ -292,33 +360,54 @@ impl Session {
     fn on_notice(&mut self, notice: QueueNotice) -> Option<Event> {
         let channel_of = |id| self.consumers.get(&id).map(|consumer| consumer.channel);
         match notice {
-            QueueNotice::Confirmed(channel, range) => self.on_published(channel, range, PublishOutcome::Stored),
+            QueueNotice::Confirmed(channel, range) => {
+                self.on_published(channel, range, PublishOutcome::Stored)
+            }
             QueueNotice::Refused(channel, range, why) => {
                 self.on_published(channel, range, PublishOutcome::Refused(why))
             }
-            QueueNotice::Lost(channel, range) => self.on_published(channel, range, PublishOutcome::Lost),
+            QueueNotice::Lost(channel, range) => {
+                self.on_published(channel, range, PublishOutcome::Lost)
+            }
             QueueNotice::Granted(id, ready) if self.consumers.get(&id)?.is_link => {
                 return Some(Event::Granted(channel_of(id)?, id, ready));
             }
-            QueueNotice::Granted(id, _) => self.ledgers.get(channel_of(id)?)?.prefetch.on_applied(id),
-            QueueNotice::MoreWaits(id) => self.ledgers.get(channel_of(id)?)?.prefetch.on_backlog(id),
-            QueueNotice::Active(id, is_active) => return Some(Event::Active(channel_of(id)?, id, is_active)),
+            QueueNotice::Granted(id, _) => {
+                self.ledgers.get(channel_of(id)?)?.prefetch.on_applied(id)
+            }
+            QueueNotice::MoreWaits(id) => {
+                self.ledgers.get(channel_of(id)?)?.prefetch.on_backlog(id)
+            }
+            QueueNotice::Active(id, is_active) => {
+                return Some(Event::Active(channel_of(id)?, id, is_active));
+            }
             QueueNotice::Overdue(id, seqs) => return self.time_out(id, &seqs),
             QueueNotice::ConsumerTimedOut(id) => {
-                // The queue has only requeued the messages that have timed out, and a link can settle no others.
+                // The queue has only requeued the messages that have timed out, and a link can
+                // settle no others.
                 let is_link = self.consumers.get(&id)?.is_link;
-                let consumer = if is_link { self.stop_consumer(id, true) } else { self.remove_consumer(id) }?;
+                let consumer = if is_link {
+                    self.stop_consumer(id, true)
+                } else {
+                    self.remove_consumer(id)
+                }?;
                 let text = format!(
                     "delivery acknowledgement on channel {} timed out. Timeout value used: {} ms. \
                      This timeout value can be configured, see consumers doc guide to learn more",
                     consumer.channel.number, consumer.timeout_ms
                 );
                 let refusal = Refusal::new(Reason::PreconditionFailed, text);
-                return Some(Event::ConsumerEnded(consumer.channel, id, consumer.tag, Some(refusal)));
+                return Some(Event::ConsumerEnded(
+                    consumer.channel,
+                    id,
+                    consumer.tag,
+                    Some(refusal),
+                ));
             }
-            QueueNotice::Forgotten => {
-                self.fail(Refusal::new(Reason::Forced, "the node was cut off from a queue's leader"))
-            }
+            QueueNotice::Forgotten => self.fail(Refusal::new(
+                Reason::Forced,
+                "the node was cut off from a queue's leader",
+            )),
             QueueNotice::Told(notice) => return Some(Event::Told(notice)),
             QueueNotice::Reply(channel, RequestKind::Call(number), reply) => {
                 return Some(Event::Replied(channel, number, Box::new(Ok(reply))));
@@ -329,11 +418,15 @@ impl Session {
             | QueueNotice::TimedOut(channel, asked) => match asked {
                 RequestKind::Use => {}
                 RequestKind::Call(number) => {
-                    let refusal =
-                        Refusal::new(Reason::InternalError, "a queue or the sessions' store has no available leader");
+                    let refusal = Refusal::new(
+                        Reason::InternalError,
+                        "a queue or the sessions' store has no available leader",
+                    );
                     return Some(Event::Replied(channel, number, Box::new(Err(refusal))));
                 }
-                _ => self.resume(channel, |session, operation| session.on_queue_notice(channel, operation, &notice)),
+                _ => self.resume(channel, |session, operation| {
+                    session.on_queue_notice(channel, operation, &notice)
+                }),
             },
         }
         None

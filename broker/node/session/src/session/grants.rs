@@ -1,9 +1,11 @@
-//! What a session knows of the permissions that only its user's backend can give, and which questions it asks.
+//! What a session knows of the permissions that only its user's backend can give, and which
+//! questions it asks.
 //!
-//! A question without a grant is *awaited*, and its answer is kept until the step that needs it is done. So a step ends
-//! even if it has more questions than there is room for grants. An outdated grant is *refreshed* while it stays in use.
-//! One that has long been unused is awaited again, by a publisher only briefly. A refusal revokes a grant. A backend that
-//! fails does not renew it, but it stays in use for a grace.
+//! A question without a grant is *awaited*, and its answer is kept until the step that needs it is
+//! done. So a step ends even if it has more questions than there is room for grants. An outdated
+//! grant is *refreshed* while it stays in use. One that has long been unused is awaited again, by a
+//! publisher only briefly. A refusal revokes a grant. A backend that fails does not renew it, but
+//! it stays in use for a grace.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -15,11 +17,13 @@ use super::Effect;
 
 /// Room for about 1,000 routing keys.
 const GRANT_BYTES_MAX: usize = 128 << 10;
-/// Room for the routing keys that fit into a frame of the default size. Further questions of a step are refused.
+/// Room for the routing keys that fit into a frame of the default size. Further questions of a step
+/// are refused.
 const ANSWER_BYTES_MAX: usize = 4 << 20;
 /// The memory of an entry in addition to its key.
 const ENTRY_BYTES: usize = 80;
-/// For awaited questions and for refreshes each, so that one client takes only a part of its backend's connections.
+/// For awaited questions and for refreshes each, so that one client takes only a part of its
+/// backend's connections.
 const IN_FLIGHT_MAX: usize = 4;
 
 /// For this long after a failure, a publisher with a grant does not wait for the backend at all.
@@ -36,8 +40,8 @@ pub struct Asking {
 pub enum Purpose {
     /// A step waits for the answer.
     Step,
-    /// The same, but the shell gives up early, because the client has an old grant to go on with. A refresh gets the answer
-    /// all the same.
+    /// The same, but the shell gives up early, because the client has an old grant to go on with. A
+    /// refresh gets the answer all the same.
     Brief,
     Refresh,
     /// See `review.rs`. Nobody waits for it, and there may be one for each client of a fleet.
@@ -97,7 +101,11 @@ impl Grants {
         if let Some(answer) = self.answers.get(&self.key[..]) {
             return answer.clone();
         }
-        if self.grants.get(&self.key[..]).is_some_and(|grant| now_ms - grant.allowed_ms > 2 * self.ttl_ms + grace_ms) {
+        if self
+            .grants
+            .get(&self.key[..])
+            .is_some_and(|grant| now_ms - grant.allowed_ms > 2 * self.ttl_ms + grace_ms)
+        {
             self.revoke(question);
         }
         if let Some(grant) = self.grants.get_mut(&self.key[..]) {
@@ -108,19 +116,29 @@ impl Grants {
             let is_recent = age_ms / 2 < self.ttl_ms;
             if is_recent || is_publish(&question) {
                 grant.is_refreshing = true;
-                self.refreshes.unasked.push_back(question.map(ToString::to_string));
+                self.refreshes
+                    .unasked
+                    .push_back(question.map(ToString::to_string));
                 self.ask(out);
-                if is_recent || self.failed_ms.is_some_and(|failed_ms| now_ms - failed_ms < OUTAGE_MS) {
+                if is_recent
+                    || self
+                        .failed_ms
+                        .is_some_and(|failed_ms| now_ms - failed_ms < OUTAGE_MS)
+                {
                     return Some(Ok(()));
                 }
             }
         }
         if self.answer_bytes >= ANSWER_BYTES_MAX {
-            return Some(Err(Denial::Refused("the client needs too many permissions at once".into())));
+            return Some(Err(Denial::Refused(
+                "the client needs too many permissions at once".into(),
+            )));
         }
         self.answer_bytes += 2 * (ENTRY_BYTES + self.key.len());
         self.answers.insert(self.key[..].into(), None);
-        self.awaited.unasked.push_back(question.map(ToString::to_string));
+        self.awaited
+            .unasked
+            .push_back(question.map(ToString::to_string));
         self.ask(out);
         None
     }
@@ -138,19 +156,35 @@ impl Grants {
             // Otherwise each of them could take the backend's whole time limit.
             for unasked in std::mem::take(&mut self.awaited.unasked) {
                 let is_granted = self.has(unasked.map(String::as_str));
-                let answer = if is_granted { Ok(()) } else { Err(Denial::Failed("it was not asked".into())) };
+                let answer = if is_granted {
+                    Ok(())
+                } else {
+                    Err(Denial::Failed("it was not asked".into()))
+                };
                 self.answers.insert(self.key[..].into(), Some(answer));
             }
         }
         self.ttl_ms = ttl_ms;
         self.failed_ms = matches!(answer, Err(Denial::Failed(_))).then_some(now_ms);
         encode(question.map(String::as_str), &mut self.key);
-        let (new, bytes) =
-            (Grant { allowed_ms: now_ms, answered_ms: now_ms, is_refreshing: false }, ENTRY_BYTES + self.key.len());
+        let (new, bytes) = (
+            Grant {
+                allowed_ms: now_ms,
+                answered_ms: now_ms,
+                is_refreshing: false,
+            },
+            ENTRY_BYTES + self.key.len(),
+        );
         match (&answer, self.grants.get_mut(&self.key[..])) {
             (Ok(()), Some(grant)) => *grant = new,
             (Err(Denial::Failed(_)), Some(grant)) => {
-                (*grant, answer) = (Grant { allowed_ms: grant.allowed_ms, ..new }, Ok(()))
+                (*grant, answer) = (
+                    Grant {
+                        allowed_ms: grant.allowed_ms,
+                        ..new
+                    },
+                    Ok(()),
+                )
             }
             (Err(_), Some(_)) => self.revoke(question.map(String::as_str)),
             (Ok(()), None) if is_awaited => {
@@ -166,7 +200,8 @@ impl Grants {
             self.answers.insert(self.key[..].into(), Some(answer));
             self.awaited.in_flight -= 1;
         } else {
-            // A step that still waits for other answers must not go on with a grant that is revoked.
+            // A step that still waits for other answers must not go on with a grant that is
+            // revoked.
             if let (Err(Denial::Refused(_) | Denial::Disclosed(_)), Some(Some(kept))) =
                 (&answer, self.answers.get_mut(&self.key[..]))
             {
@@ -180,7 +215,10 @@ impl Grants {
 
     pub(super) fn revoke(&mut self, question: Question<&str>) {
         encode(question, &mut self.key);
-        self.grant_bytes -= self.grants.remove(&self.key[..]).map_or(0, |_| ENTRY_BYTES + self.key.len());
+        self.grant_bytes -= self
+            .grants
+            .remove(&self.key[..])
+            .map_or(0, |_| ENTRY_BYTES + self.key.len());
     }
 
     pub(super) fn forget_grants(&mut self) {
@@ -204,7 +242,9 @@ impl Grants {
                 lane.in_flight += 1;
                 encode(question.map(String::as_str), &mut key);
                 let purpose = match is_awaited {
-                    true if is_publish(&question) && self.grants.contains_key(&key[..]) => Purpose::Brief,
+                    true if is_publish(&question) && self.grants.contains_key(&key[..]) => {
+                        Purpose::Brief
+                    }
                     true => Purpose::Step,
                     false => Purpose::Refresh,
                 };
@@ -215,7 +255,10 @@ impl Grants {
 }
 
 fn is_publish<S>(question: &Question<S>) -> bool {
-    matches!(question, Question::Exchange(Access::Write, _) | Question::Topic(Access::Write, ..))
+    matches!(
+        question,
+        Question::Exchange(Access::Write, _) | Question::Topic(Access::Write, ..)
+    )
 }
 
 fn encode(question: Question<&str>, key: &mut Vec<u8>) {
@@ -228,7 +271,12 @@ fn encode(question: Question<&str>, key: &mut Vec<u8>) {
     };
     key.clear();
     // UTF-8 never has the byte 0xff.
-    for part in [&[kind, access as u8], name.as_bytes(), &[0xff], routing_key.as_bytes()] {
+    for part in [
+        &[kind, access as u8],
+        name.as_bytes(),
+        &[0xff],
+        routing_key.as_bytes(),
+    ] {
         key.extend_from_slice(part);
     }
 }
@@ -241,17 +289,29 @@ mod tests {
     const GRACE_MS: u64 = 100;
 
     fn answer(grants: &mut Grants, effect: Effect, answer: Result<(), Denial>, now_ms: u64) {
-        let Effect::Ask(asking) = effect else { panic!("grants only ask") };
+        let Effect::Ask(asking) = effect else {
+            panic!("grants only ask")
+        };
         grants.on_answer(*asking, (answer, TTL_MS), now_ms, &mut Vec::new());
     }
 
     #[test]
     fn a_backend_that_fails_renews_no_grant_beyond_the_grace() {
-        let (question, mut grants, mut asked) = (Question::Exchange(Access::Write, "a"), Grants::default(), Vec::new());
+        let (question, mut grants, mut asked) = (
+            Question::Exchange(Access::Write, "a"),
+            Grants::default(),
+            Vec::new(),
+        );
         let last_allowed_ms = (0..1_000).take_while(|&now_ms| {
-            let said = if now_ms == 0 { Ok(()) } else { Err(Denial::Failed("down".into())) };
+            let said = if now_ms == 0 {
+                Ok(())
+            } else {
+                Err(Denial::Failed("down".into()))
+            };
             grants.decide(question, (now_ms, GRACE_MS), &mut asked);
-            asked.drain(..).for_each(|effect| answer(&mut grants, effect, said.clone(), now_ms));
+            asked
+                .drain(..)
+                .for_each(|effect| answer(&mut grants, effect, said.clone(), now_ms));
             let decision = grants.decide(question, (now_ms, GRACE_MS), &mut asked);
             grants.end_step();
             decision == Some(Ok(()))
@@ -261,7 +321,10 @@ mod tests {
 
     #[test]
     fn a_step_that_waits_loses_a_grant_that_a_refresh_revokes() {
-        let (question, other) = (Question::Exchange(Access::Write, "a"), Question::Exchange(Access::Write, "b"));
+        let (question, other) = (
+            Question::Exchange(Access::Write, "a"),
+            Question::Exchange(Access::Write, "b"),
+        );
         let (mut grants, mut asked) = (Grants::default(), Vec::new());
         assert_eq!(grants.decide(question, (0, GRACE_MS), &mut asked), None);
         answer(&mut grants, asked.remove(0), Ok(()), 0);
@@ -270,12 +333,19 @@ mod tests {
         // The grant is so old that it is both refreshed and awaited.
         let now_ms = 3 * TTL_MS;
         assert_eq!(
-            [question, other].map(|question| grants.decide(question, (now_ms, GRACE_MS), &mut asked)),
+            [question, other].map(|question| grants.decide(
+                question,
+                (now_ms, GRACE_MS),
+                &mut asked
+            )),
             [None, None]
         );
         let refusal = Err(Denial::Refused("no".into()));
         answer(&mut grants, asked.remove(1), Ok(()), now_ms);
         answer(&mut grants, asked.remove(0), refusal.clone(), now_ms);
-        assert_eq!(grants.decide(question, (now_ms, GRACE_MS), &mut asked), Some(refusal));
+        assert_eq!(
+            grants.decide(question, (now_ms, GRACE_MS), &mut asked),
+            Some(refusal)
+        );
     }
 }

@@ -1,16 +1,16 @@
-//! Binding to an exchange of type `x-recent-history`: the new target gets the last messages of the exchange, oldest
-//! first.
+//! Binding to an exchange of type `x-recent-history`: the new target gets the last messages of the
+//! exchange, oldest first.
 //!
 //! ```text
 //!   bind ──▶ metadata ──▶ Stat ──▶ Get for each message ──▶ publish to the target's queues ──▶ Stat ──▶ done
 //!                         '── the hidden queue with the history ──'                  waits until they have applied it
 //! ```
 //!
-//! Messages that are published after the binding was made are routed as usual. A message that is published at the same
-//! time as the binding may arrive twice.
+//! Messages that are published after the binding was made are routed as usual. A message that is
+//! published at the same time as the binding may arrive twice.
 //!
-//! Messages are requested in batches (`HistoryReads`). A session has one batch in flight, for all its channels
-//! together, and starts the next one when the target queues have room for more copies.
+//! Messages are requested in batches (`HistoryReads`). A session has one batch in flight, for all
+//! its channels together, and starts the next one when the target queues have room for more copies.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -25,7 +25,8 @@ use warren_proto::record::{Command, Delivery, Publish};
 use super::publish::Targets;
 use super::{DONE, Operation, Session, Step};
 
-/// Maximum number of history messages in one batch of requests. The history's queue answers a batch with one log entry.
+/// Maximum number of history messages in one batch of requests. The history's queue answers a batch
+/// with one log entry.
 const REQUESTS_MAX: u64 = 64;
 
 /// The progress of copying an exchange's history to a new target.
@@ -48,14 +49,15 @@ pub(super) struct History {
     copied_to: BTreeSet<u64>,
 }
 
-/// A session's batches of requests for exchange histories. They wait until the session may send more to its queues.
+/// A session's batches of requests for exchange histories. They wait until the session may send
+/// more to its queues.
 #[derive(Debug, Default)]
 pub(super) struct HistoryReads {
     waiting: VecDeque<(ChannelId, Vec<Read>)>,
     /// Group id of the history queue that the latest batch of requests reads from.
     reading: Option<u64>,
-    /// When the session last sent a waiting batch or a deferred copy, or when `waiting` became non-empty. The timeout
-    /// of the waiting batches counts from here.
+    /// When the session last sent a waiting batch or a deferred copy, or when `waiting` became
+    /// non-empty. The timeout of the waiting batches counts from here.
     pub(super) progress_ms: u64,
 }
 
@@ -81,7 +83,8 @@ impl HistoryReads {
 }
 
 impl History {
-    /// Prepares to copy the source exchange's history to a binding's target; `None` if it keeps no history.
+    /// Prepares to copy the source exchange's history to a binding's target; `None` if it keeps no
+    /// history.
     pub(super) fn of(session: &mut Session, bind: &Bind) -> Option<Box<Self>> {
         let catalog = session.catalog();
         let source = catalog.exchange(&bind.vhost, &bind.source)?;
@@ -97,33 +100,44 @@ impl History {
         }))
     }
 
-    /// The next batch of requests for a history of `count` messages; empty if there are none left. A batch asks for as
-    /// many messages as fit into `bytes_max`, judging by the largest so far. If later ones are larger, the size limit
-    /// of the history still bounds the batch.
+    /// The next batch of requests for a history of `count` messages; empty if there are none left.
+    /// A batch asks for as many messages as fit into `bytes_max`, judging by the largest so far. If
+    /// later ones are larger, the size limit of the history still bounds the batch.
     fn next_reads(&mut self, count: u64, bytes_max: usize) -> Vec<Read> {
         if self.requested >= count {
-            // A queue applies a session's commands in order, so its answer to `Stat` proves that it has the copies.
+            // A queue applies a session's commands in order, so its answer to `Stat` proves that it
+            // has the copies.
             let groups = std::mem::take(&mut self.copied_to);
-            return groups.into_iter().map(|group| Read::Stat { group }).collect();
+            return groups
+                .into_iter()
+                .map(|group| Read::Stat { group })
+                .collect();
         }
         let group = self.group;
-        // The first request fetches the oldest message only to learn its size; it is not copied. The next batch starts
-        // at position 1 again, so a short history of small messages is read all at once. That avoids gaps: between two
-        // batches, a publish can push out the oldest message and shift the positions of the rest.
+        // The first request fetches the oldest message only to learn its size; it is not copied.
+        // The next batch starts at position 1 again, so a short history of small messages is read
+        // all at once. That avoids gaps: between two batches, a publish can push out the oldest
+        // message and shift the positions of the rest.
         let Some(largest) = self.largest else {
             return vec![Read::Get { group, position: 1 }];
         };
         let len = ((bytes_max / largest.max(1)) as u64).clamp(1, REQUESTS_MAX);
         let first = self.requested + 1;
         self.requested = count.min(self.requested + len);
-        (first..=self.requested).map(|position| Read::Get { group, position }).collect()
+        (first..=self.requested)
+            .map(|position| Read::Get { group, position })
+            .collect()
     }
 }
 
 impl Session {
-    /// Continues copying an exchange's history: issues the next requests once all earlier ones are answered. The
-    /// operation is done when there are none left.
-    pub(super) fn continue_history(&mut self, channel: ChannelId, mut history: Box<History>) -> Step {
+    /// Continues copying an exchange's history: issues the next requests once all earlier ones are
+    /// answered. The operation is done when there are none left.
+    pub(super) fn continue_history(
+        &mut self,
+        channel: ChannelId,
+        mut history: Box<History>,
+    ) -> Step {
         if history.unanswered == 0 && !history.has_failed {
             match history.count {
                 None => {
@@ -139,16 +153,22 @@ impl Session {
                 }
             }
         }
-        if history.unanswered > 0 { Operation::CopyHistory(history).wait() } else { DONE }
+        if history.unanswered > 0 {
+            Operation::CopyHistory(history).wait()
+        } else {
+            DONE
+        }
     }
 
-    /// Sends the oldest waiting batch of history requests, if the session may send more to its queues and no earlier
-    /// batch still waits for messages. Returns whether it sent a batch.
+    /// Sends the oldest waiting batch of history requests, if the session may send more to its
+    /// queues and no earlier batch still waits for messages. Returns whether it sent a batch.
     pub(super) fn start_history_read(&mut self) -> bool {
         let reads = &self.history_reads;
         if reads.waiting.is_empty()
             || !self.has_room()
-            || reads.reading.is_some_and(|group| self.queues.has_requests(group))
+            || reads
+                .reading
+                .is_some_and(|group| self.queues.has_requests(group))
         {
             return false;
         }
@@ -173,9 +193,12 @@ impl Session {
         true
     }
 
-    /// Times out the waiting history requests if back-pressure from the session's queues has blocked them for too long.
+    /// Times out the waiting history requests if back-pressure from the session's queues has
+    /// blocked them for too long.
     pub(super) fn time_out_history_reads(&mut self, out: &mut Vec<QueueNotice>) {
-        if self.has_room() || self.now_ms < self.history_reads.progress_ms + self.limits.publish_timeout_ms {
+        if self.has_room()
+            || self.now_ms < self.history_reads.progress_ms + self.limits.publish_timeout_ms
+        {
             return;
         }
         for (channel, requests) in self.history_reads.waiting.drain(..) {
@@ -186,8 +209,9 @@ impl Session {
         }
     }
 
-    /// Handles a reply that carries no message, for a request made by [`Session::continue_history`]. `reply` is `None`
-    /// if the queue was deleted or did not answer in time.
+    /// Handles a reply that carries no message, for a request made by
+    /// [`Session::continue_history`]. `reply` is `None` if the queue was deleted or did not answer
+    /// in time.
     pub(super) fn history_answered(
         &mut self,
         channel: ChannelId,
@@ -197,7 +221,9 @@ impl Session {
         history.unanswered = history.unanswered.saturating_sub(1);
         match reply {
             None => history.has_failed = true,
-            Some(Reply::Stats(stats)) if history.count.is_none() => history.count = Some(stats.ready),
+            Some(Reply::Stats(stats)) if history.count.is_none() => {
+                history.count = Some(stats.ready)
+            }
             // The history has become shorter.
             Some(Reply::GetEmpty(_)) => history.count = Some(history.requested),
             Some(_) => {}
@@ -206,10 +232,16 @@ impl Session {
     }
 
     /// Copies a message of the history to the target's queues.
-    pub(super) fn copy_history(&mut self, channel: ChannelId, mut history: Box<History>, delivery: &Delivery) -> Step {
+    pub(super) fn copy_history(
+        &mut self,
+        channel: ChannelId,
+        mut history: Box<History>,
+        delivery: &Delivery,
+    ) -> Step {
         history.unanswered = history.unanswered.saturating_sub(1);
         history.largest = history.largest.max(Some(delivery.payload.len()));
-        // The first message is fetched only to learn its size, so it is not copied: see `History::next_reads`.
+        // The first message is fetched only to learn its size, so it is not copied: see
+        // `History::next_reads`.
         if history.requested > 0
             && let Ok(message) = Message::read(&delivery.payload)
         {
@@ -219,7 +251,9 @@ impl Session {
     }
 
     fn copy(&mut self, history: &mut History, message: &Message<'_>, delivery: &Delivery) {
-        let Some(properties) = message.properties() else { return };
+        let Some(properties) = message.properties() else {
+            return;
+        };
         let stored = message.stored;
         let routing_key = String::from_utf8_lossy(stored.routing_key);
         let arrival = RoutingInput {
@@ -232,15 +266,24 @@ impl Session {
         };
         let catalog = self.catalog();
         let queues: Vec<Arc<Queue>> = match &history.target {
-            Destination::Queue(name) => catalog.queue(&self.vhost, name).cloned().into_iter().collect(),
-            Destination::Exchange(name) => catalog.route(&self.vhost, name, &arrival).unwrap_or_default(),
+            Destination::Queue(name) => catalog
+                .queue(&self.vhost, name)
+                .cloned()
+                .into_iter()
+                .collect(),
+            Destination::Exchange(name) => catalog
+                .route(&self.vhost, name, &arrival)
+                .unwrap_or_default(),
         };
         let targets = Targets::of(&queues, &arrival);
         let body = [delivery.payload.slice_ref(stored.body)];
         let copy = Publish {
             // Without what was said to the history alone, such as a de-duplication key.
             annotations: &prost::Message::encode_to_vec(&message.annotations),
-            ttl_ms: properties.expiration.as_ref().and_then(|text| expiration_ms(text).ok()),
+            ttl_ms: properties
+                .expiration
+                .as_ref()
+                .and_then(|text| expiration_ms(text).ok()),
             origin: None,
             is_moved: false,
             is_repeat: false,

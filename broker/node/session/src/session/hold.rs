@@ -11,7 +11,8 @@ pub enum Hold {
     Alarm,
     /// Its queues have yet to store what it has sent.
     Commit,
-    /// Its node has yet to apply changes of the metadata that other nodes have answered, or may have answered.
+    /// Its node has yet to apply changes of the metadata that other nodes have answered, or may
+    /// have answered.
     Metadata,
     /// Its user's backend has yet to check a permission or a new token.
     AuthBackend,
@@ -23,7 +24,8 @@ pub enum Hold {
     DirectReplies,
     /// It has more than its share of [`Budget::Input`](warren_directory::budget::Budget::Input).
     InputBudget,
-    /// It has more than its share of [`Budget::InFlight`](warren_directory::budget::Budget::InFlight).
+    /// It has more than its share of
+    /// [`Budget::InFlight`](warren_directory::budget::Budget::InFlight).
     InFlightBudget,
     /// It has more than its share of [`Budget::Output`](warren_directory::budget::Budget::Output).
     OutputBudget,
@@ -77,7 +79,10 @@ impl Default for Holding {
                 METRICS.held_seconds.with_label_values(&[hold.name()]);
             }
         });
-        Self { hold: None, counted_ms: 0 }
+        Self {
+            hold: None,
+            counted_ms: 0,
+        }
     }
 }
 
@@ -95,7 +100,10 @@ impl Holding {
         if hold != self.hold {
             for (hold, change) in [(self.hold, -1), (hold, 1)] {
                 if let Some(hold) = hold {
-                    METRICS.held_connections.with_label_values(&[hold.name()]).add(change);
+                    METRICS
+                        .held_connections
+                        .with_label_values(&[hold.name()])
+                        .add(change);
                 }
             }
             self.hold = hold;

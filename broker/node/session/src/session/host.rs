@@ -1,5 +1,5 @@
-//! What every shell of a session does, with or without a socket: registers it with the node, keeps its clock, performs
-//! its effects and reports its statistics.
+//! What every shell of a session does, with or without a socket: registers it with the node, keeps
+//! its clock, performs its effects and reports its statistics.
 
 use super::grants::Purpose;
 use std::sync::Arc;
@@ -22,7 +22,8 @@ use warren_proto::record::SessionId;
 use super::counts::OtherNodes;
 use super::renewal::backends;
 use super::{
-    Completion, Drive as _, Effect, Endpoints, Leaders, Limits, Neighbours, Protocol, Session, activity, catch_up,
+    Completion, Drive as _, Effect, Endpoints, Leaders, Limits, Neighbours, Protocol, Session,
+    activity, catch_up,
 };
 use crate::logins::Trace;
 
@@ -53,11 +54,22 @@ pub struct Host {
 
 impl Host {
     /// Registers a session, whose events go to `mailbox`. [`Host::close`] must follow.
-    pub fn open(shared: Arc<Shared>, mailbox: impl Mailbox<SessionEvent> + 'static, endpoints: Endpoints) -> Self {
+    pub fn open(
+        shared: Arc<Shared>,
+        mailbox: impl Mailbox<SessionEvent> + 'static,
+        endpoints: Endpoints,
+    ) -> Self {
         let id = shared.directory.open_session(mailbox);
-        shared.directory.statistics().connection_opened(id, endpoints.peer.ip());
+        shared
+            .directory
+            .statistics()
+            .connection_opened(id, endpoints.peer.ip());
         Self {
-            leaders: Leaders::new(Arc::clone(&shared.directory), shared.metadata.view().clone(), id),
+            leaders: Leaders::new(
+                Arc::clone(&shared.directory),
+                shared.metadata.view().clone(),
+                id,
+            ),
             shared,
             id,
             endpoints,
@@ -71,9 +83,22 @@ impl Host {
 
     /// The session as it begins.
     pub fn session(&self) -> Session {
-        let Shared { limits, neighbours, metadata, .. } = &*self.shared;
+        let Shared {
+            limits,
+            neighbours,
+            metadata,
+            ..
+        } = &*self.shared;
         let (view, rng) = (metadata.view().clone(), StdRng::from_os_rng());
-        Session::new(Arc::clone(limits), neighbours, self.id, self.endpoints, view, rng, self.now_ms())
+        Session::new(
+            Arc::clone(limits),
+            neighbours,
+            self.id,
+            self.endpoints,
+            view,
+            rng,
+            self.now_ms(),
+        )
     }
 
     /// The session's time. It starts at 1, so that 0 can mean never.
@@ -81,13 +106,20 @@ impl Host {
         self.started.elapsed().as_millis() as u64 + 1
     }
 
-    /// Performs the session's effects. The shell polls the futures, and passes their results to [`Session::complete`].
+    /// Performs the session's effects. The shell polls the futures, and passes their results to
+    /// [`Session::complete`].
     pub fn perform(&self, session: &mut Session) -> Vec<LocalBoxFuture<'static, Completion>> {
         let effects = session.take_effects().into_iter();
-        effects.filter_map(|effect| self.start(session, effect)).collect()
+        effects
+            .filter_map(|effect| self.start(session, effect))
+            .collect()
     }
 
-    fn start(&self, session: &Session, effect: Effect) -> Option<LocalBoxFuture<'static, Completion>> {
+    fn start(
+        &self,
+        session: &Session,
+        effect: Effect,
+    ) -> Option<LocalBoxFuture<'static, Completion>> {
         let (shared, directory) = (&self.shared, &self.shared.directory);
         let submit = |change, user: &str| {
             let metadata = shared.metadata.on_behalf_of(user);
@@ -96,44 +128,77 @@ impl Host {
                 metadata.submit(change).await.inspect_err(warn).ok()
             }
         };
-        let logins = || (Arc::clone(&shared.limits.logins), shared.metadata.view().clone());
+        let logins = || {
+            (
+                Arc::clone(&shared.limits.logins),
+                shared.metadata.view().clone(),
+            )
+        };
         Some(match effect {
-            Effect::Submit(channel, change) => {
-                Box::pin(submit(*change, &session.user).map(move |outcome| Completion::Submit(channel, outcome)))
-            }
-            Effect::PutInForce(channel) => {
-                Box::pin(shared.metadata.put_in_force().map(move |outcome| Completion::Submit(channel, outcome.ok())))
-            }
+            Effect::Submit(channel, change) => Box::pin(
+                submit(*change, &session.user)
+                    .map(move |outcome| Completion::Submit(channel, outcome)),
+            ),
+            Effect::PutInForce(channel) => Box::pin(
+                shared
+                    .metadata
+                    .put_in_force()
+                    .map(move |outcome| Completion::Submit(channel, outcome.ok())),
+            ),
             // If this fails, the periodic search for orphans deletes the exclusive queues later.
-            Effect::EndExclusive => {
-                Box::pin(submit(Change::SessionEnded { session: self.id }, "").map(|_| Completion::EndExclusive))
-            }
+            Effect::EndExclusive => Box::pin(
+                submit(Change::SessionEnded { session: self.id }, "")
+                    .map(|_| Completion::EndExclusive),
+            ),
             Effect::CountConnections(channel) => {
-                let count = shared.other_nodes.count(session.vhost.clone(), session.account_name());
+                let count = shared
+                    .other_nodes
+                    .count(session.vhost.clone(), session.account_name());
                 Box::pin(count.map(move |count| Completion::CountConnections(channel, count)))
             }
             Effect::LogIn(credentials) => {
                 let (logins, view) = logins();
-                Box::pin(async move { Completion::LogIn(logins.log_in(&view, &credentials).await.map(Arc::new)) })
+                Box::pin(async move {
+                    Completion::LogIn(logins.log_in(&view, &credentials).await.map(Arc::new))
+                })
             }
             Effect::Renew(pair, credentials) => {
                 let (logins, view) = logins();
                 Box::pin(async move {
-                    let result = logins.try_pair(&view, pair, &credentials, &Trace::default()).await;
-                    Completion::Renew(result.map(Arc::new).map_err(|(by, denial)| format!("{}: {denial}", by.name())))
+                    let result = logins
+                        .try_pair(&view, pair, &credentials, &Trace::default())
+                        .await;
+                    Completion::Renew(
+                        result
+                            .map(Arc::new)
+                            .map_err(|(by, denial)| format!("{}: {denial}", by.name())),
+                    )
                 })
             }
             Effect::Ask(asking) => {
-                let ((logins, view), principal, vhost) =
-                    (logins(), Arc::clone(&session.principal), session.vhost.clone());
+                let ((logins, view), principal, vhost) = (
+                    logins(),
+                    Arc::clone(&session.principal),
+                    session.vhost.clone(),
+                );
                 Box::pin(async move {
                     let question = asking.question.map(String::as_str);
                     let (trace, is_review) = (&Trace::default(), asking.purpose == Purpose::Review);
-                    let patience = if asking.purpose == Purpose::Brief { PATIENCE } else { Duration::MAX };
-                    let asked = logins.inquire(&view, &principal, (&vhost, question), is_review, trace);
+                    let patience = if asking.purpose == Purpose::Brief {
+                        PATIENCE
+                    } else {
+                        Duration::MAX
+                    };
+                    let asked =
+                        logins.inquire(&view, &principal, (&vhost, question), is_review, trace);
                     let answer = timeout(patience, asked).await;
-                    let answer = answer.unwrap_or_else(|_| Err(Denial::Failed("no answer yet".into())));
-                    Completion::Ask(asking, answer, logins.ttl(backends(&principal).authz).as_millis() as u64)
+                    let answer =
+                        answer.unwrap_or_else(|_| Err(Denial::Failed("no answer yet".into())));
+                    Completion::Ask(
+                        asking,
+                        answer,
+                        logins.ttl(backends(&principal).authz).as_millis() as u64,
+                    )
                 })
             }
             Effect::CatchUp(channel) => {
@@ -163,14 +228,17 @@ impl Host {
         }
     }
 
-    /// After a panic: tells the queues that the session has ended, without using its state. The periodic search for
-    /// orphans deletes its exclusive queues.
+    /// After a panic: tells the queues that the session has ended, without using its state. The
+    /// periodic search for orphans deletes its exclusive queues.
     pub fn on_crashed(&self) {
         self.shared.directory.end_failed_session(self.id);
     }
 
     pub fn close(&self) {
         self.shared.directory.close_session(self.id);
-        self.shared.directory.statistics().connection_closed(self.id);
+        self.shared
+            .directory
+            .statistics()
+            .connection_closed(self.id);
     }
 }

@@ -21,13 +21,15 @@ use super::{Consumer, Phase, Session};
 pub(super) struct SentDelivery {
     pub(super) consumer: u32,
     pub(super) group: u64,
-    /// The message's number in the queue. Only set if writing it to the socket acknowledges it (no-ack).
+    /// The message's number in the queue. Only set if writing it to the socket acknowledges it
+    /// (no-ack).
     pub(super) message: Option<u64>,
     /// The message's size as the queue counts it.
     pub(super) len: u32,
 }
 
-/// What a protocol must know of a layer that carries messages instead of a byte stream, as WebSocket can.
+/// What a protocol must know of a layer that carries messages instead of a byte stream, as
+/// WebSocket can.
 #[derive(Debug)]
 pub struct Upgrade {
     /// The protocol calls this before each of its frames.
@@ -53,19 +55,22 @@ pub enum Payload {
 pub(super) struct Io {
     pub(super) output: Output,
     pub(super) traffic: Traffic,
-    /// The deliveries in the output, each with the value that `traffic.send_oct` has once it is written.
+    /// The deliveries in the output, each with the value that `traffic.send_oct` has once it is
+    /// written.
     deliveries: VecDeque<(u64, SentDelivery)>,
-    /// The same for direct replies. Each counts towards the client's limit for unread replies until it is dropped.
+    /// The same for direct replies. Each counts towards the client's limit for unread replies until
+    /// it is dropped.
     replies: VecDeque<(u64, CountGuard)>,
     /// The last turn stopped before the end of the input.
     has_input_left: bool,
     /// See [`Session::pause_input`].
     is_input_paused: bool,
-    /// [`View::required`](super::View::required) at the last read, and [`View::served`](super::View::served) at the
-    /// turn's start.
+    /// [`View::required`](super::View::required) at the last read, and
+    /// [`View::served`](super::View::served) at the turn's start.
     pub(super) required: u64,
     pub(super) reached: u64,
-    /// Whether the node had its lease at the turn's start, and [`View::has_given_up`](super::View::has_given_up) then.
+    /// Whether the node had its lease at the turn's start, and
+    /// [`View::has_given_up`](super::View::has_given_up) then.
     pub(super) has_lease: bool,
     pub(super) has_given_up: bool,
     /// A step is undecided until the node has its lease again.
@@ -105,7 +110,11 @@ impl Session {
     pub(super) fn ping_if_late(&mut self) {
         let (alive_ms, io) = (self.last_alive_ms(), &mut self.io);
         let is_late = io.heartbeat_ms > 0 && self.now_ms >= alive_ms + io.heartbeat_ms * 5 / 4;
-        if let Some(upgrade) = io.upgrade.as_ref().filter(|_| is_late && io.pinged_ms <= alive_ms) {
+        if let Some(upgrade) = io
+            .upgrade
+            .as_ref()
+            .filter(|_| is_late && io.pinged_ms <= alive_ms)
+        {
             (upgrade.framing)(io.output.buffer(), Payload::Ping, 0);
             io.pinged_ms = self.now_ms;
         }
@@ -120,16 +129,22 @@ impl Session {
         self.io.received_ms = self.now_ms;
         self.io.traffic.recv_oct += read as u64;
         if read > 0 {
-            // The process may have been frozen since the turn began, and this input be newer than the lease or the routes.
+            // The process may have been frozen since the turn began, and this input be newer than
+            // the lease or the routes.
             self.begin_turn(self.now_ms);
             self.io.required = self.view.required();
         }
     }
 
-    /// Whether the protocol may handle the next frame of `input` now. Discards the input of a closed connection.
-    /// On a node that lags, `needs_metadata` is asked whether that frame must wait for changes made on other nodes.
+    /// Whether the protocol may handle the next frame of `input` now. Discards the input of a
+    /// closed connection. On a node that lags, `needs_metadata` is asked whether that frame must
+    /// wait for changes made on other nodes.
     #[inline]
-    pub fn takes_input(&mut self, input: &mut BytesMut, needs_metadata: impl FnOnce(&[u8]) -> bool) -> bool {
+    pub fn takes_input(
+        &mut self,
+        input: &mut BytesMut,
+        needs_metadata: impl FnOnce(&[u8]) -> bool,
+    ) -> bool {
         if !self.events.is_empty() {
             return false;
         }
@@ -142,14 +157,15 @@ impl Session {
         may && !input.is_empty()
     }
 
-    /// Sets whether the next frame has to wait for something that the protocol has begun. The socket is not read meanwhile.
+    /// Sets whether the next frame has to wait for something that the protocol has begun. The
+    /// socket is not read meanwhile.
     #[inline]
     pub fn pause_input(&mut self, is_paused: bool) {
         self.io.is_input_paused = is_paused;
     }
 
-    /// Whether a large message was not sent to all its queues, or a step is undecided. No frame may overtake
-    /// either, least of all a close.
+    /// Whether a large message was not sent to all its queues, or a step is undecided. No frame may
+    /// overtake either, least of all a close.
     #[inline]
     pub(super) fn is_amid_step(&self) -> bool {
         self.has_deferred_publishes() || self.is_undecided()
@@ -164,7 +180,8 @@ impl Session {
             || self.awaits_metadata()
     }
 
-    /// Whether the catalog lacks a change that was complete before the client's last input, because this node lags.
+    /// Whether the catalog lacks a change that was complete before the client's last input, because
+    /// this node lags.
     #[inline]
     pub fn is_catalog_outdated(&self) -> bool {
         self.io.reached < self.io.required
@@ -173,11 +190,14 @@ impl Session {
     /// A handshake does not wait: it would time out.
     #[inline]
     pub(super) fn awaits_metadata(&self) -> bool {
-        self.io.awaits_lease || (self.io.needs_metadata && self.is_catalog_outdated() && self.phase == Phase::Running)
+        self.io.awaits_lease
+            || (self.io.needs_metadata
+                && self.is_catalog_outdated()
+                && self.phase == Phase::Running)
     }
 
-    /// Whether the protocol may handle a frame that it has held back: it has had all events, no earlier frame is
-    /// half done, and this turn is still within its limit of work.
+    /// Whether the protocol may handle a frame that it has held back: it has had all events, no
+    /// earlier frame is half done, and this turn is still within its limit of work.
     #[inline]
     pub fn may_work(&self) -> bool {
         self.events.is_empty() && !self.is_amid_step() && self.work < TURN_STEPS_MAX
@@ -209,13 +229,21 @@ impl Session {
             (Hold::UnreadOutput, output.len() >= limits.output_bytes_max),
             (Hold::Commit, !self.has_room()),
             (Hold::Metadata, self.awaits_metadata()),
-            (Hold::WaitingChannel, memory.held >= limits.held_bytes_max || self.io.is_input_paused),
+            (
+                Hold::WaitingChannel,
+                memory.held >= limits.held_bytes_max || self.io.is_input_paused,
+            ),
             (Hold::DirectReplies, self.replies_in_transit.is_paused()),
             (Hold::InputBudget, memory.buffers.exceeded_limit().is_some()),
             (Hold::InFlightBudget, memory.back_pressure.is_paused()),
-            (Hold::OutputBudget, !output.is_empty() && memory.unread.exceeded_limit().is_some()),
+            (
+                Hold::OutputBudget,
+                !output.is_empty() && memory.unread.exceeded_limit().is_some(),
+            ),
         ];
-        let hold = holds.into_iter().find_map(|(hold, applies)| applies.then_some(hold));
+        let hold = holds
+            .into_iter()
+            .find_map(|(hold, applies)| applies.then_some(hold));
         hold.filter(|_| self.phase == Phase::Running)
     }
 
@@ -237,8 +265,8 @@ impl Session {
         !is_paused
     }
 
-    /// When the client was last known to be alive. While its socket is not read, its heartbeats cannot be seen, so it
-    /// counts as alive as long as it reads its output, or has none to read.
+    /// When the client was last known to be alive. While its socket is not read, its heartbeats
+    /// cannot be seen, so it counts as alive as long as it reads its output, or has none to read.
     pub(super) fn last_alive_ms(&self) -> u64 {
         match self.io.is_paused {
             false => self.io.received_ms.max(self.io.pause_changed_ms),
@@ -250,7 +278,10 @@ impl Session {
     /// Sets the cluster's memory and disk alarms. Clients that only consume are not affected.
     pub fn set_alarms(&mut self, alarms: ActiveAlarms) {
         self.io.alarms = alarms;
-        if !alarms.is_any() && std::mem::take(&mut self.io.is_blocked) && self.phase == Phase::Running {
+        if !alarms.is_any()
+            && std::mem::take(&mut self.io.is_blocked)
+            && self.phase == Phase::Running
+        {
             self.events.push_back(Event::Unblocked);
         }
     }
@@ -292,7 +323,8 @@ impl Session {
         self.io.traffic.send_oct + self.io.output.len() as u64
     }
 
-    /// Has the queue told when the delivery at the end of the output is written. Without output, it is passed on already.
+    /// Has the queue told when the delivery at the end of the output is written. Without output, it
+    /// is passed on already.
     #[inline]
     pub(super) fn track_delivery(&mut self, sent: SentDelivery) {
         match self.io.output.is_empty() {
@@ -301,7 +333,8 @@ impl Session {
         }
     }
 
-    /// Acknowledges a settled link's deliveries that are still in the output, so that its end does not requeue them.
+    /// Acknowledges a settled link's deliveries that are still in the output, so that its end does
+    /// not requeue them.
     pub(super) fn ack_unwritten(&mut self, id: u32, consumer: &Consumer) {
         if !(consumer.is_link && consumer.no_ack) {
             return;
@@ -309,7 +342,8 @@ impl Session {
         self.add_work(self.io.deliveries.len() / ENTRIES_PER_STEP);
         for (_, sent) in &mut self.io.deliveries {
             if let Some(message) = sent.message.take_if(|_| sent.consumer == id) {
-                self.queues.settle(Outcome::Ack, sent.group, message, id, self.now_ms);
+                self.queues
+                    .settle(Outcome::Ack, sent.group, message, id, self.now_ms);
             }
         }
     }
@@ -319,14 +353,17 @@ impl Session {
         self.io.replies.push_back((self.output_end(), guard));
     }
 
-    /// Removes `written` bytes from the output, and reports the deliveries among them to their queues.
+    /// Removes `written` bytes from the output, and reports the deliveries among them to their
+    /// queues.
     pub fn on_written(&mut self, written: usize) {
         let io = &mut self.io;
         (io.sent_ms, io.written_ms) = (self.now_ms, self.now_ms);
         io.traffic.send_oct += written as u64;
         io.traffic.send_cnt += 1;
         io.output.advance(written);
-        self.memory.unread.set(io.output.len() + self.memory.untaken);
+        self.memory
+            .unread
+            .set(io.output.len() + self.memory.untaken);
         let sent = io.traffic.send_oct;
         while io.replies.front().is_some_and(|(end, _)| *end <= sent) {
             io.replies.pop_front();

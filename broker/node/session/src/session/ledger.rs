@@ -1,5 +1,6 @@
-//! The bookkeeping of each channel: publishes that wait for their confirms, deliveries that wait for their settlement,
-//! and the statistics of both. Publishes and deliveries are each numbered from 1.
+//! The bookkeeping of each channel: publishes that wait for their confirms, deliveries that wait
+//! for their settlement, and the statistics of both. Publishes and deliveries are each numbered
+//! from 1.
 
 use std::collections::BTreeSet;
 
@@ -50,7 +51,8 @@ pub(super) struct Ledgers {
     touched: Vec<ChannelId>,
     /// The number of channels that were ever opened.
     openings: u32,
-    /// The memory in which the ledgers track unsettled deliveries, including those whose settlement is not committed.
+    /// The memory in which the ledgers track unsettled deliveries, including those whose settlement
+    /// is not committed.
     pub(super) unsettled_bytes: usize,
     /// The memory of the messages in open transactions.
     pub(super) transaction_bytes: usize,
@@ -59,16 +61,32 @@ pub(super) struct Ledgers {
 impl Ledgers {
     pub(super) fn add(&mut self, number: u16, confirms: Option<Confirms>) -> ChannelId {
         self.openings = self.openings.wrapping_add(1);
-        let channel = ChannelId { number, opening: self.openings };
-        let before = self.by_number.insert(number, Box::new(Ledger { channel, confirms, ..Ledger::default() }));
-        assert!(before.is_none(), "a channel is dropped before its number is used again");
+        let channel = ChannelId {
+            number,
+            opening: self.openings,
+        };
+        let before = self.by_number.insert(
+            number,
+            Box::new(Ledger {
+                channel,
+                confirms,
+                ..Ledger::default()
+            }),
+        );
+        assert!(
+            before.is_none(),
+            "a channel is dropped before its number is used again"
+        );
         channel
     }
 
     /// The ledger of a channel, to change it; `None` if the channel was dropped.
     #[inline]
     pub(super) fn get(&mut self, channel: ChannelId) -> Option<&mut Ledger> {
-        let ledger = self.by_number.get_mut(&channel.number).filter(|ledger| ledger.channel == channel)?;
+        let ledger = self
+            .by_number
+            .get_mut(&channel.number)
+            .filter(|ledger| ledger.channel == channel)?;
         if !std::mem::replace(&mut ledger.is_touched, true) {
             self.touched.push(channel);
         }
@@ -77,7 +95,8 @@ impl Ledgers {
 
     /// The ledger of a channel that is making a request.
     pub(super) fn requesting(&mut self, channel: ChannelId) -> &mut Ledger {
-        self.get(channel).expect("the requests of a dropped channel are ignored")
+        self.get(channel)
+            .expect("the requests of a dropped channel are ignored")
     }
 }
 
@@ -91,20 +110,29 @@ pub(super) enum PublishOutcome {
     Lost,
 }
 
-/// A message for the client, which the protocol passes to [`Session::deliver`] when the client is ready for it.
+/// A message for the client, which the protocol passes to [`Session::deliver`] when the client is
+/// ready for it.
 #[derive(Debug)]
 pub enum Parcel {
     /// A delivery to a consumer.
     Delivery(Delivery),
-    /// The answer to a get from the queue with this group id and kind, which has `ready` messages left.
-    Got { delivery: Delivery, ready: u64, group: u64, kind: Kind, no_ack: bool },
+    /// The answer to a get from the queue with this group id and kind, which has `ready` messages
+    /// left.
+    Got {
+        delivery: Delivery,
+        ready: u64,
+        group: u64,
+        kind: Kind,
+        no_ack: bool,
+    },
     /// A direct reply.
     Reply(Box<AcceptedReply>),
 }
 
 impl Session {
-    /// Records that the client gets a message, and calls `write` with the consumer tag, if there is a consumer, the
-    /// delivery tag and the content. `None` if the consumer has ended or the message is unreadable.
+    /// Records that the client gets a message, and calls `write` with the consumer tag, if there is
+    /// a consumer, the delivery tag and the content. `None` if the consumer has ended or the
+    /// message is unreadable.
     #[inline]
     pub fn deliver<T>(
         &mut self,
@@ -117,9 +145,21 @@ impl Session {
         let (delivery, consumer_tag, group, kind, no_ack) = match parcel {
             Parcel::Delivery(delivery) => {
                 let consumer = self.consumers.get(&delivery.consumer)?;
-                (delivery, &*consumer.tag, consumer.group, consumer.kind, consumer.no_ack)
+                (
+                    delivery,
+                    &*consumer.tag,
+                    consumer.group,
+                    consumer.kind,
+                    consumer.no_ack,
+                )
             }
-            Parcel::Got { delivery, group, kind, no_ack, .. } => (delivery, "", group, kind, no_ack),
+            Parcel::Got {
+                delivery,
+                group,
+                kind,
+                no_ack,
+                ..
+            } => (delivery, "", group, kind, no_ack),
             Parcel::Reply(accepted) => {
                 let content = Content::read(&accepted.reply.payload, sent_ms).ok()?;
                 let written = write(&mut self.io.output, "", ledger.next_tag(), &content);
@@ -127,13 +167,19 @@ impl Session {
                 return Some(written);
             }
         };
-        let Delivery { seq, consumer, redelivered, .. } = delivery;
+        let Delivery {
+            seq,
+            consumer,
+            redelivered,
+            ..
+        } = delivery;
         let content = match Content::of(&delivery, kind, sent_ms) {
             Ok(content) => content,
             // Queues only store valid messages, so this is a bug of the node that wrote it.
             Err(error) => {
                 tracing::error!(message = seq, %error, "a stored message cannot be read");
-                self.queues.settle(Outcome::Discard, group, seq, consumer, self.now_ms);
+                self.queues
+                    .settle(Outcome::Discard, group, seq, consumer, self.now_ms);
                 if consumer == 0 {
                     let empty = self.got_nothing(channel, group, kind);
                     self.proceed(channel, empty);
@@ -144,7 +190,16 @@ impl Session {
         let tag = ledger.next_tag();
         let written = write(&mut self.io.output, consumer_tag, tag, &content);
         if !no_ack {
-            ledger.unacked.push(tag, UnackedMessage { group, seq, consumer, kind, is_timed_out: false });
+            ledger.unacked.push(
+                tag,
+                UnackedMessage {
+                    group,
+                    seq,
+                    consumer,
+                    kind,
+                    is_timed_out: false,
+                },
+            );
             ledger.prefetch.delivered(consumer);
         }
         let counted = ledger.tally.queue(&mut self.tally, group, kind);
@@ -157,7 +212,12 @@ impl Session {
         }
         if consumer > 0 {
             let len = u32::try_from(delivery.payload.len()).unwrap_or(u32::MAX);
-            self.track_delivery(SentDelivery { consumer, group, message: no_ack.then_some(seq), len });
+            self.track_delivery(SentDelivery {
+                consumer,
+                group,
+                message: no_ack.then_some(seq),
+                len,
+            });
         }
         if self.is_traced {
             self.trace_delivery(channel, group, &delivery.payload, redelivered);
@@ -165,19 +225,40 @@ impl Session {
         Some(written)
     }
 
-    /// Records that the client gets a chunk of a stream, and calls `write` with its head and its entries.
+    /// Records that the client gets a chunk of a stream, and calls `write` with its head and its
+    /// entries.
     pub fn deliver_chunk(
         &mut self,
         channel: ChannelId,
         chunk: &Delivery,
         write: impl FnOnce(&mut Output, ChunkHead, Bytes),
     ) {
-        let found = self.ledgers.get(channel).zip(self.consumers.get(&chunk.consumer));
-        let Some(((ledger, consumer), head)) = found.zip(ChunkHead::read(&chunk.payload)) else { return };
-        write(&mut self.io.output, head, chunk.payload.slice(ChunkHead::LEN..));
-        let (group, len) = (consumer.group, u32::try_from(chunk.payload.len()).unwrap_or(u32::MAX));
-        ledger.tally.queue(&mut self.tally, group, Kind::Stream).deliver_no_ack += u64::from(head.messages);
-        self.track_delivery(SentDelivery { consumer: chunk.consumer, group, message: None, len });
+        let found = self
+            .ledgers
+            .get(channel)
+            .zip(self.consumers.get(&chunk.consumer));
+        let Some(((ledger, consumer), head)) = found.zip(ChunkHead::read(&chunk.payload)) else {
+            return;
+        };
+        write(
+            &mut self.io.output,
+            head,
+            chunk.payload.slice(ChunkHead::LEN..),
+        );
+        let (group, len) = (
+            consumer.group,
+            u32::try_from(chunk.payload.len()).unwrap_or(u32::MAX),
+        );
+        ledger
+            .tally
+            .queue(&mut self.tally, group, Kind::Stream)
+            .deliver_no_ack += u64::from(head.messages);
+        self.track_delivery(SentDelivery {
+            consumer: chunk.consumer,
+            group,
+            message: None,
+            len,
+        });
     }
 
     /// Assigns the next delivery tag to a message that the protocol has made itself.
@@ -186,8 +267,17 @@ impl Session {
     }
 
     /// Records one queue's outcome for the publishes with these sequence numbers.
-    pub(super) fn on_published(&mut self, channel: ChannelId, range: NumberRange, mut outcome: PublishOutcome) {
-        let Some(Ledger { confirms: Some(confirms), .. }) = self.ledgers.get(channel) else {
+    pub(super) fn on_published(
+        &mut self,
+        channel: ChannelId,
+        range: NumberRange,
+        mut outcome: PublishOutcome,
+    ) {
+        let Some(Ledger {
+            confirms: Some(confirms),
+            ..
+        }) = self.ledgers.get(channel)
+        else {
             return self.on_committed(channel, range, outcome);
         };
         if let (Some(misses), PublishOutcome::Refused(cause)) = (&mut self.misses, outcome) {
@@ -205,11 +295,16 @@ impl Session {
 
     /// Appends the confirms that have become due to `out`. The client must get them in this order.
     pub fn take_confirms(&mut self, channel: ChannelId, out: &mut Vec<Confirm>) {
-        if let Some(Ledger { confirms: Some(confirms), tally, .. }) = self.ledgers.get(channel)
+        if let Some(Ledger {
+            confirms: Some(confirms),
+            tally,
+            ..
+        }) = self.ledgers.get(channel)
             && confirms.is_ready()
         {
             if self.permissions.device.is_some() {
-                // A protocol may route a message after its store has confirmed it, which needs all bindings so far.
+                // A protocol may route a message after its store has confirmed it, which needs all
+                // bindings so far.
                 self.io.required = self.view.required();
             }
             tally.confirm(&mut self.tally, confirms.acked(), confirms.lowest());
@@ -217,22 +312,29 @@ impl Session {
         }
     }
 
-    /// Does once for each changed channel what would be too costly for each message: counts its memory, announces its
-    /// confirms, and divides its prefetch limit again.
+    /// Does once for each changed channel what would be too costly for each message: counts its
+    /// memory, announces its confirms, and divides its prefetch limit again.
     pub(super) fn finish_channels(&mut self) {
         let mut touched = std::mem::take(&mut self.ledgers.touched);
         touched.retain(|&channel| {
             self.rebalance(channel);
-            let Some(ledger) = self.ledgers.get(channel) else { return false };
+            let Some(ledger) = self.ledgers.get(channel) else {
+                return false;
+            };
             if ledger.confirms.as_ref().is_some_and(Confirms::is_ready) {
                 self.events.push_back(Event::ConfirmsDue(channel));
             }
-            let is_in_force =
-                matches!(self.operations.get(&channel), Some(Operation::Prefetch)) && !ledger.prefetch.is_lowering();
-            // A queue does not report that it has become empty, so every turn rebalances while a consumer has a backlog.
+            let is_in_force = matches!(self.operations.get(&channel), Some(Operation::Prefetch))
+                && !ledger.prefetch.is_lowering();
+            // A queue does not report that it has become empty, so every turn rebalances while a
+            // consumer has a backlog.
             let stays = ledger.prefetch.may_rebalance();
             ledger.is_touched = stays;
-            let bytes = ledger.unacked.bytes() + ledger.transaction.as_ref().map_or(0, Transaction::settled_bytes);
+            let bytes = ledger.unacked.bytes()
+                + ledger
+                    .transaction
+                    .as_ref()
+                    .map_or(0, Transaction::settled_bytes);
             let before = std::mem::replace(&mut ledger.counted_bytes, bytes);
             self.ledgers.unsettled_bytes = self.ledgers.unsettled_bytes + bytes - before;
             if is_in_force {
@@ -244,26 +346,41 @@ impl Session {
         self.ledgers.touched = touched;
     }
 
-    /// Ends the channel's consumers, rolls its transaction back, settles its unsettled deliveries with `outcome`, and
-    /// forgets its publishes and its request. The channel counts for the limits until it is dropped.
+    /// Ends the channel's consumers, rolls its transaction back, settles its unsettled deliveries
+    /// with `outcome`, and forgets its publishes and its request. The channel counts for the limits
+    /// until it is dropped.
     pub fn close_channel(&mut self, channel: ChannelId, outcome: Outcome) {
         self.undo_transaction(channel);
         self.operations.remove(&channel);
-        let Some(ledger) = self.ledgers.get(channel) else { return };
-        (ledger.confirms, ledger.transaction, ledger.prefetch) = (None, None, SharedPrefetch::default());
-        let (consumers, mut unacked) = (ledger.consumers.clone(), std::mem::take(&mut ledger.unacked));
+        let Some(ledger) = self.ledgers.get(channel) else {
+            return;
+        };
+        (ledger.confirms, ledger.transaction, ledger.prefetch) =
+            (None, None, SharedPrefetch::default());
+        let (consumers, mut unacked) = (
+            ledger.consumers.clone(),
+            std::mem::take(&mut ledger.unacked),
+        );
         if unacked.len() > 0 {
-            // The consumers are stopped first, or the queues would deliver requeued messages to them again.
+            // The consumers are stopped first, or the queues would deliver requeued messages to
+            // them again.
             for consumer in &consumers {
                 self.set_allowance(*consumer, Some(0));
             }
             unacked.take(Tags::All, |_, message| {
                 if !message.is_timed_out {
-                    self.queues.settle(outcome, message.group, message.seq, message.consumer, self.now_ms);
+                    self.queues.settle(
+                        outcome,
+                        message.group,
+                        message.seq,
+                        message.consumer,
+                        self.now_ms,
+                    );
                 }
             });
         }
-        // Messages that the client was not sent return to their queues with an unchanged delivery count.
+        // Messages that the client was not sent return to their queues with an unchanged delivery
+        // count.
         for consumer in consumers {
             self.stop_consumer(consumer, true);
         }
@@ -272,13 +389,17 @@ impl Session {
 
     /// Forgets a closed channel. The session drops all channels itself when it ends.
     pub fn drop_channel(&mut self, channel: ChannelId) {
-        let Some(ledger) = self.ledgers.get(channel) else { return };
+        let Some(ledger) = self.ledgers.get(channel) else {
+            return;
+        };
         self.tally.end_channel(std::mem::take(&mut ledger.tally));
         self.ledgers.unsettled_bytes -= ledger.counted_bytes;
         self.ledgers.by_number.remove(&channel.number);
         self.note(|| Activity::ChannelClosed(channel.number));
         // Dropped channels are no longer counted, so their slots must not stay allocated.
-        self.ledgers.by_number.shrink_to(4 * self.ledgers.by_number.len());
+        self.ledgers
+            .by_number
+            .shrink_to(4 * self.ledgers.by_number.len());
         self.operations.remove(&channel);
         self.count_channels();
     }
@@ -297,7 +418,8 @@ impl Ledger {
 
     /// Completes the gauges that only the protocol knows.
     pub(super) fn gauges(&self, of_protocol: ClientGauges) -> ClientGauges {
-        let (messages_uncommitted, acks_uncommitted) = self.transaction.as_ref().map_or((0, 0), Transaction::len);
+        let (messages_uncommitted, acks_uncommitted) =
+            self.transaction.as_ref().map_or((0, 0), Transaction::len);
         ClientGauges {
             channels: 1,
             publishers: self.tally.has_published.into(),

@@ -1,7 +1,7 @@
 //! A session's phases, its timers and its end.
 //!
-//! It ends in three steps: its queues apply what they were sent, they are told that it has ended, and its exclusive
-//! queues are deleted.
+//! It ends in three steps: its queues apply what they were sent, they are told that it has ended,
+//! and its exclusive queues are deleted.
 
 use super::activity::Activity;
 use super::events::Event;
@@ -16,11 +16,13 @@ pub const LINGER_MS: u64 = 10_000;
 pub const TICK_MS: u64 = 300;
 /// How soon a batch is sent again after the mailbox or peer link was full.
 const RETRY_MS: u64 = 10;
-/// After a refused login or malformed input, the connection stays open this long, to slow down password guessing.
+/// After a refused login or malformed input, the connection stays open this long, to slow down
+/// password guessing.
 const REFUSED_MS: u64 = 3_000;
 /// Maximum wait for the client to answer a close, and to read the last output.
 const CLOSE_MS: u64 = 10_000;
-/// How often the shell checks whether a client that is blocked, or waits for its login, has hung up.
+/// How often the shell checks whether a client that is blocked, or waits for its login, has hung
+/// up.
 const HANG_UP_POLL_MS: u64 = 1_000;
 
 /// How far a client has come.
@@ -49,7 +51,8 @@ pub enum Phase {
     Refused,
     /// The client closes the connection, and is answered once the session has ended.
     Answering,
-    /// Only the rest of the output is still written. `by_client`: it ends with the answer to the client's close.
+    /// Only the rest of the output is still written. `by_client`: it ends with the answer to the
+    /// client's close.
     Closed {
         by_client: bool,
     },
@@ -61,12 +64,22 @@ impl Phase {
     /// Whether the protocol must leave the client's input alone.
     #[inline]
     pub(super) fn holds_input(self) -> bool {
-        matches!(self, Self::CheckingLogin | Self::CheckingLimits | Self::Switching | Self::Dialing | Self::Relayed)
+        matches!(
+            self,
+            Self::CheckingLogin
+                | Self::CheckingLimits
+                | Self::Switching
+                | Self::Dialing
+                | Self::Relayed
+        )
     }
 
     /// Whether the protocol must tell the client of an [`End::Fault`].
     pub fn is_told_of_faults(self) -> bool {
-        let is_opening = matches!(self, Self::Opening | Self::CheckingLimits | Self::Switching | Self::Dialing);
+        let is_opening = matches!(
+            self,
+            Self::Opening | Self::CheckingLimits | Self::Switching | Self::Dialing
+        );
         is_opening || matches!(self, Self::Tuning | Self::Running)
     }
 
@@ -87,13 +100,15 @@ impl Phase {
 /// How a connection ends.
 #[derive(Clone, Copy, Debug)]
 pub enum End<'a> {
-    /// The broker closes it because of a fault. A client that has logged in is told, and has to answer.
+    /// The broker closes it because of a fault. A client that has logged in is told, and has to
+    /// answer.
     Fault,
     /// The client closes it, with this text. [`Event::CloseAnswerDue`] follows.
     ByClient(&'a str),
     /// All further input is discarded, and the socket is closed after a delay.
     Refuse,
-    /// Like `Refuse`, but [`Event::CloseAnswerDue`] comes after the delay, and the protocol's answer is written.
+    /// Like `Refuse`, but [`Event::CloseAnswerDue`] comes after the delay, and the protocol's
+    /// answer is written.
     AnswerLate,
     /// After [`Event::LoginRefused`]: the protocol has told the client, and reads its answer.
     AwaitAnswer,
@@ -107,7 +122,8 @@ pub enum End<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Ending {
     No,
-    /// Waits until the queues have applied what they were sent and the proposed metadata changes have an outcome.
+    /// Waits until the queues have applied what they were sent and the proposed metadata changes
+    /// have an outcome.
     Draining {
         until_ms: u64,
     },
@@ -130,7 +146,9 @@ impl Session {
             (End::Refuse, _) | (End::Fault, Phase::Starting | Phase::CheckingLogin) => {
                 self.enter_end(Phase::Refused, Some(REFUSED_MS));
             }
-            (End::Fault, phase) if phase.is_told_of_faults() => self.enter_end(Phase::Closing, Some(CLOSE_MS)),
+            (End::Fault, phase) if phase.is_told_of_faults() => {
+                self.enter_end(Phase::Closing, Some(CLOSE_MS))
+            }
             (End::Fault, _) => {}
             (End::ByClient(text), _) => {
                 let (peer, user, vhost) = (self.endpoints.peer, &self.user, &self.vhost);
@@ -142,7 +160,9 @@ impl Session {
                 self.login.is_answered_late = true;
             }
             (End::AwaitAnswer, _) => self.enter_end(Phase::Closing, Some(REFUSED_MS)),
-            (End::AfterOutput, _) => self.enter_end(Phase::Closed { by_client: false }, Some(CLOSE_MS)),
+            (End::AfterOutput, _) => {
+                self.enter_end(Phase::Closed { by_client: false }, Some(CLOSE_MS))
+            }
             (End::HangUp, _) => {
                 self.io.output.clear();
                 self.enter_end(Phase::Lost, None);
@@ -168,8 +188,8 @@ impl Session {
         self.end(End::HangUp);
     }
 
-    /// Enters one of the last phases, for at most `within_ms`. Each queue releases the session's messages and consumers
-    /// when it is told that the session has ended.
+    /// Enters one of the last phases, for at most `within_ms`. Each queue releases the session's
+    /// messages and consumers when it is told that the session has ended.
     fn enter_end(&mut self, phase: Phase, within_ms: Option<u64>) {
         let was_open = std::mem::replace(&mut self.phase, phase) == Phase::Running;
         self.deadline_ms = within_ms.map(|within_ms| self.now_ms + within_ms);
@@ -177,7 +197,9 @@ impl Session {
             let until_ms = self.now_ms + LINGER_MS;
             self.ending = Ending::Draining { until_ms };
             self.queues.await_settlements(self.now_ms);
-            std::mem::take(&mut self.consumers).values_mut().for_each(|consumer| self.note_consumer_end(consumer));
+            std::mem::take(&mut self.consumers)
+                .values_mut()
+                .for_each(|consumer| self.note_consumer_end(consumer));
             self.memory.consumers = 0;
             for ledger in std::mem::take(&mut self.ledgers).by_number.into_values() {
                 self.note(|| Activity::ChannelClosed(ledger.channel.number));
@@ -187,13 +209,19 @@ impl Session {
                 self.note(|| Activity::Closed);
             }
             self.operations.clear();
-            (self.counted, self.login.expires_ms, self.renewal, self.permissions.grants) = Default::default();
+            (
+                self.counted,
+                self.login.expires_ms,
+                self.renewal,
+                self.permissions.grants,
+            ) = Default::default();
             self.io.awaits_lease = false;
             self.events.push_front(Event::Ended);
         }
     }
 
-    /// Whether the queues have applied all commands, and all proposed metadata changes have an outcome.
+    /// Whether the queues have applied all commands, and all proposed metadata changes have an
+    /// outcome.
     pub fn is_drained(&self) -> bool {
         self.queues.is_all_applied() && self.submitted == 0 && !self.has_deferred_publishes()
     }
@@ -201,7 +229,9 @@ impl Session {
     /// Takes the next step of the session's end if the last one is done or has taken too long.
     pub(super) fn continue_ending(&mut self) {
         match self.ending {
-            Ending::Draining { until_ms } if self.is_drained() || self.now_ms >= until_ms => self.leave_queues(),
+            Ending::Draining { until_ms } if self.is_drained() || self.now_ms >= until_ms => {
+                self.leave_queues()
+            }
             Ending::Deleting { until_ms } if self.now_ms >= until_ms => self.on_exclusive_deleted(),
             _ => {}
         }
@@ -226,7 +256,9 @@ impl Session {
     }
 
     pub(super) fn on_exclusive_deleted(&mut self) {
-        let Ending::Deleting { .. } = self.ending else { return };
+        let Ending::Deleting { .. } = self.ending else {
+            return;
+        };
         self.ending = Ending::Done;
         if self.phase == Phase::Answering {
             self.events.push_back(Event::CloseAnswerDue);
@@ -249,7 +281,9 @@ impl Session {
     pub fn on_tick(&mut self) {
         let (now_ms, peer) = (self.now_ms, self.endpoints.peer);
         self.notify(|session, out| {
-            session.queues.tick(now_ms, session.limits.publish_timeout_ms, out);
+            session
+                .queues
+                .tick(now_ms, session.limits.publish_timeout_ms, out);
             session.time_out_history_reads(out);
         });
         self.time_out_requesters();
@@ -261,7 +295,10 @@ impl Session {
             self.shrink();
         }
         let (heartbeat_ms, client_ms) = (self.io.heartbeat_ms, self.io.client_heartbeat_ms);
-        if self.deadline_ms.is_some_and(|deadline_ms| now_ms >= deadline_ms) {
+        if self
+            .deadline_ms
+            .is_some_and(|deadline_ms| now_ms >= deadline_ms)
+        {
             if self.ending == Ending::No {
                 tracing::warn!(%peer, state = self.phase.name(), "handshake timed out");
             }
@@ -274,8 +311,13 @@ impl Session {
             self.try_open(&self.vhost.clone());
         } else if self.phase == Phase::Running {
             self.ping_if_late();
-            // A blocked client that has hung up with data still unsent is only noticed when it is written to.
-            let pause_ms = if self.is_blocked() { HANG_UP_POLL_MS } else { u64::MAX };
+            // A blocked client that has hung up with data still unsent is only noticed when it is
+            // written to.
+            let pause_ms = if self.is_blocked() {
+                HANG_UP_POLL_MS
+            } else {
+                u64::MAX
+            };
             if heartbeat_ms > 0 && now_ms >= self.last_alive_ms() + 2 * heartbeat_ms {
                 tracing::warn!(%peer, "missed heartbeats from the client");
                 self.events.push_back(Event::Silent);
@@ -292,14 +334,23 @@ impl Session {
 
     pub(super) fn next_tick_ms(&self) -> Option<u64> {
         let after = |applies: bool, delay_ms: u64| applies.then_some(self.now_ms + delay_ms);
-        let heartbeat =
-            |interval_ms: u64| after(self.phase == Phase::Running && interval_ms > 0, (interval_ms / 4).max(250));
+        let heartbeat = |interval_ms: u64| {
+            after(
+                self.phase == Phase::Running && interval_ms > 0,
+                (interval_ms / 4).max(250),
+            )
+        };
         let ending = match self.ending {
             Ending::Draining { until_ms } | Ending::Deleting { until_ms } => Some(until_ms),
             Ending::No | Ending::Done => None,
         };
-        // A fleet of devices that waits backs off. Its ticks alone could keep the node from answering it.
-        let backoff = if self.permissions.device.is_some() { 2 * self.queues.silent_ticks.min(2) } else { 0 };
+        // A fleet of devices that waits backs off. Its ticks alone could keep the node from
+        // answering it.
+        let backoff = if self.permissions.device.is_some() {
+            2 * self.queues.silent_ticks.min(2)
+        } else {
+            0
+        };
         [
             self.deadline_ms,
             ending,
@@ -308,13 +359,18 @@ impl Session {
             after(self.queues.needs_tick(), TICK_MS << backoff),
             heartbeat(self.io.heartbeat_ms),
             heartbeat(self.io.client_heartbeat_ms),
-            heartbeat(self.io.heartbeat_ms).map(|_| self.last_alive_ms() + 2 * self.io.heartbeat_ms),
+            heartbeat(self.io.heartbeat_ms)
+                .map(|_| self.last_alive_ms() + 2 * self.io.heartbeat_ms),
             self.expiry_check_ms(),
             self.review_ms(),
             after(self.watches_for_hang_up(), HANG_UP_POLL_MS),
-            (self.awaits_metadata() || self.phase == Phase::Switching).then(|| self.now_ms + self.metadata_poll_ms()),
+            (self.awaits_metadata() || self.phase == Phase::Switching)
+                .then(|| self.now_ms + self.metadata_poll_ms()),
             // Other connections change the node's use of memory without telling this one.
-            after(self.unread_bytes() > 0 || self.memory.buffers.exceeded_limit().is_some(), TICK_MS),
+            after(
+                self.unread_bytes() > 0 || self.memory.buffers.exceeded_limit().is_some(),
+                TICK_MS,
+            ),
             self.tally.pace.next_check_ms(),
             self.memory.back_pressure.next_update_ms(),
             self.replies_in_transit.next_update_ms(self.now_ms),

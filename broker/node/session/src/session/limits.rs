@@ -16,28 +16,29 @@ use warren_model::message::interceptors::Interceptors;
 use super::trace::Traces;
 use crate::logins::Logins;
 
-/// The usual limit of [`Limits::buffers`]. It is lower on a node with little memory, but always leaves room for four
-/// messages of the largest size.
+/// The usual limit of [`Limits::buffers`]. It is lower on a node with little memory, but always
+/// leaves room for four messages of the largest size.
 pub const BUFFER_BYTES_MAX: usize = 128 << 20;
 /// A message with a larger body needs room in [`Limits::in_flight`] before the body is read.
 pub const LARGE_MESSAGE_BYTES: u64 = 128 << 10;
 /// How often a waiting large message checks for room in [`Limits::in_flight`].
 pub const ADMISSION_POLL_MS: u64 = 20;
-/// After waiting this long, a large message is read even without room, so that many publishers of small messages cannot
-/// starve it.
+/// After waiting this long, a large message is read even without room, so that many publishers of
+/// small messages cannot starve it.
 pub(crate) const ADMISSION_WAIT_MS: u64 = 20_000;
-/// A large message's reservation in [`Limits::in_flight`] expires unless [`RESERVATION_BYTES_MIN`] of its body arrive
-/// within this time.
+/// A large message's reservation in [`Limits::in_flight`] expires unless [`RESERVATION_BYTES_MIN`]
+/// of its body arrive within this time.
 pub(crate) const RESERVATION_MS: u64 = 250;
 pub(crate) const RESERVATION_BYTES_MIN: usize = 64 << 10;
 /// Publishes that have made no progress for this long no longer count for [`Limits::in_flight`].
 pub(crate) const STALLED_MS: u64 = 3_000;
-/// While more bytes than this of a connection's direct replies are in transit, its socket is not read.
+/// While more bytes than this of a connection's direct replies are in transit, its socket is not
+/// read.
 pub const REPLY_BYTES_MAX: usize = 128 << 10;
 /// How often a paused replier checks whether its direct replies are still in transit.
 pub const REPLY_POLL_MS: u64 = 1;
-/// After this time, direct replies in transit no longer pause their replier, so that an unreachable node does not block
-/// the replies to other nodes.
+/// After this time, direct replies in transit no longer pause their replier, so that an unreachable
+/// node does not block the replies to other nodes.
 pub const REPLY_STALLED_MS: u64 = 250;
 /// Maximum number of requests of one connection that are in flight.
 pub const REQUESTS_MAX: usize = 16;
@@ -45,16 +46,18 @@ pub const REQUESTS_MAX: usize = 16;
 pub(crate) const ROUTE_CACHE_BYTES_MAX: usize = 2 << 20;
 /// The estimated memory of a channel, with its statistics.
 pub const CHANNEL_BYTES: usize = 3 << 10;
-/// The estimated memory of a consumer without arguments, in its session and in its queue's replicas.
+/// The estimated memory of a consumer without arguments, in its session and in its queue's
+/// replicas.
 pub(crate) const CONSUMER_BYTES: usize = 2 << 10;
-/// A connection may use this much memory for channels, consumers and unsettled deliveries, even if that exceeds its
-/// share of the node-wide limit [`Limits::declared`], as long as the node is within that limit.
+/// A connection may use this much memory for channels, consumers and unsettled deliveries, even if
+/// that exceeds its share of the node-wide limit [`Limits::declared`], as long as the node is
+/// within that limit.
 pub(crate) const MODEST_OPENED_BYTES: usize = 1 << 20;
-/// While memory for unread output ([`Limits::unread`]) is rationed, a client that has used up its share and reads
-/// nothing for this long is disconnected.
+/// While memory for unread output ([`Limits::unread`]) is rationed, a client that has used up its
+/// share and reads nothing for this long is disconnected.
 pub const SEND_TIMEOUT_MS: u64 = 30_000;
-/// A connection that has made more declarations than this may only declare more while the topology takes less than 3/4
-/// of [`Limits::topology_bytes_max`].
+/// A connection that has made more declarations than this may only declare more while the topology
+/// takes less than 3/4 of [`Limits::topology_bytes_max`].
 pub const FEW_DECLARATIONS: usize = 100;
 
 /// Maximum number of a node's connections that have not logged in yet.
@@ -62,8 +65,8 @@ pub fn unauthenticated_max(connections_max: usize) -> usize {
     connections_max.div_ceil(4).min(1_024)
 }
 
-/// Limits and settings for client connections, from the node's configuration. "Not read" means that the broker stops
-/// reading the client's socket, so that TCP back-pressure slows the client down.
+/// Limits and settings for client connections, from the node's configuration. "Not read" means that
+/// the broker stops reading the client's socket, so that TCP back-pressure slows the client down.
 #[derive(Clone, Debug)]
 pub struct Limits {
     /// Maximum number of channels on one connection.
@@ -78,8 +81,8 @@ pub struct Limits {
     pub links_max: u32,
     /// Whether AMQP 1.0 links may have addresses of version 1.
     pub address_v1: bool,
-    /// Type of a new durable queue when neither its arguments nor its virtual host name one. Exclusive queues are
-    /// always classic.
+    /// Type of a new durable queue when neither its arguments nor its virtual host name one.
+    /// Exclusive queues are always classic.
     pub default_queue_type: Kind,
     pub queue_rules: QueueRules,
     /// The prefetch limit of an AMQP 0-9-1 consumer whose channel has set none; 0: no limit.
@@ -89,7 +92,8 @@ pub struct Limits {
     /// Maximum number of messages in one transaction; 0: no limit.
     pub transaction_messages_max: usize,
     pub interceptors: Interceptors,
-    /// Milliseconds since 1970, for interceptors and expiry. A session's own time counts from its start.
+    /// Milliseconds since 1970, for interceptors and expiry. A session's own time counts from its
+    /// start.
     pub wall_ms: fn() -> u64,
     /// Milliseconds since 1970 as a majority of the nodes has them; 0 while their clocks disagree.
     pub agreed_ms: fn() -> u64,
@@ -99,7 +103,8 @@ pub struct Limits {
     pub keepalive: bool,
     /// Maximum number of queues in the cluster; a declaration beyond it is refused. 0: no limit.
     pub queues_max: u64,
-    /// Maximum number of exchanges in the cluster, including the predeclared ones of each virtual host; 0: no limit.
+    /// Maximum number of exchanges in the cluster, including the predeclared ones of each virtual
+    /// host; 0: no limit.
     pub exchanges_max: u64,
     /// Maximum size of a frame, including its header and end octet.
     pub frame_max: u32,
@@ -111,44 +116,53 @@ pub struct Limits {
     pub handshake_timeout_ms: u64,
     /// Time for the TLS handshake, before `handshake_timeout_ms` begins.
     pub tls_handshake_timeout_ms: u64,
-    /// After this time a publish that no majority has stored is nacked, and a request that no leader has answered
-    /// fails.
+    /// After this time a publish that no majority has stored is nacked, and a request that no
+    /// leader has answered fails.
     pub publish_timeout_ms: u64,
-    /// How long a message may stay unacknowledged at a consumer of a quorum queue, unless the queue or the consumer
-    /// sets a timeout; 0: no limit. Operators can change it while the node runs.
+    /// How long a message may stay unacknowledged at a consumer of a quorum queue, unless the queue
+    /// or the consumer sets a timeout; 0: no limit. Operators can change it while the node runs.
     pub consumer_timeout_ms: Arc<AtomicU64>,
-    /// Maximum number of bytes sent to queues that have not applied them yet. Above it the socket is not read.
+    /// Maximum number of bytes sent to queues that have not applied them yet. Above it the socket
+    /// is not read.
     pub unapplied_bytes_max: usize,
-    /// Maximum number of commands sent to queues that have not applied them yet. Above it the socket is not read.
+    /// Maximum number of commands sent to queues that have not applied them yet. Above it the
+    /// socket is not read.
     pub unapplied_commands_max: u64,
-    /// Maximum number of bytes that wait to be written to the client. Above it the socket is not read.
+    /// Maximum number of bytes that wait to be written to the client. Above it the socket is not
+    /// read.
     pub output_bytes_max: usize,
-    /// With this many bytes that wait to be written to the client, further deliveries wait in their queues' logs.
+    /// With this many bytes that wait to be written to the client, further deliveries wait in their
+    /// queues' logs.
     pub unread_bytes_max: usize,
-    /// Maximum number of bytes in received frames that are buffered because their channel still waits for the answer to
-    /// an earlier request. Above it the socket is not read.
+    /// Maximum number of bytes in received frames that are buffered because their channel still
+    /// waits for the answer to an earlier request. Above it the socket is not read.
     pub held_bytes_max: usize,
     /// Maximum number of bytes in the open transactions of a connection.
     pub transaction_bytes_max: usize,
-    /// Maximum number of bytes in partly received messages, over all channels. Above it the connection is closed: to
-    /// stop reading would not help, since only more input can complete them.
+    /// Maximum number of bytes in partly received messages, over all channels. Above it the
+    /// connection is closed: to stop reading would not help, since only more input can complete
+    /// them.
     pub unfinished_bytes_max: usize,
     /// The node's memory usage and limit for buffered client input.
     pub buffers: NodeMemory,
-    /// The node's memory usage and limit for publishes on their way to queues, see `session/back_pressure.rs`.
+    /// The node's memory usage and limit for publishes on their way to queues, see
+    /// `session/back_pressure.rs`.
     pub in_flight: NodeMemory,
     /// The node's memory usage and limit for output that clients have not read.
     pub unread: NodeMemory,
-    /// The node's memory usage and limit for channels, consumers, unsettled deliveries, client properties and cached
-    /// routes.
+    /// The node's memory usage and limit for channels, consumers, unsettled deliveries, client
+    /// properties and cached routes.
     pub declared: NodeMemory,
-    /// Maximum estimated memory of all queues, exchanges and bindings, which outlive the connections that declare them.
+    /// Maximum estimated memory of all queues, exchanges and bindings, which outlive the
+    /// connections that declare them.
     pub topology_bytes_max: usize,
     /// Number of replicas of a new durable queue whose arguments do not set it.
     pub group_size: usize,
-    /// Which node leads a new durable queue, unless its arguments or a policy specify a leader locator.
+    /// Which node leads a new durable queue, unless its arguments or a policy specify a leader
+    /// locator.
     pub leader_locator: LeaderLocator,
-    /// The cluster's nodes according to the configuration, including those that have not joined yet.
+    /// The cluster's nodes according to the configuration, including those that have not joined
+    /// yet.
     pub members: Vec<NodeId>,
     /// The virtual host of a client that names none.
     pub default_vhost: String,

@@ -3,7 +3,9 @@
 use warren_directory::budget::HeldMemory;
 
 use super::back_pressure::BackPressure;
-use super::limits::{CHANNEL_BYTES, LARGE_MESSAGE_BYTES, MODEST_OPENED_BYTES, REQUESTS_MAX, SEND_TIMEOUT_MS};
+use super::limits::{
+    CHANNEL_BYTES, LARGE_MESSAGE_BYTES, MODEST_OPENED_BYTES, REQUESTS_MAX, SEND_TIMEOUT_MS,
+};
 use super::{End, Limits, OutputBacklog, Phase, Reason, Refusal, Session};
 
 /// The bytes of a client's input that its protocol keeps.
@@ -22,7 +24,8 @@ pub(super) struct Memory {
     /// Of [`Limits::buffers`].
     pub(super) buffers: HeldMemory,
     pub(super) back_pressure: BackPressure,
-    /// Of [`Limits::declared`]: channels, consumers, unsettled deliveries, client properties, queue clients, routes.
+    /// Of [`Limits::declared`]: channels, consumers, unsettled deliveries, client properties, queue
+    /// clients, routes.
     pub(super) declared: HeldMemory,
     /// Of [`Limits::unread`].
     pub(super) unread: HeldMemory,
@@ -64,8 +67,8 @@ impl Memory {
 }
 
 impl Session {
-    /// The client begins a message whose body has `size` bytes. If that is large, further input may have to wait for room.
-    /// Refuses a body that is larger than the configuration allows.
+    /// The client begins a message whose body has `size` bytes. If that is large, further input may
+    /// have to wait for room. Refuses a body that is larger than the configuration allows.
     #[inline]
     pub fn announce(&mut self, size: u64) -> Result<(), Refusal> {
         self.check_body_size(size).map(|()| self.expect_body(size))
@@ -78,7 +81,8 @@ impl Session {
         }
     }
 
-    /// The protocol keeps deliveries outside the output until its client is ready for them, and their size has changed.
+    /// The protocol keeps deliveries outside the output until its client is ready for them, and
+    /// their size has changed.
     pub fn count_untaken(&mut self, added: usize, removed: usize) {
         if removed > added || self.memory.untaken == 0 {
             self.memory.taken_ms = self.now_ms;
@@ -109,16 +113,20 @@ impl Session {
         if let Some(size) = memory.large_message.take() {
             memory.back_pressure.on_large_message(size, self.now_ms);
         }
-        memory.back_pressure.update(unapplied, buffered.unfinished, self.now_ms);
+        memory
+            .back_pressure
+            .update(unapplied, buffered.unfinished, self.now_ms);
         (memory.held, memory.of_protocol) = (buffered.held, buffered.declared);
         // Only further input from the client frees these.
         let needs_input = buffered.unfinished + self.ledgers.transaction_bytes;
-        memory.buffers.set(needs_input + buffered.held + unapplied + self.permissions.grants.answer_bytes);
+        memory
+            .buffers
+            .set(needs_input + buffered.held + unapplied + self.permissions.grants.answer_bytes);
         match memory.buffers.exceeded_limit() {
             Some(max) if needs_input > memory.buffers.bytes() / 2 => {
                 let text = format!(
-                    "unfinished messages and transactions hold {needs_input} bytes, and all connections of the node \
-                     together more than {max}"
+                    "unfinished messages and transactions hold {needs_input} bytes, and all \
+                     connections of the node together more than {max}"
                 );
                 Err(Refusal::new(Reason::Exhausted, text))
             }
@@ -134,37 +142,47 @@ impl Session {
         let bytes = opened + self.login.client_properties.encoded_len() + self.queues.own_bytes();
         let bytes = bytes + self.permissions.grants.grant_bytes;
         let mut share = memory.declared.share().unwrap_or(usize::MAX);
-        memory.declared.set(bytes + self.routes.trim(share.saturating_sub(bytes)));
+        memory
+            .declared
+            .set(bytes + self.routes.trim(share.saturating_sub(bytes)));
         if !memory.declared.is_node_above(1) {
             share = share.max(MODEST_OPENED_BYTES);
         }
         if has_opened_more && opened > share {
             let text = format!(
-                "channels, consumers and unacknowledged deliveries hold {opened} bytes, more than this connection's \
-                 share of limits.client_memory_max ({share} bytes)"
+                "channels, consumers and unacknowledged deliveries hold {opened} bytes, more than \
+                 this connection's share of limits.client_memory_max ({share} bytes)"
             );
             return Err(Refusal::new(Reason::Exhausted, text));
         }
         Ok(())
     }
 
-    /// Updates the count of unread output. If the node needs the memory, disconnects a client that does not read.
+    /// Updates the count of unread output. If the node needs the memory, disconnects a client that
+    /// does not read.
     pub(super) fn count_unread(&mut self) {
         let (memory, bytes) = (&mut self.memory, self.io.output.len());
         if memory.unread.bytes() == 0 {
             memory.unread_since_ms = self.now_ms;
         }
         memory.unread.set(bytes + memory.untaken);
-        let is_stalled = self.now_ms >= memory.unread_since_ms.max(self.io.written_ms) + SEND_TIMEOUT_MS;
+        let is_stalled =
+            self.now_ms >= memory.unread_since_ms.max(self.io.written_ms) + SEND_TIMEOUT_MS;
         // A client that reads its socket may still never get ready for its deliveries.
         // The broker's own clients take theirs at an operator's pace.
-        let untaken = if self.login.is_internal { 0 } else { memory.untaken };
+        let untaken = if self.login.is_internal {
+            0
+        } else {
+            memory.untaken
+        };
         let takes_nothing = self.now_ms >= memory.taken_ms + SEND_TIMEOUT_MS;
         let stalled = usize::from(is_stalled) * bytes + usize::from(takes_nothing) * untaken;
         let bytes = bytes + untaken;
-        // Freeing memory is urgent when the node uses more than twice its limit. Answers to gets can cause that: unlike
-        // deliveries, they cannot be skipped and read from the queue's log later.
-        let is_urgent = bytes > 0 && memory.unread.is_node_above(2) && memory.unread.exceeded_limit().is_some();
+        // Freeing memory is urgent when the node uses more than twice its limit. Answers to gets
+        // can cause that: unlike deliveries, they cannot be skipped and read from the queue's log
+        // later.
+        let is_urgent =
+            bytes > 0 && memory.unread.is_node_above(2) && memory.unread.exceeded_limit().is_some();
         if is_urgent || memory.unread.share().is_some_and(|share| stalled >= share) {
             let (peer, limit) = (self.endpoints.peer, "limits.client_memory_max");
             tracing::warn!(%peer, bytes, limit, "connection closed: its client does not read, and the node needs the memory");
@@ -195,7 +213,8 @@ impl Session {
         self.memory.back_pressure.is_node_busy()
     }
 
-    /// How many requests that can take much memory, such as gets, the client may have in flight now.
+    /// How many requests that can take much memory, such as gets, the client may have in flight
+    /// now.
     pub fn requests_max(&self) -> usize {
         match self.memory.unread.share() {
             _ if self.io.output.len() >= self.limits.output_bytes_max.min(self.backlog().max) => 0,

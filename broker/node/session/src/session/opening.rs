@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use warren_machines::auth::{
-    Credentials, Identity, Mechanism, Password, PlainCredentials, Principal, Question, Rights, may_connect_from,
+    Credentials, Identity, Mechanism, Password, PlainCredentials, Principal, Question, Rights,
+    may_connect_from,
 };
 use warren_machines::client::ChannelId;
 use warren_machines::metadata;
@@ -56,7 +57,8 @@ pub struct Greeting {
     pub cluster_name: String,
     /// Whether the client has come with TLS.
     pub is_encrypted: bool,
-    /// Client libraries enable features by product and version, so those are of the RabbitMQ that it is compatible with.
+    /// Client libraries enable features by product and version, so those are of the RabbitMQ that
+    /// it is compatible with.
     pub properties: [(&'static str, String); 6],
 }
 
@@ -64,14 +66,22 @@ fn over_limit<T>(text: String) -> Result<T, Refusal> {
     Err(Refusal::new(Reason::ClientLimit, text))
 }
 
-/// Makes a client's or a backend's text fit for the log: one line, without the JSON Web Tokens that some clients send as
-/// their user name.
+/// Makes a client's or a backend's text fit for the log: one line, without the JSON Web Tokens that
+/// some clients send as their user name.
 pub(super) fn printable(mut text: &str) -> String {
     let mut shown = String::new();
     while let Some(start) = text.find("eyJ") {
-        let rest = text[start..].trim_start_matches(|c: char| c.is_ascii_alphanumeric() || "-_.=".contains(c));
+        let rest = text[start..]
+            .trim_start_matches(|c: char| c.is_ascii_alphanumeric() || "-_.=".contains(c));
         let word = &text[start..text.len() - rest.len()];
-        shown.extend([&text[..start], if word.len() < TOKEN_LEN_MIN { word } else { "(a token)" }]);
+        shown.extend([
+            &text[..start],
+            if word.len() < TOKEN_LEN_MIN {
+                word
+            } else {
+                "(a token)"
+            },
+        ]);
         text = rest;
     }
     (shown + text).replace(char::is_control, " ")
@@ -84,7 +94,9 @@ impl Session {
     }
 
     pub fn on_tls_established(&mut self, info: TlsInfo) {
-        self.deadline_ms = self.deadline_ms.map(|_| self.now_ms + self.limits.handshake_timeout_ms);
+        self.deadline_ms = self
+            .deadline_ms
+            .map(|_| self.now_ms + self.limits.handshake_timeout_ms);
         self.login.tls = Some(info);
     }
 
@@ -95,17 +107,26 @@ impl Session {
 
     /// The SASL mechanisms that this client can use.
     fn mechanisms(&self) -> impl Iterator<Item = Mechanism> {
-        let usable = Mechanism::offer(self.certificate().is_some(), self.limits.anonymous.is_some());
+        let usable = Mechanism::offer(
+            self.certificate().is_some(),
+            self.limits.anonymous.is_some(),
+        );
         usable.filter(|mechanism| self.limits.mechanisms.contains(mechanism))
     }
 
     pub fn greeting(&mut self) -> Greeting {
-        let cluster_name = self.catalog().cluster_name().unwrap_or_else(|| self.limits.cluster_name.clone());
+        let cluster_name = self
+            .catalog()
+            .cluster_name()
+            .unwrap_or_else(|| self.limits.cluster_name.clone());
         let platform = concat!("Warren ", env!("CARGO_PKG_VERSION"));
         let properties = [
             ("cluster_name", cluster_name.clone()),
             ("copyright", "The Warren authors".to_owned()),
-            ("information", format!("{platform}, an AMQP broker; Apache-2.0")),
+            (
+                "information",
+                format!("{platform}, an AMQP broker; Apache-2.0"),
+            ),
             ("platform", platform.to_owned()),
             ("product", "RabbitMQ".to_owned()),
             ("version", warren_model::RABBITMQ_VERSION.to_owned()),
@@ -121,7 +142,9 @@ impl Session {
     /// Keeps what the client says of itself, for listings.
     pub fn introduce(&mut self, properties: &Table) -> Result<(), Refusal> {
         if properties.count_values() > VALUES_MAX {
-            return over_limit(format!("the client properties have more than {VALUES_MAX} values"));
+            return over_limit(format!(
+                "the client properties have more than {VALUES_MAX} values"
+            ));
         }
         self.login.client_properties = properties.into();
         Ok(())
@@ -132,8 +155,9 @@ impl Session {
         !self.login.mechanism.is_empty()
     }
 
-    /// Logs the client in. [`Event::LoggedIn`] or [`Event::LoginRefused`] follows, unless the protocol passes why the
-    /// attempt is malformed, or its mechanism was not offered. The reasons go to the log and not to the client.
+    /// Logs the client in. [`Event::LoggedIn`] or [`Event::LoginRefused`] follows, unless the
+    /// protocol passes why the attempt is malformed, or its mechanism was not offered. The reasons
+    /// go to the log and not to the client.
     pub fn log_in(&mut self, identity: Result<Identity, String>) {
         if let Err(reason) = identity.and_then(|identity| self.identify(identity)) {
             tracing::warn!(peer = %self.endpoints.peer, %reason, "a handshake was refused");
@@ -148,9 +172,17 @@ impl Session {
             Identity::Anonymous => (Mechanism::Anonymous, self.limits.anonymous.clone()),
         };
         if !self.mechanisms().any(|offered| offered == mechanism) {
-            return Err(format!("unsupported authentication mechanism '{}'", mechanism.name()));
+            return Err(format!(
+                "unsupported authentication mechanism '{}'",
+                mechanism.name()
+            ));
         }
-        let certified = || Some((self.certificate()?.login(self.limits.cert_name)?.to_owned(), None));
+        let certified = || {
+            Some((
+                self.certificate()?.login(self.limits.cert_name)?.to_owned(),
+                None,
+            ))
+        };
         let given = credentials.map(|PlainCredentials { user, password }| (user, Some(password)));
         let Some((user, password)) = given.or_else(certified) else {
             self.refuse_login(mechanism, "", "the client's certificate names nobody");
@@ -167,8 +199,16 @@ impl Session {
                 user,
                 password,
                 is_http: false,
-                vhost: self.permissions.device.as_ref().map(|device| device.vhost.clone()),
-                client_id: self.permissions.device.as_ref().map(|device| device.client_id.clone()),
+                vhost: self
+                    .permissions
+                    .device
+                    .as_ref()
+                    .map(|device| device.vhost.clone()),
+                client_id: self
+                    .permissions
+                    .device
+                    .as_ref()
+                    .map(|device| device.client_id.clone()),
             },
         );
         match self.limits.logins.known(&catalog, &credentials) {
@@ -179,12 +219,16 @@ impl Session {
     }
 
     pub(super) fn on_login_checked(&mut self, result: Result<Arc<Principal>, String>) {
-        let (Some((claimed, mechanism)), Phase::CheckingLogin) = (self.login.claimed.take(), self.phase) else {
+        let (Some((claimed, mechanism)), Phase::CheckingLogin) =
+            (self.login.claimed.take(), self.phase)
+        else {
             return;
         };
         match result {
             Ok(principal) => self.admit(principal, mechanism),
-            Err(why) => self.refuse_login(mechanism, &claimed, &format!("user '{claimed}' - {why}")),
+            Err(why) => {
+                self.refuse_login(mechanism, &claimed, &format!("user '{claimed}' - {why}"))
+            }
         }
     }
 
@@ -196,24 +240,41 @@ impl Session {
             return self.refuse_login(mechanism, name, &format!("user '{name}' - not found"));
         }
         if principal.has_expired((self.limits.wall_ms)()) {
-            return self.refuse_login(mechanism, name, &format!("user '{name}' - the token has expired"));
+            return self.refuse_login(
+                mechanism,
+                name,
+                &format!("user '{name}' - the token has expired"),
+            );
         }
         if !may_connect_from(name, self.endpoints.peer.ip(), &self.limits.loopback_users) {
-            return self.refuse_login(mechanism, name, &format!("user '{name}' can only connect via localhost"));
+            return self.refuse_login(
+                mechanism,
+                name,
+                &format!("user '{name}' can only connect via localhost"),
+            );
         }
         self.tally.report().logins.succeeded += 1;
         self.note(|| Activity::Login(printable(name), mechanism, None));
-        (self.login.mechanism, self.login.password_epoch) =
-            (mechanism.name(), account.map_or(0, |user| user.password_epoch));
+        (self.login.mechanism, self.login.password_epoch) = (
+            mechanism.name(),
+            account.map_or(0, |user| user.password_epoch),
+        );
         self.set_principal(principal);
         self.phase = Phase::Tuning;
         let (channel_max, frame_max) = self.offered_limits();
-        self.events.push_back(Event::LoggedIn { channel_max, frame_max });
+        self.events.push_back(Event::LoggedIn {
+            channel_max,
+            frame_max,
+        });
     }
 
     /// Forgets all that was allowed before.
     pub(super) fn set_principal(&mut self, principal: Arc<Principal>) {
-        self.user = if principal.is_local() { principal.name.clone() } else { printable(&principal.name).into() };
+        self.user = if principal.is_local() {
+            principal.name.clone()
+        } else {
+            printable(&principal.name).into()
+        };
         (self.login.expires_ms, self.principal) = (principal.expires_ms, principal);
         self.permissions.granted.clear();
         self.permissions.grants.forget_grants();
@@ -221,9 +282,14 @@ impl Session {
         self.routes.trim(0);
     }
 
-    /// The name under which the session counts for a user's limits. Empty for all who are not in the user table.
+    /// The name under which the session counts for a user's limits. Empty for all who are not in
+    /// the user table.
     pub(super) fn account_name(&self) -> UserName {
-        if self.principal.is_local() { self.principal.name.clone() } else { UserName::default() }
+        if self.principal.is_local() {
+            self.principal.name.clone()
+        } else {
+            UserName::default()
+        }
     }
 
     fn refuse_login(&mut self, mechanism: Mechanism, name: &str, reason: &str) {
@@ -232,30 +298,32 @@ impl Session {
         tracing::warn!(peer = %self.endpoints.peer, reason = %printable(reason), "a login was refused");
         self.end(End::Refuse);
         let text = format!(
-            "Login was refused using authentication mechanism {}. For details see the broker logfile.",
+            "Login was refused using authentication mechanism {}. For details see the broker \
+             logfile.",
             mechanism.name()
         );
         let refusal = Refusal::new(Reason::AccessRefused, text);
         self.events.push_back(Event::LoginRefused(refusal));
     }
 
-    /// For a client within the broker, which has checked the user itself: takes the place of the login and the tuning.
+    /// For a client within the broker, which has checked the user itself: takes the place of the
+    /// login and the tuning.
     pub(crate) fn act_for(&mut self, principal: Arc<Principal>) {
         (self.login.is_internal, self.queues.speculates) = (true, false);
         self.set_principal(principal);
         self.phase = Phase::Opening;
     }
 
-    /// Sets the intervals in which the broker and the client expect to hear from each other; 0: never.
-    /// Panics unless the client has just logged in.
+    /// Sets the intervals in which the broker and the client expect to hear from each other; 0:
+    /// never. Panics unless the client has just logged in.
     pub fn tune(&mut self, heartbeat_ms: u64, client_heartbeat_ms: u64) {
         assert_eq!(self.phase, Phase::Tuning);
         (self.io.heartbeat_ms, self.io.client_heartbeat_ms) = (heartbeat_ms, client_heartbeat_ms);
         self.phase = Phase::Opening;
     }
 
-    /// Opens a virtual host. [`Event::Opened`] follows, unless the client is relayed. Panics unless the phase is
-    /// [`Phase::Opening`].
+    /// Opens a virtual host. [`Event::Opened`] follows, unless the client is relayed. Panics unless
+    /// the phase is [`Phase::Opening`].
     pub fn open(&mut self, vhost: &str) {
         assert_eq!(self.phase, Phase::Opening);
         match self.login.refusal.take() {
@@ -307,23 +375,27 @@ impl Session {
     /// Makes this the session's virtual host, unless the user is refused there.
     pub(super) fn check_vhost(&mut self, vhost: &str) -> Result<(), Refusal> {
         let catalog = self.catalog();
-        let known = catalog.vhost(vhost).ok_or_else(|| metadata::Refusal::NoVhost(vhost.into()))?;
+        let known = catalog
+            .vhost(vhost)
+            .ok_or_else(|| metadata::Refusal::NoVhost(vhost.into()))?;
         (self.vhost, self.permissions.is_current) = (known.name.clone(), false);
-        self.allow(Question::Vhost(self.endpoints.peer.ip())).inspect_err(|refusal| {
-            if refusal.reason != Reason::Undecided && self.phase != Phase::Running {
-                self.vhost = Default::default();
-            }
-        })
+        self.allow(Question::Vhost(self.endpoints.peer.ip()))
+            .inspect_err(|refusal| {
+                if refusal.reason != Reason::Undecided && self.phase != Phase::Running {
+                    self.vhost = Default::default();
+                }
+            })
     }
 
-    /// Opens a channel, in confirm mode if `confirms`. It then waits as after a [request](Session::request).
-    /// Panics unless the phase is [`Phase::Running`].
+    /// Opens a channel, in confirm mode if `confirms`. It then waits as after a
+    /// [request](Session::request). Panics unless the phase is [`Phase::Running`].
     pub fn open_channel(&mut self, number: u16, confirms: bool) -> Result<ChannelId, Refusal> {
         assert_eq!(self.phase, Phase::Running);
         let (node, max) = (&self.limits.node_name, self.limits.channels_max);
         if max > 0 && self.counts.channels() >= max {
             return over_limit(format!(
-                "number of channels opened on node '{node}' has reached the maximum allowed limit of {max}"
+                "number of channels opened on node '{node}' has reached the maximum allowed limit \
+                 of {max}"
             ));
         }
         self.count_declared()?;
@@ -333,8 +405,16 @@ impl Session {
         self.note(|| Activity::ChannelOpened(number));
         self.count_channels();
         let is_limited = self.channels_max().is_some();
-        self.effects.extend(is_limited.then_some(Effect::CountConnections(Some(channel))));
-        self.proceed(channel, if is_limited { Operation::OpenChannel.wait() } else { DONE });
+        self.effects
+            .extend(is_limited.then_some(Effect::CountConnections(Some(channel))));
+        self.proceed(
+            channel,
+            if is_limited {
+                Operation::OpenChannel.wait()
+            } else {
+                DONE
+            },
+        );
         Ok(channel)
     }
 
@@ -355,7 +435,8 @@ impl Session {
             }
             Some(channel) => self.resume(channel, |session, _| match session.channels_max() {
                 Some(max) if count.channels > max => over_limit(format!(
-                    "number of channels opened for user '{}' has reached the maximum allowed user limit of {max}",
+                    "number of channels opened for user '{}' has reached the maximum allowed user \
+                     limit of {max}",
                     session.user
                 )),
                 _ => DONE,
@@ -368,7 +449,8 @@ impl Session {
         let ((of_vhost, of_user), user, vhost) = (self.connections_max(), &self.user, &self.vhost);
         if let Some(max) = of_vhost.filter(|max| count.vhost > *max) {
             return over_limit(format!(
-                "access to vhost '{vhost}' refused for user '{user}': connection limit ({max}) is reached"
+                "access to vhost '{vhost}' refused for user '{user}': connection limit ({max}) is \
+                 reached"
             ));
         }
         if let Some(max) = of_user.filter(|max| count.user > *max) {
@@ -382,8 +464,13 @@ impl Session {
     /// The maximum number of connections of the virtual host and of the user.
     fn connections_max(&mut self) -> (Option<u64>, Option<u64>) {
         let catalog = self.catalog();
-        let of_vhost = catalog.vhost(&self.vhost).and_then(|vhost| vhost.limits.connections_max());
-        let of_user = self.principal.account(&catalog).and_then(|user| user.limits.connections_max());
+        let of_vhost = catalog
+            .vhost(&self.vhost)
+            .and_then(|vhost| vhost.limits.connections_max());
+        let of_user = self
+            .principal
+            .account(&catalog)
+            .and_then(|user| user.limits.connections_max());
         (of_vhost, of_user)
     }
 
@@ -400,7 +487,10 @@ mod tests {
     #[test]
     fn the_log_gets_no_token_and_no_line_break() {
         let token = format!("eyJhbGciOiJIUzI1NiJ9.eyJzdWIiOiJhIn0.{}", "a-_".repeat(15));
-        assert_eq!(printable(&format!("'{token}'\ncn={token}")), "'(a token)' cn=(a token)");
+        assert_eq!(
+            printable(&format!("'{token}'\ncn={token}")),
+            "'(a token)' cn=(a token)"
+        );
         assert_eq!(printable("HarveyJones"), "HarveyJones");
     }
 }

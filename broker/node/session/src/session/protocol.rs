@@ -33,21 +33,23 @@ pub trait Protocol: std::any::Any {
 
     fn session_mut(&mut self) -> &mut Session;
 
-    /// Turns frames into requests, as long as [`Session::takes_input`] says so. Leaves the rest in `input`, and
-    /// returns the number of frames.
+    /// Turns frames into requests, as long as [`Session::takes_input`] says so. Leaves the rest in
+    /// `input`, and returns the number of frames.
     fn on_input(&mut self, input: &mut BytesMut) -> u64;
 
     /// Tells the client of an event, in [`Session::output_mut`].
     fn on_event(&mut self, event: Event);
 
-    /// Does what it has put off until the turn's end, such as handling held frames while [`Session::may_work`].
+    /// Does what it has put off until the turn's end, such as handling held frames while
+    /// [`Session::may_work`].
     fn finish_work(&mut self);
 
     /// Whether [`Protocol::finish_work`] has more to do at once.
     fn has_work(&self) -> bool;
 
-    /// Whether a client that has logged in has yet to finish what it needs the cluster for at its start. Only so many clients wait
-    /// at a time, and the rest of a wave stays in the listener's backlog.
+    /// Whether a client that has logged in has yet to finish what it needs the cluster for at its
+    /// start. Only so many clients wait at a time, and the rest of a wave stays in the listener's
+    /// backlog.
     fn is_connecting(&self) -> bool {
         false
     }
@@ -88,19 +90,24 @@ impl Offer {
     /// A protocol that shares its port must not consume fewer bytes than this at first.
     pub const HEADER_LEN: usize = 8;
 
-    /// The position of the protocol for a client whose input begins with `first`; `None` while that is too short to
-    /// tell. The port's first protocol answers a header that none knows.
+    /// The position of the protocol for a client whose input begins with `first`; `None` while that
+    /// is too short to tell. The port's first protocol answers a header that none knows.
     pub fn choose(offers: &[Self], first: &[u8]) -> Option<usize> {
         let first = first.get(..Self::HEADER_LEN)?;
-        let known = offers.iter().position(|offer| offer.prefixes.iter().any(|prefix| first.starts_with(prefix)));
+        let known = offers.iter().position(|offer| {
+            offer
+                .prefixes
+                .iter()
+                .any(|prefix| first.starts_with(prefix))
+        });
         Some(known.unwrap_or(0))
     }
 }
 
 /// What a shell calls. Each method passes the session's resulting events to the protocol.
 pub trait Drive: Protocol {
-    /// Begins a turn, or continues it with the current time and metadata. A login that has expired ends first, and so
-    /// does what a user may no longer hold.
+    /// Begins a turn, or continues it with the current time and metadata. A login that has expired
+    /// ends first, and so does what a user may no longer hold.
     fn begin(&mut self, now_ms: u64) {
         self.session_mut().begin_turn(now_ms);
         if self.session().has_expired() {
@@ -110,7 +117,8 @@ pub trait Drive: Protocol {
         }
     }
 
-    /// Tells the session something, such as [`Session::on_event`]. Returns whether that has caused events.
+    /// Tells the session something, such as [`Session::on_event`]. Returns whether that has caused
+    /// events.
     fn act(&mut self, act: impl FnOnce(&mut Session)) -> bool {
         act(self.session_mut());
         let mut has_events = false;
@@ -153,12 +161,14 @@ pub trait Drive: Protocol {
         });
     }
 
-    /// Sends what was added after the turn's end: writing deliveries may settle them or grant credit.
+    /// Sends what was added after the turn's end: writing deliveries may settle them or grant
+    /// credit.
     fn flush(&mut self, sender: &mut impl BatchSender) {
         self.act(|session| session.flush(sender));
     }
 
-    /// Whether the last turn has left work. The shell calls [`Drive::receive`] again after other clients' turns.
+    /// Whether the last turn has left work. The shell calls [`Drive::receive`] again after other
+    /// clients' turns.
     fn has_unfinished_work(&self) -> bool {
         (self.has_work() && !self.session().is_amid_step()) || self.session().can_continue_input()
     }
@@ -170,11 +180,21 @@ pub trait Drive: Protocol {
         own.into_iter().chain(session.next_tick_ms()).min()
     }
 
-    /// The counters since the last report. `None` if a report is not due yet or nothing has changed.
+    /// The counters since the last report. `None` if a report is not due yet or nothing has
+    /// changed.
     fn take_report(&mut self) -> Option<SessionReport> {
         self.session_mut().is_report_due().then(|| {
-            let gauges = self.session().ledgers.by_number.keys().map(|number| self.gauges(*number)).collect();
-            SessionReport { protocol: self.name().label, ..self.session_mut().take_report(gauges) }
+            let gauges = self
+                .session()
+                .ledgers
+                .by_number
+                .keys()
+                .map(|number| self.gauges(*number))
+                .collect();
+            SessionReport {
+                protocol: self.name().label,
+                ..self.session_mut().take_report(gauges)
+            }
         })
     }
 
@@ -193,7 +213,11 @@ mod tests {
     #[test]
     fn the_first_bytes_choose_the_protocol() {
         let offer = |prefixes| Offer {
-            name: &Name { label: "", title: "", version: "" },
+            name: &Name {
+                label: "",
+                title: "",
+                version: "",
+            },
             prefixes,
             start: |_| unreachable!("none is started"),
         };

@@ -70,7 +70,8 @@ impl Message<'_> {
         self.with(self.head.clone(), self.body.to_vec())
     }
 
-    /// Copies a routed message out of the read buffer, which slices would keep in memory as a whole.
+    /// Copies a routed message out of the read buffer, which slices would keep in memory as a
+    /// whole.
     pub(super) fn detach(&self) -> Message<'static> {
         self.with(self.head.detach(), vec![self.body.concat().into()])
     }
@@ -94,10 +95,12 @@ pub(crate) struct Targets {
     pub(crate) groups: Arc<[u64]>,
     /// Whether a queue other than an exchange's history gets the message, at once or after a delay.
     pub(super) is_routed: bool,
-    /// The message's TTL in each hidden queue of an exchange, after the queue's group id. A delayed exchange's queue keeps the message
-    /// until it is due; an exchange's history queue keeps it without a time limit.
+    /// The message's TTL in each hidden queue of an exchange, after the queue's group id. A delayed
+    /// exchange's queue keeps the message until it is due; an exchange's history queue keeps it
+    /// without a time limit.
     hidden_ttls: Vec<(u64, Option<u64>)>,
-    /// The de-duplication keys that exchanges have for some of the queues, after the queue's group id. Ascending.
+    /// The de-duplication keys that exchanges have for some of the queues, after the queue's group
+    /// id. Ascending.
     keys: Vec<(u64, DeduplicationKey)>,
     /// The clients that get the message, if it is a direct reply.
     pub(crate) requesters: Vec<Token>,
@@ -107,11 +110,15 @@ pub(crate) struct Targets {
 
 impl Targets {
     pub(crate) fn of(queues: &[Arc<Queue>], arrival: &RoutingInput<'_>) -> Self {
-        let hidden = queues.iter().filter(|queue| queue.is_delay() || queue.is_history());
+        let hidden = queues
+            .iter()
+            .filter(|queue| queue.is_delay() || queue.is_history());
         Self {
             groups: queues.iter().map(|queue| queue.group).collect(),
             is_routed: queues.iter().any(|queue| !queue.is_history()),
-            hidden_ttls: hidden.map(|queue| (queue.group, arrival.delay_ms().filter(|_| queue.is_delay()))).collect(),
+            hidden_ttls: hidden
+                .map(|queue| (queue.group, arrival.delay_ms().filter(|_| queue.is_delay())))
+                .collect(),
             keys: Vec::new(),
             requesters: Vec::new(),
             is_unknown: false,
@@ -120,27 +127,46 @@ impl Targets {
 
     /// The queues in parts that get the same de-duplication key, or none.
     fn by_key(&self) -> impl Iterator<Item = (Option<DeduplicationKey>, Self)> {
-        let mut parts: BTreeMap<Option<u64>, (Option<DeduplicationKey>, Vec<u64>)> = BTreeMap::new();
+        let mut parts: BTreeMap<Option<u64>, (Option<DeduplicationKey>, Vec<u64>)> =
+            BTreeMap::new();
         for group in self.groups.iter() {
             let at = self.keys.partition_point(|(keyed, _)| keyed < group);
-            let key = self.keys.get(at).filter(|(keyed, _)| keyed == group).map(|(_, key)| *key);
-            parts.entry(key.map(|key| key.cache)).or_insert_with(|| (key, Vec::new())).1.push(*group);
+            let key = self
+                .keys
+                .get(at)
+                .filter(|(keyed, _)| keyed == group)
+                .map(|(_, key)| *key);
+            parts
+                .entry(key.map(|key| key.cache))
+                .or_insert_with(|| (key, Vec::new()))
+                .1
+                .push(*group);
         }
-        let part =
-            |groups: Vec<u64>| Self { groups: groups.into(), hidden_ttls: self.hidden_ttls.clone(), ..Self::default() };
-        parts.into_values().map(move |(key, groups)| (key, part(groups)))
+        let part = |groups: Vec<u64>| Self {
+            groups: groups.into(),
+            hidden_ttls: self.hidden_ttls.clone(),
+            ..Self::default()
+        };
+        parts
+            .into_values()
+            .map(move |(key, groups)| (key, part(groups)))
     }
 
-    /// The TTL of the message in that queue. `own_ms` is its own TTL, which applies in all queues but those of exchanges.
+    /// The TTL of the message in that queue. `own_ms` is its own TTL, which applies in all queues
+    /// but those of exchanges.
     pub(crate) fn ttl_ms(&self, group: u64, own_ms: Option<u64>) -> Option<u64> {
-        self.hidden_ttls.iter().find(|(hidden, _)| *hidden == group).map_or(own_ms, |(_, ttl_ms)| *ttl_ms)
+        self.hidden_ttls
+            .iter()
+            .find(|(hidden, _)| *hidden == group)
+            .map_or(own_ms, |(_, ttl_ms)| *ttl_ms)
     }
 }
 
 impl Session {
-    /// Checks, routes and sends a message, or adds it to the open transaction. Returns false if it has no route.
-    /// A publisher with credit passes its `outflow`. After [`Reason::Undecided`], the protocol keeps the message, and
-    /// publishes it again at [`Event::Decided`](super::Event::Decided).
+    /// Checks, routes and sends a message, or adds it to the open transaction. Returns false if it
+    /// has no route. A publisher with credit passes its `outflow`. After [`Reason::Undecided`], the
+    /// protocol keeps the message, and publishes it again at
+    /// [`Event::Decided`](super::Event::Decided).
     pub fn publish(
         &mut self,
         channel: ChannelId,
@@ -148,7 +174,11 @@ impl Session {
         outflow: Option<&mut Outflow>,
     ) -> Result<bool, Refusal> {
         let targets = self.route_on(channel, message)?;
-        if self.ledgers.get(channel).is_some_and(|ledger| ledger.transaction.is_some()) {
+        if self
+            .ledgers
+            .get(channel)
+            .is_some_and(|ledger| ledger.transaction.is_some())
+        {
             return self.hold_back(channel, message, targets).map(|()| true);
         }
         let is_routed = self.send(channel, message, &targets, None);
@@ -158,18 +188,37 @@ impl Session {
         Ok(is_routed)
     }
 
-    /// Writes a message from another queue straight into `queue`, as it is: no exchange routes it, and none of its
-    /// properties is interpreted. Needs the permission that publishing to the queue by its name needs. The caller must
-    /// keep the original until the confirm has arrived.
-    pub(crate) fn put(&mut self, channel: ChannelId, queue: &str, message: Publish<'_>) -> Result<(), Refusal> {
+    /// Writes a message from another queue straight into `queue`, as it is: no exchange routes it,
+    /// and none of its properties is interpreted. Needs the permission that publishing to the queue
+    /// by its name needs. The caller must keep the original until the confirm has arrived.
+    pub(crate) fn put(
+        &mut self,
+        channel: ChannelId,
+        queue: &str,
+        message: Publish<'_>,
+    ) -> Result<(), Refusal> {
         self.allow(Question::Exchange(Access::Write, ""))?;
         let group = self.catalog().expect_queue(&self.vhost, queue)?.group;
         let ledger = self.ledgers.requesting(channel);
         let number = ledger.confirms.as_mut().map(|confirms| confirms.publish(1));
         let size = message.body.iter().map(Bytes::len).sum();
-        ledger.tally.publish(&mut self.tally, "", &[group].into(), size, RoutingOutcome::Routed(1), number);
-        let message = Publish { is_moved: true, ..message };
-        self.queues.client(group).publish(&message, number.map(|number| (channel, number)), self.now_ms);
+        ledger.tally.publish(
+            &mut self.tally,
+            "",
+            &[group].into(),
+            size,
+            RoutingOutcome::Routed(1),
+            number,
+        );
+        let message = Publish {
+            is_moved: true,
+            ..message
+        };
+        self.queues.client(group).publish(
+            &message,
+            number.map(|number| (channel, number)),
+            self.now_ms,
+        );
         Ok(())
     }
 
@@ -180,11 +229,17 @@ impl Session {
         if size <= max {
             return Ok(());
         }
-        precondition(format!("message size {size} is larger than configured max size {max}"))
+        precondition(format!(
+            "message size {size} is larger than configured max size {max}"
+        ))
     }
 
     /// See [`Need::Publish`](super::Need::Publish).
-    pub(super) fn check_target(&mut self, exchange: &str, routing_key: Option<&str>) -> Result<(), Refusal> {
+    pub(super) fn check_target(
+        &mut self,
+        exchange: &str,
+        routing_key: Option<&str>,
+    ) -> Result<(), Refusal> {
         self.allow(Question::Exchange(Access::Write, exchange))?;
         if let Some(key) = routing_key {
             self.allow_topic(Access::Write, exchange, key)?;
@@ -193,40 +248,62 @@ impl Session {
                 self.catalog().expect_queue(&self.vhost, key)?;
             }
         }
-        if !exchange.is_empty() && self.catalog().expect_exchange(&self.vhost, exchange)?.internal {
-            let text = format!("forbidden to publish to internal {}", Resource::exchange(&self.vhost, exchange));
+        if !exchange.is_empty()
+            && self
+                .catalog()
+                .expect_exchange(&self.vhost, exchange)?
+                .internal
+        {
+            let text = format!(
+                "forbidden to publish to internal {}",
+                Resource::exchange(&self.vhost, exchange)
+            );
             return Err(Refusal::new(Reason::Forbidden, text));
         }
         Ok(())
     }
 
-    /// Like [`Session::route`], but a message that is to be confirmed or committed is only routed by current bindings.
-    pub(crate) fn route_on(&mut self, channel: ChannelId, message: &Message<'_>) -> Result<Targets, Refusal> {
+    /// Like [`Session::route`], but a message that is to be confirmed or committed is only routed
+    /// by current bindings.
+    pub(crate) fn route_on(
+        &mut self,
+        channel: ChannelId,
+        message: &Message<'_>,
+    ) -> Result<Targets, Refusal> {
         let routed = self.route(message);
         if self.is_catalog_current() {
             return routed;
         }
         let is_certain = match &routed {
-            // A replicated queue that is addressed by its name answers for itself. A transient one does not learn that
-            // it was deleted while its node is cut off.
+            // A replicated queue that is addressed by its name answers for itself. A transient one
+            // does not learn that it was deleted while its node is cut off.
             Ok(to) => {
                 let catalog = self.catalog();
-                let is_replicated = |group: &u64| catalog.queue_by_group(*group).is_some_and(|it| !it.is_transient());
-                let has_one_name = message.exchange.is_empty() && message.head.attributes.copies.is_none();
+                let is_replicated = |group: &u64| {
+                    catalog
+                        .queue_by_group(*group)
+                        .is_some_and(|it| !it.is_transient())
+                };
+                let has_one_name =
+                    message.exchange.is_empty() && message.head.attributes.copies.is_none();
                 has_one_name && (to.groups.iter().any(is_replicated) || !to.requesters.is_empty())
             }
             Err(refusal) => refusal.reason != Reason::NotFound,
         };
-        let is_answered = self
-            .ledgers
-            .get(channel)
-            .is_some_and(|ledger| ledger.transaction.is_some() || (ledger.confirms.is_some() && !message.is_settled));
+        let is_answered = self.ledgers.get(channel).is_some_and(|ledger| {
+            ledger.transaction.is_some() || (ledger.confirms.is_some() && !message.is_settled)
+        });
         if is_certain || !is_answered {
             return routed;
         }
         match self.check_current() {
-            // A client with an id repeats what has had no answer when its connection ends. No later message may pass that.
-            Err(refusal) if refusal.reason == Reason::Undecided || self.permissions.device.is_some() => Err(refusal),
+            // A client with an id repeats what has had no answer when its connection ends. No later
+            // message may pass that.
+            Err(refusal)
+                if refusal.reason == Reason::Undecided || self.permissions.device.is_some() =>
+            {
+                Err(refusal)
+            }
             _ => Ok(Targets {
                 groups: [].into(),
                 requesters: Vec::new(),
@@ -246,7 +323,10 @@ impl Session {
         let Some(copies) = &message.head.attributes.copies else {
             let requesters = super::replies::requesters(exchange, &[&message.routing_key]);
             if !requesters.is_empty() || super::replies::is_reply(exchange, &message.routing_key) {
-                return Ok(Targets { requesters, ..Targets::default() });
+                return Ok(Targets {
+                    requesters,
+                    ..Targets::default()
+                });
             }
             return self.route_by_key(message);
         };
@@ -266,11 +346,14 @@ impl Session {
         let requesters = super::replies::requesters(exchange, &keys);
         let len = message.head.stored_properties().len() + message.body_len();
         self.check_reply_copies(len, requesters.len())?;
-        Ok(Targets { requesters, ..targets })
+        Ok(Targets {
+            requesters,
+            ..targets
+        })
     }
 
-    /// Removes the queues that were deleted since a message was routed, which would never confirm it. Returns whether
-    /// there were any.
+    /// Removes the queues that were deleted since a message was routed, which would never confirm
+    /// it. Returns whether there were any.
     pub(crate) fn drop_deleted(&mut self, targets: &mut Targets) -> bool {
         let catalog = self.catalog();
         let exists = |group: &u64| catalog.has_queue(*group);
@@ -290,28 +373,48 @@ impl Session {
             self.allow_topic(Access::Write, exchange, routing_key)?;
         }
         if let Some(groups) = cached {
-            return Ok(Targets { is_routed: !groups.is_empty(), groups, ..Targets::default() });
+            return Ok(Targets {
+                is_routed: !groups.is_empty(),
+                groups,
+                ..Targets::default()
+            });
         }
         let catalog = self.catalog();
-        let is_cacheable = !self.routes.depends_on_more_than_key(&catalog, &self.vhost, exchange, &mut self.work);
+        let is_cacheable =
+            !self
+                .routes
+                .depends_on_more_than_key(&catalog, &self.vhost, exchange, &mut self.work);
         let targets = self.route_by(message, &[routing_key], !is_cacheable)?;
         if is_cacheable {
-            self.routes.insert(exchange, routing_key, Arc::clone(&targets.groups));
+            self.routes
+                .insert(exchange, routing_key, Arc::clone(&targets.groups));
         }
         Ok(targets)
     }
 
     /// Without `uses_properties`, only the keys matter.
-    fn route_by(&mut self, message: &Message<'_>, keys: &[&str], uses_properties: bool) -> Result<Targets, Refusal> {
+    fn route_by(
+        &mut self,
+        message: &Message<'_>,
+        keys: &[&str],
+        uses_properties: bool,
+    ) -> Result<Targets, Refusal> {
         let catalog = self.catalog();
         let exchange = &*message.exchange;
-        if catalog.exchange(&self.vhost, exchange).is_some_and(|exchange| exchange.internal) && !self.is_event_source {
+        if catalog
+            .exchange(&self.vhost, exchange)
+            .is_some_and(|exchange| exchange.internal)
+            && !self.is_event_source
+        {
             let resource = Resource::exchange(&self.vhost, exchange);
             let text = format!("cannot publish to internal {resource}");
             return Err(Refusal::new(Reason::Forbidden, text));
         }
-        let (properties, headers) =
-            if uses_properties { message.head.for_routing(&message.body, &mut self.work) } else { Default::default() };
+        let (properties, headers) = if uses_properties {
+            message.head.for_routing(&message.body, &mut self.work)
+        } else {
+            Default::default()
+        };
         let arrival = RoutingInput {
             routing_keys: keys,
             headers: headers.as_ref(),
@@ -327,12 +430,17 @@ impl Session {
             Ok(mut queues) => {
                 queues.retain(|queue| !self.ended_queues.contains(&queue.group));
                 keys.sort_by_key(|(group, key)| (*group, key.cache));
-                Ok(Targets { keys, ..Targets::of(&queues, &arrival) })
+                Ok(Targets {
+                    keys,
+                    ..Targets::of(&queues, &arrival)
+                })
             }
             Err(Unroutable::NoExchange) => {
                 Err(metadata::Refusal::NoExchange(Resource::exchange(&self.vhost, exchange)).into())
             }
-            Err(error @ Unroutable::TooMuchWork) => precondition(format!("message cannot be routed: {error}")),
+            Err(error @ Unroutable::TooMuchWork) => {
+                precondition(format!("message cannot be routed: {error}"))
+            }
             Err(error @ Unroutable::ExchangeFailed) => {
                 let text = format!("message cannot be routed: {error}");
                 Err(Refusal::new(Reason::InternalError, text))
@@ -343,16 +451,26 @@ impl Session {
     /// What the broker adds to a message that arrives, encoded.
     #[inline]
     pub(super) fn annotations(&self, message: &Message<'_>) -> Vec<u8> {
-        let mut annotations = self.limits.interceptors.incoming(self.limits.wall_ms, &self.limits.node_name);
+        let mut annotations = self
+            .limits
+            .interceptors
+            .incoming(self.limits.wall_ms, &self.limits.node_name);
         if let Some(note) = message.head.attributes.note.as_deref() {
             // Encoded messages that follow each other are decoded as one.
-            annotations.extend(Annotations { note: Some(note.clone()), ..Annotations::default() }.encode_to_vec());
+            annotations.extend(
+                Annotations {
+                    note: Some(note.clone()),
+                    ..Annotations::default()
+                }
+                .encode_to_vec(),
+            );
         }
         annotations
     }
 
-    /// Sends a message to its queues and requesters, and returns false if it has no route. A commit passes the `number`
-    /// under which the queues confirm it. In confirm mode, that is the channel's next sequence number.
+    /// Sends a message to its queues and requesters, and returns false if it has no route. A commit
+    /// passes the `number` under which the queues confirm it. In confirm mode, that is the
+    /// channel's next sequence number.
     pub(crate) fn send(
         &mut self,
         channel: ChannelId,
@@ -366,28 +484,52 @@ impl Session {
         }
         let annotations = self.annotations(message);
         let publish = message.to_publish(&annotations);
-        let is_routed = self.send_replies(&publish, &targets.requesters) || targets.is_routed || targets.is_unknown;
+        let is_routed = self.send_replies(&publish, &targets.requesters)
+            || targets.is_routed
+            || targets.is_unknown;
         let outcome = match is_routed {
             true => RoutingOutcome::Routed(groups.len()),
             false if message.is_mandatory => RoutingOutcome::Returned,
             false => RoutingOutcome::Dropped,
         };
-        let Some(ledger) = self.ledgers.get(channel) else { return false };
+        let Some(ledger) = self.ledgers.get(channel) else {
+            return false;
+        };
         let confirms = ledger.confirms.as_mut().filter(|_| !message.is_settled);
         let tag = confirms.map(|confirms| match targets.is_unknown {
             true => confirms.publish_refused(NackCause::Unavailable(metadata::GROUP)),
             false => confirms.publish(groups.len() as u32),
         });
-        ledger.tally.publish(&mut self.tally, &message.exchange, groups, message.body_len(), outcome, tag);
-        // The size of a socket read bounds the bytes that a turn sends to one queue. Copies for several multiply them.
-        let (confirm, is_copied) = (number.or(tag).map(|number| (channel, number)), groups.len() > 1);
+        ledger.tally.publish(
+            &mut self.tally,
+            &message.exchange,
+            groups,
+            message.body_len(),
+            outcome,
+            tag,
+        );
+        // The size of a socket read bounds the bytes that a turn sends to one queue. Copies for
+        // several multiply them.
+        let (confirm, is_copied) = (
+            number.or(tag).map(|number| (channel, number)),
+            groups.len() > 1,
+        );
         if targets.keys.is_empty() {
             self.send_to_queues(publish, targets, confirm, is_copied);
             return is_routed;
         }
         for (deduplication, part) in targets.by_key() {
-            let key = Annotations { deduplication, ..Annotations::default() }.encode_to_vec();
-            self.send_to_queues(message.to_publish(&[&annotations[..], &key].concat()), &part, confirm, is_copied);
+            let key = Annotations {
+                deduplication,
+                ..Annotations::default()
+            }
+            .encode_to_vec();
+            self.send_to_queues(
+                message.to_publish(&[&annotations[..], &key].concat()),
+                &part,
+                confirm,
+                is_copied,
+            );
         }
         is_routed
     }

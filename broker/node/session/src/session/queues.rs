@@ -1,5 +1,5 @@
-//! The queues that a session uses: a [`QueueClient`] for each, which of them have something to send, totals over all, and
-//! the way to their leaders.
+//! The queues that a session uses: a [`QueueClient`] for each, which of them have something to
+//! send, totals over all, and the way to their leaders.
 
 use std::collections::{VecDeque, hash_map};
 use std::sync::Arc;
@@ -7,7 +7,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use rustc_hash::FxHashMap;
 use warren_directory::budget::HeldMemory;
-use warren_directory::directory::{Directory, FANOUT_WIDTH, Inbound, Leader, NotSent, SessionEvent};
+use warren_directory::directory::{
+    Directory, FANOUT_WIDTH, Inbound, Leader, NotSent, SessionEvent,
+};
 use warren_directory::metrics::METRICS;
 use warren_machines::client::{QueueClient, QueueNotice, Share};
 use warren_machines::metadata::View;
@@ -19,12 +21,13 @@ use super::catch_up::PublishCounts;
 
 /// Sends a session's batches to the queues' leaders.
 pub trait BatchSender {
-    /// Sends a batch to the queue's leader. A batch that could not be sent is offered again: shortly after
-    /// [`NotSent::Full`], otherwise when the queue has a leader or with the next tick.
+    /// Sends a batch to the queue's leader. A batch that could not be sent is offered again:
+    /// shortly after [`NotSent::Full`], otherwise when the queue has a leader or with the next
+    /// tick.
     fn send(&mut self, group: u64, batch: Bytes) -> Result<(), NotSent>;
 
-    /// Asks the leader to repeat deliveries or tells it a stream consumer's credit. The request may be lost, then the
-    /// caller repeats it.
+    /// Asks the leader to repeat deliveries or tells it a stream consumer's credit. The request may
+    /// be lost, then the caller repeats it.
     fn resync(&mut self, group: u64, request: Resync);
 
     /// The node that the queue's batches go to, if that is known.
@@ -47,10 +50,11 @@ pub trait BatchSender {
 #[derive(Clone, Copy, Debug)]
 pub struct OutputBacklog {
     pub(crate) bytes: usize,
-    /// Once this many bytes wait for the client's socket, deliveries are skipped, to be fetched again later: see
-    /// `client/resync.rs`.
+    /// Once this many bytes wait for the client's socket, deliveries are skipped, to be fetched
+    /// again later: see `client/resync.rs`.
     pub(crate) max: usize,
-    /// The node's memory limit for unread output is used up, so that even a single message must not exceed `max`.
+    /// The node's memory limit for unread output is used up, so that even a single message must not
+    /// exceed `max`.
     pub(crate) is_node_full: bool,
     /// The user's lease has lapsed, so all deliveries are skipped.
     pub(super) is_paused: bool,
@@ -58,16 +62,27 @@ pub struct OutputBacklog {
 
 impl OutputBacklog {
     /// An empty output without a limit, for a session that has no socket.
-    pub const NONE: Self = Self { bytes: 0, max: usize::MAX, is_node_full: false, is_paused: false };
+    pub const NONE: Self = Self {
+        bytes: 0,
+        max: usize::MAX,
+        is_node_full: false,
+        is_paused: false,
+    };
 
-    /// The backlog of a connection that has `bytes` of output not yet written to its socket. `unread` is what the
-    /// connection holds of the node's memory budget for such output ([`Limits::unread`]). Deliveries are skipped from
-    /// [`Limits::unread_bytes_max`] bytes on, or earlier if the budget is running low and the connection's share of it
+    /// The backlog of a connection that has `bytes` of output not yet written to its socket.
+    /// `unread` is what the connection holds of the node's memory budget for such output
+    /// ([`Limits::unread`]). Deliveries are skipped from [`Limits::unread_bytes_max`] bytes on, or
+    /// earlier if the budget is running low and the connection's share of it
     /// ([`HeldMemory::share`]) is smaller.
     pub(crate) fn new(bytes: usize, unread: &HeldMemory, limits: &Limits) -> Self {
         let max = limits.unread_bytes_max;
         let max = unread.share().map_or(max, |share| share.min(max));
-        Self { bytes, max, is_node_full: unread.is_node_above(1), is_paused: false }
+        Self {
+            bytes,
+            max,
+            is_node_full: unread.is_node_above(1),
+            is_paused: false,
+        }
     }
 
     /// Whether the output is full and the node is over its limit.
@@ -83,7 +98,8 @@ impl OutputBacklog {
 /// A queue that has not answered for this long leaves the [`Window`].
 const STALLED_MS: u64 = 1_000;
 
-/// Limits the number of queues that work for one session at a time to [`FANOUT_WIDTH`]. The others are served in turn.
+/// Limits the number of queues that work for one session at a time to [`FANOUT_WIDTH`]. The others
+/// are served in turn.
 #[derive(Default)]
 struct Window {
     len: usize,
@@ -116,7 +132,9 @@ impl Window {
             {
                 Place::Outside
             }
-            Place::Inside { applied, since_ms } if now_ms >= since_ms + STALLED_MS => Place::Stalled { applied },
+            Place::Inside { applied, since_ms } if now_ms >= since_ms + STALLED_MS => {
+                Place::Stalled { applied }
+            }
             same => same,
         };
         self.put(entry, next);
@@ -132,7 +150,13 @@ impl Window {
     }
 
     fn enter(&mut self, entry: &mut Entry, since_ms: u64) {
-        self.put(entry, Place::Inside { applied: entry.client.applied(), since_ms });
+        self.put(
+            entry,
+            Place::Inside {
+                applied: entry.client.applied(),
+                since_ms,
+            },
+        );
     }
 
     fn put(&mut self, entry: &mut Entry, place: Place) {
@@ -168,7 +192,8 @@ struct Counted {
 pub struct Queues {
     session: SessionId,
     pub(super) publish_counts: Arc<PublishCounts>,
-    /// The client of each queue, by group id. Boxed, because most sessions fill few of the table's slots.
+    /// The client of each queue, by group id. Boxed, because most sessions fill few of the table's
+    /// slots.
     entries: FxHashMap<u64, Box<Entry>>,
     dirty: Vec<u64>,
     window: Window,
@@ -176,15 +201,17 @@ pub struct Queues {
     has_unsent: bool,
     /// Streams whose consumers get no credit until the client has read more of its output.
     held_back: Vec<u64>,
-    /// Queues whose deliveries were skipped. The session asks one queue after the other to resend them.
+    /// Queues whose deliveries were skipped. The session asks one queue after the other to resend
+    /// them.
     behind: VecDeque<u64>,
     /// The queue that was last asked to resend skipped deliveries.
     fetching: Option<u64>,
     /// A delivery was skipped because the node's memory for unread output was used up
     /// ([`OutputBacklog::is_node_full`]), and it still is.
     awaits_node: bool,
-    /// Whether classic queues may deliver this session's messages, and deliver to its new consumers, before the publishes
-    /// are committed. A failure can then duplicate a message, so this is not for transactions or for moving messages.
+    /// Whether classic queues may deliver this session's messages, and deliver to its new
+    /// consumers, before the publishes are committed. A failure can then duplicate a message, so
+    /// this is not for transactions or for moving messages.
     pub(super) speculates: bool,
     /// Whether the session needs its acknowledgements committed at once.
     awaits_settlements: bool,
@@ -202,7 +229,10 @@ pub struct Queues {
 
 impl Queues {
     pub fn new(session: SessionId) -> Self {
-        Self { session, ..Self::default() }
+        Self {
+            session,
+            ..Self::default()
+        }
     }
 
     /// Numbers a message for this many queues as a broadcast, if they should share it.
@@ -236,13 +266,25 @@ impl Queues {
 
     /// The client of a queue that the session has used and that still exists.
     pub fn known(&mut self, group: u64) -> Option<&mut QueueClient> {
-        if self.entries.contains_key(&group) { Some(self.client(group)) } else { None }
+        if self.entries.contains_key(&group) {
+            Some(self.client(group))
+        } else {
+            None
+        }
     }
 
-    /// Settles a message with its queue, if that still exists. `consumer` is 0 for a message from a get. Returns whether the
-    /// queue will be told, see [`QueueClient::settle`].
-    pub(super) fn settle(&mut self, outcome: Outcome, group: u64, message: u64, consumer: u32, now_ms: u64) -> bool {
-        self.known(group).is_some_and(|client| client.settle(outcome, message, consumer, now_ms))
+    /// Settles a message with its queue, if that still exists. `consumer` is 0 for a message from a
+    /// get. Returns whether the queue will be told, see [`QueueClient::settle`].
+    pub(super) fn settle(
+        &mut self,
+        outcome: Outcome,
+        group: u64,
+        message: u64,
+        consumer: u32,
+        now_ms: u64,
+    ) -> bool {
+        self.known(group)
+            .is_some_and(|client| client.settle(outcome, message, consumer, now_ms))
     }
 
     /// Has the leaders commit the acknowledgements so far at once.
@@ -250,7 +292,10 @@ impl Queues {
         if self.awaits_settlements {
             return;
         }
-        let unapplied = self.entries.iter().filter(|(_, entry)| !entry.client.is_all_applied());
+        let unapplied = self
+            .entries
+            .iter()
+            .filter(|(_, entry)| !entry.client.is_all_applied());
         for group in unapplied.map(|(group, _)| *group).collect::<Vec<_>>() {
             self.client(group).await_settlements(now_ms);
         }
@@ -275,9 +320,10 @@ impl Queues {
         }
     }
 
-    /// Handles a queue's crash, and returns whether the session must end. If the queue was never sent anything, the
-    /// requests that wait for it fail, and `out` gets their outcomes. Otherwise a session that still uses the queue
-    /// must end: its command numbers allow no gaps, so it would have to resend commands that may have caused the crash.
+    /// Handles a queue's crash, and returns whether the session must end. If the queue was never
+    /// sent anything, the requests that wait for it fail, and `out` gets their outcomes. Otherwise
+    /// a session that still uses the queue must end: its command numbers allow no gaps, so it would
+    /// have to resend commands that may have caused the crash.
     pub fn crashed(&mut self, group: u64, out: &mut Vec<QueueNotice>) -> bool {
         match self.entries.get(&group) {
             Some(entry) if entry.was_sent => entry.client.is_in_use(),
@@ -295,7 +341,11 @@ impl Queues {
 
     /// All queues. Those with consumers or unanswered commands come first.
     pub(crate) fn groups(&self) -> impl Iterator<Item = u64> {
-        let part = |is_in_use| self.entries.iter().filter(move |(_, entry)| entry.client.is_in_use() == is_in_use);
+        let part = |is_in_use| {
+            self.entries
+                .iter()
+                .filter(move |(_, entry)| entry.client.is_in_use() == is_in_use)
+        };
         part(true).chain(part(false)).map(|(group, _)| *group)
     }
 
@@ -312,10 +362,16 @@ impl Queues {
     /// The bytes and the number of the commands that one queue has not applied yet.
     pub(super) fn unapplied_in(&self, group: u64) -> (usize, u64) {
         let entry = self.entries.get(&group);
-        entry.map_or((0, 0), |entry| (entry.client.unapplied_bytes(), entry.client.unapplied_commands()))
+        entry.map_or((0, 0), |entry| {
+            (
+                entry.client.unapplied_bytes(),
+                entry.client.unapplied_commands(),
+            )
+        })
     }
 
-    /// Whether a batch could not be sent in the last flush because its peer link or mailbox was full.
+    /// Whether a batch could not be sent in the last flush because its peer link or mailbox was
+    /// full.
     pub fn has_unsent(&self) -> bool {
         self.has_unsent
     }
@@ -341,7 +397,8 @@ impl Queues {
         self.unapplied_commands == 0 && self.dirty.is_empty()
     }
 
-    /// Handles timeouts: requests that waited longer than `timeout_ms` fail, and lost batches are sent again.
+    /// Handles timeouts: requests that waited longer than `timeout_ms` fail, and lost batches are
+    /// sent again.
     pub fn tick(&mut self, now_ms: u64, timeout_ms: u64, out: &mut Vec<QueueNotice>) {
         self.silent_ticks = self.silent_ticks.saturating_add(self.needs_tick().into());
         for (&group, entry) in &mut self.entries {
@@ -356,7 +413,9 @@ impl Queues {
     }
 
     pub(super) fn shrink(&mut self) {
-        self.entries.values_mut().for_each(|entry| entry.client.shrink());
+        self.entries
+            .values_mut()
+            .for_each(|entry| entry.client.shrink());
     }
 
     /// The memory of the queue clients themselves.
@@ -365,18 +424,27 @@ impl Queues {
     }
 
     /// Skips a delivery if the output has no room for it, and returns whether it did.
-    pub(crate) fn skip(&mut self, events: &Events, delivery: &Delivery, unwritten: OutputBacklog) -> bool {
+    pub(crate) fn skip(
+        &mut self,
+        events: &Events,
+        delivery: &Delivery,
+        unwritten: OutputBacklog,
+    ) -> bool {
         let group = events.group;
         let is_too_large = unwritten.is_node_full && delivery.payload.len() > unwritten.max;
         self.awaits_node |= is_too_large;
-        // Reserve room in the output for queues whose deliveries were skipped, or the other queues could starve them.
-        let must_give_way = !self.behind.is_empty() && self.fetching != Some(group) && unwritten.is_half_full();
+        // Reserve room in the output for queues whose deliveries were skipped, or the other queues
+        // could starve them.
+        let must_give_way =
+            !self.behind.is_empty() && self.fetching != Some(group) && unwritten.is_half_full();
         (unwritten.bytes >= unwritten.max || must_give_way || is_too_large || unwritten.is_paused)
-            && self.known(group).is_some_and(|client| client.skip(events, delivery))
+            && self
+                .known(group)
+                .is_some_and(|client| client.skip(events, delivery))
     }
 
-    /// Completes the open batches and sends as many as each queue's flow-control window allows. Asks the queues to
-    /// resend skipped deliveries if the client's output has room.
+    /// Completes the open batches and sends as many as each queue's flow-control window allows.
+    /// Asks the queues to resend skipped deliveries if the client's output has room.
     pub fn flush(&mut self, unwritten: OutputBacklog, now_ms: u64, sender: &mut impl BatchSender) {
         self.has_unsent = false;
         // Deferred acknowledgements would keep their queues in the window.
@@ -387,14 +455,23 @@ impl Queues {
         while self.window.len < FANOUT_WIDTH
             && let Some(group) = self.window.line.pop_front()
         {
-            if let Some(entry) = self.entries.get_mut(&group).filter(|entry| entry.place == Place::InLine) {
+            if let Some(entry) = self
+                .entries
+                .get_mut(&group)
+                .filter(|entry| entry.place == Place::InLine)
+            {
                 self.window.enter(entry, now_ms);
                 self.client(group);
                 self.flush_dirty(unwritten, now_ms, sender);
             }
         }
         let is_fetching = |entry: &Entry| entry.client.is_fetching(now_ms);
-        self.fetching.take_if(|group| !self.entries.get(group).is_some_and(|entry| is_fetching(entry)));
+        self.fetching.take_if(|group| {
+            !self
+                .entries
+                .get(group)
+                .is_some_and(|entry| is_fetching(entry))
+        });
         self.awaits_node &= unwritten.is_node_full;
         while self.fetching.is_none()
             && !self.awaits_node
@@ -403,7 +480,9 @@ impl Queues {
         {
             let (share, bytes_max) = (Share::of(self.stream_consumers), unwritten.max as u64 / 2);
             let client = self.known(group);
-            if let Some(request) = client.and_then(|client| client.fetch_skipped(bytes_max, share, now_ms)) {
+            if let Some(request) =
+                client.and_then(|client| client.fetch_skipped(bytes_max, share, now_ms))
+            {
                 sender.resync(group, request);
                 self.fetching = Some(group);
             }
@@ -411,7 +490,12 @@ impl Queues {
         }
     }
 
-    fn flush_dirty(&mut self, unwritten: OutputBacklog, now_ms: u64, sender: &mut impl BatchSender) {
+    fn flush_dirty(
+        &mut self,
+        unwritten: OutputBacklog,
+        now_ms: u64,
+        sender: &mut impl BatchSender,
+    ) {
         let is_over = Share::is_over(unwritten.bytes) || unwritten.bytes >= unwritten.max;
         let mut dirty = std::mem::take(&mut self.dirty);
         if !is_over {
@@ -449,8 +533,11 @@ impl Queues {
                     self.publish_counts.increment(group);
                 }
             }
-            let reads =
-                client.send_reads(|read| sender.send(group, read).map(|()| entry.leader = sender.leader_node(group)));
+            let reads = client.send_reads(|read| {
+                sender
+                    .send(group, read)
+                    .map(|()| entry.leader = sender.leader_node(group))
+            });
             self.has_unsent |= reads == Err(NotSent::Full);
             client.place_readers(|| sender.has_follower(group));
             if let Some(request) = client.take_resync(share, now_ms) {
@@ -470,7 +557,12 @@ impl Queues {
                 is_behind: client.is_behind(),
             };
             if is_down {
-                self.window.put(entry, Place::Stalled { applied: entry.client.applied() });
+                self.window.put(
+                    entry,
+                    Place::Stalled {
+                        applied: entry.client.applied(),
+                    },
+                );
             }
             let before = std::mem::replace(&mut entry.counted, now);
             if now.is_behind && !before.is_behind {
@@ -483,9 +575,12 @@ impl Queues {
 
     fn count(&mut self, before: Counted, now: Counted) {
         self.unapplied_bytes = self.unapplied_bytes + now.unapplied_bytes - before.unapplied_bytes;
-        self.unapplied_commands = self.unapplied_commands + now.unapplied_commands - before.unapplied_commands;
-        self.needing_tick = self.needing_tick + usize::from(now.needs_tick) - usize::from(before.needs_tick);
-        self.stream_consumers = self.stream_consumers + now.stream_consumers - before.stream_consumers;
+        self.unapplied_commands =
+            self.unapplied_commands + now.unapplied_commands - before.unapplied_commands;
+        self.needing_tick =
+            self.needing_tick + usize::from(now.needs_tick) - usize::from(before.needs_tick);
+        self.stream_consumers =
+            self.stream_consumers + now.stream_consumers - before.stream_consumers;
     }
 }
 
@@ -499,12 +594,14 @@ pub struct Leaders {
     directory: Arc<Directory>,
     view: View,
     session: SessionId,
-    /// The leaders by group id. The session watches each of these queues in the directory, which reports leader
-    /// changes.
+    /// The leaders by group id. The session watches each of these queues in the directory, which
+    /// reports leader changes.
     known: FxHashMap<u64, Leader>,
-    /// Queues that were deleted before the session watched them. The directory does not report those.
+    /// Queues that were deleted before the session watched them. The directory does not report
+    /// those.
     gone: Vec<u64>,
-    /// For each queue whose leader is missed: the round in which to ask for it again, and the pause after that.
+    /// For each queue whose leader is missed: the round in which to ask for it again, and the pause
+    /// after that.
     missed: FxHashMap<u64, (u64, u64)>,
     /// A round lasts [`ASK_MS`], or until the next tick.
     round: u64,
@@ -512,10 +609,20 @@ pub struct Leaders {
 }
 
 impl Leaders {
-    /// Starts with no known leaders. A queue's leader is looked up when a batch is sent to the queue.
+    /// Starts with no known leaders. A queue's leader is looked up when a batch is sent to the
+    /// queue.
     pub fn new(directory: Arc<Directory>, view: View, session: SessionId) -> Self {
         let (known, missed) = Default::default();
-        Self { directory, view, session, known, gone: Vec::new(), missed, round: 0, round_ms: 0 }
+        Self {
+            directory,
+            view,
+            session,
+            known,
+            gone: Vec::new(),
+            missed,
+            round: 0,
+            round_ms: 0,
+        }
     }
 
     /// To be called regularly: allows asking other nodes for unknown leaders again.
@@ -557,7 +664,15 @@ impl Leaders {
     }
 
     fn leader(&mut self, group: u64) -> &Leader {
-        let Self { directory, view, gone, session, missed, round, .. } = self;
+        let Self {
+            directory,
+            view,
+            gone,
+            session,
+            missed,
+            round,
+            ..
+        } = self;
         self.known.entry(group).or_insert_with(|| {
             let leader = directory.watch(group, *session);
             // The directory has asked.
@@ -597,13 +712,21 @@ impl BatchSender for Leaders {
     fn has_follower(&self, group: u64) -> bool {
         let own = self.session.node;
         self.leader_node(group) != Some(own)
-            && self.view.queue_by_group(group).is_some_and(|queue| queue.replicas().contains(&own))
+            && self
+                .view
+                .queue_by_group(group)
+                .is_some_and(|queue| queue.replicas().contains(&own))
     }
 
     fn is_down(&self, group: u64) -> bool {
         let (queue, up) = (self.view.queue_by_group(group), self.directory.reachable());
         queue.is_some_and(|queue| {
-            2 * queue.replicas().iter().filter(|node| up.contains(node)).count() <= queue.replicas().len()
+            2 * queue
+                .replicas()
+                .iter()
+                .filter(|node| up.contains(node))
+                .count()
+                <= queue.replicas().len()
         })
     }
 
@@ -617,8 +740,9 @@ impl BatchSender for Leaders {
         if !matches!(leader, Leader::Unknown) {
             return directory.resync(group, leader, request);
         }
-        // A session that only consumes sends no batches, so nothing else would look for the leader. It waits until the
-        // request is repeated, because a queue that is awake announces its next leader.
+        // A session that only consumes sends no batches, so nothing else would look for the leader.
+        // It waits until the request is repeated, because a queue that is awake announces its next
+        // leader.
         match self.missed.entry(group) {
             hash_map::Entry::Occupied(_) => directory.ask(group, true),
             hash_map::Entry::Vacant(first) => _ = first.insert((0, 1)),

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use warren_machines::auth::{BackendKind, BackendPair, Credentials, Password, Principal, Question, Rights};
+use warren_machines::auth::{
+    BackendKind, BackendPair, Credentials, Password, Principal, Question, Rights,
+};
 use warren_machines::metadata::Access;
 
 use super::opening::printable;
@@ -33,13 +35,18 @@ pub(super) fn backends(principal: &Principal) -> BackendPair {
         Rights::Scopes(_) => BackendKind::OAuth2,
         Rights::Remote(remote) => remote.backend,
     };
-    BackendPair { authn: principal.authn, authz }
+    BackendPair {
+        authn: principal.authn,
+        authz,
+    }
 }
 
 impl Session {
     #[inline]
     pub(super) fn has_expired(&self) -> bool {
-        self.login.expires_ms.is_some_and(|expires_ms| (self.limits.wall_ms)() >= expires_ms)
+        self.login
+            .expires_ms
+            .is_some_and(|expires_ms| (self.limits.wall_ms)() >= expires_ms)
     }
 
     pub(super) fn expire(&mut self) {
@@ -49,24 +56,44 @@ impl Session {
 
     /// When the session needs a turn to notice its expiry.
     pub(super) fn expiry_check_ms(&self) -> Option<u64> {
-        Some(self.now_ms + self.login.expires_ms?.saturating_sub((self.limits.wall_ms)()).min(CLOCK_POLL_MS))
+        Some(
+            self.now_ms
+                + self
+                    .login
+                    .expires_ms?
+                    .saturating_sub((self.limits.wall_ms)())
+                    .min(CLOCK_POLL_MS),
+        )
     }
 
-    /// Replaces the client's token, and checks the virtual host and the consumers again. [`Event::Renewed`] follows.
-    /// A user who has a password may pass any secret, unless the protocol `checks_password`.
+    /// Replaces the client's token, and checks the virtual host and the consumers again.
+    /// [`Event::Renewed`] follows. A user who has a password may pass any secret, unless the
+    /// protocol `checks_password`.
     pub fn renew(&mut self, secret: &[u8], checks_password: bool) {
         let pair = backends(&self.principal);
         if checks_password || [pair.authn, pair.authz].contains(&BackendKind::OAuth2) {
-            let (user, password) = (self.principal.name.to_string(), Some(Password(secret.to_vec())));
+            let (user, password) = (
+                self.principal.name.to_string(),
+                Some(Password(secret.to_vec())),
+            );
             let credentials = Credentials {
                 peer: self.endpoints.peer.ip(),
                 user,
                 password,
                 is_http: false,
-                vhost: self.permissions.device.as_ref().map(|device| device.vhost.clone()),
-                client_id: self.permissions.device.as_ref().map(|device| device.client_id.clone()),
+                vhost: self
+                    .permissions
+                    .device
+                    .as_ref()
+                    .map(|device| device.vhost.clone()),
+                client_id: self
+                    .permissions
+                    .device
+                    .as_ref()
+                    .map(|device| device.client_id.clone()),
             };
-            self.effects.push(Effect::Renew(pair, Box::new(credentials)));
+            self.effects
+                .push(Effect::Renew(pair, Box::new(credentials)));
             self.renewal = Some(Renewal::Token);
         } else {
             self.renewal = Some(Renewal::Accepted(Arc::clone(&self.principal)));
@@ -75,10 +102,16 @@ impl Session {
     }
 
     pub(super) fn on_token_checked(&mut self, result: Result<Arc<Principal>, String>) {
-        let Some(Renewal::Token) = self.renewal else { return };
+        let Some(Renewal::Token) = self.renewal else {
+            return;
+        };
         let reason = match result {
-            Ok(new) if new.name != self.principal.name => format!("the token is for user '{}'", new.name),
-            Ok(new) if new.has_expired((self.limits.wall_ms)()) => "the token has expired".to_owned(),
+            Ok(new) if new.name != self.principal.name => {
+                format!("the token is for user '{}'", new.name)
+            }
+            Ok(new) if new.has_expired((self.limits.wall_ms)()) => {
+                "the token has expired".to_owned()
+            }
             Ok(new) => {
                 self.renewal = Some(Renewal::Accepted(new));
                 return self.repeat_undecided();
@@ -94,8 +127,12 @@ impl Session {
             self.set_principal(Arc::clone(principal));
             self.renewal = Some(Renewal::Access);
         }
-        let Some(Renewal::Access) = self.renewal else { return };
-        let Some(result) = decided(self.check_vhost(&self.vhost.clone())).transpose() else { return };
+        let Some(Renewal::Access) = self.renewal else {
+            return;
+        };
+        let Some(result) = decided(self.check_vhost(&self.vhost.clone())).transpose() else {
+            return;
+        };
         if result.is_ok() {
             self.end_unreadable_consumers(false);
         }
@@ -109,12 +146,15 @@ impl Session {
         self.events.push_back(Event::Renewed(result));
     }
 
-    /// After a renewal the protocol checks its links, and the client can still settle what it has. A review leaves it nothing.
+    /// After a renewal the protocol checks its links, and the client can still settle what it has.
+    /// A review leaves it nothing.
     pub(super) fn end_unreadable_consumers(&mut self, is_review: bool) {
         let (catalog, mut checked) = (self.catalog(), BTreeMap::new());
         self.add_work(self.consumers.len());
         for (id, group) in self.consumer_queues(None) {
-            let Some(queue) = catalog.queue_by_group(group).filter(|_| is_review || !self.consumers[&id].is_link)
+            let Some(queue) = catalog
+                .queue_by_group(group)
+                .filter(|_| is_review || !self.consumers[&id].is_link)
             else {
                 continue;
             };

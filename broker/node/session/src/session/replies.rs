@@ -1,10 +1,13 @@
-//! Direct replies: finds the requester that a message answers and sends the message there. See [`warren_directory::direct_reply`].
+//! Direct replies: finds the requester that a message answers and sends the message there. See
+//! [`warren_directory::direct_reply`].
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::BytesMut;
-use warren_directory::direct_reply::{CountGuard, QUEUE, Registration, Reply, Token, is_reply_name};
+use warren_directory::direct_reply::{
+    CountGuard, QUEUE, Registration, Reply, Token, is_reply_name,
+};
 use warren_machines::client::ChannelId;
 use warren_model::name::QueueName;
 use warren_model::types::PropertySummary;
@@ -18,7 +21,8 @@ const BYTES_PER_STEP: usize = 64;
 /// Maximum wait for another node's answer whether a requester still exists. No answer counts as no.
 const REQUESTER_TIMEOUT_MS: u64 = 5_000;
 
-/// Counts the bytes of a connection's direct replies in transit, to pause it when there are too many.
+/// Counts the bytes of a connection's direct replies in transit, to pause it when there are too
+/// many.
 #[derive(Debug, Default)]
 pub(crate) struct RepliesInTransit {
     bytes: Arc<AtomicUsize>,
@@ -26,8 +30,8 @@ pub(crate) struct RepliesInTransit {
 }
 
 impl RepliesInTransit {
-    /// Decides whether to pause the replier. Must be called at the end of each turn. The replies in `effects` do not
-    /// count, because they could not be sent yet.
+    /// Decides whether to pause the replier. Must be called at the end of each turn. The replies in
+    /// `effects` do not count, because they could not be sent yet.
     pub(super) fn update(&mut self, effects: &[Effect], now_ms: u64) {
         let mut unsent = 0;
         for effect in effects {
@@ -60,7 +64,8 @@ pub(super) enum Requester {
     Here,
     /// The requester no longer consumes replies.
     Gone,
-    /// The requester was connected to another node that seems to be alive. Only that node knows whether it still is.
+    /// The requester was connected to another node that seems to be alive. Only that node knows
+    /// whether it still is.
     Elsewhere,
 }
 
@@ -71,9 +76,13 @@ pub fn wants_reply(summary: &PropertySummary) -> bool {
     reply_to.is_some_and(|reply_to| reply_to.as_bytes() == QUEUE.as_bytes())
 }
 
-/// The refusal for a message that asks for a direct reply on a channel that does not consume direct replies.
+/// The refusal for a message that asks for a direct reply on a channel that does not consume direct
+/// replies.
 pub fn no_reply_consumer() -> Refusal {
-    Refusal::new(Reason::PreconditionFailed, "fast reply consumer does not exist")
+    Refusal::new(
+        Reason::PreconditionFailed,
+        "fast reply consumer does not exist",
+    )
 }
 
 /// Whether a message is a direct reply, which goes to a requester and not to queues.
@@ -86,18 +95,27 @@ pub(super) fn requesters(exchange: &str, routing_keys: &[&str]) -> Vec<Token> {
     if !exchange.is_empty() {
         return Vec::new();
     }
-    routing_keys.iter().copied().filter_map(Token::parse).collect()
+    routing_keys
+        .iter()
+        .copied()
+        .filter_map(Token::parse)
+        .collect()
 }
 
 impl Session {
-    /// Lets a channel get direct replies, until the result is dropped. Needs no permission: the client only reads what is
-    /// sent to itself.
+    /// Lets a channel get direct replies, until the result is dropped. Needs no permission: the
+    /// client only reads what is sent to itself.
     pub fn consume_replies(&mut self, channel: ChannelId) -> Registration {
-        let token = Token { session: self.id, channel: channel.number, secret: self.random_bytes() };
+        let token = Token {
+            session: self.id,
+            channel: channel.number,
+            secret: self.random_bytes(),
+        };
         self.replies.register(token, self.vhost.clone(), channel)
     }
 
-    /// Answers like [`Session::inspect_queue`] for [`QUEUE`] or a reply-to name, if the requester is still there.
+    /// Answers like [`Session::inspect_queue`] for [`QUEUE`] or a reply-to name, if the requester
+    /// is still there.
     pub(super) fn inspect_requester(&mut self, channel: ChannelId, name: QueueName) -> Step {
         let Some(token) = Token::parse(&name) else {
             return self.requester_found(&name, &*name == QUEUE);
@@ -115,27 +133,44 @@ impl Session {
 
     fn requester_found(&self, name: &QueueName, exists: bool) -> Step {
         match exists {
-            true => Ok(Progress::Done(Answer::Queue { name: name.clone(), ready: 0, consumers: 1, leader: None })),
+            true => Ok(Progress::Done(Answer::Queue {
+                name: name.clone(),
+                ready: 0,
+                consumers: 1,
+                leader: None,
+            })),
             false => Err(self.no_queue(name)),
         }
     }
 
     pub(super) fn on_requester(&mut self, channel: ChannelId, asked: &str, exists: bool) {
         self.resume(channel, |session, operation| match operation {
-            Operation::FindRequester { name, .. } if *name == *asked => session.requester_found(&name, exists),
+            Operation::FindRequester { name, .. } if *name == *asked => {
+                session.requester_found(&name, exists)
+            }
             other => other.wait(),
         });
     }
 
     pub(super) fn time_out_requesters(&mut self) {
-        if self.requester_deadline_ms.take_if(|until_ms| *until_ms <= self.now_ms).is_none() {
+        if self
+            .requester_deadline_ms
+            .take_if(|until_ms| *until_ms <= self.now_ms)
+            .is_none()
+        {
             return;
         }
-        let asked = self.operations.iter().filter_map(|(channel, operation)| match operation {
-            Operation::FindRequester { name, until_ms } => Some((*until_ms, *channel, name.clone())),
-            _ => None,
-        });
-        let (late, waiting): (Vec<_>, Vec<_>) = asked.partition(|(until_ms, ..)| *until_ms <= self.now_ms);
+        let asked = self
+            .operations
+            .iter()
+            .filter_map(|(channel, operation)| match operation {
+                Operation::FindRequester { name, until_ms } => {
+                    Some((*until_ms, *channel, name.clone()))
+                }
+                _ => None,
+            });
+        let (late, waiting): (Vec<_>, Vec<_>) =
+            asked.partition(|(until_ms, ..)| *until_ms <= self.now_ms);
         self.requester_deadline_ms = waiting.iter().map(|(until_ms, ..)| *until_ms).min();
         for (_, channel, name) in late {
             self.on_requester(channel, &name, false);
@@ -145,32 +180,43 @@ impl Session {
     pub(super) fn find_requester(&mut self, token: &Token) -> Requester {
         let (own, other) = (self.id, token.session);
         if own.node == other.node {
-            return if self.replies.contains(token, &self.vhost) { Requester::Here } else { Requester::Gone };
+            return if self.replies.contains(token, &self.vhost) {
+                Requester::Here
+            } else {
+                Requester::Gone
+            };
         }
         let catalog = self.catalog();
         match catalog.nodes().find(|(id, _)| *id == other.node) {
             None => Requester::Gone,
-            // The requester's node has restarted and this node does not know that yet: the request arrived before the
-            // metadata change.
+            // The requester's node has restarted and this node does not know that yet: the request
+            // arrived before the metadata change.
             Some((_, node)) if node.process.incarnation < other.incarnation => Requester::Elsewhere,
-            Some((_, node)) if node.process.incarnation == other.incarnation && node.live => Requester::Elsewhere,
+            Some((_, node)) if node.process.incarnation == other.incarnation && node.live => {
+                Requester::Elsewhere
+            }
             Some(_) => Requester::Gone,
         }
     }
 
-    /// Refuses a reply of `len` bytes whose copies are together larger than a message may be. They are all sent at once,
-    /// and the header CC can name more than a thousand requesters.
+    /// Refuses a reply of `len` bytes whose copies are together larger than a message may be. They
+    /// are all sent at once, and the header CC can name more than a thousand requesters.
     pub(super) fn check_reply_copies(&self, len: usize, requesters: usize) -> Result<(), Refusal> {
-        let (bytes, max) = (len.saturating_mul(requesters) as u64, self.limits.message_size_max);
+        let (bytes, max) = (
+            len.saturating_mul(requesters) as u64,
+            self.limits.message_size_max,
+        );
         if requesters > 1 && bytes > max {
-            let text = format!("{requesters} copies of a reply take {bytes} bytes, more than the max size {max}");
+            let text = format!(
+                "{requesters} copies of a reply take {bytes} bytes, more than the max size {max}"
+            );
             return precondition(text);
         }
         Ok(())
     }
 
-    /// Sends a message to the requesters, except those that are known to have ended. Returns whether it was sent to
-    /// any.
+    /// Sends a message to the requesters, except those that are known to have ended. Returns
+    /// whether it was sent to any.
     pub(super) fn send_replies(&mut self, message: &Publish<'_>, requesters: &[Token]) -> bool {
         let mut is_sent = false;
         for token in requesters {

@@ -18,13 +18,21 @@ pub enum Request<'a> {
     /// Deletes an exchange, if it exists.
     DeleteExchange { name: &'a str, if_unused: bool },
     /// Adds a binding, or removes it if `is_bound` is false. Succeeds if nothing needs to change.
-    Bind { source: &'a str, destination: Destination, key: &'a str, arguments: &'a Table, is_bound: bool },
-    /// Is refused unless the queue exists. The answer has its message and consumer counts if `is_counted`, otherwise
-    /// zeros. A reply-to name counts as a queue while its requester is there.
+    Bind {
+        source: &'a str,
+        destination: Destination,
+        key: &'a str,
+        arguments: &'a Table,
+        is_bound: bool,
+    },
+    /// Is refused unless the queue exists. The answer has its message and consumer counts if
+    /// `is_counted`, otherwise zeros. A reply-to name counts as a queue while its requester is
+    /// there.
     InspectQueue { name: &'a str, is_counted: bool },
     /// Asks for a queue's counts, even if it is exclusive to another session.
     ObserveQueue(&'a str),
-    /// Declares a queue, or checks that an existing one has the same settings. `is_counted` is as for `InspectQueue`.
+    /// Declares a queue, or checks that an existing one has the same settings. `is_counted` is as
+    /// for `InspectQueue`.
     DeclareQueue { new: NewQueue<'a>, is_counted: bool },
     /// Deletes a queue, if it exists.
     DeleteQueue(&'a str, Delete),
@@ -46,11 +54,13 @@ pub enum Request<'a> {
     DeleteGroup(u64),
     /// Deletes a queue's ready messages.
     Purge(&'a str),
-    /// Gets one message, if there is one. It arrives as [`Parcel::Got`](super::Parcel::Got), in place of an answer.
+    /// Gets one message, if there is one. It arrives as [`Parcel::Got`](super::Parcel::Got), in
+    /// place of an answer.
     Get { queue: &'a str, no_ack: bool },
     /// Ends the consumer with this id. The client may still settle its messages.
     Cancel(u32),
-    /// Sets one prefetch limit for all consumers of the channel together; 0: none. Is answered once it is in force.
+    /// Sets one prefetch limit for all consumers of the channel together; 0: none. Is answered once
+    /// it is in force.
     SharePrefetch(u16),
     /// Returns all unsettled messages to their queues, at once even in a transaction.
     Recover,
@@ -58,7 +68,8 @@ pub enum Request<'a> {
     UseConfirms,
     /// Publishes and settlements from now on wait for `Commit`.
     UseTransactions,
-    /// Sends the transaction to the queues, publishes before settlements. Is answered once they have stored it.
+    /// Sends the transaction to the queues, publishes before settlements. Is answered once they
+    /// have stored it.
     Commit,
     /// Drops the transaction's publishes, and makes its settled deliveries unsettled again.
     RollBack,
@@ -67,8 +78,14 @@ pub enum Request<'a> {
 /// The result of a successful request.
 #[derive(Debug, PartialEq)]
 pub enum Answer {
-    /// The queue exists, and has `ready` messages for delivery. `leader` is the node that the session has last sent to.
-    Queue { name: QueueName, ready: u64, consumers: u64, leader: Option<u64> },
+    /// The queue exists, and has `ready` messages for delivery. `leader` is the node that the
+    /// session has last sent to.
+    Queue {
+        name: QueueName,
+        ready: u64,
+        consumers: u64,
+        leader: Option<u64>,
+    },
     /// The queue has dropped this many messages.
     Purged(u64),
     /// The queue was deleted with this many messages, or did not exist.
@@ -80,8 +97,8 @@ pub enum Answer {
 }
 
 impl Session {
-    /// Starts a request. [`Event::Answered`](super::Event::Answered) follows, and the channel must make no other request
-    /// until then.
+    /// Starts a request. [`Event::Answered`](super::Event::Answered) follows, and the channel must
+    /// make no other request until then.
     pub fn request(&mut self, channel: ChannelId, request: Request<'_>) {
         if self.ledgers.get(channel).is_none() {
             return;
@@ -89,13 +106,23 @@ impl Session {
         let progress = match request {
             Request::InspectExchange(name) => self.inspect_exchange(channel, name),
             Request::DeclareExchange(new) => self.declare_exchange(channel, &new),
-            Request::DeleteExchange { name, if_unused } => self.delete_exchange(channel, name, if_unused),
-            Request::Bind { source, destination, key, arguments, is_bound } => {
-                self.bind(channel, source, destination, (key, arguments), is_bound)
+            Request::DeleteExchange { name, if_unused } => {
+                self.delete_exchange(channel, name, if_unused)
             }
-            Request::InspectQueue { name, is_counted } => self.inspect_queue(channel, name, is_counted, true),
+            Request::Bind {
+                source,
+                destination,
+                key,
+                arguments,
+                is_bound,
+            } => self.bind(channel, source, destination, (key, arguments), is_bound),
+            Request::InspectQueue { name, is_counted } => {
+                self.inspect_queue(channel, name, is_counted, true)
+            }
             Request::ObserveQueue(name) => self.inspect_queue(channel, name, true, false),
-            Request::DeclareQueue { new, is_counted } => self.declare_queue(channel, &new, is_counted),
+            Request::DeclareQueue { new, is_counted } => {
+                self.declare_queue(channel, &new, is_counted)
+            }
             Request::DeleteQueue(name, delete) => self.delete_queue(channel, name, delete),
             Request::DeclareSuperStream(new) => self.declare_super_stream(channel, new),
             Request::DeleteSuperStream(name) => self.delete_super_stream(channel, name),
@@ -104,7 +131,9 @@ impl Session {
             Request::Barrier => self.change(channel, Change::NoOp, Operation::Change),
             Request::DeclareStore(name) => self.declare_store(channel, name),
             Request::DeclareInbox(machine) => self.declare_inbox(channel, machine),
-            Request::DeleteGroup(group) => self.change(channel, Change::DeleteQueue { group }, Operation::Change),
+            Request::DeleteGroup(group) => {
+                self.change(channel, Change::DeleteQueue { group }, Operation::Change)
+            }
             Request::Purge(name) => self.purge(channel, name),
             Request::Get { queue, no_ack } => self.get(channel, queue, no_ack),
             Request::Cancel(consumer) => self.cancel(consumer),

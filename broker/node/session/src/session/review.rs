@@ -1,9 +1,12 @@
-//! What a session holds is a lease that only a yes renews: its consumers, and what its protocol keeps, such as subscriptions.
+//! What a session holds is a lease that only a yes renews: its consumers, and what its protocol
+//! keeps, such as subscriptions.
 //!
 //! A *review* checks the permissions for all of it again.
-//! - For a local user, it follows each change of the user's permissions, before the session delivers anything.
-//! - For the user of a server, it asks one question after the other, and begins again after the server's TTL. A no ends what
-//!   has needed that permission. If no review gets through for the whole grace, deliveries pause until one does.
+//! - For a local user, it follows each change of the user's permissions, before the session
+//!   delivers anything.
+//! - For the user of a server, it asks one question after the other, and begins again after the
+//!   server's TTL. A no ends what has needed that permission. If no review gets through for the
+//!   whole grace, deliveries pause until one does.
 //! - A token's scopes do not change, and its expiry ends the session.
 
 use std::collections::BTreeSet;
@@ -22,14 +25,15 @@ const POLL_MS: u64 = 15_000;
 
 #[derive(Default)]
 pub(super) struct Review {
-    /// The metadata's index at which a local user's permissions were last read, and whether they have changed since the last
-    /// review.
+    /// The metadata's index at which a local user's permissions were last read, and whether they
+    /// have changed since the last review.
     index: u64,
     pub(super) is_outdated: bool,
     /// When the last review by a server has ended, and when the server has last renewed the lease.
     ended_ms: u64,
     renewed_ms: u64,
-    /// Whether the server has failed in the last review. Only a whole review without a failure renews the lease then.
+    /// Whether the server has failed in the last review. Only a whole review without a failure
+    /// renews the lease then.
     has_failed: bool,
     round: Option<Box<Round>>,
     /// The last no of this review. Until there is one, checks add their questions to the round.
@@ -70,14 +74,23 @@ impl Review {
 }
 
 impl Session {
-    /// Refuses if the user has lost this permission, or all of them. To be called at [`Event::Review`], for all that the
-    /// protocol holds.
+    /// Refuses if the user has lost this permission, or all of them. To be called at
+    /// [`Event::Review`], for all that the protocol holds.
     pub fn review(&mut self, need: Need<'_>) -> Result<(), Refusal> {
         if self.permissions.review.is_revoked {
-            return Err(Refusal::new(Reason::AccessRefused, "the login is no longer valid"));
+            return Err(Refusal::new(
+                Reason::AccessRefused,
+                "the login is no longer valid",
+            ));
         }
         let checked = self.reviewing(|session| session.check(need));
-        checked.or_else(|refusal| if refusal.reason == Reason::AccessRefused { Err(refusal) } else { Ok(()) })
+        checked.or_else(|refusal| {
+            if refusal.reason == Reason::AccessRefused {
+                Err(refusal)
+            } else {
+                Ok(())
+            }
+        })
     }
 
     fn reviewing<T>(&mut self, check: impl FnOnce(&mut Self) -> T) -> T {
@@ -87,12 +100,15 @@ impl Session {
         result
     }
 
-    /// Whether the user's server has renewed nothing for too long. The protocol must then deliver nothing.
+    /// Whether the user's server has renewed nothing for too long. The protocol must then deliver
+    /// nothing.
     #[inline]
     pub fn is_lapsed(&self) -> bool {
         matches!(self.principal.rights, Rights::Remote(_))
             && self.now_ms
-                > self.permissions.review.renewed_ms + 2 * self.review_interval_ms() + self.limits.logins.grace_ms
+                > self.permissions.review.renewed_ms
+                    + 2 * self.review_interval_ms()
+                    + self.limits.logins.grace_ms
     }
 
     fn review_interval_ms(&self) -> u64 {
@@ -104,7 +120,11 @@ impl Session {
         !self.consumers.is_empty()
             || self.permissions.device.is_some()
             || self.owns_exclusive
-            || self.ledgers.by_number.values().any(|ledger| ledger.unacked.len() > 0)
+            || self
+                .ledgers
+                .by_number
+                .values()
+                .any(|ledger| ledger.unacked.len() > 0)
     }
 
     /// When the session needs a turn for a review.
@@ -112,7 +132,10 @@ impl Session {
         let review = &self.permissions.review;
         let due_ms = match self.principal.rights {
             Rights::Local => self.holds_anything().then_some(self.now_ms + POLL_MS),
-            Rights::Remote(_) => review.round.is_none().then(|| review.ended_ms + self.review_interval_ms()),
+            Rights::Remote(_) => review
+                .round
+                .is_none()
+                .then(|| review.ended_ms + self.review_interval_ms()),
             Rights::All | Rights::Scopes(_) => None,
         };
         due_ms.filter(|_| self.phase == Phase::Running)
@@ -125,7 +148,8 @@ impl Session {
             && match self.principal.rights {
                 Rights::Local => review.index != self.io.reached || review.is_outdated,
                 Rights::Remote(_) => {
-                    review.round.is_none() && self.now_ms >= review.ended_ms + self.review_interval_ms()
+                    review.round.is_none()
+                        && self.now_ms >= review.ended_ms + self.review_interval_ms()
                 }
                 Rights::All | Rights::Scopes(_) => false,
             }
@@ -137,12 +161,16 @@ impl Session {
             self.permissions.review.index = self.io.reached;
             // The deletion of the user or of the virtual host has an event of its own.
             let catalog = self.catalog();
-            let is_deleted = self.principal.account(&catalog).is_none() || catalog.vhost(&self.vhost).is_none();
+            let is_deleted =
+                self.principal.account(&catalog).is_none() || catalog.vhost(&self.vhost).is_none();
             if std::mem::take(&mut self.permissions.review.is_outdated) && !is_deleted {
                 self.check_holdings();
             }
         } else {
-            (self.permissions.review.round, self.permissions.review.refused) = (Some(Box::default()), None);
+            (
+                self.permissions.review.round,
+                self.permissions.review.refused,
+            ) = (Some(Box::default()), None);
             self.check_holdings();
             self.continue_review();
         }
@@ -164,22 +192,41 @@ impl Session {
         }
     }
 
-    /// Takes back what the client has got without a consumer, or has kept from one, if it may no longer read the queue.
+    /// Takes back what the client has got without a consumer, or has kept from one, if it may no
+    /// longer read the queue.
     fn requeue_unreadable(&mut self) {
-        let mut groups =
-            BTreeSet::from_iter(self.ledgers.by_number.values().flat_map(|ledger| ledger.unacked.groups()));
+        let mut groups = BTreeSet::from_iter(
+            self.ledgers
+                .by_number
+                .values()
+                .flat_map(|ledger| ledger.unacked.groups()),
+        );
         let catalog = self.catalog();
         groups.retain(|group| {
             let queue = catalog.queue_by_group(*group);
-            queue.is_some_and(|queue| self.allow(Question::Queue(Access::Read, &queue.name)).is_err())
+            queue.is_some_and(|queue| {
+                self.allow(Question::Queue(Access::Read, &queue.name))
+                    .is_err()
+            })
         });
-        for ledger in self.ledgers.by_number.values_mut().filter(|_| !groups.is_empty()) {
+        for ledger in self
+            .ledgers
+            .by_number
+            .values_mut()
+            .filter(|_| !groups.is_empty())
+        {
             ledger.unacked.take_if(0, u64::MAX, |_, message| {
                 if groups.contains(&message.group)
                     && !self.consumers.contains_key(&message.consumer)
                     && !std::mem::replace(&mut message.is_timed_out, true)
                 {
-                    self.queues.settle(Outcome::Release, message.group, message.seq, message.consumer, self.now_ms);
+                    self.queues.settle(
+                        Outcome::Release,
+                        message.group,
+                        message.seq,
+                        message.consumer,
+                        self.now_ms,
+                    );
                 }
                 false
             });
@@ -189,19 +236,31 @@ impl Session {
     /// Asks the next question, or ends the review.
     fn continue_review(&mut self) {
         let review = &mut self.permissions.review;
-        let Some(round) = &mut review.round else { return };
+        let Some(round) = &mut review.round else {
+            return;
+        };
         match round.unasked.pop_first() {
-            Some(question) => self.effects.push(Effect::Ask(Box::new(Asking { question, purpose: Purpose::Review }))),
+            Some(question) => self.effects.push(Effect::Ask(Box::new(Asking {
+                question,
+                purpose: Purpose::Review,
+            }))),
             None => {
-                review.renewed_ms = if round.has_failed { review.renewed_ms } else { self.now_ms };
-                (review.has_failed, review.ended_ms, review.round) = (round.has_failed, self.now_ms, None);
+                review.renewed_ms = if round.has_failed {
+                    review.renewed_ms
+                } else {
+                    self.now_ms
+                };
+                (review.has_failed, review.ended_ms, review.round) =
+                    (round.has_failed, self.now_ms, None);
             }
         }
     }
 
     pub(super) fn on_reviewed(&mut self, question: Question, answer: Result<(), Denial>) {
         let review = &mut self.permissions.review;
-        let Some(round) = &mut review.round else { return };
+        let Some(round) = &mut review.round else {
+            return;
+        };
         round.has_failed |= matches!(answer, Err(Denial::Failed(_)));
         if !round.has_failed && !review.has_failed {
             review.renewed_ms = self.now_ms;

@@ -1,7 +1,7 @@
 //! Caches the routes of a connection's recent publishes: from exchange and routing key to queues.
 //!
-//! The cache is cleared when the metadata's routing version changes. A message is not cached if its route depends on
-//! more than its exchange and routing key, for example on headers.
+//! The cache is cleared when the metadata's routing version changes. A message is not cached if its
+//! route depends on more than its exchange and routing key, for example on headers.
 
 use std::sync::Arc;
 
@@ -13,8 +13,8 @@ use super::limits::ROUTE_CACHE_BYTES_MAX;
 
 /// The memory of an entry in addition to its key and its group ids.
 const ENTRY_BYTES: usize = 96;
-/// An exchange's routes are not cached if more exchange-to-exchange bindings and alternate exchanges than this can be
-/// reached from it.
+/// An exchange's routes are not cached if more exchange-to-exchange bindings and alternate
+/// exchanges than this can be reached from it.
 const SEARCH_STEPS_MAX: u32 = 10_000;
 
 /// A connection's cache from exchange and routing key to target queues.
@@ -41,7 +41,8 @@ impl Routes {
         }
     }
 
-    /// The group ids of the queues that a message with this exchange and routing key goes to, if cached.
+    /// The group ids of the queues that a message with this exchange and routing key goes to, if
+    /// cached.
     pub(crate) fn get(&mut self, exchange: &str, routing_key: &str) -> Option<Arc<[u64]>> {
         self.set_key(exchange, routing_key);
         self.entries.get(&self.key[..]).cloned()
@@ -61,12 +62,13 @@ impl Routes {
         self.trim(ROUTE_CACHE_BYTES_MAX);
         self.set_key(exchange, routing_key);
         self.bytes += ENTRY_BYTES + self.key.len() + size_of_val(&*groups);
-        self.entries.insert(self.key.clone().into_boxed_slice(), groups);
+        self.entries
+            .insert(self.key.clone().into_boxed_slice(), groups);
     }
 
-    /// Whether the route of a message published to `exchange` may depend on more than its routing key. That is the case
-    /// if the exchange, or one that it routes to, routes by headers, by properties, at random or with a delay. Adds the
-    /// steps of its search to `work`.
+    /// Whether the route of a message published to `exchange` may depend on more than its routing
+    /// key. That is the case if the exchange, or one that it routes to, routes by headers, by
+    /// properties, at random or with a delay. Adds the steps of its search to `work`.
     pub(crate) fn depends_on_more_than_key(
         &mut self,
         catalog: &Catalog,
@@ -84,21 +86,24 @@ impl Routes {
         *work += steps;
         self.trim(ROUTE_CACHE_BYTES_MAX);
         self.bytes += ENTRY_BYTES + exchange.len();
-        self.uncacheable.insert(ExchangeName::from(exchange), is_uncacheable);
+        self.uncacheable
+            .insert(ExchangeName::from(exchange), is_uncacheable);
         is_uncacheable
     }
 
     fn set_key(&mut self, exchange: &str, routing_key: &str) {
         self.key.clear();
-        // The length prefix separates the exchange's name from the routing key. The name has at most 255 bytes.
+        // The length prefix separates the exchange's name from the routing key. The name has at
+        // most 255 bytes.
         self.key.push(exchange.len() as u8);
         self.key.extend_from_slice(exchange.as_bytes());
         self.key.extend_from_slice(routing_key.as_bytes());
     }
 }
 
-/// Follows bindings and alternate exchanges from the exchange `first`. Returns whether one of the exchanges routes by
-/// more than the routing key or the search was given up, and the number of steps.
+/// Follows bindings and alternate exchanges from the exchange `first`. Returns whether one of the
+/// exchanges routes by more than the routing key or the search was given up, and the number of
+/// steps.
 fn search_uncacheable(catalog: &Catalog, vhost: &str, first: &str) -> (bool, u32) {
     let mut seen = FxHashSet::default();
     seen.insert(first);

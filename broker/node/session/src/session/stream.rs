@@ -27,12 +27,20 @@ pub struct StreamOptions {
 }
 
 impl StreamOptions {
-    /// Reads a consumer's arguments. Refuses arguments that the queue's type does not support and an invalid offset.
-    /// Refuses a stream's consumer without a prefetch limit or with automatic acknowledgement, unless it has link credit.
+    /// Reads a consumer's arguments. Refuses arguments that the queue's type does not support and
+    /// an invalid offset. Refuses a stream's consumer without a prefetch limit or with automatic
+    /// acknowledgement, unless it has link credit.
     pub(super) fn of(queue: &Queue, consume: &Consume) -> Result<Self, Refusal> {
         if let Some(chunks) = &consume.chunks {
-            let no_stream = || Refusal::new(Reason::NotFound, format!("{} is not a stream", queue.resource()));
-            return (queue.kind == Kind::Stream).then(|| Self::clone(chunks)).ok_or_else(no_stream);
+            let no_stream = || {
+                Refusal::new(
+                    Reason::NotFound,
+                    format!("{} is not a stream", queue.resource()),
+                )
+            };
+            return (queue.kind == Kind::Stream)
+                .then(|| Self::clone(chunks))
+                .ok_or_else(no_stream);
         }
         let arguments = &consume.arguments;
         let unknown: &[&str] = match queue.kind {
@@ -56,10 +64,16 @@ impl StreamOptions {
             })?,
         };
         if consume.prefetch == 0 && !consume.has_link_credit {
-            return precondition(format!("consumer prefetch count is not set for stream {}", queue.resource()));
+            return precondition(format!(
+                "consumer prefetch count is not set for stream {}",
+                queue.resource()
+            ));
         }
         if consume.no_ack && !consume.has_link_credit {
-            let text = format!("automatic acknowledgement not supported by stream {}", queue.resource());
+            let text = format!(
+                "automatic acknowledgement not supported by stream {}",
+                queue.resource()
+            );
             return Err(Refusal::new(Reason::NotSupported, text));
         }
         let text = |value: &Value| value.as_str().map(str::to_owned);
@@ -69,7 +83,10 @@ impl StreamOptions {
             None => Vec::new(),
         };
         Ok(Self {
-            from: Some(StreamFrom { at: Some(at), not_before_ms: 0 }),
+            from: Some(StreamFrom {
+                at: Some(at),
+                not_before_ms: 0,
+            }),
             filter,
             match_unfiltered: matches!(arguments.get(MATCH_UNFILTERED), Some(Value::Bool(true))),
             ..Self::default()
@@ -77,7 +94,8 @@ impl StreamOptions {
     }
 }
 
-/// Converts a value of `x-stream-offset`: "first", "last" or "next", an age such as "1h", a timestamp or an offset.
+/// Converts a value of `x-stream-offset`: "first", "last" or "next", an age such as "1h", a
+/// timestamp or an offset.
 fn start(value: &Value) -> Option<At> {
     if let Value::Timestamp(seconds) = value {
         return Some(At::TimeMs(seconds.saturating_mul(1_000)));

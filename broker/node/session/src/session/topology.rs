@@ -1,7 +1,8 @@
 //! Declares, inspects, binds, purges and deletes exchanges and queues.
 //!
-//! Permissions are checked first, then this node's copy of the metadata. A request that would change nothing is
-//! answered from that copy, once the other nodes have it too; only real changes are proposed to the metadata group.
+//! Permissions are checked first, then this node's copy of the metadata. A request that would
+//! change nothing is answered from that copy, once the other nodes have it too; only real changes
+//! are proposed to the metadata group.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -11,9 +12,9 @@ use warren_machines::auth::Question;
 use warren_machines::client::{ChannelId, RequestKind};
 use warren_machines::metadata::arguments::validate_key_cache;
 use warren_machines::metadata::{
-    Access, Bind, Change, DeclareExchange, DeclareQueue, DeleteExchange, Destination, NodeIncarnation, Placement,
-    Queue, check_exchange_name, check_new_queue, check_queue_name, check_server_named, fill_in_type,
-    place_hidden_queue, place_replicas,
+    Access, Bind, Change, DeclareExchange, DeclareQueue, DeleteExchange, Destination,
+    NodeIncarnation, Placement, Queue, check_exchange_name, check_new_queue, check_queue_name,
+    check_server_named, fill_in_type, place_hidden_queue, place_replicas,
 };
 use warren_model::exchange::Kind;
 use warren_model::name::{ExchangeName, QueueName, RoutingKey};
@@ -27,7 +28,9 @@ use super::history::History;
 use super::limits::FEW_DECLARATIONS;
 use super::operation::Asked;
 use super::undecided::{Retry, decided};
-use super::{Answer, DONE, Effect, Operation, Progress, Reason, Refusal, Session, Step, precondition};
+use super::{
+    Answer, DONE, Effect, Operation, Progress, Reason, Refusal, Session, Step, precondition,
+};
 
 /// The start of the names from [`Request::DeclareTemporary`](super::Request).
 pub const TEMPORARY_PREFIX: &str = "amq.dyn-";
@@ -54,7 +57,11 @@ pub struct NewQueue<'a> {
 
 /// Removes line breaks from a name, as RabbitMQ does.
 pub fn without_line_breaks(name: &str) -> Cow<'_, str> {
-    if name.contains(['\r', '\n']) { Cow::Owned(name.replace(['\r', '\n'], "")) } else { Cow::Borrowed(name) }
+    if name.contains(['\r', '\n']) {
+        Cow::Owned(name.replace(['\r', '\n'], ""))
+    } else {
+        Cow::Borrowed(name)
+    }
 }
 
 pub(super) fn check_arguments(arguments: &Table) -> Result<(), Refusal> {
@@ -62,7 +69,9 @@ pub(super) fn check_arguments(arguments: &Table) -> Result<(), Refusal> {
     if count <= VALUES_MAX {
         return Ok(());
     }
-    precondition(format!("the arguments have {count} values, more than {VALUES_MAX}"))
+    precondition(format!(
+        "the arguments have {count} values, more than {VALUES_MAX}"
+    ))
 }
 
 impl Session {
@@ -92,7 +101,11 @@ impl Session {
         self.declare_named_exchange(channel, declare)
     }
 
-    pub(super) fn declare_named_exchange(&mut self, channel: ChannelId, mut declare: DeclareExchange) -> Step {
+    pub(super) fn declare_named_exchange(
+        &mut self,
+        channel: ChannelId,
+        mut declare: DeclareExchange,
+    ) -> Step {
         if decided(self.allow(Question::Exchange(Access::Configure, &declare.name)))?.is_none() {
             return Retry::DeclareExchange(declare).wait();
         }
@@ -117,13 +130,23 @@ impl Session {
         if declare.kind.parse().is_ok_and(Kind::keeps_messages) {
             let limits = &self.limits;
             let lagging = self.view.lagging_peers();
-            declare.delays =
-                Some(place_hidden_queue(&catalog, self.id.node, &limits.members, &lagging, limits.group_size));
+            declare.delays = Some(place_hidden_queue(
+                &catalog,
+                self.id.node,
+                &limits.members,
+                &lagging,
+                limits.group_size,
+            ));
         }
         self.change(channel, Change::DeclareExchange(declare), Operation::Change)
     }
 
-    pub(super) fn delete_exchange(&mut self, channel: ChannelId, name: &str, if_unused: bool) -> Step {
+    pub(super) fn delete_exchange(
+        &mut self,
+        channel: ChannelId,
+        name: &str,
+        if_unused: bool,
+    ) -> Step {
         let delete = DeleteExchange {
             vhost: self.vhost.clone(),
             name: ExchangeName::from(&*without_line_breaks(name)),
@@ -131,7 +154,11 @@ impl Session {
         };
         check_exchange_name(&delete.name)?;
         if decided(self.allow(Question::Exchange(Access::Configure, &delete.name)))?.is_none() {
-            return Retry::DeleteExchange { name: name.into(), if_unused }.wait();
+            return Retry::DeleteExchange {
+                name: name.into(),
+                if_unused,
+            }
+            .wait();
         }
         if self.catalog().check_exchange_delete(&delete)?.is_none() {
             return DONE;
@@ -149,14 +176,25 @@ impl Session {
     ) -> Step {
         check_arguments(arguments)?;
         let source = without_line_breaks(source);
-        let allowed = self.allow_binding(&source, &destination, routing_key).and_then(|()| match &destination {
-            // A message may match the binding by one of its keys, and is routed on by all.
-            Destination::Exchange(exchange) if is_bound => self.allow_forwarded_key(exchange, None),
-            _ => Ok(()),
-        });
+        let allowed = self
+            .allow_binding(&source, &destination, routing_key)
+            .and_then(|()| match &destination {
+                // A message may match the binding by one of its keys, and is routed on by all.
+                Destination::Exchange(exchange) if is_bound => {
+                    self.allow_forwarded_key(exchange, None)
+                }
+                _ => Ok(()),
+            });
         if decided(allowed.and_then(|()| self.check_current()))?.is_none() {
             let (source, key, arguments) = (source.into(), routing_key.into(), arguments.detach());
-            return Retry::Bind { source, destination, key, arguments, is_bound }.wait();
+            return Retry::Bind {
+                source,
+                destination,
+                key,
+                arguments,
+                is_bound,
+            }
+            .wait();
         }
         let bind = Bind {
             vhost: self.vhost.clone(),
@@ -167,7 +205,11 @@ impl Session {
             session: self.id,
         };
         let catalog = self.catalog();
-        let existing = if is_bound { catalog.check_bind(&bind)? } else { catalog.check_unbind(&bind)? };
+        let existing = if is_bound {
+            catalog.check_bind(&bind)?
+        } else {
+            catalog.check_unbind(&bind)?
+        };
         if existing.is_some() == is_bound {
             return self.found(channel, catalog.routing_version());
         }
@@ -180,12 +222,23 @@ impl Session {
     }
 
     /// `is_to_use`: a queue that is exclusive to another session is refused.
-    pub(super) fn inspect_queue(&mut self, channel: ChannelId, name: &str, is_counted: bool, is_to_use: bool) -> Step {
+    pub(super) fn inspect_queue(
+        &mut self,
+        channel: ChannelId,
+        name: &str,
+        is_counted: bool,
+        is_to_use: bool,
+    ) -> Step {
         if (is_reply_name(name) || (is_to_use && name == QUEUE)) && !self.login.is_internal {
             return self.inspect_requester(channel, name.into());
         }
         if decided(self.allow_any(|access| Question::Queue(access, name)))?.is_none() {
-            return Retry::InspectQueue { name: name.into(), is_counted, is_to_use }.wait();
+            return Retry::InspectQueue {
+                name: name.into(),
+                is_counted,
+                is_to_use,
+            }
+            .wait();
         }
         let catalog = self.catalog();
         let queue = catalog.expect_queue(&self.vhost, name)?;
@@ -193,13 +246,22 @@ impl Session {
             queue.check_access(self.id)?;
         }
         if is_to_use && !self.is_in_force(queue.group) {
-            let retry = Retry::InspectQueue { name: name.into(), is_counted, is_to_use };
+            let retry = Retry::InspectQueue {
+                name: name.into(),
+                is_counted,
+                is_to_use,
+            };
             return self.put_in_force(channel, Operation::InForce(Box::new(retry)));
         }
         self.count_queue(channel, queue, None, is_counted)
     }
 
-    pub(super) fn declare_queue(&mut self, channel: ChannelId, new: &NewQueue<'_>, is_counted: bool) -> Step {
+    pub(super) fn declare_queue(
+        &mut self,
+        channel: ChannelId,
+        new: &NewQueue<'_>,
+        is_counted: bool,
+    ) -> Step {
         self.tally.report().churn.queue_declared += 1;
         check_arguments(new.arguments)?;
         let name = if new.name.is_empty() {
@@ -216,16 +278,34 @@ impl Session {
     pub(super) fn declare_temporary(&mut self, channel: ChannelId) -> Step {
         self.tally.report().churn.queue_declared += 1;
         let name = QueueName::from(self.random_name(TEMPORARY_PREFIX));
-        let new = NewQueue { name: "", durable: false, exclusive: true, auto_delete: false, arguments: &Table::new() };
+        let new = NewQueue {
+            name: "",
+            durable: false,
+            exclusive: true,
+            auto_delete: false,
+            arguments: &Table::new(),
+        };
         self.declare_as(channel, name, &new, false)
     }
 
     pub(super) fn delete_temporary(&mut self, channel: ChannelId, name: &str) -> Step {
-        let Some(group) = self.catalog().queue(&self.vhost, name).map(|queue| queue.group) else { return DONE };
+        let Some(group) = self
+            .catalog()
+            .queue(&self.vhost, name)
+            .map(|queue| queue.group)
+        else {
+            return DONE;
+        };
         self.change(channel, Change::DeleteQueue { group }, Operation::Change)
     }
 
-    fn declare_as(&mut self, channel: ChannelId, name: QueueName, new: &NewQueue<'_>, is_counted: bool) -> Step {
+    fn declare_as(
+        &mut self,
+        channel: ChannelId,
+        name: QueueName,
+        new: &NewQueue<'_>,
+        is_counted: bool,
+    ) -> Step {
         let declare = DeclareQueue {
             vhost: self.vhost.clone(),
             name,
@@ -234,72 +314,132 @@ impl Session {
             exclusive_owner: new.exclusive.then_some(self.id),
             arguments: new.arguments.detach(),
             placement: Placement::Transient {
-                home: NodeIncarnation { node: self.id.node, incarnation: self.id.incarnation },
+                home: NodeIncarnation {
+                    node: self.id.node,
+                    incarnation: self.id.incarnation,
+                },
             },
         };
         self.declare(channel, declare, is_counted)
     }
 
-    /// Declares a queue whose name was checked. The nodes for the replicas of a durable queue are chosen here.
-    pub(super) fn declare(&mut self, channel: ChannelId, mut declare: DeclareQueue, is_counted: bool) -> Step {
+    /// Declares a queue whose name was checked. The nodes for the replicas of a durable queue are
+    /// chosen here.
+    pub(super) fn declare(
+        &mut self,
+        channel: ChannelId,
+        mut declare: DeclareQueue,
+        is_counted: bool,
+    ) -> Step {
         if decided(self.allow(Question::Queue(Access::Configure, &declare.name)))?.is_none() {
-            return Retry::DeclareQueue { declare, is_counted }.wait();
+            return Retry::DeclareQueue {
+                declare,
+                is_counted,
+            }
+            .wait();
         }
         let catalog = self.catalog();
         if let Some(vhost) = catalog.vhost(&declare.vhost) {
-            fill_in_type(&vhost.default_queue_type, self.limits.default_queue_type, &mut declare);
+            fill_in_type(
+                &vhost.default_queue_type,
+                self.limits.default_queue_type,
+                &mut declare,
+            );
         }
         let rules = &self.limits.queue_rules;
-        let relaxed = catalog.queue(&declare.vhost, &declare.name).and_then(|existing| rules.relax(existing, &declare));
+        let relaxed = catalog
+            .queue(&declare.vhost, &declare.name)
+            .and_then(|existing| rules.relax(existing, &declare));
         if let Some(existing) = catalog.check_queue_declare(relaxed.as_ref().unwrap_or(&declare))? {
-            let is_own = existing.home().is_some_and(|home| home.node == self.id.node);
+            let is_own = existing
+                .home()
+                .is_some_and(|home| home.node == self.id.node);
             // Another node may have deleted it. Publishes would then be confirmed as unroutable.
             if !is_own && decided(self.check_current())?.is_none() {
-                return Retry::DeclareQueue { declare, is_counted }.wait();
+                return Retry::DeclareQueue {
+                    declare,
+                    is_counted,
+                }
+                .wait();
             }
             if !self.is_in_force(existing.group) {
-                let retry = Retry::DeclareQueue { declare, is_counted };
+                let retry = Retry::DeclareQueue {
+                    declare,
+                    is_counted,
+                };
                 return self.put_in_force(channel, Operation::InForce(Box::new(retry)));
             }
             return self.count_queue(channel, &existing, Some(Box::new(declare)), is_counted);
         }
-        rules.check_new(&declare).map_err(|text| Refusal::new(Reason::PreconditionFailed, text))?;
+        rules
+            .check_new(&declare)
+            .map_err(|text| Refusal::new(Reason::PreconditionFailed, text))?;
         catalog.check_queues_max(&declare, self.limits.queues_max)?;
         let settings = check_new_queue(&declare)?;
-        if let (Some(exchange), key) = (&settings.dead_letter_exchange, settings.dead_letter_routing_key.as_deref())
-            && !self.allow_forwarding(Question::Queue(Access::Read, &declare.name), exchange, key)?
-        {
-            return Retry::DeclareQueue { declare, is_counted }.wait();
+        if let (Some(exchange), key) = (
+            &settings.dead_letter_exchange,
+            settings.dead_letter_routing_key.as_deref(),
+        ) && !self.allow_forwarding(
+            Question::Queue(Access::Read, &declare.name),
+            exchange,
+            key,
+        )? {
+            return Retry::DeclareQueue {
+                declare,
+                is_counted,
+            }
+            .wait();
         }
         self.count_declaration(&declare.arguments)?;
         if !declare.is_transient() {
             let (local, limits, lagging) = (self.id.node, &self.limits, self.view.lagging_peers());
             let (size, locator) = (limits.group_size, limits.leader_locator);
-            declare.placement = place_replicas(&catalog, local, &limits.members, &lagging, size, locator, &declare);
+            declare.placement = place_replicas(
+                &catalog,
+                local,
+                &limits.members,
+                &lagging,
+                size,
+                locator,
+                &declare,
+            );
         }
         self.owns_exclusive |= declare.exclusive_owner.is_some();
         self.change(channel, Change::DeclareQueue(declare), Operation::Declare)
     }
 
-    /// Checks the permissions for an alternate or dead-letter exchange. Returns whether they are decided.
-    fn allow_forwarding(&mut self, source: Question<&str>, exchange: &str, key: Option<&str>) -> Result<bool, Refusal> {
-        let allowed = self.allow(source).and_then(|()| self.allow(Question::Exchange(Access::Write, exchange)));
+    /// Checks the permissions for an alternate or dead-letter exchange. Returns whether they are
+    /// decided.
+    fn allow_forwarding(
+        &mut self,
+        source: Question<&str>,
+        exchange: &str,
+        key: Option<&str>,
+    ) -> Result<bool, Refusal> {
+        let allowed = self
+            .allow(source)
+            .and_then(|()| self.allow(Question::Exchange(Access::Write, exchange)));
         Ok(decided(allowed.and_then(|()| self.allow_forwarded_key(exchange, key)))?.is_some())
     }
 
-    /// Refuses a new queue, exchange or binding if those that exist take too much memory. Connections with many
-    /// declarations are refused first. A virtual host that uses less than an equal share is never refused.
+    /// Refuses a new queue, exchange or binding if those that exist take too much memory.
+    /// Connections with many declarations are refused first. A virtual host that uses less than an
+    /// equal share is never refused.
     pub(super) fn count_declaration(&mut self, arguments: &Table) -> Result<(), Refusal> {
         self.declarations += 1 + arguments.to_bytes().len() / 1_024;
         let limit = self.limits.topology_bytes_max;
-        let max = if self.declarations > FEW_DECLARATIONS { limit / 4 * 3 } else { limit };
+        let max = if self.declarations > FEW_DECLARATIONS {
+            limit / 4 * 3
+        } else {
+            limit
+        };
         let memory = self.catalog().topology_memory(&self.vhost);
         if memory.has_room(max) {
             return Ok(());
         }
         let text = format!(
-            "queues, exchanges and bindings take {} bytes, and limits.client_memory_max lets this connection declare \
-             up to {max}",
+            "queues, exchanges and bindings take {} bytes, and limits.client_memory_max lets this \
+             connection declare up to {max}",
             memory.total
         );
         precondition(text)
@@ -324,7 +464,9 @@ impl Session {
     }
 
     pub(super) fn purge(&mut self, channel: ChannelId, name: &str) -> Step {
-        let Some(queue) = decided(self.readable(name))? else { return Retry::Purge(name.into()).wait() };
+        let Some(queue) = decided(self.readable(name))? else {
+            return Retry::Purge(name.into()).wait();
+        };
         refuse_stream("queue.purge", &queue)?;
         self.ask(queue.group, channel, RequestKind::Purge, &Command::Purge);
         Operation::Queue(queue, Asked::Purge).wait()
@@ -340,7 +482,10 @@ impl Session {
         };
         queue.check_access(self.id)?;
         let is_conditional = delete.if_empty || delete.if_unused;
-        let delete = Command::Delete(Delete { user: self.user.to_string(), ..delete });
+        let delete = Command::Delete(Delete {
+            user: self.user.to_string(),
+            ..delete
+        });
         self.ask(queue.group, channel, RequestKind::Delete, &delete);
         Operation::Queue(Arc::clone(queue), Asked::Delete { is_conditional }).wait()
     }
@@ -352,10 +497,15 @@ impl Session {
         self.view.lease().is_in_force(routing_version)
     }
 
-    /// Answers a request that has found its exchange or binding as the change with this id has left it. A node without a
-    /// lease says at once that an exchange exists: a node that lacks the exchange refuses publishes, so none is lost.
+    /// Answers a request that has found its exchange or binding as the change with this id has left
+    /// it. A node without a lease says at once that an exchange exists: a node that lacks the
+    /// exchange refuses publishes, so none is lost.
     fn found(&mut self, channel: ChannelId, id: u64) -> Step {
-        if !self.io.has_lease || self.is_in_force(id) { DONE } else { self.put_in_force(channel, Operation::Change) }
+        if !self.io.has_lease || self.is_in_force(id) {
+            DONE
+        } else {
+            self.put_in_force(channel, Operation::Change)
+        }
     }
 
     fn put_in_force(&mut self, channel: ChannelId, operation: Operation) -> Step {
@@ -365,7 +515,12 @@ impl Session {
     }
 
     /// Proposes a change to the metadata group. The operation gets its outcome.
-    pub(super) fn change(&mut self, channel: ChannelId, change: Change, operation: Operation) -> Step {
+    pub(super) fn change(
+        &mut self,
+        channel: ChannelId,
+        change: Change,
+        operation: Operation,
+    ) -> Step {
         self.submitted += 1;
         self.effects.push(Effect::Submit(channel, Box::new(change)));
         operation.wait()

@@ -1,8 +1,8 @@
-//! RabbitMQ's firehose: every message that this node's clients publish or receive in a traced virtual host is copied to the
-//! exchange `amq.rabbitmq.trace` of that virtual host.
+//! RabbitMQ's firehose: every message that this node's clients publish or receive in a traced
+//! virtual host is copied to the exchange `amq.rabbitmq.trace` of that virtual host.
 //!
-//! The copies are not traced themselves. If no virtual host is traced, this costs one flag per message and one atomic
-//! load per socket read.
+//! The copies are not traced themselves. If no virtual host is traced, this costs one flag per
+//! message and one atomic load per socket read.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,8 +22,8 @@ use super::publish::{self, Targets};
 /// The exchange that the copies are published to.
 const EXCHANGE: &str = "amq.rabbitmq.trace";
 
-/// The virtual hosts for which this node's firehose is on. Clones share the same state. It is not persistent: tracing
-/// is off after a restart.
+/// The virtual hosts for which this node's firehose is on. Clones share the same state. It is not
+/// persistent: tracing is off after a restart.
 #[derive(Clone, Debug, Default)]
 pub struct Traces(Arc<State>);
 
@@ -35,9 +35,14 @@ struct State {
 }
 
 impl Traces {
-    /// Turns the firehose on or off for a virtual host. A connection notices at its next socket read.
+    /// Turns the firehose on or off for a virtual host. A connection notices at its next socket
+    /// read.
     pub fn set(&self, vhost: VhostName, is_traced: bool) {
-        let mut vhosts = self.0.vhosts.write().unwrap_or_else(PoisonError::into_inner);
+        let mut vhosts = self
+            .0
+            .vhosts
+            .write()
+            .unwrap_or_else(PoisonError::into_inner);
         if is_traced {
             vhosts.insert(vhost);
         } else {
@@ -68,29 +73,67 @@ struct Traced<'a> {
 }
 
 impl Session {
-    /// Copies a message that a client has published. `groups` are the group ids of the queues that it was routed to.
+    /// Copies a message that a client has published. `groups` are the group ids of the queues that
+    /// it was routed to.
     #[cold]
-    pub(super) fn trace_publish(&mut self, channel: ChannelId, message: &publish::Message<'_>, groups: &[u64]) {
+    pub(super) fn trace_publish(
+        &mut self,
+        channel: ChannelId,
+        message: &publish::Message<'_>,
+        groups: &[u64],
+    ) {
         let catalog = self.catalog();
-        let names = groups.iter().filter_map(|group| catalog.queue_by_group(*group));
+        let names = groups
+            .iter()
+            .filter_map(|group| catalog.queue_by_group(*group));
         let names = names.map(|queue| text(&queue.name)).collect();
         let (exchange, head) = (&*message.exchange, &message.head);
-        let copied = head.attributes.copies.iter().flat_map(|copies| &copies.routing_keys).map(String::as_str);
-        let routing_keys = std::iter::once(&*message.routing_key).chain(copied).map(text).collect();
-        let body: Vec<Bytes> = message.body.iter().map(|part| format::body(head.format, part.clone())).collect();
-        let traced = Traced { exchange, routing_keys, properties: head.decode(&message.body), body: &body };
-        self.trace(&format!("publish.{exchange}"), channel, &traced, ("routed_queues", Value::Array(names)));
+        let copied = head
+            .attributes
+            .copies
+            .iter()
+            .flat_map(|copies| &copies.routing_keys)
+            .map(String::as_str);
+        let routing_keys = std::iter::once(&*message.routing_key)
+            .chain(copied)
+            .map(text)
+            .collect();
+        let body: Vec<Bytes> = message
+            .body
+            .iter()
+            .map(|part| format::body(head.format, part.clone()))
+            .collect();
+        let traced = Traced {
+            exchange,
+            routing_keys,
+            properties: head.decode(&message.body),
+            body: &body,
+        };
+        self.trace(
+            &format!("publish.{exchange}"),
+            channel,
+            &traced,
+            ("routed_queues", Value::Array(names)),
+        );
     }
 
     /// Copies a message that a client receives from the queue with group id `group`.
     #[cold]
-    pub(crate) fn trace_delivery(&mut self, channel: ChannelId, group: u64, payload: &Bytes, redelivered: bool) {
-        // Drop the trace copy if too many copies are deferred. Deferred copies pause the client's publishes but not its
-        // deliveries, so they would pile up without a bound.
+    pub(crate) fn trace_delivery(
+        &mut self,
+        channel: ChannelId,
+        group: u64,
+        payload: &Bytes,
+        redelivered: bool,
+    ) {
+        // Drop the trace copy if too many copies are deferred. Deferred copies pause the client's
+        // publishes but not its deliveries, so they would pile up without a bound.
         if self.deferred.bytes >= self.limits.unread_bytes_max {
             return;
         }
-        let Ok(message) = Message::read(payload) else { return };
+        let Ok(message) = Message::read(payload) else {
+            return;
+        };
         let stored = message.stored;
         let name = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let (exchange, routing_key) = (name(stored.exchange), name(stored.routing_key));
@@ -103,17 +146,46 @@ impl Session {
         };
         let properties = message.properties().unwrap_or_default();
         let mut routing_keys = vec![text(&routing_key)];
-        let copied = properties.headers.as_ref().and_then(|headers| headers.get("CC")?.as_array());
-        routing_keys.extend(copied.into_iter().flatten().filter_map(Value::as_str).map(text));
-        routing_keys.extend(short_strings(stored.bcc).map(|key| Value::LongStr(Bytes::copy_from_slice(key))));
-        let traced = Traced { exchange: &exchange, routing_keys, properties, body: &[message.body(payload)] };
+        let copied = properties
+            .headers
+            .as_ref()
+            .and_then(|headers| headers.get("CC")?.as_array());
+        routing_keys.extend(
+            copied
+                .into_iter()
+                .flatten()
+                .filter_map(Value::as_str)
+                .map(text),
+        );
+        routing_keys.extend(
+            short_strings(stored.bcc).map(|key| Value::LongStr(Bytes::copy_from_slice(key))),
+        );
+        let traced = Traced {
+            exchange: &exchange,
+            routing_keys,
+            properties,
+            body: &[message.body(payload)],
+        };
         let redelivered = ("redelivered", Value::I32(i32::from(redelivered)));
-        self.trace(&format!("deliver.{}", queue.name), channel, &traced, redelivered);
+        self.trace(
+            &format!("deliver.{}", queue.name),
+            channel,
+            &traced,
+            redelivered,
+        );
     }
 
-    fn trace(&mut self, key: &str, channel: ChannelId, traced: &Traced<'_>, (name, value): (&'static str, Value)) {
+    fn trace(
+        &mut self,
+        key: &str,
+        channel: ChannelId,
+        traced: &Traced<'_>,
+        (name, value): (&'static str, Value),
+    ) {
         // A key above 255 bytes cannot be published, and no binding could match it.
-        let Ok(routing_key) = ShortStr::new(key) else { return };
+        let Ok(routing_key) = ShortStr::new(key) else {
+            return;
+        };
         let mut headers = Table::new();
         headers.insert("exchange_name", text(traced.exchange));
         headers.insert("routing_keys", Value::Array(traced.routing_keys.clone()));
@@ -124,7 +196,10 @@ impl Session {
         headers.insert("channel", Value::I32(i32::from(channel.number)));
         headers.insert("user", text(&self.user));
         headers.insert(name, value);
-        let mut properties = Properties { headers: Some(headers), ..Properties::default() };
+        let mut properties = Properties {
+            headers: Some(headers),
+            ..Properties::default()
+        };
         // The properties of a converted message can be much larger than a frame.
         properties.shrink_to(CONVERTED_LEN_MAX.max(self.limits.frame_max as usize));
         let properties = properties.to_bytes();
@@ -157,14 +232,21 @@ fn text(text: &str) -> Value {
 /// A message's properties by name, with the types that RabbitMQ uses in trace messages.
 fn as_table(properties: &Properties) -> Table {
     let mut table = Table::new();
-    let number = |number: u64| i32::try_from(number).map_or(Value::I64(number.cast_signed()), Value::I32);
+    let number =
+        |number: u64| i32::try_from(number).map_or(Value::I64(number.cast_signed()), Value::I32);
     let string = |string: &Option<ShortStr>| string.as_ref().map(|string| text(string));
     let fields = [
         ("content_type", string(&properties.content_type)),
         ("content_encoding", string(&properties.content_encoding)),
         ("headers", properties.headers.clone().map(Value::Table)),
-        ("delivery_mode", properties.delivery_mode.map(|mode| number(mode.into()))),
-        ("priority", properties.priority.map(|priority| number(priority.into()))),
+        (
+            "delivery_mode",
+            properties.delivery_mode.map(|mode| number(mode.into())),
+        ),
+        (
+            "priority",
+            properties.priority.map(|priority| number(priority.into())),
+        ),
         ("correlation_id", string(&properties.correlation_id)),
         ("reply_to", string(&properties.reply_to)),
         ("expiration", string(&properties.expiration)),

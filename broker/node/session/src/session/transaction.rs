@@ -6,10 +6,10 @@
 //! '--' rollback: publishes are dropped, settled deliveries are unsettled again
 //! ```
 //!
-//! A message is checked and routed when it is received, as in RabbitMQ. At the commit it is sent to those of its queues
-//! that still exist, and unroutable mandatory messages are returned. The commit is not atomic across queues: when it is
-//! refused, some queues may have applied their part. It is also refused if all queues of a message have ended before they
-//! took it.
+//! A message is checked and routed when it is received, as in RabbitMQ. At the commit it is sent to
+//! those of its queues that still exist, and unroutable mandatory messages are returned. The commit
+//! is not atomic across queues: when it is refused, some queues may have applied their part. It is
+//! also refused if all queues of a message have ended before they took it.
 
 use std::collections::BTreeSet;
 
@@ -41,10 +41,12 @@ pub(super) struct Transaction {
 pub(super) struct Commit {
     /// Number of answers that queues still owe.
     missing: usize,
-    /// A queue has refused its part of the commit, or all queues of a message ended before they accepted it.
+    /// A queue has refused its part of the commit, or all queues of a message ended before they
+    /// accepted it.
     is_refused: bool,
-    /// For each message, the number of its queues that have accepted it or have not answered yet. Queues confirm a
-    /// message under its position here, and the settlements under the number after the last.
+    /// For each message, the number of its queues that have accepted it or have not answered yet.
+    /// Queues confirm a message under its position here, and the settlements under the number after
+    /// the last.
     holders: Vec<usize>,
 }
 
@@ -89,20 +91,44 @@ impl Session {
         DONE
     }
 
-    /// Adds a message to the channel's transaction, unless there are too many, or the session's transactions hold too many
-    /// bytes.
-    pub(super) fn hold_back(&mut self, channel: ChannelId, message: &Message<'_>, to: Targets) -> Result<(), Refusal> {
+    /// Adds a message to the channel's transaction, unless there are too many, or the session's
+    /// transactions hold too many bytes.
+    pub(super) fn hold_back(
+        &mut self,
+        channel: ChannelId,
+        message: &Message<'_>,
+        to: Targets,
+    ) -> Result<(), Refusal> {
         // Each requester gets a copy at once.
-        let len = (OVERHEAD + message.head.properties.len() + message.body_len()) * to.requesters.len().max(1);
-        let cost = len + size_of_val(&*to.groups) + message.head.attributes.copies.as_ref().map_or(0, Copies::bytes);
-        let (count_max, max) = (self.limits.transaction_messages_max, self.limits.transaction_bytes_max);
+        let len = (OVERHEAD + message.head.properties.len() + message.body_len())
+            * to.requesters.len().max(1);
+        let cost = len
+            + size_of_val(&*to.groups)
+            + message
+                .head
+                .attributes
+                .copies
+                .as_ref()
+                .map_or(0, Copies::bytes);
+        let (count_max, max) = (
+            self.limits.transaction_messages_max,
+            self.limits.transaction_bytes_max,
+        );
         let size = self.ledgers.transaction_bytes.saturating_add(cost);
-        let transaction = self.ledgers.requesting(channel).transaction.get_or_insert_default();
+        let transaction = self
+            .ledgers
+            .requesting(channel)
+            .transaction
+            .get_or_insert_default();
         if count_max > 0 && transaction.messages.len() >= count_max {
-            return precondition(format!("a transaction may have at most {count_max} messages"));
+            return precondition(format!(
+                "a transaction may have at most {count_max} messages"
+            ));
         }
         if size > max {
-            return precondition(format!("open transactions of {size} bytes exceed the maximum of {max}"));
+            return precondition(format!(
+                "open transactions of {size} bytes exceed the maximum of {max}"
+            ));
         }
         transaction.bytes += cost;
         transaction.messages.push((message.detach(), to));
@@ -110,7 +136,8 @@ impl Session {
         Ok(())
     }
 
-    /// Takes the open transaction, and begins the next. `None` unless the channel is in transaction mode.
+    /// Takes the open transaction, and begins the next. `None` unless the channel is in transaction
+    /// mode.
     fn take_transaction(&mut self, channel: ChannelId) -> Option<Transaction> {
         let transaction = std::mem::take(self.ledgers.get(channel)?.transaction.as_mut()?);
         self.ledgers.transaction_bytes -= transaction.bytes;
@@ -118,10 +145,13 @@ impl Session {
     }
 
     pub(super) fn commit(&mut self, channel: ChannelId) -> Step {
-        let Some(transaction) = self.take_transaction(channel) else { return precondition(NOT_TRANSACTIONAL) };
+        let Some(transaction) = self.take_transaction(channel) else {
+            return precondition(NOT_TRANSACTIONAL);
+        };
         let mut commit = Commit::default();
         for (number, (mut message, mut targets)) in (0..).zip(transaction.messages) {
-            // A message that has lost all its queues is not returned to the publisher, because it was routed.
+            // A message that has lost all its queues is not returned to the publisher, because it
+            // was routed.
             if self.drop_deleted(&mut targets) {
                 message.is_mandatory = false;
                 commit.is_refused |= targets.groups.is_empty();
@@ -130,32 +160,63 @@ impl Session {
             commit.holders.push(targets.groups.len());
             commit.missing += targets.groups.len();
             if !self.send(channel, &message, &targets, Some(number)) && message.is_mandatory {
-                self.events.push_back(Event::Returned(channel, Box::new(message)));
+                self.events
+                    .push_back(Event::Returned(channel, Box::new(message)));
             }
         }
         let (ledger, mut groups) = (self.ledgers.requesting(channel), BTreeSet::new());
-        for (outcome, _, UnackedMessage { group, seq, consumer, kind, .. }) in transaction.settlements {
+        for (
+            outcome,
+            _,
+            UnackedMessage {
+                group,
+                seq,
+                consumer,
+                kind,
+                ..
+            },
+        ) in transaction.settlements
+        {
             ledger.prefetch.settled(consumer);
             if outcome == Outcome::Ack {
                 ledger.tally.queue(&mut self.tally, group, kind).ack += 1;
             }
-            groups.extend(self.queues.settle(outcome, group, seq, consumer, self.now_ms).then_some(group));
+            groups.extend(
+                self.queues
+                    .settle(outcome, group, seq, consumer, self.now_ms)
+                    .then_some(group),
+            );
         }
         for group in groups {
-            self.queues.client(group).confirm_settled((channel, commit.holders.len() as u64), self.now_ms);
+            self.queues
+                .client(group)
+                .confirm_settled((channel, commit.holders.len() as u64), self.now_ms);
             commit.missing += 1;
         }
         commit.progress()
     }
 
-    /// Records one queue's outcome for parts of a commit. The settlements of a queue that has ended no longer matter.
-    pub(super) fn on_committed(&mut self, channel: ChannelId, range: NumberRange, outcome: PublishOutcome) {
+    /// Records one queue's outcome for parts of a commit. The settlements of a queue that has ended
+    /// no longer matter.
+    pub(super) fn on_committed(
+        &mut self,
+        channel: ChannelId,
+        range: NumberRange,
+        outcome: PublishOutcome,
+    ) {
         self.resume(channel, |_, operation| {
-            let Operation::Commit(mut commit) = operation else { return operation.wait() };
+            let Operation::Commit(mut commit) = operation else {
+                return operation.wait();
+            };
             commit.missing = commit.missing.saturating_sub(range.len as usize);
             commit.is_refused |= matches!(outcome, PublishOutcome::Refused(_));
             if outcome == PublishOutcome::Lost {
-                for holders in commit.holders.iter_mut().skip(range.first as usize).take(range.len as usize) {
+                for holders in commit
+                    .holders
+                    .iter_mut()
+                    .skip(range.first as usize)
+                    .take(range.len as usize)
+                {
                     *holders = holders.saturating_sub(1);
                     commit.is_refused |= *holders == 0;
                 }
@@ -165,14 +226,24 @@ impl Session {
     }
 
     pub(super) fn roll_back(&mut self, channel: ChannelId) -> Step {
-        if self.undo_transaction(channel) { DONE } else { precondition(NOT_TRANSACTIONAL) }
+        if self.undo_transaction(channel) {
+            DONE
+        } else {
+            precondition(NOT_TRANSACTIONAL)
+        }
     }
 
-    /// Drops the held publishes and makes the settled deliveries unsettled again. Returns whether there was a transaction.
+    /// Drops the held publishes and makes the settled deliveries unsettled again. Returns whether
+    /// there was a transaction.
     pub(super) fn undo_transaction(&mut self, channel: ChannelId) -> bool {
-        let Some(Transaction { settlements, .. }) = self.take_transaction(channel) else { return false };
+        let Some(Transaction { settlements, .. }) = self.take_transaction(channel) else {
+            return false;
+        };
         self.add_work(settlements.len());
-        self.ledgers.requesting(channel).unacked.restore(settlements.into_iter().map(|(_, tag, taken)| (tag, taken)));
+        self.ledgers
+            .requesting(channel)
+            .unacked
+            .restore(settlements.into_iter().map(|(_, tag, taken)| (tag, taken)));
         true
     }
 }

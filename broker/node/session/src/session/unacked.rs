@@ -1,8 +1,8 @@
 //! The deliveries of one channel that the client has not settled, by delivery tag.
 //!
-//! Delivery tags only grow, so a deque in tag order is enough. A message that is settled out of order leaves a hole.
-//! Holes are removed once there are more of them than messages, so that one message that is never settled does not keep
-//! the memory of all later ones.
+//! Delivery tags only grow, so a deque in tag order is enough. A message that is settled out of
+//! order leaves a hole. Holes are removed once there are more of them than messages, so that one
+//! message that is never settled does not keep the memory of all later ones.
 
 use std::collections::VecDeque;
 
@@ -10,7 +10,8 @@ use warren_machines::metadata::Kind;
 
 /// The gaps that out-of-order settlements leave are only compacted if there are more than this.
 const HOLES_MIN: usize = 64;
-/// The deque does not shrink below this many entries, so that a consumer with a usual prefetch limit never reallocates.
+/// The deque does not shrink below this many entries, so that a consumer with a usual prefetch
+/// limit never reallocates.
 const CAPACITY_KEPT: usize = 4_096;
 
 /// Selects unsettled deliveries by their delivery tags.
@@ -19,9 +20,11 @@ pub enum Tags {
     One(u64),
     /// The delivery with this tag and all earlier ones.
     Through(u64),
-    /// The deliveries from the first tag to the second, both included, as far as they are unsettled.
+    /// The deliveries from the first tag to the second, both included, as far as they are
+    /// unsettled.
     Range(u64, u64),
-    /// The delivery with the second tag, and the earlier ones to the same consumer from the first tag on.
+    /// The delivery with the second tag, and the earlier ones to the same consumer from the first
+    /// tag on.
     OfConsumer(u64, u64),
     All,
 }
@@ -37,7 +40,8 @@ pub(super) struct UnackedMessage {
     pub(super) consumer: u32,
     /// The queue's type.
     pub(super) kind: Kind,
-    /// The message has gone back to its queue already, so the queue must not hear of its settlement.
+    /// The message has gone back to its queue already, so the queue must not hear of its
+    /// settlement.
     pub(super) is_timed_out: bool,
 }
 
@@ -64,21 +68,30 @@ impl Unacked {
     /// The consumer id of each unsettled message, without those from a get.
     pub(super) fn consumers(&self) -> impl Iterator<Item = u32> {
         let message = self.entries.iter().filter_map(|(_, message)| *message);
-        message.map(|message| message.consumer).filter(|consumer| *consumer > 0)
+        message
+            .map(|message| message.consumer)
+            .filter(|consumer| *consumer > 0)
     }
 
     /// The group id of the queue of each unsettled message that has not gone back to it.
     pub(super) fn groups(&self) -> impl Iterator<Item = u64> {
-        self.entries.iter().filter_map(|(_, message)| message.filter(|it| !it.is_timed_out)).map(|it| it.group)
+        self.entries
+            .iter()
+            .filter_map(|(_, message)| message.filter(|it| !it.is_timed_out))
+            .map(|it| it.group)
     }
 
     /// Adds a delivery. `tag` must be higher than all earlier ones.
     pub(super) fn push(&mut self, tag: u64, message: UnackedMessage) {
-        assert!(self.entries.back().is_none_or(|(last, _)| *last < tag), "delivery tags ascend");
+        assert!(
+            self.entries.back().is_none_or(|(last, _)| *last < tag),
+            "delivery tags ascend"
+        );
         self.entries.push_back((tag, Some(message)));
     }
 
-    /// Where the entries from this delivery tag on begin. Most clients settle in order, which needs no search.
+    /// Where the entries from this delivery tag on begin. Most clients settle in order, which needs
+    /// no search.
     fn start(&self, first: u64) -> usize {
         match self.entries.front() {
             Some((tag, _)) if *tag >= first => 0,
@@ -92,7 +105,11 @@ impl Unacked {
     }
 
     fn get(&self, tag: u64) -> Option<&UnackedMessage> {
-        self.entries.get(self.start(tag)).filter(|(found, _)| *found == tag)?.1.as_ref()
+        self.entries
+            .get(self.start(tag))
+            .filter(|(found, _)| *found == tag)?
+            .1
+            .as_ref()
     }
 
     /// Removes messages, oldest first. Returns how many entries it has visited, holes included.
@@ -116,8 +133,8 @@ impl Unacked {
         })
     }
 
-    /// Removes those messages with tags in `first..=last` for which `take` returns true. Returns how many entries it has
-    /// visited, holes included.
+    /// Removes those messages with tags in `first..=last` for which `take` returns true. Returns
+    /// how many entries it has visited, holes included.
     pub(super) fn take_if(
         &mut self,
         first: u64,
@@ -126,7 +143,11 @@ impl Unacked {
     ) -> usize {
         let start = self.start(first);
         let mut visited = 0;
-        for (tag, message) in self.entries.range_mut(start..).take_while(|(tag, _)| *tag <= last) {
+        for (tag, message) in self
+            .entries
+            .range_mut(start..)
+            .take_while(|(tag, _)| *tag <= last)
+        {
             self.holes += usize::from(message.take_if(|message| take(*tag, message)).is_some());
             visited += 1;
         }
@@ -134,7 +155,8 @@ impl Unacked {
         visited
     }
 
-    /// Puts removed messages back, in any order. The other messages are only visited if holes were compacted meanwhile.
+    /// Puts removed messages back, in any order. The other messages are only visited if holes were
+    /// compacted meanwhile.
     pub(super) fn restore(&mut self, taken: impl Iterator<Item = (u64, UnackedMessage)>) {
         let mut taken: Vec<_> = taken.collect();
         taken.sort_unstable_by_key(|(tag, _)| *tag);
@@ -151,7 +173,9 @@ impl Unacked {
         }
         if !compacted.is_empty() {
             self.entries.extend(compacted);
-            self.entries.make_contiguous().sort_unstable_by_key(|(tag, _)| *tag);
+            self.entries
+                .make_contiguous()
+                .sort_unstable_by_key(|(tag, _)| *tag);
         }
     }
 
@@ -165,7 +189,8 @@ impl Unacked {
             self.holes = 0;
         }
         if self.entries.capacity() > CAPACITY_KEPT.max(4 * self.entries.len()) {
-            self.entries.shrink_to(CAPACITY_KEPT.max(2 * self.entries.len()));
+            self.entries
+                .shrink_to(CAPACITY_KEPT.max(2 * self.entries.len()));
         }
     }
 }

@@ -4,9 +4,10 @@
 //!  a check ── Reason::Undecided ──▶ all input waits ── the answers ──▶ the step is repeated ──▶ input goes on
 //! ```
 //!
-//! A step changes nothing before its last check, so it can be repeated. The session repeats an open, a request, a consume
-//! and a renewal itself. The protocol repeats a [`Session::publish`] or a [`Session::check`], at [`Event::Decided`].
-//! Nothing can overtake the step, not even a close. Deliveries, confirms and heartbeats go on.
+//! A step changes nothing before its last check, so it can be repeated. The session repeats an
+//! open, a request, a consume and a renewal itself. The protocol repeats a [`Session::publish`] or
+//! a [`Session::check`], at [`Event::Decided`]. Nothing can overtake the step, not even a close.
+//! Deliveries, confirms and heartbeats go on.
 
 use super::grants::Purpose;
 use warren_directory::metadata::LAG_POLL_MS;
@@ -20,7 +21,8 @@ use super::consume::Consume;
 use super::life::Ending;
 use super::{Asking, Event, Operation, Phase, Reason, Refusal, Session, Step};
 
-/// A request that waits for a permission or for other nodes, with the arguments of the method that repeats it.
+/// A request that waits for a permission or for other nodes, with the arguments of the method that
+/// repeats it.
 #[derive(Debug)]
 pub(super) enum Retry {
     InspectExchange(String),
@@ -90,7 +92,8 @@ impl Session {
         self.awaits_backend() || self.io.awaits_lease
     }
 
-    /// Whether a step has to wait for the node's lease. After the publish timeout, it is refused instead.
+    /// Whether a step has to wait for the node's lease. After the publish timeout, it is refused
+    /// instead.
     pub(super) fn must_await_lease(&self) -> bool {
         !self.io.has_lease && self.view.lease().lost_for_ms() < self.limits.publish_timeout_ms
     }
@@ -100,13 +103,21 @@ impl Session {
         (self.view.lease().lost_for_ms() / 8).clamp(LAG_POLL_MS, 10 * LAG_POLL_MS)
     }
 
-    /// Refuses unless the catalog has every change that was answered on any node. Undecided while that may still come.
+    /// Refuses unless the catalog has every change that was answered on any node. Undecided while
+    /// that may still come.
     pub(super) fn check_current(&mut self) -> Result<(), Refusal> {
         self.io.awaits_lease |= self.must_await_lease();
-        let reason = if self.io.awaits_lease { Reason::Undecided } else { Reason::InternalError };
+        let reason = if self.io.awaits_lease {
+            Reason::Undecided
+        } else {
+            Reason::InternalError
+        };
         match self.is_catalog_current() {
             true => Ok(()),
-            false => Err(Refusal::new(reason, "the cluster's metadata are not available at present")),
+            false => Err(Refusal::new(
+                reason,
+                "the cluster's metadata are not available at present",
+            )),
         }
     }
 
@@ -121,7 +132,12 @@ impl Session {
         }
         if asking.purpose == Purpose::Review {
             self.on_reviewed(asking.question, answer);
-        } else if self.permissions.grants.on_answer(asking, (answer, ttl_ms), self.now_ms, &mut self.effects) {
+        } else if self.permissions.grants.on_answer(
+            asking,
+            (answer, ttl_ms),
+            self.now_ms,
+            &mut self.effects,
+        ) {
             self.repeat_undecided();
         }
     }
@@ -135,7 +151,10 @@ impl Session {
             return self.try_open(&self.vhost.clone());
         }
         self.continue_renewal();
-        let waiting = self.operations.iter().filter(|(_, operation)| matches!(operation, Operation::Permission(_)));
+        let waiting = self
+            .operations
+            .iter()
+            .filter(|(_, operation)| matches!(operation, Operation::Permission(_)));
         for channel in waiting.map(|(channel, _)| *channel).collect::<Vec<_>>() {
             self.resume(channel, |session, operation| match operation {
                 Operation::Permission(retry) => session.repeat(channel, *retry),
@@ -149,22 +168,37 @@ impl Session {
         match retry {
             Retry::InspectExchange(name) => self.inspect_exchange(channel, &name),
             Retry::DeclareExchange(declare) => self.declare_named_exchange(channel, declare),
-            Retry::DeleteExchange { name, if_unused } => self.delete_exchange(channel, &name, if_unused),
-            Retry::Bind { source, destination, key, arguments, is_bound } => {
-                self.bind(channel, &source, destination, (&key, &arguments), is_bound)
+            Retry::DeleteExchange { name, if_unused } => {
+                self.delete_exchange(channel, &name, if_unused)
             }
-            Retry::InspectQueue { name, is_counted, is_to_use } => {
-                self.inspect_queue(channel, &name, is_counted, is_to_use)
-            }
-            Retry::DeclareQueue { declare, is_counted } => self.declare(channel, declare, is_counted),
+            Retry::Bind {
+                source,
+                destination,
+                key,
+                arguments,
+                is_bound,
+            } => self.bind(channel, &source, destination, (&key, &arguments), is_bound),
+            Retry::InspectQueue {
+                name,
+                is_counted,
+                is_to_use,
+            } => self.inspect_queue(channel, &name, is_counted, is_to_use),
+            Retry::DeclareQueue {
+                declare,
+                is_counted,
+            } => self.declare(channel, declare, is_counted),
             Retry::DeleteQueue(name, delete) => self.delete_queue(channel, &name, delete),
             Retry::DeclareSuperStream(new) => self.declare_super_stream(channel, new),
             Retry::DeleteSuperStream(name) => self.delete_super_stream(channel, &name),
             Retry::Purge(name) => self.purge(channel, &name),
             Retry::Get { queue, no_ack } => self.get(channel, &queue, no_ack),
-            Retry::Consume { id, queue, group, tag, consume } => {
-                self.attach(channel, id, (&queue, group), &tag, consume)
-            }
+            Retry::Consume {
+                id,
+                queue,
+                group,
+                tag,
+                consume,
+            } => self.attach(channel, id, (&queue, group), &tag, consume),
         }
     }
 }

@@ -1,5 +1,6 @@
-//! Parses a document as RabbitMQ does: the first of duplicate keys wins, a byte order mark is skipped, a comma may
-//! follow the last item of an array or object (as in RabbitMQ 3), and empty input is an empty document.
+//! Parses a document as RabbitMQ does: the first of duplicate keys wins, a byte order mark is
+//! skipped, a comma may follow the last item of an array or object (as in RabbitMQ 3), and empty
+//! input is an empty document.
 
 use std::fmt;
 
@@ -11,7 +12,8 @@ pub(super) fn read(text: &str) -> serde_json::Result<Value> {
     if text.is_empty() {
         return Ok(Value::Object(Map::new()));
     }
-    warren_admin_api::json::read::<FirstKeyWins>(&without_trailing_commas(text)).map(|FirstKeyWins(value)| value)
+    warren_admin_api::json::read::<FirstKeyWins>(&without_trailing_commas(text))
+        .map(|FirstKeyWins(value)| value)
 }
 
 /// Replaces the commas before `]` and `}` with spaces, so that errors keep their positions.
@@ -32,8 +34,9 @@ fn without_trailing_commas(text: &str) -> String {
     String::from_utf8(kept).expect("only ASCII was replaced")
 }
 
-/// Rewrites a document for the HTTP API's import into one vhost, which must change nothing else: removes the
-/// cluster-wide sections and each entry's own vhost. Invalid text is returned unchanged, for the import to refuse.
+/// Rewrites a document for the HTTP API's import into one vhost, which must change nothing else:
+/// removes the cluster-wide sections and each entry's own vhost. Invalid text is returned
+/// unchanged, for the import to refuse.
 pub fn confine_to_vhost(text: &str) -> String {
     const SECTIONS: [&str; 5] = ["exchanges", "policies", "parameters", "queues", "bindings"];
     let mut sections = match read(text) {
@@ -41,7 +44,10 @@ pub fn confine_to_vhost(text: &str) -> String {
         _ => return text.to_owned(),
     };
     sections.retain(|name, _| SECTIONS.contains(&name.as_str()));
-    let entries = sections.values_mut().filter_map(Value::as_array_mut).flatten();
+    let entries = sections
+        .values_mut()
+        .filter_map(Value::as_array_mut)
+        .flatten();
     for fields in entries.filter_map(Value::as_object_mut) {
         fields.remove("vhost");
     }
@@ -115,7 +121,8 @@ mod tests {
 
     #[test]
     fn a_comma_may_follow_the_last_item() {
-        let document = read("{\"a\": [1, \"\\\",]\",\n], \"b\": {\"c\": 2,},}").expect("it is accepted");
+        let document =
+            read("{\"a\": [1, \"\\\",]\",\n], \"b\": {\"c\": 2,},}").expect("it is accepted");
         assert_eq!(document, json!({"a": [1, "\",]"], "b": {"c": 2}}));
         assert!(read("[1,,]").is_err());
     }

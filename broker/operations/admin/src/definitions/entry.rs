@@ -17,31 +17,49 @@ pub(super) struct Entry<'a> {
 
 pub(super) type Checked<T> = Result<T, String>;
 
-/// What a field must be, in the words of an error message, and how it is read. A document may have other forms than the
-/// body of an HTTP request, as in RabbitMQ.
+/// What a field must be, in the words of an error message, and how it is read. A document may have
+/// other forms than the body of an HTTP request, as in RabbitMQ.
 type Form<T> = (&'static str, fn(&Value) -> Option<T>);
 
 pub(super) const TEXT: Form<String> = ("text", |value| value.as_str().map(str::to_owned));
 pub(super) const INTEGER: Form<i64> = ("an integer", Value::as_i64);
 pub(super) const BOOLEAN: Form<bool> = ("true or false", Value::as_bool);
-/// Files generated from templates may have booleans as strings or as 0 and 1, which RabbitMQ accepts for exchanges.
+/// Files generated from templates may have booleans as strings or as 0 and 1, which RabbitMQ
+/// accepts for exchanges.
 pub(super) const FLAG: Form<bool> = ("true or false", |value| match value.as_u64() {
     Some(number @ (0 | 1)) => Some(number == 1),
     _ => value.as_bool().or_else(|| value.as_str()?.parse().ok()),
 });
 /// Some tools write an empty field table as `[]`.
-pub(super) const OBJECT: Form<Map<String, Value>> =
-    ("an object", |value| value.as_object().cloned().or_else(|| value.as_array()?.is_empty().then(Map::new)));
+pub(super) const OBJECT: Form<Map<String, Value>> = ("an object", |value| {
+    value
+        .as_object()
+        .cloned()
+        .or_else(|| value.as_array()?.is_empty().then(Map::new))
+});
 /// Tags are a list of strings, or one comma-separated string.
 pub(super) const TAGS: Form<Vec<String>> = ("a list of texts", |value| match value.as_str() {
-    Some(text) => Some(text.split(',').map(str::trim).filter(|tag| !tag.is_empty()).map(str::to_owned).collect()),
-    None => value.as_array()?.iter().map(|tag| tag.as_str().map(str::to_owned)).collect(),
+    Some(text) => Some(
+        text.split(',')
+            .map(str::trim)
+            .filter(|tag| !tag.is_empty())
+            .map(str::to_owned)
+            .collect(),
+    ),
+    None => value
+        .as_array()?
+        .iter()
+        .map(|tag| tag.as_str().map(str::to_owned))
+        .collect(),
 });
 
 impl<'a> Entry<'a> {
-    /// Identifies this definition in error messages by section, index and name, such as `queues[3] 'orders'`.
+    /// Identifies this definition in error messages by section, index and name, such as
+    /// `queues[3] 'orders'`.
     pub(super) fn label(&self) -> String {
-        let name = ["name", "user", "source"].iter().find_map(|key| self.fields.get(*key)?.as_str());
+        let name = ["name", "user", "source"]
+            .iter()
+            .find_map(|key| self.fields.get(*key)?.as_str());
         let name = name.map(|name| format!(" '{name}'")).unwrap_or_default();
         format!("{}[{}]{name}", self.section, self.at)
     }
@@ -68,7 +86,11 @@ impl<'a> Entry<'a> {
     }
 
     pub(super) fn text_or(&self, key: &str, default: &'a str) -> Checked<&'a str> {
-        if self.has(key) { self.text(key) } else { Ok(default) }
+        if self.has(key) {
+            self.text(key)
+        } else {
+            Ok(default)
+        }
     }
 
     /// Whether the field exists and is not null.
@@ -77,9 +99,21 @@ impl<'a> Entry<'a> {
     }
 
     /// Converts the value of the field `key`. Null gives the type's default.
-    pub(super) fn convert<T: Default>(&self, key: &str, value: &Value, (must_be, convert): Form<T>) -> Checked<T> {
-        let converted = if value.is_null() { Some(T::default()) } else { convert(value) };
-        converted.map_or_else(|| self.fault(format_args!("{key} must be {must_be}, not {value}")), Ok)
+    pub(super) fn convert<T: Default>(
+        &self,
+        key: &str,
+        value: &Value,
+        (must_be, convert): Form<T>,
+    ) -> Checked<T> {
+        let converted = if value.is_null() {
+            Some(T::default())
+        } else {
+            convert(value)
+        };
+        converted.map_or_else(
+            || self.fault(format_args!("{key} must be {must_be}, not {value}")),
+            Ok,
+        )
     }
 
     /// Reads a field. A missing one gives the type's default.
@@ -100,21 +134,30 @@ impl<'a> Entry<'a> {
         let mut pairs = Vec::new();
         match self.fields.get(key) {
             None | Some(Value::Null) => return Ok(None),
-            Some(Value::Object(fields)) => pairs.extend(fields.iter().map(|(name, value)| (name.as_str(), value))),
+            Some(Value::Object(fields)) => {
+                pairs.extend(fields.iter().map(|(name, value)| (name.as_str(), value)))
+            }
             Some(Value::Array(items)) => {
                 for item in items {
                     match (item.get("name").and_then(Value::as_str), item.get("value")) {
                         (Some(name), Some(value)) => pairs.push((name, value)),
-                        _ => return self.fault(format_args!("a limit has a name and a value, not {item}")),
+                        _ => {
+                            return self
+                                .fault(format_args!("a limit has a name and a value, not {item}"));
+                        }
                     }
                 }
             }
-            Some(other) => return self.fault(format_args!("limits must be an object, not {other}")),
+            Some(other) => {
+                return self.fault(format_args!("limits must be an object, not {other}"));
+            }
         }
         let mut limits = Limits::default();
         for (name, value) in pairs {
             let Some(number) = value.as_i64() else {
-                return self.fault(format_args!("the limit {name} must be an integer, not {value}"));
+                return self.fault(format_args!(
+                    "the limit {name} must be an integer, not {value}"
+                ));
             };
             limits.0.insert(name.to_owned(), number);
         }

@@ -1,8 +1,8 @@
 //! Plans an import: every entry is validated before anything is changed.
 //!
-//! A document is interpreted as in RabbitMQ, but the import continues in some cases where RabbitMQ aborts half-way.
-//! Entries that refer to objects that exports omit, and entries that have no effect here, are listed in the plan's
-//! notes.
+//! A document is interpreted as in RabbitMQ, but the import continues in some cases where RabbitMQ
+//! aborts half-way. Entries that refer to objects that exports omit, and entries that have no
+//! effect here, are listed in the plan's notes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -51,8 +51,8 @@ pub(super) enum Purpose {
     Migration,
 }
 
-/// A new cluster's default user and vhost, which the definitions imported at boot replace. Until that import, the user
-/// has no password and no tags.
+/// A new cluster's default user and vhost, which the definitions imported at boot replace. Until
+/// that import, the user has no password and no tags.
 #[derive(Clone, Debug)]
 pub struct DefaultAccount {
     pub user: String,
@@ -70,7 +70,11 @@ pub(super) struct Plan {
 
 impl Plan {
     fn add(&mut self, phase: Phase, entry: String, change: Change, may_exist: bool) {
-        self.phases.entry(phase).or_default().push(PlannedChange { change, entry, may_exist });
+        self.phases.entry(phase).or_default().push(PlannedChange {
+            change,
+            entry,
+            may_exist,
+        });
     }
 }
 
@@ -101,20 +105,35 @@ pub(super) fn plan(catalog: &Catalog, document: &Value, target: &Target<'_>) -> 
     let Value::Object(document) = document else {
         return Err("the definitions are no JSON object".to_owned());
     };
-    let first = target.first.filter(|first| accounts::is_untouched(catalog, first));
+    let first = target
+        .first
+        .filter(|first| accounts::is_untouched(catalog, first));
     let mut plan = Plan::default();
     if let Some(first) = first {
         for change in accounts::replace_first(catalog, document, first) {
             // Another node may have imported the same definitions first.
-            plan.add(Phase::First, format!("the first user '{}'", first.user), change, true);
+            plan.add(
+                Phase::First,
+                format!("the first user '{}'", first.user),
+                change,
+                true,
+            );
         }
     }
-    let begun = catalog.dry_run(plan.phases.values().flatten().map(|planned| &planned.change));
+    let begun = catalog.dry_run(
+        plan.phases
+            .values()
+            .flatten()
+            .map(|planned| &planned.change),
+    );
     let begun = begun.map_err(|refused| refused.1.to_string())?;
     let mut importer = Importer {
         catalog: &begun,
         target,
-        vhosts: begun.vhosts().map(|vhost| (vhost.name.to_string(), vhost.default_queue_type.clone())).collect(),
+        vhosts: begun
+            .vhosts()
+            .map(|vhost| (vhost.name.to_string(), vhost.default_queue_type.clone()))
+            .collect(),
         users: begun.users().map(|user| user.name.to_string()).collect(),
         queues: BTreeSet::new(),
         exchanges: BTreeMap::new(),
@@ -156,10 +175,19 @@ impl<'a> Importer<'a> {
             };
             for (at, entry) in entries.iter().enumerate() {
                 // RabbitMQ skips entries that are not objects.
-                let Value::Object(fields) = entry else { continue };
-                let is_moving = entry["vhost"].as_str().is_some_and(|vhost| !self.catalog.stage(vhost).has_moved());
-                let entry = Entry { section, at, fields };
-                // A node must start, although its file has entries for a vhost that takes no changes now.
+                let Value::Object(fields) = entry else {
+                    continue;
+                };
+                let is_moving = entry["vhost"]
+                    .as_str()
+                    .is_some_and(|vhost| !self.catalog.stage(vhost).has_moved());
+                let entry = Entry {
+                    section,
+                    at,
+                    fields,
+                };
+                // A node must start, although its file has entries for a vhost that takes no
+                // changes now.
                 if is_moving && self.target.first.is_some() {
                     self.leave_out(entry.label(), "its vhost is being migrated")?;
                 } else {
@@ -168,10 +196,12 @@ impl<'a> Importer<'a> {
             }
         }
         let loose = std::mem::take(&mut self.dangling_bindings);
-        self.plan.notes.extend(loose.into_iter().map(|(missing, count)| {
-            let bindings = if count == 1 { "binding" } else { "bindings" };
-            format!("{count} {bindings} left out: no {missing}")
-        }));
+        self.plan
+            .notes
+            .extend(loose.into_iter().map(|(missing, count)| {
+                let bindings = if count == 1 { "binding" } else { "bindings" };
+                format!("{count} {bindings} left out: no {missing}")
+            }));
         Ok(())
     }
 

@@ -1,4 +1,5 @@
-//! Makes a vhost's definitions equal to those of the broker that it moves in from: an import that also deletes.
+//! Makes a vhost's definitions equal to those of the broker that it moves in from: an import that
+//! also deletes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,8 +20,9 @@ use crate::{Admin, Failure};
 const OF_SOURCE: [&str; 4] = ["cluster_name", "cluster_tags", "internal_cluster_id", HASH];
 
 impl Admin {
-    /// Copies the vhost's part of the source's `export`, as a step of the migration that has the record's revision. Notes
-    /// the users in the record. Returns what is left out or replaced. With `is_trial`, changes nothing in the metadata.
+    /// Copies the vhost's part of the source's `export`, as a step of the migration that has the
+    /// record's revision. Notes the users in the record. Returns what is left out or replaced. With
+    /// `is_trial`, changes nothing in the metadata.
     pub(crate) async fn copy_definitions(
         &self,
         (vhost, record): (&VhostName, &mut Migration),
@@ -28,38 +30,79 @@ impl Admin {
         listing: &Listing,
         is_trial: bool,
     ) -> Result<Vec<String>, Failure> {
-        let mut document = document(vhost, record, export, listing, is_trial || record.stage == Stage::Moving);
+        let mut document = document(
+            vhost,
+            record,
+            export,
+            listing,
+            is_trial || record.stage == Stage::Moving,
+        );
         // The plan is made for a vhost that exists and takes changes.
         let latest = self.view.catalog();
         let revision = latest.migration(vhost).map_or(0, |known| known.revision);
-        let open = Migration { revision, stage: Stage::Done, ..Migration::default() };
+        let open = Migration {
+            revision,
+            stage: Stage::Done,
+            ..Migration::default()
+        };
         let mut deletions = deletions(&latest, vhost, record, (&document, export));
         let mut notes = Vec::new();
-        record.users.extend(items(&document["users"]).iter().map(|user| text(user, "name").to_owned()));
-        document["users"].as_array_mut().expect("it is a list").retain(|user| {
-            let Some(known) = latest.user(text(user, "name")).filter(|known| has_moved(&latest, &known.name)) else {
-                return true;
-            };
-            if known.password.as_ref().is_some_and(|hash| hash.to_base64() != text(user, "password_hash")) {
-                notes.push(format!(
-                    "user '{}' has moved with another vhost, and keeps the password that it has here",
+        record.users.extend(
+            items(&document["users"])
+                .iter()
+                .map(|user| text(user, "name").to_owned()),
+        );
+        document["users"]
+            .as_array_mut()
+            .expect("it is a list")
+            .retain(|user| {
+                let Some(known) = latest
+                    .user(text(user, "name"))
+                    .filter(|known| has_moved(&latest, &known.name))
+                else {
+                    return true;
+                };
+                if known
+                    .password
+                    .as_ref()
+                    .is_some_and(|hash| hash.to_base64() != text(user, "password_hash"))
+                {
+                    notes.push(format!(
+                    "user '{}' has moved with another vhost, and keeps the password that it has \
+                     here",
                     known.name
                 ));
-            }
-            false
-        });
-        let before = std::iter::once(open.store(vhost)).chain(deletions.iter().map(|planned| planned.change.clone()));
-        let catalog =
-            latest.dry_run(before.collect::<Vec<_>>().iter()).map_err(|refusal| refused(refusal.1.to_string()))?;
-        let mut plan = self.plan_import(catalog, None, document.to_string(), None, Purpose::Migration).await?;
+                }
+                false
+            });
+        let before = std::iter::once(open.store(vhost))
+            .chain(deletions.iter().map(|planned| planned.change.clone()));
+        let catalog = latest
+            .dry_run(before.collect::<Vec<_>>().iter())
+            .map_err(|refusal| refused(refusal.1.to_string()))?;
+        let mut plan = self
+            .plan_import(
+                catalog,
+                None,
+                document.to_string(),
+                None,
+                Purpose::Migration,
+            )
+            .await?;
         notes.append(&mut plan.notes);
-        notes.extend(
-            deletions.iter().map(|planned| format!("{} is deleted here: the source has none like it", planned.entry)),
-        );
+        notes.extend(deletions.iter().map(|planned| {
+            format!(
+                "{} is deleted here: the source has none like it",
+                planned.entry
+            )
+        }));
         for planned in plan.phases.values().flatten() {
-            if let Change::ChangePassword { name, .. } | Change::SetTags { name, .. } = &planned.change {
+            if let Change::ChangePassword { name, .. } | Change::SetTags { name, .. } =
+                &planned.change
+            {
                 notes.push(format!(
-                    "user '{name}' exists here, and gets the password and the tags that it has at the source"
+                    "user '{name}' exists here, and gets the password and the tags that it has at \
+                     the source"
                 ));
             }
         }
@@ -74,74 +117,138 @@ impl Admin {
         });
         self.check_empty(deleted.collect()).await?;
         for phase in std::iter::once(&mut deletions).chain(plan.phases.values_mut()) {
-            phase.iter_mut().for_each(|planned| planned.change = record.fence(vhost, planned.change.clone()));
+            phase
+                .iter_mut()
+                .for_each(|planned| planned.change = record.fence(vhost, planned.change.clone()));
             self.make(phase).await?;
         }
         Ok(notes)
     }
 
-    /// Deletes all that can have messages in a vhost whose switch is undone, as a step of the migration.
-    pub(crate) async fn delete_copies(&self, vhost: &VhostName, record: &Migration) -> Result<(), Failure> {
+    /// Deletes all that can have messages in a vhost whose switch is undone, as a step of the
+    /// migration.
+    pub(crate) async fn delete_copies(
+        &self,
+        vhost: &VhostName,
+        record: &Migration,
+    ) -> Result<(), Failure> {
         let catalog = self.view.catalog();
-        let queues = catalog.queues(vhost).map(|queue| Change::DeleteQueue { group: queue.group });
-        let exchanges = catalog.exchanges(vhost).filter(|exchange| exchange.own_group().is_some()).map(|exchange| {
-            Change::DeleteExchange(DeleteExchange {
-                vhost: vhost.clone(),
-                name: exchange.name.clone(),
-                if_unused: false,
-            })
-        });
-        let planned =
-            |change| PlannedChange { change: record.fence(vhost, change), entry: "a copy".to_owned(), may_exist: true };
-        self.make(&Vec::from_iter(exchanges.chain(queues).map(planned))).await
+        let queues = catalog
+            .queues(vhost)
+            .map(|queue| Change::DeleteQueue { group: queue.group });
+        let exchanges = catalog
+            .exchanges(vhost)
+            .filter(|exchange| exchange.own_group().is_some())
+            .map(|exchange| {
+                Change::DeleteExchange(DeleteExchange {
+                    vhost: vhost.clone(),
+                    name: exchange.name.clone(),
+                    if_unused: false,
+                })
+            });
+        let planned = |change| PlannedChange {
+            change: record.fence(vhost, change),
+            entry: "a copy".to_owned(),
+            may_exist: true,
+        };
+        self.make(&Vec::from_iter(exchanges.chain(queues).map(planned)))
+            .await
     }
 }
 
-/// Whether the user has come with a vhost that this cluster serves by now. The source no longer decides about it.
+/// Whether the user has come with a vhost that this cluster serves by now. The source no longer
+/// decides about it.
 fn has_moved(catalog: &Catalog, user: &str) -> bool {
-    catalog.migrations().any(|(_, record)| record.stage.has_moved() && record.users.contains(user))
+    catalog
+        .migrations()
+        .any(|(_, record)| record.stage.has_moved() && record.users.contains(user))
 }
 
-/// The definitions of one vhost, with its users. Queues that go away by themselves are only in the last copy.
-fn document(vhost: &str, record: &Migration, export: &Value, listing: &Listing, is_last: bool) -> Value {
+/// The definitions of one vhost, with its users. Queues that go away by themselves are only in the
+/// last copy.
+fn document(
+    vhost: &str,
+    record: &Migration,
+    export: &Value,
+    listing: &Listing,
+    is_last: bool,
+) -> Value {
     let select = |list: &Value, is_wanted: &dyn Fn(&Value) -> bool| -> Vec<Value> {
-        items(list).iter().filter(|entry| is_wanted(entry)).cloned().collect()
+        items(list)
+            .iter()
+            .filter(|entry| is_wanted(entry))
+            .cloned()
+            .collect()
     };
     let own = |section: &str| select(&export[section], &|entry| entry["vhost"] == vhost);
     let mut permissions = own("permissions");
-    permissions.extend(record.switch.permissions.values().filter(|_| record.stage.is_locked()).map(|set| json!(set)));
-    let names =
-        |entries: &[Value], field| entries.iter().map(|entry| text(entry, field).to_owned()).collect::<BTreeSet<_>>();
-    let (here, anywhere) = (names(&permissions, "user"), names(items(&export["permissions"]), "user"));
+    permissions.extend(
+        record
+            .switch
+            .permissions
+            .values()
+            .filter(|_| record.stage.is_locked())
+            .map(|set| json!(set)),
+    );
+    let names = |entries: &[Value], field| {
+        entries
+            .iter()
+            .map(|entry| text(entry, field).to_owned())
+            .collect::<BTreeSet<_>>()
+    };
+    let (here, anywhere) = (
+        names(&permissions, "user"),
+        names(items(&export["permissions"]), "user"),
+    );
     // Such a user only uses the HTTP API.
-    let is_operator =
-        |user: &Value| !anywhere.contains(text(user, "name")) && user["tags"] != json!([]) && user["tags"] != "";
-    let users =
-        select(&export["users"], &|user| here.contains(text(user, "name")) || (record.is_whole && is_operator(user)));
+    let is_operator = |user: &Value| {
+        !anywhere.contains(text(user, "name")) && user["tags"] != json!([]) && user["tags"] != ""
+    };
+    let users = select(&export["users"], &|user| {
+        here.contains(text(user, "name")) || (record.is_whole && is_operator(user))
+    });
     let (known, mut topic_permissions) = (names(&users, "name"), own("topic_permissions"));
     for entries in [&mut permissions, &mut topic_permissions] {
         entries.retain(|entry| known.contains(text(entry, "user")));
     }
-    let lasts =
-        |queue: &Value| queue["durable"] == true && queue["auto_delete"] != true && setting(queue, "expires").is_none();
-    let mut queues: Vec<Value> = listing.shared_queues().filter(|queue| is_last || lasts(queue)).cloned().collect();
-    for queue in queues.iter_mut().filter(|queue| matches!(text(queue, "type"), "quorum" | "stream")) {
-        if let (kind, Some(arguments)) = (queue["type"].clone(), queue["arguments"].as_object_mut()) {
+    let lasts = |queue: &Value| {
+        queue["durable"] == true
+            && queue["auto_delete"] != true
+            && setting(queue, "expires").is_none()
+    };
+    let mut queues: Vec<Value> = listing
+        .shared_queues()
+        .filter(|queue| is_last || lasts(queue))
+        .cloned()
+        .collect();
+    for queue in queues
+        .iter_mut()
+        .filter(|queue| matches!(text(queue, "type"), "quorum" | "stream"))
+    {
+        if let (kind, Some(arguments)) = (queue["type"].clone(), queue["arguments"].as_object_mut())
+        {
             arguments.insert("x-queue-type".to_owned(), kind);
         }
     }
     let (queue_names, mut bindings) = (names(&queues, "name"), own("bindings"));
-    bindings
-        .retain(|binding| binding["destination_type"] != "queue" || queue_names.contains(text(binding, "destination")));
-    // The source does not tell in which order a consistent hash exchange was bound. This one is the most likely.
+    bindings.retain(|binding| {
+        binding["destination_type"] != "queue" || queue_names.contains(text(binding, "destination"))
+    });
+    // The source does not tell in which order a consistent hash exchange was bound. This one is the
+    // most likely.
     bindings.sort_by_cached_key(|binding| {
         let name = text(binding, "destination");
         let stem = name.trim_end_matches(|last: char| last.is_ascii_digit());
         (stem.to_owned(), name.len(), name.to_owned())
     });
     // That is how RabbitMQ exports a void argument, which matches any value of its header.
-    let arguments = bindings.iter_mut().filter_map(|binding| binding["arguments"].as_object_mut()).flatten();
-    arguments.filter(|(_, value)| **value == "undefined").for_each(|(_, value)| *value = Value::Null);
+    let arguments = bindings
+        .iter_mut()
+        .filter_map(|binding| binding["arguments"].as_object_mut())
+        .flatten();
+    arguments
+        .filter(|(_, value)| **value == "undefined")
+        .for_each(|(_, value)| *value = Value::Null);
     json!({
         "rabbit_version": export["rabbit_version"],
         "vhosts": select(&export["vhosts"], &|entry| entry["name"] == vhost),
@@ -166,108 +273,202 @@ fn deletions(
     (document, export): (&Value, &Value),
 ) -> Vec<PlannedChange> {
     let mut deletions = Vec::new();
-    let mut delete = |entry: String, change| deletions.push(PlannedChange { change, entry, may_exist: true });
+    let mut delete = |entry: String, change| {
+        deletions.push(PlannedChange {
+            change,
+            entry,
+            may_exist: true,
+        })
+    };
     // A section's entries by the texts of these fields.
     let index = |section: &str, fields: &[&str]| {
         let mut index = BTreeMap::<Vec<&str>, Vec<&Value>>::new();
         for entry in items(&document[section]) {
-            index.entry(fields.iter().map(|field| text(entry, field)).collect()).or_default().push(entry);
+            index
+                .entry(fields.iter().map(|field| text(entry, field)).collect())
+                .or_default()
+                .push(entry);
         }
         index
     };
     let has = |entries: Option<&Vec<&Value>>, arguments: Table, flags: &[(&str, bool)]| {
         let arguments = to_json(&arguments);
         let is_same = |entry: &&Value| {
-            entry["arguments"] == arguments && flags.iter().all(|(flag, is_set)| entry[flag] == *is_set)
+            entry["arguments"] == arguments
+                && flags.iter().all(|(flag, is_set)| entry[flag] == *is_set)
         };
         entries.is_some_and(|entries| entries.iter().any(is_same))
     };
-    let bindings = index("bindings", &["source", "destination_type", "destination", "routing_key"]);
+    let bindings = index(
+        "bindings",
+        &["source", "destination_type", "destination", "routing_key"],
+    );
     for binding in catalog.bindings(vhost) {
-        let key = [&*binding.source, binding.destination.kind(), binding.destination.name(), &binding.routing_key];
+        let key = [
+            &*binding.source,
+            binding.destination.kind(),
+            binding.destination.name(),
+            &binding.routing_key,
+        ];
         if !has(bindings.get(&key[..]), binding.arguments.unpack(), &[]) {
-            delete(format!("a binding from '{}' to '{}'", key[0], key[2]), Change::Unbind(binding.to_bind()));
+            delete(
+                format!("a binding from '{}' to '{}'", key[0], key[2]),
+                Change::Unbind(binding.to_bind()),
+            );
         }
     }
     let queues = index("queues", &["name"]);
     for queue in catalog.queues(vhost) {
-        let flags = [("durable", queue.declared_durable), ("auto_delete", queue.auto_delete)];
+        let flags = [
+            ("durable", queue.declared_durable),
+            ("auto_delete", queue.auto_delete),
+        ];
         // The time of a queue that expires must begin at the switch.
-        if !has(queues.get(&[&*queue.name][..]), queue.arguments.unpack(), &flags)
-            || queue.settings.expires_ms.is_some()
+        if !has(
+            queues.get(&[&*queue.name][..]),
+            queue.arguments.unpack(),
+            &flags,
+        ) || queue.settings.expires_ms.is_some()
         {
-            delete(format!("queue '{}'", queue.name), Change::DeleteQueue { group: queue.group });
-        }
-    }
-    let exchanges = index("exchanges", &["name", "type"]);
-    for exchange in
-        catalog.exchanges(vhost).filter(|exchange| !exchange.name.is_empty() && !exchange.name.starts_with("amq."))
-    {
-        let flags =
-            [("durable", exchange.durable), ("auto_delete", exchange.auto_delete), ("internal", exchange.internal)];
-        if !has(exchanges.get(&[&exchange.name, exchange.kind.name()][..]), exchange.arguments.unpack(), &flags) {
-            let (vhost, name) = (vhost.clone(), exchange.name.clone());
             delete(
-                format!("exchange '{name}'"),
-                Change::DeleteExchange(DeleteExchange { vhost, name, if_unused: false }),
+                format!("queue '{}'", queue.name),
+                Change::DeleteQueue { group: queue.group },
             );
         }
     }
-    let (policies, parameters) = (index("policies", &["name"]), index("parameters", &["component", "name"]));
-    for policy in catalog.policies(vhost, false).chain(catalog.policies(vhost, true)) {
+    let exchanges = index("exchanges", &["name", "type"]);
+    for exchange in catalog
+        .exchanges(vhost)
+        .filter(|exchange| !exchange.name.is_empty() && !exchange.name.starts_with("amq."))
+    {
+        let flags = [
+            ("durable", exchange.durable),
+            ("auto_delete", exchange.auto_delete),
+            ("internal", exchange.internal),
+        ];
+        if !has(
+            exchanges.get(&[&exchange.name, exchange.kind.name()][..]),
+            exchange.arguments.unpack(),
+            &flags,
+        ) {
+            let (vhost, name) = (vhost.clone(), exchange.name.clone());
+            delete(
+                format!("exchange '{name}'"),
+                Change::DeleteExchange(DeleteExchange {
+                    vhost,
+                    name,
+                    if_unused: false,
+                }),
+            );
+        }
+    }
+    let (policies, parameters) = (
+        index("policies", &["name"]),
+        index("parameters", &["component", "name"]),
+    );
+    for policy in catalog
+        .policies(vhost, false)
+        .chain(catalog.policies(vhost, true))
+    {
         let (name, operator) = (policy.set.name.as_str(), policy.set.operator);
-        let entries = if operator { parameters.get(&["operator_policy", name][..]) } else { policies.get(&[name][..]) };
+        let entries = if operator {
+            parameters.get(&["operator_policy", name][..])
+        } else {
+            policies.get(&[name][..])
+        };
         if entries.is_none() {
             delete(
                 format!("policy '{name}'"),
-                Change::ClearPolicy { vhost: vhost.clone(), name: name.to_owned(), operator },
+                Change::ClearPolicy {
+                    vhost: vhost.clone(),
+                    name: name.to_owned(),
+                    operator,
+                },
             );
         }
     }
     for (_, component, name, _) in catalog.parameters().filter(|(of, ..)| *of == vhost) {
         if !parameters.contains_key(&[component, name][..]) {
             let (vhost, component, name) = (vhost.clone(), component.to_owned(), name.to_owned());
-            delete(format!("{component} '{name}'"), Change::ClearParameter { vhost, component, name });
+            delete(
+                format!("{component} '{name}'"),
+                Change::ClearParameter {
+                    vhost,
+                    component,
+                    name,
+                },
+            );
         }
     }
-    if catalog.vhost(vhost).is_some_and(|known| !known.limits.0.is_empty())
+    if catalog
+        .vhost(vhost)
+        .is_some_and(|known| !known.limits.0.is_empty())
         && !parameters.contains_key(&["vhost-limits", "limits"][..])
     {
         delete(
             "a limit of the vhost".to_owned(),
-            Change::SetVhostLimits { vhost: vhost.clone(), limits: Limits::default() },
+            Change::SetVhostLimits {
+                vhost: vhost.clone(),
+                limits: Limits::default(),
+            },
         );
     }
     // Users that never came from the source keep their permissions.
-    let users: BTreeMap<&str, &Value> = items(&export["users"]).iter().map(|user| (text(user, "name"), user)).collect();
+    let users: BTreeMap<&str, &Value> = items(&export["users"])
+        .iter()
+        .map(|user| (text(user, "name"), user))
+        .collect();
     let permissions = index("permissions", &["user"]);
     let topics = index("topic_permissions", &["user", "exchange"]);
     for known in record.users.iter().filter_map(|name| catalog.user(name)) {
         let name = &known.name;
-        let mut served =
-            catalog.vhosts().filter(|other| other.name != *vhost && catalog.stage(&other.name).has_moved());
-        let is_needed = has_moved(catalog, name) || served.any(|other| catalog.permission(name, &other.name).is_some());
+        let mut served = catalog
+            .vhosts()
+            .filter(|other| other.name != *vhost && catalog.stage(&other.name).has_moved());
+        let is_needed = has_moved(catalog, name)
+            || served.any(|other| catalog.permission(name, &other.name).is_some());
         let (user, vhost) = (|| name.clone(), || vhost.clone());
-        for (exchange, _) in catalog.topic_permissions(name, &vhost()).into_iter().flat_map(|topics| topics.iter()) {
+        for (exchange, _) in catalog
+            .topic_permissions(name, &vhost())
+            .into_iter()
+            .flat_map(|topics| topics.iter())
+        {
             if !topics.contains_key(&[name.as_str(), exchange][..]) {
-                let clear =
-                    Change::ClearTopicPermission { user: user(), vhost: vhost(), exchange: Some(exchange.clone()) };
+                let clear = Change::ClearTopicPermission {
+                    user: user(),
+                    vhost: vhost(),
+                    exchange: Some(exchange.clone()),
+                };
                 delete(format!("a topic permission of user '{name}'"), clear);
             }
         }
         let at_source = users.get(name.as_str());
-        if !known.limits.0.is_empty() && !is_needed && at_source.is_some_and(|user| user["limits"] == json!({})) {
+        if !known.limits.0.is_empty()
+            && !is_needed
+            && at_source.is_some_and(|user| user["limits"] == json!({}))
+        {
             delete(
                 format!("a limit of user '{name}'"),
-                Change::SetUserLimits { user: user(), limits: Limits::default() },
+                Change::SetUserLimits {
+                    user: user(),
+                    limits: Limits::default(),
+                },
             );
         }
         if at_source.is_none() && !is_needed {
-            delete(format!("user '{name}'"), Change::DeleteUser { name: user() });
-        } else if catalog.permission(name, &vhost()).is_some() && !permissions.contains_key(&[name.as_str()][..]) {
+            delete(
+                format!("user '{name}'"),
+                Change::DeleteUser { name: user() },
+            );
+        } else if catalog.permission(name, &vhost()).is_some()
+            && !permissions.contains_key(&[name.as_str()][..])
+        {
             delete(
                 format!("the permission of user '{name}'"),
-                Change::ClearPermissions { user: user(), vhost: vhost() },
+                Change::ClearPermissions {
+                    user: user(),
+                    vhost: vhost(),
+                },
             );
         }
     }

@@ -1,11 +1,16 @@
 use serde_json::{Value, json};
 use warren_cluster::machine::{Machine as _, Meta};
 use warren_machines::auth::{Algorithm, PasswordHash};
-use warren_machines::metadata::{AddUser, Bootstrap, Catalog, Effect, Kind, MetadataMachine, Request};
+use warren_machines::metadata::{
+    AddUser, Bootstrap, Catalog, Effect, Kind, MetadataMachine, Request,
+};
 
 use super::*;
 
-const HOME: NodeIncarnation = NodeIncarnation { node: 1, incarnation: 1 };
+const HOME: NodeIncarnation = NodeIncarnation {
+    node: 1,
+    incarnation: 1,
+};
 
 /// A new cluster's metadata machine, to which tests apply changes.
 struct World {
@@ -18,9 +23,13 @@ impl World {
         Self::new_with(Some("guest"))
     }
 
-    /// Bootstraps a cluster with the default user `guest`, who is an administrator if `password` is given.
+    /// Bootstraps a cluster with the default user `guest`, who is an administrator if `password` is
+    /// given.
     fn new_with(password: Option<&str>) -> Self {
-        let mut world = Self { machine: MetadataMachine::new(), index: 0 };
+        let mut world = Self {
+            machine: MetadataMachine::new(),
+            index: 0,
+        };
         world.apply(&Change::Bootstrap(Bootstrap {
             version: 1,
             cluster_id: "c".into(),
@@ -30,8 +39,12 @@ impl World {
             permissions: None,
             user: AddUser {
                 name: "guest".into(),
-                password: password.map(|text| PasswordHash::new(Algorithm::Sha256, [1; 16], text.as_bytes())),
-                tags: password.map(|_| "administrator".into()).into_iter().collect(),
+                password: password
+                    .map(|text| PasswordHash::new(Algorithm::Sha256, [1; 16], text.as_bytes())),
+                tags: password
+                    .map(|_| "administrator".into())
+                    .into_iter()
+                    .collect(),
             },
         }));
         world.apply(&Change::NodeUp {
@@ -52,11 +65,19 @@ impl World {
 
     fn apply(&mut self, change: &Change) {
         self.index += 1;
-        let meta = Meta { index: self.index, version: warren_cluster::version::LATEST, ..Meta::default() };
+        let meta = Meta {
+            index: self.index,
+            version: warren_cluster::version::LATEST,
+            ..Meta::default()
+        };
         let mut effects = Vec::new();
-        self.machine.apply(&meta, &change.encode(Request::default()), &mut effects);
+        self.machine
+            .apply(&meta, &change.encode(Request::default()), &mut effects);
         let refused = effects.iter().find_map(|effect| match effect {
-            Effect::Answer { outcome: Outcome::Refused(refusal), .. } => Some(refusal),
+            Effect::Answer {
+                outcome: Outcome::Refused(refusal),
+                ..
+            } => Some(refusal),
             _ => None,
         });
         assert_eq!(refused, None, "{change:?}");
@@ -64,7 +85,12 @@ impl World {
 
     fn plan(&self, document: &Value, vhost: Option<&str>) -> Result<Vec<Change>, String> {
         let plan = self.whole_plan(document, vhost, None)?;
-        Ok(plan.phases.into_values().flatten().map(|planned| planned.change).collect())
+        Ok(plan
+            .phases
+            .into_values()
+            .flatten()
+            .map(|planned| planned.change)
+            .collect())
     }
 
     fn whole_plan(
@@ -116,11 +142,17 @@ fn an_import_spreads_leaders_over_the_nodes() {
         (json!({"x-queue-leader-locator": "balanced"}), [3, 3, 3]),
         (json!({"x-queue-leader-locator": "client-local"}), [9, 0, 0]),
         // Nodes 2 and 3 have not started yet, so a single replica there would be unavailable.
-        (json!({"x-queue-type": "quorum", "x-quorum-initial-group-size": 1}), [9, 0, 0]),
+        (
+            json!({"x-queue-type": "quorum", "x-quorum-initial-group-size": 1}),
+            [9, 0, 0],
+        ),
     ] {
         let queue = |number| json!({"name": format!("q{number}"), "arguments": arguments});
         let mut world = World::new();
-        world.import(&json!({"queues": (0..9).map(queue).collect::<Value>()}), Some("/"));
+        world.import(
+            &json!({"queues": (0..9).map(queue).collect::<Value>()}),
+            Some("/"),
+        );
         let leaders = [1, 2, 3].map(|node| world.catalog().load(node).leaders);
         assert_eq!(leaders, expected, "{arguments}");
     }
@@ -164,10 +196,14 @@ fn document() -> Value {
 #[test]
 fn a_tenants_shovel_keeps_its_limits_through_export_and_import() {
     let document = |shovel: Value| json!({"parameters": [shovel]});
-    let mut shovel = json!({"vhost": "/", "component": "shovel", "name": "s", "value": {}, "set_by": "tenant"});
+    let mut shovel =
+        json!({"vhost": "/", "component": "shovel", "name": "s", "value": {}, "set_by": "tenant"});
     let mut world = World::new();
     assert_eq!(world.import(&document(shovel.clone()), None), 1);
-    assert_eq!(export::vhost(world.catalog(), "/").expect("it exists")["parameters"][0]["set_by"], "tenant");
+    assert_eq!(
+        export::vhost(world.catalog(), "/").expect("it exists")["parameters"][0]["set_by"],
+        "tenant"
+    );
     shovel["set_by"] = Value::Null;
     assert_eq!(world.import(&document(shovel), None), 0);
 }
@@ -180,13 +216,27 @@ fn export_and_import_round_trip() {
     assert_eq!(queue.settings.len_max, Some(3));
     assert_eq!(queue.kind, Kind::Quorum);
     let exported = export::cluster(world.catalog(), "name");
-    for section in ["users", "vhosts", "permissions", "topic_permissions", "policies", "queues", "bindings"] {
-        assert!(exported[section].as_array().is_some_and(|entries| !entries.is_empty()), "{section}");
+    for section in [
+        "users",
+        "vhosts",
+        "permissions",
+        "topic_permissions",
+        "policies",
+        "queues",
+        "bindings",
+    ] {
+        assert!(
+            exported[section]
+                .as_array()
+                .is_some_and(|entries| !entries.is_empty()),
+            "{section}"
+        );
     }
     let mut other = World::new();
     other.import(&exported, None);
     assert_eq!(export::cluster(other.catalog(), "name"), exported);
-    // A second import repeats only the kinds of change that the planner does not compare with the existing state.
+    // A second import repeats only the kinds of change that the planner does not compare with the
+    // existing state.
     let again = other.plan(&exported, None).expect("every entry does");
     assert!(
         again.iter().all(|change| matches!(
@@ -207,7 +257,10 @@ fn one_vhost_moves_into_another() {
     let exported = export::vhost(world.catalog(), "v").expect("it exists");
     assert!(exported.get("users").is_none());
     assert_eq!(
-        world.plan(&exported, None).map(|_| ()).map_err(|error| error.contains("names no virtual host")),
+        world
+            .plan(&exported, None)
+            .map(|_| ())
+            .map_err(|error| error.contains("names no virtual host")),
         Err(true)
     );
     let mut other = World::new();
@@ -221,7 +274,11 @@ fn one_vhost_moves_into_another() {
 fn existing_objects_are_kept() {
     let mut world = World::new();
     world.import(&document(), None);
-    let before = world.catalog().queue("v", "q").expect("it was imported").group;
+    let before = world
+        .catalog()
+        .queue("v", "q")
+        .expect("it was imported")
+        .group;
     let changed = json!({
         "queues": [{"vhost": "v", "name": "q", "type": "classic", "arguments": {"x-max-length": 99}}],
         "exchanges": [{"vhost": "v", "name": "x", "type": "fanout", "arguments": {}}],
@@ -231,9 +288,17 @@ fn existing_objects_are_kept() {
     let catalog = world.catalog();
     let queue = catalog.queue("v", "q").expect("it stays");
     assert_eq!((queue.group, queue.kind), (before, Kind::Quorum));
-    assert_eq!(catalog.exchange("v", "x").map(|exchange| exchange.kind.name()), Some("topic"));
+    assert_eq!(
+        catalog
+            .exchange("v", "x")
+            .map(|exchange| exchange.kind.name()),
+        Some("topic")
+    );
     let user = catalog.user("u").expect("it stays");
-    assert_eq!((user.tags.as_slice(), user.password.as_ref()), (&["new".to_owned()][..], None));
+    assert_eq!(
+        (user.tags.as_slice(), user.password.as_ref()),
+        (&["new".to_owned()][..], None)
+    );
 }
 
 #[test]
@@ -248,10 +313,17 @@ fn a_fault_names_its_entry() {
         ),
         (
             json!({"queues": [{"name": "q", "vhost": "/", "arguments": {"x-message-ttl": -1}}]}),
-            "queues[0] 'q': invalid arg 'x-message-ttl' for queue 'q' in vhost '/': {value_negative,-1}",
+            "queues[0] 'q': invalid arg 'x-message-ttl' for queue 'q' in vhost '/': \
+             {value_negative,-1}",
         ),
-        (json!({"users": [{"name": "u", "password": 1234}]}), "users[0] 'u': password must be text in quotes"),
-        (json!({"users": [{"name": "u", "password_hash": "***"}]}), "users[0] 'u': password_hash is no base64"),
+        (
+            json!({"users": [{"name": "u", "password": 1234}]}),
+            "users[0] 'u': password must be text in quotes",
+        ),
+        (
+            json!({"users": [{"name": "u", "password_hash": "***"}]}),
+            "users[0] 'u': password_hash is no base64",
+        ),
         (
             json!({"permissions": [{"user": "guest", "vhost": "/", "configure": "(", "write": "", "read": ""}]}),
             "permissions[0] 'guest': invalid regular expression '('",

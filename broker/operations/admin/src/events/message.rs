@@ -1,7 +1,7 @@
 //! An event as a message, in one of RabbitMQ's two formats.
 //!
-//! RabbitMQ writes addresses, and in AMQP 0-9-1 also the fields of a client's table, as Erlang terms. Applications parse these
-//! texts, so they are the same here.
+//! RabbitMQ writes addresses, and in AMQP 0-9-1 also the fields of a client's table, as Erlang
+//! terms. Applications parse these texts, so they are the same here.
 
 use std::net::IpAddr;
 
@@ -20,29 +20,54 @@ pub(super) fn of(event: &Event, protocol: EventProtocol) -> Outgoing {
     });
     let (exchange, routing_key) = (EVENT_EXCHANGE.into(), ShortStr::cut(&event.key));
     if protocol == EventProtocol::Amqp10 {
-        let annotation =
-            |(name, value): (ShortStr, _)| (ShortStr::cut(&format!("x-opt-{}", name.replace('_', "-"))), value);
+        let annotation = |(name, value): (ShortStr, _)| {
+            (
+                ShortStr::cut(&format!("x-opt-{}", name.replace('_', "-"))),
+                value,
+            )
+        };
         let body = annotated_message(&fields.map(annotation).collect(), event.at_ms).freeze();
-        return Outgoing { exchange, routing_key, body, ..Outgoing::default() };
+        return Outgoing {
+            exchange,
+            routing_key,
+            body,
+            ..Outgoing::default()
+        };
     }
-    let mut headers: Table = fields.map(|(name, value)| (name.clone(), header(&name, value))).collect();
+    let mut headers: Table = fields
+        .map(|(name, value)| (name.clone(), header(&name, value)))
+        .collect();
     headers.insert("timestamp_in_ms", event.at_ms.cast_signed());
     let (headers, timestamp) = (Some(headers), Some(event.at_ms / 1_000));
-    let mut properties = Properties { headers, timestamp, delivery_mode: Some(2), ..Properties::default() };
+    let mut properties = Properties {
+        headers,
+        timestamp,
+        delivery_mode: Some(2),
+        ..Properties::default()
+    };
     properties.shrink_to(PROPERTIES_LEN_MAX);
-    Outgoing { exchange, routing_key, properties: Some(properties.to_bytes()), ..Outgoing::default() }
+    Outgoing {
+        exchange,
+        routing_key,
+        properties: Some(properties.to_bytes()),
+        ..Outgoing::default()
+    }
 }
 
 /// A field as both formats have it.
 fn shown(name: &str, value: Value) -> Value {
     match (name, &value) {
-        ("host" | "peer_host", _) => match value.as_str().and_then(|text| text.parse::<IpAddr>().ok()) {
-            Some(IpAddr::V4(address)) => format!("{{{}}}", joined(address.octets())).into(),
-            Some(IpAddr::V6(address)) => format!("{{{}}}", joined(address.segments())).into(),
-            None => value,
-        },
+        ("host" | "peer_host", _) => {
+            match value.as_str().and_then(|text| text.parse::<IpAddr>().ok()) {
+                Some(IpAddr::V4(address)) => format!("{{{}}}", joined(address.octets())).into(),
+                Some(IpAddr::V6(address)) => format!("{{{}}}", joined(address.segments())).into(),
+                None => value,
+            }
+        }
         // Unlike RabbitMQ's, the event of a shovel or an upstream has no passwords.
-        ("value", Value::Table(table)) => fields(warren_bridge::definition::without_secrets(to_json(table))).into(),
+        ("value", Value::Table(table)) => {
+            fields(warren_bridge::definition::without_secrets(to_json(table))).into()
+        }
         _ => value,
     }
 }
@@ -62,7 +87,11 @@ fn header(name: &str, value: Value) -> Value {
 
 /// `{<<"x-max-length">>,long,5}`. The name of MQTT's client id is an atom.
 fn entry((name, value): &(ShortStr, Value)) -> String {
-    let name = if name == "client_id" { name.to_string() } else { binary(name.as_bytes()) };
+    let name = if name == "client_id" {
+        name.to_string()
+    } else {
+        binary(name.as_bytes())
+    };
     format!("{{{name},{},{}}}", value.type_name(), term(value))
 }
 
@@ -71,14 +100,23 @@ fn term(value: &Value) -> String {
         Value::LongStr(bytes) | Value::ByteArray(bytes) => binary(bytes),
         Value::Table(table) => format!("[{}]", joined(table.iter().map(entry))),
         Value::Array(items) => {
-            format!("[{}]", joined(items.iter().map(|item| format!("{{{},{}}}", item.type_name(), term(item)))))
+            format!(
+                "[{}]",
+                joined(
+                    items
+                        .iter()
+                        .map(|item| format!("{{{},{}}}", item.type_name(), term(item)))
+                )
+            )
         }
         Value::Bool(truth) => truth.to_string(),
         Value::F32(number) => format!("{number:?}"),
         Value::F64(number) => format!("{number:?}"),
         Value::Timestamp(seconds) => seconds.to_string(),
         Value::Decimal { scale, value } => format!("{{{scale},{value}}}"),
-        other => other.as_i64().map_or_else(|| "undefined".to_owned(), |number| number.to_string()),
+        other => other
+            .as_i64()
+            .map_or_else(|| "undefined".to_owned(), |number| number.to_string()),
     }
 }
 
@@ -93,7 +131,11 @@ fn binary(bytes: &[u8]) -> String {
 }
 
 fn joined(items: impl IntoIterator<Item = impl ToString>) -> String {
-    items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(",")
+    items
+        .into_iter()
+        .map(|item| item.to_string())
+        .collect::<Vec<_>>()
+        .join(",")
 }
 
 #[cfg(test)]
@@ -104,15 +146,22 @@ mod tests {
     use super::*;
 
     fn headers(fields: Table) -> Table {
-        let properties = of(&Event::new("key", 1_500, fields), EventProtocol::Amqp091).properties.expect("0-9-1");
+        let properties = of(&Event::new("key", 1_500, fields), EventProtocol::Amqp091)
+            .properties
+            .expect("0-9-1");
         assert!(properties.len() <= PROPERTIES_LEN_MAX);
-        Properties::decode(&properties).expect("valid").headers.expect("it has some")
+        Properties::decode(&properties)
+            .expect("valid")
+            .headers
+            .expect("it has some")
     }
 
     #[test]
     fn addresses_tables_and_errors_are_erlang_terms() {
-        let table = fields(json!({"a": {"b": [true, 1.5]}, "c": "\n", "client_id": "x\"y", "d": ""}));
-        let object = json!({"host": "127.0.0.1", "peer_host": "::1", "error": "no", "absent": null});
+        let table =
+            fields(json!({"a": {"b": [true, 1.5]}, "c": "\n", "client_id": "x\"y", "d": ""}));
+        let object =
+            json!({"host": "127.0.0.1", "peer_host": "::1", "error": "no", "absent": null});
         assert_eq!(
             to_json(&headers(fields_with(object, "client_properties", table))),
             json!({
@@ -135,14 +184,26 @@ mod tests {
         let event = Event::new("key", 1_500, fields(json!({"client_properties": {"é": 1}})));
         let body = of(&event, EventProtocol::Amqp10).body;
         let has = |part: &[u8]| body.windows(part.len()).any(|window| window == part);
-        assert!(has(b"\xa3\x17x-opt-client-properties") && has(b"\xa1\x02\xc3\xa9"), "{body:?}");
-        assert!(warren_model::amqp10::message::Incoming::read(&body).expect("valid").head.attributes.persistent);
+        assert!(
+            has(b"\xa3\x17x-opt-client-properties") && has(b"\xa1\x02\xc3\xa9"),
+            "{body:?}"
+        );
+        assert!(
+            warren_model::amqp10::message::Incoming::read(&body)
+                .expect("valid")
+                .head
+                .attributes
+                .persistent
+        );
     }
 
     #[test]
     fn a_field_that_grows_beyond_a_small_frame_is_left_out() {
         let table = fields(json!({"a": "\u{7f}".repeat(PROPERTIES_LEN_MAX / 2)}));
         let headers = headers(fields_with(json!({"name": "q"}), "arguments", table));
-        assert_eq!(to_json(&headers), json!({"name": "q", "timestamp_in_ms": 1_500}));
+        assert_eq!(
+            to_json(&headers),
+            json!({"name": "q", "timestamp_in_ms": 1_500})
+        );
     }
 }

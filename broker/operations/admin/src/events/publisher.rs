@@ -1,7 +1,8 @@
 //! Publishes the node's events to the event exchange. This is the shell of the [`Tracker`].
 //!
-//! It does not wait for confirms, so a slow queue delays no other, up to the limits of any publisher. A queue that does not answer
-//! at all is left out until it does. Events wait while the node has no majority, and all but the urgent ones wait during an alarm.
+//! It does not wait for confirms, so a slow queue delays no other, up to the limits of any
+//! publisher. A queue that does not answer at all is left out until it does. Events wait while the
+//! node has no majority, and all but the urgent ones wait during an alarm.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -46,15 +47,16 @@ struct Publisher {
     published: u64,
     /// The sequence numbers of those that have neither an ack nor a nack.
     unconfirmed: BTreeSet<u64>,
-    /// The queues that have let a publish time out and have not answered since, each with whether it is left out.
+    /// The queues that have let a publish time out and have not answered since, each with whether
+    /// it is left out.
     silent: Rc<RefCell<BTreeMap<GroupId, bool>>>,
     /// The queues for which the client still holds such publishes. These count against its limits.
     stuck: BTreeSet<GroupId>,
 }
 
 impl Admin {
-    /// Creates the event exchange if this node publishes events, and its vhost if `creates_vhost`. If that is not possible now,
-    /// [`Admin::publish_events`] does it later.
+    /// Creates the event exchange if this node publishes events, and its vhost if `creates_vhost`.
+    /// If that is not possible now, [`Admin::publish_events`] does it later.
     pub async fn declare_event_exchange(&self, creates_vhost: bool) {
         let (settings, catalog) = (self.directory.events().settings(), self.view.catalog());
         let vhost = &settings.vhost;
@@ -63,18 +65,31 @@ impl Admin {
         }
         if creates_vhost && catalog.vhost(vhost).is_none() {
             let defaults = self.info.rules.defaults(vhost);
-            let vhost = DescribeVhost { name: vhost.clone(), defaults, ..DescribeVhost::default() };
+            let vhost = DescribeVhost {
+                name: vhost.clone(),
+                defaults,
+                ..DescribeVhost::default()
+            };
             // Another node may have been quicker.
             drop(self.submit(Change::AddVhost(vhost)).await);
         }
         if self.view.vhost_exists(vhost) && catalog.version() >= version::EVENTS {
-            drop(self.submit(Change::DeclareEventExchange { vhost: vhost.clone() }).await);
+            drop(
+                self.submit(Change::DeclareEventExchange {
+                    vhost: vhost.clone(),
+                })
+                .await,
+            );
         }
     }
 
-    /// Runs for as long as the node does. Even a node that publishes no events of its own reports the connections of dead nodes.
+    /// Runs for as long as the node does. Even a node that publishes no events of its own reports
+    /// the connections of dead nodes.
     pub async fn publish_events(self, shared: Arc<Shared>, protocol: EventProtocol) {
-        let process = NodeIncarnation { node: self.directory.node(), incarnation: self.directory.incarnation() };
+        let process = NodeIncarnation {
+            node: self.directory.node(),
+            incarnation: self.directory.incarnation(),
+        };
         let mut publisher = Publisher {
             admin: self.clone(),
             shared,
@@ -96,11 +111,19 @@ impl Admin {
             }
             self.is_publishing_events.store(true, Ordering::Relaxed);
             publisher.take_confirms();
-            // Until the node is marked alive again, the metadata cannot tell its new sessions from those that were given up.
-            if self.view.lease().is_held() && self.view.catalog().node(process.node).is_some_and(|node| node.live) {
+            // Until the node is marked alive again, the metadata cannot tell its new sessions from
+            // those that were given up.
+            if self.view.lease().is_held()
+                && self
+                    .view
+                    .catalog()
+                    .node(process.node)
+                    .is_some_and(|node| node.live)
+            {
                 publisher.round(sweeps).await;
             }
-            self.is_publishing_events.store(!publisher.unconfirmed.is_empty(), Ordering::Relaxed);
+            self.is_publishing_events
+                .store(!publisher.unconfirmed.is_empty(), Ordering::Relaxed);
             tokio::select! {
                 () = events.arrived.notified() => {}
                 () = sleep_until(sweep_at) => {}
@@ -112,7 +135,9 @@ impl Admin {
     /// Waits for a limited time until the events so far are confirmed.
     pub async fn flush_events(&self, within: Duration) {
         let can_publish = || self.view.lease().is_held() && !self.alarms.active().is_any();
-        let is_busy = || !self.directory.events().is_empty() || self.is_publishing_events.load(Ordering::Relaxed);
+        let is_busy = || {
+            !self.directory.events().is_empty() || self.is_publishing_events.load(Ordering::Relaxed)
+        };
         let flushed = async {
             while is_busy() && can_publish() {
                 sleep(FLUSH_POLL).await;
@@ -132,28 +157,45 @@ impl Publisher {
         }
         let is_alarmed = admin.alarms.active().is_any();
         let catalog = admin.view.catalog();
-        METRICS.tracked_connections.set(catalog.tracked_connection_count() as i64);
+        METRICS
+            .tracked_connections
+            .set(catalog.tracked_connection_count() as i64);
         if is_alarmed {
             return self.publish(events.take(true)).await;
         }
         let is_bound = events.is_bound(&catalog, CONNECTION_CLOSED);
         self.knows_connections &= !events.take_gap() && is_bound;
-        let open = match sweeps && is_bound && events.settings().is_enabled && !self.knows_connections {
-            true => self.untracked_connections(&catalog).await,
-            false => Vec::new(),
-        };
-        let tracked = catalog.tracked_sessions(self.process).take_while(|_| sweeps);
-        let ended = tracked.filter(|session| !directory.has_session(*session)).collect();
+        let open =
+            match sweeps && is_bound && events.settings().is_enabled && !self.knows_connections {
+                true => self.untracked_connections(&catalog).await,
+                false => Vec::new(),
+            };
+        let tracked = catalog
+            .tracked_sessions(self.process)
+            .take_while(|_| sweeps);
+        let ended = tracked
+            .filter(|session| !directory.has_session(*session))
+            .collect();
         let taken = events.take(false);
-        // The session comes first. If the node is given up after the plan, its queues then refuse the events.
+        // The session comes first. If the node is given up after the plan, its queues then refuse
+        // the events.
         let is_idle = taken.is_empty() && self.unconfirmed.is_empty();
-        if is_idle && sweeps && catalog.bindings_from(&events.settings().vhost, EVENT_EXCHANGE).next().is_none() {
+        if is_idle
+            && sweeps
+            && catalog
+                .bindings_from(&events.settings().vhost, EVENT_EXCHANGE)
+                .next()
+                .is_none()
+        {
             self.close();
         } else if !is_idle {
             self.open().await;
         }
         let catalog = &admin.view.catalog();
-        let Round { changes, events: planned } = self.tracker.plan(Facts {
+        let Round {
+            changes,
+            events: planned,
+        } = self.tracker.plan(Facts {
             catalog,
             now_ms: clock::wall_ms(),
             is_bound: events.is_bound(catalog, CONNECTION_CLOSED),
@@ -163,7 +205,10 @@ impl Publisher {
             events: taken,
         });
         join_all(changes.iter().map(|change| async {
-            while !matches!(admin.metadata.submit(change.clone()).await, Ok(Outcome::Done | Outcome::Refused(_))) {
+            while !matches!(
+                admin.metadata.submit(change.clone()).await,
+                Ok(Outcome::Done | Outcome::Refused(_))
+            ) {
                 sleep(INTERVAL).await;
             }
         }))
@@ -172,26 +217,45 @@ impl Publisher {
     }
 
     /// Finds the connections that were opened before a queue was bound, or whose start was dropped.
-    async fn untracked_connections(&mut self, catalog: &Catalog) -> Vec<(SessionId, TrackedConnection)> {
+    async fn untracked_connections(
+        &mut self,
+        catalog: &Catalog,
+    ) -> Vec<(SessionId, TrackedConnection)> {
         let mut untracked = self.admin.registry.sessions();
-        untracked
-            .retain(|id| catalog.tracked_connection(SessionId { id: *id, ..self.process.inbox_owner() }).is_none());
+        untracked.retain(|id| {
+            catalog
+                .tracked_connection(SessionId {
+                    id: *id,
+                    ..self.process.inbox_owner()
+                })
+                .is_none()
+        });
         let described = self.admin.registry.describe_some(untracked.clone()).await;
         // One that has not answered is asked again.
         self.knows_connections = described.len() == untracked.len();
-        let open = described.iter().filter(|connection| matches!(&*connection.state, "running" | "flow" | "blocked"));
-        open.map(|connection| (connection.session, connection.to_tracked())).collect()
+        let open = described
+            .iter()
+            .filter(|connection| matches!(&*connection.state, "running" | "flow" | "blocked"));
+        open.map(|connection| (connection.session, connection.to_tracked()))
+            .collect()
     }
 
     async fn open(&mut self) {
         if self.client.is_none() {
-            self.client =
-                Client::open_for_events(&self.shared, &self.admin.directory.events().settings().vhost).await.ok();
+            self.client = Client::open_for_events(
+                &self.shared,
+                &self.admin.directory.events().settings().vhost,
+            )
+            .await
+            .ok();
         }
     }
 
     fn close(&mut self) {
-        count_dropped("unconfirmed", std::mem::take(&mut self.unconfirmed).len() as u64);
+        count_dropped(
+            "unconfirmed",
+            std::mem::take(&mut self.unconfirmed).len() as u64,
+        );
         self.tracker.on_lost(0..=u64::MAX);
         (self.client, self.published, self.stuck) = Default::default();
     }
@@ -214,10 +278,15 @@ impl Publisher {
     }
 
     async fn send(&mut self, mut message: Outgoing) -> Option<()> {
-        // The session's own task has to run. `Client::publish` would let it, but then wait for room without watching the queues.
+        // The session's own task has to run. `Client::publish` would let it, but then wait for room
+        // without watching the queues.
         tokio::task::consume_budget().await;
         while !self.client.as_ref()?.has_room(message.body.len()).ok()? {
-            if self.left_out().iter().any(|group| self.stuck.contains(group)) {
+            if self
+                .left_out()
+                .iter()
+                .any(|group| self.stuck.contains(group))
+            {
                 self.close();
                 self.open().await;
             } else {
@@ -225,25 +294,49 @@ impl Publisher {
                 self.take_confirms();
             }
         }
-        // As a forwarded message, it is confirmed whatever single queues say, and their refusals are reported apart.
-        message.forwarded = Some(Forwarded { queues: Queues::Except(self.left_out()), ..Forwarded::default() });
-        let sent = self.client.as_ref()?.update(|state| state.publish(&message));
-        sent.inspect_err(|refusal| tracing::debug!(reason = refusal.text, "an event is refused")).ok()
+        // As a forwarded message, it is confirmed whatever single queues say, and their refusals
+        // are reported apart.
+        message.forwarded = Some(Forwarded {
+            queues: Queues::Except(self.left_out()),
+            ..Forwarded::default()
+        });
+        let sent = self
+            .client
+            .as_ref()?
+            .update(|state| state.publish(&message));
+        sent.inspect_err(|refusal| tracing::debug!(reason = refusal.text, "an event is refused"))
+            .ok()
     }
 
     fn left_out(&self) -> Vec<GroupId> {
-        self.silent.borrow().iter().filter(|(_, is_left_out)| **is_left_out).map(|(group, _)| *group).collect()
+        self.silent
+            .borrow()
+            .iter()
+            .filter(|(_, is_left_out)| **is_left_out)
+            .map(|(group, _)| *group)
+            .collect()
     }
 
     fn take_confirms(&mut self) {
-        while let Some((number, cause)) = self.client.as_ref().and_then(|client| client.take(State::take_miss)) {
+        while let Some((number, cause)) = self
+            .client
+            .as_ref()
+            .and_then(|client| client.take(State::take_miss))
+        {
             self.on_missed(number, cause);
         }
-        while let Some(confirm) = self.client.as_ref().and_then(|client| client.take(State::take_confirm)) {
+        while let Some(confirm) = self
+            .client
+            .as_ref()
+            .and_then(|client| client.take(State::take_confirm))
+        {
             match confirm {
                 Confirm::Ack { tag, multiple } => {
                     let numbers = if multiple { 0..=tag } else { tag..=tag };
-                    let count = self.unconfirmed.extract_if(numbers.clone(), |_| true).count();
+                    let count = self
+                        .unconfirmed
+                        .extract_if(numbers.clone(), |_| true)
+                        .count();
                     METRICS.published_events.inc_by(count as u64);
                     self.tracker.on_confirmed(numbers);
                 }
@@ -253,18 +346,24 @@ impl Publisher {
                 }
             }
         }
-        if self.client.as_ref().is_some_and(|client| client.check().is_err()) {
+        if self
+            .client
+            .as_ref()
+            .is_some_and(|client| client.check().is_err())
+        {
             self.close();
         }
     }
 
-    /// The end of a connection is repeated if a queue has not answered, but not if one is full or left out. That would flood the
-    /// others with copies.
+    /// The end of a connection is repeated if a queue has not answered, but not if one is full or
+    /// left out. That would flood the others with copies.
     fn on_missed(&mut self, number: u64, cause: NackCause) {
         if self.unconfirmed.remove(&number) && cause != NackCause::Deleted {
             count_dropped("nacked", 1);
         }
-        let NackCause::Unavailable(group) = cause else { return };
+        let NackCause::Unavailable(group) = cause else {
+            return;
+        };
         self.tracker.on_lost(number..=number);
         self.stuck.insert(group);
         if !self.silent.borrow().contains_key(&group) {
@@ -274,12 +373,20 @@ impl Publisher {
     }
 }
 
-/// Asks a silent queue until it answers. It is only left out while the fault is its own, and not this node's.
+/// Asks a silent queue until it answers. It is only left out while the fault is its own, and not
+/// this node's.
 async fn probe(admin: Admin, group: GroupId, silent: Rc<RefCell<BTreeMap<GroupId, bool>>>) {
     let has_lease = || admin.view.lease().is_held();
-    while let Some(queue) = admin.view.queue_by_group(group).filter(|queue| !queue.is_ended()) {
+    while let Some(queue) = admin
+        .view
+        .queue_by_group(group)
+        .filter(|queue| !queue.is_ended())
+    {
         let had_lease = has_lease();
-        if ask_queue(Arc::clone(&admin.directory), group, &Command::Stat).await.is_ok() {
+        if ask_queue(Arc::clone(&admin.directory), group, &Command::Stat)
+            .await
+            .is_ok()
+        {
             break;
         }
         let is_left_out = had_lease && has_lease();

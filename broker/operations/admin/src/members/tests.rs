@@ -23,29 +23,50 @@ fn led(group: u64, leader: NodeId, replicas: &[NodeId], len: u64) -> LeaderAssig
         skipped_entries: Vec::new(),
         placement: Placement::on(replicas.to_vec(), leader),
     };
-    LeaderAssignment { queue: Arc::new(queue), leader, len }
+    LeaderAssignment {
+        queue: Arc::new(queue),
+        leader,
+        len,
+    }
 }
 
 fn leaders(led: &[LeaderAssignment]) -> Vec<(u64, NodeId)> {
-    let mut leaders: Vec<_> = led.iter().map(|led| (led.queue.group, led.leader)).collect();
+    let mut leaders: Vec<_> = led
+        .iter()
+        .map(|led| (led.queue.group, led.leader))
+        .collect();
     leaders.sort_unstable();
     leaders
 }
 
 #[test]
 fn rebalancing_spreads_leaders_and_moves_the_shortest_queues() {
-    let mut queues: Vec<LeaderAssignment> = (1..=6).map(|group| led(group, 1, &[1, 2, 3], 100 - group)).collect();
+    let mut queues: Vec<LeaderAssignment> = (1..=6)
+        .map(|group| led(group, 1, &[1, 2, 3], 100 - group))
+        .collect();
     balance(&mut queues, &[1, 2, 3]);
     let moved = leaders(&queues);
     for node in [1, 2, 3] {
-        assert_eq!(moved.iter().filter(|(_, leader)| *leader == node).count(), 2, "{moved:?}");
+        assert_eq!(
+            moved.iter().filter(|(_, leader)| *leader == node).count(),
+            2,
+            "{moved:?}"
+        );
     }
-    assert_eq!(moved[..2], [(1, 1), (2, 1)], "the longest stay where they are");
+    assert_eq!(
+        moved[..2],
+        [(1, 1), (2, 1)],
+        "the longest stay where they are"
+    );
 }
 
 #[test]
 fn only_replicas_on_eligible_nodes_become_leaders() {
-    let mut queues = vec![led(1, 1, &[1], 1), led(2, 1, &[1, 4], 1), led(3, 1, &[1, 2], 1)];
+    let mut queues = vec![
+        led(1, 1, &[1], 1),
+        led(2, 1, &[1, 4], 1),
+        led(3, 1, &[1, 2], 1),
+    ];
     balance(&mut queues, &[1, 2, 3]);
     assert_eq!(leaders(&queues), [(1, 1), (2, 1), (3, 2)]);
 }
@@ -59,7 +80,9 @@ fn a_node_that_drains_leads_nothing_that_others_can_lead() {
 
 #[test]
 fn balanced_leaders_do_not_move() {
-    let mut queues: Vec<LeaderAssignment> = (1..=3).map(|group| led(group, group, &[1, 2, 3], 1)).collect();
+    let mut queues: Vec<LeaderAssignment> = (1..=3)
+        .map(|group| led(group, group, &[1, 2, 3], 1))
+        .collect();
     balance(&mut queues, &[1, 2, 3]);
     assert_eq!(leaders(&queues), [(1, 1), (2, 2), (3, 3)]);
 }

@@ -17,9 +17,22 @@ impl Seal {
 
     pub(super) fn close(&self, password: &str) -> String {
         let (nonce, mut tag) = (rand::random::<[u8; 12]>(), [0; 16]);
-        let encrypted = encrypt_aead(Cipher::aes_256_gcm(), &self.0, Some(&nonce), &[], password.as_bytes(), &mut tag);
-        BASE64_STANDARD
-            .encode([&nonce[..], &tag, &encrypted.expect("the key and the nonce have the cipher's lengths")].concat())
+        let encrypted = encrypt_aead(
+            Cipher::aes_256_gcm(),
+            &self.0,
+            Some(&nonce),
+            &[],
+            password.as_bytes(),
+            &mut tag,
+        );
+        BASE64_STANDARD.encode(
+            [
+                &nonce[..],
+                &tag,
+                &encrypted.expect("the key and the nonce have the cipher's lengths"),
+            ]
+            .concat(),
+        )
     }
 
     /// `None` if it was sealed with another secret.
@@ -27,7 +40,18 @@ impl Seal {
         let bytes = BASE64_STANDARD.decode(sealed).ok()?;
         let (nonce, rest) = bytes.split_at_checked(12)?;
         let (tag, encrypted) = rest.split_at_checked(16)?;
-        String::from_utf8(decrypt_aead(Cipher::aes_256_gcm(), &self.0, Some(nonce), &[], encrypted, tag).ok()?).ok()
+        String::from_utf8(
+            decrypt_aead(
+                Cipher::aes_256_gcm(),
+                &self.0,
+                Some(nonce),
+                &[],
+                encrypted,
+                tag,
+            )
+            .ok()?,
+        )
+        .ok()
     }
 }
 
@@ -38,6 +62,9 @@ mod tests {
     #[test]
     fn only_the_same_secret_opens_a_password() {
         let sealed = Seal::new("one").close("hush");
-        assert_eq!(["one", "other"].map(|secret| Seal::new(secret).open(&sealed)), [Some("hush".to_owned()), None]);
+        assert_eq!(
+            ["one", "other"].map(|secret| Seal::new(secret).open(&sealed)),
+            [Some("hush".to_owned()), None]
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Runs a [`Driver`] for each migration that needs one, on the node that leads the metadata, and performs its steps.
+//! Runs a [`Driver`] for each migration that needs one, on the node that leads the metadata, and
+//! performs its steps.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,22 +31,47 @@ const GIVE_BACK_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) async fn supervise(node: Admin, shared: Arc<Shared>) {
     let (mut tasks, mut known) = (BTreeMap::<VhostName, JoinHandle<()>>::new(), Vec::new());
     loop {
-        let stages: Vec<_> =
-            node.view.catalog().migrations().map(|(vhost, record)| (vhost.clone(), record.stage)).collect();
+        let stages: Vec<_> = node
+            .view
+            .catalog()
+            .migrations()
+            .map(|(vhost, record)| (vhost.clone(), record.stage))
+            .collect();
         if stages != known {
             node.migrations.relays.on_stages_changed();
         }
         tasks.retain(|_, task| !task.is_finished());
-        for (vhost, _) in stages.iter().filter(|(_, stage)| Driver::is_needed(*stage) && node.metadata.leads()) {
+        for (vhost, _) in stages
+            .iter()
+            .filter(|(_, stage)| Driver::is_needed(*stage) && node.metadata.leads())
+        {
             tasks.entry(vhost.clone()).or_insert_with(|| {
                 let api = Api::new(Default::default(), String::new(), &node.migrations.tls);
-                let (node, shared, vhost, id) =
-                    (node.clone(), Arc::clone(&shared), vhost.clone(), rand::random_range(1..u64::MAX >> 1));
-                let shell = Shell { node, shared, vhost, id, api, probe: None, listing: None, copier: None };
+                let (node, shared, vhost, id) = (
+                    node.clone(),
+                    Arc::clone(&shared),
+                    vhost.clone(),
+                    rand::random_range(1..u64::MAX >> 1),
+                );
+                let shell = Shell {
+                    node,
+                    shared,
+                    vhost,
+                    id,
+                    api,
+                    probe: None,
+                    listing: None,
+                    copier: None,
+                };
                 actix_rt::spawn(Box::pin(shell.run()))
             });
         }
-        sleep(if stages.iter().all(|(_, stage)| stage.is_open()) { SLOW_TICK } else { TICK }).await;
+        sleep(if stages.iter().all(|(_, stage)| stage.is_open()) {
+            SLOW_TICK
+        } else {
+            TICK
+        })
+        .await;
         known = stages;
     }
 }
@@ -70,18 +96,30 @@ impl Shell {
             && Driver::is_needed(record.stage)
             && node.metadata.leads()
         {
-            if self.copier.as_ref().is_some_and(|(_, began_ms)| !Driver::may_hold(&record, *began_ms)) {
+            if self
+                .copier
+                .as_ref()
+                .is_some_and(|(_, began_ms)| !Driver::may_hold(&record, *began_ms))
+            {
                 self.end_copier(Vec::new(), GIVE_BACK_TIMEOUT).await;
             }
             let (now_ms, began) = (clock::now_ms(), Instant::now());
             let deadline_ms = driver.begin(&record, now_ms);
-            let left = deadline_ms.map_or(Duration::MAX, |at_ms| Duration::from_millis(at_ms.saturating_sub(now_ms)));
+            let left = deadline_ms.map_or(Duration::MAX, |at_ms| {
+                Duration::from_millis(at_ms.saturating_sub(now_ms))
+            });
             let steps = match timeout(left, self.survey(&record)).await {
-                Ok(survey) if !left.is_zero() => survey.map(|survey| driver.decide(&record, &survey, clock::now_ms())),
+                Ok(survey) if !left.is_zero() => {
+                    survey.map(|survey| driver.decide(&record, &survey, clock::now_ms()))
+                }
                 _ => Ok(vec![driver.on_deadline(&record, clock::now_ms())]),
             };
             // Surveys take at most half of the time, however large the vhost is.
-            let mut pause = began.elapsed().max(if record.switch.is_released { SLOW_TICK } else { TICK });
+            let mut pause = began.elapsed().max(if record.switch.is_released {
+                SLOW_TICK
+            } else {
+                TICK
+            });
             match async { self.perform_all(&record, steps?).await }.await {
                 Ok(()) => driver.failure.clear(),
                 Err(failure) => {
@@ -93,9 +131,19 @@ impl Shell {
                 }
             }
             let failure = Some(&driver.failure).filter(|failure| !failure.is_empty());
-            let notes = failure.into_iter().chain(&driver.obstacles).cloned().collect();
-            let progress = Progress { stage: record.stage, accounts: driver.accounts.clone(), notes };
-            node.migrations.progress().insert(self.vhost.to_string(), progress);
+            let notes = failure
+                .into_iter()
+                .chain(&driver.obstacles)
+                .cloned()
+                .collect();
+            let progress = Progress {
+                stage: record.stage,
+                accounts: driver.accounts.clone(),
+                notes,
+            };
+            node.migrations
+                .progress()
+                .insert(self.vhost.to_string(), progress);
             if node.view.catalog().stage(&self.vhost) == record.stage {
                 sleep(pause.min(left.saturating_sub(began.elapsed())).max(TICK)).await;
             }
@@ -105,7 +153,8 @@ impl Shell {
         self.close_probe().await;
     }
 
-    /// After a failure or a cancellation, the next survey begins with a new probe and a new listing.
+    /// After a failure or a cancellation, the next survey begins with a new probe and a new
+    /// listing.
     async fn survey(&mut self, record: &Migration) -> Result<Survey, Failure> {
         if self.api.source != record.source {
             self.api = self.node.migrations.api(record)?;
@@ -122,15 +171,19 @@ impl Shell {
             Some(probe) => probe,
             None => self.api.open(&self.vhost).await?,
         };
-        // Nobody can declare a queue at the source meanwhile, and the definitions here are those of this listing.
-        let mut listing = match listing
-            .filter(|_| record.stage != Stage::Locking && self.copier.is_some() || record.stage == Stage::Moving)
-        {
+        // Nobody can declare a queue at the source meanwhile, and the definitions here are those of
+        // this listing.
+        let mut listing = match listing.filter(|_| {
+            record.stage != Stage::Locking && self.copier.is_some() || record.stage == Stage::Moving
+        }) {
             Some(listing) => listing,
             None => Listing::of(&self.api, &self.vhost, record).await?,
         };
         let copier = self.copier.as_ref().map(|(copier, _)| copier);
-        let survey = self.node.survey((&self.vhost, record), &mut listing, (&mut probe, copier)).await?;
+        let survey = self
+            .node
+            .survey((&self.vhost, record), &mut listing, (&mut probe, copier))
+            .await?;
         (self.probe, self.listing) = (Some(probe), Some(listing));
         Ok(survey)
     }
@@ -139,7 +192,10 @@ impl Shell {
         for mut step in steps {
             let result = self.perform(record, &step).await;
             while matches!(step, Step::SetAccess { .. })
-                && let Some(amended) = self.current_record().await.and_then(|now| Driver::amend(&step, &now))
+                && let Some(amended) = self
+                    .current_record()
+                    .await
+                    .and_then(|now| Driver::amend(&step, &now))
             {
                 match self.perform(record, &amended).await {
                     Ok(()) => step = amended,
@@ -163,7 +219,9 @@ impl Shell {
         if matches!(step, Step::Close(_)) {
             self.close_probe().await;
         }
-        let Self { node, vhost, api, .. } = &*self;
+        let Self {
+            node, vhost, api, ..
+        } = &*self;
         let delete = async |path: String| api.call(Method::DELETE, &path, None).await;
         match step {
             Step::Store(next) => node.store_migration(vhost, Migration::clone(next)).await,
@@ -171,33 +229,48 @@ impl Shell {
                 let export = api.get("definitions").await?;
                 let listing = self.listing.as_ref().expect("a copy follows its survey");
                 let mut next = Migration::clone(next);
-                node.copy_definitions((vhost, &mut next), &export, listing, false).await?;
+                node.copy_definitions((vhost, &mut next), &export, listing, false)
+                    .await?;
                 node.store_migration(vhost, next).await
             }
-            Step::SetAccess { permissions, is_locked } => {
+            Step::SetAccess {
+                permissions,
+                is_locked,
+            } => {
                 let set = async |set: &SetPermissions| {
                     let place = path("permissions", &[vhost, &set.user]);
                     if *is_locked {
                         delete(place).await?;
-                    } else if api.call(Method::GET, &path("users", &[&set.user]), None).await?.is_some() {
+                    } else if api
+                        .call(Method::GET, &path("users", &[&set.user]), None)
+                        .await?
+                        .is_some()
+                    {
                         api.call(Method::PUT, &place, Some(json!(set))).await?;
                     }
                     Ok(())
                 };
                 all(permissions.iter().map(set)).await.map(drop)
             }
-            Step::Close(names) => all(names.iter().map(|name| delete(path("connections", &[name])))).await.map(drop),
+            Step::Close(names) => all(names
+                .iter()
+                .map(|name| delete(path("connections", &[name]))))
+            .await
+            .map(drop),
             Step::Take(takes) => {
                 if self.copier.is_none() {
                     node.submit(record.fence(vhost, Change::NoOp)).await?;
                     let shared = (record.stage == Stage::Moving).then_some(&self.shared);
-                    let copier = Copier::start(api.open(vhost).await?.0, shared, vhost, self.id).await;
+                    let copier =
+                        Copier::start(api.open(vhost).await?.0, shared, vhost, self.id).await;
                     self.copier = Some((
                         copier.map_err(|reason| Failure::new(Cause::Unavailable, reason))?,
                         record.switch.began_ms,
                     ));
                 }
-                self.copier.iter().for_each(|(copier, _)| takes.iter().for_each(|take| copier.take(take.clone())));
+                self.copier.iter().for_each(|(copier, _)| {
+                    takes.iter().for_each(|take| copier.take(take.clone()))
+                });
                 Ok(())
             }
             Step::Acknowledge(originals) => {
@@ -212,29 +285,62 @@ impl Shell {
                 self.set_shovels(record, next).await?;
                 node.store_migration(vhost, Migration::clone(next)).await
             }
-            Step::Remove(bridge) => {
-                delete(path("parameters", &[&bridge.component, vhost, &bridge.name])).await.map(drop)
-            }
+            Step::Remove(bridge) => delete(path(
+                "parameters",
+                &[&bridge.component, vhost, &bridge.name],
+            ))
+            .await
+            .map(drop),
         }
     }
 
-    /// The shovels outlive the migration, so they get a user of their own at the source, which can only read.
+    /// The shovels outlive the migration, so they get a user of their own at the source, which can
+    /// only read.
     async fn set_shovels(&self, record: &Migration, next: &Migration) -> Result<(), Failure> {
-        let Self { node, vhost, api, .. } = self;
-        let queues = Vec::from_iter(next.switch.queues.iter().filter(|(_, account)| needs_shovel(account)));
+        let Self {
+            node, vhost, api, ..
+        } = self;
+        let queues = Vec::from_iter(
+            next.switch
+                .queues
+                .iter()
+                .filter(|(_, account)| needs_shovel(account)),
+        );
         if queues.is_empty() {
             return Ok(());
         }
         // A frozen driver must not change the password of its successor's user.
-        let (user, password) = (format!("{SHOVEL_USER}{:x}", self.id), format!("{:x}", rand::random::<u128>()));
-        api.call(Method::PUT, &path("users", &[&user]), Some(json!({"password": password, "tags": ""}))).await?;
+        let (user, password) = (
+            format!("{SHOVEL_USER}{:x}", self.id),
+            format!("{:x}", rand::random::<u128>()),
+        );
+        api.call(
+            Method::PUT,
+            &path("users", &[&user]),
+            Some(json!({"password": password, "tags": ""})),
+        )
+        .await?;
         let permission = json!({"configure": "", "write": "", "read": ".*"});
-        api.call(Method::PUT, &path("permissions", &[vhost, &user]), Some(permission)).await?;
+        api.call(
+            Method::PUT,
+            &path("permissions", &[vhost, &user]),
+            Some(permission),
+        )
+        .await?;
         let catalog = node.view.catalog();
         let set = async |(queue, account): (&String, _)| {
-            let is_stream = catalog.queue(vhost, queue).is_some_and(|queue| queue.kind == Kind::Stream);
-            let shovel = migration::shovel(&record.source, (&user, &password), (vhost, queue), account, is_stream);
-            node.submit(record.fence(vhost, Change::SetParameter(shovel))).await
+            let is_stream = catalog
+                .queue(vhost, queue)
+                .is_some_and(|queue| queue.kind == Kind::Stream);
+            let shovel = migration::shovel(
+                &record.source,
+                (&user, &password),
+                (vhost, queue),
+                account,
+                is_stream,
+            );
+            node.submit(record.fence(vhost, Change::SetParameter(shovel)))
+                .await
         };
         all(queues.into_iter().map(set)).await.map(drop)
     }

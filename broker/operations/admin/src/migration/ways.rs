@@ -1,7 +1,8 @@
 //! Decides before a switch which way each queue's messages take, or why there must be no switch.
 //!
-//! After the switch, the source can still put messages into a queue: from a delayed exchange, from one of its bridges, or
-//! as dead letters of a queue that is being shovelled or has some waiting. Each queue that its bindings could lead them to is *collected*.
+//! After the switch, the source can still put messages into a queue: from a delayed exchange, from
+//! one of its bridges, or as dead letters of a queue that is being shovelled or has some waiting.
+//! Each queue that its bindings could lead them to is *collected*.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,30 +32,62 @@ pub(super) fn of(
     (listing, export): (&Listing, &Value),
     follow: &[String],
 ) -> Result<Switch, String> {
-    let queues: BTreeMap<&str, &Value> = listing.queues.iter().map(|queue| (text(queue, "name"), queue)).collect();
-    let lasts =
-        |name: &str| queues.get(name).is_some_and(|queue| queue["exclusive"] != true && queue["auto_delete"] != true);
-    let follow: BTreeSet<&str> = follow.iter().map(String::as_str).filter(|name| queues.contains_key(name)).collect();
+    let queues: BTreeMap<&str, &Value> = listing
+        .queues
+        .iter()
+        .map(|queue| (text(queue, "name"), queue))
+        .collect();
+    let lasts = |name: &str| {
+        queues
+            .get(name)
+            .is_some_and(|queue| queue["exclusive"] != true && queue["auto_delete"] != true)
+    };
+    let follow: BTreeSet<&str> = follow
+        .iter()
+        .map(String::as_str)
+        .filter(|name| queues.contains_key(name))
+        .collect();
     if let Some(name) = follow.iter().find(|name| !lasts(name)) {
-        return Err(format!("queue '{name}' cannot follow: it ends with its clients"));
+        return Err(format!(
+            "queue '{name}' cannot follow: it ends with its clients"
+        ));
     }
-    for (name, queue) in queues.iter().filter(|(_, queue)| queue["exclusive"] != true) {
+    for (name, queue) in queues
+        .iter()
+        .filter(|(_, queue)| queue["exclusive"] != true)
+    {
         if queue["is_down"] == true {
-            return Err(format!("queue '{name}' is down at the source: start its node, or delete it there"));
+            return Err(format!(
+                "queue '{name}' is down at the source: start its node, or delete it there"
+            ));
         }
-        let is_too_low = |limit: &u64| *limit <= record.attempts + 1 && messages(queue) > 0 && !follow.contains(name);
+        let is_too_low = |limit: &u64| {
+            *limit <= record.attempts + 1 && messages(queue) > 0 && !follow.contains(name)
+        };
         if let Some(limit) = delivery_limit(queue, &record.source).filter(is_too_low) {
             return Err(format!(
-                "queue '{name}' has a delivery limit of {limit}, which switches that are undone could use up: let it --follow, or wait until it is empty"
+                "queue '{name}' has a delivery limit of {limit}, which switches that are undone \
+                 could use up: let it --follow, or wait until it is empty"
             ));
         }
     }
-    let own = |section: &str| items(&export[section]).iter().filter(move |entry| entry["vhost"] == vhost);
-    let mut routes = Routes { listing, bindings: BTreeMap::new(), policies: own("policies").collect() };
-    listing
-        .bindings
-        .iter()
-        .for_each(|binding| routes.bindings.entry(text(binding, "source")).or_default().push(binding));
+    let own = |section: &str| {
+        items(&export[section])
+            .iter()
+            .filter(move |entry| entry["vhost"] == vhost)
+    };
+    let mut routes = Routes {
+        listing,
+        bindings: BTreeMap::new(),
+        policies: own("policies").collect(),
+    };
+    listing.bindings.iter().for_each(|binding| {
+        routes
+            .bindings
+            .entry(text(binding, "source"))
+            .or_default()
+            .push(binding)
+    });
     let (mut fed, delayed) = (routes.fed_by_bridges(), listing.delayed());
     for exchange in &delayed {
         let reached = routes.reach(exchange, None);
@@ -65,17 +98,24 @@ pub(super) fn of(
             .or_else(|| reached.is_empty().then(|| "no queue".to_owned()))
         {
             return Err(format!(
-                "exchange '{exchange}' may have delayed messages, which cannot be read out, for {target}: wait until no node of the \
-                 source has any. If it is a cluster, then delete the exchange there, or let it lead only to queues that last"
+                "exchange '{exchange}' may have delayed messages, which cannot be read out, for \
+                 {target}: wait until no node of the source has any. If it is a cluster, then \
+                 delete the exchange there, or let it lead only to queues that last"
             ));
         }
         fed.extend(reached);
     }
-    let has_dead_letters = listing.queues.iter().filter(|queue| number(queue, "messages_dlx") > 0);
+    let has_dead_letters = listing
+        .queues
+        .iter()
+        .filter(|queue| number(queue, "messages_dlx") > 0);
     fed.extend(has_dead_letters.flat_map(|queue| routes.dead_letter_targets(queue)));
     let mut shovelled = Vec::from_iter(fed.union(&follow).copied());
     while let Some(name) = shovelled.pop() {
-        let targets = queues.get(name).map(|queue| routes.dead_letter_targets(queue)).unwrap_or_default();
+        let targets = queues
+            .get(name)
+            .map(|queue| routes.dead_letter_targets(queue))
+            .unwrap_or_default();
         shovelled.extend(targets.into_iter().filter(|target| fed.insert(target)));
     }
     let account = |name: &&str| {
@@ -84,20 +124,40 @@ pub(super) fn of(
             (true, false) => Way::Followed,
             (false, _) => Way::Collected,
         };
-        ((*name).to_owned(), Account { way, ..Account::default() })
+        (
+            (*name).to_owned(),
+            Account {
+                way,
+                ..Account::default()
+            },
+        )
     };
-    let queues = fed.union(&follow).filter(|name| lasts(name)).map(account).collect();
-    Ok(Switch { queues, delayed: delayed.into_iter().collect(), ..Switch::default() })
+    let queues = fed
+        .union(&follow)
+        .filter(|name| lasts(name))
+        .map(account)
+        .collect();
+    Ok(Switch {
+        queues,
+        delayed: delayed.into_iter().collect(),
+        ..Switch::default()
+    })
 }
 
 impl<'a> Routes<'a> {
     fn exchange(&self, name: &str) -> &'a Value {
-        items(&self.listing.exchanges).iter().find(|exchange| exchange["name"] == name).unwrap_or(&Value::Null)
+        items(&self.listing.exchanges)
+            .iter()
+            .find(|exchange| exchange["name"] == name)
+            .unwrap_or(&Value::Null)
     }
 
     /// A key of the policy that the source lists for a queue or an exchange.
     fn policy(&self, object: &Value, key: &str) -> Option<&'a Value> {
-        self.policies.iter().find(|policy| policy["name"] == object["policy"])?["definition"].get(key)
+        self.policies
+            .iter()
+            .find(|policy| policy["name"] == object["policy"])?["definition"]
+            .get(key)
     }
 
     /// The queues that a message to this exchange can reach, with this routing key if it is known.
@@ -108,12 +168,20 @@ impl<'a> Routes<'a> {
                 continue;
             }
             let exchange = self.exchange(name);
-            let alternate =
-                exchange["arguments"].get("alternate-exchange").or_else(|| self.policy(exchange, "alternate-exchange"));
+            let alternate = exchange["arguments"]
+                .get("alternate-exchange")
+                .or_else(|| self.policy(exchange, "alternate-exchange"));
             next.extend(alternate.and_then(Value::as_str));
-            let matches =
-                |binding: &&&Value| exchange["type"] != "direct" || key.is_none_or(|key| binding["routing_key"] == key);
-            for binding in self.bindings.get(name).into_iter().flatten().filter(matches) {
+            let matches = |binding: &&&Value| {
+                exchange["type"] != "direct" || key.is_none_or(|key| binding["routing_key"] == key)
+            };
+            for binding in self
+                .bindings
+                .get(name)
+                .into_iter()
+                .flatten()
+                .filter(matches)
+            {
                 match binding["destination_type"] == "queue" {
                     true => _ = queues.insert(text(binding, "destination")),
                     false => next.push(text(binding, "destination")),
@@ -124,28 +192,56 @@ impl<'a> Routes<'a> {
     }
 
     fn dead_letter_targets(&self, queue: &Value) -> BTreeSet<&'a str> {
-        let [exchange, key] =
-            ["dead-letter-exchange", "dead-letter-routing-key"].map(|name| setting(queue, name)?.as_str());
-        exchange.map(|exchange| self.reach(exchange, key)).unwrap_or_default()
+        let [exchange, key] = ["dead-letter-exchange", "dead-letter-routing-key"]
+            .map(|name| setting(queue, name)?.as_str());
+        exchange
+            .map(|exchange| self.reach(exchange, key))
+            .unwrap_or_default()
     }
 
-    /// The queues that the source's shovels and federation links may take from or put into. A name may be that of another
-    /// broker's queue, which only costs an idle shovel.
+    /// The queues that the source's shovels and federation links may take from or put into. A name
+    /// may be that of another broker's queue, which only costs an idle shovel.
     fn fed_by_bridges(&self) -> BTreeSet<&'a str> {
         let mut fed = BTreeSet::new();
-        for shovel in self.listing.parameters.iter().filter(|one| one["component"] == SHOVEL).map(|one| &one["value"]) {
-            fed.extend(["src-queue", "dest-queue"].iter().filter_map(|key| shovel[key].as_str()));
+        for shovel in self
+            .listing
+            .parameters
+            .iter()
+            .filter(|one| one["component"] == SHOVEL)
+            .map(|one| &one["value"])
+        {
+            fed.extend(
+                ["src-queue", "dest-queue"]
+                    .iter()
+                    .filter_map(|key| shovel[key].as_str()),
+            );
             if shovel["dest-queue"].is_null() {
-                let exchanges = items(&self.listing.exchanges).iter().map(|exchange| text(exchange, "name"));
-                let possible =
-                    exchanges.filter(|name| shovel["dest-exchange"].as_str().is_none_or(|named| named == *name));
-                fed.extend(possible.flat_map(|name| self.reach(name, shovel["dest-exchange-key"].as_str())));
+                let exchanges = items(&self.listing.exchanges)
+                    .iter()
+                    .map(|exchange| text(exchange, "name"));
+                let possible = exchanges.filter(|name| {
+                    shovel["dest-exchange"]
+                        .as_str()
+                        .is_none_or(|named| named == *name)
+                });
+                fed.extend(
+                    possible
+                        .flat_map(|name| self.reach(name, shovel["dest-exchange-key"].as_str())),
+                );
             }
         }
         let is_federated = |object: &&Value| {
-            ["federation-upstream", "federation-upstream-set"].iter().any(|key| self.policy(object, key).is_some())
+            ["federation-upstream", "federation-upstream-set"]
+                .iter()
+                .any(|key| self.policy(object, key).is_some())
         };
-        fed.extend(self.listing.queues.iter().filter(is_federated).map(|queue| text(queue, "name")));
+        fed.extend(
+            self.listing
+                .queues
+                .iter()
+                .filter(is_federated)
+                .map(|queue| text(queue, "name")),
+        );
         let exchanges = items(&self.listing.exchanges).iter().filter(is_federated);
         fed.extend(exchanges.flat_map(|exchange| self.reach(text(exchange, "name"), None)));
         fed
@@ -158,12 +254,19 @@ mod tests {
 
     use super::*;
 
-    fn ways(follow: &[&str], delayed: u64, record: &Migration) -> Result<Vec<(String, Way)>, String> {
+    fn ways(
+        follow: &[&str],
+        delayed: u64,
+        record: &Migration,
+    ) -> Result<Vec<(String, Way)>, String> {
         let queue = |name, arguments| json!({"name": name, "arguments": arguments, "auto_delete": name == "private", "ready": 1});
         let bind = |(source, key, queue)| json!({"source": source, "routing_key": key, "destination": queue, "destination_type": "queue"});
         let listing = Listing {
             queues: vec![
-                queue("retry", json!({"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "work"})),
+                queue(
+                    "retry",
+                    json!({"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "work"}),
+                ),
                 queue("work", json!({"x-dead-letter-exchange": "dead"})),
                 queue("parked", json!({})),
                 queue("private", json!({})),
@@ -182,12 +285,20 @@ mod tests {
         };
         let follow = Vec::from_iter(follow.iter().map(ToString::to_string));
         let switch = of("/", record, (&listing, &Value::Null), &follow)?;
-        Ok(switch.queues.into_iter().map(|(name, account)| (name, account.way)).collect())
+        Ok(switch
+            .queues
+            .into_iter()
+            .map(|(name, account)| (name, account.way))
+            .collect())
     }
 
     #[test]
     fn whatever_a_shovelled_queue_can_feed_is_collected() {
-        let expected = [("parked", Way::Collected), ("retry", Way::Followed), ("work", Way::Collected)];
+        let expected = [
+            ("parked", Way::Collected),
+            ("retry", Way::Followed),
+            ("work", Way::Collected),
+        ];
         assert_eq!(
             ways(&["retry"], 0, &Migration::default()),
             Ok(expected.map(|(name, way)| (name.to_owned(), way)).into())
@@ -201,7 +312,9 @@ mod tests {
             let listing = Listing {
                 is_cluster,
                 queues: vec![json!({"name": "due"})],
-                bindings: vec![json!({"source": "later", "destination": "due", "destination_type": "queue"})],
+                bindings: vec![
+                    json!({"source": "later", "destination": "due", "destination_type": "queue"}),
+                ],
                 exchanges: json!([{"name": "later", "type": "x-delayed-message", "messages_delayed": 0}]),
                 ..Listing::default()
             };
@@ -213,13 +326,22 @@ mod tests {
 
     #[test]
     fn a_switch_that_could_lose_messages_is_refused() {
-        let (first, second) = (Migration::default(), Migration { attempts: 1, ..Migration::default() });
+        let (first, second) = (
+            Migration::default(),
+            Migration {
+                attempts: 1,
+                ..Migration::default()
+            },
+        );
         for (refusal, offender) in [
             (ways(&["private"], 0, &first), "'private'"),
             (ways(&[], 1, &first), "'later'"),
             (ways(&[], 0, &second), "'strict'"),
         ] {
-            assert!(refusal.as_ref().is_err_and(|text| text.contains(offender)), "{refusal:?}");
+            assert!(
+                refusal.as_ref().is_err_and(|text| text.contains(offender)),
+                "{refusal:?}"
+            );
         }
         assert!(ways(&["strict"], 0, &second).is_ok());
     }

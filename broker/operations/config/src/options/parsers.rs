@@ -23,16 +23,27 @@ pub fn count<T: TryFrom<i64>>() -> Opt<T> {
 }
 
 pub fn bytes<T: TryFrom<i64>>(range: RangeInclusive<i64>) -> Opt<T> {
-    within("SIZE", range, |value| size(&value.loose_text()?).map(u64::cast_signed))
+    within("SIZE", range, |value| {
+        size(&value.loose_text()?).map(u64::cast_signed)
+    })
 }
 
-fn within<T: TryFrom<i64>>(shape: &str, range: RangeInclusive<i64>, read: fn(&Value) -> Result<i64, String>) -> Opt<T> {
+fn within<T: TryFrom<i64>>(
+    shape: &str,
+    range: RangeInclusive<i64>,
+    read: fn(&Value) -> Result<i64, String>,
+) -> Opt<T> {
     let (least, most) = (*range.start(), *range.end());
     let parse = move |value: &Value| {
         let valid = Some(read(value)?).filter(|number| (least..=most).contains(number));
-        valid.and_then(|number| T::try_from(number).ok()).ok_or_else(|| format!("must be {least} to {most}"))
+        valid
+            .and_then(|number| T::try_from(number).ok())
+            .ok_or_else(|| format!("must be {least} to {most}"))
     };
-    Opt { range, ..Opt::new(shape, parse) }
+    Opt {
+        range,
+        ..Opt::new(shape, parse)
+    }
 }
 
 pub fn memory() -> Opt<Watermark> {
@@ -45,7 +56,11 @@ pub fn one_of<T: Copy + Sync>(choices: &'static [(&str, T)]) -> Opt<T> {
     let reason = format!("must be {} or {last}", others.join(", "));
     Opt::new(&words.join("|"), move |value| {
         let given = value.text()?;
-        choices.iter().find(|(word, _)| *word == given).map(|(_, chosen)| *chosen).ok_or_else(|| reason.clone())
+        choices
+            .iter()
+            .find(|(word, _)| *word == given)
+            .map(|(_, chosen)| *chosen)
+            .ok_or_else(|| reason.clone())
     })
 }
 
@@ -55,7 +70,11 @@ pub fn text<T: From<String>>(shape: &str) -> Opt<T> {
 
 /// An empty text means `None`.
 pub fn optional<T: From<String>>(shape: &str) -> Opt<Option<T>> {
-    Opt::new(shape, |value| value.text().map(|text| (!text.is_empty()).then(|| text.to_owned().into())))
+    Opt::new(shape, |value| {
+        value
+            .text()
+            .map(|text| (!text.is_empty()).then(|| text.to_owned().into()))
+    })
 }
 
 pub fn non_empty<T: From<String>>(shape: &str) -> Opt<T> {
@@ -67,7 +86,11 @@ pub fn name() -> Opt<String> {
 }
 
 pub fn directives() -> Opt<String> {
-    checked("DIRECTIVES", |text| EnvFilter::try_new(text).map(drop).map_err(|error| error.to_string()))
+    checked("DIRECTIVES", |text| {
+        EnvFilter::try_new(text)
+            .map(drop)
+            .map_err(|error| error.to_string())
+    })
 }
 
 fn checked<T: From<String>>(shape: &str, check: fn(&str) -> Result<(), String>) -> Opt<T> {
@@ -87,13 +110,19 @@ pub fn pattern() -> Opt<String> {
 /// The result is empty, or a path without a trailing slash.
 pub fn url_path() -> Opt<String> {
     Opt::new("PATH", |value| match value.text()?.trim_end_matches('/') {
-        text if text.is_empty() || (text.starts_with('/') && !text.contains(['?', '#', '%', ' '])) => Ok(text.into()),
+        text if text.is_empty()
+            || (text.starts_with('/') && !text.contains(['?', '#', '%', ' '])) =>
+        {
+            Ok(text.into())
+        }
         _ => Err("must begin with / and hold no ?, #, % or space".into()),
     })
 }
 
 pub fn list<T: 'static>(shape: &str, parse_item: fn(&str) -> Result<T, String>) -> Opt<Vec<T>> {
-    Opt::new(shape, move |value| value.list()?.iter().map(|item| parse_item(item)).collect())
+    Opt::new(shape, move |value| {
+        value.list()?.iter().map(|item| parse_item(item)).collect()
+    })
 }
 
 pub fn texts(shape: &str) -> Opt<Vec<String>> {
@@ -105,7 +134,9 @@ pub fn addresses() -> Opt<Vec<Address>> {
 }
 
 pub fn mechanism(item: &str) -> Result<Mechanism, String> {
-    let found = Mechanism::ALL.into_iter().find(|mechanism| mechanism.name() == item);
+    let found = Mechanism::ALL
+        .into_iter()
+        .find(|mechanism| mechanism.name() == item);
     found.ok_or_else(|| "must be some of PLAIN, AMQPLAIN, EXTERNAL and ANONYMOUS".into())
 }
 
@@ -115,7 +146,9 @@ pub fn queue_type(item: &str) -> Result<Kind, String> {
 
 /// Parses `NAME: VALUE`.
 pub fn header(item: &str) -> Result<(String, String), String> {
-    let is_name = |name: &str| !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '-');
+    let is_name = |name: &str| {
+        !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '-')
+    };
     match item.split_once(':') {
         Some((name, value)) if is_name(name) && !value.contains(char::is_control) => {
             Ok((name.into(), value.trim().into()))

@@ -1,4 +1,5 @@
-//! Translates the keys that set defaults and rules for new vhosts, users, queues, channels and messages.
+//! Translates the keys that set defaults and rules for new vhosts, users, queues, channels and
+//! messages.
 
 use super::entries::{take, take_below, take_list};
 use super::keys::switch;
@@ -6,7 +7,8 @@ use crate::error::Error;
 use crate::sections::settings::{Entry, Translation};
 use crate::values::{Value, rabbitmq_size};
 
-/// Keys of default policies for mirroring, for limits in memory and for the format on disk. RabbitMQ 4 has none of these.
+/// Keys of default policies for mirroring, for limits in memory and for the format on disk.
+/// RabbitMQ 4 has none of these.
 const OBSOLETE: [&str; 3] = ["ha_", "max_in_memory_", "queue_version"];
 
 pub(super) fn translate(entries: &mut Vec<Entry>, out: &mut Translation) -> Result<(), Error> {
@@ -18,19 +20,30 @@ pub(super) fn translate(entries: &mut Vec<Entry>, out: &mut Translation) -> Resu
     if let Some((items, place)) = take_list(entries, "default_user_tags") {
         let mut tags = Vec::new();
         for entry in items {
-            let (_, tag) = entry.key.split_once('.').ok_or_else(|| entry.wrong("the key must name a tag"))?;
+            let (_, tag) = entry
+                .key
+                .split_once('.')
+                .ok_or_else(|| entry.wrong("the key must name a tag"))?;
             tags.extend(switch(&entry)?.then(|| tag.to_owned()));
         }
         out.set("users.default_tags", Value::List(tags), &place);
     }
     // Every algorithm tells whether the definitions have changed, so Warren always uses SHA-256.
-    entries.retain(|entry| !["definitions.hashing.algorithm", "definitions.hashing_algorithm"].contains(&&*entry.key));
+    entries.retain(|entry| {
+        ![
+            "definitions.hashing.algorithm",
+            "definitions.hashing_algorithm",
+        ]
+        .contains(&&*entry.key)
+    });
     Ok(())
 }
 
 /// The last entry with one of the keys. It overrides the others, whichever key they have.
 fn take_last(entries: &mut Vec<Entry>, keys: &str) -> Option<Entry> {
-    entries.extract_if(.., |entry| keys.split(' ').any(|key| key == entry.key)).last()
+    entries
+        .extract_if(.., |entry| keys.split(' ').any(|key| key == entry.key))
+        .last()
 }
 
 fn new_vhosts(entries: &mut Vec<Entry>, out: &mut Translation) -> Result<(), Error> {
@@ -39,16 +52,27 @@ fn new_vhosts(entries: &mut Vec<Entry>, out: &mut Translation) -> Result<(), Err
         ("default_policies.operator", "defaults.operator_policies"),
         ("default_users", "defaults.users"),
     ] {
-        let Some((given, place)) = take_list(entries, prefix) else { continue };
+        let Some((given, place)) = take_list(entries, prefix) else {
+            continue;
+        };
         let (mut items, mut obsolete) = (Vec::new(), Vec::new());
         for entry in &given {
             let path = entry.key[prefix.len()..].trim_start_matches('.');
             let (name, key) = path.rsplit_once('.').unwrap_or((path, ""));
             let name = name.trim_end_matches(".classic_queues").replace("\\.", ".");
-            let number = |parsed: Option<u64>, reason| parsed.map(|n| n.to_string()).ok_or_else(|| entry.wrong(reason));
+            let number = |parsed: Option<u64>, reason| {
+                parsed
+                    .map(|n| n.to_string())
+                    .ok_or_else(|| entry.wrong(reason))
+            };
             let value = match key {
-                "expires" | "message_ttl" => number(duration_ms(&entry.value), "must be a duration such as 1h30m")?,
-                "max_length_bytes" => number(bytesize(&entry.value), "must be a size such as 10MB")?,
+                "expires" | "message_ttl" => number(
+                    duration_ms(&entry.value),
+                    "must be a duration such as 1h30m",
+                )?,
+                "max_length_bytes" => {
+                    number(bytesize(&entry.value), "must be a size such as 10MB")?
+                }
                 _ if OBSOLETE.iter().any(|start| key.starts_with(start)) => {
                     out.warn(format!("{}: {} has no effect", entry.place, entry.key));
                     obsolete.push(name);
@@ -56,13 +80,33 @@ fn new_vhosts(entries: &mut Vec<Entry>, out: &mut Translation) -> Result<(), Err
                 }
                 _ => entry.value.clone(),
             };
-            items.push((name, if key == "pattern" { "vhost_pattern" } else { key }, value));
+            items.push((
+                name,
+                if key == "pattern" {
+                    "vhost_pattern"
+                } else {
+                    key
+                },
+                value,
+            ));
         }
         // A policy that had only obsolete keys would be empty, which is invalid.
         let is_setting = |key: &str| !key.ends_with("_pattern") && key != "apply_to";
-        obsolete.retain(|policy| !items.iter().any(|(name, key, _)| name == policy && is_setting(key)));
+        obsolete.retain(|policy| {
+            !items
+                .iter()
+                .any(|(name, key, _)| name == policy && is_setting(key))
+        });
         let items = items.iter().filter(|(name, ..)| !obsolete.contains(name));
-        out.set(option, Value::List(items.map(|(name, key, value)| format!("{name}.{key}={value}")).collect()), &place);
+        out.set(
+            option,
+            Value::List(
+                items
+                    .map(|(name, key, value)| format!("{name}.{key}={value}"))
+                    .collect(),
+            ),
+            &place,
+        );
     }
     Ok(())
 }
@@ -73,7 +117,10 @@ fn duration_ms(mut text: &str) -> Option<u64> {
     let mut sum = None;
     while !text.is_empty() {
         let (number, rest) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
-        let (unit, rest) = rest.split_at(rest.find(|c: char| !c.is_alphabetic()).unwrap_or(rest.len()));
+        let (unit, rest) = rest.split_at(
+            rest.find(|c: char| !c.is_alphabetic())
+                .unwrap_or(rest.len()),
+        );
         let factor = match unit {
             "" | "ms" => 1.0,
             "s" => 1e3,
@@ -96,8 +143,8 @@ fn bytesize(text: &str) -> Option<u64> {
 }
 
 fn prefetch(entries: &mut Vec<Entry>, out: &mut Translation) -> Result<(), Error> {
-    // The term is `{Global, Count}`. RabbitMQ limits the whole channel only if that is permitted explicitly, and Warren
-    // has no default for such a limit.
+    // The term is `{Global, Count}`. RabbitMQ limits the whole channel only if that is permitted
+    // explicitly, and Warren has no default for such a limit.
     let mut keys = "default_consumer_prefetch.false default_consumer_prefetch.true";
     if let Some(entry) = take(entries, "deprecated_features.permit.global_qos") {
         let is_permitted = switch(&entry)?;
@@ -115,7 +162,10 @@ fn prefetch(entries: &mut Vec<Entry>, out: &mut Translation) -> Result<(), Error
 fn queue_types(entries: &mut Vec<Entry>, out: &mut Translation) -> Result<(), Error> {
     let (mut enabled, mut place) = (Vec::new(), None);
     for kind in ["classic", "quorum", "stream"] {
-        let entry = take_last(entries, &format!("queue_types.{kind}.enabled {kind}_queues_enabled"));
+        let entry = take_last(
+            entries,
+            &format!("queue_types.{kind}.enabled {kind}_queues_enabled"),
+        );
         if entry.as_ref().map_or(Ok(true), switch)? {
             enabled.push(kind.to_owned());
         }
@@ -139,11 +189,16 @@ fn interceptors(entries: &mut Vec<Entry>, out: &mut Translation) -> Result<(), E
              incoming_message_interceptors.set_header_{name}"
         );
         if let Some(entry) = take_last(entries, &keys) {
-            let mode = if switch(&entry)? { "overwrite" } else { "if-absent" };
+            let mode = if switch(&entry)? {
+                "overwrite"
+            } else {
+                "if-absent"
+            };
             out.set_text(&format!("interceptors.{name}"), mode, &entry.place);
         }
     }
-    let keys = format!("message_interceptors.outgoing.timestamp.enabled {module}_timestamp.outgoing");
+    let keys =
+        format!("message_interceptors.outgoing.timestamp.enabled {module}_timestamp.outgoing");
     if let Some(entry) = take_last(entries, &keys) {
         out.set_text("interceptors.sent_time", switch(&entry)?, &entry.place);
     }
@@ -160,7 +215,8 @@ fn credential_validator(entries: &mut Vec<Entry>, out: &mut Translation) -> Resu
             },
             Some("password_regexp") => {
                 let entry = take(entries, "credential_validator.regexp");
-                let entry = entry.ok_or_else(|| backend.wrong("needs credential_validator.regexp"))?;
+                let entry =
+                    entry.ok_or_else(|| backend.wrong("needs credential_validator.regexp"))?;
                 out.set_text("users.password_pattern", entry.value, &entry.place);
             }
             // A plugin's validator cannot be obeyed.
@@ -170,9 +226,14 @@ fn credential_validator(entries: &mut Vec<Entry>, out: &mut Translation) -> Resu
             }
         }
     }
-    for key in ["credential_validator.min_length", "credential_validator.regexp"] {
+    for key in [
+        "credential_validator.min_length",
+        "credential_validator.regexp",
+    ] {
         for Entry { place, .. } in take_below(entries, key) {
-            out.warn(format!("{place}: {key} has no effect without its validation_backend, as in RabbitMQ"));
+            out.warn(format!(
+                "{place}: {key} has no effect without its validation_backend, as in RabbitMQ"
+            ));
         }
     }
     Ok(())

@@ -1,5 +1,6 @@
-//! Reads RabbitMQ's files and variables. Whatever their syntax, settings become [`Entry`]s with the keys of
-//! `rabbitmq.conf`, in ascending order of precedence. See <https://www.rabbitmq.com/docs/configure>.
+//! Reads RabbitMQ's files and variables. Whatever their syntax, settings become [`Entry`]s with the
+//! keys of `rabbitmq.conf`, in ascending order of precedence. See
+//! <https://www.rabbitmq.com/docs/configure>.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -15,7 +16,8 @@ use crate::values::log_directives;
 /// The list of the nodes that form a cluster.
 pub(super) const NODES: &str = "cluster_formation.classic_config.nodes";
 
-/// Variables that stand for one key, without their prefix. The official image refuses most of them by now.
+/// Variables that stand for one key, without their prefix. The official image refuses most of them
+/// by now.
 const VARIABLE_KEYS: &[(&str, &str)] = &[
     ("DEFAULT_USER", "default_user"),
     ("DEFAULT_PASS", "default_pass"),
@@ -24,11 +26,17 @@ const VARIABLE_KEYS: &[(&str, &str)] = &[
     ("SSL_CERTFILE", "ssl_options.certfile"),
     ("SSL_KEYFILE", "ssl_options.keyfile"),
     ("SSL_VERIFY", "ssl_options.verify"),
-    ("SSL_FAIL_IF_NO_PEER_CERT", "ssl_options.fail_if_no_peer_cert"),
+    (
+        "SSL_FAIL_IF_NO_PEER_CERT",
+        "ssl_options.fail_if_no_peer_cert",
+    ),
     ("SSL_DEPTH", "ssl_options.depth"),
     ("MANAGEMENT_SSL_DEPTH", "management.ssl.depth"),
     ("MANAGEMENT_SSL_VERIFY", "management.ssl.verify"),
-    ("MANAGEMENT_SSL_FAIL_IF_NO_PEER_CERT", "management.ssl.fail_if_no_peer_cert"),
+    (
+        "MANAGEMENT_SSL_FAIL_IF_NO_PEER_CERT",
+        "management.ssl.fail_if_no_peer_cert",
+    ),
     ("MANAGEMENT_SSL_CACERTFILE", "management.ssl.cacertfile"),
     ("MANAGEMENT_SSL_CERTFILE", "management.ssl.certfile"),
     ("MANAGEMENT_SSL_KEYFILE", "management.ssl.keyfile"),
@@ -43,18 +51,27 @@ const IMPLIED: [(&str, &str, &str); 3] = [
     ("SSL_CACERTFILE", "ssl_options.fail_if_no_peer_cert", "true"),
 ];
 
-/// Variables that need no mention in the log: the image sets them, or they ask for what Warren does anyway.
+/// Variables that need no mention in the log: the image sets them, or they ask for what Warren does
+/// anyway.
 const SILENT: [&str; 5] = ["CONF_ENV_FILE", "DATA_DIR", "HOME", "PID_FILE", "VERSION"];
 
 impl Entry {
     /// Another entry from the same place.
     pub(super) fn with(&self, key: &str, value: &str) -> Self {
-        Self { key: key.to_owned(), value: value.to_owned(), place: self.place.clone() }
+        Self {
+            key: key.to_owned(),
+            value: value.to_owned(),
+            place: self.place.clone(),
+        }
     }
 
-    /// The value in our words, given pairs of RabbitMQ's word and ours. Any other value stays as it is.
+    /// The value in our words, given pairs of RabbitMQ's word and ours. Any other value stays as it
+    /// is.
     pub(super) fn word(&self, words: &[(&str, &'static str)]) -> &str {
-        words.iter().find(|(theirs, _)| *theirs == self.value).map_or(&self.value, |(_, ours)| ours)
+        words
+            .iter()
+            .find(|(theirs, _)| *theirs == self.value)
+            .map_or(&self.value, |(_, ours)| ours)
     }
 
     /// The error for a wrong value. Not for secrets, because it shows the value.
@@ -68,8 +85,8 @@ impl Entry {
     }
 }
 
-/// The variables `RABBITMQ_*` and those of `rabbitmq-env.conf`, by their names without that prefix. An empty one counts
-/// as unset.
+/// The variables `RABBITMQ_*` and those of `rabbitmq-env.conf`, by their names without that prefix.
+/// An empty one counts as unset.
 pub(super) struct Variables {
     /// The environment after `rabbitmq-env.conf`.
     env: BTreeMap<String, String>,
@@ -81,30 +98,52 @@ pub(super) struct Variables {
 
 impl Variables {
     pub(super) fn read(config_dir: &Path, env: &BTreeMap<String, String>) -> Result<Self, Error> {
-        let named = env.get("RABBITMQ_CONF_ENV_FILE").filter(|path| !path.is_empty());
+        let named = env
+            .get("RABBITMQ_CONF_ENV_FILE")
+            .filter(|path| !path.is_empty());
         let path = named.map_or_else(|| config_dir.join("rabbitmq-env.conf"), PathBuf::from);
         let mut after = env.clone();
-        let shell::Script { assignments: mut all, code } =
-            shell::read(&path, &read_if_present(&path)?.unwrap_or_default(), &mut after);
+        let shell::Script {
+            assignments: mut all,
+            code,
+        } = shell::read(
+            &path,
+            &read_if_present(&path)?.unwrap_or_default(),
+            &mut after,
+        );
         after.retain(|_, value| !value.contains(shell::UNKNOWN));
-        // Kubernetes and Docker's links describe a service called `rabbitmq` in variables with the same prefix.
+        // Kubernetes and Docker's links describe a service called `rabbitmq` in variables with the
+        // same prefix.
         let is_of_service = |name: &str, value: &str| {
             value.starts_with("tcp://") || name.contains("_SERVICE_") || name.contains("_TCP")
         };
         for (name, value) in env {
             if name.starts_with("RABBITMQ_") && !is_of_service(name, value) {
-                all.push(Entry { key: name.clone(), value: value.clone(), place: Place::Variable(name.clone()) });
+                all.push(Entry {
+                    key: name.clone(),
+                    value: value.clone(),
+                    place: Place::Variable(name.clone()),
+                });
             }
         }
         let entries = all.into_iter().filter(|entry| !entry.value.is_empty());
-        let entries = entries.map(|entry| (entry.key.trim_start_matches("RABBITMQ_").to_owned(), entry));
-        Ok(Self { env: after, code, entries: entries.collect(), used: BTreeSet::new() })
+        let entries =
+            entries.map(|entry| (entry.key.trim_start_matches("RABBITMQ_").to_owned(), entry));
+        Ok(Self {
+            env: after,
+            code,
+            entries: entries.collect(),
+            used: BTreeSet::new(),
+        })
     }
 
     /// Looks a variable up, and marks it as used.
     pub(super) fn take(&mut self, name: &str) -> Option<Entry> {
         self.used.insert(name.to_owned());
-        self.entries.get(name).filter(|entry| !entry.value.contains(shell::UNKNOWN)).cloned()
+        self.entries
+            .get(name)
+            .filter(|entry| !entry.value.contains(shell::UNKNOWN))
+            .cloned()
     }
 
     /// Notes the variables that were not used, and those that were needed but have no known value.
@@ -115,24 +154,36 @@ impl Variables {
                 unused.extend((!SILENT.contains(&name.as_str())).then_some(key.as_str()));
             } else if value.contains(shell::UNKNOWN) {
                 out.found.notes.push(Note::Refusal(format!(
-                    "{place}: {key} needs a shell. Write its value, or set RABBITMQ_{name} in the environment"
+                    "{place}: {key} needs a shell. Write its value, or set RABBITMQ_{name} in the \
+                     environment"
                 )));
             }
         }
         if !unused.is_empty() {
-            out.warn(format!("these variables have no effect: {}", unused.join(", ")));
+            out.warn(format!(
+                "these variables have no effect: {}",
+                unused.join(", ")
+            ));
         }
     }
 
     /// The flags for the Erlang runtime, each with its arguments.
     pub(super) fn erlang_flags(&mut self) -> Vec<(Entry, Vec<String>)> {
         let mut flags: Vec<(Entry, Vec<String>)> = Vec::new();
-        for name in ["SERVER_ERL_ARGS", "SERVER_ADDITIONAL_ERL_ARGS", "SERVER_START_ARGS"] {
-            let Some(variable) = self.take(name) else { continue };
+        for name in [
+            "SERVER_ERL_ARGS",
+            "SERVER_ADDITIONAL_ERL_ARGS",
+            "SERVER_START_ARGS",
+        ] {
+            let Some(variable) = self.take(name) else {
+                continue;
+            };
             for word in words(&variable.value) {
                 match flags.last_mut() {
                     Some((_, arguments)) if !word.starts_with(['-', '+']) => arguments.push(word),
-                    Some((flag, arguments)) if flag.key == "-setcookie" && arguments.is_empty() => arguments.push(word),
+                    Some((flag, arguments)) if flag.key == "-setcookie" && arguments.is_empty() => {
+                        arguments.push(word)
+                    }
                     _ => flags.push((variable.with(&word, ""), Vec::new())),
                 }
             }
@@ -142,17 +193,27 @@ impl Variables {
 }
 
 /// Reads everything that has a key in `rabbitmq.conf`.
-pub(super) fn read(config_dir: &Path, variables: &mut Variables, out: &mut Translation) -> Result<Vec<Entry>, Error> {
+pub(super) fn read(
+    config_dir: &Path,
+    variables: &mut Variables,
+    out: &mut Translation,
+) -> Result<Vec<Entry>, Error> {
     let mut entries = variables.code.clone();
     for (name, key, value) in IMPLIED {
-        entries.extend(variables.take(name).map(|variable| variable.with(key, value)));
+        entries.extend(
+            variables
+                .take(name)
+                .map(|variable| variable.with(key, value)),
+        );
     }
     // Files with Erlang terms override all others.
     let mut terms = Vec::new();
     for path in files(config_dir, variables, out)? {
         if path.is_dir() {
             let place = path.display();
-            out.warn(format!("{place} is a directory: Docker makes one when the file to mount is missing"));
+            out.warn(format!(
+                "{place} is a directory: Docker makes one when the file to mount is missing"
+            ));
         } else if let Some(text) = read_if_present(&path)? {
             let text = text.trim_start_matches('\u{feff}');
             // Like RabbitMQ, tell the syntax by the content and not by the name.
@@ -168,33 +229,53 @@ pub(super) fn read(config_dir: &Path, variables: &mut Variables, out: &mut Trans
     super::tls::drop_replaced(&mut entries, &terms, out);
     entries.extend(terms);
     // Ignoring an encrypted password would leave the default one.
-    let is_encrypted = |entry: &&Entry| entry.value.starts_with("encrypted:") || entry.key.ends_with(".encrypted");
+    let is_encrypted =
+        |entry: &&Entry| entry.value.starts_with("encrypted:") || entry.key.ends_with(".encrypted");
     // The passwords for LDAP are checked only if that backend is used.
-    let counts = |entry: &&Entry| classes::may_be_obeyed(entry) && !entry.key.ends_with("_bind.password");
+    let counts =
+        |entry: &&Entry| classes::may_be_obeyed(entry) && !entry.key.ends_with("_bind.password");
     if let Some(entry) = entries.iter().filter(is_encrypted).find(counts) {
-        return Err(entry.with(&entry.key, "").wrong("encrypted values are not supported"));
+        return Err(entry
+            .with(&entry.key, "")
+            .wrong("encrypted values are not supported"));
     }
     read_variables(variables, &mut entries)?;
     Ok(entries)
 }
 
 /// The configuration files, which need not exist.
-fn files(config_dir: &Path, variables: &mut Variables, out: &mut Translation) -> Result<Vec<PathBuf>, Error> {
+fn files(
+    config_dir: &Path,
+    variables: &mut Variables,
+    out: &mut Translation,
+) -> Result<Vec<PathBuf>, Error> {
     let named = variables.take("CONFIG_FILE");
     let main = named.as_ref().map(|entry| PathBuf::from(&entry.value));
     let main = main.unwrap_or_else(|| config_dir.join("rabbitmq"));
     let mut files = match main.is_file() {
         true => vec![main],
-        false => [".conf", ".config"].map(|ending| format!("{}{ending}", main.display()).into()).to_vec(),
+        false => [".conf", ".config"]
+            .map(|ending| format!("{}{ending}", main.display()).into())
+            .to_vec(),
     };
     if let Some(named) = named.filter(|_| !files.iter().any(|file| file.exists())) {
         out.warn(format!("{}: there is no file {}", named.place, named.value));
     }
     let more = variables.take("CONFIG_FILES");
-    let more = more.map_or_else(|| config_dir.join("conf.d/*.conf"), |entry| entry.value.into());
-    files.extend(conf::matching(&if more.is_dir() { more.join("*") } else { more })?);
+    let more = more.map_or_else(
+        || config_dir.join("conf.d/*.conf"),
+        |entry| entry.value.into(),
+    );
+    files.extend(conf::matching(&if more.is_dir() {
+        more.join("*")
+    } else {
+        more
+    })?);
     let advanced = variables.take("ADVANCED_CONFIG_FILE");
-    files.push(advanced.map_or_else(|| config_dir.join("advanced.config"), |entry| entry.value.into()));
+    files.push(advanced.map_or_else(
+        || config_dir.join("advanced.config"),
+        |entry| entry.value.into(),
+    ));
     Ok(files)
 }
 
@@ -217,7 +298,13 @@ fn read_terms(path: &Path, text: &str, entries: &mut Vec<Entry>) -> Result<(), E
     for (application, settings) in terms.first().and_then(pairs).ok_or_else(|| wrong(0))? {
         place(application);
         for (key, term) in pairs(settings).ok_or_else(|| wrong(0))? {
-            flatten(&conf_key(application, key), term, place(key), &mut place, entries);
+            flatten(
+                &conf_key(application, key),
+                term,
+                place(key),
+                &mut place,
+                entries,
+            );
         }
     }
     Ok(())
@@ -230,7 +317,11 @@ fn pairs(term: &Term) -> Option<Vec<(&str, &Term)>> {
 }
 
 fn pair(term: &Term) -> Option<(&str, &Term)> {
-    if let [Term::Atom(key), value] = term.parts() { Some((key, value)) } else { None }
+    if let [Term::Atom(key), value] = term.parts() {
+        Some((key, value))
+    } else {
+        None
+    }
 }
 
 /// The key in `rabbitmq.conf` for a setting of an Erlang application.
@@ -259,14 +350,28 @@ fn conf_key(application: &str, key: &str) -> String {
         other => other,
     };
     match application {
-        "kernel" if key == "inet_dist_use_interface" => "distribution.listener.interface".to_owned(),
+        "kernel" if key == "inet_dist_use_interface" => {
+            "distribution.listener.interface".to_owned()
+        }
         "rabbit" => key.to_owned(),
-        other => format!("{}.{key}", other.trim_start_matches("rabbitmq_").replace("auth_backend_", "auth_")),
+        other => format!(
+            "{}.{key}",
+            other
+                .trim_start_matches("rabbitmq_")
+                .replace("auth_backend_", "auth_")
+        ),
     }
 }
 
-/// Appends the entries for a term: nested keys are joined with dots, and the items of a list are numbered.
-fn flatten(key: &str, term: &Term, place: Place, locate: &mut dyn FnMut(&str) -> Place, entries: &mut Vec<Entry>) {
+/// Appends the entries for a term: nested keys are joined with dots, and the items of a list are
+/// numbered.
+fn flatten(
+    key: &str,
+    term: &Term,
+    place: Place,
+    locate: &mut dyn FnMut(&str) -> Place,
+    entries: &mut Vec<Entry>,
+) {
     let mut push = |key: String, value: String| {
         let place = place.clone();
         entries.push(Entry { key, value, place });
@@ -277,7 +382,9 @@ fn flatten(key: &str, term: &Term, place: Place, locate: &mut dyn FnMut(&str) ->
     match (key, term) {
         ("loopback_users", Term::List(users)) => {
             push(key.to_owned(), "none".to_owned());
-            users.iter().for_each(|user| push(format!("{key}.{}", text(user)), "true".to_owned()));
+            users
+                .iter()
+                .for_each(|user| push(format!("{key}.{}", text(user)), "true".to_owned()));
         }
         (
             "listeners.tcp"
@@ -294,14 +401,20 @@ fn flatten(key: &str, term: &Term, place: Place, locate: &mut dyn FnMut(&str) ->
             Term::List(items),
         ) => {
             push(key.to_owned(), String::new());
-            (1..).zip(items).for_each(|(nth, item)| push(format!("{key}.{nth}"), text(item)));
+            (1..)
+                .zip(items)
+                .for_each(|(nth, item)| push(format!("{key}.{nth}"), text(item)));
         }
         ("auth_backends" | "web_dispatch.auth_backends", Term::List(chain)) => {
             push(key.to_owned(), String::new());
-            (1..).zip(chain).for_each(|(nth, pair)| backends::flatten(&format!("{key}.{nth}"), pair, &mut push));
+            (1..).zip(chain).for_each(|(nth, pair)| {
+                backends::flatten(&format!("{key}.{nth}"), pair, &mut push)
+            });
         }
         (backends::CACHED, _) => backends::flatten(key, term, &mut push),
-        _ if key.starts_with("auth_oauth2.") => super::oauth2::flatten(&key["auth_oauth2.".len()..], term, &mut push),
+        _ if key.starts_with("auth_oauth2.") => {
+            super::oauth2::flatten(&key["auth_oauth2.".len()..], term, &mut push)
+        }
         ("default_permissions", Term::List(patterns)) if patterns.len() == 3 => {
             for (name, pattern) in ["configure", "write", "read"].iter().zip(patterns) {
                 push(format!("{key}.{name}"), text(pattern));
@@ -309,28 +422,43 @@ fn flatten(key: &str, term: &Term, place: Place, locate: &mut dyn FnMut(&str) ->
         }
         ("default_user_tags", Term::List(tags)) => {
             push(key.to_owned(), String::new());
-            tags.iter().for_each(|tag| push(format!("{key}.{}", text(tag)), "true".to_owned()));
+            tags.iter()
+                .for_each(|tag| push(format!("{key}.{}", text(tag)), "true".to_owned()));
         }
         (_, Term::List(tags)) if key.starts_with("default_users.") && key.ends_with(".tags") => {
-            push(key.to_owned(), tags.iter().map(text).collect::<Vec<_>>().join(","));
+            push(
+                key.to_owned(),
+                tags.iter().map(text).collect::<Vec<_>>().join(","),
+            );
         }
         // The names and the keys of these rules are binaries.
         (_, Term::List(items))
-            if ["default_users", "default_limits", "default_policies", "node_tags"]
-                .iter()
-                .any(|rules| key.starts_with(rules))
+            if [
+                "default_users",
+                "default_limits",
+                "default_policies",
+                "node_tags",
+            ]
+            .iter()
+            .any(|rules| key.starts_with(rules))
                 || (key.starts_with("management.oauth_") && key.ends_with("_params")) =>
         {
             for item in items {
                 let (key, value) = match item {
-                    Term::Tuple(parts) if parts.len() == 2 => (format!("{key}.{}", text(&parts[0])), &parts[1]),
+                    Term::Tuple(parts) if parts.len() == 2 => {
+                        (format!("{key}.{}", text(&parts[0])), &parts[1])
+                    }
                     _ => (key.to_owned(), item),
                 };
                 flatten(&key, value, place.clone(), locate, entries);
             }
         }
-        ("vm_memory_high_watermark", Term::Float(_) | Term::Integer(_)) => push(format!("{key}.relative"), text(term)),
-        ("disk_free_limit", Term::Text(_) | Term::Integer(_)) => push(format!("{key}.absolute"), text(term)),
+        ("vm_memory_high_watermark", Term::Float(_) | Term::Integer(_)) => {
+            push(format!("{key}.relative"), text(term))
+        }
+        ("disk_free_limit", Term::Text(_) | Term::Integer(_)) => {
+            push(format!("{key}.absolute"), text(term))
+        }
         (NODES, Term::Tuple(parts)) if !parts.is_empty() => {
             flatten(key, &parts[0], place, locate, entries);
         }
@@ -338,7 +466,13 @@ fn flatten(key: &str, term: &Term, place: Place, locate: &mut dyn FnMut(&str) ->
             for (nth, item) in (1..).zip(items) {
                 match pair(item) {
                     Some(_) => flatten(key, item, place.clone(), locate, entries),
-                    None => flatten(&format!("{key}.{nth}"), item, place.clone(), locate, entries),
+                    None => flatten(
+                        &format!("{key}.{nth}"),
+                        item,
+                        place.clone(),
+                        locate,
+                        entries,
+                    ),
                 }
             }
         }
@@ -362,24 +496,36 @@ pub(super) fn text(term: &Term) -> String {
             parts.iter().map(text).collect::<Vec<_>>().join(".")
         }
         Term::Tuple(parts) if parts.len() == 8 => {
-            let hex = |part: &Term| if let Term::Integer(number) = part { format!("{number:x}") } else { text(part) };
+            let hex = |part: &Term| {
+                if let Term::Integer(number) = part {
+                    format!("{number:x}")
+                } else {
+                    text(part)
+                }
+            };
             parts.iter().map(hex).collect::<Vec<_>>().join(":")
         }
-        Term::Tuple(parts) | Term::List(parts) => parts.iter().map(text).collect::<Vec<_>>().join(":"),
+        Term::Tuple(parts) | Term::List(parts) => {
+            parts.iter().map(text).collect::<Vec<_>>().join(":")
+        }
         Term::Call { function, .. } => function.clone(),
     }
 }
 
 /// Reads flags of the form `-APPLICATION KEY VALUE...`.
 fn read_flags(variables: &mut Variables, entries: &mut Vec<Entry>, out: &mut Translation) {
-    let is_application =
-        |name: &&str| name.starts_with("rabbit") || ["kernel", "ssl", "ra", "osiris", "amqp_client"].contains(name);
+    let is_application = |name: &&str| {
+        name.starts_with("rabbit")
+            || ["kernel", "ssl", "ra", "osiris", "amqp_client"].contains(name)
+    };
     for (flag, arguments) in variables.erlang_flags() {
         if let Some(application) = flag.key.strip_prefix('-').filter(is_application) {
             for [key, value] in arguments.as_chunks().0 {
                 let value = value.replace("\\\"", "\"");
                 let value = value.trim_matches('\'');
-                let term = erlang::parse(&format!("{value}.")).ok().and_then(|mut terms| terms.pop());
+                let term = erlang::parse(&format!("{value}."))
+                    .ok()
+                    .and_then(|mut terms| terms.pop());
                 let term = term.unwrap_or_else(|| Term::Text(value.into()));
                 let (key, place) = (conf_key(application, key), flag.place.clone());
                 flatten(&key, &term, place, &mut |_| flag.place.clone(), entries);
@@ -408,7 +554,10 @@ fn words(text: &str) -> Vec<String> {
     });
     let words = words.filter(|word| !word.is_empty());
     // In a compose file's list of variables, quotes around the whole value become a part of it.
-    match text.strip_prefix('"').and_then(|inner| inner.strip_suffix('"')) {
+    match text
+        .strip_prefix('"')
+        .and_then(|inner| inner.strip_suffix('"'))
+    {
         Some(inner) => self::words(inner),
         None => words.map(str::to_owned).collect(),
     }
@@ -416,9 +565,16 @@ fn words(text: &str) -> Vec<String> {
 
 fn read_variables(variables: &mut Variables, entries: &mut Vec<Entry>) -> Result<(), Error> {
     for (name, key) in VARIABLE_KEYS {
-        entries.extend(variables.take(name).map(|variable| variable.with(key, &variable.value)));
+        entries.extend(
+            variables
+                .take(name)
+                .map(|variable| variable.with(key, &variable.value)),
+        );
     }
-    for (name, key) in [("DEFAULT_USER_FILE", "default_user"), ("DEFAULT_PASS_FILE", "default_pass")] {
+    for (name, key) in [
+        ("DEFAULT_USER_FILE", "default_user"),
+        ("DEFAULT_PASS_FILE", "default_pass"),
+    ] {
         if let Some(variable) = variables.take(name) {
             let text = std::fs::read_to_string(&variable.value);
             let text = text.map_err(|error| variable.wrong(&format!("cannot be read: {error}")))?;
@@ -426,23 +582,52 @@ fn read_variables(variables: &mut Variables, entries: &mut Vec<Entry>) -> Result
         }
     }
     if let Some(variable) = variables.take("LOG") {
-        // Beside the level it may have categories and flags, which have no effect: `connection=debug,warning,+color`.
+        // Beside the level it may have categories and flags, which have no effect:
+        // `connection=debug,warning,+color`.
         let key = |word| log_directives(word).map_or(word, |_| "log.console.level");
-        entries.extend(variable.value.split(',').map(|word| variable.with(key(word), word)));
+        entries.extend(
+            variable
+                .value
+                .split(',')
+                .map(|word| variable.with(key(word), word)),
+        );
     }
     if let Some(variable) = variables.take("VM_MEMORY_HIGH_WATERMARK") {
-        let percent = variable.value.strip_suffix('%').and_then(|text| text.parse::<f64>().ok());
-        let value = percent.map_or_else(|| variable.value.clone(), |percent| format!("{:?}", percent / 100.0));
-        let kind = if value.contains('.') { "relative" } else { "absolute" };
+        let percent = variable
+            .value
+            .strip_suffix('%')
+            .and_then(|text| text.parse::<f64>().ok());
+        let value = percent.map_or_else(
+            || variable.value.clone(),
+            |percent| format!("{:?}", percent / 100.0),
+        );
+        let kind = if value.contains('.') {
+            "relative"
+        } else {
+            "absolute"
+        };
         entries.push(variable.with(&format!("vm_memory_high_watermark.{kind}"), &value));
     }
-    let (host, port) = (variables.take("NODE_IP_ADDRESS"), variables.take("NODE_PORT"));
+    let (host, port) = (
+        variables.take("NODE_IP_ADDRESS"),
+        variables.take("NODE_PORT"),
+    );
     if let Some(variable) = port.as_ref().or(host.as_ref()) {
-        let host = host.as_ref().map(|host| format!("{}:", host.value)).unwrap_or_default();
+        let host = host
+            .as_ref()
+            .map(|host| format!("{}:", host.value))
+            .unwrap_or_default();
         let address = host + port.as_ref().map_or("5672", |port| &port.value);
-        entries.extend([variable.with("listeners.tcp", ""), variable.with("listeners.tcp.default", &address)]);
+        entries.extend([
+            variable.with("listeners.tcp", ""),
+            variable.with("listeners.tcp.default", &address),
+        ]);
     }
-    if variables.entries.get("LOGS").is_some_and(|logs| logs.value == "-") {
+    if variables
+        .entries
+        .get("LOGS")
+        .is_some_and(|logs| logs.value == "-")
+    {
         variables.take("LOGS");
     }
     Ok(())
@@ -473,9 +658,9 @@ pub(super) fn take_below(entries: &mut Vec<Entry>, prefix: &str) -> Vec<Entry> {
     entries.extract_if(.., is_below).collect()
 }
 
-/// Removes the list `key`, and returns its items and the place of its last entry; `None` if it is not set. An item
-/// overrides an earlier one with its key. The key itself with `none` empties the list for good, and without a value
-/// begins a new one.
+/// Removes the list `key`, and returns its items and the place of its last entry; `None` if it is
+/// not set. An item overrides an earlier one with its key. The key itself with `none` empties the
+/// list for good, and without a value begins a new one.
 pub(super) fn take_list(entries: &mut Vec<Entry>, key: &str) -> Option<(Vec<Entry>, Place)> {
     let all = take_below(entries, key);
     let place = all.last()?.place.clone();
@@ -492,8 +677,9 @@ pub(super) fn take_list(entries: &mut Vec<Entry>, key: &str) -> Option<(Vec<Entr
     Some((items, place))
 }
 
-/// Removes and returns the last entry with one of the keys, which are separated by spaces. The entries that it overrides
-/// are removed too, but not those that have another of the keys and another value.
+/// Removes and returns the last entry with one of the keys, which are separated by spaces. The
+/// entries that it overrides are removed too, but not those that have another of the keys and
+/// another value.
 pub(super) fn take(entries: &mut Vec<Entry>, keys: &str) -> Option<Entry> {
     let has_key = |entry: &Entry| keys.split(' ').any(|key| key == entry.key);
     let last = entries.iter().rfind(|entry| has_key(entry))?.clone();

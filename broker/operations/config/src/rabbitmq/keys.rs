@@ -19,9 +19,19 @@ pub(super) const SWITCH: &[(&str, &str)] = &[("on", "true"), ("off", "false")];
 /// Removes the entries that Warren obeys, and translates them.
 pub(super) fn translate(entries: &mut Vec<Entry>, out: &mut Translation) -> Result<(), Error> {
     // Notes come in the order of RabbitMQ's keys.
-    let mut options: Vec<_> = OPTIONS.iter().filter(|option| !option.is_of_erlang_tls()).collect();
-    options.sort_by_key(|option| option.rabbitmq.last().map(|(keys, _)| keys.rsplit(' ').next()));
-    options.into_iter().try_for_each(|option| declared(option, str::to_owned, entries, out))?;
+    let mut options: Vec<_> = OPTIONS
+        .iter()
+        .filter(|option| !option.is_of_erlang_tls())
+        .collect();
+    options.sort_by_key(|option| {
+        option
+            .rabbitmq
+            .last()
+            .map(|(keys, _)| keys.rsplit(' ').next())
+    });
+    options
+        .into_iter()
+        .try_for_each(|option| declared(option, str::to_owned, entries, out))?;
     super::oauth2::translate(entries, out)?;
     super::tls::translate(entries, out)?;
     super::defaults::translate(entries, out)?;
@@ -33,7 +43,8 @@ pub(super) fn translate(entries: &mut Vec<Entry>, out: &mut Translation) -> Resu
     resources(entries, out)
 }
 
-/// Translates the keys that an option declares. `complete` makes the whole keys from those in the declaration.
+/// Translates the keys that an option declares. `complete` makes the whole keys from those in the
+/// declaration.
 pub(super) fn declared(
     option: &Opt<Config>,
     complete: impl Fn(&str) -> String,
@@ -42,7 +53,9 @@ pub(super) fn declared(
 ) -> Result<(), Error> {
     let mut earlier_limit = None;
     for (keys, spelling) in &option.rabbitmq {
-        let Some(entry) = take(entries, &complete(keys)) else { continue };
+        let Some(entry) = take(entries, &complete(keys)) else {
+            continue;
+        };
         let given = entry.value.as_str();
         let value = match spelling {
             // RabbitMQ would allow less than Warren can.
@@ -55,14 +68,22 @@ pub(super) fn declared(
             Spelling::Switch => entry.word(SWITCH),
             Spelling::Words(words) => entry.word(words),
             Spelling::Path => &format!("/{}", given.trim_start_matches('/')),
-            Spelling::Locator if ["balanced", "least-leaders", "min-masters", "random"].contains(&given) => "balanced",
+            Spelling::Locator
+                if ["balanced", "least-leaders", "min-masters", "random"].contains(&given) =>
+            {
+                "balanced"
+            }
             Spelling::Locator => "client-local",
-            Spelling::Level => log_directives(given)
-                .ok_or_else(|| entry.wrong("must be debug, info, warning, error, critical or none"))?,
+            Spelling::Level => log_directives(given).ok_or_else(|| {
+                entry.wrong("must be debug, info, warning, error, critical or none")
+            })?,
             Spelling::Limit => {
                 let least = option.range.start().unsigned_abs().max(1);
                 let wanted = limit(&entry, option.range.end().unsigned_abs(), out)?;
-                if earlier_limit.replace(wanted).is_some_and(|earlier| earlier < wanted) {
+                if earlier_limit
+                    .replace(wanted)
+                    .is_some_and(|earlier| earlier < wanted)
+                {
                     continue;
                 }
                 entries.extend((wanted < least).then(|| entry.clone()));
@@ -80,25 +101,46 @@ fn bytes(entry: &Entry) -> Result<u64, Error> {
 }
 
 fn fraction(entry: &Entry) -> Result<f64, Error> {
-    let number = entry.value.parse().ok().filter(|number| (0.0..=1_000.0).contains(number));
+    let number = entry
+        .value
+        .parse()
+        .ok()
+        .filter(|number| (0.0..=1_000.0).contains(number));
     number.ok_or_else(|| entry.wrong("must be a number such as 0.6"))
 }
 
 pub(super) fn switch(entry: &Entry) -> Result<bool, Error> {
-    entry.value.parse().map_err(|_| entry.wrong("must be true or false"))
+    entry
+        .value
+        .parse()
+        .map_err(|_| entry.wrong("must be true or false"))
 }
 
 fn limit(entry: &Entry, most: u64, out: &mut Translation) -> Result<u64, Error> {
-    let wanted = if UNLIMITED.contains(&entry.value.as_str()) { most } else { bytes(entry)? };
+    let wanted = if UNLIMITED.contains(&entry.value.as_str()) {
+        most
+    } else {
+        bytes(entry)?
+    };
     if wanted > most {
-        out.warn(format!("{}: {} is {most}, because Warren allows no more", entry.place, entry.key));
+        out.warn(format!(
+            "{}: {} is {most}, because Warren allows no more",
+            entry.place, entry.key
+        ));
     }
     Ok(wanted.min(most))
 }
 
 fn amqp_listeners(entries: &mut Vec<Entry>, out: &mut Translation) -> Result<(), Error> {
-    out.set_text("amqp.listen", address(everywhere(), "5672"), &Place::Default);
-    for (key, option) in [("listeners.tcp", "amqp.listen"), ("listeners.ssl", "tls.listen")] {
+    out.set_text(
+        "amqp.listen",
+        address(everywhere(), "5672"),
+        &Place::Default,
+    );
+    for (key, option) in [
+        ("listeners.tcp", "amqp.listen"),
+        ("listeners.ssl", "tls.listen"),
+    ] {
         if let Some((addresses, place)) = listeners(entries, key)? {
             out.set(option, Value::List(addresses), &place);
         }
@@ -115,8 +157,13 @@ pub(super) fn everywhere() -> &'static str {
 }
 
 /// Takes a list of ports and addresses; `None` if it is not set.
-pub(super) fn listeners(entries: &mut Vec<Entry>, key: &str) -> Result<Option<(Vec<String>, Place)>, Error> {
-    let Some((items, place)) = take_list(entries, key) else { return Ok(None) };
+pub(super) fn listeners(
+    entries: &mut Vec<Entry>,
+    key: &str,
+) -> Result<Option<(Vec<String>, Place)>, Error> {
+    let Some((items, place)) = take_list(entries, key) else {
+        return Ok(None);
+    };
     let mut all = BTreeSet::new();
     for entry in items {
         let text = match entry.value.rsplit_once(':') {
@@ -124,12 +171,22 @@ pub(super) fn listeners(entries: &mut Vec<Entry>, key: &str) -> Result<Option<(V
             Some(("::" | "[::]", port)) => address(everywhere(), port),
             Some((host, port)) => address(host, port),
         };
-        text.parse::<Address>().map_err(|_| entry.wrong("must be a port, or HOST:PORT"))?;
+        text.parse::<Address>()
+            .map_err(|_| entry.wrong("must be a port, or HOST:PORT"))?;
         all.insert(text);
     }
-    let is_covered =
-        |address: &str| address.strip_prefix("0.0.0.0").is_some_and(|port| all.contains(&format!("[::]{port}")));
-    Ok(Some((all.iter().filter(|address| !is_covered(address)).cloned().collect(), place)))
+    let is_covered = |address: &str| {
+        address
+            .strip_prefix("0.0.0.0")
+            .is_some_and(|port| all.contains(&format!("[::]{port}")))
+    };
+    Ok(Some((
+        all.iter()
+            .filter(|address| !is_covered(address))
+            .cloned()
+            .collect(),
+        place,
+    )))
 }
 
 pub(super) fn address(host: &str, port: &str) -> String {
@@ -141,11 +198,16 @@ pub(super) fn address(host: &str, port: &str) -> String {
 
 /// The node's zone is the value of the tag by which RabbitMQ places replicas.
 fn zone(entries: &mut Vec<Entry>, out: &mut Translation) {
-    let Some(tag) = take(entries, "quorum_queue.member_placement_tag") else { return };
+    let Some(tag) = take(entries, "quorum_queue.member_placement_tag") else {
+        return;
+    };
     let key = format!("node_tags.{}", tag.value);
     match take(entries, &key) {
         Some(zone) => out.set_text("node.zone", &zone.value, &zone.place),
-        None => out.warn(format!("{}: this node has no {key}, so it is in no zone", tag.place)),
+        None => out.warn(format!(
+            "{}: this node has no {key}, so it is in no zone",
+            tag.place
+        )),
     }
 }
 
@@ -154,39 +216,67 @@ fn logins(entries: &mut Vec<Entry>, out: &mut Translation) -> Result<(), Error> 
     let mut place = None;
     for entry in take_below(entries, "loopback_users") {
         match entry.key.split_once('.') {
-            Some((_, user)) => drop(loopback.insert(user.replace("\\.", "."), entry.value == "true")),
+            Some((_, user)) => {
+                drop(loopback.insert(user.replace("\\.", "."), entry.value == "true"))
+            }
             None if entry.value == "none" => loopback.clear(),
-            None => return Err(entry.wrong("must be none, or the key must name a user: loopback_users.NAME")),
+            None => {
+                return Err(
+                    entry.wrong("must be none, or the key must name a user: loopback_users.NAME")
+                );
+            }
         }
         place = Some(entry.place);
     }
     let has_backends = super::backends::translate(entries, out);
-    // With remote definitions, or with only unknown backends, RabbitMQ would not let the default user in. If those
-    // keys are ignored, that user exists, so it must stay on this machine.
+    // With remote definitions, or with only unknown backends, RabbitMQ would not let the default
+    // user in. If those keys are ignored, that user exists, so it must stay on this machine.
     let shuts_out = |entry: &&Entry| match entry.key.as_str() {
         "definitions.https.url" | "definitions.url" => true,
         key => key.starts_with("auth_backends.") && !has_backends,
     };
     if let Some(entry) = entries.iter().find(shuts_out) {
-        let named = out.settings.iter().rfind(|setting| setting.option.name == "default_user");
-        loopback.insert(named.map_or_else(|| "guest".to_owned(), |setting| setting.value.to_string()), true);
+        let named = out
+            .settings
+            .iter()
+            .rfind(|setting| setting.option.name == "default_user");
+        loopback.insert(
+            named.map_or_else(|| "guest".to_owned(), |setting| setting.value.to_string()),
+            true,
+        );
         place = Some(entry.place.clone());
     }
     if let Some(place) = place {
         loopback.retain(|_, is_local| *is_local);
-        out.set("users.loopback_users", Value::List(loopback.into_keys().collect()), &place);
+        out.set(
+            "users.loopback_users",
+            Value::List(loopback.into_keys().collect()),
+            &place,
+        );
     }
 
-    out.set_text("amqp.auth_mechanisms", "PLAIN,AMQPLAIN,ANONYMOUS", &Place::Default);
+    out.set_text(
+        "amqp.auth_mechanisms",
+        "PLAIN,AMQPLAIN,ANONYMOUS",
+        &Place::Default,
+    );
     if let Some((mut items, place)) = take_list(entries, "auth_mechanisms") {
-        for item in items.extract_if(.., |item| Mechanism::ALL.iter().all(|known| known.name() != item.value)) {
-            out.error(format!("{}: Warren does not offer the mechanism {}", item.place, item.value));
+        for item in items.extract_if(.., |item| {
+            Mechanism::ALL
+                .iter()
+                .all(|known| known.name() != item.value)
+        }) {
+            out.error(format!(
+                "{}: Warren does not offer the mechanism {}",
+                item.place, item.value
+            ));
         }
         let names = items.into_iter().map(|item| item.value);
         out.set("amqp.auth_mechanisms", Value::List(names.collect()), &place);
     }
 
-    let hashing = |entry: &mut Entry| entry.key == "password_hashing_module" && entry.value.contains("_sha");
+    let hashing =
+        |entry: &mut Entry| entry.key == "password_hashing_module" && entry.value.contains("_sha");
     for entry in entries.extract_if(.., hashing) {
         let algorithm = entry.value.trim_start_matches("rabbit_password_hashing_");
         out.set_text("users.password_hashing", algorithm, &entry.place);
@@ -194,7 +284,11 @@ fn logins(entries: &mut Vec<Entry>, out: &mut Translation) -> Result<(), Error> 
     Ok(())
 }
 
-#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "sizes need not be exact")]
+#[expect(
+    clippy::cast_possible_truncation,
+    clippy::cast_sign_loss,
+    reason = "sizes need not be exact"
+)]
 fn resources(entries: &mut Vec<Entry>, out: &mut Translation) -> Result<(), Error> {
     let part_of = |memory: u64, part: f64| (memory as f64 * part) as u64;
     let overridden = take(entries, "total_memory_available_override_value");
@@ -202,10 +296,17 @@ fn resources(entries: &mut Vec<Entry>, out: &mut Translation) -> Result<(), Erro
     if let (Some(memory), Some(entry)) = (memory, &overridden) {
         let defaults = Limits::default();
         for (option, default) in [
-            ("limits.memory_high_watermark", defaults.memory_high_watermark),
+            (
+                "limits.memory_high_watermark",
+                defaults.memory_high_watermark,
+            ),
             ("limits.client_memory_max", defaults.client_memory_max),
         ] {
-            out.set_text(option, default.bytes(|| Some(memory)).unwrap_or(memory), &entry.place);
+            out.set_text(
+                option,
+                default.bytes(|| Some(memory)).unwrap_or(memory),
+                &entry.place,
+            );
         }
     }
     let relative = take(entries, "vm_memory_high_watermark.relative");
@@ -213,15 +314,24 @@ fn resources(entries: &mut Vec<Entry>, out: &mut Translation) -> Result<(), Erro
         out.set_text("limits.memory_high_watermark", bytes(&entry)?, &entry.place);
     } else if let Some(entry) = relative {
         let part = fraction(&entry)?;
-        let value = memory.map_or_else(|| format!("{part:?}"), |memory| part_of(memory, part).to_string());
+        let value = memory.map_or_else(
+            || format!("{part:?}"),
+            |memory| part_of(memory, part).to_string(),
+        );
         out.set_text("limits.memory_high_watermark", value, &entry.place);
     }
     let relative = take(entries, "disk_free_limit.relative");
     if let Some(entry) = take(entries, "disk_free_limit.absolute") {
         out.set_text("limits.disk_free_limit", bytes(&entry)?, &entry.place);
     } else if let Some(entry) = relative {
-        let memory = memory.or_else(memory_bytes).ok_or_else(|| entry.wrong("the size of the memory is unknown"))?;
-        out.set_text("limits.disk_free_limit", part_of(memory, fraction(&entry)?), &entry.place);
+        let memory = memory
+            .or_else(memory_bytes)
+            .ok_or_else(|| entry.wrong("the size of the memory is unknown"))?;
+        out.set_text(
+            "limits.disk_free_limit",
+            part_of(memory, fraction(&entry)?),
+            &entry.place,
+        );
     }
     Ok(())
 }

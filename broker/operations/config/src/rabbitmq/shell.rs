@@ -26,18 +26,33 @@ pub(super) fn read(path: &Path, text: &str, env: &mut BTreeMap<String, String>) 
     let text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n");
     let (mut script, mut rest) = (Script::default(), text.as_str());
     while !rest.is_empty() {
-        let place = at(path, 1 + text[..text.len() - rest.len()].matches('\n').count());
-        let entry = |key: &str, value: &str| Entry { key: key.into(), value: value.into(), place: place.clone() };
+        let place = at(
+            path,
+            1 + text[..text.len() - rest.len()].matches('\n').count(),
+        );
+        let entry = |key: &str, value: &str| Entry {
+            key: key.into(),
+            value: value.into(),
+            place: place.clone(),
+        };
         let words = command(&mut rest, env);
-        let Some(first) = words.first().map(String::as_str) else { continue };
+        let Some(first) = words.first().map(String::as_str) else {
+            continue;
+        };
         let pairs = words.iter().filter_map(|word| word.split_once('='));
-        let pairs: Vec<_> = pairs.filter(|(name, _)| name.chars().all(is_in_name)).collect();
+        let pairs: Vec<_> = pairs
+            .filter(|(name, _)| name.chars().all(is_in_name))
+            .collect();
         if pairs.len() == words.len() || ["export", "readonly"].contains(&first) {
             for (name, value) in pairs {
                 env.insert(name.to_owned(), value.to_owned());
                 script.assignments.push(entry(name, value));
             }
-        } else if CONTROL.contains(&first) || words.iter().any(|word| word.contains(['=', '&', '|', '\0'])) {
+        } else if CONTROL.contains(&first)
+            || words
+                .iter()
+                .any(|word| word.contains(['=', '&', '|', '\0']))
+        {
             script.code.push(entry("shell_code", ""));
         }
     }
@@ -78,11 +93,17 @@ fn command(rest: &mut &str, env: &BTreeMap<String, String>) -> Vec<String> {
             _ => word.push(c),
         }
     }
-    words.into_iter().chain([word]).filter(|word| !word.is_empty()).collect()
+    words
+        .into_iter()
+        .chain([word])
+        .filter(|word| !word.is_empty())
+        .collect()
 }
 
 fn next(rest: &mut &str) -> Option<char> {
-    rest.chars().next().inspect(|c| *rest = &rest[c.len_utf8()..])
+    rest.chars()
+        .next()
+        .inspect(|c| *rest = &rest[c.len_utf8()..])
 }
 
 /// Consumes the text up to and including `end`, and returns it without `end`.
@@ -96,7 +117,9 @@ fn until<'a>(rest: &mut &'a str, end: char) -> &'a str {
 fn variable(text: &str, env: &BTreeMap<String, String>) -> String {
     let (name, default) = text.split_once(":-").unwrap_or((text, ""));
     match env.get(name).filter(|value| !value.is_empty()) {
-        _ if !name.chars().all(is_in_name) || default.contains(['$', '`', '"', '\'']) => UNKNOWN.to_owned(),
+        _ if !name.chars().all(is_in_name) || default.contains(['$', '`', '"', '\'']) => {
+            UNKNOWN.to_owned()
+        }
         Some(value) => value.clone(),
         None if name == "HOSTNAME" => output("hostname"),
         None => default.to_owned(),

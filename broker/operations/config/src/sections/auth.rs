@@ -15,8 +15,9 @@ pub mod oauth2;
 
 sections! {
     pub struct Auth {
-        /// What checks logins, in this order: internal, oauth2, http, ldap, or a pair such as ldap+internal
-        /// In a pair, the first backend checks the login and the second one the permissions.
+        /// What checks logins, in this order: internal, oauth2, http, ldap, or a pair such as
+        /// ldap+internal In a pair, the first backend checks the login and the second one the
+        /// permissions.
         backends: Vec<BackendPair> = vec![BackendKind::Internal.into()] => list("NAME,...", pair),
         /// The same for the HTTP API and the console; empty: auth.backends
         management_backends: Vec<BackendPair> => list("NAME,...", pair),
@@ -24,7 +25,8 @@ sections! {
         cache_ttl_ms: u64 = 15_000 => number("MS", 0..=i32::MAX.into()).rabbitmq("auth_cache.cache_ttl", Same),
         /// Whether accepted logins are remembered too, so that an old password works for that long
         cache_logins: bool => switch(),
-        /// For how long open connections go on with what LDAP or the HTTP service has allowed, while it gives no answer
+        /// For how long open connections go on with what LDAP or the HTTP service has allowed,
+        /// while it gives no answer
         outage_grace_ms: u64 = 3_600_000 => number("MS", 0..=1 << 40),
         /// Whether refusals are remembered as long, instead of for a second
         cache_refusals: bool => switch().rabbitmq("auth_cache.cache_refusals", Switch),
@@ -65,18 +67,25 @@ pub enum Method {
 
 fn service_url(key: &'static str) -> Opt<Secret> {
     let parse = |text: &str| {
-        let rest = text.strip_prefix("http://").or_else(|| text.strip_prefix("https://"))?;
+        let rest = text
+            .strip_prefix("http://")
+            .or_else(|| text.strip_prefix("https://"))?;
         let is_plain = rest.chars().all(|c| c.is_ascii_graphic() && c != '#');
         (is_plain && rest.starts_with(|c| !"/:?".contains(c))).then(|| Secret::new(text))
     };
-    let url = Opt::new("URL", move |value| parse(value.text()?).ok_or_else(|| "must be an http or https URL".into()));
+    let url = Opt::new("URL", move |value| {
+        parse(value.text()?).ok_or_else(|| "must be an http or https URL".into())
+    });
     url.secret().rabbitmq(key, Same)
 }
 
 impl Auth {
     /// The backends that are in use, perhaps repeated.
     pub fn kinds(&self) -> impl Iterator<Item = BackendKind> {
-        self.backends.iter().chain(&self.management_backends).flat_map(|pair| [pair.authn, pair.authz])
+        self.backends
+            .iter()
+            .chain(&self.management_backends)
+            .flat_map(|pair| [pair.authn, pair.authz])
     }
 
     pub fn uses(&self, kind: BackendKind) -> bool {
@@ -86,9 +95,14 @@ impl Auth {
 
 fn pair(text: &str) -> Result<BackendPair, String> {
     let kind = |name| {
-        let known = BackendKind::ALL.into_iter().find(|kind| kind.name() == name);
+        let known = BackendKind::ALL
+            .into_iter()
+            .find(|kind| kind.name() == name);
         known.ok_or("must be a list of internal, oauth2, http, ldap, or pairs of them such as ldap+internal")
     };
     let (authn, authz) = text.split_once('+').unwrap_or((text, text));
-    Ok(BackendPair { authn: kind(authn)?, authz: kind(authz)? })
+    Ok(BackendPair {
+        authn: kind(authn)?,
+        authz: kind(authz)?,
+    })
 }

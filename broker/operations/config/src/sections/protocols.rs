@@ -25,7 +25,10 @@ static DEFAULTS: OnceLock<Vec<Box<dyn Section>>> = OnceLock::new();
 ///
 /// If a configuration was made before.
 pub fn register(defaults: Vec<Box<dyn Section>>) {
-    assert!(DEFAULTS.set(defaults).is_ok(), "the protocols are named once, before any option is read");
+    assert!(
+        DEFAULTS.set(defaults).is_ok(),
+        "the protocols are named once, before any option is read"
+    );
 }
 
 /// A protocol's section.
@@ -39,7 +42,8 @@ pub trait Section: Dynamic + Debug + Send + Sync {
     /// Checks the constraints between its options and others.
     fn check(&self, config: &Config) -> Result<(), Conflict>;
 
-    /// A pattern for its keys in `rabbitmq.conf`. They restrict nothing while none of its ports is open.
+    /// A pattern for its keys in `rabbitmq.conf`. They restrict nothing while none of its ports is
+    /// open.
     fn rabbitmq_keys(&self) -> &'static str;
 
     /// Takes those of these keys that are no plain options. `plugins` are the enabled ones.
@@ -71,7 +75,13 @@ impl<S: Section + Clone + PartialEq> Dynamic for S {
 /// Makes the options of a section, which has this name, options of the whole configuration.
 pub fn section_options<S: Section>(name: &'static str, own: Vec<Opt<S>>) -> Vec<Opt<Config>> {
     let mut all = Vec::new();
-    options::add(&mut all, name, &[], |config: &mut Config| config.protocols.get_mut(), own);
+    options::add(
+        &mut all,
+        name,
+        &[],
+        |config: &mut Config| config.protocols.get_mut(),
+        own,
+    );
     all
 }
 
@@ -90,13 +100,23 @@ pub struct WebSocket {
 
 impl Default for WebSocket {
     fn default() -> Self {
-        let (listen, tls_listen, allow_origins, proxy_protocol, connections_max, tls) = Default::default();
-        Self { listen, tls_listen, path: "/ws".into(), allow_origins, proxy_protocol, connections_max, tls }
+        let (listen, tls_listen, allow_origins, proxy_protocol, connections_max, tls) =
+            Default::default();
+        Self {
+            listen,
+            tls_listen,
+            path: "/ws".into(),
+            allow_origins,
+            proxy_protocol,
+            connections_max,
+            tls,
+        }
     }
 }
 
 impl WebSocket {
-    /// The options, with RabbitMQ's keys for the path, the PROXY protocol and the limit of connections.
+    /// The options, with RabbitMQ's keys for the path, the PROXY protocol and the limit of
+    /// connections.
     pub fn options([path_key, proxy_key, limit_key]: [&'static str; 3]) -> Vec<Opt<Self>> {
         let own = fields!(WebSocket {
             /// Where clients connect with WebSocket; empty: disabled
@@ -109,7 +129,8 @@ impl WebSocket {
             allow_origins => texts("ORIGIN,..."),
             /// They come through a proxy that announces their addresses with the PROXY protocol
             proxy_protocol => switch().rabbitmq(proxy_key, Switch),
-            /// Maximum connections with WebSocket, and as many again with TLS; 0: only connections_max applies
+            /// Maximum connections with WebSocket, and as many again with TLS; 0: only
+            /// connections_max applies
             connections_max => count().rabbitmq(limit_key, Count),
             tls => tls::options("tls_", &["server_name"]),
         });
@@ -117,9 +138,24 @@ impl WebSocket {
     }
 
     /// Makes a listener one for WebSocket. See [`listeners::WebSocket`].
-    pub fn serve(&self, listener: Listener, subprotocols: &'static [&'static str], has_messages: bool) -> Listener {
-        let (path, origins, connections_max) = (self.path.clone(), self.allow_origins.clone(), self.connections_max);
-        let websocket = Some(listeners::WebSocket { path, origins, subprotocols, has_messages, connections_max });
+    pub fn serve(
+        &self,
+        listener: Listener,
+        subprotocols: &'static [&'static str],
+        has_messages: bool,
+    ) -> Listener {
+        let (path, origins, connections_max) = (
+            self.path.clone(),
+            self.allow_origins.clone(),
+            self.connections_max,
+        );
+        let websocket = Some(listeners::WebSocket {
+            path,
+            origins,
+            subprotocols,
+            has_messages,
+            connections_max,
+        });
         let mut listener = listener.proxy(self.proxy_protocol);
         listener.websocket = websocket;
         listener
@@ -135,12 +171,15 @@ impl Sections {
     ///
     /// If the section is not [registered](register).
     pub fn get<S: Section>(&self) -> &S {
-        self.iter().find_map(|section| (section as &dyn Any).downcast_ref()).expect("a protocol has its section")
+        self.iter()
+            .find_map(|section| (section as &dyn Any).downcast_ref())
+            .expect("a protocol has its section")
     }
 
     fn get_mut<S: Section>(&mut self) -> &mut S {
         let mut all = self.0.iter_mut();
-        all.find_map(|section| (&mut **section as &mut dyn Any).downcast_mut()).expect("a protocol has its section")
+        all.find_map(|section| (&mut **section as &mut dyn Any).downcast_mut())
+            .expect("a protocol has its section")
     }
 
     pub fn iter(&self) -> impl Iterator<Item = &dyn Section> {
@@ -152,7 +191,13 @@ impl Default for Sections {
     fn default() -> Self {
         #[cfg(test)]
         DEFAULTS.get_or_init(crate::tests::protocols);
-        Self(DEFAULTS.get_or_init(Vec::new).iter().map(|section| section.boxed()).collect())
+        Self(
+            DEFAULTS
+                .get_or_init(Vec::new)
+                .iter()
+                .map(|section| section.boxed())
+                .collect(),
+        )
     }
 }
 
@@ -164,7 +209,9 @@ impl Clone for Sections {
 
 impl PartialEq for Sections {
     fn eq(&self, other: &Self) -> bool {
-        self.iter().zip(other.iter()).all(|(one, other)| one.equals(other))
+        self.iter()
+            .zip(other.iter())
+            .all(|(one, other)| one.equals(other))
     }
 }
 

@@ -12,14 +12,22 @@ use crate::values::{Member, Value};
 /// All options, grouped by section.
 pub(crate) static OPTIONS: LazyLock<Vec<Opt<Config>>> = LazyLock::new(|| {
     let mut all = Config::options();
-    let at = all.iter().rposition(|option| option.section == "tls").map_or(0, |last| last + 1);
-    all.splice(at..at, Sections::default().iter().flat_map(Section::all_options));
+    let at = all
+        .iter()
+        .rposition(|option| option.section == "tls")
+        .map_or(0, |last| last + 1);
+    all.splice(
+        at..at,
+        Sections::default().iter().flat_map(Section::all_options),
+    );
     all
 });
 
 /// The option with this key.
 pub(crate) fn find(key: &str) -> Option<&'static Opt<Config>> {
-    OPTIONS.iter().find(|option| key.split_once('.') == Some((option.section, &option.name)))
+    OPTIONS
+        .iter()
+        .find(|option| key.split_once('.') == Some((option.section, &option.name)))
 }
 
 pub(crate) struct Setting {
@@ -31,8 +39,17 @@ pub(crate) struct Setting {
 impl Setting {
     /// The error for a wrong value. It does not show a secret.
     pub(crate) fn wrong(&self, reason: String) -> Error {
-        let value = if self.option.secret { "***".to_owned() } else { self.value.to_string() };
-        Error::Value { place: self.place.clone(), key: self.option.key(), value, reason }
+        let value = if self.option.secret {
+            "***".to_owned()
+        } else {
+            self.value.to_string()
+        };
+        Error::Value {
+            place: self.place.clone(),
+            key: self.option.key(),
+            value,
+            reason,
+        }
     }
 }
 
@@ -41,7 +58,8 @@ impl Config {
     pub(crate) fn of(settings: &[Setting]) -> Result<Self, Error> {
         let mut config = Self::default();
         for setting in settings {
-            (setting.option.set)(&mut config, &setting.value).map_err(|reason| setting.wrong(reason))?;
+            (setting.option.set)(&mut config, &setting.value)
+                .map_err(|reason| setting.wrong(reason))?;
         }
         Ok(config)
     }
@@ -69,8 +87,13 @@ impl Translation {
             if matches!(place, Place::File { .. } | Place::Variable(_))
                 && let Some(winner) = own.iter().rfind(|own| std::ptr::eq(own.option, *option))
             {
-                self.obeyed.retain(|line| !line.starts_with(&format!("{place}: ")));
-                let text = format!("{place}: {} is overridden by {}", option.key(), winner.place);
+                self.obeyed
+                    .retain(|line| !line.starts_with(&format!("{place}: ")));
+                let text = format!(
+                    "{place}: {} is overridden by {}",
+                    option.key(),
+                    winner.place
+                );
                 self.found.notes.push(Note::Warning(text));
             }
         }
@@ -80,7 +103,11 @@ impl Translation {
     /// Sets one of our options.
     pub fn set(&mut self, key: &str, value: Value, place: &Place) {
         let option = find(key).expect("the key is one of ours");
-        self.settings.push(Setting { option, value, place: place.clone() });
+        self.settings.push(Setting {
+            option,
+            value,
+            place: place.clone(),
+        });
     }
 
     /// Changes the default of one of our options. Every other setting wins.

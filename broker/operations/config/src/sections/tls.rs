@@ -1,4 +1,5 @@
-//! The TLS options, which every kind of listener and the bridges have in their own section, and their constraints.
+//! The TLS options, which every kind of listener and the bridges have in their own section, and
+//! their constraints.
 
 use warren_proto::tls::{CrlCheck, Password, Settings, VERSIONS};
 
@@ -54,17 +55,24 @@ pub fn options(prefix: &str, except: &[&str]) -> Vec<Opt<Settings>> {
 }
 
 fn version(name: &str) -> Result<String, String> {
-    VERSIONS.contains(&name).then(|| name.into()).ok_or_else(|| format!("must be some of {}", VERSIONS.join(", ")))
+    VERSIONS
+        .contains(&name)
+        .then(|| name.into())
+        .ok_or_else(|| format!("must be some of {}", VERSIONS.join(", ")))
 }
 
 fn cipher(name: &str) -> Result<String, String> {
-    let is_name = name.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c));
-    is_name.then(|| name.into()).ok_or_else(|| "must be names of cipher suites".into())
+    let is_name = name
+        .chars()
+        .all(|c| c.is_ascii_alphanumeric() || "-_".contains(c));
+    is_name
+        .then(|| name.into())
+        .ok_or_else(|| "must be names of cipher suites".into())
 }
 
 impl Tls {
-    /// Completes the settings of an HTTPS listener. Without a certificate of its own it has that of AMQP, and by default
-    /// also its authorities, versions and ciphers.
+    /// Completes the settings of an HTTPS listener. Without a certificate of its own it has that of
+    /// AMQP, and by default also its authorities, versions and ciphers.
     pub fn for_https(&self, own: &Settings) -> Settings {
         let (own, amqp) = (own.clone(), self.settings.clone());
         if own.cert_file.is_some() {
@@ -75,34 +83,70 @@ impl Tls {
             key_file: amqp.key_file,
             key_password: amqp.key_password,
             ca_file: own.ca_file.or(amqp.ca_file),
-            versions: if own.versions.is_empty() { amqp.versions } else { own.versions },
-            ciphers: if own.ciphers.is_empty() { amqp.ciphers } else { own.ciphers },
+            versions: if own.versions.is_empty() {
+                amqp.versions
+            } else {
+                own.versions
+            },
+            ciphers: if own.ciphers.is_empty() {
+                amqp.ciphers
+            } else {
+                own.ciphers
+            },
             ..own
         }
     }
 }
 
 pub(crate) fn check(config: &Config) -> Result<(), Conflict> {
-    let Settings { cert_file, key_file, ca_file, .. } = &config.cluster.tls;
+    let Settings {
+        cert_file,
+        key_file,
+        ca_file,
+        ..
+    } = &config.cluster.tls;
     let is_off = cert_file.is_none() && key_file.is_none() && ca_file.is_none();
-    for (name, file) in [("cert_file", cert_file), ("key_file", key_file), ("ca_file", ca_file)] {
+    for (name, file) in [
+        ("cert_file", cert_file),
+        ("key_file", key_file),
+        ("ca_file", ca_file),
+    ] {
         let reason = "cluster.tls_cert_file, tls_key_file and tls_ca_file go together";
-        require(is_off || file.is_some(), &format!("cluster.tls_{name}"), reason)?;
+        require(
+            is_off || file.is_some(),
+            &format!("cluster.tls_{name}"),
+            reason,
+        )?;
     }
     for listener in config.listeners() {
-        let Some((prefix, tls)) = listener.tls else { continue };
+        let Some((prefix, tls)) = listener.tls else {
+            continue;
+        };
         let listens = !listener.addresses.is_empty();
         let (name, reason, other) = match tls {
-            Settings { cert_file: None, .. } if listens => ("cert_file", "must be given with", "listen"),
-            Settings { verify_peer: true, ca_file: None, .. } if listens => {
-                ("ca_file", "must be given with", "verify_peer")
-            }
-            Settings { verify_peer: false, fail_if_no_peer_cert: true, .. } => {
-                ("fail_if_no_peer_cert", "has no meaning without", "verify_peer")
-            }
+            Settings {
+                cert_file: None, ..
+            } if listens => ("cert_file", "must be given with", "listen"),
+            Settings {
+                verify_peer: true,
+                ca_file: None,
+                ..
+            } if listens => ("ca_file", "must be given with", "verify_peer"),
+            Settings {
+                verify_peer: false,
+                fail_if_no_peer_cert: true,
+                ..
+            } => (
+                "fail_if_no_peer_cert",
+                "has no meaning without",
+                "verify_peer",
+            ),
             _ => continue,
         };
-        return Err((format!("{prefix}{name}"), format!("{reason} {prefix}{other}")));
+        return Err((
+            format!("{prefix}{name}"),
+            format!("{reason} {prefix}{other}"),
+        ));
     }
     Ok(())
 }

@@ -24,10 +24,12 @@ pub(super) fn commands() -> Vec<Command> {
         command("list_events", "What happened in the cluster lately: nodes, alarms, leaders, policies").rows(""),
         command(
             "list_sessions",
-            "AMQP 1.0 sessions of all nodes [default columns: connection, channel, windows, unsettled deliveries]",
+            "AMQP 1.0 sessions of all nodes [default columns: connection, channel, windows, \
+             unsettled deliveries]",
         )
         .columns(
-            "connection channel_number incoming_window remote_incoming_window outgoing_unsettled_deliveries",
+            "connection channel_number incoming_window remote_incoming_window \
+             outgoing_unsettled_deliveries",
             || listed::names(listed::SESSIONS),
         ),
         command("list_links", "AMQP 1.0 links of all nodes [default columns: all]")
@@ -64,7 +66,8 @@ pub(super) fn commands() -> Vec<Command> {
         .rows("routed"),
         action(
             "replay_messages QUEUE:<NAME>",
-            "Moves messages out of a queue, waits until that is done, and prints the id of the replay",
+            "Moves messages out of a queue, waits until that is done, and prints the id of the \
+             replay",
         )
         .arg("--to-origin", "Moves the messages back to the queues that first dead-lettered them")
         .arg("--to-queue=QUEUE", "Moves the messages to this queue")
@@ -83,7 +86,8 @@ pub(super) fn commands() -> Vec<Command> {
         command("stop_replay", "Stops a replay").typed("<ID>", "", value_parser!(u32)),
         command(
             "backup",
-            "Writes the definitions and messages of the cluster, or with -p of one virtual host, to a file",
+            "Writes the definitions and messages of the cluster, or with -p of one virtual host, \
+             to a file",
         )
         .typed("<FILE>", "The file to write, or - for standard output", value_parser!(PathBuf))
         .arg("--verify", "Reads the file (- for standard input) and checks that it is whole, without calling a node")
@@ -106,25 +110,39 @@ pub(super) fn commands() -> Vec<Command> {
 /// A command that a handler of the HTTP API performs, as a client would.
 fn action(usage: &'static str, about: &'static str) -> Command {
     let user = arg("--user=USER", "The user whose permissions and limits apply").required(true);
-    command(usage, about).args([user]).verb("act").with("action", usage.split(' ').next())
+    command(usage, about)
+        .args([user])
+        .verb("act")
+        .with("action", usage.split(' ').next())
 }
 
 fn binding(usage: &'static str, about: &'static str) -> Command {
     action(usage, about)
-        .arg("--to-exchange", "The destination is an exchange, not a queue")
+        .arg(
+            "--to-exchange",
+            "The destination is an exchange, not a queue",
+        )
         .arg("--routing-key=ROUTING_KEY ()", "")
         .typed("--arguments=JSON ({})", "", object)
         .prepare(|plan| {
-            let kind = if plan.request.is_set("to_exchange") { "exchange" } else { "queue" };
-            plan.request.set(kind, plan.request.get("destination").cloned());
+            let kind = if plan.request.is_set("to_exchange") {
+                "exchange"
+            } else {
+                "queue"
+            };
+            plan.request
+                .set(kind, plan.request.get("destination").cloned());
             body(plan, json!({}), "routing_key arguments")
         })
 }
 
-/// Completes the body of the equivalent HTTP request with these options. Those that are not set stay absent, as the
-/// console expects when it resumes a replay from its body.
+/// Completes the body of the equivalent HTTP request with these options. Those that are not set
+/// stay absent, as the console expects when it resumes a replay from its body.
 fn body(plan: &mut Plan, mut body: Value, options: &str) -> Result<(), Exit> {
-    for (key, value) in options.split(' ').filter_map(|key| plan.request.fields.0.remove_entry(key)) {
+    for (key, value) in options
+        .split(' ')
+        .filter_map(|key| plan.request.fields.0.remove_entry(key))
+    {
         body[key] = value;
     }
     plan.request.set("body", body.to_string());
@@ -140,14 +158,30 @@ fn replay(plan: &mut Plan) -> Result<(), Exit> {
 }
 
 fn restore(Plan { request, .. }: &mut Plan) -> Result<(), Exit> {
-    let [vhost, queue, new_name] = ["vhost", "queue", "as"].map(|key| request.optional(key).map(str::to_owned));
+    let [vhost, queue, new_name] =
+        ["vhost", "queue", "as"].map(|key| request.optional(key).map(str::to_owned));
     let vhost = vhost.or_else(|| queue.as_ref().map(|_| "/".to_owned()));
-    let (resumed, keeps_expired) = (request.get("resume").and_then(Value::as_u64), request.is_set("keep_expired"));
+    let (resumed, keeps_expired) = (
+        request.get("resume").and_then(Value::as_u64),
+        request.is_set("keep_expired"),
+    );
     let (id, resumes) = (resumed.unwrap_or_default(), resumed.is_some());
-    request.set("what", json!(RestoreCall { vhost, queue, new_name, keeps_expired, id, resumes }));
+    request.set(
+        "what",
+        json!(RestoreCall {
+            vhost,
+            queue,
+            new_name,
+            keeps_expired,
+            id,
+            resumes
+        }),
+    );
     Ok(())
 }
 
 fn object(text: &str) -> Result<Value, String> {
-    warren_admin_api::json::read(text).map(Value::Object).map_err(|error| error.to_string())
+    warren_admin_api::json::read(text)
+        .map(Value::Object)
+        .map_err(|error| error.to_string())
 }

@@ -1,4 +1,5 @@
-//! Commands about nodes, replicas and leaders, from rabbitmqctl, rabbitmq-queues and rabbitmq-upgrade.
+//! Commands about nodes, replicas and leaders, from rabbitmqctl, rabbitmq-queues and
+//! rabbitmq-upgrade.
 
 use clap::{Arg, ArgAction, value_parser};
 use warren_admin_api::{Cause, listed};
@@ -46,7 +47,8 @@ pub(super) fn membership() -> Vec<Command> {
             .framed(""),
         command(
             "drain",
-            "Enters maintenance mode until revive or a restart: transfers queue leaders and stops serving clients",
+            "Enters maintenance mode until revive or a restart: transfers queue leaders and stops \
+             serving clients",
         )
         .banner("Will put the node into maintenance mode. The node will no longer serve any client traffic!"),
         command("revive", "Takes the node out of maintenance mode")
@@ -65,8 +67,8 @@ pub(super) fn membership() -> Vec<Command> {
             .rows(""),
         command(
             "recover_lost_majority",
-            "Forced recovery after permanent quorum loss: shrinks the cluster to this stopped node and at most \
-             one other",
+            "Forced recovery after permanent quorum loss: shrinks the cluster to this stopped node \
+             and at most one other",
         )
         .args([survivors()])
         .arg("--accept-loss", "Performs the recovery; without this flag, the command only reports what may be lost"),
@@ -78,8 +80,8 @@ pub(super) fn membership() -> Vec<Command> {
         command("resume_queue <QUEUE>", "Starts the replicas of a crashed queue again")
             .typed(
                 "--skip-entry=ENTRY",
-                "Leave out this entry of the queue's log, with everything in it. list_queues shows it as part of \
-                 crash_reason",
+                "Leave out this entry of the queue's log, with everything in it. list_queues shows \
+                 it as part of crash_reason",
                 value_parser!(u64),
             )
             .banner("Resuming queue {queue} in vhost {vhost}..."),
@@ -88,7 +90,8 @@ pub(super) fn membership() -> Vec<Command> {
             .arg("--arguments=JSON", "The arguments with which the queue was declared, including x-queue-type")
             .arg(
                 "--force",
-                "Go on although the replica is damaged or the queue has other ones, which may cost messages",
+                "Go on although the replica is damaged or the queue has other ones, which may cost \
+                 messages",
             )
             .banner("Adopting queue {queue} in vhost {vhost}..."),
         command("redundancy_status", "Shows each node's zone and share, and what the cluster's redundancy lacks")
@@ -119,82 +122,141 @@ pub(super) fn membership() -> Vec<Command> {
 }
 
 fn initial_membership() -> Arg {
-    arg("--membership=MEMBERSHIP (promotable)", "No effect: a new replica becomes a voter as soon as it has caught up")
-        .value_parser(["promotable", "voter"])
+    arg(
+        "--membership=MEMBERSHIP (promotable)",
+        "No effect: a new replica becomes a voter as soon as it has caught up",
+    )
+    .value_parser(["promotable", "voter"])
 }
 
 fn patterns() -> [Arg; 2] {
     [
-        arg("--vhost-pattern=VHOST_PATTERN (.*)", "Only in virtual hosts whose names match"),
-        arg("--queue-pattern=QUEUE_PATTERN (.*)", "Only queues whose names match"),
+        arg(
+            "--vhost-pattern=VHOST_PATTERN (.*)",
+            "Only in virtual hosts whose names match",
+        ),
+        arg(
+            "--queue-pattern=QUEUE_PATTERN (.*)",
+            "Only queues whose names match",
+        ),
     ]
 }
 
 fn growth() -> [Arg; 5] {
-    let strategy = arg("STRATEGY:<GROWTH>", "All queues, or those with an even number of replicas");
-    let errors_only = arg("--errors-only", "Shows only the queues for which adding a replica failed");
+    let strategy = arg(
+        "STRATEGY:<GROWTH>",
+        "All queues, or those with an even number of replicas",
+    );
+    let errors_only = arg(
+        "--errors-only",
+        "Shows only the queues for which adding a replica failed",
+    );
     let [vhosts, queues] = patterns();
-    [strategy.value_parser(["all", "even"]), vhosts, queues, initial_membership(), errors_only]
+    [
+        strategy.value_parser(["all", "even"]),
+        vhosts,
+        queues,
+        initial_membership(),
+        errors_only,
+    ]
 }
 
 fn survivors() -> Arg {
-    let help = "The one or two surviving nodes; run the command on each of them while it is stopped";
-    arg("--survivors=NODE,NODE", help).value_delimiter(',').action(ArgAction::Append).required(true)
+    let help =
+        "The one or two surviving nodes; run the command on each of them while it is stopped";
+    arg("--survivors=NODE,NODE", help)
+        .value_delimiter(',')
+        .action(ArgAction::Append)
+        .required(true)
 }
 
 pub(super) fn one_node() -> Vec<Command> {
-    let two_words = |names: [&'static str; 2], help| [arg("<WORDS>...", help).num_args(1..=2).value_names(names)];
+    let two_words = |names: [&'static str; 2], help| {
+        [arg("<WORDS>...", help).num_args(1..=2).value_names(names)]
+    };
     vec![
         command("stop", "Stops the node's process and waits for it to exit")
-            .arg("[PIDFILE]", "Accepted for scripts: the node reports its own process id")
+            .arg(
+                "[PIDFILE]",
+                "Accepted for scripts: the node reports its own process id",
+            )
             .arg("--idempotent", "Succeeds even if the node is not running")
             .banner("Stopping and halting node {called} ...")
             .output(|_| Ok(String::new())),
-        command("shutdown", "Stops the node's process and waits for it to exit")
-            .arg("--wait", "Accepted for scripts: this is the default")
-            .args([arg("--no-wait", "Does not wait for the process to exit").conflicts_with("wait")])
-            .verb("stop")
-            .banner("Shutting down node {called} ...")
-            .output(|shown| {
-                Ok(line("RabbitMQ node {node} running at PID {pid} successfully shut down\n", shown.first))
-            }),
-        command("stop_app", "Stops the node but keeps its process running, for reset, join_cluster or start_app")
-            .timeout_s(LONG_TIMEOUT_S)
-            .banner("Stopping rabbit application on node {called} ..."),
-        command("start_app", "Starts a node that stop_app has stopped, and waits until it serves clients")
-            .timeout_s(LONG_TIMEOUT_S)
-            .banner("Starting node {called} ..."),
-        command("reset", "Removes a stopped node from its cluster and deletes its data")
-            .timeout_s(LONG_TIMEOUT_S)
-            .banner("Resetting node {called} ..."),
-        command("force_reset", "Like reset, even if the cluster cannot be reached")
-            .verb("reset")
-            .with("force", true)
-            .timeout_s(LONG_TIMEOUT_S)
-            .banner("Forcefully resetting node {called} ..."),
+        command(
+            "shutdown",
+            "Stops the node's process and waits for it to exit",
+        )
+        .arg("--wait", "Accepted for scripts: this is the default")
+        .args([arg("--no-wait", "Does not wait for the process to exit").conflicts_with("wait")])
+        .verb("stop")
+        .banner("Shutting down node {called} ...")
+        .output(|shown| {
+            Ok(line(
+                "RabbitMQ node {node} running at PID {pid} successfully shut down\n",
+                shown.first,
+            ))
+        }),
+        command(
+            "stop_app",
+            "Stops the node but keeps its process running, for reset, join_cluster or start_app",
+        )
+        .timeout_s(LONG_TIMEOUT_S)
+        .banner("Stopping rabbit application on node {called} ..."),
+        command(
+            "start_app",
+            "Starts a node that stop_app has stopped, and waits until it serves clients",
+        )
+        .timeout_s(LONG_TIMEOUT_S)
+        .banner("Starting node {called} ..."),
+        command(
+            "reset",
+            "Removes a stopped node from its cluster and deletes its data",
+        )
+        .timeout_s(LONG_TIMEOUT_S)
+        .banner("Resetting node {called} ..."),
+        command(
+            "force_reset",
+            "Like reset, even if the cluster cannot be reached",
+        )
+        .verb("reset")
+        .with("force", true)
+        .timeout_s(LONG_TIMEOUT_S)
+        .banner("Forcefully resetting node {called} ..."),
         command(
             "force_boot",
-            "Accepted for scripts: a node waits for a majority of its cluster, not for the node that ended last",
+            "Accepted for scripts: a node waits for a majority of its cluster, not for the node \
+             that ended last",
         )
         .message(
-            "The node starts as soon as a majority of its cluster runs. If that is lost for good, see \
-             recover_lost_majority.",
+            "The node starts as soon as a majority of its cluster runs. If that is lost for good, \
+             see recover_lost_majority.",
         ),
-        command("environment", "Shows the node's configuration, under both RabbitMQ's and Warren's option names")
-            .output(|shown| Ok(shown.style.report(shown.first, terms::environment))),
+        command(
+            "environment",
+            "Shows the node's configuration, under both RabbitMQ's and Warren's option names",
+        )
+        .output(|shown| Ok(shown.style.report(shown.first, terms::environment))),
         command("report", "Prints a full status report for troubleshooting")
             .timeout_s(LONG_TIMEOUT_S)
             .banner("Reporting server status of node {called} ...\n")
             .output(|shown| Ok(report::all(shown.style, shown.rows))),
         command(
             "set_log_level <LEVEL>",
-            "Sets the log level until the next restart: debug, info, warning, error, critical or none",
+            "Sets the log level until the next restart: debug, info, warning, error, critical or \
+             none",
         )
         .banner("Setting log level to \"{level}\" ..."),
-        command("set_cluster_name <NAME>", "Names the cluster for its clients and operators")
-            .banner("Setting cluster name to {name} ..."),
-        command("clear_password <USER>", "Clears a user's password, which disables password login for that user")
-            .banner("Clearing password for user \"{user}\" ..."),
+        command(
+            "set_cluster_name <NAME>",
+            "Names the cluster for its clients and operators",
+        )
+        .banner("Setting cluster name to {name} ..."),
+        command(
+            "clear_password <USER>",
+            "Clears a user's password, which disables password login for that user",
+        )
+        .banner("Clearing password for user \"{user}\" ..."),
         command(
             "set_vm_memory_high_watermark",
             "Sets the memory use above which publishers are blocked, until the next restart",
@@ -217,13 +279,17 @@ pub(super) fn one_node() -> Vec<Command> {
         .line(|line| line.allow_negative_numbers(true))
         .prepare(disk_limit)
         .banner("Setting disk free limit on {called} to {shown} ..."),
-        command("suspend_listeners", "Stops accepting client connections; existing ones stay open").banner(
-            "Will suspend client connection listeners on node {called}. The node will no longer accept client \
-             connections!",
+        command(
+            "suspend_listeners",
+            "Stops accepting client connections; existing ones stay open",
+        )
+        .banner(
+            "Will suspend client connection listeners on node {called}. The node will no longer \
+             accept client connections!",
         ),
         command("resume_listeners", "Resumes accepting client connections").banner(
-            "Will resume client connection listeners on node {called}. The node will now accept client \
-             connections",
+            "Will resume client connection listeners on node {called}. The node will now accept \
+             client connections",
         ),
         command(
             "trace_on",
@@ -235,19 +301,22 @@ pub(super) fn one_node() -> Vec<Command> {
         command("trace_off", "Stops tracing in the virtual host")
             .banner("Stopping tracing for vhost \"{vhost}\" ...")
             .result("Trace disabled for vhost {vhost}"),
-        command("list_unresponsive_queues", "Queues whose leader does not answer [default columns: name]")
-            .arg("--local", "Only queues on the target node")
-            .typed(
-                "--queue-timeout=QUEUE_TIMEOUT (15000)",
-                "How long to wait for an answer, in milliseconds",
-                value_parser!(u64),
-            )
-            .prepare(|plan| {
-                plan.timeout_s = TIMEOUT_S.max(plan.request.parse::<u64>("queue_timeout")? / 500);
-                Ok(())
-            })
-            .banner("Listing unresponsive queues for vhost {vhost} ...")
-            .columns("name", || listed::names(listed::UNRESPONSIVE_QUEUES)),
+        command(
+            "list_unresponsive_queues",
+            "Queues whose leader does not answer [default columns: name]",
+        )
+        .arg("--local", "Only queues on the target node")
+        .typed(
+            "--queue-timeout=QUEUE_TIMEOUT (15000)",
+            "How long to wait for an answer, in milliseconds",
+            value_parser!(u64),
+        )
+        .prepare(|plan| {
+            plan.timeout_s = TIMEOUT_S.max(plan.request.parse::<u64>("queue_timeout")? / 500);
+            Ok(())
+        })
+        .banner("Listing unresponsive queues for vhost {vhost} ...")
+        .columns("name", || listed::names(listed::UNRESPONSIVE_QUEUES)),
     ]
 }
 
@@ -255,12 +324,21 @@ pub(super) fn one_node() -> Vec<Command> {
 fn memory_watermark(plan: &mut Plan) -> Result<(), Exit> {
     match plan.request.names("words").as_slice() {
         [word] if word == "absolute" => Err(Exit::usage("not enough arguments.")),
-        [part] if thousandths(part).is_some_and(|part| !(0..=1_000).contains(&part)) => Err(Exit::validation(
-            Cause::Invalid,
-            "Bad argument: The threshold should be a fraction between 0.0 and 1.0",
-        )),
-        [part] => set_limit(plan, "thousandths", thousandths(part).map(i64::unsigned_abs), part),
-        [word, size] if word == "absolute" => set_limit(plan, "bytes", rabbitmq_size(size), &format!("{size} bytes")),
+        [part] if thousandths(part).is_some_and(|part| !(0..=1_000).contains(&part)) => {
+            Err(Exit::validation(
+                Cause::Invalid,
+                "Bad argument: The threshold should be a fraction between 0.0 and 1.0",
+            ))
+        }
+        [part] => set_limit(
+            plan,
+            "thousandths",
+            thousandths(part).map(i64::unsigned_abs),
+            part,
+        ),
+        [word, size] if word == "absolute" => {
+            set_limit(plan, "bytes", rabbitmq_size(size), &format!("{size} bytes"))
+        }
         _ => Err(Exit::usage("too many arguments.")),
     }
 }
@@ -272,11 +350,21 @@ fn disk_limit(plan: &mut Plan) -> Result<(), Exit> {
         [size] => {
             // RabbitMQ treats a negative number as no limit.
             let none = size.parse::<i64>().is_ok_and(|number| number < 0);
-            set_limit(plan, "bytes", if none { Some(0) } else { rabbitmq_size(size) }, &format!("{size} bytes"))
+            set_limit(
+                plan,
+                "bytes",
+                if none { Some(0) } else { rabbitmq_size(size) },
+                &format!("{size} bytes"),
+            )
         }
         [word, part] if word == "mem_relative" => {
             let thousandths = thousandths(part).and_then(|part| u64::try_from(part).ok());
-            set_limit(plan, "thousandths", thousandths, &format!("{part} times the total RAM"))
+            set_limit(
+                plan,
+                "thousandths",
+                thousandths,
+                &format!("{part} times the total RAM"),
+            )
         }
         _ => Err(Exit::usage("too many arguments.")),
     }
@@ -284,14 +372,20 @@ fn disk_limit(plan: &mut Plan) -> Result<(), Exit> {
 
 /// As in rabbitmqctl, the exit status for an invalid value differs from that of a usage error.
 fn set_limit(plan: &mut Plan, unit: &str, value: Option<u64>, shown: &str) -> Result<(), Exit> {
-    plan.request.set(unit, value.ok_or_else(|| Exit::validation(Cause::Invalid, "Bad argument."))?);
+    plan.request.set(
+        unit,
+        value.ok_or_else(|| Exit::validation(Cause::Invalid, "Bad argument."))?,
+    );
     plan.request.set("shown", shown);
     Ok(())
 }
 
 /// Parses an integer or a decimal number into thousandths.
 fn thousandths(text: &str) -> Option<i64> {
-    let number = text.parse::<f64>().ok().filter(|number| number.abs() < 1e9)?;
+    let number = text
+        .parse::<f64>()
+        .ok()
+        .filter(|number| number.abs() < 1e9)?;
     #[expect(clippy::cast_possible_truncation, reason = "less than 10^12")]
     Some((number * 1_000.0).round() as i64)
 }

@@ -1,4 +1,5 @@
-//! Commands for policies, limits, topic permissions, parameters, definitions, closing connections, shovels and federation.
+//! Commands for policies, limits, topic permissions, parameters, definitions, closing connections,
+//! shovels and federation.
 
 use clap::builder::PossibleValue;
 use clap::{Arg, value_parser};
@@ -13,12 +14,13 @@ pub(super) fn commands() -> Vec<Command> {
     vec![
         command(
             "set_policy",
-            "Sets a policy: settings for all queues and exchanges of the virtual host whose names match",
+            "Sets a policy: settings for all queues and exchanges of the virtual host whose names \
+             match",
         )
         .args(policy())
         .banner(
-            "Setting policy \"{policy}\" for pattern \"{pattern}\" to \"{definition}\" with priority \
-             \"{priority}\" for vhost \"{vhost}\" ...",
+            "Setting policy \"{policy}\" for pattern \"{pattern}\" to \"{definition}\" with \
+             priority \"{priority}\" for vhost \"{vhost}\" ...",
         ),
         command("clear_policy POLICY:<NAME>", "Removes a policy")
             .banner("Clearing policy \"{policy}\" on vhost \"{vhost}\" ..."),
@@ -27,12 +29,13 @@ pub(super) fn commands() -> Vec<Command> {
             .rows(""),
         command(
             "set_operator_policy",
-            "Sets an operator policy, which applies on top of regular policies and wins where it is stricter",
+            "Sets an operator policy, which applies on top of regular policies and wins where it \
+             is stricter",
         )
         .args(policy())
         .banner(
-            "Setting operator policy override \"{policy}\" for pattern \"{pattern}\" to \"{definition}\" with \
-             priority \"{priority}\" for vhost \"{vhost}\" ...",
+            "Setting operator policy override \"{policy}\" for pattern \"{pattern}\" to \
+             \"{definition}\" with priority \"{priority}\" for vhost \"{vhost}\" ...",
         ),
         command("clear_operator_policy POLICY:<NAME>", "Removes an operator policy")
             .banner("Clearing operator policy \"{policy}\" on vhost \"{vhost}\" ..."),
@@ -106,8 +109,8 @@ pub(super) fn commands() -> Vec<Command> {
         command("set_parameter <COMPONENT> <NAME>", "Sets a runtime parameter in the virtual host")
             .arg("<VALUE>", "The parameter's value, as JSON")
             .banner(
-                "Setting runtime parameter \"{name}\" for component \"{component}\" to \"{value}\" in vhost \
-                 \"{vhost}\" ...",
+                "Setting runtime parameter \"{name}\" for component \"{component}\" to \"{value}\" \
+                 in vhost \"{vhost}\" ...",
             ),
         command("clear_parameter <COMPONENT> <NAME>", "Clears a runtime parameter")
             .banner("Clearing runtime parameter \"{name}\" for component \"{component}\" on vhost \"{vhost}\" ..."),
@@ -148,8 +151,8 @@ pub(super) fn commands() -> Vec<Command> {
             .banner("Closing all connections of user \"{user}\" (reason: {reason}) ..."),
         command(
             "export_definitions",
-            "Writes users, vhosts, permissions, policies, queues, exchanges and bindings to a file, or to \
-             standard output",
+            "Writes users, vhosts, permissions, policies, queues, exchanges and bindings to a \
+             file, or to standard output",
         )
         .arg("[FILE]", "The file to write, or - for standard output")
         .args([arg("--only-vhost", "Exports only the virtual host"), file_format()])
@@ -188,19 +191,34 @@ pub(super) fn commands() -> Vec<Command> {
 fn policy() -> [Arg; 5] {
     [
         arg("POLICY:<NAME>", ""),
-        arg("<PATTERN>", "A regular expression that is looked for in names"),
+        arg(
+            "<PATTERN>",
+            "A regular expression that is looked for in names",
+        ),
         arg("<DEFINITION>", "The policy's settings, as a JSON object"),
-        arg("--priority=PRIORITY (0)", "The matching policy with the highest priority applies")
-            .value_parser(value_parser!(i64))
-            .allow_negative_numbers(true),
-        arg("--apply-to=APPLY_TO (all)", "all, queues, classic_queues, quorum_queues, streams or exchanges"),
+        arg(
+            "--priority=PRIORITY (0)",
+            "The matching policy with the highest priority applies",
+        )
+        .value_parser(value_parser!(i64))
+        .allow_negative_numbers(true),
+        arg(
+            "--apply-to=APPLY_TO (all)",
+            "all, queues, classic_queues, quorum_queues, streams or exchanges",
+        ),
     ]
 }
 
 fn file_format() -> Arg {
-    let erlang = PossibleValue::new("erlang").help("For scripts that import their own exports: the file is still JSON");
-    let option = arg("--format=FORMAT (json)", "No effect: the file is always JSON");
-    option.value_parser([PossibleValue::new("json"), erlang]).ignore_case(true)
+    let erlang = PossibleValue::new("erlang")
+        .help("For scripts that import their own exports: the file is still JSON");
+    let option = arg(
+        "--format=FORMAT (json)",
+        "No effect: the file is always JSON",
+    );
+    option
+        .value_parser([PossibleValue::new("json"), erlang])
+        .ignore_case(true)
 }
 
 fn export(plan: &mut Plan) -> Result<(), Exit> {
@@ -208,5 +226,8 @@ fn export(plan: &mut Plan) -> Result<(), Exit> {
         plan.request.set("vhost", Value::Null);
     }
     // No banner if the document goes to standard output.
-    plan.banner_if(plan.file.is_some(), "Exporting definitions in JSON to a file at \"{file}\" ...")
+    plan.banner_if(
+        plan.file.is_some(),
+        "Exporting definitions in JSON to a file at \"{file}\" ...",
+    )
 }

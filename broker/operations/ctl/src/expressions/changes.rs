@@ -1,10 +1,12 @@
-//! Erlang expressions that change something: declarations of queues, exchanges and bindings, and settings.
+//! Erlang expressions that change something: declarations of queues, exchanges and bindings, and
+//! settings.
 
 use serde_json::{Map, Value, json};
 use warren_admin_api::Request;
 use warren_model::erlang::Term;
 
-/// The request for these expressions, if they are supported: any number of declarations, or one setting.
+/// The request for these expressions, if they are supported: any number of declarations, or one
+/// setting.
 pub(super) fn request(expressions: &[Term]) -> Option<Request> {
     if let [expression] = expressions
         && let Some(call) = setting(expression)
@@ -20,22 +22,39 @@ pub(super) fn request(expressions: &[Term]) -> Option<Request> {
 }
 
 fn setting(expression: &Term) -> Option<Request> {
-    let Term::Call { function, arguments } = expression else {
+    let Term::Call {
+        function,
+        arguments,
+    } = expression
+    else {
         return None;
     };
     let (name, value) = match (function.as_str(), arguments.as_slice()) {
-        ("application:set_env", [app, name, value]) if app.as_text() == Some("rabbit") => (name.as_text()?, value),
-        ("vm_memory_monitor:set_vm_memory_high_watermark", [value]) => ("vm_memory_high_watermark", value),
+        ("application:set_env", [app, name, value]) if app.as_text() == Some("rabbit") => {
+            (name.as_text()?, value)
+        }
+        ("vm_memory_monitor:set_vm_memory_high_watermark", [value]) => {
+            ("vm_memory_high_watermark", value)
+        }
         ("rabbit_disk_monitor:set_disk_free_limit", [value]) => ("disk_free_limit", value),
         _ => return None,
     };
     let whole = |value: &Term| match value {
         Term::Integer(value) => u64::try_from(*value).ok(),
-        Term::Atom(_) | Term::Float(_) | Term::Text(_) | Term::List(_) | Term::Tuple(_) | Term::Call { .. } => None,
+        Term::Atom(_)
+        | Term::Float(_)
+        | Term::Text(_)
+        | Term::List(_)
+        | Term::Tuple(_)
+        | Term::Call { .. } => None,
     };
     match (name, value) {
         ("vm_memory_high_watermark", Term::Float(part)) if (0.0..=1.0).contains(part) => {
-            #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "at most 1,000")]
+            #[expect(
+                clippy::cast_possible_truncation,
+                clippy::cast_sign_loss,
+                reason = "at most 1,000"
+            )]
             let thousandths = (part * 1_000.0).round() as u16;
             Some(Request::new("set_vm_memory_high_watermark").with("thousandths", thousandths))
         }
@@ -45,17 +64,27 @@ fn setting(expression: &Term) -> Option<Request> {
             }
             _ => None,
         },
-        ("disk_free_limit", bytes) => Some(Request::new("set_disk_free_limit").with("bytes", whole(bytes)?)),
-        ("consumer_timeout", Term::Atom(_)) => Some(Request::new("set_consumer_timeout").with("timeout_ms", 0)),
-        ("consumer_timeout", timeout) => Some(Request::new("set_consumer_timeout").with("timeout_ms", whole(timeout)?)),
+        ("disk_free_limit", bytes) => {
+            Some(Request::new("set_disk_free_limit").with("bytes", whole(bytes)?))
+        }
+        ("consumer_timeout", Term::Atom(_)) => {
+            Some(Request::new("set_consumer_timeout").with("timeout_ms", 0))
+        }
+        ("consumer_timeout", timeout) => {
+            Some(Request::new("set_consumer_timeout").with("timeout_ms", whole(timeout)?))
+        }
         _ => None,
     }
 }
 
-/// Converts an Erlang call that declares a queue, exchange or binding to an entry of a definitions document. Returns
-/// the name of the document's section, and the entry.
+/// Converts an Erlang call that declares a queue, exchange or binding to an entry of a definitions
+/// document. Returns the name of the document's section, and the entry.
 fn declaration(expression: &Term) -> Option<(&'static str, Value)> {
-    let Term::Call { function, arguments } = expression else {
+    let Term::Call {
+        function,
+        arguments,
+    } = expression
+    else {
         return None;
     };
     // Later versions of RabbitMQ have further arguments: the acting user, and the node.
@@ -73,7 +102,18 @@ fn declaration(expression: &Term) -> Option<(&'static str, Value)> {
             });
             Some(("queues", entry))
         }
-        ("rabbit_exchange:declare", [exchange, kind, durable, auto_delete, internal, arguments, ..]) => {
+        (
+            "rabbit_exchange:declare",
+            [
+                exchange,
+                kind,
+                durable,
+                auto_delete,
+                internal,
+                arguments,
+                ..,
+            ],
+        ) => {
             let (vhost, name) = resource(exchange, "exchange")?;
             let entry = json!({
                 "vhost": vhost,
@@ -111,15 +151,21 @@ fn declaration(expression: &Term) -> Option<(&'static str, Value)> {
     }
 }
 
-/// The virtual host and the name in `{resource, <<"vhost">>, kind, <<"name">>}` or in a call of `rabbit_misc:r`.
+/// The virtual host and the name in `{resource, <<"vhost">>, kind,
+/// <<"name">>}` or in a call of `rabbit_misc:r`.
 fn resource<'a>(expression: &'a Term, kind: &str) -> Option<(&'a str, &'a str)> {
     let parts = match expression {
         Term::Tuple(parts) if parts.first()?.as_text() == Some("resource") => &parts[1..],
-        Term::Call { function, arguments } if function == "rabbit_misc:r" => arguments,
+        Term::Call {
+            function,
+            arguments,
+        } if function == "rabbit_misc:r" => arguments,
         _ => return None,
     };
     match parts {
-        [vhost, own, name] if own.as_text() == Some(kind) => Some((vhost.as_text()?, name.as_text()?)),
+        [vhost, own, name] if own.as_text() == Some(kind) => {
+            Some((vhost.as_text()?, name.as_text()?))
+        }
         _ => None,
     }
 }
@@ -135,7 +181,9 @@ fn table(expression: &Term) -> Option<Value> {
     };
     let mut table = Map::new();
     for item in items {
-        let [name, _, value] = item.parts() else { return None };
+        let [name, _, value] = item.parts() else {
+            return None;
+        };
         let value = match value {
             Term::Integer(value) => json!(value),
             Term::Float(value) => json!(value),
@@ -177,10 +225,17 @@ mod tests {
 
     #[test]
     fn settings_become_calls() {
-        let timeout = |timeout_ms| Request::new("set_consumer_timeout").with("timeout_ms", timeout_ms);
+        let timeout =
+            |timeout_ms| Request::new("set_consumer_timeout").with("timeout_ms", timeout_ms);
         for (code, expected) in [
-            ("application:set_env(rabbit, consumer_timeout, 36000000).", timeout(36_000_000)),
-            ("application:set_env(rabbit, consumer_timeout, undefined).", timeout(0)),
+            (
+                "application:set_env(rabbit, consumer_timeout, 36000000).",
+                timeout(36_000_000),
+            ),
+            (
+                "application:set_env(rabbit, consumer_timeout, undefined).",
+                timeout(0),
+            ),
             (
                 "vm_memory_monitor:set_vm_memory_high_watermark(0.3).",
                 Request::new("set_vm_memory_high_watermark").with("thousandths", 300),

@@ -18,14 +18,42 @@ fn lines_become_calls() {
         ("force_boot", "force_boot", json!({})),
         ("environment", "environment", json!({})),
         ("report", "report", json!({})),
-        ("set_log_level debug", "set_log_level", json!({"level": "debug"})),
+        (
+            "set_log_level debug",
+            "set_log_level",
+            json!({"level": "debug"}),
+        ),
         ("clear_password u", "clear_password", json!({"user": "u"})),
-        ("set_vm_memory_high_watermark 0.4", "set_vm_memory_high_watermark", json!({"thousandths": 400})),
-        ("set_vm_memory_high_watermark 0.0000001", "set_vm_memory_high_watermark", json!({"thousandths": 0})),
-        ("set_vm_memory_high_watermark absolute 2GB", "set_vm_memory_high_watermark", json!({"bytes": 2_000_000_000})),
-        ("set_disk_free_limit 50MB", "set_disk_free_limit", json!({"bytes": 50_000_000})),
-        ("set_disk_free_limit -1", "set_disk_free_limit", json!({"bytes": 0})),
-        ("set_disk_free_limit mem_relative 1.5", "set_disk_free_limit", json!({"thousandths": 1_500})),
+        (
+            "set_vm_memory_high_watermark 0.4",
+            "set_vm_memory_high_watermark",
+            json!({"thousandths": 400}),
+        ),
+        (
+            "set_vm_memory_high_watermark 0.0000001",
+            "set_vm_memory_high_watermark",
+            json!({"thousandths": 0}),
+        ),
+        (
+            "set_vm_memory_high_watermark absolute 2GB",
+            "set_vm_memory_high_watermark",
+            json!({"bytes": 2_000_000_000}),
+        ),
+        (
+            "set_disk_free_limit 50MB",
+            "set_disk_free_limit",
+            json!({"bytes": 50_000_000}),
+        ),
+        (
+            "set_disk_free_limit -1",
+            "set_disk_free_limit",
+            json!({"bytes": 0}),
+        ),
+        (
+            "set_disk_free_limit mem_relative 1.5",
+            "set_disk_free_limit",
+            json!({"thousandths": 1_500}),
+        ),
         ("suspend_listeners", "suspend_listeners", json!({})),
         ("resume_listeners", "resume_listeners", json!({})),
         ("trace_on -p v", "trace_on", json!({"vhost": "v"})),
@@ -35,10 +63,26 @@ fn lines_become_calls() {
             "list_unresponsive_queues",
             json!({"vhost": "/", "queue_timeout": 100, "local": true}),
         ),
-        ("set_cluster_name prod-mq", "set_cluster_name", json!({"name": "prod-mq"})),
-        ("list_queues --online", "list_queues", json!({"columns": ["name", "messages"], "online": true})),
-        ("list_queues --offline name", "list_queues", json!({"columns": ["name"], "offline": true})),
-        ("list_queues --local name", "list_queues", json!({"columns": ["name"], "local": true})),
+        (
+            "set_cluster_name prod-mq",
+            "set_cluster_name",
+            json!({"name": "prod-mq"}),
+        ),
+        (
+            "list_queues --online",
+            "list_queues",
+            json!({"columns": ["name", "messages"], "online": true}),
+        ),
+        (
+            "list_queues --offline name",
+            "list_queues",
+            json!({"columns": ["name"], "offline": true}),
+        ),
+        (
+            "list_queues --local name",
+            "list_queues",
+            json!({"columns": ["name"], "local": true}),
+        ),
         (
             "list_queues --online --offline name",
             "list_queues",
@@ -52,24 +96,70 @@ fn lines_become_calls() {
 #[test]
 fn invalid_values_differ_from_usage_errors() {
     for (line, status, text) in [
-        (&["set_vm_memory_high_watermark", "bogus"][..], 65, "Bad argument."),
-        (&["set_vm_memory_high_watermark", "40%"], 65, "Bad argument."),
-        (&["set_vm_memory_high_watermark", "1.5"], 65, "The threshold should be a fraction between 0.0 and 1.0"),
-        (&["set_vm_memory_high_watermark", "-1"], 65, "The threshold should be a fraction between 0.0 and 1.0"),
-        (&["set_vm_memory_high_watermark", "absolute", "bogus"], 65, "Bad argument."),
-        (&["set_vm_memory_high_watermark", "absolute"], 64, "not enough arguments."),
-        (&["set_vm_memory_high_watermark", "relative", "0.5"], 64, "too many arguments."),
+        (
+            &["set_vm_memory_high_watermark", "bogus"][..],
+            65,
+            "Bad argument.",
+        ),
+        (
+            &["set_vm_memory_high_watermark", "40%"],
+            65,
+            "Bad argument.",
+        ),
+        (
+            &["set_vm_memory_high_watermark", "1.5"],
+            65,
+            "The threshold should be a fraction between 0.0 and 1.0",
+        ),
+        (
+            &["set_vm_memory_high_watermark", "-1"],
+            65,
+            "The threshold should be a fraction between 0.0 and 1.0",
+        ),
+        (
+            &["set_vm_memory_high_watermark", "absolute", "bogus"],
+            65,
+            "Bad argument.",
+        ),
+        (
+            &["set_vm_memory_high_watermark", "absolute"],
+            64,
+            "not enough arguments.",
+        ),
+        (
+            &["set_vm_memory_high_watermark", "relative", "0.5"],
+            64,
+            "too many arguments.",
+        ),
         (&["set_vm_memory_high_watermark"], 64, ""),
         (&["set_disk_free_limit", "bogus"], 65, "Bad argument."),
-        (&["set_disk_free_limit", "mem_relative"], 64, "not enough arguments."),
-        (&["set_disk_free_limit", "mem_relative", "x"], 65, "Bad argument."),
+        (
+            &["set_disk_free_limit", "mem_relative"],
+            64,
+            "not enough arguments.",
+        ),
+        (
+            &["set_disk_free_limit", "mem_relative", "x"],
+            65,
+            "Bad argument.",
+        ),
         (&["set_disk_free_limit"], 64, ""),
         (&["set_log_level"], 64, ""),
         (&["set_cluster_name"], 64, ""),
-        (&["list_queues", "name", "bogus"], 64, "Info key(s) bogus are not supported"),
-        (&["list_feature_flags", "bogus"], 64, "Info key(s) bogus are not supported"),
+        (
+            &["list_queues", "name", "bogus"],
+            64,
+            "Info key(s) bogus are not supported",
+        ),
+        (
+            &["list_feature_flags", "bogus"],
+            64,
+            "Info key(s) bogus are not supported",
+        ),
     ] {
-        let Err(exit) = parse(line, &[]) else { panic!("{line:?} was taken") };
+        let Err(exit) = parse(line, &[]) else {
+            panic!("{line:?} was taken")
+        };
         assert_eq!(exit.status, status, "{line:?}: {}", exit.text);
         assert!(exit.text.contains(text), "{line:?}: {}", exit.text);
     }
@@ -79,20 +169,44 @@ fn invalid_values_differ_from_usage_errors() {
 fn banners_and_results_are_rabbitmqctls() {
     let none = json!([]);
     for (line, expected) in [
-        (&["stop_app", "-n", "a"][..], "Stopping rabbit application on node a ...\n"),
+        (
+            &["stop_app", "-n", "a"][..],
+            "Stopping rabbit application on node a ...\n",
+        ),
         (&["start_app", "-n", "a"], "Starting node a ...\n"),
         (&["reset", "-n", "a"], "Resetting node a ...\n"),
-        (&["set_vm_memory_high_watermark", "0.4", "-n", "a"], "Setting memory threshold on a to 0.4 ...\n"),
+        (
+            &["set_vm_memory_high_watermark", "0.4", "-n", "a"],
+            "Setting memory threshold on a to 0.4 ...\n",
+        ),
         (
             &["set_disk_free_limit", "mem_relative", "1.5", "-n", "a"],
             "Setting disk free limit on a to 1.5 times the total RAM ...\n",
         ),
-        (&["set_log_level", "debug"], "Setting log level to \"debug\" ...\n"),
-        (&["set_cluster_name", "prod-mq"], "Setting cluster name to prod-mq ...\n"),
-        (&["clear_password", "anna"], "Clearing password for user \"anna\" ...\n"),
-        (&["trace_on"], "Starting tracing for vhost \"/\" ...\nTrace enabled for vhost /\n"),
-        (&["trace_off", "-p", "v"], "Stopping tracing for vhost \"v\" ...\nTrace disabled for vhost v\n"),
-        (&["list_unresponsive_queues"], "Listing unresponsive queues for vhost / ...\n"),
+        (
+            &["set_log_level", "debug"],
+            "Setting log level to \"debug\" ...\n",
+        ),
+        (
+            &["set_cluster_name", "prod-mq"],
+            "Setting cluster name to prod-mq ...\n",
+        ),
+        (
+            &["clear_password", "anna"],
+            "Clearing password for user \"anna\" ...\n",
+        ),
+        (
+            &["trace_on"],
+            "Starting tracing for vhost \"/\" ...\nTrace enabled for vhost /\n",
+        ),
+        (
+            &["trace_off", "-p", "v"],
+            "Stopping tracing for vhost \"v\" ...\nTrace disabled for vhost v\n",
+        ),
+        (
+            &["list_unresponsive_queues"],
+            "Listing unresponsive queues for vhost / ...\n",
+        ),
     ] {
         let line: Vec<&str> = ["-c", "file.toml"].iter().chain(line).copied().collect();
         check(&line, &none, expected);
@@ -105,7 +219,8 @@ fn a_cluster_is_joined_by_any_name_of_its_node() {
         ("b", "10.0.0.2:7101"),
         ("10.0.0.9:7101", "10.0.0.9:7101"),
         ("x=10.0.0.9:7101", "10.0.0.9:7101"),
-        // As in RabbitMQ, a node's name contains its host. The port is assumed to be the same as this node's.
+        // As in RabbitMQ, a node's name contains its host. The port is assumed to be the same as
+        // this node's.
         ("rabbit@mq9", "mq9:7109"),
     ] {
         let line = ["-c", "file.toml", "join_cluster", existing];
@@ -117,7 +232,13 @@ fn a_cluster_is_joined_by_any_name_of_its_node() {
         invocation.set_node("127.0.0.1:7109");
         assert!(invocation.is_order() && invocation.joins().is_none());
         assert_eq!(invocation.node, "127.0.0.1:7109");
-        assert_eq!((&*invocation.request().verb, invocation.request().name("address")), ("join_cluster", address));
+        assert_eq!(
+            (
+                &*invocation.request().verb,
+                invocation.request().name("address")
+            ),
+            ("join_cluster", address)
+        );
     }
 }
 
@@ -126,16 +247,32 @@ fn the_tool_waits_until_a_stopping_process_has_exited() {
     let process = json!({"node": "a", "pid": 7, "started": 4_711});
     let next = |line: &[&str]| {
         let invocation = parse(line, &[]).expect("the line means something");
-        (invocation.judge(Ok(vec![process.clone()])), invocation.banner())
+        (
+            invocation.judge(Ok(vec![process.clone()])),
+            invocation.banner(),
+        )
     };
-    let (Next::AwaitEnd(ending, exit), banner) = next(&["shutdown"]) else { panic!("it ends without waiting") };
+    let (Next::AwaitEnd(ending, exit), banner) = next(&["shutdown"]) else {
+        panic!("it ends without waiting")
+    };
     assert_eq!((ending.pid, ending.started), (7, 4_711));
-    assert_eq!(exit.text, "RabbitMQ node a running at PID 7 successfully shut down\n");
+    assert_eq!(
+        exit.text,
+        "RabbitMQ node a running at PID 7 successfully shut down\n"
+    );
     assert_eq!(banner.as_deref(), Some("Shutting down node warren ...\n"));
-    let (Next::AwaitEnd(_, exit), banner) = next(&["stop"]) else { panic!("it ends without waiting") };
+    let (Next::AwaitEnd(_, exit), banner) = next(&["stop"]) else {
+        panic!("it ends without waiting")
+    };
     assert_eq!((exit.status, exit.text.as_str()), (0, ""));
-    assert_eq!(banner.as_deref(), Some("Stopping and halting node warren ...\n"));
-    assert!(matches!(next(&["shutdown", "--no-wait"]).0, Next::Exit(Exit { status: 0, .. })));
+    assert_eq!(
+        banner.as_deref(),
+        Some("Stopping and halting node warren ...\n")
+    );
+    assert!(matches!(
+        next(&["shutdown", "--no-wait"]).0,
+        Next::Exit(Exit { status: 0, .. })
+    ));
 
     let away = |line: &[&str]| {
         let invocation = parse(line, &[]).expect("the line means something");
@@ -147,7 +284,10 @@ fn the_tool_waits_until_a_stopping_process_has_exited() {
     assert_eq!(away(&["stop"]).status, 69);
     assert_eq!(away(&["shutdown"]).status, 69);
     let exit = away(&["stop", "--idempotent"]);
-    assert_eq!((exit.status, exit.text.as_str()), (0, "Node warren is no longer running\n"));
+    assert_eq!(
+        (exit.status, exit.text.as_str()),
+        (0, "Node warren is no longer running\n")
+    );
 }
 
 #[test]
@@ -180,9 +320,18 @@ fn a_report_has_everything_under_headings() {
         {"row": {"name": "q"}},
     ]);
     let text = shown(&["-q", "report"], &parts);
-    assert!(text.starts_with("Status of node a ...\nRuntime\n\nOS PID: 7\n"), "{text}");
-    assert!(text.contains("\n\nCluster status of node a ...\nBasics\n\nCluster name: blue\n"), "{text}");
-    assert!(text.contains("\nCluster Tags\n\nenv: prod\nn: 5\n"), "{text}");
+    assert!(
+        text.starts_with("Status of node a ...\nRuntime\n\nOS PID: 7\n"),
+        "{text}"
+    );
+    assert!(
+        text.contains("\n\nCluster status of node a ...\nBasics\n\nCluster name: blue\n"),
+        "{text}"
+    );
+    assert!(
+        text.contains("\nCluster Tags\n\nenv: prod\nn: 5\n"),
+        "{text}"
+    );
     assert!(text.contains("{heartbeat,60}"), "{text}");
     let end = "\nListing users ...\nuser\ttags\nguest\t[administrator]\n\nListing queues for vhost / ...\n\n\
         Listing queues for vhost v ...\nname\nq\n\n";

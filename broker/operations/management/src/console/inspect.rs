@@ -12,12 +12,18 @@ use crate::request::Call;
 use crate::response::{Handled, Response};
 use crate::{Api, verbs};
 
-/// Drains or revives a node. A drained node transfers its leaderships, disconnects its clients and accepts no new ones.
+/// Drains or revives a node. A drained node transfers its leaderships, disconnects its clients and
+/// accepts no new ones.
 pub(crate) async fn drain(api: Rc<Api>, call: Call, draining: bool) -> Handled {
     let nodes = api.admin.nodes();
     let node = nodes.iter().find(|(_, name)| **name == *call.name("node"));
     let (node, _) = node.ok_or_else(Response::not_found)?;
-    api.admin.submit(Change::DrainNode { node: *node, draining }).await?;
+    api.admin
+        .submit(Change::DrainNode {
+            node: *node,
+            draining,
+        })
+        .await?;
     Ok(Response::done())
 }
 
@@ -34,8 +40,8 @@ pub(crate) async fn route(api: Rc<Api>, call: Call) -> Handled {
     Ok(Response::json(&api.admin.perform(request).await?.into()))
 }
 
-/// The user's permission patterns, by virtual host. They are hints for hiding buttons: other backends have no such
-/// patterns, so their users may be offered too much.
+/// The user's permission patterns, by virtual host. They are hints for hiding buttons: other
+/// backends have no such patterns, so their users may be offered too much.
 pub(crate) async fn rights(api: Rc<Api>, call: Call) -> Handled {
     let (user, catalog) = (user_of(&call)?, api.admin.catalog());
     let row = |vhost: &Arc<Vhost>| {

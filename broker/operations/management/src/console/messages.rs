@@ -26,14 +26,22 @@ const BODY_MAX: u64 = 64 << 10;
 pub fn number(call: &Call, key: &str) -> Result<Option<u64>, Response> {
     let text = call.query(key).filter(|text| !text.is_empty());
     let number = text.map(str::parse).transpose();
-    number.map_err(|_| Response::bad_request(format!("{key} must be a number, not {}", text.unwrap_or_default())))
+    number.map_err(|_| {
+        Response::bad_request(format!(
+            "{key} must be a number, not {}",
+            text.unwrap_or_default()
+        ))
+    })
 }
 
 /// Fails unless the user may read the queue in the path, and no connection has it for itself.
 async fn check_readable(api: &Api, call: &Call) -> Result<(), Response> {
     let queue = queues::known(&api.admin.catalog(), call)?;
-    api.check_read(user_of(call)?, &queue.vhost, &queue.name).await?;
-    Ok(queue.check_access(SessionId::SYSTEM).map_err(Refusal::from)?)
+    api.check_read(user_of(call)?, &queue.vhost, &queue.name)
+        .await?;
+    Ok(queue
+        .check_access(SessionId::SYSTEM)
+        .map_err(Refusal::from)?)
 }
 
 fn scan(call: &Call) -> Result<Scan, Response> {
@@ -55,8 +63,14 @@ fn scan(call: &Call) -> Result<Scan, Response> {
 
 pub async fn findings(api: Rc<Api>, call: Call) -> Handled {
     let mut request = call.request("explain_queue");
-    let is_grouped = queues::known(&api.admin.catalog(), &call)?.settings.grouping.is_some();
-    request.set("hides_keys", !is_grouped || check_readable(&api, &call).await.is_err());
+    let is_grouped = queues::known(&api.admin.catalog(), &call)?
+        .settings
+        .grouping
+        .is_some();
+    request.set(
+        "hides_keys",
+        !is_grouped || check_readable(&api, &call).await.is_err(),
+    );
     Ok(Response::json(&api.rows(&call, request).await?.into()))
 }
 
@@ -70,26 +84,43 @@ pub async fn message_groups(api: Rc<Api>, call: Call) -> Handled {
 pub async fn ask(api: &Api, request: Request) -> Handled {
     let rows = api.admin.perform(request).await?;
     let row = rows.into_iter().next();
-    row.map(|row| Response::json(&row)).ok_or_else(|| Response::unavailable("the queue's leader did not answer"))
+    row.map(|row| Response::json(&row))
+        .ok_or_else(|| Response::unavailable("the queue's leader did not answer"))
 }
 
 /// The messages that match the query, whose parameters are the fields of [`Scan`].
 pub(crate) async fn browse(api: Rc<Api>, call: Call) -> Handled {
     check_readable(&api, &call).await?;
-    let request = call.request("list_messages").with("scan", json!(scan(&call)?));
+    let request = call
+        .request("list_messages")
+        .with("scan", json!(scan(&call)?));
     let request = request.with("count", number(&call, "count")?.unwrap_or(COUNT));
-    ask(&api, request.with("body_max", number(&call, "body_max")?.unwrap_or(BODY_MAX))).await
+    ask(
+        &api,
+        request.with("body_max", number(&call, "body_max")?.unwrap_or(BODY_MAX)),
+    )
+    .await
 }
 
 /// The queue's dead letters by reason, queue and exchange.
 pub(crate) async fn origins(api: Rc<Api>, call: Call) -> Handled {
     check_readable(&api, &call).await?;
-    ask(&api, call.request("list_dead_letters").with("scan", json!(scan(&call)?))).await
+    ask(
+        &api,
+        call.request("list_dead_letters")
+            .with("scan", json!(scan(&call)?)),
+    )
+    .await
 }
 
-/// The queues that receive dead letters sent to `exchange`. Without a dead-letter routing key, messages keep their own,
-/// so every queue bound to the exchange counts.
-fn targets(catalog: &Catalog, vhost: &str, exchange: &str, key: Option<&str>) -> BTreeSet<QueueName> {
+/// The queues that receive dead letters sent to `exchange`. Without a dead-letter routing key,
+/// messages keep their own, so every queue bound to the exchange counts.
+fn targets(
+    catalog: &Catalog,
+    vhost: &str,
+    exchange: &str,
+    key: Option<&str>,
+) -> BTreeSet<QueueName> {
     if let Some(key) = key {
         let keys = [key];
         let arrival = RoutingInput {
@@ -101,11 +132,18 @@ fn targets(catalog: &Catalog, vhost: &str, exchange: &str, key: Option<&str>) ->
             node: 0,
         };
         let routed = catalog.route(vhost, exchange, &arrival).unwrap_or_default();
-        return routed.iter().filter(|queue| queue.is_listed()).map(|queue| queue.name.clone()).collect();
+        return routed
+            .iter()
+            .filter(|queue| queue.is_listed())
+            .map(|queue| queue.name.clone())
+            .collect();
     }
     let bindings = catalog.bindings_from(vhost, exchange);
     let found = bindings.filter_map(|binding| match &binding.destination {
-        Destination::Queue(name) => catalog.queue(vhost, name)?.is_listed().then(|| name.clone()),
+        Destination::Queue(name) => catalog
+            .queue(vhost, name)?
+            .is_listed()
+            .then(|| name.clone()),
         Destination::Exchange(_) => None,
     });
     found.collect()
@@ -132,20 +170,27 @@ impl<'a> Sources<'a> {
 /// Lists the dead-letter queues, each with its source queues.
 pub(crate) async fn dead_letter_queues(api: Rc<Api>, call: Call) -> Handled {
     let (user, catalog) = (user_of(&call)?, api.admin.catalog());
-    let seen = catalog.vhosts().filter(|vhost| user.may_see(&vhost.name, &catalog));
+    let seen = catalog
+        .vhosts()
+        .filter(|vhost| user.may_see(&vhost.name, &catalog));
     // Queues with the same dead-letter exchange and routing key have the same targets.
     let mut routes: BTreeMap<_, Sources<'_>> = BTreeMap::new();
     for queue in seen.flat_map(|vhost| catalog.queues(&vhost.name)) {
         if let Some(exchange) = queue.settings.dead_letter_exchange.as_deref() {
             let key = queue.settings.dead_letter_routing_key.as_deref();
-            let sources = routes.entry((queue.vhost.as_str(), exchange, key)).or_default();
+            let sources = routes
+                .entry((queue.vhost.as_str(), exchange, key))
+                .or_default();
             sources.add(1, &[queue.name.as_str()]);
         }
     }
     let mut found: BTreeMap<(&str, QueueName), Sources<'_>> = BTreeMap::new();
     for ((vhost, exchange, key), sources) in routes {
         for target in targets(&catalog, vhost, exchange, key) {
-            found.entry((vhost, target)).or_default().add(sources.count, &sources.names);
+            found
+                .entry((vhost, target))
+                .or_default()
+                .add(sources.count, &sources.names);
         }
         tokio::task::yield_now().await;
     }
@@ -156,7 +201,9 @@ pub(crate) async fn dead_letter_queues(api: Rc<Api>, call: Call) -> Handled {
         rows,
         |((_, name), _)| name.as_str(),
         |((vhost, name), sources)| {
-            let messages = catalog.queue(vhost, name).and_then(|queue| lengths.get(&queue.group));
+            let messages = catalog
+                .queue(vhost, name)
+                .and_then(|queue| lengths.get(&queue.group));
             json!({
                 "vhost": vhost,
                 "name": name.as_str(),

@@ -1,4 +1,5 @@
-//! Moves messages from a dead-letter queue back to their original queue or to another queue, or discards them.
+//! Moves messages from a dead-letter queue back to their original queue or to another queue, or
+//! discards them.
 //!
 //! ```text
 //!   queue ── delivery ──▶ chosen? ──── put ────▶ target
@@ -7,9 +8,10 @@
 //!     └── requeued ◀──── held until the end     confirm ── acknowledge ──▶ gone from the queue
 //! ```
 //!
-//! A message is acked only after a majority has its copy. If this node crashes in between, the message is in both
-//! queues: nothing is lost, and at worst a few messages are duplicated. The replay runs with the permissions of the
-//! requesting user, and stops when that user's token expires.
+//! A message is acked only after a majority has its copy. If this node crashes in between, the
+//! message is in both queues: nothing is lost, and at worst a few messages are duplicated. The
+//! replay runs with the permissions of the requesting user, and stops when that user's token
+//! expires.
 //!
 //! The copy is the message as it was first published, with its deaths: see [`Revived`].
 
@@ -38,7 +40,8 @@ use crate::{Api, client, queues};
 
 /// How many republished messages may wait for their confirms at a time.
 const UNCONFIRMED_MAX: usize = 256;
-/// The limit for skipped messages. They stay unacked until the end, so that the queue does not redeliver them.
+/// The limit for skipped messages. They stay unacked until the end, so that the queue does not
+/// redeliver them.
 const KEPT_MAX: u64 = 500_000;
 /// The replay ends if no delivery arrives for this long. Longer than a leader election.
 const IDLE: Duration = Duration::from_secs(15);
@@ -48,10 +51,11 @@ const CONSUMER_TAG: &str = "console-replay";
 const PROGRESS: Duration = Duration::from_millis(200);
 /// The maximum number of running replays on a node.
 const RUNNING_MAX: usize = 32;
-/// How long a request waits for a running replay to end. A replay must not start after its user has given up.
+/// How long a request waits for a running replay to end. A replay must not start after its user has
+/// given up.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
-/// Limits for the body of a replay request, without its `digests`, because every node keeps a copy: its length as JSON,
-/// and the number of its values.
+/// Limits for the body of a replay request, without its `digests`, because every node keeps a copy:
+/// its length as JSON, and the number of its values.
 const REQUEST_BYTES_MAX: usize = 4 << 10;
 const REQUEST_VALUES_MAX: usize = 32;
 
@@ -69,7 +73,8 @@ enum Target {
 struct Plan {
     scan: Scan,
     words: Vec<String>,
-    /// How many messages remain to be moved for each digest. `None` selects all that match the filter.
+    /// How many messages remain to be moved for each digest. `None` selects all that match the
+    /// filter.
     chosen: Option<HashMap<String, u64>>,
     target: Target,
     limit: u64,
@@ -80,18 +85,40 @@ struct Plan {
 impl Plan {
     fn read(fields: &Fields) -> Result<Self, Response> {
         // Without its filter, a replay would take all messages.
-        fields.only(&["to", "queue", "search", "origin", "digests", "limit", "per_second", "resumes"])?;
+        fields.only(&[
+            "to",
+            "queue",
+            "search",
+            "origin",
+            "digests",
+            "limit",
+            "per_second",
+            "resumes",
+        ])?;
         let natural = |key: &str| match fields.integer(key)? {
-            Some(number @ ..=0) => Err(Response::bad_request(format!("{key} must be positive, not {number}"))),
+            Some(number @ ..=0) => Err(Response::bad_request(format!(
+                "{key} must be positive, not {number}"
+            ))),
             number => Ok(number.map(i64::unsigned_abs)),
         };
         Fields(fields.object("origin")?).only(&["reason", "queue", "exchange"])?;
-        let origin = fields.get("origin").cloned().map(serde_json::from_value).transpose();
+        let origin = fields
+            .get("origin")
+            .cloned()
+            .map(serde_json::from_value)
+            .transpose();
         let origin = origin.map_err(|error| Response::bad_request(format!("origin: {error}")))?;
-        let scan = Scan { search: check_search(fields.text("search")?)?.to_owned(), origin, ..Scan::default() };
+        let scan = Scan {
+            search: check_search(fields.text("search")?)?.to_owned(),
+            origin,
+            ..Scan::default()
+        };
         let mut chosen = fields.get("digests").map(|_| HashMap::new());
         if let Some(chosen) = &mut chosen {
-            fields.list("digests")?.into_iter().for_each(|digest| *chosen.entry(digest).or_default() += 1);
+            fields
+                .list("digests")?
+                .into_iter()
+                .for_each(|digest| *chosen.entry(digest).or_default() += 1);
         }
         let target = match fields.text("to")? {
             "origin" => Target::Origin,
@@ -100,7 +127,11 @@ impl Plan {
                 Target::Queue(fields.text("queue")?.to_owned())
             }
             "nowhere" => Target::Nowhere,
-            other => return Err(Response::bad_request(format!("to must be origin, queue or nowhere, not '{other}'"))),
+            other => {
+                return Err(Response::bad_request(format!(
+                    "to must be origin, queue or nowhere, not '{other}'"
+                )));
+            }
         };
         let per_second = natural("per_second")?;
         Ok(Self {
@@ -109,40 +140,54 @@ impl Plan {
             chosen,
             target,
             limit: natural("limit")?.unwrap_or(u64::MAX),
-            pace: per_second.map(|per_second| Duration::from_secs(1) / u32::try_from(per_second).unwrap_or(u32::MAX)),
+            pace: per_second.map(|per_second| {
+                Duration::from_secs(1) / u32::try_from(per_second).unwrap_or(u32::MAX)
+            }),
         })
     }
 
     /// Whether to move this message. If it was selected by digest, decrements that digest's count.
     fn takes(&mut self, contents: &Contents) -> bool {
         let take = |chosen: &mut HashMap<String, u64>| {
-            chosen.get_mut(&contents.digest()).filter(|left| **left > 0).map(|left| *left -= 1).is_some()
+            chosen
+                .get_mut(&contents.digest())
+                .filter(|left| **left > 0)
+                .map(|left| *left -= 1)
+                .is_some()
         };
         contents.is_meant(&self.scan, &self.words) && self.chosen.as_mut().is_none_or(take)
     }
 
     /// Whether the limit is reached or all selected messages have been found.
     fn is_done(&self) -> bool {
-        self.limit == 0 || self.chosen.as_ref().is_some_and(|chosen| chosen.values().all(|left| *left == 0))
+        self.limit == 0
+            || self
+                .chosen
+                .as_ref()
+                .is_some_and(|chosen| chosen.values().all(|left| *left == 0))
     }
 }
 
-/// The permits for running replays, given the number of the HTTP API's sessions. A replay holds two sessions, so all
-/// replays together take about half of them.
+/// The permits for running replays, given the number of the HTTP API's sessions. A replay holds two
+/// sessions, so all replays together take about half of them.
 pub(crate) fn permits<K: Ord>(sessions: usize) -> Permits<K> {
     let total = (sessions / 4).clamp(2, RUNNING_MAX);
     Permits::new(total, total.div_ceil(2))
 }
 
-/// The body of a replay request in the form that [`ReplayRow::request`] stores: a list of `digests` becomes `true`.
+/// The body of a replay request in the form that [`ReplayRow::request`] stores: a list of `digests`
+/// becomes `true`.
 fn summary(mut fields: Fields) -> Result<Map<String, Value>, Response> {
     if fields.get("digests").is_some() {
         fields.0.insert("digests".to_owned(), true.into());
     }
     let text = serde_json::to_string(&fields.0).expect("it was parsed from JSON");
-    if text.len() > REQUEST_BYTES_MAX || warren_admin_api::json::shape(&text).values > REQUEST_VALUES_MAX {
+    if text.len() > REQUEST_BYTES_MAX
+        || warren_admin_api::json::shape(&text).values > REQUEST_VALUES_MAX
+    {
         return Err(Response::bad_request(format!(
-            "apart from digests, a replay may have {REQUEST_BYTES_MAX} bytes and {REQUEST_VALUES_MAX} values"
+            "apart from digests, a replay may have {REQUEST_BYTES_MAX} bytes and \
+             {REQUEST_VALUES_MAX} values"
         )));
     }
     Ok(fields.0)
@@ -154,21 +199,34 @@ pub(crate) async fn begin(api: Rc<Api>, call: Call) -> Handled {
     begin_and_report(api, call, ended_tx).await
 }
 
-/// Waits for the end of a replay. Fails unless every selected message has left the queue, so that a script does not go
-/// on to purge it.
+/// Waits for the end of a replay. Fails unless every selected message has left the queue, so that a
+/// script does not go on to purge it.
 pub(crate) async fn await_end(ended_rx: oneshot::Receiver<ReplayRow>) -> Result<(), Failure> {
-    let row = ended_rx.await.map_err(|_| Failure::new(Cause::Failed, "the replay was interrupted"))?;
+    let row = ended_rx
+        .await
+        .map_err(|_| Failure::new(Cause::Failed, "the replay was interrupted"))?;
     if row.state == ReplayState::Done && row.left == 0 {
         return Ok(());
     }
-    let reason = if row.reason.is_empty() { "An operator has stopped it" } else { &row.reason };
-    let text = format!("replay {} is incomplete, after {} moved messages. {reason}", row.id, row.moved);
+    let reason = if row.reason.is_empty() {
+        "An operator has stopped it"
+    } else {
+        &row.reason
+    };
+    let text = format!(
+        "replay {} is incomplete, after {} moved messages. {reason}",
+        row.id, row.moved
+    );
     Err(Failure::new(Cause::Failed, text))
 }
 
-/// Starts a replay in the background and responds with its id. `ended_tx` gets the final progress report, once the
-/// messages that stay are back in their queue.
-pub(crate) async fn begin_and_report(api: Rc<Api>, call: Call, ended_tx: oneshot::Sender<ReplayRow>) -> Handled {
+/// Starts a replay in the background and responds with its id. `ended_tx` gets the final progress
+/// report, once the messages that stay are back in their queue.
+pub(crate) async fn begin_and_report(
+    api: Rc<Api>,
+    call: Call,
+    ended_tx: oneshot::Sender<ReplayRow>,
+) -> Handled {
     let catalog = api.admin.catalog();
     let queue = queues::known(&catalog, &call)?;
     let fields = call.fields()?;
@@ -178,19 +236,36 @@ pub(crate) async fn begin_and_report(api: Rc<Api>, call: Call, ended_tx: oneshot
         let missing = || Response::missing(format!("queue_not_found: {name}"));
         let target = catalog.queue(&queue.vhost, name).ok_or_else(missing)?;
         if target.group == queue.group {
-            return Err(Response::bad_request("the messages are in that queue already"));
+            return Err(Response::bad_request(
+                "the messages are in that queue already",
+            ));
         }
     }
     let user = user_of(&call)?;
     // The replay watches the expiry itself. Sessions that end abruptly would leave duplicates.
     let expires_ms = user.principal.expires_ms.unwrap_or(u64::MAX);
-    let principal = Principal { expires_ms: None, ..Principal::clone(&user.principal) };
-    let user = &Caller { principal: principal.into(), ..user.clone() };
-    let permit = timeout(START_TIMEOUT, api.budget_of(user).replays.acquire(user.principal.user_key(), 1)).await;
+    let principal = Principal {
+        expires_ms: None,
+        ..Principal::clone(&user.principal)
+    };
+    let user = &Caller {
+        principal: principal.into(),
+        ..user.clone()
+    };
+    let permit = timeout(
+        START_TIMEOUT,
+        api.budget_of(user)
+            .replays
+            .acquire(user.principal.user_key(), 1),
+    )
+    .await;
     let permit = permit.map_err(|_| Response::unavailable("too many replays are running"))?;
     let (vhost, name) = (queue.vhost.to_string(), queue.name.to_string());
     let mut source = client::open(&api, user, &vhost).await?;
-    let counts = source.ask(session::Request::InspectQueue { name: &queue.name, is_counted: true });
+    let counts = source.ask(session::Request::InspectQueue {
+        name: &queue.name,
+        is_counted: true,
+    });
     let session::Answer::Queue { ready, .. } = counts.await? else {
         return Err(Response::unavailable("the queue did not answer"));
     };
@@ -214,8 +289,16 @@ pub(crate) async fn begin_and_report(api: Rc<Api>, call: Call, ended_tx: oneshot
     let id = row.id;
     api.admin.add_replay(row.clone());
     actix_rt::spawn(async move {
-        let replay =
-            Replay { api: api.clone(), plan, expires_ms, row, source, target, unconfirmed: BTreeMap::new(), copies: 0 };
+        let replay = Replay {
+            api: api.clone(),
+            plan,
+            expires_ms,
+            row,
+            source,
+            target,
+            unconfirmed: BTreeMap::new(),
+            copies: 0,
+        };
         let row = replay.run().await;
         drop(permit);
         api.admin.note_replay(&row);
@@ -231,7 +314,8 @@ struct Replay {
     plan: Plan,
     expires_ms: u64,
     row: ReplayRow,
-    /// The consuming session. It is read only while the confirm window has room, so the backlog stays in the queue.
+    /// The consuming session. It is read only while the confirm window has room, so the backlog
+    /// stays in the queue.
     source: Client,
     target: Client,
     /// The delivery tag of the original of each unconfirmed copy, by the copy's sequence number.
@@ -244,21 +328,27 @@ impl Replay {
     async fn run(mut self) -> ReplayRow {
         let work = async {
             let outcome = self.move_messages().await;
-            // Also after an error: a copy that is confirmed now would be a duplicate if its original were requeued.
+            // Also after an error: a copy that is confirmed now would be a duplicate if its
+            // original were requeued.
             let settled = self.settle_confirmed(0).await;
             outcome.and_then(|state| settled.map(|()| state))
         };
         match contain_future(work).await {
             Ok(Ok(state)) => self.row.state = state,
-            Ok(Err(refusal)) => (self.row.state, self.row.reason) = (ReplayState::Failed, refusal.text),
+            Ok(Err(refusal)) => {
+                (self.row.state, self.row.reason) = (ReplayState::Failed, refusal.text)
+            }
             Err(panic) => {
                 tracing::error!(%panic, "a replay has crashed");
-                (self.row.state, self.row.reason) = (ReplayState::Failed, format!("The replay has crashed: {panic}"));
+                (self.row.state, self.row.reason) = (
+                    ReplayState::Failed,
+                    format!("The replay has crashed: {panic}"),
+                );
             }
         }
-        // The messages that were not moved must not count as failed deliveries, or repeated replays would push them
-        // over the queue's delivery limit. If this call fails, the session has ended and the queue requeues them
-        // itself.
+        // The messages that were not moved must not count as failed deliveries, or repeated replays
+        // would push them over the queue's delivery limit. If this call fails, the session has
+        // ended and the queue requeues them itself.
         drop(self.source.requeue_and_close().await);
         self.row
     }
@@ -284,8 +374,8 @@ impl Replay {
             if self.plan.takes(&contents) {
                 if let Some(pace) = self.plan.pace {
                     sleep_until(next).await;
-                    // At high rates the timer's resolution is coarser than `pace`, so let the replay make up for a
-                    // delay of up to `CATCH_UP`.
+                    // At high rates the timer's resolution is coarser than `pace`, so let the
+                    // replay make up for a delay of up to `CATCH_UP`.
                     next = (next + pace).max(Instant::now() - CATCH_UP);
                 }
                 self.plan.limit -= 1;
@@ -318,7 +408,8 @@ impl Replay {
             return Ok(());
         }
         let copy = Revived::new(&contents.stored, queue);
-        let copy = copy.ok_or_else(|| Refusal::new(Reason::InternalError, "A message cannot be read"))?;
+        let copy =
+            copy.ok_or_else(|| Refusal::new(Reason::InternalError, "A message cannot be read"))?;
         self.target.put(queue, copy.as_publish()).await?;
         self.copies += 1;
         self.unconfirmed.insert(self.copies, delivery_tag);
@@ -334,13 +425,18 @@ impl Replay {
         let Some(queue) = view.queue(&self.row.vhost, name) else {
             return Some(format!("The queue '{name:.255}' does not exist any more"));
         };
-        if queue.settings.has_unique_keys() && view.catalog().version() < version::REPLAYED_DUPLICATES {
-            return Some(format!("The queue '{name}' would drop duplicates until all feature flags are enabled"));
+        if queue.settings.has_unique_keys()
+            && view.catalog().version() < version::REPLAYED_DUPLICATES
+        {
+            return Some(format!(
+                "The queue '{name}' would drop duplicates until all feature flags are enabled"
+            ));
         }
         None
     }
 
-    /// Acks the originals of the confirmed copies, and waits until at most `unconfirmed_max` copies are left.
+    /// Acks the originals of the confirmed copies, and waits until at most `unconfirmed_max` copies
+    /// are left.
     async fn settle_confirmed(&mut self, unconfirmed_max: usize) -> Result<(), Refusal> {
         let mut outcome = Ok(());
         loop {
@@ -351,7 +447,9 @@ impl Replay {
             };
             match confirm {
                 Ok(Confirm::Ack { tag, multiple }) => {
-                    for (_, original) in self.unconfirmed.extract_if(if multiple { 0 } else { tag }..=tag, |_, _| true)
+                    for (_, original) in self
+                        .unconfirmed
+                        .extract_if(if multiple { 0 } else { tag }..=tag, |_, _| true)
                     {
                         self.row.moved += 1;
                         let settled = self.source.settle(Tags::One(original), Settlement::Ack);
@@ -360,7 +458,10 @@ impl Replay {
                 }
                 Ok(Confirm::Nack { tag, .. }) => {
                     self.unconfirmed.remove(&tag);
-                    let full = Refusal::new(Reason::PreconditionFailed, "The target refuses messages: it may be full");
+                    let full = Refusal::new(
+                        Reason::PreconditionFailed,
+                        "The target refuses messages: it may be full",
+                    );
                     outcome = outcome.and(Err(full));
                 }
                 Err(refusal) => return outcome.and(Err(refusal)),
@@ -383,14 +484,25 @@ pub(crate) async fn list(api: Rc<Api>, call: Call) -> Handled {
 
 /// Stops a replay, if the user is an administrator or may read its source queue.
 pub(crate) async fn stop(api: Rc<Api>, call: Call) -> Handled {
-    let id: u32 = call.name("replay").parse().map_err(|_| Response::not_found())?;
+    let id: u32 = call
+        .name("replay")
+        .parse()
+        .map_err(|_| Response::not_found())?;
     let rows = visible(&api, &call).await?;
-    let row = rows.iter().find(|row| row["id"] == id).ok_or_else(Response::not_found)?;
-    let (user, [vhost, queue]) = (user_of(&call)?, ["vhost", "queue"].map(|key| row[key].as_str().unwrap_or_default()));
+    let row = rows
+        .iter()
+        .find(|row| row["id"] == id)
+        .ok_or_else(Response::not_found)?;
+    let (user, [vhost, queue]) = (
+        user_of(&call)?,
+        ["vhost", "queue"].map(|key| row[key].as_str().unwrap_or_default()),
+    );
     if !is_administrator(user) {
         api.check_read(user, vhost, queue).await?;
     }
-    api.admin.perform(call.request("stop_replay").with("id", id)).await?;
+    api.admin
+        .perform(call.request("stop_replay").with("id", id))
+        .await?;
     Ok(Response::done())
 }
 
@@ -411,11 +523,17 @@ mod tests {
 
     fn message(body: &'static [u8], queue: &str) -> Contents {
         let mut headers = Table::new();
-        headers.insert("x-first-death-queue", warren_model::types::Value::LongStr(queue.to_owned().into()));
+        headers.insert(
+            "x-first-death-queue",
+            warren_model::types::Value::LongStr(queue.to_owned().into()),
+        );
         Contents {
             exchange: "e".to_owned(),
             routing_key: "k".to_owned(),
-            properties: Properties { headers: Some(headers), ..Properties::default() },
+            properties: Properties {
+                headers: Some(headers),
+                ..Properties::default()
+            },
             body: body.into(),
             stored: bytes::Bytes::new(),
         }
@@ -426,7 +544,10 @@ mod tests {
         for (body, reason) in [
             (json!({}), "to must be origin, queue or nowhere, not ''"),
             (json!({"to": "queue"}), "[{key_missing,queue}]"),
-            (json!({"to": "origin", "limit": 0}), "limit must be positive, not 0"),
+            (
+                json!({"to": "origin", "limit": 0}),
+                "limit must be positive, not 0",
+            ),
         ] {
             let answer = plan(body).expect_err("it is wrong");
             let body: Value = serde_json::from_slice(&answer.body).expect("an error is JSON");
@@ -436,7 +557,11 @@ mod tests {
 
     #[test]
     fn only_a_short_request_is_kept() {
-        let kept = |body: Value| summary(Fields(crate::objects::fields(body))).ok().map(Value::Object);
+        let kept = |body: Value| {
+            summary(Fields(crate::objects::fields(body)))
+                .ok()
+                .map(Value::Object)
+        };
         let digests = vec!["digest"; 5_000];
         assert_eq!(
             kept(json!({"to": "origin", "resumes": 7, "digests": digests})),
@@ -451,8 +576,12 @@ mod tests {
         for sessions in [5, 14, 256] {
             let permits = permits(sessions);
             let start = |user: String| permits.acquire(user, 1).now_or_never();
-            let own: Vec<_> = (0..sessions).filter_map(|_| start("greedy".to_owned())).collect();
-            let others: Vec<_> = (0..sessions).filter_map(|user| start(user.to_string())).collect();
+            let own: Vec<_> = (0..sessions)
+                .filter_map(|_| start("greedy".to_owned()))
+                .collect();
+            let others: Vec<_> = (0..sessions)
+                .filter_map(|user| start(user.to_string()))
+                .collect();
             assert!(!own.is_empty() && !others.is_empty(), "{sessions}");
             assert!(2 * (own.len() + others.len()) < sessions, "{sessions}");
         }
@@ -462,7 +591,8 @@ mod tests {
     fn each_digest_selects_one_of_several_identical_messages() {
         let (one, other) = (message(b"1", "orders"), message(b"2", "orders"));
         let digest = one.digest();
-        let mut plan = plan(json!({"to": "origin", "digests": [digest, digest]})).expect("a good order");
+        let mut plan =
+            plan(json!({"to": "origin", "digests": [digest, digest]})).expect("a good order");
         let taken = [&one, &other, &one, &one].map(|got| plan.takes(got));
         assert_eq!(taken, [true, false, true, false]);
         assert!(plan.is_done());

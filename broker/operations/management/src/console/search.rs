@@ -13,7 +13,10 @@ use crate::response::{Handled, Response};
 const COUNT_MAX: usize = 8;
 
 /// The names that contain `text`, prefix matches first.
-fn best<'a>(text: &str, names: impl Iterator<Item = (&'a str, &'a str)>) -> Vec<(&'a str, &'a str)> {
+fn best<'a>(
+    text: &str,
+    names: impl Iterator<Item = (&'a str, &'a str)>,
+) -> Vec<(&'a str, &'a str)> {
     let (mut first, mut others) = (Vec::new(), Vec::new());
     for (vhost, name) in names {
         match name.to_lowercase().find(text) {
@@ -30,28 +33,50 @@ fn best<'a>(text: &str, names: impl Iterator<Item = (&'a str, &'a str)>) -> Vec<
     first
 }
 
-/// Queues, exchanges, virtual hosts, users and nodes whose names contain `text`, as far as the user may see them.
+/// Queues, exchanges, virtual hosts, users and nodes whose names contain `text`, as far as the user
+/// may see them.
 pub(crate) async fn search(api: Rc<Api>, call: Call) -> Handled {
     let text = call.query("text").unwrap_or_default().trim().to_lowercase();
     let (user, catalog) = (user_of(&call)?, api.admin.catalog());
-    let seen: Vec<_> = catalog.vhosts().filter(|vhost| user.may_see(&vhost.name, &catalog)).collect();
+    let seen: Vec<_> = catalog
+        .vhosts()
+        .filter(|vhost| user.may_see(&vhost.name, &catalog))
+        .collect();
     let mut found = Vec::new();
     let mut add = |kind: &str, names: Vec<(&str, &str)>| {
         let row = |(vhost, name)| json!({"kind": kind, "vhost": vhost, "name": name});
         found.extend(names.into_iter().map(row));
     };
     let queues = seen.iter().flat_map(|vhost| catalog.queues(&vhost.name));
-    add("queue", best(&text, queues.map(|queue| (queue.vhost.as_str(), queue.name.as_str()))));
+    add(
+        "queue",
+        best(
+            &text,
+            queues.map(|queue| (queue.vhost.as_str(), queue.name.as_str())),
+        ),
+    );
     let exchanges = seen.iter().flat_map(|vhost| catalog.exchanges(&vhost.name));
     let exchanges = exchanges.map(|exchange| (exchange.vhost.as_str(), exchange.name.as_str()));
-    add("exchange", best(&text, exchanges.filter(|(_, name)| !name.is_empty())));
+    add(
+        "exchange",
+        best(&text, exchanges.filter(|(_, name)| !name.is_empty())),
+    );
     if is_administrator(user) {
-        add("vhost", best(&text, seen.iter().map(|vhost| ("", vhost.name.as_str()))));
-        add("user", best(&text, catalog.users().map(|user| ("", user.name.as_str()))));
+        add(
+            "vhost",
+            best(&text, seen.iter().map(|vhost| ("", vhost.name.as_str()))),
+        );
+        add(
+            "user",
+            best(&text, catalog.users().map(|user| ("", user.name.as_str()))),
+        );
     }
     let nodes = api.admin.nodes();
     if is_monitor(user) {
-        add("node", best(&text, nodes.values().map(|name| ("", name.as_str()))));
+        add(
+            "node",
+            best(&text, nodes.values().map(|name| ("", name.as_str()))),
+        );
     }
     Ok(Response::json(&Value::Array(found)))
 }
@@ -63,7 +88,10 @@ mod tests {
     #[test]
     fn names_that_begin_with_the_text_come_first() {
         let names = ["reorder", "other", "Order.new", "order"].map(|name| ("/", name));
-        let found: Vec<&str> = best("order", names.into_iter()).into_iter().map(|(_, name)| name).collect();
+        let found: Vec<&str> = best("order", names.into_iter())
+            .into_iter()
+            .map(|(_, name)| name)
+            .collect();
         assert_eq!(found, ["Order.new", "order", "reorder"]);
     }
 }

@@ -19,7 +19,8 @@ fn call(query: &str) -> Call {
     }
 }
 
-/// Runs a handler to its end. It pauses whenever it has worked for a while, which on a busy machine can be at any row.
+/// Runs a handler to its end. It pauses whenever it has worked for a while, which on a busy machine
+/// can be at any row.
 fn finish<T>(handler: impl Future<Output = T>) -> T {
     let runtime = tokio::runtime::Builder::new_current_thread().build();
     runtime.expect("it needs no resources").block_on(handler)
@@ -34,7 +35,10 @@ fn ask(query: &str) -> (u16, String) {
     };
     let answered = answer(&call, items, |(name, _)| name, row);
     let answer = finish(answered).unwrap_or_else(|error| error);
-    (answer.status, String::from_utf8(answer.body.to_vec()).expect("JSON is text"))
+    (
+        answer.status,
+        String::from_utf8(answer.body.to_vec()).expect("JSON is text"),
+    )
 }
 
 #[test]
@@ -45,22 +49,55 @@ fn lists_are_paginated_sorted_and_filtered() {
         )
     };
     let names = |names: &[&str]| {
-        let names: Vec<String> = names.iter().map(|name| format!(r#"{{"name":"{name}"}}"#)).collect();
+        let names: Vec<String> = names
+            .iter()
+            .map(|name| format!(r#"{{"name":"{name}"}}"#))
+            .collect();
         format!("[{}]", names.join(","))
     };
     let cases = [
         ("columns=name", names(&["Apple", "banana", "cherry"])),
-        ("columns=name&name=an", names(&["Apple", "banana", "cherry"])),
-        ("columns=name&sort=stats.len", names(&["cherry", "Apple", "banana"])),
-        ("columns=name&sort=stats.len&sort_reverse=true", names(&["banana", "Apple", "cherry"])),
-        ("columns=name&sort=name&sort_reverse=true", names(&["cherry", "banana", "Apple"])),
+        (
+            "columns=name&name=an",
+            names(&["Apple", "banana", "cherry"]),
+        ),
+        (
+            "columns=name&sort=stats.len",
+            names(&["cherry", "Apple", "banana"]),
+        ),
+        (
+            "columns=name&sort=stats.len&sort_reverse=true",
+            names(&["banana", "Apple", "cherry"]),
+        ),
+        (
+            "columns=name&sort=name&sort_reverse=true",
+            names(&["cherry", "banana", "Apple"]),
+        ),
         ("columns=name&sort=", names(&["Apple", "banana", "cherry"])),
-        ("columns=stats.len", r#"[{"stats":{"len":3}},{"stats":{"len":10}},{}]"#.to_owned()),
-        ("columns=name&page=1", paged(3, 3, 1, 1, 100, names(&["Apple", "banana", "cherry"]))),
-        ("columns=name&page=2&page_size=2", paged(3, 1, 2, 2, 2, names(&["cherry"]))),
-        ("columns=name&page=1&name=AP", paged(1, 1, 1, 1, 100, names(&["Apple"]))),
-        ("columns=name&page=1&name=^[AB]&use_regex=true", paged(2, 2, 1, 1, 100, names(&["Apple", "banana"]))),
-        ("page=1&name=nothing&pagination=false", paged(0, 0, 1, 0, 100, names(&[]))),
+        (
+            "columns=stats.len",
+            r#"[{"stats":{"len":3}},{"stats":{"len":10}},{}]"#.to_owned(),
+        ),
+        (
+            "columns=name&page=1",
+            paged(3, 3, 1, 1, 100, names(&["Apple", "banana", "cherry"])),
+        ),
+        (
+            "columns=name&page=2&page_size=2",
+            paged(3, 1, 2, 2, 2, names(&["cherry"])),
+        ),
+        (
+            "columns=name&page=1&name=AP",
+            paged(1, 1, 1, 1, 100, names(&["Apple"])),
+        ),
+        (
+            "columns=name&page=1&name=^[AB]&use_regex=true",
+            paged(2, 2, 1, 1, 100, names(&["Apple", "banana"])),
+        ),
+        (
+            "page=1&name=nothing&pagination=false",
+            paged(0, 0, 1, 0, 100, names(&[])),
+        ),
     ];
     for (query, expected) in cases {
         assert_eq!(ask(query), (200, expected), "{query}");
@@ -70,16 +107,35 @@ fn lists_are_paginated_sorted_and_filtered() {
 #[test]
 fn wrong_pages_and_expressions_are_refused() {
     let cases = [
-        ("page=0", "invalid_pagination_parameters", "page number 0, page size undefined"),
-        ("page=1&page_size=501", "invalid_pagination_parameters", "page number 1, page size 501"),
-        ("page=9&page_size=1", "page_out_of_range", "Page out of range, page: 9 page size: 1, len: 3"),
+        (
+            "page=0",
+            "invalid_pagination_parameters",
+            "page number 0, page size undefined",
+        ),
+        (
+            "page=1&page_size=501",
+            "invalid_pagination_parameters",
+            "page number 1, page size 501",
+        ),
+        (
+            "page=9&page_size=1",
+            "page_out_of_range",
+            "Page out of range, page: 9 page size: 1, len: 3",
+        ),
         ("page=x", "bad_request", "Pagination parameters are invalid"),
-        ("page=1&use_regex=true&name=(", "bad_request", "name is no regular expression"),
+        (
+            "page=1&use_regex=true&name=(",
+            "bad_request",
+            "name is no regular expression",
+        ),
     ];
     for (query, error, reason) in cases {
         let (status, text) = ask(query);
         assert_eq!(status, 400, "{query}");
-        assert!(text.starts_with(&format!(r#"{{"error":"{error}""#)) && text.contains(reason), "{query}: {text}");
+        assert!(
+            text.starts_with(&format!(r#"{{"error":"{error}""#)) && text.contains(reason),
+            "{query}: {text}"
+        );
     }
 }
 
@@ -91,7 +147,9 @@ fn a_nested_list_is_rendered_row_by_row() {
         ("columns=name", r#"{"name":"q"}"#),
     ] {
         let (call, object) = (call(query), fields(json!({"name": "q"})));
-        let answered = finish(answer_nested(&call, object, "list", &[1, 2], |item| json!(item)));
+        let answered = finish(answer_nested(&call, object, "list", &[1, 2], |item| {
+            json!(item)
+        }));
         assert_eq!(answered.expect("no error").body, expected);
     }
     let rendered = std::cell::Cell::new(0);

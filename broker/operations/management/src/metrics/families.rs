@@ -1,10 +1,14 @@
-//! The metrics: a table for each kind of object, with the name, help text and source of each value. The sources are the
-//! metrics that the HTTP API shows too.
+//! The metrics: a table for each kind of object, with the name, help text and source of each value.
+//! The sources are the metrics that the HTTP API shows too.
 //!
-//! A line in brackets names the families of `/metrics/detailed` that select the metrics below it. Metrics of no family
-//! are missing there. [`Text::metric`](super::text::Text::metric) derives a metric's prefix and type from its name.
+//! A line in brackets names the families of `/metrics/detailed` that select the metrics below it.
+//! Metrics of no family are missing there. [`Text::metric`](super::text::Text::metric) derives a
+//! metric's prefix and type from its name.
 
-#![allow(unused_variables, reason = "a metric need not read all parts of its object")]
+#![allow(
+    unused_variables,
+    reason = "a metric need not read all parts of its object"
+)]
 
 use std::time::UNIX_EPOCH;
 
@@ -13,7 +17,8 @@ use warren_admin::{Admin, NodeFacts};
 use warren_bridge::State;
 use warren_cluster::group::Status;
 use warren_directory::statistics::{
-    ClientGauges, DeadLettered, ExchangeMessages, Logins, Messages, ProtocolTotals, QueueReport, Sums, Traffic,
+    ClientGauges, DeadLettered, ExchangeMessages, Logins, Messages, ProtocolTotals, QueueReport,
+    Sums, Traffic,
 };
 use warren_machines::base::Balance;
 
@@ -47,7 +52,8 @@ pub(super) struct Node {
     pub(super) queues: QueueReport,
 }
 
-/// The node's metrics, without labels. `alarms_file_descriptor_limit` exists only because an alert rule reads it.
+/// The node's metrics, without labels. `alarms_file_descriptor_limit` exists only because an alert
+/// rule reads it.
 pub(super) const NODE: Table<Node> = table!(|of| {
     []
         connections "Clients that have logged in" = of.sums.clients.connections;
@@ -138,8 +144,8 @@ pub(super) const QUEUES: Table<QueueReport> = table!(|of| {
         queue_messages_acked_total "Messages that consumers acknowledged" = of.messages.ack;
 });
 
-/// Queue metrics that cannot be summed. A queue whose head message has no timestamp has no such series, because 0 would
-/// fire alerts on message age.
+/// Queue metrics that cannot be summed. A queue whose head message has no timestamp has no such
+/// series, because 0 would fire alerts on message age.
 pub(super) const EACH_QUEUE: Table<QueueReport> = table!(|of| {
     [queue_metrics]
         queue_consumer_capacity "Part of the time in which consumers can take messages at once" = of.utilisation;
@@ -165,7 +171,8 @@ pub(super) const TAKEN_IN: Table<Balance> = table!(|of| {
 pub(super) const QUEUE_WAITS: Table<QueueReport> = table!(|of| {
     []
         warren_queue_unapplied_bytes
-            "Commands that a leader has accepted and not applied; without labels, the most of any queue"
+            "Commands that a leader has accepted and not applied; without labels, the most of any \
+             queue"
             = of.raft.map(|_| of.unapplied_bytes);
         warren_queue_replica_lag_entries
             "Log entries that the slowest replica lacks; without labels, the most of any queue"
@@ -312,7 +319,8 @@ pub(super) const LOGIN_SOURCES: Table<Logins> = table!(|of| {
         auth_attempts_detailed_failed_total "Those that failed" = of.failed;
 });
 
-/// Shovels, labelled `vhost` and `shovel`, and federation links, labelled `vhost`, `upstream`, `federated` and `id`.
+/// Shovels, labelled `vhost` and `shovel`, and federation links, labelled `vhost`, `upstream`,
+/// `federated` and `id`.
 pub(super) const BRIDGES: Table<warren_bridge::Status> = table!(|of| {
     []
         warren_bridge_up "Bridges that are connected and not blocked" = u64::from(of.state == State::Running);

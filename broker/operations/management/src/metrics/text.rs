@@ -1,4 +1,5 @@
-//! Prometheus' text format, version 0.0.4. Output is streamed in chunks, so that many queues do not take much memory.
+//! Prometheus' text format, version 0.0.4. Output is streamed in chunks, so that many queues do not
+//! take much memory.
 
 use std::fmt::{self, Write as _};
 
@@ -46,7 +47,12 @@ pub(super) struct Text {
 
 impl Text {
     pub(super) fn new(prefix: &'static str, outlet: ChunkSink) -> Self {
-        Self { prefix, name: String::new(), written: String::with_capacity(CHUNK_LEN + 1_024), outlet }
+        Self {
+            prefix,
+            name: String::new(),
+            written: String::with_capacity(CHUNK_LEN + 1_024),
+            outlet,
+        }
     }
 
     /// Begins a metric, whose series follow.
@@ -59,9 +65,16 @@ impl Text {
             _ if name.ends_with("_total") => "counter",
             _ => "gauge",
         };
-        let prefix = if WHOLE_NAMES.iter().any(|start| name.starts_with(start)) { "" } else { self.prefix };
+        let prefix = if WHOLE_NAMES.iter().any(|start| name.starts_with(start)) {
+            ""
+        } else {
+            self.prefix
+        };
         self.name = format!("{prefix}{name}");
-        add(&mut self.written, format_args!("# TYPE {prefix}{name} {kind}\n# HELP {prefix}{name} {help}\n"));
+        add(
+            &mut self.written,
+            format_args!("# TYPE {prefix}{name} {kind}\n# HELP {prefix}{name} {help}\n"),
+        );
     }
 
     /// Writes one series. `labels` must be formatted by [`labels`].
@@ -81,9 +94,12 @@ impl Text {
             self.written.push_str(labels);
             self.written.push('}');
         }
-        // Fast path for 0: most values are 0, and formatting a number takes longer than writing the rest of the line.
+        // Fast path for 0: most values are 0, and formatting a number takes longer than writing the
+        // rest of the line.
         match value {
-            Number::Integer(0) | Number::Float(0.0) | Number::Missing => self.written.push_str(" 0\n"),
+            Number::Integer(0) | Number::Float(0.0) | Number::Missing => {
+                self.written.push_str(" 0\n")
+            }
             Number::Integer(value) => add(&mut self.written, format_args!(" {value}\n")),
             Number::Float(value) => add(&mut self.written, format_args!(" {value}\n")),
         }
@@ -98,7 +114,9 @@ impl Text {
     pub(super) async fn pass_on(&mut self) {
         if self.written.len() >= CHUNK_LEN {
             let next = String::with_capacity(CHUNK_LEN + 1_024);
-            self.outlet.pass_on(std::mem::replace(&mut self.written, next)).await;
+            self.outlet
+                .pass_on(std::mem::replace(&mut self.written, next))
+                .await;
         }
     }
 
@@ -114,7 +132,9 @@ fn add(text: &mut String, more: fmt::Arguments<'_>) {
 
 /// Formats Prometheus labels as `name="value",other="value"`.
 pub(super) fn labels(pairs: &[(&str, &str)]) -> String {
-    let len = pairs.iter().map(|(name, value)| name.len() + value.len() + r#"="","#.len());
+    let len = pairs
+        .iter()
+        .map(|(name, value)| name.len() + value.len() + r#"="","#.len());
     let mut labels = String::with_capacity(len.sum());
     for (name, value) in pairs {
         if !labels.is_empty() {

@@ -1,7 +1,9 @@
-//! What the browser keeps for the cluster, but can neither read nor change: `SALT TAG CIPHERTEXT` in base64.
+//! What the browser keeps for the cluster, but can neither read nor change: `SALT TAG CIPHERTEXT`
+//! in base64.
 //!
-//! The cipher is AES-256-GCM. Each value has a key of its own, derived from the cluster's key, the value's purpose and
-//! the salt. So any node opens it, and strangers cannot wear a key out by having many values sealed.
+//! The cipher is AES-256-GCM. Each value has a key of its own, derived from the cluster's key, the
+//! value's purpose and the salt. So any node opens it, and strangers cannot wear a key out by
+//! having many values sealed.
 
 use base64::Engine as _;
 use hmac::Mac as _;
@@ -25,8 +27,8 @@ pub(crate) trait Sealed: Serialize + DeserializeOwned {
     const PURPOSE: &str;
 }
 
-/// The console's bearer token for a user of another backend. Every request logs in again with the credentials in it, so
-/// the token ends when the backend no longer accepts them.
+/// The console's bearer token for a user of another backend. Every request logs in again with the
+/// credentials in it, so the token ends when the backend no longer accepts them.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Token {
     pub(crate) sign_in: SignIn,
@@ -48,32 +50,56 @@ pub(crate) struct SignIn {
     pub(crate) user_key: UserKey,
     pub(super) ends_ms: u64,
     id: u64,
-    /// A keyed hash of `user_key`. Signing out very often ends the older sign-ins of one's bucket, so nobody may be
-    /// able to choose a name for its bucket.
+    /// A keyed hash of `user_key`. Signing out very often ends the older sign-ins of one's bucket,
+    /// so nobody may be able to choose a name for its bucket.
     bucket: u8,
 }
 
 impl SignIn {
-    pub(super) fn new(catalog: &Catalog, user_key: UserKey, now_ms: u64, lifetime_s: u64) -> Result<Self, Response> {
-        let hash = mac(catalog, &format!("bucket {} {}", user_key.0.name(), user_key.1)).ok_or_else(no_key)?;
+    pub(super) fn new(
+        catalog: &Catalog,
+        user_key: UserKey,
+        now_ms: u64,
+        lifetime_s: u64,
+    ) -> Result<Self, Response> {
+        let hash = mac(
+            catalog,
+            &format!("bucket {} {}", user_key.0.name(), user_key.1),
+        )
+        .ok_or_else(no_key)?;
         let bucket = hash.finalize().into_bytes()[0];
         let id = new_id(&catalog.revoked_tokens(bucket), now_ms);
-        Ok(Self { user_key, ends_ms: now_ms + lifetime_s * 1_000, id, bucket })
+        Ok(Self {
+            user_key,
+            ends_ms: now_ms + lifetime_s * 1_000,
+            id,
+            bucket,
+        })
     }
 
     /// Fails if the sign-in has timed out, or its user has signed out.
     pub(crate) fn check(&self, catalog: &Catalog, now_ms: u64) -> Result<(), Response> {
-        let is_valid = now_ms < self.ends_ms && !catalog.revoked_tokens(self.bucket).contains(self.id);
+        let is_valid =
+            now_ms < self.ends_ms && !catalog.revoked_tokens(self.bucket).contains(self.id);
         is_valid.then_some(()).ok_or_else(refused)
     }
 
     pub(super) fn revocation(&self) -> Change {
-        Change::RevokeExternalToken { bucket: self.bucket, token: self.id }
+        Change::RevokeExternalToken {
+            bucket: self.bucket,
+            token: self.id,
+        }
     }
 }
 
 fn key(catalog: &Catalog, purpose: &str, salt: &[u8; 16]) -> Option<[u8; 32]> {
-    Some(mac(catalog, &format!("seal {purpose} "))?.chain_update(salt).finalize().into_bytes().into())
+    Some(
+        mac(catalog, &format!("seal {purpose} "))?
+            .chain_update(salt)
+            .finalize()
+            .into_bytes()
+            .into(),
+    )
 }
 
 pub(super) fn seal<T: Sealed>(catalog: &Catalog, value: &T) -> Result<String, Response> {
@@ -81,7 +107,8 @@ pub(super) fn seal<T: Sealed>(catalog: &Catalog, value: &T) -> Result<String, Re
     let key = key(catalog, T::PURPOSE, &salt).ok_or_else(no_key)?;
     let mut plain = serde_json::to_vec(value).expect("the value has only texts and numbers");
     plain.resize(plain.len().next_multiple_of(BLOCK_BYTES), b' ');
-    let encrypted = encrypt_aead(Cipher::aes_256_gcm(), &key, NONCE, &[], &plain, &mut tag).map_err(|_| no_key())?;
+    let encrypted = encrypt_aead(Cipher::aes_256_gcm(), &key, NONCE, &[], &plain, &mut tag)
+        .map_err(|_| no_key())?;
     Ok(BASE64.encode([&salt[..], &tag, &encrypted].concat()))
 }
 
@@ -90,6 +117,13 @@ pub(crate) fn open<T: Sealed>(catalog: &Catalog, text: &str) -> Option<T> {
     let bytes = BASE64.decode(text).ok()?;
     let (salt, rest) = bytes.split_first_chunk()?;
     let (tag, encrypted) = rest.split_first_chunk::<16>()?;
-    let plain = decrypt_aead(Cipher::aes_256_gcm(), &key(catalog, T::PURPOSE, salt)?, NONCE, &[], encrypted, tag);
+    let plain = decrypt_aead(
+        Cipher::aes_256_gcm(),
+        &key(catalog, T::PURPOSE, salt)?,
+        NONCE,
+        &[],
+        encrypted,
+        tag,
+    );
     serde_json::from_slice(&plain.ok()?).ok()
 }

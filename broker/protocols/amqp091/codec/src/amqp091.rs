@@ -1,6 +1,7 @@
 //! The AMQP 0-9-1 wire format, with RabbitMQ's extensions: bytes to values and back.
 //!
-//! Pure functions over buffers; no IO, no clock, and no knowledge of what a queue or an exchange is.
+//! Pure functions over buffers; no IO, no clock, and no knowledge of what a queue or an exchange
+//! is.
 //!
 //! ```text
 //! socket bytes -> frame::decode -> Frame { kind, channel, payload }
@@ -11,10 +12,12 @@
 //! ```
 //!
 //! Invariants:
-//! - Nothing here panics on bytes from a peer, and every length is checked against the available input before use.
-//! - Decoding never copies: strings, long strings and bodies are slices of the read buffer and keep it alive.
-//!   Code that stores one for longer than its message must call `detach`.
-//! - The broker relays unchanged data byte for byte: [`content::Header`] keeps properties undecoded.
+//! - Nothing here panics on bytes from a peer, and every length is checked against the available
+//!   input before use.
+//! - Decoding never copies: strings, long strings and bodies are slices of the read buffer and keep
+//!   it alive. Code that stores one for longer than its message must call `detach`.
+//! - The broker relays unchanged data byte for byte: [`content::Header`] keeps properties
+//!   undecoded.
 
 pub mod content;
 pub mod frame;
@@ -39,7 +42,9 @@ impl From<Refusal> for Fault {
             Reason::AccessRefused | Reason::Forbidden => ReplyCode::AccessRefused,
             Reason::NotFound => ReplyCode::NotFound,
             Reason::Locked => ReplyCode::ResourceLocked,
-            Reason::PreconditionFailed | Reason::Conflict | Reason::LimitReached => ReplyCode::PreconditionFailed,
+            Reason::PreconditionFailed | Reason::Conflict | Reason::LimitReached => {
+                ReplyCode::PreconditionFailed
+            }
             Reason::NoVhost | Reason::NoVhostAccess | Reason::ClientLimit => ReplyCode::NotAllowed,
             Reason::NotSupported => ReplyCode::NotImplemented,
             Reason::Exhausted => ReplyCode::ResourceError,

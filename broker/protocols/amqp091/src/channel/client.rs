@@ -37,7 +37,8 @@ pub(crate) struct Client {
     pub(crate) capabilities: Capabilities,
     /// Number of bytes in partly received messages, over all channels.
     pub(crate) unfinished_bytes: usize,
-    /// The message that waits for the user's backend, and its channel. No frame is handled meanwhile.
+    /// The message that waits for the user's backend, and its channel. No frame is handled
+    /// meanwhile.
     pub(crate) undecided: Option<(u16, Box<Message<'static>>)>,
     /// Buffer for the body parts of the current message, to save allocations.
     pub(crate) parts: Vec<Bytes>,

@@ -15,19 +15,28 @@ pub(crate) enum Reply {
     Method(Method),
     /// Build the reply method from the session's [`Answer`] to the request.
     ByAnswer,
-    /// Forget the consumer with this tag, and reply with basic.cancel-ok unless the client has set no-wait.
-    Cancelled { consumer_tag: ShortStr, no_wait: bool },
+    /// Forget the consumer with this tag, and reply with basic.cancel-ok unless the client has set
+    /// no-wait.
+    Cancelled {
+        consumer_tag: ShortStr,
+        no_wait: bool,
+    },
 }
 
 impl Reply {
-    /// Builds the reply from the session's [`Answer`] to the request, or sends none if the client has set no-wait.
+    /// Builds the reply from the session's [`Answer`] to the request, or sends none if the client
+    /// has set no-wait.
     pub(super) fn unless(no_wait: bool) -> Self {
         if no_wait { Self::None } else { Self::ByAnswer }
     }
 
     /// Replies with `method`, unless the client has set no-wait.
     pub(super) fn with(method: Method, no_wait: bool) -> Self {
-        if no_wait { Self::None } else { Self::Method(method) }
+        if no_wait {
+            Self::None
+        } else {
+            Self::Method(method)
+        }
     }
 }
 
@@ -43,16 +52,31 @@ impl Channel {
     }
 
     /// Handles the result of the request that the channel waits for.
-    pub(super) fn on_answer(&mut self, client: &mut Client, result: Result<Answer, Refusal>) -> Result<(), Fault> {
-        let Some(reply) = self.waiting.take() else { return Ok(()) };
+    pub(super) fn on_answer(
+        &mut self,
+        client: &mut Client,
+        result: Result<Answer, Refusal>,
+    ) -> Result<(), Fault> {
+        let Some(reply) = self.waiting.take() else {
+            return Ok(());
+        };
         let by_answer = match result.map_err(|refusal| Fault::from(refusal).of(self.method))? {
-            Answer::Queue { name, ready, consumers, .. } => Some(Method::QueueDeclareOk {
+            Answer::Queue {
+                name,
+                ready,
+                consumers,
+                ..
+            } => Some(Method::QueueDeclareOk {
                 queue: ShortStr::cut(self.last_queue.insert(name)),
                 message_count: saturating_u32(ready),
                 consumer_count: saturating_u32(consumers),
             }),
-            Answer::Purged(messages) => Some(Method::QueuePurgeOk { message_count: saturating_u32(messages) }),
-            Answer::Deleted(messages) => Some(Method::QueueDeleteOk { message_count: saturating_u32(messages) }),
+            Answer::Purged(messages) => Some(Method::QueuePurgeOk {
+                message_count: saturating_u32(messages),
+            }),
+            Answer::Deleted(messages) => Some(Method::QueueDeleteOk {
+                message_count: saturating_u32(messages),
+            }),
             Answer::Empty => Some(Method::BasicGetEmpty {}),
             Answer::Done => None,
         };
@@ -60,7 +84,10 @@ impl Channel {
             Reply::None => None,
             Reply::Method(method) => Some(method),
             Reply::ByAnswer => by_answer,
-            Reply::Cancelled { consumer_tag, no_wait } => {
+            Reply::Cancelled {
+                consumer_tag,
+                no_wait,
+            } => {
                 self.consumers.remove(&consumer_tag);
                 (!no_wait).then_some(Method::BasicCancelOk { consumer_tag })
             }

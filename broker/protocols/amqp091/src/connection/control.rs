@@ -1,4 +1,5 @@
-//! Channel 0: the methods of the class connection, and faults that close a channel or the connection.
+//! Channel 0: the methods of the class connection, and faults that close a channel or the
+//! connection.
 
 use warren_codec::amqp091::frame::{self, Frame, Kind};
 use warren_codec::amqp091::method::peek_id;
@@ -14,7 +15,8 @@ use crate::channel::client::Capabilities;
 /// Class and method ids of connection.open and connection.update-secret.
 const OPEN: (u16, u16) = (10, 40);
 const UPDATE_SECRET: (u16, u16) = (10, 70);
-/// Maximum frame size before tuning. connection.start-ok with a token and many client properties must fit.
+/// Maximum frame size before tuning. connection.start-ok with a token and many client properties
+/// must fit.
 const FRAME_MAX_UNTUNED: u32 = 64 << 10;
 
 impl Connection {
@@ -33,7 +35,10 @@ impl Connection {
     /// Handles a frame on channel 0.
     pub(super) fn on_control_frame(&mut self, frame: &Frame) {
         if frame.kind != Kind::Method {
-            let fault = Fault::new(ReplyCode::UnexpectedFrame, "expected method frame, got non method frame instead");
+            let fault = Fault::new(
+                ReplyCode::UnexpectedFrame,
+                "expected method frame, got non method frame instead",
+            );
             return self.fault(0, fault);
         }
         let method = match Method::decode_limited(&frame.payload) {
@@ -53,28 +58,56 @@ impl Connection {
         let session = &mut self.client.session;
         match (session.phase(), method) {
             (Phase::Closing, Method::ConnectionCloseOk {}) => session.end(End::AfterOutput),
-            (Phase::Closing, Method::ConnectionClose { .. }) => self.client.reply(0, &Method::ConnectionCloseOk {}),
-            (Phase::Closing, _) => {}
-            (Phase::Starting, Method::ConnectionStartOk { client_properties, mechanism, response, .. }) => {
-                self.client.capabilities = Capabilities::of(&client_properties);
-                let introduced = session.introduce(&client_properties).map_err(|refusal| refusal.text);
-                session.log_in(introduced.and_then(|()| Identity::from_sasl(&mechanism, &response)));
+            (Phase::Closing, Method::ConnectionClose { .. }) => {
+                self.client.reply(0, &Method::ConnectionCloseOk {})
             }
-            (Phase::Tuning, Method::ConnectionTuneOk { channel_max, frame_max, heartbeat }) => {
+            (Phase::Closing, _) => {}
+            (
+                Phase::Starting,
+                Method::ConnectionStartOk {
+                    client_properties,
+                    mechanism,
+                    response,
+                    ..
+                },
+            ) => {
+                self.client.capabilities = Capabilities::of(&client_properties);
+                let introduced = session
+                    .introduce(&client_properties)
+                    .map_err(|refusal| refusal.text);
+                session
+                    .log_in(introduced.and_then(|()| Identity::from_sasl(&mechanism, &response)));
+            }
+            (
+                Phase::Tuning,
+                Method::ConnectionTuneOk {
+                    channel_max,
+                    frame_max,
+                    heartbeat,
+                },
+            ) => {
                 let tuned = handshake::tune(session.limits(), channel_max, frame_max)?;
                 (self.client.frame_max, self.channel_max) = (tuned.frame_max, tuned.channel_max);
                 let heartbeat_ms = u64::from(heartbeat) * 1_000;
                 session.tune(heartbeat_ms, heartbeat_ms);
             }
-            (Phase::Opening, Method::ConnectionOpen { virtual_host }) => session.open(&virtual_host),
-            (Phase::Tuning | Phase::Opening | Phase::Running, Method::ConnectionClose { reply_text, .. }) => {
+            (Phase::Opening, Method::ConnectionOpen { virtual_host }) => {
+                session.open(&virtual_host)
+            }
+            (
+                Phase::Tuning | Phase::Opening | Phase::Running,
+                Method::ConnectionClose { reply_text, .. },
+            ) => {
                 let until_ms = session.now_ms() + LINGER_MS;
                 self.pending_close.get_or_insert((reply_text, until_ms));
                 self.continue_close();
             }
             (Phase::Running, Method::ConnectionUpdateSecret { new_secret, .. }) => {
                 if let Some(poison) = &session.limits().panics_on {
-                    assert!(new_secret != poison.as_bytes(), "a test has asked for this panic");
+                    assert!(
+                        new_secret != poison.as_bytes(),
+                        "a test has asked for this panic"
+                    );
                 }
                 session.renew(&new_secret, false);
             }
@@ -88,14 +121,18 @@ impl Connection {
 
     pub(super) fn on_logged_in(&mut self, channel_max: u16, frame_max: u32) {
         self.client.frame_max = frame_max;
-        let tune =
-            Method::ConnectionTune { channel_max, frame_max, heartbeat: self.client.session.limits().heartbeat_s };
+        let tune = Method::ConnectionTune {
+            channel_max,
+            frame_max,
+            heartbeat: self.client.session.limits().heartbeat_s,
+        };
         self.client.reply(0, &tune);
     }
 
     pub(super) fn on_login_refused(&mut self, refusal: Refusal) {
         if self.client.capabilities.authentication_failure_close {
-            self.client.reply(0, &Fault::from(refusal).connection_close());
+            self.client
+                .reply(0, &Fault::from(refusal).connection_close());
             self.client.session.end(End::AwaitAnswer);
         }
     }
@@ -107,7 +144,8 @@ impl Connection {
         }
     }
 
-    /// Closes once the channels have handled what the client had sent before, such as publishes after a no-wait method.
+    /// Closes once the channels have handled what the client had sent before, such as publishes
+    /// after a no-wait method.
     pub(super) fn continue_close(&mut self) {
         let session = &mut self.client.session;
         let is_due = |(_, until_ms): &mut (_, u64)| {
@@ -125,7 +163,8 @@ impl Connection {
         }
     }
 
-    /// Closes the channel or the connection because of a fault. Every fault goes through this function.
+    /// Closes the channel or the connection because of a fault. Every fault goes through this
+    /// function.
     pub(super) fn fault(&mut self, number: u16, fault: Fault) {
         let peer = self.client.session.endpoints().peer;
         if number == 0 || fault.code.is_hard() {

@@ -1,4 +1,5 @@
-//! What the broker says of itself in connection.start, and which limits it accepts in connection.tune-ok.
+//! What the broker says of itself in connection.start, and which limits it accepts in
+//! connection.tune-ok.
 
 use bytes::Bytes;
 use warren_codec::amqp091::frame::FRAME_MIN_SIZE;
@@ -9,7 +10,11 @@ use warren_session::session::{Limits, Session};
 /// connection.start.
 pub(super) fn start(session: &mut Session) -> Method {
     let greeting = session.greeting();
-    let mechanisms: Vec<&str> = greeting.mechanisms.into_iter().map(Mechanism::name).collect();
+    let mechanisms: Vec<&str> = greeting
+        .mechanisms
+        .into_iter()
+        .map(Mechanism::name)
+        .collect();
     let mut capabilities = Table::new();
     for name in [
         "publisher_confirms",
@@ -38,7 +43,8 @@ pub(super) fn start(session: &mut Session) -> Method {
     }
 }
 
-/// The negotiated channel and frame limits. A 0 (no limit) from the client has become the type's maximum.
+/// The negotiated channel and frame limits. A 0 (no limit) from the client has become the type's
+/// maximum.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Tuned {
     pub(super) channel_max: u16,
@@ -48,17 +54,35 @@ pub(super) struct Tuned {
 /// Checks that connection.tune-ok is within the limits that connection.tune has offered.
 pub(super) fn tune(limits: &Limits, channel_max: u16, frame_max: u32) -> Result<Tuned, Fault> {
     negotiated("frame_max", frame_max, FRAME_MIN_SIZE, limits.frame_max)?;
-    negotiated("channel_max", u32::from(channel_max), 1, u32::from(limits.channel_max))?;
-    let channel_max = if channel_max == 0 { u16::MAX } else { channel_max };
+    negotiated(
+        "channel_max",
+        u32::from(channel_max),
+        1,
+        u32::from(limits.channel_max),
+    )?;
+    let channel_max = if channel_max == 0 {
+        u16::MAX
+    } else {
+        channel_max
+    };
     let frame_max = if frame_max == 0 { u32::MAX } else { frame_max };
-    Ok(Tuned { channel_max, frame_max })
+    Ok(Tuned {
+        channel_max,
+        frame_max,
+    })
 }
 
 /// Checks one negotiated value. 0 means no limit, in `offered` as well.
 fn negotiated(name: &str, value: u32, lowest: u32, offered: u32) -> Result<(), Fault> {
     let refused = |relation: &str, bound: &str, limit: u32| {
-        let detail = if value == 0 { "0 (no limit)".to_owned() } else { value.to_string() };
-        let text = format!("negotiated {name} = {detail} is {relation} than the {bound} allowed value ({limit})");
+        let detail = if value == 0 {
+            "0 (no limit)".to_owned()
+        } else {
+            value.to_string()
+        };
+        let text = format!(
+            "negotiated {name} = {detail} is {relation} than the {bound} allowed value ({limit})"
+        );
         Err(Fault::new(ReplyCode::NotAllowed, text))
     };
     if value != 0 && value < lowest {

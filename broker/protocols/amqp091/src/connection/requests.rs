@@ -1,8 +1,9 @@
-//! Limits the requests of one connection that can take much memory while they are in flight: basic.get, whose answer is
-//! a message of unknown size, and methods with argument tables that are replicated.
+//! Limits the requests of one connection that can take much memory while they are in flight:
+//! basic.get, whose answer is a message of unknown size, and methods with argument tables that are
+//! replicated.
 //!
-//! A channel has one request in flight at a time, but a connection can have thousands of channels. Channels whose
-//! request cannot start buffer their frames and take turns.
+//! A channel has one request in flight at a time, but a connection can have thousands of channels.
+//! Channels whose request cannot start buffer their frames and take turns.
 
 use std::collections::VecDeque;
 
@@ -13,18 +14,20 @@ use warren_session::session::limits::REQUESTS_MAX;
 use super::Connection;
 use crate::channel::Channel;
 
-/// Class and method ids of exchange.declare, exchange.bind, queue.declare, queue.bind, basic.consume and basic.get.
+/// Class and method ids of exchange.declare, exchange.bind, queue.declare, queue.bind,
+/// basic.consume and basic.get.
 const LIMITED: [(u16, u16); 6] = [(40, 10), (40, 30), (50, 10), (50, 20), (60, 20), (60, 70)];
-/// A request counts as in flight for this long at most, so that a queue without a leader does not block the other
-/// channels.
+/// A request counts as in flight for this long at most, so that a queue without a leader does not
+/// block the other channels.
 const COUNTED_MS: u64 = 1_000;
-/// A large request counts as one extra request per this many bytes, because its arguments are written to the logs.
+/// A large request counts as one extra request per this many bytes, because its arguments are
+/// written to the logs.
 const WEIGHT_BYTES: usize = 4 << 10;
 
 #[derive(Debug, Default)]
 pub(super) struct Requests {
-    /// The channel and start time of each started request. A large request is listed several times. Some requests may
-    /// have been answered already.
+    /// The channel and start time of each started request. A large request is listed several times.
+    /// Some requests may have been answered already.
     started: Vec<(u16, u64)>,
     /// The channels whose next frame is a request that could not start.
     waiting: VecDeque<u16>,
@@ -42,7 +45,9 @@ impl Connection {
     /// Whether the frame may be handled now. If not, its channel must buffer it until
     /// [`Connection::next_waiting_request`] returns the channel.
     pub(super) fn may_start(&mut self, frame: &Frame) -> bool {
-        if frame.kind != Kind::Method || !peek_id(&frame.payload).is_some_and(|id| LIMITED.contains(&id)) {
+        if frame.kind != Kind::Method
+            || !peek_id(&frame.payload).is_some_and(|id| LIMITED.contains(&id))
+        {
             return true;
         }
         let number = frame.channel;
@@ -56,7 +61,10 @@ impl Connection {
         let mut started = std::mem::take(&mut self.requests.started);
         started.retain(|request| self.is_in_flight(request));
         let weight = REQUESTS_MAX.min(1 + frame.payload.len() / WEIGHT_BYTES);
-        started.extend(std::iter::repeat_n((number, self.client.session.now_ms()), weight));
+        started.extend(std::iter::repeat_n(
+            (number, self.client.session.now_ms()),
+            weight,
+        ));
         self.requests.started = started;
         true
     }
@@ -76,7 +84,11 @@ impl Connection {
     }
 
     fn has_room_for_request(&self) -> bool {
-        let in_flight = self.requests.started.iter().filter(|request| self.is_in_flight(request));
+        let in_flight = self
+            .requests
+            .started
+            .iter()
+            .filter(|request| self.is_in_flight(request));
         in_flight.count() < self.client.session.requests_max()
     }
 

@@ -1,7 +1,8 @@
 //! Attaches and detaches links (section 2.6).
 //!
-//! An attach takes several steps: the queue and the binding that the terminus needs are declared, the link gets its
-//! role, and the client is answered. After a step that has waited, the frame is decoded again.
+//! An attach takes several steps: the queue and the binding that the terminus needs are declared,
+//! the link gets its role, and the client is answered. After a step that has waited, the frame is
+//! decoded again.
 
 use bytes::Bytes;
 use warren_machines::metadata::Access;
@@ -14,7 +15,9 @@ use super::incoming::{IncomingLink, To};
 use super::outgoing::{Feed, OutgoingLink};
 use super::{Channel, Client, Failure, REQUEST_STEPS, Step, Waiting, queue_deleted, source};
 use crate::codec::fault::{FRAMING_ERROR, HANDLE_IN_USE, INVALID_FIELD, NOT_IMPLEMENTED};
-use crate::codec::performative::{AnyTarget, Attach, DeleteOnClose, Detach, Error, Field as _, SETTLED, Target};
+use crate::codec::performative::{
+    AnyTarget, Attach, DeleteOnClose, Detach, Error, Field as _, SETTLED, Target,
+};
 use crate::codec::{Fault, Performative};
 use crate::management;
 
@@ -51,13 +54,18 @@ impl Link {
 }
 
 pub(super) fn has_capability(capabilities: Value<'_>, name: &str) -> bool {
-    capabilities.multiple().any(|offered| offered.as_str() == Some(name))
+    capabilities
+        .multiple()
+        .any(|offered| offered.as_str() == Some(name))
 }
 
 pub(super) fn bad_address<T>(address: Option<&str>) -> Result<T, Failure> {
     let address = address.unwrap_or_default();
     let hint = AddressV1::parse(address, true).map_or("", |_| " (amqp_address_v1_not_permitted)");
-    Failure::link(INVALID_FIELD, format!("Attach refused: bad address '{address}'{hint}"))
+    Failure::link(
+        INVALID_FIELD,
+        format!("Attach refused: bad address '{address}'{hint}"),
+    )
 }
 
 fn target<'a>(attach: &Attach<'a>) -> Option<Target<'a>> {
@@ -68,14 +76,23 @@ fn target<'a>(attach: &Attach<'a>) -> Option<Target<'a>> {
 }
 
 impl Channel {
-    pub(super) fn on_attach(&mut self, client: &mut Client, attach: &Attach<'_>, body: &[u8]) -> Result<(), Fault> {
+    pub(super) fn on_attach(
+        &mut self,
+        client: &mut Client,
+        attach: &Attach<'_>,
+        body: &[u8],
+    ) -> Result<(), Fault> {
         let (handle, max) = (attach.handle, self.handle_max);
         if handle > max {
-            let text = format!("link handle value ({handle}) exceeds maximum link handle value ({max})");
+            let text =
+                format!("link handle value ({handle}) exceeds maximum link handle value ({max})");
             return Err(Fault::new(FRAMING_ERROR, text));
         }
         if self.links.contains_key(&handle) {
-            return Err(Fault::new(HANDLE_IN_USE, format!("handle {handle} is already associated with a link")));
+            return Err(Fault::new(
+                HANDLE_IN_USE,
+                format!("handle {handle} is already associated with a link"),
+            ));
         }
         let address = match attach.is_receiver {
             true => attach.source.and_then(|source| source.address),
@@ -83,7 +100,9 @@ impl Channel {
         };
         let link = Link {
             name: attach.name.to_owned(),
-            address: address.filter(|address| !address.is_empty()).map(str::to_owned),
+            address: address
+                .filter(|address| !address.is_empty())
+                .map(str::to_owned),
             temporary: None,
             is_declared: false,
             is_started: false,
@@ -115,7 +134,11 @@ impl Channel {
             }
             Ok(_) => self.start_link(client, &attach),
             // Another client was quicker to declare the queue, with other settings.
-            Err(refusal) if refusal.reason == Reason::Conflict && link.temporary.is_none() && link.is_declared => {
+            Err(refusal)
+                if refusal.reason == Reason::Conflict
+                    && link.temporary.is_none()
+                    && link.is_declared =>
+            {
                 self.start_link(client, &attach)
             }
             Err(refusal) => Err(refusal.into()),
@@ -124,7 +147,9 @@ impl Channel {
     }
 
     fn attaching(&mut self, attach: &Attach<'_>) -> &mut Link {
-        self.links.get_mut(&attach.handle).expect("a detach waits for the attach")
+        self.links
+            .get_mut(&attach.handle)
+            .expect("a detach waits for the attach")
     }
 
     fn after_step(
@@ -152,7 +177,10 @@ impl Channel {
             Err(Failure::Channel(fault)) => return Err(fault),
             Err(Failure::Undecided) => {
                 self.attaching(attach).is_started = false;
-                self.waiting = Some(Waiting::Undecided(Step::Attach, Bytes::copy_from_slice(body)));
+                self.waiting = Some(Waiting::Undecided(
+                    Step::Attach,
+                    Bytes::copy_from_slice(body),
+                ));
             }
         }
         Ok(())
@@ -169,11 +197,17 @@ impl Channel {
         if attach.rcv_settle_mode == Some(1) && attach.snd_settle_mode != Some(SETTLED) {
             return Failure::link(NOT_IMPLEMENTED, "rcv-settle-mode second not supported");
         }
-        let (is_dynamic, capabilities, durable) = match (attach.is_receiver, attach.source, target(attach)) {
-            (true, Some(source), _) => (source.dynamic, source.capabilities, source.durable),
-            (false, _, Some(target)) => (target.dynamic, target.capabilities, target.durable),
-            _ => return Failure::link(INVALID_FIELD, "Attach refused: the link has no terminus"),
-        };
+        let (is_dynamic, capabilities, durable) =
+            match (attach.is_receiver, attach.source, target(attach)) {
+                (true, Some(source), _) => (source.dynamic, source.capabilities, source.durable),
+                (false, _, Some(target)) => (target.dynamic, target.capabilities, target.durable),
+                _ => {
+                    return Failure::link(
+                        INVALID_FIELD,
+                        "Attach refused: the link has no terminus",
+                    );
+                }
+            };
         let (id, session) = (self.id, &mut client.session);
         let link = self.attaching(attach);
         if is_dynamic && link.temporary.is_none() && !source::wants_replies(attach) {
@@ -186,7 +220,10 @@ impl Channel {
         if is_dynamic {
             link.address = link.temporary.as_deref().map(address::of_queue);
         }
-        let v1 = link.address.as_deref().filter(|_| session.limits().address_v1);
+        let v1 = link
+            .address
+            .as_deref()
+            .filter(|_| session.limits().address_v1);
         let v1 = v1.and_then(|address| AddressV1::parse(address, attach.is_receiver));
         if let Some(v1) = &v1
             && v1.declare(session, id, link, attach.is_receiver, durable > Some(0))?
@@ -196,22 +233,29 @@ impl Channel {
         link.is_started = true;
         if attach.is_receiver {
             let queue = match &v1 {
-                Some(AddressV1::Queue(name) | AddressV1::ExistingQueue(name)) => Some(name.as_str()),
+                Some(AddressV1::Queue(name) | AddressV1::ExistingQueue(name)) => {
+                    Some(name.as_str())
+                }
                 Some(AddressV1::Exchange(..)) | None => link.temporary.as_deref(),
             };
             let feed = source::open(session, id, attach, queue, &mut link.address)?;
             let consumer = feed.consumer();
             link.role = Role::Outgoing(OutgoingLink::new(attach, feed));
-            self.consumers.extend(consumer.map(|consumer| (consumer, attach.handle)));
+            self.consumers
+                .extend(consumer.map(|consumer| (consumer, attach.handle)));
             return Ok(consumer.is_some());
         }
         let to = match (v1, link.address.as_deref()) {
-            (Some(AddressV1::Queue(name) | AddressV1::ExistingQueue(name)), _) => To::exchange(session, "", &name)?,
+            (Some(AddressV1::Queue(name) | AddressV1::ExistingQueue(name)), _) => {
+                To::exchange(session, "", &name)?
+            }
             (Some(AddressV1::Exchange(exchange, key)), _) if key.is_empty() => {
                 session.check(Need::Publish(&exchange, None))?;
                 To::Subject { exchange }
             }
-            (Some(AddressV1::Exchange(exchange, key)), _) => To::exchange(session, &exchange, &key)?,
+            (Some(AddressV1::Exchange(exchange, key)), _) => {
+                To::exchange(session, &exchange, &key)?
+            }
             (None, None) => To::Anonymous,
             (None, Some(management::ADDRESS)) => To::Management,
             (None, Some(address)) => match address::target(address) {
@@ -241,12 +285,16 @@ impl Channel {
             rcv_settle_mode: attach.rcv_settle_mode.or(Some(0)),
             source: attach.source,
             target: attach.target,
-            properties: (address == Some(management::ADDRESS)).then_some(attach.properties).into(),
+            properties: (address == Some(management::ADDRESS))
+                .then_some(attach.properties)
+                .into(),
             ..reply
         };
         match &mut link.role {
             Role::Incoming(incoming) => {
-                if let Some(AnyTarget::Target(target @ Target { dynamic: true, .. })) = &mut reply.target {
+                if let Some(AnyTarget::Target(target @ Target { dynamic: true, .. })) =
+                    &mut reply.target
+                {
                     (target.address, target.dynamic_node_properties) = (address, node);
                 }
                 reply.max_message_size = Some(client.session.limits().message_size_max);
@@ -264,20 +312,27 @@ impl Channel {
         }
     }
 
-    pub(super) fn on_detach(&mut self, client: &mut Client, detach: &Detach<'_>) -> Result<(), Fault> {
+    pub(super) fn on_detach(
+        &mut self,
+        client: &mut Client,
+        detach: &Detach<'_>,
+    ) -> Result<(), Fault> {
         let Detach { handle, closed, .. } = *detach;
         // RabbitMQ tolerates a detach of a link that is gone.
         let Some(link) = self.links.get_mut(&handle) else {
             return Ok(());
         };
         // The queue's deletion must not detach the link a second time.
-        let (was_attached, temporary) = (!matches!(link.role, Role::Detached), link.temporary.take());
+        let (was_attached, temporary) =
+            (!matches!(link.role, Role::Detached), link.temporary.take());
         self.stop_link(client, handle);
         if !was_attached {
             self.remove_link(client, handle);
         }
         if let Some(queue) = temporary {
-            client.session.request(self.id, Request::DeleteTemporary(&queue));
+            client
+                .session
+                .request(self.id, Request::DeleteTemporary(&queue));
             self.waiting = Some(Waiting::Detach { handle, closed });
         } else {
             self.answer_detach(client, handle, closed);
@@ -289,12 +344,22 @@ impl Channel {
     pub(super) fn answer_detach(&mut self, client: &mut Client, handle: u32, closed: bool) {
         if self.remove_link(client, handle) {
             let error = None;
-            client.send(self.id.number, &Detach { handle, closed, error });
+            client.send(
+                self.id.number,
+                &Detach {
+                    handle,
+                    closed,
+                    error,
+                },
+            );
         }
     }
 
     fn remove_link(&mut self, client: &mut Client, handle: u32) -> bool {
-        self.links.remove(&handle).map(|link| link.forget(client)).is_some()
+        self.links
+            .remove(&handle)
+            .map(|link| link.forget(client))
+            .is_some()
     }
 
     /// Detaches a link because of a fault. Its handle is in use until the client has answered.
@@ -302,11 +367,30 @@ impl Channel {
         self.detach_with(client, handle, fault, Value::Null);
     }
 
-    pub(super) fn detach_with(&mut self, client: &mut Client, handle: u32, fault: &Fault, info: Value<'_>) {
+    pub(super) fn detach_with(
+        &mut self,
+        client: &mut Client,
+        handle: u32,
+        fault: &Fault,
+        info: Value<'_>,
+    ) {
         tracing::debug!(peer = %client.session.endpoints().peer, handle, %fault, "link detached");
         self.stop_link(client, handle);
-        let (closed, error) = (true, Some(Error { info, ..fault.error() }));
-        client.send(self.id.number, &Detach { handle, closed, error });
+        let (closed, error) = (
+            true,
+            Some(Error {
+                info,
+                ..fault.error()
+            }),
+        );
+        client.send(
+            self.id.number,
+            &Detach {
+                handle,
+                closed,
+                error,
+            },
+        );
     }
 
     fn stop_link(&mut self, client: &mut Client, handle: u32) {
@@ -320,7 +404,8 @@ impl Channel {
                 self.unconfirmed.discard(&mut client.session, handle);
             }
             Role::Outgoing(link) => {
-                self.transfers.discard(&mut client.session, |of| of == handle);
+                self.transfers
+                    .discard(&mut client.session, |of| of == handle);
                 if let Some(consumer) = link.feed.consumer() {
                     self.consumers.remove(&consumer);
                     client.session.detach(self.id, consumer);
@@ -332,23 +417,26 @@ impl Channel {
 
     /// Detaches the links whose target is this queue.
     pub(crate) fn on_queue_gone(&mut self, client: &mut Client, group: u64) {
-        let is_lost = |link: &Link| matches!(&link.role, Role::Incoming(link) if link.queue() == Some(group));
+        let is_lost =
+            |link: &Link| matches!(&link.role, Role::Incoming(link) if link.queue() == Some(group));
         let lost = self.links.iter().filter(|(_, link)| is_lost(link));
         for handle in lost.map(|(handle, _)| *handle).collect::<Vec<_>>() {
             self.detach(client, handle, &queue_deleted());
         }
     }
 
-    /// Fails if the user has lost a permission that one of the links needs. Returns whether all are decided.
+    /// Fails if the user has lost a permission that one of the links needs. Returns whether all are
+    /// decided.
     pub(crate) fn check_access(&self, session: &mut Session) -> Result<bool, Refusal> {
         session.add_work(self.links.len());
         let mut is_decided = true;
         for link in self.links.values() {
             let result = match &link.role {
                 Role::Incoming(link) => link.to.check(session),
-                Role::Outgoing(OutgoingLink { feed: Feed::Queue { name, .. }, .. }) => {
-                    session.check(Need::Queue(Access::Read, name))
-                }
+                Role::Outgoing(OutgoingLink {
+                    feed: Feed::Queue { name, .. },
+                    ..
+                }) => session.check(Need::Queue(Access::Read, name)),
                 Role::Outgoing(_) | Role::Detached => Ok(()),
             };
             match result {

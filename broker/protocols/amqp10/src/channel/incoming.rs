@@ -1,4 +1,5 @@
-//! Links on which the client sends: assembles its transfers, publishes the messages, and tells it their outcomes.
+//! Links on which the client sends: assembles its transfers, publishes the messages, and tells it
+//! their outcomes.
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
@@ -18,15 +19,18 @@ use super::window::{Windows, ahead};
 use super::{Channel, Client, Failure, REQUEST_STEPS, Step, Waiting, queue_deleted, unattached};
 use crate::codec::Fault;
 use crate::codec::fault::{
-    DECODE_ERROR, INVALID_FIELD, MESSAGE_SIZE_EXCEEDED, NOT_FOUND, NOT_IMPLEMENTED, PRECONDITION_FAILED,
-    RESOURCE_LIMIT_EXCEEDED, TRANSFER_LIMIT_EXCEEDED, UNAUTHORIZED_ACCESS,
+    DECODE_ERROR, INVALID_FIELD, MESSAGE_SIZE_EXCEEDED, NOT_FOUND, NOT_IMPLEMENTED,
+    PRECONDITION_FAILED, RESOURCE_LIMIT_EXCEEDED, TRANSFER_LIMIT_EXCEEDED, UNAUTHORIZED_ACCESS,
 };
-use crate::codec::performative::{Attach, Disposition, Error, Flow, Rejected, SETTLED, State, Transfer, UNSETTLED};
+use crate::codec::performative::{
+    Attach, Disposition, Error, Flow, Rejected, SETTLED, State, Transfer, UNSETTLED,
+};
 use crate::management;
 
 /// The most credit that a link gets. It gets less if its queues have no room: see [`Outflow`].
 pub(super) const CREDIT: u32 = 4_096;
-/// The most credit before the size of a link's messages is known. RabbitMQ gives as much, so clients may rely on it.
+/// The most credit before the size of a link's messages is known. RabbitMQ gives as much, so
+/// clients may rely on it.
 const FIRST_CREDIT: u32 = 170;
 /// The longest delivery tag (section 2.8.7).
 const TAG_LEN_MAX: usize = 32;
@@ -50,20 +54,38 @@ pub(super) enum To {
 
 impl To {
     /// Refuses unless the user can publish with this exchange and routing key.
-    pub(super) fn exchange(session: &mut Session, exchange: &str, key: &str) -> Result<Self, Refusal> {
+    pub(super) fn exchange(
+        session: &mut Session,
+        exchange: &str,
+        key: &str,
+    ) -> Result<Self, Refusal> {
         session.check(Need::Publish(exchange, Some(key)))?;
-        let queue = session.catalog().queue(session.vhost(), key).filter(|_| exchange.is_empty()).map(|it| it.group);
-        Ok(Self::Exchange { exchange: exchange.to_owned(), key: key.to_owned(), queue })
+        let queue = session
+            .catalog()
+            .queue(session.vhost(), key)
+            .filter(|_| exchange.is_empty())
+            .map(|it| it.group);
+        Ok(Self::Exchange {
+            exchange: exchange.to_owned(),
+            key: key.to_owned(),
+            queue,
+        })
     }
 
     fn queue(&self) -> Option<u64> {
-        if let Self::Exchange { queue, .. } = self { *queue } else { None }
+        if let Self::Exchange { queue, .. } = self {
+            *queue
+        } else {
+            None
+        }
     }
 
     /// Repeats the checks of the attach.
     pub(super) fn check(&self, session: &mut Session) -> Result<(), Refusal> {
         match self {
-            Self::Exchange { exchange, key, .. } => session.check(Need::Publish(exchange, Some(key))),
+            Self::Exchange { exchange, key, .. } => {
+                session.check(Need::Publish(exchange, Some(key)))
+            }
             Self::Subject { exchange } => session.check(Need::Publish(exchange, None)),
             Self::Anonymous | Self::Management => Ok(()),
         }
@@ -87,7 +109,8 @@ pub(super) struct IncomingLink {
     unfinished: Option<(Delivery, BytesMut)>,
     /// The size of the last message that came in several transfers.
     last_size: Option<u64>,
-    /// For the anonymous terminus: the tag of the last delivery, so that a detach can name its cause.
+    /// For the anonymous terminus: the tag of the last delivery, so that a detach can name its
+    /// cause.
     tag: Vec<u8>,
 }
 
@@ -156,8 +179,9 @@ impl IncomingLink {
         self.to.queue()
     }
 
-    /// Grants credit if half of the last grant is used, and the queues have room for twice what is left. Waits for the
-    /// end of a delivery, because clients disagree on whether an unfinished one counts.
+    /// Grants credit if half of the last grant is used, and the queues have room for twice what is
+    /// left. Waits for the end of a delivery, because clients disagree on whether an unfinished one
+    /// counts.
     pub(super) fn renew_credit(&mut self, client: &mut Client, windows: &mut Windows) {
         if self.credit > self.granted / 2 || self.unfinished.is_some() {
             return;
@@ -209,20 +233,33 @@ impl IncomingLink {
     fn begin_delivery(&mut self, transfer: &Transfer<'_>) -> Result<Delivery, Failure> {
         self.tag.clear();
         let (Some(id), Some(tag)) = (transfer.delivery_id, transfer.delivery_tag) else {
-            return Failure::link(INVALID_FIELD, "the first transfer of a delivery needs delivery-id and delivery-tag");
+            return Failure::link(
+                INVALID_FIELD,
+                "the first transfer of a delivery needs delivery-id and delivery-tag",
+            );
         };
         if matches!(self.to, To::Anonymous) && tag.len() <= TAG_LEN_MAX {
             self.tag.extend_from_slice(tag);
         }
         if let Some(format @ 1..) = transfer.message_format {
-            return Failure::link(NOT_IMPLEMENTED, format!("message-format {format} not supported"));
+            return Failure::link(
+                NOT_IMPLEMENTED,
+                format!("message-format {format} not supported"),
+            );
         }
-        // A sender may count on RabbitMQ's credit, which ignores sizes. The connection's limits then hold it back.
+        // A sender may count on RabbitMQ's credit, which ignores sizes. The connection's limits
+        // then hold it back.
         if self.credit == 0 && self.unconfirmed >= CREDIT {
             return Failure::link(TRANSFER_LIMIT_EXCEEDED, "a transfer without link credit");
         }
-        (self.credit, self.delivery_count) = (self.credit.saturating_sub(1), self.delivery_count.wrapping_add(1));
-        Ok(Delivery { id, is_settled: false })
+        (self.credit, self.delivery_count) = (
+            self.credit.saturating_sub(1),
+            self.delivery_count.wrapping_add(1),
+        );
+        Ok(Delivery {
+            id,
+            is_settled: false,
+        })
     }
 
     /// Returns the message if this transfer completes it.
@@ -237,7 +274,10 @@ impl IncomingLink {
             None => (self.begin_delivery(transfer)?, BytesMut::new()),
         };
         if let Some(id) = transfer.delivery_id.filter(|id| *id != delivery.id) {
-            let text = format!("delivery-id {id} in a transfer that continues delivery {}", delivery.id);
+            let text = format!(
+                "delivery-id {id} in a transfer that continues delivery {}",
+                delivery.id
+            );
             return Failure::link(INVALID_FIELD, text);
         }
         if transfer.aborted {
@@ -254,7 +294,9 @@ impl IncomingLink {
             }
             if bytes.is_empty() {
                 // No frame says how large the message will be.
-                client.session.announce(self.last_size.unwrap_or(size_max))?;
+                client
+                    .session
+                    .announce(self.last_size.unwrap_or(size_max))?;
             }
             bytes.extend_from_slice(&payload);
             client.buffered.unfinished += size;
@@ -262,7 +304,10 @@ impl IncomingLink {
             return Ok(None);
         }
         if self.is_settled == Some(!delivery.is_settled) && !matches!(self.to, To::Management) {
-            let text = format!("settled = {} contradicts the link's snd-settle-mode", delivery.is_settled);
+            let text = format!(
+                "settled = {} contradicts the link's snd-settle-mode",
+                delivery.is_settled
+            );
             return Failure::link(INVALID_FIELD, text);
         }
         if bytes.is_empty() {
@@ -284,23 +329,53 @@ impl IncomingLink {
         let (exchange, routing_key) = match &self.to {
             To::Exchange { exchange, key, .. } => (Cow::from(exchange), Cow::from(key)),
             To::Subject { exchange } => {
-                match incoming.sections.property(Property::Subject).as_str().unwrap_or_default() {
-                    subject if subject.len() <= LEN_MAX => (Cow::from(exchange), Cow::from(subject)),
-                    _ => return Failure::link(PRECONDITION_FAILED, format!("the subject has over {LEN_MAX} bytes")),
+                match incoming
+                    .sections
+                    .property(Property::Subject)
+                    .as_str()
+                    .unwrap_or_default()
+                {
+                    subject if subject.len() <= LEN_MAX => {
+                        (Cow::from(exchange), Cow::from(subject))
+                    }
+                    _ => {
+                        return Failure::link(
+                            PRECONDITION_FAILED,
+                            format!("the subject has over {LEN_MAX} bytes"),
+                        );
+                    }
                 }
             }
-            _ => match incoming.sections.property(Property::To).as_str().map(|to| (to, address::target(to))) {
+            _ => match incoming
+                .sections
+                .property(Property::To)
+                .as_str()
+                .map(|to| (to, address::target(to)))
+            {
                 Some((_, Some(target))) => target,
                 Some((to, None)) => {
-                    return Failure::link(PRECONDITION_FAILED, format!("bad 'to' address string: {to}"));
+                    return Failure::link(
+                        PRECONDITION_FAILED,
+                        format!("bad 'to' address string: {to}"),
+                    );
                 }
                 None => {
-                    return Failure::link(PRECONDITION_FAILED, "anonymous terminus requires 'to' address to be set");
+                    return Failure::link(
+                        PRECONDITION_FAILED,
+                        "anonymous terminus requires 'to' address to be set",
+                    );
                 }
             },
         };
         let (head, body) = (incoming.head, std::slice::from_ref(&incoming.body).into());
-        let message = Message { exchange, routing_key, head, body, is_mandatory: !is_settled, is_settled };
+        let message = Message {
+            exchange,
+            routing_key,
+            head,
+            body,
+            is_mandatory: !is_settled,
+            is_settled,
+        };
         Ok(session.publish(id, &message, Some(&mut self.outflow))?)
     }
 
@@ -321,17 +396,23 @@ impl IncomingLink {
             }
         };
         if let Value::Binary(user) = incoming.sections.property(Property::UserId)
-            && let Err(refusal) = client.session.check(Need::UserId(&String::from_utf8_lossy(user)))
+            && let Err(refusal) = client
+                .session
+                .check(Need::UserId(&String::from_utf8_lossy(user)))
         {
             return Failure::link(UNAUTHORIZED_ACCESS, refusal.text);
         }
         let is_routed = match self.publish(&mut client.session, id, incoming, delivery.is_settled) {
             Ok(is_routed) => is_routed,
-            Err(Failure::Link(fault)) if fault.condition == NOT_FOUND && !matches!(self.to, To::Anonymous) => {
+            Err(Failure::Link(fault))
+                if fault.condition == NOT_FOUND && !matches!(self.to, To::Anonymous) =>
+            {
                 delivery.settle(client, channel, State::RELEASED);
                 return Err(Failure::Link(fault));
             }
-            Err(Failure::Link(fault)) if !delivery.is_settled && fault.condition != UNAUTHORIZED_ACCESS => {
+            Err(Failure::Link(fault))
+                if !delivery.is_settled && fault.condition != UNAUTHORIZED_ACCESS =>
+            {
                 let error = Some(fault.error());
                 delivery.settle(client, channel, State::Rejected(Rejected { error }));
                 return Ok(());
@@ -339,13 +420,17 @@ impl IncomingLink {
             Err(failure) => return Err(failure),
         };
         if !delivery.is_settled {
-            unconfirmed.deliveries.push_back(is_routed.then_some((self.handle, delivery.id)));
+            unconfirmed
+                .deliveries
+                .push_back(is_routed.then_some((self.handle, delivery.id)));
             self.unconfirmed += u32::from(is_routed);
         }
         match is_routed {
             true => self.has_routed = true,
             // The metadata can show the deletion before the session's event tells of it.
-            false if self.has_routed && self.queue().is_some() => return Err(Failure::Link(queue_deleted())),
+            false if self.has_routed && self.queue().is_some() => {
+                return Err(Failure::Link(queue_deleted()));
+            }
             false => delivery.settle(client, channel, State::RELEASED),
         }
         Ok(())
@@ -385,11 +470,23 @@ fn settle(client: &mut Client, channel: u16, (first, last): (u32, u32), state: S
 
 fn settle_refused(client: &mut Client, channel: u16, id: u32, cause: NackCause) {
     let (group, condition, what, reason) = match cause {
-        NackCause::Full(group) => (group, RESOURCE_LIMIT_EXCEEDED, "exceeded maximum length", "maxlen"),
-        NackCause::Unavailable(group) => (group, PRECONDITION_FAILED, "is unavailable", "unavailable"),
+        NackCause::Full(group) => (
+            group,
+            RESOURCE_LIMIT_EXCEEDED,
+            "exceeded maximum length",
+            "maxlen",
+        ),
+        NackCause::Unavailable(group) => {
+            (group, PRECONDITION_FAILED, "is unavailable", "unavailable")
+        }
         NackCause::Deleted => return settle(client, channel, (id, id), State::RELEASED),
     };
-    let queue = client.session.catalog().queue_by_group(group).map(|it| it.name.clone()).unwrap_or_default();
+    let queue = client
+        .session
+        .catalog()
+        .queue_by_group(group)
+        .map(|it| it.name.clone())
+        .unwrap_or_default();
     let fault = Fault::new(condition, format!("queue '{queue}' {what}"));
     let info = Writer::collect(|out| {
         out.map(|map| {
@@ -398,8 +495,16 @@ fn settle_refused(client: &mut Client, channel: u16, id: u32, cause: NackCause) 
         });
     });
     let info = Value::of(&info);
-    let error = Some(Error { info, ..fault.error() });
-    settle(client, channel, (id, id), State::Rejected(Rejected { error }));
+    let error = Some(Error {
+        info,
+        ..fault.error()
+    });
+    settle(
+        client,
+        channel,
+        (id, id),
+        State::Rejected(Rejected { error }),
+    );
 }
 
 pub(super) fn check_size(size: usize, max: u64) -> Result<(), Fault> {
@@ -418,7 +523,9 @@ impl Channel {
         payload: Bytes,
     ) -> Result<(), Fault> {
         self.windows.on_transfer(client, payload.len())?;
-        self.receive(client, transfer.handle, |link, client| link.assemble(client, transfer, payload))
+        self.receive(client, transfer.handle, |link, client| {
+            link.assemble(client, transfer, payload)
+        })
     }
 
     /// Handles a link's next message, if `assemble` returns one.
@@ -426,7 +533,10 @@ impl Channel {
         &mut self,
         client: &mut Client,
         handle: u32,
-        assemble: impl FnOnce(&mut IncomingLink, &mut Client) -> Result<Option<(Delivery, Bytes)>, Failure>,
+        assemble: impl FnOnce(
+            &mut IncomingLink,
+            &mut Client,
+        ) -> Result<Option<(Delivery, Bytes)>, Failure>,
     ) -> Result<(), Fault> {
         let link = match self.links.get_mut(&handle).map(|link| &mut link.role) {
             Some(Role::Incoming(link)) => link,
@@ -439,13 +549,16 @@ impl Channel {
                 link.renew_credit(client, &mut self.windows);
                 return self.on_request(client, handle, &request);
             }
-            Ok(Some(message)) => {
-                link.on_message(client, self.id, &mut self.unconfirmed, &message).inspect_err(|failure| {
+            Ok(Some(message)) => link
+                .on_message(client, self.id, &mut self.unconfirmed, &message)
+                .inspect_err(|failure| {
                     if let Failure::Undecided = failure {
-                        self.waiting = Some(Waiting::Undecided(Step::Publish(handle, message.0), message.1));
+                        self.waiting = Some(Waiting::Undecided(
+                            Step::Publish(handle, message.0),
+                            message.1,
+                        ));
                     }
-                })
-            }
+                }),
             other => other.map(drop),
         };
         match result {
@@ -464,13 +577,20 @@ impl Channel {
         Ok(())
     }
 
-    pub(super) fn on_request(&mut self, client: &mut Client, handle: u32, payload: &Bytes) -> Result<(), Fault> {
+    pub(super) fn on_request(
+        &mut self,
+        client: &mut Client,
+        handle: u32,
+        payload: &Bytes,
+    ) -> Result<(), Fault> {
         // Arguments are as large at most as in AMQP 0-9-1, where they are in one frame.
         check_size(payload.len(), client.session.limits().frame_max.into())?;
         client.session.add_work(REQUEST_STEPS);
         let pair = self.pair_of(client, handle)?;
         let mut request = management::Call::default();
-        let Some(started) = decided(request.start(&mut client.session, self.id, payload)).transpose() else {
+        let Some(started) =
+            decided(request.start(&mut client.session, self.id, payload)).transpose()
+        else {
             self.waiting = Some(Waiting::Undecided(Step::Request(handle), payload.clone()));
             return Ok(());
         };
@@ -485,13 +605,16 @@ impl Channel {
     /// Grants credit to the links that have waited for room in their queues.
     pub(super) fn renew_credits(&mut self, client: &mut Client) {
         for handle in std::mem::take(&mut self.windows.short_of_credit) {
-            if let Some(Role::Incoming(link)) = self.links.get_mut(&handle).map(|link| &mut link.role) {
+            if let Some(Role::Incoming(link)) =
+                self.links.get_mut(&handle).map(|link| &mut link.role)
+            {
                 link.renew_credit(client, &mut self.windows);
             }
         }
     }
 
-    /// Settles the deliveries that their queues have answered. Accepted ones with consecutive ids share a disposition.
+    /// Settles the deliveries that their queues have answered. Accepted ones with consecutive ids
+    /// share a disposition.
     pub(super) fn send_outcomes(&mut self, client: &mut Client) {
         let (channel, unconfirmed) = (self.windows.channel, &mut self.unconfirmed);
         let mut confirms = std::mem::take(&mut unconfirmed.confirms);
@@ -499,7 +622,10 @@ impl Channel {
         let mut accepted: Option<(u32, u32)> = None;
         for confirm in confirms.drain(..) {
             let (numbers, cause) = match confirm {
-                Confirm::Ack { tag, multiple: true } => (unconfirmed.before + 1..=tag, None),
+                Confirm::Ack {
+                    tag,
+                    multiple: true,
+                } => (unconfirmed.before + 1..=tag, None),
                 Confirm::Ack { tag, .. } => (tag..=tag, None),
                 Confirm::Nack { tag, cause } => (tag..=tag, Some(cause)),
             };
@@ -513,7 +639,9 @@ impl Channel {
                         }
                     }
                 }
-                if let Some(Role::Incoming(link)) = self.links.get_mut(&handle).map(|link| &mut link.role) {
+                if let Some(Role::Incoming(link)) =
+                    self.links.get_mut(&handle).map(|link| &mut link.role)
+                {
                     link.unconfirmed -= 1;
                 }
             }

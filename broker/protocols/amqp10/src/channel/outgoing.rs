@@ -5,8 +5,8 @@
 //!                                 └▶ Event::Granted ─▶ waits for those transfers ─▶ flow that answers drain or echo
 //! ```
 //!
-//! The queue enforces a link's credit. Deliveries that it has made before it heard of a lower one are still sent, as the
-//! standard allows (section 2.6.10).
+//! The queue enforces a link's credit. Deliveries that it has made before it heard of a lower one
+//! are still sent, as the standard allows (section 2.6.10).
 
 use std::collections::VecDeque;
 
@@ -43,7 +43,11 @@ pub(super) enum Feed {
 
 impl Feed {
     pub(super) fn consumer(&self) -> Option<u32> {
-        if let Self::Queue { consumer, .. } = self { Some(*consumer) } else { None }
+        if let Self::Queue { consumer, .. } = self {
+            Some(*consumer)
+        } else {
+            None
+        }
     }
 }
 
@@ -54,7 +58,8 @@ pub(super) struct OutgoingLink {
     size_max: Option<u64>,
     delivery_count: u32,
     credit: u32,
-    /// How many of the queue's deliveries were passed on. Unlike `delivery_count`, a drain does not advance it.
+    /// How many of the queue's deliveries were passed on. Unlike `delivery_count`, a drain does not
+    /// advance it.
     taken: u64,
     /// How many of the link's messages wait for the client's window.
     unsent: u32,
@@ -62,7 +67,8 @@ pub(super) struct OutgoingLink {
     next: Option<Credit>,
     answer: Option<OwedFlow>,
     has_had_flow: bool,
-    /// For a queue with a single active consumer: whether this is the one, and what the client was told.
+    /// For a queue with a single active consumer: whether this is the one, and what the client was
+    /// told.
     is_active: Option<bool>,
     told_active: Option<bool>,
 }
@@ -90,7 +96,8 @@ pub(super) enum Unsent {
     Reply(Box<AcceptedReply>),
     /// An answer of the management node.
     Answer(Bytes),
-    /// What remains of a message whose first transfers were sent, and the size of the buffer that it keeps.
+    /// What remains of a message whose first transfers were sent, and the size of the buffer that
+    /// it keeps.
     Rest(Bytes, usize),
 }
 
@@ -113,7 +120,8 @@ enum Part {
     Later { kept: usize },
 }
 
-/// What a channel sends. A delivery's id is its delivery tag in the session less one, cut to 32 bits.
+/// What a channel sends. A delivery's id is its delivery tag in the session less one, cut to 32
+/// bits.
 #[derive(Default)]
 pub(super) struct Transfers {
     /// Messages and their links' handles. They count as output that the client has not read.
@@ -126,7 +134,10 @@ impl Transfers {
     pub(super) fn discard(&mut self, session: &mut Session, is_dropped: impl Fn(u32) -> bool) {
         session.add_work(self.unsent.len());
         let dropped = self.unsent.iter().filter(|(handle, _)| is_dropped(*handle));
-        session.count_untaken(0, dropped.map(|(_, message)| message.bytes()).sum::<usize>());
+        session.count_untaken(
+            0,
+            dropped.map(|(_, message)| message.bytes()).sum::<usize>(),
+        );
         self.unsent.retain(|(handle, _)| !is_dropped(*handle));
     }
 }
@@ -171,7 +182,8 @@ impl OutgoingLink {
         self.is_active = Some(is_active);
     }
 
-    /// Sends the flows that are due, which never overtake the link's transfers, and puts the client's last flow in force.
+    /// Sends the flows that are due, which never overtake the link's transfers, and puts the
+    /// client's last flow in force.
     fn advance(&mut self, client: &mut Client, windows: &Windows) {
         loop {
             if let Some(answer) = self.answer {
@@ -180,7 +192,9 @@ impl OutgoingLink {
                 }
                 self.answer = None;
                 if answer.drain {
-                    self.delivery_count = self.delivery_count.wrapping_add(std::mem::take(&mut self.credit));
+                    self.delivery_count = self
+                        .delivery_count
+                        .wrapping_add(std::mem::take(&mut self.credit));
                 }
                 self.send_flow(client, windows, answer);
             }
@@ -200,7 +214,12 @@ impl OutgoingLink {
         }
         let (drain, consumer) = (flow.drain, self.feed.consumer());
         if let Some(consumer) = consumer {
-            session.grant(consumer, self.taken + u64::from(self.credit), drain, flow.echo);
+            session.grant(
+                consumer,
+                self.taken + u64::from(self.credit),
+                drain,
+                flow.echo,
+            );
         }
         let available = consumer.is_none().then_some(0);
         self.answer = (drain || flow.echo).then_some(OwedFlow { drain, available });
@@ -237,10 +256,17 @@ impl OutgoingLink {
         mut head: &[u8],
         mut rest: Bytes,
     ) -> Result<Option<Unsent>, Fault> {
-        let mut id = if let Part::First { tag } = part { Some(delivery_id(tag)) } else { None };
+        let mut id = if let Part::First { tag } = part {
+            Some(delivery_id(tag))
+        } else {
+            None
+        };
         if id.is_some() {
             check_size(head.len() + rest.len(), self.size_max.unwrap_or(u64::MAX))?;
-            (self.delivery_count, self.credit) = (self.delivery_count.wrapping_add(1), self.credit.saturating_sub(1));
+            (self.delivery_count, self.credit) = (
+                self.delivery_count.wrapping_add(1),
+                self.credit.saturating_sub(1),
+            );
         }
         let room = frame_max as usize - frame::TRANSFER_OVERHEAD;
         while windows.may_send() {
@@ -264,7 +290,9 @@ impl OutgoingLink {
             }
         }
         Ok(Some(match part {
-            Part::First { .. } => Unsent::Rest([head, &rest].concat().into(), head.len() + rest.len()),
+            Part::First { .. } => {
+                Unsent::Rest([head, &rest].concat().into(), head.len() + rest.len())
+            }
             Part::Later { kept } => Unsent::Rest(rest, kept),
         }))
     }
@@ -295,7 +323,12 @@ fn delivery_id(tag: u64) -> u32 {
 
 impl Channel {
     /// Sends a message as far as the client's window allows. The rest waits.
-    pub(super) fn send(&mut self, client: &mut Client, handle: u32, message: Unsent) -> Result<(), Fault> {
+    pub(super) fn send(
+        &mut self,
+        client: &mut Client,
+        handle: u32,
+        message: Unsent,
+    ) -> Result<(), Fault> {
         if let Some(rest) = self.write(client, handle, message)? {
             self.transfers.unsent.push_back((handle, rest));
         }
@@ -321,14 +354,24 @@ impl Channel {
     }
 
     /// Returns what the window has no room for, and counts that as waiting.
-    fn write(&mut self, client: &mut Client, handle: u32, message: Unsent) -> Result<Option<Unsent>, Fault> {
-        let Some(Role::Outgoing(link)) = self.links.get_mut(&handle).map(|link| &mut link.role) else {
+    fn write(
+        &mut self,
+        client: &mut Client,
+        handle: u32,
+        message: Unsent,
+    ) -> Result<Option<Unsent>, Fault> {
+        let Some(Role::Outgoing(link)) = self.links.get_mut(&handle).map(|link| &mut link.role)
+        else {
             return Ok(None);
         };
         let (session, head) = (&mut client.session, &mut client.head);
-        let (is_open, frames) = (self.windows.may_send(), (&mut self.windows, client.frame_max));
+        let (is_open, frames) = (
+            self.windows.may_send(),
+            (&mut self.windows, client.frame_max),
+        );
         let rest = match message {
-            // A slice would keep all the deliveries that have arrived with this one, and those are not counted.
+            // A slice would keep all the deliveries that have arrived with this one, and those are
+            // not counted.
             Unsent::Delivery(mut delivery) if !is_open => {
                 delivery.payload = Bytes::copy_from_slice(&delivery.payload);
                 Ok(Some(Unsent::Delivery(delivery)))
@@ -336,25 +379,45 @@ impl Channel {
             _ if !is_open => Ok(Some(message)),
             Unsent::Delivery(delivery) => {
                 link.taken += 1;
-                let written = session.deliver(self.id, Parcel::Delivery(delivery), |output, _, tag, content| {
-                    self.transfers.last_tag = tag;
-                    let rest = content.sections(head);
-                    link.write(output, frames, Part::First { tag }, head, rest)
-                });
+                let written = session.deliver(
+                    self.id,
+                    Parcel::Delivery(delivery),
+                    |output, _, tag, content| {
+                        self.transfers.last_tag = tag;
+                        let rest = content.sections(head);
+                        link.write(output, frames, Part::First { tag }, head, rest)
+                    },
+                );
                 written.unwrap_or(Ok(None))
             }
             Unsent::Reply(accepted) => {
-                let written = session.deliver(self.id, Parcel::Reply(accepted), |output, _, tag, content| {
-                    let rest = content.sections(head);
-                    link.write(output, frames, Part::First { tag }, head, rest)
-                });
+                let written = session.deliver(
+                    self.id,
+                    Parcel::Reply(accepted),
+                    |output, _, tag, content| {
+                        let rest = content.sections(head);
+                        link.write(output, frames, Part::First { tag }, head, rest)
+                    },
+                );
                 written.unwrap_or(Ok(None))
             }
             Unsent::Answer(answer) => {
                 let tag = session.next_tag(self.id);
-                link.write(session.output_mut(), frames, Part::First { tag }, &[], answer)
+                link.write(
+                    session.output_mut(),
+                    frames,
+                    Part::First { tag },
+                    &[],
+                    answer,
+                )
             }
-            Unsent::Rest(rest, kept) => link.write(session.output_mut(), frames, Part::Later { kept }, &[], rest),
+            Unsent::Rest(rest, kept) => link.write(
+                session.output_mut(),
+                frames,
+                Part::Later { kept },
+                &[],
+                rest,
+            ),
         };
         match head.len() > SHARE_MIN {
             true => drop(std::mem::take(head)),
@@ -368,13 +431,23 @@ impl Channel {
     }
 
     /// Changes a consumer's link, and sends the flows that are then due.
-    pub(super) fn update(&mut self, client: &mut Client, consumer: u32, change: impl FnOnce(&mut OutgoingLink)) {
+    pub(super) fn update(
+        &mut self,
+        client: &mut Client,
+        consumer: u32,
+        change: impl FnOnce(&mut OutgoingLink),
+    ) {
         if let Some(&handle) = self.consumers.get(&consumer) {
             self.update_link(client, handle, change);
         }
     }
 
-    fn update_link(&mut self, client: &mut Client, handle: u32, change: impl FnOnce(&mut OutgoingLink)) {
+    fn update_link(
+        &mut self,
+        client: &mut Client,
+        handle: u32,
+        change: impl FnOnce(&mut OutgoingLink),
+    ) {
         if let Some(Role::Outgoing(link)) = self.links.get_mut(&handle).map(|link| &mut link.role) {
             change(link);
             link.advance(client, &self.windows);
@@ -384,7 +457,9 @@ impl Channel {
     /// The outgoing link with credit that `is_wanted` selects by its name and feed.
     fn find_with_credit(&self, is_wanted: impl Fn(&str, &Feed) -> bool) -> Option<&OutgoingLink> {
         self.links.values().find_map(|link| match &link.role {
-            Role::Outgoing(outgoing) if outgoing.has_credit() && is_wanted(&link.name, &outgoing.feed) => {
+            Role::Outgoing(outgoing)
+                if outgoing.has_credit() && is_wanted(&link.name, &outgoing.feed) =>
+            {
                 Some(outgoing)
             }
             _ => None,
@@ -392,8 +467,14 @@ impl Channel {
     }
 
     /// Sends a direct reply. Without credit, it is dropped.
-    pub(super) fn on_reply(&mut self, client: &mut Client, accepted: Box<AcceptedReply>) -> Result<(), Fault> {
-        match self.find_with_credit(|_, feed| matches!(feed, Feed::Replies(own) if own.token == accepted.reply.token)) {
+    pub(super) fn on_reply(
+        &mut self,
+        client: &mut Client,
+        accepted: Box<AcceptedReply>,
+    ) -> Result<(), Fault> {
+        match self.find_with_credit(
+            |_, feed| matches!(feed, Feed::Replies(own) if own.token == accepted.reply.token),
+        ) {
             Some(link) => self.send(client, link.handle, Unsent::Reply(accepted)),
             None => Ok(()),
         }
@@ -402,36 +483,68 @@ impl Channel {
     /// The handle of the link for the answer to a request on this link to the management node.
     pub(super) fn pair_of(&self, client: &mut Client, handle: u32) -> Result<u32, Fault> {
         let own = &self.links[&handle].name;
-        client.session.add_work(self.links.len() * own.len() / BYTES_PER_STEP);
+        client
+            .session
+            .add_work(self.links.len() * own.len() / BYTES_PER_STEP);
         if !self.windows.may_send() && client.session.is_untaken_full() {
-            return Err(Fault::new(RESOURCE_LIMIT_EXCEEDED, "too much waits for the client's incoming window"));
+            return Err(Fault::new(
+                RESOURCE_LIMIT_EXCEEDED,
+                "too much waits for the client's incoming window",
+            ));
         }
-        let pair = self.find_with_credit(|name, feed| matches!(feed, Feed::Management) && name == own);
-        let missing = || Fault::new(PRECONDITION_FAILED, format!("link pair '{own}' has no credit for an answer"));
+        let pair =
+            self.find_with_credit(|name, feed| matches!(feed, Feed::Management) && name == own);
+        let missing = || {
+            Fault::new(
+                PRECONDITION_FAILED,
+                format!("link pair '{own}' has no credit for an answer"),
+            )
+        };
         pair.map(|link| link.handle).ok_or_else(missing)
     }
 
-    /// Tells the client that deliveries were unsettled for too long, and have returned to their queue.
+    /// Tells the client that deliveries were unsettled for too long, and have returned to their
+    /// queue.
     pub(super) fn on_timed_out(&self, client: &mut Client, tags: Vec<u64>) {
         for tag in tags {
-            let disposition =
-                Disposition { first: delivery_id(tag), state: Some(State::RELEASED), ..Disposition::default() };
+            let disposition = Disposition {
+                first: delivery_id(tag),
+                state: Some(State::RELEASED),
+                ..Disposition::default()
+            };
             client.send(self.windows.channel, &disposition);
         }
     }
 
-    pub(super) fn on_disposition(&mut self, client: &mut Client, disposition: &Disposition<'_>) -> Result<(), Fault> {
-        let &Disposition { is_receiver, first, last, settled, state } = disposition;
+    pub(super) fn on_disposition(
+        &mut self,
+        client: &mut Client,
+        disposition: &Disposition<'_>,
+    ) -> Result<(), Fault> {
+        let &Disposition {
+            is_receiver,
+            first,
+            last,
+            settled,
+            state,
+        } = disposition;
         // The broker settles the client's transfers itself.
-        let Some(state) = state.or_else(|| settled.then_some(State::RELEASED)).filter(|_| is_receiver) else {
+        let Some(state) = state
+            .or_else(|| settled.then_some(State::RELEASED))
+            .filter(|_| is_receiver)
+        else {
             return Ok(());
         };
         let further = ahead(last.unwrap_or(first), first);
         if further < 0 {
-            return Err(Fault::new(INVALID_FIELD, format!("a disposition's last is before its first ({first})")));
+            return Err(Fault::new(
+                INVALID_FIELD,
+                format!("a disposition's last is before its first ({first})"),
+            ));
         }
         let last_tag = self.transfers.last_tag;
-        let tag = |offset| last_tag.saturating_add_signed(ahead(first, delivery_id(last_tag)) + offset);
+        let tag =
+            |offset| last_tag.saturating_add_signed(ahead(first, delivery_id(last_tag)) + offset);
         let tags = Tags::Range(tag(0), tag(further));
         let mut settle = |outcome| client.session.settle(self.id, tags, outcome, None);
         match state {
@@ -439,22 +552,45 @@ impl Channel {
             State::Rejected(_) => settle(Outcome::Discard)?,
             State::Released(_) => settle(Outcome::Release)?,
             State::Modified(modified) => self.modify(&mut client.session, tags, &modified)?,
-            State::Unknown => return Err(Fault::new(INVALID_FIELD, "a disposition's state is not an outcome")),
+            State::Unknown => {
+                return Err(Fault::new(
+                    INVALID_FIELD,
+                    "a disposition's state is not an outcome",
+                ));
+            }
         }
         if !settled {
             let (is_receiver, settled) = (false, true);
-            client.send(self.windows.channel, &Disposition { is_receiver, settled, ..*disposition });
+            client.send(
+                self.windows.channel,
+                &Disposition {
+                    is_receiver,
+                    settled,
+                    ..*disposition
+                },
+            );
         }
         Ok(())
     }
 
-    fn modify(&mut self, session: &mut Session, tags: Tags, modified: &Modified<'_>) -> Result<(), Fault> {
+    fn modify(
+        &mut self,
+        session: &mut Session,
+        tags: Tags,
+        modified: &Modified<'_>,
+    ) -> Result<(), Fault> {
         let map = modified.message_annotations;
         let mut keys = map.pairs().map(|(key, _)| key.as_str().unwrap_or_default());
         if let Some(key) = keys.find(|key| !key.starts_with("x-")) {
-            return Err(Fault::new(INVALID_FIELD, format!("message annotation '{key}' does not start with 'x-'")));
+            return Err(Fault::new(
+                INVALID_FIELD,
+                format!("message annotation '{key}' does not start with 'x-'"),
+            ));
         }
-        let annotations = map.pairs().next().map(|_| Writer::collect(|out| out.put(map)));
+        let annotations = map
+            .pairs()
+            .next()
+            .map(|_| Writer::collect(|out| out.put(map)));
         let modification = Modification {
             annotations: annotations.as_deref().unwrap_or_default(),
             delivery_time_ms: match map.get("x-opt-delivery-time") {

@@ -13,20 +13,30 @@ use super::outgoing::{Feed, OutgoingLink};
 use super::{Client, Failure};
 use crate::codec::fault::NOT_IMPLEMENTED;
 use crate::codec::performative::{
-    Accepted, Attach, Composite as _, Modified, Rejected, Released, SETTLED, Source, State, Symbol, UNSETTLED,
+    Accepted, Attach, Composite as _, Modified, Rejected, Released, SETTLED, Source, State, Symbol,
+    UNSETTLED,
 };
 use crate::management;
 
-const OUTCOMES: [&str; 4] = [Accepted::NAME, Rejected::NAME, Released::NAME, Modified::NAME];
+const OUTCOMES: [&str; 4] = [
+    Accepted::NAME,
+    Rejected::NAME,
+    Released::NAME,
+    Modified::NAME,
+];
 
 /// Whether the link is for direct replies.
 pub(super) fn wants_replies(attach: &Attach<'_>) -> bool {
-    let is_volatile =
-        |source: Source<'_>| source.dynamic && has_capability(source.capabilities, "rabbitmq:volatile-queue");
-    attach.is_receiver && attach.snd_settle_mode == Some(SETTLED) && attach.source.is_some_and(is_volatile)
+    let is_volatile = |source: Source<'_>| {
+        source.dynamic && has_capability(source.capabilities, "rabbitmq:volatile-queue")
+    };
+    attach.is_receiver
+        && attach.snd_settle_mode == Some(SETTLED)
+        && attach.source.is_some_and(is_volatile)
 }
 
-/// Starts to get messages for a link, from `queue` or else from its address. Sets the address of a link for direct replies.
+/// Starts to get messages for a link, from `queue` or else from its address. Sets the address of a
+/// link for direct replies.
 pub(super) fn open(
     session: &mut Session,
     channel: ChannelId,
@@ -37,7 +47,10 @@ pub(super) fn open(
     let source = attach.source.unwrap_or_default();
     let mut outcomes = source.outcomes.multiple().filter_map(Value::as_str);
     if let Some(unknown) = outcomes.find(|outcome| !OUTCOMES.contains(outcome)) {
-        return Failure::link(NOT_IMPLEMENTED, format!("Outcomes not supported: {unknown}"));
+        return Failure::link(
+            NOT_IMPLEMENTED,
+            format!("Outcomes not supported: {unknown}"),
+        );
     }
     if wants_replies(attach) {
         let registration = session.consume_replies(channel);
@@ -48,17 +61,36 @@ pub(super) fn open(
     if address == Some(management::ADDRESS) {
         return Ok(Feed::Management);
     }
-    let Some(name) = queue.map(Into::into).or_else(|| address.and_then(address::queue)) else {
+    let Some(name) = queue
+        .map(Into::into)
+        .or_else(|| address.and_then(address::queue))
+    else {
         return bad_address(address);
     };
-    let kind = session.catalog().queue(session.vhost(), &name).map_or(Kind::Classic, |queue| queue.kind);
+    let kind = session
+        .catalog()
+        .queue(session.vhost(), &name)
+        .map_or(Kind::Classic, |queue| queue.kind);
     let no_ack = attach.snd_settle_mode == Some(SETTLED);
-    let mut consume = Consume { no_ack, has_link_credit: true, ..Consume::default() };
+    let mut consume = Consume {
+        no_ack,
+        has_link_credit: true,
+        ..Consume::default()
+    };
     for (property, argument, applies) in [
         ("rabbitmq:priority", "x-priority", kind != Kind::Stream),
-        ("rabbitmq:consumer-timeout", "x-consumer-timeout", kind == Kind::Quorum),
+        (
+            "rabbitmq:consumer-timeout",
+            "x-consumer-timeout",
+            kind == Kind::Quorum,
+        ),
     ] {
-        if let Some(value) = attach.properties.get(property).and_then(to_argument).filter(|_| applies) {
+        if let Some(value) = attach
+            .properties
+            .get(property)
+            .and_then(to_argument)
+            .filter(|_| applies)
+        {
             consume.arguments.insert(argument, value);
         }
     }
@@ -70,14 +102,22 @@ pub(super) fn open(
         _ => Writer::collect(|out| out.map(|_| {})),
     };
     let consumer = session.consume(channel, &name, &attach.handle.to_string(), consume)?;
-    Ok(Feed::Queue { consumer, name: (&*name).into(), kind, filter: filter.freeze() })
+    Ok(Feed::Queue {
+        consumer,
+        name: (&*name).into(),
+        kind,
+        filter: filter.freeze(),
+    })
 }
 
-/// Adds a stream's filters to `consume`, and writes those that are in force. A client notices which are left out.
+/// Adds a stream's filters to `consume`, and writes those that are in force. A client notices which
+/// are left out.
 fn apply_filters(wanted: Value<'_>, consume: &mut Consume, in_force: &mut Writer<'_>) {
     let mut expressions: Vec<Value<'_>> = Vec::new();
     for (key, value) in wanted.pairs() {
-        let Value::Described(described) = value else { continue };
+        let Value::Described(described) = value else {
+            continue;
+        };
         let name = match described.descriptor().as_str() {
             Some("rabbitmq:stream-offset-spec") => Some("x-stream-offset"),
             Some("rabbitmq:stream-filter") => Some("x-stream-filter"),
@@ -98,27 +138,49 @@ fn apply_filters(wanted: Value<'_>, consume: &mut Consume, in_force: &mut Writer
         in_force.put(key);
         in_force.put(value);
     }
-    consume.expressions = Writer::collect(|out| expressions.iter().for_each(|value| out.put(*value))).freeze();
+    consume.expressions =
+        Writer::collect(|out| expressions.iter().for_each(|value| out.put(*value))).freeze();
 }
 
 fn to_argument(value: Value<'_>) -> Option<types::Value> {
-    let text = |value: Value<'_>| Some(types::Value::LongStr(Bytes::copy_from_slice(value.as_str()?.as_bytes())));
+    let text = |value: Value<'_>| {
+        Some(types::Value::LongStr(Bytes::copy_from_slice(
+            value.as_str()?.as_bytes(),
+        )))
+    };
     Some(match value {
         Value::Bool(truth) => types::Value::Bool(truth),
         Value::String(_) | Value::Symbol(_) => text(value)?,
-        Value::Timestamp(time_ms) => types::Value::Timestamp(u64::try_from(time_ms / 1_000).unwrap_or(0)),
-        Value::List(items) | Value::Array(items) => types::Value::Array(items.iter().filter_map(text).collect()),
+        Value::Timestamp(time_ms) => {
+            types::Value::Timestamp(u64::try_from(time_ms / 1_000).unwrap_or(0))
+        }
+        Value::List(items) | Value::Array(items) => {
+            types::Value::Array(items.iter().filter_map(text).collect())
+        }
         _ => types::Value::I64(value.as_integer()?.try_into().unwrap_or(i64::MAX)),
     })
 }
 
 /// Completes the answer to the attach of an outgoing link, and sends it.
-pub(super) fn send_attach(client: &mut Client, channel: u16, link: &OutgoingLink, reply: Attach<'_>) {
+pub(super) fn send_attach(
+    client: &mut Client,
+    channel: u16,
+    link: &OutgoingLink,
+    reply: Attach<'_>,
+) {
     let outcomes = Writer::collect(|out| out.symbols(OUTCOMES));
-    let filters = Writer::collect(|out| out.symbols(["AMQP_FILTEX_PROP_V1_0", "AMQP_FILTEX_SQL_V1_0"]));
-    let mut reply = Attach { snd_settle_mode: Some(if link.is_settled { SETTLED } else { UNSETTLED }), ..reply };
+    let filters =
+        Writer::collect(|out| out.symbols(["AMQP_FILTEX_PROP_V1_0", "AMQP_FILTEX_SQL_V1_0"]));
+    let mut reply = Attach {
+        snd_settle_mode: Some(if link.is_settled { SETTLED } else { UNSETTLED }),
+        ..reply
+    };
     if let (Some(source), Feed::Queue { kind, filter, .. }) = (&mut reply.source, &link.feed) {
-        source.distribution_mode = Some(Symbol(if *kind == Kind::Stream { "copy" } else { "move" }));
+        source.distribution_mode = Some(Symbol(if *kind == Kind::Stream {
+            "copy"
+        } else {
+            "move"
+        }));
         source.filter = Value::of(filter);
         source.default_outcome = Some(State::RELEASED);
         if source.outcomes.is_null() {

@@ -1,4 +1,5 @@
-//! Flow control of an AMQP 1.0 session (section 2.5.6): how many transfer frames each side may still send.
+//! Flow control of an AMQP 1.0 session (section 2.5.6): how many transfer frames each side may
+//! still send.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +17,8 @@ const WINDOW: u32 = CREDIT;
 pub(super) struct Windows {
     pub(super) channel: u16,
     next_incoming_id: u32,
-    /// What is left of the last window that was not 0. Those transfers may be on their way when an alarm begins.
+    /// What is left of the last window that was not 0. Those transfers may be on their way when an
+    /// alarm begins.
     incoming: u32,
     /// The client is told a window of 0, because of an alarm.
     is_closed: bool,
@@ -91,8 +93,13 @@ impl Windows {
         self.next_incoming_id = self.next_incoming_id.wrapping_add(1);
         self.remote_outgoing = self.remote_outgoing.saturating_sub(1);
         self.update(client);
-        // Windows count frames of any size, so they do not bound what a client that ignores an alarm can still send.
-        client.bytes_despite_alarm = if self.is_closed { client.bytes_despite_alarm + len } else { 0 };
+        // Windows count frames of any size, so they do not bound what a client that ignores an
+        // alarm can still send.
+        client.bytes_despite_alarm = if self.is_closed {
+            client.bytes_despite_alarm + len
+        } else {
+            0
+        };
         if client.bytes_despite_alarm > client.session.limits().unapplied_bytes_max {
             client.session.block();
         }

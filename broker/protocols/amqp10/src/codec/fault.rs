@@ -45,7 +45,11 @@ impl Fault {
 
     /// The fault as a performative carries it.
     pub fn error(&self) -> Error<'_> {
-        Error { condition: Symbol(self.condition), description: Some(&self.text), ..Error::default() }
+        Error {
+            condition: Symbol(self.condition),
+            description: Some(&self.text),
+            ..Error::default()
+        }
     }
 }
 
@@ -61,13 +65,17 @@ impl From<Refusal> for Fault {
             Reason::AccessRefused | Reason::Forbidden | Reason::Expired => UNAUTHORIZED_ACCESS,
             Reason::NotFound => NOT_FOUND,
             Reason::Locked => RESOURCE_LOCKED,
-            Reason::PreconditionFailed | Reason::Conflict | Reason::LimitReached => PRECONDITION_FAILED,
+            Reason::PreconditionFailed | Reason::Conflict | Reason::LimitReached => {
+                PRECONDITION_FAILED
+            }
             Reason::NoVhost | Reason::NoVhostAccess | Reason::ClientLimit => NOT_ALLOWED,
             Reason::NotSupported => NOT_IMPLEMENTED,
             Reason::Exhausted => RESOURCE_LIMIT_EXCEEDED,
             Reason::InternalError | Reason::Undecided => INTERNAL_ERROR,
             // RabbitMQ's clients reconnect if they see this text.
-            Reason::Forced => return Self::new(INTERNAL_ERROR, format!("Connection forced: \"{text}\"")),
+            Reason::Forced => {
+                return Self::new(INTERNAL_ERROR, format!("Connection forced: \"{text}\""));
+            }
         };
         Self::new(condition, text)
     }

@@ -18,7 +18,8 @@ pub const SASL: u8 = 1;
 pub const HEARTBEAT: &[u8; HEAD_LEN] = &[0, 0, 0, 8, 2, AMQP, 0, 0];
 /// The lowest limit for the size of frames that a peer may set.
 pub const SIZE_MIN: u32 = 512;
-/// What [`put_transfer`] writes before the payload is no longer than this, for a tag of up to 8 bytes and no state.
+/// What [`put_transfer`] writes before the payload is no longer than this, for a tag of up to 8
+/// bytes and no state.
 pub const TRANSFER_OVERHEAD: usize = 56;
 const HEAD_LEN: usize = 8;
 
@@ -31,7 +32,8 @@ pub struct Frame {
     pub body: Bytes,
 }
 
-/// Takes one frame of at most `size_max` bytes off the front of `buffer`; `None` if it is incomplete.
+/// Takes one frame of at most `size_max` bytes off the front of `buffer`; `None` if it is
+/// incomplete.
 #[inline]
 pub fn decode(buffer: &mut BytesMut, size_max: u32) -> Result<Option<Frame>, Fault> {
     let Some(mut head) = buffer.get(..HEAD_LEN) else {
@@ -52,15 +54,26 @@ pub fn decode(buffer: &mut BytesMut, size_max: u32) -> Result<Option<Frame>, Fau
     }
     buffer.advance(offset);
     let body = buffer.split_to(size - offset).freeze();
-    Ok(Some(Frame { kind, channel, body }))
+    Ok(Some(Frame {
+        kind,
+        channel,
+        body,
+    }))
 }
 
 /// Whether `input` begins with a whole frame that attaches a link or completes a message.
 pub fn is_request(input: &[u8]) -> bool {
-    let Some(mut head) = input.get(..HEAD_LEN) else { return false };
+    let Some(mut head) = input.get(..HEAD_LEN) else {
+        return false;
+    };
     let (size, offset) = (head.get_u32() as usize, usize::from(head.get_u8()) * 4);
-    let performative = input.get(offset..size).and_then(|mut body| Performative::decode(&mut body).ok());
-    matches!(performative, Some(Performative::Attach(_) | Performative::Transfer(Transfer { more: false, .. })))
+    let performative = input
+        .get(offset..size)
+        .and_then(|mut body| Performative::decode(&mut body).ok());
+    matches!(
+        performative,
+        Some(Performative::Attach(_) | Performative::Transfer(Transfer { more: false, .. }))
+    )
 }
 
 /// Appends a frame with a performative.
@@ -69,16 +82,28 @@ pub fn put<'a>(out: &mut BytesMut, channel: u16, performative: &impl Composite<'
     put_before(out, channel, performative, 0);
 }
 
-/// Appends a frame whose payload is `head` and then `rest`. The caller sees to it that the frame is not too large.
+/// Appends a frame whose payload is `head` and then `rest`. The caller sees to it that the frame is
+/// not too large.
 #[inline]
-pub fn put_transfer(out: &mut impl Sink, channel: u16, transfer: &Transfer<'_>, head: &[u8], rest: Bytes) {
+pub fn put_transfer(
+    out: &mut impl Sink,
+    channel: u16,
+    transfer: &Transfer<'_>,
+    head: &[u8],
+    rest: Bytes,
+) {
     put_before(out.buffer(), channel, transfer, head.len() + rest.len());
     out.buffer().put_slice(head);
     out.share(rest);
 }
 
 #[inline]
-fn put_before<'a, P: Composite<'a>>(out: &mut BytesMut, channel: u16, performative: &P, payload_len: usize) {
+fn put_before<'a, P: Composite<'a>>(
+    out: &mut BytesMut,
+    channel: u16,
+    performative: &P,
+    payload_len: usize,
+) {
     let (start, [high, low]) = (out.len(), channel.to_be_bytes());
     let kind = if P::CODE >= 0x40 { SASL } else { AMQP };
     out.put_slice(&[0, 0, 0, 0, 2, kind, high, low]);

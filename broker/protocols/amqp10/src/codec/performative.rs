@@ -1,7 +1,8 @@
-//! Performatives and the other composite types, with the names and the order of fields that the standard gives them.
+//! Performatives and the other composite types, with the names and the order of fields that the
+//! standard gives them.
 //!
-//! A field that is null or left out is `None`, `false` or [`Value::Null`]. Other fields are mandatory. Trailing fields
-//! that Warren has no use for are ignored.
+//! A field that is null or left out is `None`, `false` or [`Value::Null`]. Other fields are
+//! mandatory. Trailing fields that Warren has no use for are ignored.
 
 use warren_model::amqp10::value::{self, Described, Value, Writer};
 
@@ -232,7 +233,8 @@ impl State<'_> {
 }
 
 impl<'a> Performative<'a> {
-    /// Takes the performative off the front of a frame's body. What remains is a transfer's payload.
+    /// Takes the performative off the front of a frame's body. What remains is a transfer's
+    /// payload.
     #[inline]
     pub fn decode(body: &mut &'a [u8]) -> Result<Self, value::Error> {
         Self::read(Value::read(body)?, "performative")

@@ -1,4 +1,5 @@
-//! A connection whose user's backend has to be asked. It has no queues, so its messages are released.
+//! A connection whose user's backend has to be asked. It has no queues, so its messages are
+//! released.
 
 use std::sync::Arc;
 
@@ -21,25 +22,82 @@ struct Peer {
 impl Peer {
     /// Has a link for sending with the handle 0.
     fn new(address: Option<&str>) -> Self {
-        let user = AddUser { name: "u".into(), password: None, tags: Vec::new() };
+        let user = AddUser {
+            name: "u".into(),
+            password: None,
+            tags: Vec::new(),
+        };
         let (cluster_id, token_key, defaults) = ("c".into(), "key".into(), Default::default());
-        let bootstrap =
-            Bootstrap { version: 1, cluster_id, token_key, defaults, vhost: "/".into(), permissions: None, user };
-        let change = Change::Bootstrap(bootstrap).encode(Request { node: 1, incarnation: 1, id: 1 });
+        let bootstrap = Bootstrap {
+            version: 1,
+            cluster_id,
+            token_key,
+            defaults,
+            vhost: "/".into(),
+            permissions: None,
+            user,
+        };
+        let change = Change::Bootstrap(bootstrap).encode(Request {
+            node: 1,
+            incarnation: 1,
+            id: 1,
+        });
         let (mut metadata, view) = (MetadataMachine::new(), View::new());
-        metadata.apply(&Meta { index: 1, term: 1, time_ms: 1, version: 1 }, &change, &mut Vec::new());
+        metadata.apply(
+            &Meta {
+                index: 1,
+                term: 1,
+                time_ms: 1,
+                version: 1,
+            },
+            &change,
+            &mut Vec::new(),
+        );
         view.publish(metadata.catalog().clone());
         let (local, rng) = (([127, 0, 0, 1], 0).into(), StdRng::seed_from_u64(0));
-        let endpoints = Endpoints { peer: local, local, connected_at_ms: 0 };
-        let session = Session::new(Arc::default(), &Neighbours::default(), Default::default(), endpoints, view, rng, 1);
+        let endpoints = Endpoints {
+            peer: local,
+            local,
+            connected_at_ms: 0,
+        };
+        let session = Session::new(
+            Arc::default(),
+            &Neighbours::default(),
+            Default::default(),
+            endpoints,
+            view,
+            rng,
+            1,
+        );
         let mut input = BytesMut::from(&frame::SASL_HEADER[..]);
-        frame::put(&mut input, 0, &SaslInit { mechanism: Symbol("PLAIN"), initial_response: Some(b"\0u\0p") });
+        frame::put(
+            &mut input,
+            0,
+            &SaslInit {
+                mechanism: Symbol("PLAIN"),
+                initial_response: Some(b"\0u\0p"),
+            },
+        );
         input.extend_from_slice(frame::AMQP_HEADER);
         frame::put(&mut input, 0, &Open::default());
         frame::put(&mut input, 0, &Begin::default());
-        let target = Some(AnyTarget::Target(Target { address, ..Target::default() }));
-        frame::put(&mut input, 0, &Attach { name: "link", target, ..Attach::default() });
-        let mut peer = Self { core: Connection::new(session), input };
+        let target = Some(AnyTarget::Target(Target {
+            address,
+            ..Target::default()
+        }));
+        frame::put(
+            &mut input,
+            0,
+            &Attach {
+                name: "link",
+                target,
+                ..Attach::default()
+            },
+        );
+        let mut peer = Self {
+            core: Connection::new(session),
+            input,
+        };
         Drive::begin(&mut peer.core, 1);
         assert_eq!(peer.run(), ["attach"]);
         peer
@@ -47,11 +105,18 @@ impl Peer {
 
     fn publish(&mut self, id: u32, to: &str) {
         let message = Writer::collect(|out| {
-            out.described(PROPERTIES)
-                .list(|list| [Value::Null, Value::Null, to.into()].into_iter().for_each(|it| list.put(it)));
+            out.described(PROPERTIES).list(|list| {
+                [Value::Null, Value::Null, to.into()]
+                    .into_iter()
+                    .for_each(|it| list.put(it))
+            });
             out.described(VALUE).put("body");
         });
-        let transfer = Transfer { delivery_id: Some(id), delivery_tag: Some(b"t"), ..Transfer::default() };
+        let transfer = Transfer {
+            delivery_id: Some(id),
+            delivery_tag: Some(b"t"),
+            ..Transfer::default()
+        };
         frame::put_transfer(&mut self.input, 0, &transfer, &[], message.freeze());
     }
 
@@ -59,7 +124,8 @@ impl Peer {
         self.run_refusing("secret")
     }
 
-    /// Handles the input, with a backend that refuses one name. Returns what the client hears of its link.
+    /// Handles the input, with a backend that refuses one name. Returns what the client hears of
+    /// its link.
     fn run_refusing(&mut self, name: &str) -> Vec<String> {
         loop {
             self.core.receive(&mut self.input, 0);
@@ -68,20 +134,33 @@ impl Peer {
                 break;
             }
             for effect in effects {
-                self.core.act(|session| session.complete(answer(effect, name)));
+                self.core
+                    .act(|session| session.complete(answer(effect, name)));
             }
         }
-        let (mut slices, mut output, mut heard) = ([std::io::IoSlice::new(&[]); 16], BytesMut::new(), Vec::new());
+        let (mut slices, mut output, mut heard) = (
+            [std::io::IoSlice::new(&[]); 16],
+            BytesMut::new(),
+            Vec::new(),
+        );
         self.core.session().output().chunks(&mut slices);
-        slices.iter().for_each(|slice| output.extend_from_slice(slice));
+        slices
+            .iter()
+            .for_each(|slice| output.extend_from_slice(slice));
         self.core.session_mut().on_written(output.len());
         while !output.is_empty() {
             output.advance(if output.starts_with(b"AMQP") { 8 } else { 0 });
-            let frame = frame::decode(&mut output, u32::MAX).expect("valid").expect("whole");
+            let frame = frame::decode(&mut output, u32::MAX)
+                .expect("valid")
+                .expect("whole");
             match Performative::decode(&mut &frame.body[..]).expect("valid") {
                 Performative::Attach(_) => heard.push("attach".to_owned()),
-                Performative::Disposition(disposition) => heard.push(format!("settled {}", disposition.first)),
-                Performative::End(end) => heard.extend(end.error.map(|error| error.condition.0.to_owned())),
+                Performative::Disposition(disposition) => {
+                    heard.push(format!("settled {}", disposition.first))
+                }
+                Performative::End(end) => {
+                    heard.extend(end.error.map(|error| error.condition.0.to_owned()))
+                }
                 _ => {}
             }
         }
@@ -92,12 +171,29 @@ impl Peer {
 fn answer(effect: Effect, refused: &str) -> Completion {
     let Effect::Ask(asking) = effect else {
         let (backend, subject) = (BackendKind::Http, String::new());
-        let rights =
-            Rights::Remote(Remote { backend, subject, password: None, allows_resources: false, allows_topics: false });
-        return Completion::LogIn(Ok(Arc::new(Principal { authn: backend, rights, ..Principal::local("u".into()) })));
+        let rights = Rights::Remote(Remote {
+            backend,
+            subject,
+            password: None,
+            allows_resources: false,
+            allows_topics: false,
+        });
+        return Completion::LogIn(Ok(Arc::new(Principal {
+            authn: backend,
+            rights,
+            ..Principal::local("u".into())
+        })));
     };
     let is_refused = format!("{:?}", asking.question).contains(refused);
-    Completion::Ask(asking, if is_refused { Err(Denial::Refused("no".into())) } else { Ok(()) }, 1_000)
+    Completion::Ask(
+        asking,
+        if is_refused {
+            Err(Denial::Refused("no".into()))
+        } else {
+            Ok(())
+        },
+        1_000,
+    )
 }
 
 #[test]
@@ -109,8 +205,14 @@ fn transfers_keep_their_order_while_they_wait_and_a_close_waits_too() {
     frame::put(&mut peer.input, 0, &Close::default());
     peer.core.receive(&mut peer.input, 0);
     assert!(peer.core.buffered().held > 0 && !peer.core.has_unfinished_work());
-    assert_eq!(peer.run(), ["settled 0", "settled 1", "settled 2", UNAUTHORIZED_ACCESS]);
-    assert_eq!((peer.core.session().phase(), peer.core.buffered().held), (Phase::Answering, 0));
+    assert_eq!(
+        peer.run(),
+        ["settled 0", "settled 1", "settled 2", UNAUTHORIZED_ACCESS]
+    );
+    assert_eq!(
+        (peer.core.session().phase(), peer.core.buffered().held),
+        (Phase::Answering, 0)
+    );
 }
 
 #[test]

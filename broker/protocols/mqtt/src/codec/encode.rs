@@ -1,4 +1,5 @@
-//! Writes packets. Each part is written twice, first only to count its bytes, so that nothing is allocated or moved.
+//! Writes packets. Each part is written twice, first only to count its bytes, so that nothing is
+//! allocated or moved.
 
 use bytes::BytesMut;
 use warren_model::mqtt::properties::is_allowed;
@@ -8,7 +9,9 @@ use warren_proto::buffer::Append;
 
 use super::kind::*;
 use super::property::*;
-use super::{Code, Connect, Options, Packet, Properties, Publish, Qos, RETURN_CODES, Version, fixed_flags};
+use super::{
+    Code, Connect, Options, Packet, Properties, Publish, Qos, RETURN_CODES, Version, fixed_flags,
+};
 
 const STRING_LEN_MAX: usize = u16::MAX as usize;
 
@@ -19,7 +22,12 @@ pub(super) fn publish_len(publish: &Publish, version: Version) -> usize {
 
 pub(super) fn publish(publish: &Publish, version: Version, sink: &mut impl Sink) {
     let out = sink.buffer();
-    out.byte(PUBLISH << 4 | u8::from(publish.dup) << 3 | (publish.qos as u8) << 1 | u8::from(publish.retain));
+    out.byte(
+        PUBLISH << 4
+            | u8::from(publish.dup) << 3
+            | (publish.qos as u8) << 1
+            | u8::from(publish.retain),
+    );
     out.varint(count(|out| out.publish(publish, version)) + publish.payload.len());
     out.publish(publish, version);
     // A short payload is copied anyway, which spares the atomic operations of a clone.
@@ -89,7 +97,11 @@ trait Out: Sized {
         let is_v5 = version == Version::V5;
         match packet {
             Packet::Connect(connect) => self.connect(connect),
-            Packet::ConnAck { is_present, code, properties } => {
+            Packet::ConnAck {
+                is_present,
+                code,
+                properties,
+            } => {
                 self.byte(u8::from(*is_present && version != Version::V31));
                 self.byte(if is_v5 { code.0 } else { return_code(*code) });
                 self.properties(properties, version);
@@ -103,14 +115,32 @@ trait Out: Sized {
                     self.byte(code.0);
                 }
             }
-            Packet::Subscribe { id, subscription_id, filters } => {
+            Packet::Subscribe {
+                id,
+                subscription_id,
+                filters,
+            } => {
                 self.short(*id);
                 let subscription_ids = subscription_id.iter().copied().collect();
-                self.properties(&Properties { subscription_ids, ..Properties::default() }, version);
+                self.properties(
+                    &Properties {
+                        subscription_ids,
+                        ..Properties::default()
+                    },
+                    version,
+                );
                 for (filter, options) in filters {
                     self.text(filter);
                     self.byte(
-                        if is_v5 { *options } else { Options { qos: options.qos, ..Options::default() } }.to_byte(),
+                        if is_v5 {
+                            *options
+                        } else {
+                            Options {
+                                qos: options.qos,
+                                ..Options::default()
+                            }
+                        }
+                        .to_byte(),
                     );
                 }
             }
@@ -118,7 +148,13 @@ trait Out: Sized {
             Packet::SubAck(id, codes) | Packet::UnsubAck(id, codes) => {
                 self.short(*id);
                 self.properties(&Properties::default(), version);
-                codes.iter().for_each(|code| self.byte(if is_v5 { code.0 } else { code.0.min(Code::UNSPECIFIED.0) }));
+                codes.iter().for_each(|code| {
+                    self.byte(if is_v5 {
+                        code.0
+                    } else {
+                        code.0.min(Code::UNSPECIFIED.0)
+                    })
+                });
             }
             Packet::Unsubscribe(id, filters) => {
                 self.short(*id);
@@ -131,18 +167,36 @@ trait Out: Sized {
                     self.properties(properties, version);
                 }
             }
-            Packet::Publish(_) | Packet::PingReq | Packet::PingResp | Packet::Disconnect(..) | Packet::Auth => {}
+            Packet::Publish(_)
+            | Packet::PingReq
+            | Packet::PingResp
+            | Packet::Disconnect(..)
+            | Packet::Auth => {}
         }
     }
 
     fn connect(&mut self, connect: &Connect) {
-        let Connect { version, is_bridge, clean_start, keep_alive_s, properties, client_id, will, user, password } =
-            connect;
+        let Connect {
+            version,
+            is_bridge,
+            clean_start,
+            keep_alive_s,
+            properties,
+            client_id,
+            will,
+            user,
+            password,
+        } = connect;
         self.text(version.name());
         self.byte(*version as u8 | if *is_bridge { super::BRIDGE_FLAG } else { 0 });
-        let of_will = will.as_ref().map_or(0, |will| u8::from(will.retain) << 5 | (will.qos as u8) << 3 | 4);
+        let of_will = will.as_ref().map_or(0, |will| {
+            u8::from(will.retain) << 5 | (will.qos as u8) << 3 | 4
+        });
         self.byte(
-            u8::from(user.is_some()) << 7 | u8::from(password.is_some()) << 6 | of_will | u8::from(*clean_start) << 1,
+            u8::from(user.is_some()) << 7
+                | u8::from(password.is_some()) << 6
+                | of_will
+                | u8::from(*clean_start) << 1,
         );
         self.short(*keep_alive_s);
         self.properties(properties, *version);
@@ -178,13 +232,28 @@ trait Out: Sized {
     }
 
     fn each_property(&mut self, properties: &Properties) {
-        self.number(MESSAGE_EXPIRY, properties.message_expiry_s.map(u32::to_be_bytes));
-        self.number(SESSION_EXPIRY, properties.session_expiry_s.map(u32::to_be_bytes));
+        self.number(
+            MESSAGE_EXPIRY,
+            properties.message_expiry_s.map(u32::to_be_bytes),
+        );
+        self.number(
+            SESSION_EXPIRY,
+            properties.session_expiry_s.map(u32::to_be_bytes),
+        );
         self.number(WILL_DELAY, properties.will_delay_s.map(u32::to_be_bytes));
-        self.number(PACKET_SIZE_MAX, properties.packet_size_max.map(u32::to_be_bytes));
-        self.number(SERVER_KEEP_ALIVE, properties.server_keep_alive_s.map(u16::to_be_bytes));
+        self.number(
+            PACKET_SIZE_MAX,
+            properties.packet_size_max.map(u32::to_be_bytes),
+        );
+        self.number(
+            SERVER_KEEP_ALIVE,
+            properties.server_keep_alive_s.map(u16::to_be_bytes),
+        );
         self.number(RECEIVE_MAX, properties.receive_max.map(u16::to_be_bytes));
-        self.number(TOPIC_ALIAS_MAX, properties.topic_alias_max.map(u16::to_be_bytes));
+        self.number(
+            TOPIC_ALIAS_MAX,
+            properties.topic_alias_max.map(u16::to_be_bytes),
+        );
         self.number(TOPIC_ALIAS, properties.topic_alias.map(u16::to_be_bytes));
         for id in &properties.subscription_ids {
             self.byte(SUBSCRIPTION_ID);
@@ -218,7 +287,14 @@ trait Out: Sized {
     /// Cuts a string that is too long.
     #[inline]
     fn text(&mut self, text: &str) {
-        self.binary(if text.len() > STRING_LEN_MAX { cut_to(text, STRING_LEN_MAX) } else { text }.as_bytes());
+        self.binary(
+            if text.len() > STRING_LEN_MAX {
+                cut_to(text, STRING_LEN_MAX)
+            } else {
+                text
+            }
+            .as_bytes(),
+        );
     }
 
     #[inline]
@@ -255,5 +331,8 @@ fn return_code(code: Code) -> u8 {
         _ if RETURN_CODES.contains(&code) => code,
         _ => Code::UNAVAILABLE,
     };
-    RETURN_CODES.iter().position(|other| *other == nearest).unwrap_or_default() as u8
+    RETURN_CODES
+        .iter()
+        .position(|other| *other == nearest)
+        .unwrap_or_default() as u8
 }

@@ -1,7 +1,8 @@
 //! A job: a packet whose answer needs requests to queues, the metadata or the user's backend.
 //!
-//! A job's function compares what should be with what is, starts the first request that is missing, and stops. After the
-//! answer it runs again from its beginning. So it also copes with all that other connections have changed meanwhile.
+//! A job's function compares what should be with what is, starts the first request that is missing,
+//! and stops. After the answer it runs again from its beginning. So it also copes with all that
+//! other connections have changed meanwhile.
 
 use warren_session::session::publish::Message;
 use warren_session::session::{Expect, Reason, Refusal, Request};
@@ -33,7 +34,8 @@ pub(super) enum Task {
     Connect(Box<Connecting>),
     Subscribe(Filters),
     Unsubscribe(Filters),
-    /// It waits for the user's backend, for a queue's word that it has room, or for earlier publishes.
+    /// It waits for the user's backend, for a queue's word that it has room, or for earlier
+    /// publishes.
     Publish(Box<Publish>),
 }
 
@@ -42,7 +44,8 @@ pub(super) enum Task {
 pub(super) struct Progress {
     pub(super) began_ms: u64,
     pub(super) requests: u8,
-    /// How far a list of checks has come: the number of a session's subscriptions, or the group id of a message's queue.
+    /// How far a list of checks has come: the number of a session's subscriptions, or the group id
+    /// of a message's queue.
     pub(super) checked: u64,
     /// Whether the store has answered what the step has to tell it.
     pub(super) has_told_store: bool,
@@ -80,19 +83,30 @@ impl From<Fault> for Stop {
 
 impl From<Refusal> for Stop {
     fn from(refusal: Refusal) -> Self {
-        if refusal.reason == Reason::Undecided { Self::Wait(Awaits::Decision) } else { Self::Fault(fault(refusal)) }
+        if refusal.reason == Reason::Undecided {
+            Self::Wait(Awaits::Decision)
+        } else {
+            Self::Fault(fault(refusal))
+        }
     }
 }
 
 impl Progress {
     pub(super) fn new(now_ms: u64) -> Self {
-        Self { began_ms: now_ms, ..Self::default() }
+        Self {
+            began_ms: now_ms,
+            ..Self::default()
+        }
     }
 }
 
 impl Job {
     pub(super) fn connecting(&self) -> Option<&Connecting> {
-        if let Task::Connect(connecting) = &self.task { Some(connecting) } else { None }
+        if let Task::Connect(connecting) = &self.task {
+            Some(connecting)
+        } else {
+            None
+        }
     }
 
     /// Whether it has more filters than a device's first SUBSCRIBE usually has.
@@ -112,7 +126,12 @@ impl Job {
 impl Connection {
     /// Makes this the job, which waits for something.
     pub(super) fn put_job(&mut self, task: Task, bytes: usize, awaits: Awaits) -> &mut Job {
-        self.job.insert(Box::new(Job { task, progress: Progress::new(self.session.now_ms()), awaits, bytes }))
+        self.job.insert(Box::new(Job {
+            task,
+            progress: Progress::new(self.session.now_ms()),
+            awaits,
+            bytes,
+        }))
     }
 
     pub(super) fn start_job(&mut self, task: Task, bytes: usize) -> Result<(), Fault> {
@@ -121,7 +140,9 @@ impl Connection {
     }
 
     fn continue_job(&mut self) -> Result<(), Fault> {
-        let Some(mut job) = self.job.take() else { return Ok(()) };
+        let Some(mut job) = self.job.take() else {
+            return Ok(());
+        };
         let result = match &mut job.task {
             Task::Connect(connecting) => self.connect(connecting, &mut job.progress),
             Task::Subscribe(filters) => self.subscribe(filters, &mut job.progress),
@@ -140,9 +161,12 @@ impl Connection {
     }
 
     pub(super) fn on_answered(&mut self, result: Result<(), Refusal>) -> Result<(), Fault> {
-        let Some(job) = &mut self.job else { return Ok(()) };
+        let Some(job) = &mut self.job else {
+            return Ok(());
+        };
         match (result, job.awaits) {
-            // This node had not heard of the queue's deletion. The client's next connection does without it.
+            // This node had not heard of the queue's deletion. The client's next connection does
+            // without it.
             (Err(refusal), Awaits::Consumer) if refusal.reason == Reason::NotFound => {
                 return Err(Fault::new(Code::UNAVAILABLE, refusal.text));
             }
@@ -153,7 +177,11 @@ impl Connection {
     }
 
     pub(super) fn on_replied(&mut self, answer: Answer) -> Result<(), Fault> {
-        if let Some((_, slot)) = self.job.as_mut().and_then(|job| job.progress.asked.as_mut()) {
+        if let Some((_, slot)) = self
+            .job
+            .as_mut()
+            .and_then(|job| job.progress.asked.as_mut())
+        {
             *slot = Some(answer);
         }
         self.continue_job()
@@ -161,29 +189,50 @@ impl Connection {
 
     /// Continues the job if it waits for this.
     pub(super) fn on_arrived(&mut self, awaited: Awaits) -> Result<(), Fault> {
-        if self.job.as_ref().is_some_and(|job| job.awaits == awaited) { self.continue_job() } else { Ok(()) }
+        if self.job.as_ref().is_some_and(|job| job.awaits == awaited) {
+            self.continue_job()
+        } else {
+            Ok(())
+        }
     }
 
     pub(super) fn job_due_ms(&self) -> Option<u64> {
-        if let Awaits::Time(due_ms) = self.job.as_ref()?.awaits { Some(due_ms) } else { None }
+        if let Awaits::Time(due_ms) = self.job.as_ref()?.awaits {
+            Some(due_ms)
+        } else {
+            None
+        }
     }
 
     /// Continues the job if it is a publish that [pauses](Connection::pause).
     pub(super) fn wake_publish(&mut self) -> Result<(), Fault> {
-        let pauses = self.job.as_ref().is_some_and(|job| job.is_publish() && matches!(job.awaits, Awaits::Time(_)));
+        let pauses = self
+            .job
+            .as_ref()
+            .is_some_and(|job| job.is_publish() && matches!(job.awaits, Awaits::Time(_)));
         if pauses { self.continue_job() } else { Ok(()) }
     }
 
     pub(super) fn continue_due_job(&mut self) -> Result<(), Fault> {
-        let is_due = self.job_due_ms().is_some_and(|due_ms| due_ms <= self.session.now_ms());
-        if is_due && self.session.may_work() { self.continue_job() } else { Ok(()) }
+        let is_due = self
+            .job_due_ms()
+            .is_some_and(|due_ms| due_ms <= self.session.now_ms());
+        if is_due && self.session.may_work() {
+            self.continue_job()
+        } else {
+            Ok(())
+        }
     }
 
     /// Starts a request to the session.
     pub(super) fn request(&mut self, request: Request<'_>, progress: &mut Progress) -> Stop {
         progress.requests += 1;
         if progress.requests > REQUESTS_MAX {
-            return Fault::new(Code::UNAVAILABLE, "the session's queues or bindings keep changing").into();
+            return Fault::new(
+                Code::UNAVAILABLE,
+                "the session's queues or bindings keep changing",
+            )
+            .into();
         }
         self.session.request(self.channel, request);
         Stop::Wait(Awaits::Answer)
@@ -199,20 +248,27 @@ impl Connection {
         if let Some((asked, Some(answer))) = progress.asked.take()
             && asked == question
         {
-            return if answer == Status::Ousted.into() { Err(taken_over().into()) } else { Ok(answer) };
+            return if answer == Status::Ousted.into() {
+                Err(taken_over().into())
+            } else {
+                Ok(answer)
+            };
         }
         progress.asked = Some((question.clone(), None));
         self.call(group, question, message, Expect::Reply(JOB));
         Err(Stop::Wait(Awaits::Answer))
     }
 
-    /// Has the job run again after half of the time that its step has taken, unless that is too long.
+    /// Has the job run again after half of the time that its step has taken, unless that is too
+    /// long.
     pub(super) fn pause(&self, progress: &Progress) -> Stop {
         let now_ms = self.session.now_ms();
         let waited_ms = now_ms - progress.began_ms;
         if waited_ms >= self.session.limits().publish_timeout_ms {
             return Fault::new(Code::UNAVAILABLE, "the cluster does not answer in time").into();
         }
-        Stop::Wait(Awaits::Time(now_ms + (waited_ms / 2).clamp(1, PAUSE_MS_MAX)))
+        Stop::Wait(Awaits::Time(
+            now_ms + (waited_ms / 2).clamp(1, PAUSE_MS_MAX),
+        ))
     }
 }

@@ -1,4 +1,5 @@
-//! The retained messages for a clean session's new subscriptions, which the connection looks up in the store, page by page.
+//! The retained messages for a clean session's new subscriptions, which the connection looks up in
+//! the store, page by page.
 //!
 //! A persistent session gets them with its other messages.
 
@@ -35,7 +36,8 @@ struct Lookup {
     key: RoutingKey,
     /// `None` if the subscription was replaced or has ended.
     subscription: Option<Subscription>,
-    /// See [`mqtt::Lookup::before`]. What is retained after the subscription has begun arrives as any other message.
+    /// See [`mqtt::Lookup::before`]. What is retained after the subscription has begun arrives as
+    /// any other message.
     before: u64,
 }
 
@@ -54,15 +56,24 @@ impl Retained {
     }
 
     pub(super) fn add_lookup(&mut self, key: RoutingKey, subscription: Subscription) {
-        self.lookups.push_back(Lookup { key, subscription: Some(subscription), before: 0 });
+        self.lookups.push_back(Lookup {
+            key,
+            subscription: Some(subscription),
+            before: 0,
+        });
     }
 
     /// Ends the lookups of the subscriptions that are replaced or removed.
     pub(super) fn cancel_lookups(&mut self, is_ended: impl Fn(&str) -> bool) {
-        self.lookups.iter_mut().filter(|lookup| is_ended(&lookup.key)).for_each(|lookup| lookup.subscription = None);
-        // An answer that is awaited goes by the positions of the lookups, and `from` belongs to the first one.
+        self.lookups
+            .iter_mut()
+            .filter(|lookup| is_ended(&lookup.key))
+            .for_each(|lookup| lookup.subscription = None);
+        // An answer that is awaited goes by the positions of the lookups, and `from` belongs to the
+        // first one.
         let mut positions = 0..;
-        self.lookups.retain(|it| positions.next() < Some(self.asked.max(1)) || it.subscription.is_some());
+        self.lookups
+            .retain(|it| positions.next() < Some(self.asked.max(1)) || it.subscription.is_some());
     }
 
     /// A peer link may lose a part of a page, and a repeated lookup sends another one.
@@ -71,18 +82,30 @@ impl Retained {
         if part.position == 0 {
             self.parts.clear();
         }
-        if part.position as usize == self.parts.len() && self.parts.iter().take(1).all(|(it, _)| it.index == part.index)
+        if part.position as usize == self.parts.len()
+            && self
+                .parts
+                .iter()
+                .take(1)
+                .all(|(it, _)| it.index == part.index)
         {
             // A slice would keep its whole log entry in memory.
-            self.parts.push((part, Bytes::copy_from_slice(&delivery.payload)));
+            self.parts
+                .push((part, Bytes::copy_from_slice(&delivery.payload)));
         }
     }
 }
 
 impl Connection {
-    /// Makes a SUBACK wait until its lookups know their [ends](Lookup::before), or a later message could arrive twice.
+    /// Makes a SUBACK wait until its lookups know their [ends](Lookup::before), or a later message
+    /// could arrive twice.
     pub(super) fn await_lookups(&mut self) -> Result<(), Stop> {
-        if self.retained.lookups.back().is_none_or(|last| last.before > 0) {
+        if self
+            .retained
+            .lookups
+            .back()
+            .is_none_or(|last| last.before > 0)
+        {
             return Ok(());
         }
         if self.retained.asked == 0 {
@@ -93,26 +116,59 @@ impl Connection {
 
     /// Asks for the next page, or for an empty one while the last one is not sent.
     pub(super) fn ask_for_page(&mut self) {
-        let Retained { lookups, from, asked, page, .. } = &mut self.retained;
-        let wanted = lookups.iter().take(if page.is_empty() { FILTERS_MAX } else { 0 });
+        let Retained {
+            lookups,
+            from,
+            asked,
+            page,
+            ..
+        } = &mut self.retained;
+        let wanted = lookups
+            .iter()
+            .take(if page.is_empty() { FILTERS_MAX } else { 0 });
         // No message has a number below 1.
-        let (keys, before) = wanted.map(|it| (String::from(&it.key), it.subscription.map_or(1, |_| it.before))).unzip();
+        let (keys, before) = wanted
+            .map(|it| {
+                (
+                    String::from(&it.key),
+                    it.subscription.map_or(1, |_| it.before),
+                )
+            })
+            .unzip();
         *asked = lookups.len();
-        let request = Question::Lookup(mqtt::Lookup { keys, before, from: from.clone() });
+        let request = Question::Lookup(mqtt::Lookup {
+            keys,
+            before,
+            from: from.clone(),
+        });
         self.call(self.store, request, None, Expect::Reply(LOOKUP));
     }
 
-    /// Takes the store's answer to a lookup. If a part of its page is missing, the lookup is repeated.
+    /// Takes the store's answer to a lookup. If a part of its page is missing, the lookup is
+    /// repeated.
     pub(super) fn on_found(&mut self, found: Found) {
-        let Retained { lookups, from, asked, parts, page } = &mut self.retained;
+        let Retained {
+            lookups,
+            from,
+            asked,
+            parts,
+            page,
+        } = &mut self.retained;
         let (asked, mut parts) = (std::mem::take(asked), std::mem::take(parts));
         parts.retain(|(part, _)| part.index == found.index);
         if parts.len() != found.count as usize {
             return;
         }
-        lookups.iter_mut().take(asked).filter(|it| it.before == 0).for_each(|lookup| lookup.before = found.next_number);
+        lookups
+            .iter_mut()
+            .take(asked)
+            .filter(|it| it.before == 0)
+            .for_each(|lookup| lookup.before = found.next_number);
         for (part, payload) in parts {
-            if let Some(subscription) = lookups.get(part.filter as usize).and_then(|lookup| lookup.subscription) {
+            if let Some(subscription) = lookups
+                .get(part.filter as usize)
+                .and_then(|lookup| lookup.subscription)
+            {
                 self.session.count_untaken(WAITING_BYTES + payload.len(), 0);
                 page.push_back(Waiting::Retained(payload, subscription));
             }

@@ -1,8 +1,10 @@
-//! The bindings of an inbox. Each is a change of the metadata on every node, so their number and their rate are bounded.
+//! The bindings of an inbox. Each is a change of the metadata on every node, so their number and
+//! their rate are bounded.
 //!
-//! A subscription gets a binding with its own key while there are few, so that operators and federation links see what
-//! is wanted. After that it gets its first word and `#`, and at last `#` alone, which the inbox's filters narrow. These
-//! wide bindings outlive their last subscription, because a fleet that has left comes back.
+//! A subscription gets a binding with its own key while there are few, so that operators and
+//! federation links see what is wanted. After that it gets its first word and `#`, and at last `#`
+//! alone, which the inbox's filters narrow. These wide bindings outlive their last subscription,
+//! because a fleet that has left comes back.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,7 +30,8 @@ const AWAITED_MAX: usize = 32;
 const BINDINGS_MAX: usize = 320;
 /// How long a wide binding stays without a subscription.
 const WIDE_KEPT_MS: u64 = 60_000;
-/// How often the bindings are compared with the metadata, where an exchange may have been deleted and declared again.
+/// How often the bindings are compared with the metadata, where an exchange may have been deleted
+/// and declared again.
 const CHECK_MS: u64 = 5_000;
 
 /// A binding's exchange and key.
@@ -61,21 +64,40 @@ struct Binding {
 
 impl Bindings {
     pub(super) fn new(queue: Arc<Queue>, metadata: MetadataClient) -> Self {
-        Self { queue, metadata, all: BTreeMap::new(), spent_until_ms: 0, next_check_ms: None }
+        Self {
+            queue,
+            metadata,
+            all: BTreeMap::new(),
+            spent_until_ms: 0,
+            next_check_ms: None,
+        }
     }
 
     /// Chooses the binding that covers a subscription's key. [`Bindings::release`] must follow.
     pub(super) fn acquire(&mut self, exchange: &str, key: &RoutingKey, now_ms: u64) -> Key {
-        let first = key.split('.').next().filter(|first| *first != "#" && first.len() < 254);
+        let first = key
+            .split('.')
+            .next()
+            .filter(|first| *first != "#" && first.len() < 254);
         let wide = first.map_or_else(|| "#".into(), |first| format!("{first}.#").into());
-        let choices = [key.clone(), wide, "#".into()].map(|key| (ExchangeName::from(exchange), key));
+        let choices =
+            [key.clone(), wide, "#".into()].map(|key| (ExchangeName::from(exchange), key));
         let spent_until_ms = self.spent_until_ms.max(now_ms) + EXACT_INTERVAL_MS;
         // A subscriber's own `a.#` must not keep those of `a.b` from being exact.
-        let is_usable = |at: &usize| self.all.get(&choices[*at]).is_some_and(|known| *at == 0 || known.is_wide);
+        let is_usable = |at: &usize| {
+            self.all
+                .get(&choices[*at])
+                .is_some_and(|known| *at == 0 || known.is_wide)
+        };
         let at = (0..choices.len()).find(is_usable).unwrap_or_else(|| {
             if self.all.len() < EXACT_MAX as usize
                 && spent_until_ms <= now_ms + EXACT_MAX * EXACT_INTERVAL_MS
-                && self.all.values().filter(|binding| !binding.waiting.is_empty()).count() < AWAITED_MAX
+                && self
+                    .all
+                    .values()
+                    .filter(|binding| !binding.waiting.is_empty())
+                    .count()
+                    < AWAITED_MAX
             {
                 self.spent_until_ms = spent_until_ms;
                 0
@@ -101,12 +123,17 @@ impl Bindings {
     }
 
     pub(super) fn is_awaited_by(&self, session: SessionId) -> bool {
-        self.all.values().any(|binding| binding.waiting.contains_key(&session))
+        self.all
+            .values()
+            .any(|binding| binding.waiting.contains_key(&session))
     }
 
     fn touch(&mut self, key: &Key) -> &mut Binding {
         self.next_check_ms = Some(0);
-        let binding = self.all.get_mut(key).expect("a binding stays while it has users");
+        let binding = self
+            .all
+            .get_mut(key)
+            .expect("a binding stays while it has users");
         binding.check_ms = 0;
         binding
     }
@@ -115,13 +142,19 @@ impl Bindings {
         self.next_check_ms
     }
 
-    /// Submits what the metadata lack or have too much of, one change at a time for each binding. Returns the answers.
+    /// Submits what the metadata lack or have too much of, one change at a time for each binding.
+    /// Returns the answers.
     pub(super) fn update(&mut self, now_ms: u64) -> Vec<Ready> {
         let mut answers = Vec::new();
         if self.next_check_ms.is_none_or(|check_ms| check_ms > now_ms) {
             return answers;
         }
-        let Self { queue, metadata, all, .. } = self;
+        let Self {
+            queue,
+            metadata,
+            all,
+            ..
+        } = self;
         all.retain(|(exchange, key), binding| {
             if binding.check_ms > now_ms {
                 return true;
@@ -131,7 +164,8 @@ impl Bindings {
             if matches!(outcome, Some(Err(TryRecvError::Empty))) {
                 return true;
             }
-            // The node's previous inbox had the same name, and an Unbind of it may still be on its way.
+            // The node's previous inbox had the same name, and an Unbind of it may still be on its
+            // way.
             let mut arguments = Table::new();
             arguments.insert(GENERATION, queue.group.cast_signed());
             let bind = Bind {
@@ -143,15 +177,29 @@ impl Bindings {
                 session: queue.exclusive_owner.unwrap_or_default(),
             };
             let is_wanted = binding.users > 0 || now_ms < binding.until_ms;
-            let exists = metadata.view().catalog().check_bind(&bind).map(|known| known.is_some());
-            // After a change without an outcome, only the outcome of another one shows what is in force.
-            let is_settled = exists == Ok(is_wanted) && !matches!(outcome, Some(Err(TryRecvError::Closed)));
+            let exists = metadata
+                .view()
+                .catalog()
+                .check_bind(&bind)
+                .map(|known| known.is_some());
+            // After a change without an outcome, only the outcome of another one shows what is in
+            // force.
+            let is_settled =
+                exists == Ok(is_wanted) && !matches!(outcome, Some(Err(TryRecvError::Closed)));
             if !is_settled && exists.is_ok() && !matches!(outcome, Some(Ok(Outcome::Refused(_)))) {
-                binding.change = Some(metadata.ask(if is_wanted { Change::Bind(bind) } else { Change::Unbind(bind) }));
+                binding.change = Some(metadata.ask(if is_wanted {
+                    Change::Bind(bind)
+                } else {
+                    Change::Unbind(bind)
+                }));
                 return true;
             }
             (binding.change, binding.check_ms) = (None, now_ms + CHECK_MS);
-            let status = if is_settled { Status::Done } else { Status::NotFound };
+            let status = if is_settled {
+                Status::Done
+            } else {
+                Status::NotFound
+            };
             let waiting = std::mem::take(&mut binding.waiting).into_iter();
             answers.extend(waiting.map(|(session, seq)| (session, seq, status)));
             is_wanted

@@ -1,7 +1,7 @@
 //! Keeps an inbox's filters in the metadata equal to its subscriptions.
 //!
-//! One change is on its way at a time, and the next one has all that has happened meanwhile. So the number of changes
-//! follows the metadata's speed, not the number of devices.
+//! One change is on its way at a time, and the next one has all that has happened meanwhile. So the
+//! number of changes follows the metadata's speed, not the number of devices.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
@@ -47,8 +47,19 @@ impl Batch {
 impl Filters {
     pub(super) fn new(group: GroupId, metadata: MetadataClient) -> Self {
         let (users, current, next) = Default::default();
-        let change = ChangeFilters { group, ..ChangeFilters::default() };
-        Self { metadata, users, current, next, change, outcome: None, polled_ms: 0 }
+        let change = ChangeFilters {
+            group,
+            ..ChangeFilters::default()
+        };
+        Self {
+            metadata,
+            users,
+            current,
+            next,
+            change,
+            outcome: None,
+            polled_ms: 0,
+        }
     }
 
     pub(super) fn acquire(&mut self, key: &RoutingKey) {
@@ -60,7 +71,10 @@ impl Filters {
     }
 
     pub(super) fn release(&mut self, key: &RoutingKey) {
-        let users = self.users.get_mut(key).expect("a filter stays while it has users");
+        let users = self
+            .users
+            .get_mut(key)
+            .expect("a filter stays while it has users");
         *users -= 1;
         if *users == 0 {
             self.users.remove(key);
@@ -72,7 +86,11 @@ impl Filters {
 
     /// Has a request answered once the present filters are in force on all nodes.
     pub(super) fn await_all(&mut self, session: SessionId, seq: u64) {
-        let batch = if self.next.has_keys() { &mut self.next } else { &mut self.current };
+        let batch = if self.next.has_keys() {
+            &mut self.next
+        } else {
+            &mut self.current
+        };
         batch.waiting.insert(session, seq);
     }
 
@@ -98,11 +116,15 @@ impl Filters {
             Some(Ok(Outcome::Done)) | None => self.advance(&mut answers),
             Some(_) => true,
         };
-        self.outcome = has_change.then(|| self.metadata.ask(Change::ChangeFilters(self.change.clone())));
+        self.outcome = has_change.then(|| {
+            self.metadata
+                .ask(Change::ChangeFilters(self.change.clone()))
+        });
         answers
     }
 
-    /// Answers the batches that are in force, and makes the next change. Returns whether there is one.
+    /// Answers the batches that are in force, and makes the next change. Returns whether there is
+    /// one.
     fn advance(&mut self, answers: &mut Vec<Ready>) -> bool {
         while !self.current.has_keys() {
             let waiting = take(&mut self.current.waiting).into_iter();
@@ -112,10 +134,17 @@ impl Filters {
             }
             self.current = take(&mut self.next);
         }
-        let first = |keys: &mut BTreeSet<_>, count| std::iter::from_fn(|| keys.pop_first()).take(count).collect();
+        let first = |keys: &mut BTreeSet<_>, count| {
+            std::iter::from_fn(|| keys.pop_first())
+                .take(count)
+                .collect()
+        };
         self.change.number += 1;
         self.change.added = first(&mut self.current.added, ChangeFilters::KEYS_MAX);
-        self.change.removed = first(&mut self.current.removed, ChangeFilters::KEYS_MAX - self.change.added.len());
+        self.change.removed = first(
+            &mut self.current.removed,
+            ChangeFilters::KEYS_MAX - self.change.added.len(),
+        );
         true
     }
 }

@@ -1,4 +1,5 @@
-//! An inbox's state machine. It keeps no message, and only drops the duplicates of those that come from other queues.
+//! An inbox's state machine. It keeps no message, and only drops the duplicates of those that come
+//! from other queues.
 
 use bytes::Bytes;
 use warren_machines::base::backup::BackupReader;
@@ -25,7 +26,9 @@ impl Rules for InboxMachine {
     fn publish(&mut self, _: u32, message: &Arrival<'_>, out: &mut Vec<Effect>) -> bool {
         if self.0.is_new(&message.stored, message.log_ref.index) {
             self.0.totals.published += 1;
-            self.0.exits().remove(Leaving::Untracked(1), Exit::Acknowledged);
+            self.0
+                .exits()
+                .remove(Leaving::Untracked(1), Exit::Acknowledged);
             out.push(Effect::FanOut(message.log_ref));
         }
         true
@@ -42,7 +45,11 @@ impl Rules for InboxMachine {
     }
 
     fn answer_call(&self, slot: u32, seq: u64, request: &[u8], out: &mut Vec<Effect>) -> bool {
-        out.push(Effect::Called { session: self.0.session(slot), seq, request: Bytes::copy_from_slice(request) });
+        out.push(Effect::Called {
+            session: self.0.session(slot),
+            seq,
+            request: Bytes::copy_from_slice(request),
+        });
         true
     }
 

@@ -1,8 +1,9 @@
-//! What outlives its connections, for each user and for the whole store. What only a connection holds is on its own account.
+//! What outlives its connections, for each user and for the whole store. What only a connection
+//! holds is on its own account.
 //!
-//! Each account has its limit to itself, and a full one only refuses what would add to it. The sizes are estimates that do
-//! not depend on the build, because all replicas must refuse the same requests. A text counts twice, since a snapshot copies
-//! it.
+//! Each account has its limit to itself, and a full one only refuses what would add to it. The
+//! sizes are estimates that do not depend on the build, because all replicas must refuse the same
+//! requests. A text counts twice, since a snapshot copies it.
 
 use std::collections::BTreeMap;
 use std::ops::{Index, IndexMut};
@@ -15,7 +16,8 @@ use crate::wire::Limits;
 /// For a message that the store keeps, and for a name with its places in the indexes.
 pub(super) const MESSAGE_BYTES: u64 = 160;
 const NAME_BYTES: u64 = 160;
-/// For a message's place in a backlog, whose list may be half empty, and for its entry in [`Charges`].
+/// For a message's place in a backlog, whose list may be half empty, and for its entry in
+/// [`Charges`].
 const COPY_BYTES: u64 = 32;
 const CHARGE_BYTES: u64 = 48;
 /// For a session, and again for its backlog.
@@ -37,7 +39,8 @@ pub enum Account {
     WillPayloads,
     /// The same for forwarded publishes.
     Forwards,
-    /// The messages for sessions that drop some at a limit. A user pays once for a message that several of them have.
+    /// The messages for sessions that drop some at a limit. A user pays once for a message that
+    /// several of them have.
     Backlog,
     BacklogPayloads,
     /// The same for sessions that refuse messages at a limit.
@@ -79,7 +82,9 @@ pub(super) fn name(len: usize) -> u64 {
 impl Usage {
     pub(super) fn of(parts: impl IntoIterator<Item = (Account, u64)>) -> Self {
         let mut usage = Self::default();
-        parts.into_iter().for_each(|(account, amount)| usage[account] += amount);
+        parts
+            .into_iter()
+            .for_each(|(account, amount)| usage[account] += amount);
         usage
     }
 }
@@ -99,7 +104,8 @@ impl IndexMut<Account> for Usage {
 }
 
 impl Charges {
-    /// Must be called when a backlog gets the message with this number, whose publish payload has `len` bytes.
+    /// Must be called when a backlog gets the message with this number, whose publish payload has
+    /// `len` bytes.
     pub(super) fn add(&mut self, payer: Payer, message: u64, len: u32) {
         let copies = self.copies.entry((message, payer)).or_default();
         *copies += 1;
@@ -107,9 +113,13 @@ impl Charges {
     }
 
     pub(super) fn remove(&mut self, payer: Payer, message: u64, len: u32) {
-        let copies = self.copies.get_mut(&(message, payer)).expect("each copy is charged");
+        let copies = self
+            .copies
+            .get_mut(&(message, payer))
+            .expect("each copy is charged");
         *copies -= 1;
-        self.accounts.remove(payer.user, payer.cost(len, *copies == 0));
+        self.accounts
+            .remove(payer.user, payer.cost(len, *copies == 0));
         if *copies == 0 {
             self.copies.remove(&(message, payer));
         }
@@ -123,7 +133,10 @@ impl Payer {
             false => [Account::Backlog, Account::BacklogPayloads],
         };
         let once = u64::from(is_only_copy);
-        Usage::of([(memory, COPY_BYTES + once * (MESSAGE_BYTES + CHARGE_BYTES)), (payloads, once * u64::from(len))])
+        Usage::of([
+            (memory, COPY_BYTES + once * (MESSAGE_BYTES + CHARGE_BYTES)),
+            (payloads, once * u64::from(len)),
+        ])
     }
 }
 
@@ -148,7 +161,10 @@ impl Accounts {
     fn change(&mut self, user: u64, usage: Usage, by: fn(u64, u64) -> u64) {
         let own = self.users.entry(user).or_default();
         for sums in [&mut *own, &mut self.total] {
-            sums.0.iter_mut().zip(usage.0).for_each(|(sum, amount)| *sum = by(*sum, amount));
+            sums.0
+                .iter_mut()
+                .zip(usage.0)
+                .for_each(|(sum, amount)| *sum = by(*sum, amount));
         }
         if *own == Usage::default() {
             self.users.remove(&user);
@@ -165,7 +181,10 @@ impl Store {
 impl StoreMachine {
     /// The sums of all users.
     pub(super) fn usage(&self) -> Usage {
-        let (own, backlogs) = (self.store.accounts.total, self.messages.charges.accounts.total);
+        let (own, backlogs) = (
+            self.store.accounts.total,
+            self.messages.charges.accounts.total,
+        );
         Usage(std::array::from_fn(|at| own.0[at] + backlogs.0[at]))
     }
 }

@@ -1,7 +1,7 @@
 //! The messages that a store keeps, by their numbers.
 //!
-//! A message is kept once, however many *holders* it has: a will, a retained value, each session that it waits for. On the
-//! balance, each holder counts as a message.
+//! A message is kept once, however many *holders* it has: a will, a retained value, each session
+//! that it waits for. On the balance, each holder counts as a message.
 
 use std::collections::BTreeMap;
 
@@ -20,14 +20,16 @@ pub(super) struct Messages {
     pub(super) base: Base,
     kept: BTreeMap<u64, Kept>,
     last_number: u64,
-    /// The size of the publish payloads, and the sums of [`Kept::holders`] and [`Kept::deliveries`].
+    /// The size of the publish payloads, and the sums of [`Kept::holders`] and
+    /// [`Kept::deliveries`].
     bytes: u64,
     holders: u64,
     deliveries: u64,
     pub(super) charges: Charges,
     /// What the command that is being applied has caused, other than its answer.
     pub(super) effects: Vec<Effect>,
-    /// How much more the entry that is being applied may do for sessions. What is left over waits for the next one.
+    /// How much more the entry that is being applied may do for sessions. What is left over waits
+    /// for the next one.
     steps_left: usize,
 }
 
@@ -40,7 +42,8 @@ pub(super) struct Kept {
     /// How many of its holders are unfinished deliveries.
     deliveries: u32,
     pub(super) is_retained: bool,
-    /// When it has arrived, and the first time at which it has expired, in milliseconds since 1970; `u64::MAX`: never.
+    /// When it has arrived, and the first time at which it has expired, in milliseconds since 1970;
+    /// `u64::MAX`: never.
     pub(super) time_ms: u64,
     pub(super) expires_ms: u64,
 }
@@ -88,7 +91,13 @@ impl Messages {
 
     /// The same messages on another base.
     pub(super) fn copy(&self, base: Base) -> Self {
-        Self { base, kept: self.kept.clone(), charges: self.charges.clone(), effects: Vec::new(), ..*self }
+        Self {
+            base,
+            kept: self.kept.clone(),
+            charges: self.charges.clone(),
+            effects: Vec::new(),
+            ..*self
+        }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -96,8 +105,18 @@ impl Messages {
     }
 
     pub(super) fn contents(&self) -> Stats {
-        let Self { bytes, holders, deliveries, .. } = *self;
-        Stats { ready: holders - deliveries, unacked: deliveries, ready_bytes: bytes, ..Stats::default() }
+        let Self {
+            bytes,
+            holders,
+            deliveries,
+            ..
+        } = *self;
+        Stats {
+            ready: holders - deliveries,
+            unacked: deliveries,
+            ready_bytes: bytes,
+            ..Stats::default()
+        }
     }
 
     pub(super) fn next_number(&self) -> u64 {
@@ -111,16 +130,21 @@ impl Messages {
 
     /// For a holder of the message.
     pub(super) fn get(&self, number: u64) -> &Kept {
-        self.find(number).expect("a message is kept while it has holders")
+        self.find(number)
+            .expect("a message is kept while it has holders")
     }
 
     pub(super) fn get_mut(&mut self, number: u64) -> &mut Kept {
-        self.kept.get_mut(&number).expect("a message is kept while it has holders")
+        self.kept
+            .get_mut(&number)
+            .expect("a message is kept while it has holders")
     }
 
     /// The messages from this number on, ascending.
     pub(super) fn from(&self, number: u64) -> impl Iterator<Item = (u64, &Kept)> {
-        self.kept.range(number..).map(|(number, kept)| (*number, kept))
+        self.kept
+            .range(number..)
+            .map(|(number, kept)| (*number, kept))
     }
 
     pub(super) fn renew_steps(&mut self) {
@@ -135,14 +159,28 @@ impl Messages {
         self.steps_left = self.steps_left.saturating_sub(steps);
     }
 
-    /// Adds a message with one holder, and returns its number. Its entry may be an earlier one that is live.
+    /// Adds a message with one holder, and returns its number. Its entry may be an earlier one that
+    /// is live.
     pub(super) fn keep(&mut self, log_ref: LogRef, message: &Summary) -> u64 {
         let time_ms = self.base.now_ms;
         // A TTL of 0 lets a message reach those who have credit now.
-        let expires_ms = message.ttl_ms.map_or(u64::MAX, |ttl_ms| time_ms.saturating_add(ttl_ms.max(1)));
+        let expires_ms = message
+            .ttl_ms
+            .map_or(u64::MAX, |ttl_ms| time_ms.saturating_add(ttl_ms.max(1)));
         let (size, holders, deliveries, is_retained) = (message.size, 1, 0, false);
         self.last_number += 1;
-        self.insert(self.last_number, Kept { log_ref, size, holders, deliveries, is_retained, time_ms, expires_ms });
+        self.insert(
+            self.last_number,
+            Kept {
+                log_ref,
+                size,
+                holders,
+                deliveries,
+                is_retained,
+                time_ms,
+                expires_ms,
+            },
+        );
         self.base.live_entries.add_to(log_ref.index);
         self.base.totals.published += 1;
         self.last_number
@@ -164,11 +202,13 @@ impl Messages {
 
     /// Must be called when a backlog gets a holder, and [`Messages::refund`] before that ends.
     pub(super) fn charge(&mut self, payer: Payer, number: u64) {
-        self.charges.add(payer, number, self.get(number).log_ref.len);
+        self.charges
+            .add(payer, number, self.get(number).log_ref.len);
     }
 
     pub(super) fn refund(&mut self, payer: Payer, number: u64) {
-        self.charges.remove(payer, number, self.get(number).log_ref.len);
+        self.charges
+            .remove(payer, number, self.get(number).log_ref.len);
     }
 
     /// Must be called when a holder becomes an unfinished delivery.
@@ -201,15 +241,20 @@ impl Messages {
         self.holders -= 1;
         let kept = self.get_mut(number);
         kept.holders -= 1;
-        if let Kept { holders: 0, log_ref, .. } = *kept {
+        if let Kept {
+            holders: 0,
+            log_ref,
+            ..
+        } = *kept
+        {
             self.kept.remove(&number);
             self.bytes -= u64::from(log_ref.len);
             self.base.live_entries.remove(log_ref.index);
         }
     }
 
-    /// Gives a message a place in the entry that is being applied. One that is being delivered stays where it is, because the
-    /// leader may have yet to read it there.
+    /// Gives a message a place in the entry that is being applied. One that is being delivered
+    /// stays where it is, because the leader may have yet to read it there.
     pub(super) fn relocate(&mut self, number: u64, log_ref: LogRef) {
         let kept = self.get_mut(number);
         if kept.deliveries == 0 && kept.log_ref.len == log_ref.len {
@@ -219,7 +264,8 @@ impl Messages {
         }
     }
 
-    /// Forgets all messages, and returns how many holders they had. They are still counted in their entries.
+    /// Forgets all messages, and returns how many holders they had. They are still counted in their
+    /// entries.
     pub(super) fn clear(&mut self) -> u64 {
         (self.kept, self.bytes, self.deliveries, self.charges) = Default::default();
         std::mem::take(&mut self.holders)
@@ -234,7 +280,10 @@ impl Messages {
         self.last_number = input.take()?;
         while let Some((number, kept)) = input.item::<(u64, Kept)>()? {
             let is_new = (1..=self.last_number).contains(&number) && self.find(number).is_none();
-            ensure(is_new && kept.holders >= kept.deliveries.max(1), "kept message")?;
+            ensure(
+                is_new && kept.holders >= kept.deliveries.max(1),
+                "kept message",
+            )?;
             self.insert(number, kept);
         }
         ensure(self.last_number <= NUMBER_MAX, "numbers")

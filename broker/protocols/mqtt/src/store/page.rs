@@ -16,7 +16,8 @@ const BYTES_MAX: usize = 1 << 20;
 /// The sessions of a page share this many subscriptions.
 const SUBSCRIPTIONS_MAX: usize = 10_000;
 
-/// Asks for sessions in the order of their client ids, or for retained messages in the order of their routing keys.
+/// Asks for sessions in the order of their client ids, or for retained messages in the order of
+/// their routing keys.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct StoreQuery {
     pub is_for_retained: bool,
@@ -35,7 +36,8 @@ pub struct StorePage {
     /// The totals of the store.
     pub sessions_len: usize,
     pub retained_len: usize,
-    /// How many messages sessions have not got because of a limit, if no dead-letter exchange has got them either.
+    /// How many messages sessions have not got because of a limit, if no dead-letter exchange has
+    /// got them either.
     pub dropped: u64,
     pub usage: Usage,
     pub limits: Limits,
@@ -51,7 +53,8 @@ pub struct SessionRow {
     pub ends_ms: Option<u64>,
     pub has_will: bool,
     pub holds: Vec<Hold>,
-    /// The number of the subscriptions that the store has, and the first of them: each binding key with its QoS.
+    /// The number of the subscriptions that the store has, and the first of them: each binding key
+    /// with its QoS.
     pub subscriptions: (usize, Vec<(RoutingKey, u8)>),
     /// How many messages wait, the size of their bodies, and how many deliveries are unfinished.
     pub lengths: (u64, u64, u64),
@@ -82,7 +85,10 @@ impl SessionRow {
     fn of(id: &ClientId, client: &Client, defaults: &Limits, shown_max: usize) -> Self {
         let backlog = client.backlog.as_deref();
         let subscriptions = backlog.map(|backlog| {
-            let shown = backlog.subscriptions().take(shown_max).map(|(key, it)| (key.clone(), it.options.qos as u8));
+            let shown = backlog
+                .subscriptions()
+                .take(shown_max)
+                .map(|(key, it)| (key.clone(), it.options.qos as u8));
             (backlog.subscriptions().len(), shown.collect())
         });
         Self {
@@ -95,7 +101,9 @@ impl SessionRow {
             holds: client.holds.clone(),
             subscriptions: subscriptions.unwrap_or_default(),
             lengths: backlog.map(|backlog| backlog.lengths()).unwrap_or_default(),
-            limits: backlog.map(|backlog| backlog.limits(defaults)).unwrap_or_default(),
+            limits: backlog
+                .map(|backlog| backlog.limits(defaults))
+                .unwrap_or_default(),
             dropped: backlog.map_or(0, |backlog| backlog.dropped),
         }
     }
@@ -120,19 +128,38 @@ impl StoreQuery {
             is_wanted && has_room
         };
         if self.is_for_retained {
-            let all = store.retained.range::<str, _>((Bound::Included(from), Bound::Unbounded));
+            let all = store
+                .retained
+                .range::<str, _>((Bound::Included(from), Bound::Unbounded));
             let row = |(key, retained): (&RoutingKey, &super::Retained)| {
                 let kept = messages.get(retained.message);
                 let expires_ms = Some(kept.expires_ms).filter(|expires_ms| *expires_ms < u64::MAX);
-                RetainedRow { key: key.clone(), number: retained.message, len: kept.log_ref.len, expires_ms }
+                RetainedRow {
+                    key: key.clone(),
+                    number: retained.message,
+                    len: kept.log_ref.len,
+                    expires_ms,
+                }
             };
             page.retained = all.take_while(|(key, _)| takes(key, 0)).map(row).collect();
         } else {
-            let held = |client: &Client| client.holds.iter().map(|hold| hold.queue.len() + hold.filter.len()).sum();
-            let found = Vec::from_iter(store.clients(from).take_while(|(id, client)| takes(id, held(client))));
+            let held = |client: &Client| {
+                client
+                    .holds
+                    .iter()
+                    .map(|hold| hold.queue.len() + hold.filter.len())
+                    .sum()
+            };
+            let found = Vec::from_iter(
+                store
+                    .clients(from)
+                    .take_while(|(id, client)| takes(id, held(client))),
+            );
             let shown_max = StorePage::subscriptions_max(found.len());
-            page.sessions =
-                found.iter().map(|(id, client)| SessionRow::of(id, client, &store.limits, shown_max)).collect();
+            page.sessions = found
+                .iter()
+                .map(|(id, client)| SessionRow::of(id, client, &store.limits, shown_max))
+                .collect();
         }
         page
     }

@@ -1,8 +1,9 @@
 //! The subscribers of each filter, and what the metadata have yet to learn of them.
 //!
-//! The exchange routes a message to the store if it matches one of the store's filters in the metadata. Each filter that gets
-//! its first subscriber or loses its last one is a numbered change. The leader submits those in batches, and then records how
-//! far it has come. The metadata ignore a batch that comes after a later one, so a former leader can undo nothing.
+//! The exchange routes a message to the store if it matches one of the store's filters in the
+//! metadata. Each filter that gets its first subscriber or loses its last one is a numbered change.
+//! The leader submits those in batches, and then records how far it has come. The metadata ignore a
+//! batch that comes after a later one, so a former leader can undo nothing.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -15,22 +16,26 @@ use warren_proto::record::SessionId;
 use crate::codec::Options;
 use crate::wire::{Reroute, Status, answer};
 
-/// The most needless filters that one [`Reroute`] removes. Others only bring the store messages that nobody gets.
+/// The most needless filters that one [`Reroute`] removes. Others only bring the store messages
+/// that nobody gets.
 const NEEDLESS_MAX: usize = 4_096;
 
-/// While more changes than the first number wait, so does a request with more filters than the second one.
+/// While more changes than the first number wait, so does a request with more filters than the
+/// second one.
 const CHANGES_MAX: usize = 10_000;
 const FEW_FILTERS: usize = 16;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Routes {
     pub(super) exchange: ExchangeName,
-    /// The number of the last change that is in force on all nodes, and the filters of the later ones.
+    /// The number of the last change that is in force on all nodes, and the filters of the later
+    /// ones.
     routed: u64,
     changes: VecDeque<RoutingKey>,
     /// What `routed` was after the last [`Reroute`].
     rerouted: u64,
-    /// For each session that waits for an answer: the number of the change that it waits for, and that of its request.
+    /// For each session that waits for an answer: the number of the change that it waits for, and
+    /// that of its request.
     waiting: BTreeMap<SessionId, (u64, u64)>,
     /// The number of the last change of each filter in `changes`.
     #[serde(skip)]
@@ -49,7 +54,8 @@ impl Routes {
         !self.changes.is_empty()
     }
 
-    /// Whether a request that adds so many filters has to be repeated later, or all others would wait behind it.
+    /// Whether a request that adds so many filters has to be repeated later, or all others would
+    /// wait behind it.
     pub(super) fn is_busy_for(&self, filters: usize) -> bool {
         filters > FEW_FILTERS && self.changes.len() > CHANGES_MAX
     }
@@ -72,14 +78,22 @@ impl Routes {
         })
     }
 
-    /// What the leader has to propose if the metadata, which must be up to date, have lost changes or have unknown ones.
+    /// What the leader has to propose if the metadata, which must be up to date, have lost changes
+    /// or have unknown ones.
     pub fn repair(&self, filters: Option<&Filters>) -> Option<Reroute> {
         let number = filters.map_or(0, |filters| filters.number);
-        (number > self.last_change() || (number < self.routed && self.rerouted < self.routed)).then(|| {
-            let keys = filters.iter().flat_map(|filters| &filters.keys);
-            let needless = keys.filter(|key| !self.subscribers.contains_key(*key)).take(NEEDLESS_MAX);
-            Reroute { number, keys: needless.map(String::from).collect() }
-        })
+        (number > self.last_change() || (number < self.routed && self.rerouted < self.routed)).then(
+            || {
+                let keys = filters.iter().flat_map(|filters| &filters.keys);
+                let needless = keys
+                    .filter(|key| !self.subscribers.contains_key(*key))
+                    .take(NEEDLESS_MAX);
+                Reroute {
+                    number,
+                    keys: needless.map(String::from).collect(),
+                }
+            },
+        )
     }
 
     /// Adds or replaces a subscriber of a filter, or removes it.
@@ -103,7 +117,12 @@ impl Routes {
     pub(super) fn move_to(&mut self, exchange: &str) {
         if *self.exchange != *exchange {
             self.exchange = exchange.into();
-            self.subscribers.keys().next().cloned().into_iter().for_each(|key| self.add_change(key));
+            self.subscribers
+                .keys()
+                .next()
+                .cloned()
+                .into_iter()
+                .for_each(|key| self.add_change(key));
         }
     }
 
@@ -113,9 +132,15 @@ impl Routes {
     }
 
     /// Has a request answered once the changes of these filters are in force; without any, of all.
-    pub(super) fn await_keys<'a>(&mut self, (session, seq): (SessionId, u64), keys: impl Iterator<Item = &'a str>) {
-        let last =
-            keys.map(|key| self.pending.get(key).copied().unwrap_or(0)).max().unwrap_or_else(|| self.last_change());
+    pub(super) fn await_keys<'a>(
+        &mut self,
+        (session, seq): (SessionId, u64),
+        keys: impl Iterator<Item = &'a str>,
+    ) {
+        let last = keys
+            .map(|key| self.pending.get(key).copied().unwrap_or(0))
+            .max()
+            .unwrap_or_else(|| self.last_change());
         if last > self.routed {
             self.waiting.insert(session, (last, seq));
         }
@@ -139,7 +164,9 @@ impl Routes {
         if self.changes.is_empty() {
             self.changes = VecDeque::new();
         }
-        let answered = self.waiting.extract_if(.., |_, (number, _)| *number <= self.routed);
+        let answered = self
+            .waiting
+            .extract_if(.., |_, (number, _)| *number <= self.routed);
         out.extend(answered.map(|(session, (_, seq))| answer(session, seq, Status::Done.into())));
     }
 
@@ -148,15 +175,26 @@ impl Routes {
         self.routed = self.last_change().max(*number);
         self.rerouted = self.routed;
         let mut all = std::mem::take(&mut self.changes);
-        all.extend(self.subscribers.keys().cloned().chain(keys.iter().map(|key| key.as_str().into())));
+        all.extend(
+            self.subscribers
+                .keys()
+                .cloned()
+                .chain(keys.iter().map(|key| key.as_str().into())),
+        );
         // Even a store without filters has to tell the metadata its number.
-        all.into_iter().chain([RoutingKey::default()]).for_each(|key| self.add_change(key));
+        all.into_iter()
+            .chain([RoutingKey::default()])
+            .for_each(|key| self.add_change(key));
         let last = self.last_change();
-        self.waiting.values_mut().for_each(|(number, _)| *number = last);
+        self.waiting
+            .values_mut()
+            .for_each(|(number, _)| *number = last);
     }
 
     /// Rebuilds what a snapshot leaves out, but for the subscribers.
     pub(super) fn finish_restore(&mut self) {
-        std::mem::take(&mut self.changes).into_iter().for_each(|key| self.add_change(key));
+        std::mem::take(&mut self.changes)
+            .into_iter()
+            .for_each(|key| self.add_change(key));
     }
 }

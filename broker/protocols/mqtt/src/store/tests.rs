@@ -11,8 +11,9 @@
 //! LIMIT = bytes, memory, user-memory, user-bytes or absent
 //! ```
 //!
-//! The store has room for three sessions, three retained messages and 1,000 bytes. A delivery is shown with the three numbers
-//! that `wire.rs` gives it: for a backlog its own, the previous one and its flags.
+//! The store has room for three sessions, three retained messages and 1,000 bytes. A delivery is
+//! shown with the three numbers that `wire.rs` gives it: for a backlog its own, the previous one
+//! and its flags.
 
 #[path = "../../../../machines/src/queue/tests/table.rs"]
 mod table;
@@ -26,7 +27,9 @@ use warren_model::mqtt::topic::Mapping;
 use warren_model::mqtt::{Properties, Qos};
 use warren_proto::machine::Meta;
 use warren_proto::queue::{self, reply::Kind as ReplyKind};
-use warren_proto::record::{BatchWriter, Command, Exit, NumberRange, Outcome, Publish, messages, system};
+use warren_proto::record::{
+    BatchWriter, Command, Exit, NumberRange, Outcome, Publish, messages, system,
+};
 use warren_proto::version;
 
 use self::table::{MESSAGE, World, meta, number, option, ranges};
@@ -36,39 +39,91 @@ type Subject = StoreMachine;
 
 #[test]
 fn the_store_answers_as_the_script_says() {
-    ["sessions", "backlogs"].into_iter().for_each(|name| table::check_file(&format!("store/tests/{name}.txt")));
+    ["sessions", "backlogs"]
+        .into_iter()
+        .for_each(|name| table::check_file(&format!("store/tests/{name}.txt")));
 }
 
 /// Compares the counts with the messages.
 fn check(machine: &StoreMachine) {
     let places = Vec::from_iter(machine.log_refs());
-    assert_eq!(machine.stats().ready_bytes, places.iter().map(|at| u64::from(at.len)).sum::<u64>());
-    let letters = machine.base().dead_letters(0).map(|(_, letter)| letter.log_ref);
+    assert_eq!(
+        machine.stats().ready_bytes,
+        places.iter().map(|at| u64::from(at.len)).sum::<u64>()
+    );
+    let letters = machine
+        .base()
+        .dead_letters(0)
+        .map(|(_, letter)| letter.log_ref);
     let entries = BTreeSet::from_iter(places.into_iter().chain(letters).map(|at| at.index));
-    assert_eq!(BTreeSet::from_iter(machine.live().into_iter().flatten()), entries);
-    let Store { clients, retained, unmatched, .. } = &machine.store;
-    let items = clients.values().flat_map(|client| client.backlog.iter().flat_map(|backlog| backlog.items()));
-    let wills = clients.values().filter_map(|client| Some(client.will.as_ref()?.message));
-    let others = retained.values().map(|it| it.message).chain(unmatched.iter().map(|it| it.message));
+    assert_eq!(
+        BTreeSet::from_iter(machine.live().into_iter().flatten()),
+        entries
+    );
+    let Store {
+        clients,
+        retained,
+        unmatched,
+        ..
+    } = &machine.store;
+    let items = clients
+        .values()
+        .flat_map(|client| client.backlog.iter().flat_map(|backlog| backlog.items()));
+    let wills = clients
+        .values()
+        .filter_map(|client| Some(client.will.as_ref()?.message));
+    let others = retained
+        .values()
+        .map(|it| it.message)
+        .chain(unmatched.iter().map(|it| it.message));
     let holders = Vec::from_iter(items.map(|item| item.message).chain(wills).chain(others));
-    assert_eq!(machine.stats().ready + machine.stats().unacked, holders.len() as u64);
-    let has_items = clients.values().any(|client| client.backlog.iter().any(|it| it.items().next().is_some()));
-    assert_eq!(machine.usage()[Account::Backlog] + machine.usage()[Account::KeptBacklog] > 0, has_items);
-    assert_eq!(BTreeSet::from_iter(holders), machine.messages.from(0).map(|(number, _)| number).collect());
+    assert_eq!(
+        machine.stats().ready + machine.stats().unacked,
+        holders.len() as u64
+    );
+    let has_items = clients
+        .values()
+        .any(|client| client.backlog.iter().any(|it| it.items().next().is_some()));
+    assert_eq!(
+        machine.usage()[Account::Backlog] + machine.usage()[Account::KeptBacklog] > 0,
+        has_items
+    );
+    assert_eq!(
+        BTreeSet::from_iter(holders),
+        machine.messages.from(0).map(|(number, _)| number).collect()
+    );
 }
 
 /// The retained messages, each with the index of its entry.
 fn retained(machine: &StoreMachine) -> Vec<(&str, u64)> {
     let all = machine.store.retained.iter();
-    all.map(|(key, retained)| (key.as_str(), machine.messages.get(retained.message).log_ref.index)).collect()
+    all.map(|(key, retained)| {
+        (
+            key.as_str(),
+            machine.messages.get(retained.message).log_ref.index,
+        )
+    })
+    .collect()
 }
 
 fn push_own(batch: &mut BatchWriter, words: &[&str]) {
     let flag = |name| words.contains(&name);
     let key: Option<String> = option(words, "retained");
-    let (retain, key, properties) = (key.is_some(), key.or_else(|| option(words, "key")), &Properties::default());
-    let qos = option(words, "qos").and_then(Qos::of).unwrap_or(Qos::ExactlyOnce);
-    let head = Incoming { qos, retain, client_id: "", received_ms: 0, properties };
+    let (retain, key, properties) = (
+        key.is_some(),
+        key.or_else(|| option(words, "key")),
+        &Properties::default(),
+    );
+    let qos = option(words, "qos")
+        .and_then(Qos::of)
+        .unwrap_or(Qos::ExactlyOnce);
+    let head = Incoming {
+        qos,
+        retain,
+        client_id: "",
+        received_ms: 0,
+        properties,
+    };
     let head = head.head("", Mapping::default());
     let message = Publish {
         format: head.format,
@@ -80,9 +135,19 @@ fn push_own(batch: &mut BatchWriter, words: &[&str]) {
     };
     let hold = |group| {
         let queue = option::<u64>(words, "queue").unwrap_or(group).to_string();
-        mqtt::Hold { queue, group, filter: option(words, "share").unwrap_or_default(), ..mqtt::Hold::default() }
+        mqtt::Hold {
+            queue,
+            group,
+            filter: option(words, "share").unwrap_or_default(),
+            ..mqtt::Hold::default()
+        }
     };
-    let numbers = || ranges(words[1]).into_iter().flat_map(NumberRange::numbers).collect();
+    let numbers = || {
+        ranges(words[1])
+            .into_iter()
+            .flat_map(NumberRange::numbers)
+            .collect()
+    };
     let (expiry_s, will_delay_s) = (option(words, "expiry").unwrap_or(0), option(words, "will"));
     let limit = |name| option(words, name).unwrap_or(u64::MAX);
     let limits = mqtt::Limits {
@@ -98,20 +163,43 @@ fn push_own(batch: &mut BatchWriter, words: &[&str]) {
     };
     let keys = || words[1].split(',').map(String::from);
     let listed = |name| {
-        Vec::from_iter(option(words, name).iter().flat_map(|it: &String| ranges(it)).flat_map(NumberRange::numbers))
+        Vec::from_iter(
+            option(words, name)
+                .iter()
+                .flat_map(|it: &String| ranges(it))
+                .flat_map(NumberRange::numbers),
+        )
     };
-    let forward =
-        |packet_id| Request::Forward(mqtt::Forward { number: batch.next_seq(), packet_id, is_repeated: packet_id > 0 });
+    let forward = |packet_id| {
+        Request::Forward(mqtt::Forward {
+            number: batch.next_seq(),
+            packet_id,
+            is_repeated: packet_id > 0,
+        })
+    };
     let request = match words[0] {
         "send" => return batch.publish(&message),
         "retain" => forward(0),
         "subscribe" => {
-            let filter = |key| mqtt::Filter { key, options: option(words, "options").unwrap_or(2), id: 0 };
-            Request::Subscribe(mqtt::Subscribe { added: keys().map(filter).collect(), ..Default::default() })
+            let filter = |key| mqtt::Filter {
+                key,
+                options: option(words, "options").unwrap_or(2),
+                id: 0,
+            };
+            Request::Subscribe(mqtt::Subscribe {
+                added: keys().map(filter).collect(),
+                ..Default::default()
+            })
         }
-        "unsubscribe" => Request::Subscribe(mqtt::Subscribe { removed: keys().collect(), ..Default::default() }),
+        "unsubscribe" => Request::Subscribe(mqtt::Subscribe {
+            removed: keys().collect(),
+            ..Default::default()
+        }),
         "routed" => Request::Routed(number(words[1])),
-        "reroute" => Request::Reroute(mqtt::Reroute { number: number(words[1]), keys: Vec::new() }),
+        "reroute" => Request::Reroute(mqtt::Reroute {
+            number: number(words[1]),
+            keys: Vec::new(),
+        }),
         "settle" => Request::Settle(mqtt::Settle {
             done: listed("done"),
             rejected: listed("rejected"),
@@ -131,7 +219,10 @@ fn push_own(batch: &mut BatchWriter, words: &[&str]) {
             user: option(words, "user").unwrap_or(0),
             ..mqtt::Connect::default()
         }),
-        "disconnect" => Request::Disconnect(mqtt::Disconnect { keeps_will: flag("keep-will"), expiry_s }),
+        "disconnect" => Request::Disconnect(mqtt::Disconnect {
+            keeps_will: flag("keep-will"),
+            expiry_s,
+        }),
         "hold" => Request::Hold(hold(number(words[1]))),
         "let-go" => Request::LetGo(words[1].into()),
         "forward" => forward(number(words[1])),
@@ -148,27 +239,51 @@ fn push_own(batch: &mut BatchWriter, words: &[&str]) {
         "delete-retained" => Request::DeleteRetained(words[1].into()),
         "deleted" => Request::QueuesDeleted(mqtt::Numbers { numbers: numbers() }),
         "announce" => Request::Announce(words[1].into()),
-        "checked" => Request::Checked(mqtt::Checked { last: u64::MAX, unbound: numbers() }),
+        "checked" => Request::Checked(mqtt::Checked {
+            last: u64::MAX,
+            unbound: numbers(),
+        }),
         unknown => panic!("no command {unknown:?}"),
     };
     let mut payload = BytesMut::new();
     if will_delay_s.is_some() || matches!(request, Request::Forward(_)) {
         message.encode(&mut payload);
     }
-    batch.push(&Command::Call { offset: 0, payload: &payload, request: &request.to_bytes() });
+    batch.push(&Command::Call {
+        offset: 0,
+        payload: &payload,
+        request: &request.to_bytes(),
+    });
 }
 
 fn describe_own(reply: &ReplyKind) -> Option<String> {
-    let ReplyKind::Answer(answer) = reply else { return None };
+    let ReplyKind::Answer(answer) = reply else {
+        return None;
+    };
     Some(match &Answer::from_bytes(answer)? {
         Answer::Status(status) => format!("{:?}", Status::try_from(*status).expect("a status")),
-        Answer::Connected(mqtt::Connected { is_present, holds, unreleased, received, .. }) => {
+        Answer::Connected(mqtt::Connected {
+            is_present,
+            holds,
+            unreleased,
+            received,
+            ..
+        }) => {
             let groups = Vec::from_iter(holds.iter().map(|hold| hold.group));
-            let received = if received.is_empty() { String::new() } else { format!(", received {received:?}") };
-            format!("Connected, present: {is_present}, holds {groups:?}, unreleased {unreleased:?}{received}")
+            let received = if received.is_empty() {
+                String::new()
+            } else {
+                format!(", received {received:?}")
+            };
+            format!(
+                "Connected, present: {is_present}, holds {groups:?}, unreleased \
+                 {unreleased:?}{received}"
+            )
         }
         Answer::Found(found) => format!("Found {}", found.count),
-        Answer::Forwarded(forwarded) => format!("Forwarded {}, left {}", forwarded.number, forwarded.left),
+        Answer::Forwarded(forwarded) => {
+            format!("Forwarded {}, left {}", forwarded.number, forwarded.left)
+        }
     })
 }
 
@@ -178,17 +293,35 @@ fn summary(machine: &StoreMachine) -> String {
     let pending_deletions = Vec::from_iter(store.pending_deletions());
     let (mut owners, mut clients) = (BTreeSet::new(), Vec::new());
     for (id, client) in store.clients("") {
+        assert!(client.owner.is_none_or(
+            |owner| owners.insert(owner) && machine.base().sessions().any(|it| it == owner)
+        ));
+        assert!(client.ends_ms().is_none_or(|ends_ms| {
+            machine.base().ended
+                || machine
+                    .next_deadline()
+                    .is_some_and(|due_ms| due_ms <= ends_ms.max(machine.base().now_ms + 1))
+        }));
         assert!(
-            client.owner.is_none_or(|owner| owners.insert(owner) && machine.base().sessions().any(|it| it == owner))
-        );
-        assert!(client.ends_ms().is_none_or(|ends_ms| machine.base().ended
-            || machine.next_deadline().is_some_and(|due_ms| due_ms <= ends_ms.max(machine.base().now_ms + 1))));
-        assert!(
-            client.holds.iter().all(|hold| !pending_deletions.contains(&hold.group)),
+            client
+                .holds
+                .iter()
+                .all(|hold| !pending_deletions.contains(&hold.group)),
             "a session holds a queue that is pending deletion"
         );
-        let mut text = format!("{id}{}", if client.owner.is_some() { "" } else { " (away)" });
-        if let Some(backlog) = client.backlog.as_ref().filter(|backlog| !backlog.is_empty()) {
+        let mut text = format!(
+            "{id}{}",
+            if client.owner.is_some() {
+                ""
+            } else {
+                " (away)"
+            }
+        );
+        if let Some(backlog) = client
+            .backlog
+            .as_ref()
+            .filter(|backlog| !backlog.is_empty())
+        {
             let (waiting, _, sent) = backlog.lengths();
             text += &format!(" waiting {waiting} sent {sent} dropped {}", backlog.dropped);
         }
@@ -196,10 +329,15 @@ fn summary(machine: &StoreMachine) -> String {
     }
     let retained = Vec::from_iter(retained(machine).into_iter().map(|(key, _)| key));
     assert_eq!(store.owners.len(), owners.len());
-    let change =
-        store.routes.next_change(0).map(|it| format!(", change {} +{:?} -{:?}", it.number, it.added, it.removed));
-    format!(", sessions [{}], retained [{}], deleting {pending_deletions:?}", clients.join(", "), retained.join(", "))
-        + &change.unwrap_or_default()
+    let change = store
+        .routes
+        .next_change(0)
+        .map(|it| format!(", change {} +{:?} -{:?}", it.number, it.added, it.removed));
+    format!(
+        ", sessions [{}], retained [{}], deleting {pending_deletions:?}",
+        clients.join(", "),
+        retained.join(", ")
+    ) + &change.unwrap_or_default()
 }
 
 #[test]
@@ -207,20 +345,47 @@ fn a_sweep_frees_the_old_entries_and_a_salvage_needs_only_its_copies() {
     let mut world = World::new();
     world.perform("new");
     let (mut machine, mut salvage) = (world.machine.clone(), world.machine.clone());
-    let mut batch = BatchWriter::new(SessionId { node: 1, incarnation: 1, id: 1 }, 1);
-    for command in ["connect x will=0 retained=w", "retain retained=k", "retain retained=l", "retain body=9000"] {
+    let mut batch = BatchWriter::new(
+        SessionId {
+            node: 1,
+            incarnation: 1,
+            id: 1,
+        },
+        1,
+    );
+    for command in [
+        "connect x will=0 retained=w",
+        "retain retained=k",
+        "retain retained=l",
+        "retain body=9000",
+    ] {
         push_own(&mut batch, &Vec::from_iter(command.split(' ')));
     }
     let entry = batch.finish();
     machine.apply(&meta(1), &entry, &mut Vec::new());
 
     let mut copies = BatchWriter::new(SessionId::SYSTEM, 0);
-    for (at, original) in std::iter::successors(machine.next_rewrite(0), |(_, last)| machine.next_rewrite(last.seq + 1))
-    {
+    for (at, original) in std::iter::successors(machine.next_rewrite(0), |(_, last)| {
+        machine.next_rewrite(last.seq + 1)
+    }) {
         let payload = &entry[at.offset as usize..][..at.len as usize];
-        copies.push(&Command::Call { offset: 0, payload, request: &Request::Rewrite(original).to_bytes() });
+        copies.push(&Command::Call {
+            offset: 0,
+            payload,
+            request: &Request::Rewrite(original).to_bytes(),
+        });
     }
-    let (copies, mut newer) = (copies.finish(), BatchWriter::new(SessionId { node: 1, incarnation: 1, id: 1 }, 5));
+    let (copies, mut newer) = (
+        copies.finish(),
+        BatchWriter::new(
+            SessionId {
+                node: 1,
+                incarnation: 1,
+                id: 1,
+            },
+            5,
+        ),
+    );
     push_own(&mut newer, &["retain", "retained=l"]);
     let newer = newer.finish();
     salvage.base_mut().apply_lost(1);
@@ -228,7 +393,11 @@ fn a_sweep_frees_the_old_entries_and_a_salvage_needs_only_its_copies() {
         machine.apply(&meta(2), &newer, &mut Vec::new());
         machine.apply(&meta(3), &copies, &mut Vec::new());
         assert_eq!(retained(machine), [("k", 3), ("l", 2)]);
-        machine.apply(&meta(4), &system(&Command::RemoveDeadLetters(Exit::NoRoute, ranges("1-3"))), &mut Vec::new());
+        machine.apply(
+            &meta(4),
+            &system(&Command::RemoveDeadLetters(Exit::NoRoute, ranges("1-3"))),
+            &mut Vec::new(),
+        );
         assert!(!machine.is_live(1) && machine.next_rewrite(0).is_none());
     }
     assert_eq!(machine.messages.len(), 3, "the will has moved too");
@@ -239,48 +408,95 @@ fn a_damaged_entry_costs_a_store_only_the_messages_in_its_holes() {
     let mut world = World::new();
     world.perform("new");
     let (mut applied, mut salvage) = (world.machine.clone(), world.machine.clone());
-    let mut batch = BatchWriter::new(SessionId { node: 1, incarnation: 1, id: 1 }, 1);
-    for command in ["connect x expiry=9 will=0", "retain retained=k", "hold 7", "retain retained=l"] {
+    let mut batch = BatchWriter::new(
+        SessionId {
+            node: 1,
+            incarnation: 1,
+            id: 1,
+        },
+        1,
+    );
+    for command in [
+        "connect x expiry=9 will=0",
+        "retain retained=k",
+        "hold 7",
+        "retain retained=l",
+    ] {
         push_own(&mut batch, &Vec::from_iter(command.split(' ')));
     }
     let entry = batch.finish();
-    let hole = 0..messages(&entry).nth(1).expect("the will, and one more").range.end;
+    let hole = 0..messages(&entry)
+        .nth(1)
+        .expect("the will, and one more")
+        .range
+        .end;
     applied.apply(&meta(1), &entry, &mut Vec::new());
-    salvage.apply_partial(&meta(1), &entry, std::slice::from_ref(&hole), &mut Vec::new());
-    let lost = system(&Command::PartsLost(1, vec![NumberRange { first: 0, len: hole.end as u32 }]));
+    salvage.apply_partial(
+        &meta(1),
+        &entry,
+        std::slice::from_ref(&hole),
+        &mut Vec::new(),
+    );
+    let lost = system(&Command::PartsLost(
+        1,
+        vec![NumberRange {
+            first: 0,
+            len: hole.end as u32,
+        }],
+    ));
     for machine in [&mut applied, &mut salvage] {
         machine.apply(&meta(2), &lost, &mut Vec::new());
         assert_eq!(retained(machine), [("l", 1)]);
         let clients = machine.store.clients("");
-        assert_eq!(Vec::from_iter(clients.map(|(_, client)| client.holds.len())), [1]);
-        machine.apply(&meta(3), &system(&Command::NodeDown { node: 1, incarnation: 1 }), &mut Vec::new());
-        assert_eq!((machine.messages.len(), machine.store.sent_wills.len()), (1, 0), "no will is sent");
+        assert_eq!(
+            Vec::from_iter(clients.map(|(_, client)| client.holds.len())),
+            [1]
+        );
+        machine.apply(
+            &meta(3),
+            &system(&Command::NodeDown {
+                node: 1,
+                incarnation: 1,
+            }),
+            &mut Vec::new(),
+        );
+        assert_eq!(
+            (machine.messages.len(), machine.store.sent_wills.len()),
+            (1, 0),
+            "no will is sent"
+        );
     }
 }
 
 /// One line of a script. Few names and small numbers make the commands meet.
 fn line() -> impl Strategy<Value = String> {
-    let message = "( (retained|key)=(k|k\\.a|k\\.b|l))?( qos=[01])?( body=(0|300))?( ttl=[1-9]000)?";
+    let message =
+        "( (retained|key)=(k|k\\.a|k\\.b|l))?( qos=[01])?( body=(0|300))?( ttl=[1-9]000)?";
     let commands = [
         format!(
-            "connect [wxyz]( clean)?( forced)?( expiry=[259])?( found=[1-4])?( (memory|user-memory)=[1-4]000)?( absent=2)?( user-bytes=400)?( will=[03]{message})?"
+            "connect [wxyz]( clean)?( forced)?( expiry=[259])?( found=[1-4])?( \
+             (memory|user-memory)=[1-4]000)?( absent=2)?( user-bytes=400)?( will=[03]{message})?"
         ),
         format!("connect [xy] forced expiry=9 will=[03]{message}"),
         format!("forward [12]{message}|pubrel [12]"),
         format!("retain{message}|lookup (#|k\\.\\*|l)"),
         format!("send{message}; send{message}"),
         "(un)?subscribe (#|k\\.\\*|l|k,l)( options=(0|1|18))?|routed [1-9]|reroute 3".to_owned(),
-        "settle [139]( done=[1-3]-[3-6])?( rejected=[1-4])?( pubrec=[1-4])?( missing=[0-2])?( unsent=[0-3])?"
+        "settle [139]( done=[1-3]-[3-6])?( rejected=[1-4])?( pubrec=[1-4])?( missing=[0-2])?( \
+         unsent=[0-3])?"
             .to_owned(),
-        "hold [1-4]( queue=1)?( share=s)?|let-go [1-4]|deleted [1-4]|announce [1-4]|checked [1-4]".to_owned(),
+        "hold [1-4]( queue=1)?( share=s)?|let-go [1-4]|deleted [1-4]|announce [1-4]|checked [1-4]"
+            .to_owned(),
         "disconnect( keep-will)?( expiry=5)?|end-session [xy]|delete-retained k".to_owned(),
     ];
     let (session, command) = ("[a-f]@[12]\\.1", commands.join("|"));
     let policy = r#"policy=\{"(max-length|message-ttl)":(1|3000)(,"overflow":"reject-publish-dlx")?(,"dead-letter-exchange":"x")?\}"#;
     let others = format!(
-        "configure [1-9] {policy}|down {session}|node-unreachable 2 1|tick|new-term|leader|delivered [1-9]|delivered 1-20"
+        "configure [1-9] {policy}|down {session}|node-unreachable 2 \
+         1|tick|new-term|leader|delivered [1-9]|delivered 1-20"
     );
-    let matching = |pattern: &str| proptest::string::string_regex(pattern).expect("a regular expression");
+    let matching =
+        |pattern: &str| proptest::string::string_regex(pattern).expect("a regular expression");
     prop_oneof![4 => matching(&format!("{session} ({command})(; ({command}))?")), 1 => matching(&others)]
 }
 

@@ -2,7 +2,8 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// The frames of an input that arrives in parts of `step` bytes, each as one line, and then its error.
+/// The frames of an input that arrives in parts of `step` bytes, each as one line, and then its
+/// error.
 fn decode(bytes: &[u8], step: usize, size_max: usize) -> (Vec<String>, Option<Error>) {
     let (mut decoder, mut input, mut frames) = (Decoder::default(), BytesMut::new(), Vec::new());
     for part in bytes.chunks(step) {
@@ -10,7 +11,12 @@ fn decode(bytes: &[u8], step: usize, size_max: usize) -> (Vec<String>, Option<Er
         loop {
             match decoder.decode(&mut input, size_max) {
                 Ok(Some(frame)) => {
-                    frames.push(format!("{} {:?} {:?}", frame.command(), Vec::from_iter(frame.headers()), frame.body));
+                    frames.push(format!(
+                        "{} {:?} {:?}",
+                        frame.command(),
+                        Vec::from_iter(frame.headers()),
+                        frame.body
+                    ));
                 }
                 Ok(None) => break,
                 Err(error) => return (frames, Some(error)),
@@ -25,15 +31,24 @@ fn frames_are_read_as_the_standard_and_rabbitmq_say() {
     for (input, expected) in [
         ("\n\r\n\0A\n\n\0\n", r#"A [] b"""#),
         ("A\r\nb:c\r\n\r\nd\r\n\0", r#"A [("b", "c")] b"d\r\n""#),
-        ("A\nb:1\nb:2\nc:\nd:e:f\n\n\0", r#"A [("b", "1"), ("c", ""), ("d", "e:f")] b"""#),
+        (
+            "A\nb:1\nb:2\nc:\nd:e:f\n\n\0",
+            r#"A [("b", "1"), ("c", ""), ("d", "e:f")] b"""#,
+        ),
         ("A\n\\c\\n:\\r\\\\c\n\n\0", r#"A [(":\n", "\r\\c")] b"""#),
-        ("A\ncontent-length:3\n\n\0a\0\0", r#"A [("content-length", "3")] b"\0a\0""#),
+        (
+            "A\ncontent-length:3\n\n\0a\0\0",
+            r#"A [("content-length", "3")] b"\0a\0""#,
+        ),
         ("CONNECT\na:\\c\n\n\0", r#"CONNECT [("a", "\\c")] b"""#),
         ("STOMP\na:\\c\n\n\0", r#"STOMP [("a", ":")] b"""#),
         ("STOMP\na:\\c\\x\n\n\0", r#"STOMP [("a", "\\c\\x")] b"""#),
     ] {
         for step in [1, 2, 1_000] {
-            assert_eq!(decode(input.repeat(2).as_bytes(), step, 100), (vec![expected.to_owned(); 2], None));
+            assert_eq!(
+                decode(input.repeat(2).as_bytes(), step, 100),
+                (vec![expected.to_owned(); 2], None)
+            );
         }
     }
 }
@@ -45,20 +60,45 @@ fn each_error_names_its_cause() {
         (&b"A\nb:c\n\0"[..], 99, Some(Error::NoEmptyLine)),
         (b"A\nb:c\nd\n\n\0", 99, Some(Error::NoColon(2))),
         (b"A\nb:\\\n\n\0", 99, Some(Error::UnknownEscape(1))),
-        ("A\nb:\\é\n\n\0".as_bytes(), 99, Some(Error::UnknownEscape(1))),
+        (
+            "A\nb:\\é\n\n\0".as_bytes(),
+            99,
+            Some(Error::UnknownEscape(1)),
+        ),
         (b"A\nb:\xff\n\n\0", 99, Some(Error::NotUtf8)),
         (b"A\ncontent-length:-1\n\n", 99, Some(Error::InvalidLength)),
-        (b"A\ncontent-length:1\n\nab\0", 99, Some(Error::Unterminated(1))),
-        (b"A\ncontent-length:18446744073709551615\n\n", 99, Some(Error::TooLarge(99))),
+        (
+            b"A\ncontent-length:1\n\nab\0",
+            99,
+            Some(Error::Unterminated(1)),
+        ),
+        (
+            b"A\ncontent-length:18446744073709551615\n\n",
+            99,
+            Some(Error::TooLarge(99)),
+        ),
         (b"A\n\nbc\0", 6, None),
         (b"A\n\nbc\0", 5, Some(Error::TooLarge(5))),
         (b"ABCDEF", 5, Some(Error::TooLarge(5))),
-        (&[b'A'; HEAD_LEN_MAX + 1], usize::MAX, Some(Error::HeadTooLong)),
+        (
+            &[b'A'; HEAD_LEN_MAX + 1],
+            usize::MAX,
+            Some(Error::HeadTooLong),
+        ),
         (many(HEADERS_MAX).as_bytes(), 999, None),
-        (many(HEADERS_MAX + 1).as_bytes(), 999, Some(Error::TooManyHeaders)),
+        (
+            many(HEADERS_MAX + 1).as_bytes(),
+            999,
+            Some(Error::TooManyHeaders),
+        ),
     ] {
         for step in [1, 100_000] {
-            assert_eq!(decode(input, step, size_max).1, expected, "{:.50}", String::from_utf8_lossy(input));
+            assert_eq!(
+                decode(input, step, size_max).1,
+                expected,
+                "{:.50}",
+                String::from_utf8_lossy(input)
+            );
         }
     }
 }

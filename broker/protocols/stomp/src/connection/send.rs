@@ -18,7 +18,8 @@ use crate::fault::Fault;
 use crate::message;
 use crate::queue::Shape;
 
-/// The most changes of the metadata that one SEND waits for, if its queue is ending or is deleted again and again.
+/// The most changes of the metadata that one SEND waits for, if its queue is ending or is deleted
+/// again and again.
 const REQUESTS_MAX: u8 = 50;
 /// The estimated memory of an [`Unconfirmed`], beside its receipt.
 const UNCONFIRMED_BYTES: usize = 64;
@@ -46,7 +47,8 @@ pub(super) struct Sends {
     bytes: usize,
     /// How many messages a full or deleted queue has refused without the client being told.
     dropped: u64,
-    /// The group id of the queue that a SEND has declared last, and how. The next one need not repeat that.
+    /// The group id of the queue that a SEND has declared last, and how. The next one need not
+    /// repeat that.
     declared: Option<(u64, Shape)>,
     /// A reusable buffer.
     confirms: Vec<Confirm>,
@@ -54,7 +56,8 @@ pub(super) struct Sends {
 
 struct Unconfirmed {
     receipt: Option<String>,
-    /// Whether the client is to learn of a refusal: it has asked for a receipt, or commits a transaction.
+    /// Whether the client is to learn of a refusal: it has asked for a receipt, or commits a
+    /// transaction.
     is_awaited: bool,
     is_for_queue: bool,
 }
@@ -63,13 +66,19 @@ impl Outgoing {
     pub(super) fn of(frame: &Frame, destination: Destination) -> Result<Box<Self>, Fault> {
         let is_in_transaction = frame.header("transaction").is_some();
         Ok(Box::new(Self {
-            shape: (destination.kind == Kind::Queue).then(|| Shape::of(frame, Kind::Queue)).transpose()?,
+            shape: (destination.kind == Kind::Queue)
+                .then(|| Shape::of(frame, Kind::Queue))
+                .transpose()?,
             destination,
             requests: 0,
             has_declared: false,
             properties: message::properties(frame)?,
             // A slice would keep the whole read buffer in memory until the commit.
-            body: if is_in_transaction { Bytes::copy_from_slice(&frame.body) } else { frame.body.clone() },
+            body: if is_in_transaction {
+                Bytes::copy_from_slice(&frame.body)
+            } else {
+                frame.body.clone()
+            },
             is_in_transaction,
             replies: None,
         }))
@@ -93,14 +102,18 @@ impl Sends {
     }
 
     pub(super) fn is_unconfirmed_from(&self, first: u64) -> bool {
-        self.unconfirmed.last_key_value().is_some_and(|(number, _)| *number >= first)
+        self.unconfirmed
+            .last_key_value()
+            .is_some_and(|(number, _)| *number >= first)
     }
 
     /// The receipt for DISCONNECT stands for all messages of the connection.
     pub(super) fn check_none_dropped(&self) -> Result<(), Fault> {
         match self.dropped {
             0 => Ok(()),
-            count => Err(refused(format!("full or deleted queues have refused {count} messages that had no receipt"))),
+            count => Err(refused(format!(
+                "full or deleted queues have refused {count} messages that had no receipt"
+            ))),
         }
     }
 }
@@ -110,7 +123,11 @@ fn refused(text: String) -> Fault {
 }
 
 impl Connection {
-    pub(super) fn publish(&mut self, outgoing: &mut Outgoing, receipt: &mut Option<String>) -> Step {
+    pub(super) fn publish(
+        &mut self,
+        outgoing: &mut Outgoing,
+        receipt: &mut Option<String>,
+    ) -> Step {
         if let Some(awaits) = self.prepare_replies(outgoing)? {
             return Ok(Some(awaits));
         }
@@ -137,24 +154,40 @@ impl Connection {
         };
         self.sends.last += 1;
         if !is_routed && outgoing.shape.is_some() {
-            // The queue has ended with its last consumer. It can be declared anew once the metadata have that.
+            // The queue has ended with its last consumer. It can be declared anew once the metadata
+            // have that.
             outgoing.has_declared = false;
             return self.await_queue(outgoing);
         }
-        let (is_awaited, is_for_queue) = (receipt.is_some() || outgoing.is_in_transaction, exchange.is_empty());
-        let unconfirmed = Unconfirmed { receipt: receipt.take(), is_awaited, is_for_queue };
+        let (is_awaited, is_for_queue) = (
+            receipt.is_some() || outgoing.is_in_transaction,
+            exchange.is_empty(),
+        );
+        let unconfirmed = Unconfirmed {
+            receipt: receipt.take(),
+            is_awaited,
+            is_for_queue,
+        };
         self.sends.bytes += unconfirmed.bytes();
         self.sends.unconfirmed.insert(self.sends.last, unconfirmed);
         Ok(None)
     }
 
-    /// Replaces a `/temp-queue/` in reply-to with the name of its queue, which its first use declares and consumes.
+    /// Replaces a `/temp-queue/` in reply-to with the name of its queue, which its first use
+    /// declares and consumes.
     fn prepare_replies(&mut self, outgoing: &mut Outgoing) -> Step {
-        let Some(id) = outgoing.properties.reply_to.as_mut().filter(|to| to.starts_with(TEMP_QUEUE)) else {
+        let Some(id) = outgoing
+            .properties
+            .reply_to
+            .as_mut()
+            .filter(|to| to.starts_with(TEMP_QUEUE))
+        else {
             return Ok(None);
         };
         if self.subscriptions.queue_of(id).is_none() {
-            let subscribe = outgoing.replies.get_or_insert_with(|| Subscribe::to_replies(id));
+            let subscribe = outgoing
+                .replies
+                .get_or_insert_with(|| Subscribe::to_replies(id));
             return self.subscribe(subscribe);
         }
         *id = ShortStr::cut(self.subscriptions.queue_of(id).unwrap_or_default());
@@ -163,24 +196,37 @@ impl Connection {
 
     /// Whether the queue of a `/queue/` is missing, or has to be compared with the frame's headers.
     fn must_declare(&mut self, outgoing: &Outgoing) -> bool {
-        let Some(shape) = &outgoing.shape else { return false };
+        let Some(shape) = &outgoing.shape else {
+            return false;
+        };
         let catalog = self.session.catalog();
-        let Some(queue) = catalog.queue(self.session.vhost(), &outgoing.destination.key) else { return true };
+        let Some(queue) = catalog.queue(self.session.vhost(), &outgoing.destination.key) else {
+            return true;
+        };
         if outgoing.has_declared {
             self.sends.declared = Some((queue.group, shape.clone()));
         }
         shape.is_asked
-            && !self.sends.declared.as_ref().is_some_and(|(group, last)| (*group, last) == (queue.group, shape))
+            && !self
+                .sends
+                .declared
+                .as_ref()
+                .is_some_and(|(group, last)| (*group, last) == (queue.group, shape))
     }
 
     /// Waits for the queue's declaration, or else for the changes that are on their way.
     fn await_queue(&mut self, outgoing: &mut Outgoing) -> Step {
         let name = &outgoing.destination.key;
         if outgoing.requests == REQUESTS_MAX {
-            return Err(Refusal::new(Reason::NotFound, format!("queue '{name}' is being deleted")).into());
+            return Err(
+                Refusal::new(Reason::NotFound, format!("queue '{name}' is being deleted")).into(),
+            );
         }
         let shape = outgoing.shape.as_ref().filter(|_| outgoing.has_declared);
-        self.session.request(self.channel, shape.map_or(Request::Barrier, |shape| shape.declare(name, false)));
+        self.session.request(
+            self.channel,
+            shape.map_or(Request::Barrier, |shape| shape.declare(name, false)),
+        );
         outgoing.requests += 1;
         Ok(Some(Awaits::Answer))
     }
@@ -212,19 +258,25 @@ impl Connection {
             None => "the cluster".to_owned(),
         };
         let text = match cause {
-            Some(NackCause::Unavailable(group)) => return Err(refused(format!("{} is unavailable", queue(group)))),
+            Some(NackCause::Unavailable(group)) => {
+                return Err(refused(format!("{} is unavailable", queue(group))));
+            }
             Some(NackCause::Full(group)) => format!("{} is full", queue(group)),
             Some(NackCause::Deleted) if message.is_for_queue => "its queue was deleted".to_owned(),
             // A topic's last subscriber may leave at any time.
             Some(NackCause::Deleted) | None => {
-                message.receipt.iter().for_each(|receipt| self.send_receipt(receipt));
+                message
+                    .receipt
+                    .iter()
+                    .for_each(|receipt| self.send_receipt(receipt));
                 return Ok(());
             }
         };
         if message.is_awaited {
             return Err(refused(text));
         }
-        // Somebody has asked for that limit or that deletion, which must not disconnect all who share the connection.
+        // Somebody has asked for that limit or that deletion, which must not disconnect all who
+        // share the connection.
         self.sends.dropped += 1;
         Ok(())
     }

@@ -2,7 +2,11 @@ use proptest::prelude::*;
 
 use super::*;
 
-fn frame(key: u16, version: u16, fields: impl for<'a, 'b> FnOnce(&'a mut Writer<'b>) -> &'a mut Writer<'b>) -> Vec<u8> {
+fn frame(
+    key: u16,
+    version: u16,
+    fields: impl for<'a, 'b> FnOnce(&'a mut Writer<'b>) -> &'a mut Writer<'b>,
+) -> Vec<u8> {
     let mut out = BytesMut::new();
     fields(&mut Writer::new(&mut out, key, version));
     assert_eq!(Reader(&out).u32(), Ok(out.len() as u32 - 4));
@@ -11,11 +15,35 @@ fn frame(key: u16, version: u16, fields: impl for<'a, 'b> FnOnce(&'a mut Writer<
 
 fn examples() -> [Vec<u8>; 4] {
     [
-        frame(key::PUBLISH, 2, |f| f.u8(3).u32(2).u64(7).str("red").u32(1).u8(9).u64(8).u16(u16::MAX).u32(0)),
-        frame(key::PUBLISH, 1, |f| f.u8(3).u32(1).u64(7).u8(0x90).u16(5).u32(40).u32(2).u16(0)),
-        frame(key::SUBSCRIBE, 1, |f| f.u32(1).u8(2).str("s").u16(4).u64(9).u16(10).map([("name", "n")])),
+        frame(key::PUBLISH, 2, |f| {
+            f.u8(3)
+                .u32(2)
+                .u64(7)
+                .str("red")
+                .u32(1)
+                .u8(9)
+                .u64(8)
+                .u16(u16::MAX)
+                .u32(0)
+        }),
+        frame(key::PUBLISH, 1, |f| {
+            f.u8(3).u32(1).u64(7).u8(0x90).u16(5).u32(40).u32(2).u16(0)
+        }),
+        frame(key::SUBSCRIBE, 1, |f| {
+            f.u32(1)
+                .u8(2)
+                .str("s")
+                .u16(4)
+                .u64(9)
+                .u16(10)
+                .map([("name", "n")])
+        }),
         frame(key::CREATE_SUPER_STREAM, 1, |f| {
-            f.u32(1).str("s").list(["p"], Writer::str).list(["k"], Writer::str).u32(0)
+            f.u32(1)
+                .str("s")
+                .list(["p"], Writer::str)
+                .list(["k"], Writer::str)
+                .u32(0)
         }),
     ]
 }
@@ -23,36 +51,74 @@ fn examples() -> [Vec<u8>; 4] {
 #[test]
 fn entries_have_their_ids_counts_and_filter_values() {
     let entries = |frame: &[u8]| {
-        let Ok(Frame::Publish { publisher: 3, entries }) = Frame::decode(frame) else { panic!("no Publish") };
-        Vec::from_iter(
-            entries.map(|(id, entry)| (id, entry.messages, entry.encoded.len(), entry.filter_value.to_vec())),
-        )
+        let Ok(Frame::Publish {
+            publisher: 3,
+            entries,
+        }) = Frame::decode(frame)
+        else {
+            panic!("no Publish")
+        };
+        Vec::from_iter(entries.map(|(id, entry)| {
+            (
+                id,
+                entry.messages,
+                entry.encoded.len(),
+                entry.filter_value.to_vec(),
+            )
+        }))
     };
-    assert_eq!(entries(&examples()[0]), [(7, 1, 5, b"red".to_vec()), (8, 1, 4, Vec::new())]);
+    assert_eq!(
+        entries(&examples()[0]),
+        [(7, 1, 5, b"red".to_vec()), (8, 1, 4, Vec::new())]
+    );
     assert_eq!(entries(&examples()[1]), [(7, 5, 13, Vec::new())]);
 }
 
 #[test]
 fn an_error_names_the_frame_and_its_flaw() {
     let cases = [
-        (frame(0x20, 1, |f| f), "no client sends a frame with key 0x0020 and version 1"),
-        (frame(key::DELIVER, 1, |f| f.u32(0)), "no client sends a frame with key 0x0008 and version 1"),
-        (frame(key::OPEN, 2, |f| f), "no client sends a frame with key 0x0015 and version 2"),
-        (frame(key::OPEN, 1, |f| f.u32(1).u16(9)), "the frame with key 0x0015 ends within a field"),
-        (frame(key::OPEN, 1, |f| f.u32(1).u16(1).u8(0xff)), "the frame with key 0x0015 has a string that is not UTF-8"),
-        (frame(key::HEARTBEAT, 1, |f| f.u8(0)), "the frame with key 0x0017 goes on after its last field"),
+        (
+            frame(0x20, 1, |f| f),
+            "no client sends a frame with key 0x0020 and version 1",
+        ),
+        (
+            frame(key::DELIVER, 1, |f| f.u32(0)),
+            "no client sends a frame with key 0x0008 and version 1",
+        ),
+        (
+            frame(key::OPEN, 2, |f| f),
+            "no client sends a frame with key 0x0015 and version 2",
+        ),
+        (
+            frame(key::OPEN, 1, |f| f.u32(1).u16(9)),
+            "the frame with key 0x0015 ends within a field",
+        ),
+        (
+            frame(key::OPEN, 1, |f| f.u32(1).u16(1).u8(0xff)),
+            "the frame with key 0x0015 has a string that is not UTF-8",
+        ),
+        (
+            frame(key::HEARTBEAT, 1, |f| f.u8(0)),
+            "the frame with key 0x0017 goes on after its last field",
+        ),
         (
             frame(key::METADATA, 1, |f| f.u32(1).u32(10_001)),
             "the frame with key 0x000f has a list of more than 10000 items",
         ),
-        (frame(key::PUBLISH, 1, |f| f.u8(0).u32(u32::MAX)), "the frame with key 0x0002 ends within a field"),
+        (
+            frame(key::PUBLISH, 1, |f| f.u8(0).u32(u32::MAX)),
+            "the frame with key 0x0002 ends within a field",
+        ),
         (
             frame(key::RESOLVE_OFFSET, 1, |f| f.u32(1).str("s").u16(6)),
             "the frame with key 0x001f has the unknown offset type 6",
         ),
     ];
     for (frame, expected) in cases {
-        assert_eq!(Frame::decode(&frame).map_err(|error| error.to_string()), Err(expected.to_owned()));
+        assert_eq!(
+            Frame::decode(&frame).map_err(|error| error.to_string()),
+            Err(expected.to_owned())
+        );
     }
 }
 

@@ -1,4 +1,5 @@
-//! What a connection tells operators of its publishers and subscriptions. The fields have RabbitMQ's names.
+//! What a connection tells operators of its publishers and subscriptions. The fields have
+//! RabbitMQ's names.
 
 use std::collections::BTreeMap;
 
@@ -43,7 +44,14 @@ pub(crate) struct ListedSubscription {
 
 impl Connection {
     pub(super) fn listed(&self) -> Listed {
-        let subscriptions = self.subscriptions.values().map(|subscription| subscription.listed.clone()).collect();
-        Listed { publishers: self.publishers.listed(), subscriptions }
+        let subscriptions = self
+            .subscriptions
+            .values()
+            .map(|subscription| subscription.listed.clone())
+            .collect();
+        Listed {
+            publishers: self.publishers.listed(),
+            subscriptions,
+        }
     }
 }

@@ -1,4 +1,5 @@
-//! From the first frame to Open, and what concerns the connection as a whole later: a new token, versions, Close.
+//! From the first frame to Open, and what concerns the connection as a whole later: a new token,
+//! versions, Close.
 //!
 //! ```text
 //!   PeerProperties ── SaslHandshake ── SaslAuthenticate ── Tune ── Open
@@ -13,7 +14,8 @@ use super::{Awaits, Connection};
 use crate::arguments::table;
 use crate::codec::{Asked, Code, Frame, Request, key};
 
-/// The commands that a client may send, in RabbitMQ's order: some clients take the second one for Publish.
+/// The commands that a client may send, in RabbitMQ's order: some clients take the second one for
+/// Publish.
 const COMMANDS: [std::ops::RangeInclusive<u16>; 5] = [
     key::DECLARE_PUBLISHER..=key::PUBLISH,
     key::QUERY_SEQUENCE..=key::SUBSCRIBE,
@@ -24,7 +26,11 @@ const COMMANDS: [std::ops::RangeInclusive<u16>; 5] = [
 
 /// The lower of two limits, for which 0 means none.
 fn lower(one: u32, other: u32) -> u32 {
-    if one == 0 || other == 0 { one.max(other) } else { one.min(other) }
+    if one == 0 || other == 0 {
+        one.max(other)
+    } else {
+        one.min(other)
+    }
 }
 
 impl Connection {
@@ -36,28 +42,48 @@ impl Connection {
                     return self.fail(Code::PreconditionFailed, &refusal.text);
                 }
                 let own = self.session.greeting().properties;
-                self.respond(asked, Code::Ok).map(own.iter().map(|(key, value)| (*key, value.as_str())));
+                self.respond(asked, Code::Ok)
+                    .map(own.iter().map(|(key, value)| (*key, value.as_str())));
             }
             (Frame::Request(asked, Request::SaslHandshake), _) => {
                 let mechanisms = self.session.greeting().mechanisms;
-                self.respond(asked, Code::Ok).list(mechanisms, |frame, mechanism| frame.str(mechanism.name()));
+                self.respond(asked, Code::Ok)
+                    .list(mechanisms, |frame, mechanism| frame.str(mechanism.name()));
             }
             (
-                Frame::Request(asked, Request::SaslAuthenticate { mechanism, response }),
+                Frame::Request(
+                    asked,
+                    Request::SaslAuthenticate {
+                        mechanism,
+                        response,
+                    },
+                ),
                 Phase::Starting | Phase::Running,
             ) => {
                 self.authenticate(asked, mechanism, response);
             }
-            (Frame::Tune { frame_max, heartbeat_s }, Phase::Tuning) => {
+            (
+                Frame::Tune {
+                    frame_max,
+                    heartbeat_s,
+                },
+                Phase::Tuning,
+            ) => {
                 self.frame_max = lower(frame_max, self.settings.frame_max);
                 let heartbeat_ms = u64::from(heartbeat_s.min(u16::MAX.into())) * 1_000;
                 self.session.tune(heartbeat_ms, heartbeat_ms);
             }
-            (Frame::Request(asked, Request::Open(vhost)), Phase::Opening) => self.open_vhost(asked, vhost),
+            (Frame::Request(asked, Request::Open(vhost)), Phase::Opening) => {
+                self.open_vhost(asked, vhost)
+            }
             (Frame::Request(asked, Request::CommandVersions(deliver_max)), Phase::Running) => {
                 self.deliver_version = deliver_max.clamp(1, 2);
-                let versions = COMMANDS.into_iter().flatten().map(|key| (key, if key == key::PUBLISH { 2 } else { 1 }));
-                self.respond(asked, Code::Ok).list(versions, |frame, (key, max)| frame.u16(key).u16(1).u16(max));
+                let versions = COMMANDS
+                    .into_iter()
+                    .flatten()
+                    .map(|key| (key, if key == key::PUBLISH { 2 } else { 1 }));
+                self.respond(asked, Code::Ok)
+                    .list(versions, |frame, (key, max)| frame.u16(key).u16(1).u16(max));
             }
             (Frame::Request(asked, Request::Close(reason)), _) => {
                 self.last_response = Some((asked, Code::Ok));
@@ -70,7 +96,10 @@ impl Connection {
                 };
                 self.fail(
                     Code::UnknownFrame,
-                    &format!("{what} is out of place while the connection is {}", phase.name()),
+                    &format!(
+                        "{what} is out of place while the connection is {}",
+                        phase.name()
+                    ),
                 );
             }
         }
@@ -80,10 +109,24 @@ impl Connection {
     fn authenticate(&mut self, asked: Asked, mechanism: &str, response: &[u8]) {
         let is_renewal = self.session.phase() == Phase::Running;
         if is_renewal && mechanism != self.login.0 {
-            return self.refuse_login(asked, Code::MechanismChanged, "a new token has another mechanism");
+            return self.refuse_login(
+                asked,
+                Code::MechanismChanged,
+                "a new token has another mechanism",
+            );
         }
-        if !self.session.greeting().mechanisms.iter().any(|offered| offered.name() == mechanism) {
-            return self.refuse_login(asked, Code::UnknownMechanism, "its mechanism was not offered");
+        if !self
+            .session
+            .greeting()
+            .mechanisms
+            .iter()
+            .any(|offered| offered.name() == mechanism)
+        {
+            return self.refuse_login(
+                asked,
+                Code::UnknownMechanism,
+                "its mechanism was not offered",
+            );
         }
         let identity = match Identity::from_sasl(mechanism, &Bytes::copy_from_slice(response)) {
             Ok(identity) => identity,
@@ -95,14 +138,20 @@ impl Connection {
             }
         };
         let (user, secret) = match &identity {
-            Identity::Password(_, credentials) => (Some(credentials.user.clone()), credentials.password.clone()),
+            Identity::Password(_, credentials) => {
+                (Some(credentials.user.clone()), credentials.password.clone())
+            }
             Identity::Certificate | Identity::Anonymous => Default::default(),
         };
         if is_renewal && user != self.login.1 {
             return self.refuse_login(asked, Code::UserChanged, "a new token is for another user");
         }
         (self.awaits, self.login) = (Some(Awaits::Login(asked)), (mechanism.to_owned(), user));
-        if is_renewal { self.session.renew(&secret, self.login.1.is_some()) } else { self.session.log_in(Ok(identity)) }
+        if is_renewal {
+            self.session.renew(&secret, self.login.1.is_some())
+        } else {
+            self.session.log_in(Ok(identity))
+        }
     }
 
     /// Responds after a delay, and closes the connection.
@@ -115,9 +164,11 @@ impl Connection {
     fn open_vhost(&mut self, asked: Asked, vhost: &str) {
         let catalog = self.session.catalog();
         let refusal = if catalog.version() < version::STREAM_PROTOCOL {
-            "the stream protocol needs the cluster's newer formats: run 'warrenctl enable_feature_flag all'"
+            "the stream protocol needs the cluster's newer formats: run 'warrenctl \
+             enable_feature_flag all'"
         } else if !catalog.stage(vhost).is_open() {
-            "the vhost is moving in from another broker, and clients of the stream protocol are not relayed"
+            "the vhost is moving in from another broker, and clients of the stream protocol are \
+             not relayed"
         } else {
             self.awaits = Some(Awaits::Login(asked));
             return self.session.open(vhost);
@@ -126,7 +177,10 @@ impl Connection {
     }
 
     pub(super) fn on_login(&mut self, event: Event) {
-        let Some(Awaits::Login(asked)) = self.awaits.take_if(|awaits| matches!(awaits, Awaits::Login(_))) else {
+        let Some(Awaits::Login(asked)) = self
+            .awaits
+            .take_if(|awaits| matches!(awaits, Awaits::Login(_)))
+        else {
             return;
         };
         match event {
@@ -135,7 +189,8 @@ impl Connection {
                 let (frame_max, heartbeat_s) = (self.settings.frame_max, self.settings.heartbeat_s);
                 self.send(key::TUNE).u32(frame_max).u32(heartbeat_s.into());
             }
-            Event::Opened(result) => match result.and_then(|()| self.session.open_channel(0, true)) {
+            Event::Opened(result) => match result.and_then(|()| self.session.open_channel(0, true))
+            {
                 Ok(channel) => (self.channel, self.awaits) = (channel, Some(Awaits::Login(asked))),
                 Err(refusal) => self.on_channel_opened(asked, Err(refusal)),
             },
@@ -158,7 +213,11 @@ impl Connection {
         if let Err(refusal) = result {
             return self.refuse_login(asked, Code::VhostRefused, &refusal.text);
         }
-        let (host, port) = self.settings.advertised[usize::from(self.session.greeting().is_encrypted)].clone();
-        self.respond(asked, Code::Ok).map([("advertised_host", &*host), ("advertised_port", &port.to_string())]);
+        let (host, port) =
+            self.settings.advertised[usize::from(self.session.greeting().is_encrypted)].clone();
+        self.respond(asked, Code::Ok).map([
+            ("advertised_host", &*host),
+            ("advertised_port", &port.to_string()),
+        ]);
     }
 }

@@ -1,10 +1,12 @@
-//! Publishers. Their entries go to the stream in bundles, and a bundle's confirm becomes that of all its publishing ids.
+//! Publishers. Their entries go to the stream in bundles, and a bundle's confirm becomes that of
+//! all its publishing ids.
 //!
 //! A bundle has the entries of one publisher that arrive together, whatever their frames.
 //!
-//! A publisher with a name never gets a PublishError. The stream remembers only a name's highest id, so an id that has
-//! failed would be confirmed as a duplicate once a later one is stored. Instead the publisher ends, and its unconfirmed ids
-//! get no answer. Its client then declares it again, and repeats them in order.
+//! A publisher with a name never gets a PublishError. The stream remembers only a name's highest
+//! id, so an id that has failed would be confirmed as a duplicate once a later one is stored.
+//! Instead the publisher ends, and its unconfirmed ids get no answer. Its client then declares it
+//! again, and repeats them in order.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,21 +22,25 @@ use super::listed::ListedPublisher;
 use super::{Awaits, Connection, NAME_LEN_MAX, Stop, code_of};
 use crate::codec::{Asked, Code, Entries, key};
 
-/// A bundle is sent when it has the size of a batch, or this many publishing ids. A subscription from `last` begins with a bundle.
+/// A bundle is sent when it has the size of a batch, or this many publishing ids. A subscription
+/// from `last` begins with a bundle.
 const IDS_MAX: usize = 256;
-/// The estimated memory of a publisher, and of a bundle that is not confirmed, without their names and ids.
+/// The estimated memory of a publisher, and of a bundle that is not confirmed, without their names
+/// and ids.
 const PUBLISHER_BYTES: usize = 512;
 const UNCONFIRMED_BYTES: usize = 128;
 
 #[derive(Default)]
 pub(super) struct Publishers {
     by_id: BTreeMap<u8, Publisher>,
-    /// The ids that the client has last declared with a name, even if their publishers were refused or have ended since.
+    /// The ids that the client has last declared with a name, even if their publishers were refused
+    /// or have ended since.
     named_ids: BTreeSet<u8>,
     /// The number of publishers that were ever declared.
     declared: u64,
     open: Option<Bundle>,
-    /// The bundles that wait for their confirms, by their sequence numbers, and the number of the last one.
+    /// The bundles that wait for their confirms, by their sequence numbers, and the number of the
+    /// last one.
     unconfirmed: BTreeMap<u64, Sent>,
     sequence: u64,
     pub(super) unconfirmed_bytes: usize,
@@ -45,7 +51,8 @@ struct Publisher {
     /// Tells it apart from others that have had its id.
     number: u64,
     listed: ListedPublisher,
-    /// The publisher has a name, and one of its bundles has failed. It gets no further confirms, and is about to end.
+    /// The publisher has a name, and one of its bundles has failed. It gets no further confirms,
+    /// and is about to end.
     has_failed: bool,
 }
 
@@ -70,7 +77,9 @@ impl Sent {
 }
 
 fn last_id(ranges: &[IdRange]) -> Option<u64> {
-    ranges.last().map(|last| last.first + u64::from(last.len - 1))
+    ranges
+        .last()
+        .map(|last| last.first + u64::from(last.len - 1))
 }
 
 #[inline]
@@ -87,7 +96,10 @@ impl Publishers {
     }
 
     pub(super) fn listed(&self) -> Vec<ListedPublisher> {
-        self.by_id.values().map(|publisher| publisher.listed.clone()).collect()
+        self.by_id
+            .values()
+            .map(|publisher| publisher.listed.clone())
+            .collect()
     }
 
     pub(super) fn bytes(&self) -> usize {
@@ -96,7 +108,13 @@ impl Publishers {
 }
 
 impl Connection {
-    pub(super) fn declare_publisher(&mut self, asked: Asked, id: u8, name: &str, stream: &str) -> Result<(), Stop> {
+    pub(super) fn declare_publisher(
+        &mut self,
+        asked: Asked,
+        id: u8,
+        name: &str,
+        stream: &str,
+    ) -> Result<(), Stop> {
         if !self.publishers.by_id.contains_key(&id) {
             if name.is_empty() {
                 self.publishers.named_ids.remove(&id);
@@ -106,14 +124,22 @@ impl Connection {
         }
         let stream = self.stream(Access::Write, stream)?;
         let publishers = &mut self.publishers;
-        let has_name = |other: &Publisher| other.stream.group == stream.group && other.listed.reference == name;
-        let is_taken =
-            publishers.by_id.contains_key(&id) || (!name.is_empty() && publishers.by_id.values().any(has_name));
+        let has_name = |other: &Publisher| {
+            other.stream.group == stream.group && other.listed.reference == name
+        };
+        let is_taken = publishers.by_id.contains_key(&id)
+            || (!name.is_empty() && publishers.by_id.values().any(has_name));
         if is_taken || name.len() > NAME_LEN_MAX || self.session.is_alarmed() {
             return Err(Code::PreconditionFailed.into());
         }
         // A session hears of the deletion of those streams only that it has asked for something.
-        self.session.request(self.channel, Request::InspectQueue { name: &stream.name, is_counted: true });
+        self.session.request(
+            self.channel,
+            Request::InspectQueue {
+                name: &stream.name,
+                is_counted: true,
+            },
+        );
         self.awaits = Some(Awaits::Publisher(asked, id));
         publishers.declared += 1;
         let listed = ListedPublisher {
@@ -122,15 +148,31 @@ impl Connection {
             stream: stream.name.to_string(),
             ..Default::default()
         };
-        publishers.by_id.insert(id, Publisher { stream, number: publishers.declared, listed, has_failed: false });
+        publishers.by_id.insert(
+            id,
+            Publisher {
+                stream,
+                number: publishers.declared,
+                listed,
+                has_failed: false,
+            },
+        );
         Ok(())
     }
 
-    pub(super) fn on_publisher_declared(&mut self, asked: Asked, id: u8, result: Result<(), Refusal>) {
+    pub(super) fn on_publisher_declared(
+        &mut self,
+        asked: Asked,
+        id: u8,
+        result: Result<(), Refusal>,
+    ) {
         if result.is_err() {
             self.publishers.by_id.remove(&id);
         }
-        self.respond_with(asked, result.map_or_else(|refusal| code_of(&refusal), |()| Code::Ok));
+        self.respond_with(
+            asked,
+            result.map_or_else(|refusal| code_of(&refusal), |()| Code::Ok),
+        );
     }
 
     pub(super) fn delete_publisher(&mut self, asked: Asked, id: u8) -> Result<(), Stop> {
@@ -142,7 +184,10 @@ impl Connection {
 
     /// Removes the publishers of the stream with this group id. Returns the stream if it had any.
     pub(super) fn end_publishers(&mut self, group: u64) -> Option<Arc<Queue>> {
-        let ended = self.publishers.by_id.extract_if(.., |_, publisher| publisher.stream.group == group);
+        let ended = self
+            .publishers
+            .by_id
+            .extract_if(.., |_, publisher| publisher.stream.group == group);
         ended.last().map(|(_, publisher)| publisher.stream)
     }
 
@@ -157,11 +202,23 @@ impl Connection {
             }
             return Ok(());
         };
-        let (owner, is_named) = ((id, publisher.number), !publisher.listed.reference.is_empty());
-        if self.publishers.open.as_ref().is_none_or(|open| open.sent.publisher != owner) {
+        let (owner, is_named) = (
+            (id, publisher.number),
+            !publisher.listed.reference.is_empty(),
+        );
+        if self
+            .publishers
+            .open
+            .as_ref()
+            .is_none_or(|open| open.sent.publisher != owner)
+        {
             let stream = Arc::clone(&publisher.stream);
             self.send_bundle();
-            match self.session.check(Need::Queue(Access::Write, &stream.name)).map_err(Stop::from) {
+            match self
+                .session
+                .check(Need::Queue(Access::Write, &stream.name))
+                .map_err(Stop::from)
+            {
                 Err(Stop::Refused(code)) => {
                     if !is_named {
                         self.send_outcomes(id, entries.map(|(id, _)| id), code);
@@ -176,12 +233,16 @@ impl Connection {
         // So no message in a sub-entry is too large either.
         let plain_max = self.settings.sub_entry_bytes_max.min(size_max as usize);
         while let Some((publishing_id, entry)) = entries.next() {
-            let too_large =
-                (entry.encoded.len() as u64 - 4 > size_max).then_some("a message is larger than amqp.message_size_max");
+            let too_large = (entry.encoded.len() as u64 - 4 > size_max)
+                .then_some("a message is larger than amqp.message_size_max");
             if let Some(reason) = too_large.or_else(|| entry.check(plain_max).err()) {
                 if is_named {
-                    // If only the publisher ended, its client would repeat the same message for ever.
-                    self.fail(Code::PreconditionFailed, &format!("the publishing id {publishing_id}: {reason}"));
+                    // If only the publisher ended, its client would repeat the same message for
+                    // ever.
+                    self.fail(
+                        Code::PreconditionFailed,
+                        &format!("the publishing id {publishing_id}: {reason}"),
+                    );
                     break;
                 }
                 tracing::debug!(peer = %self.session.endpoints().peer, reason, "the rest of a Publish frame is refused");
@@ -189,15 +250,20 @@ impl Connection {
                 self.send_outcomes(id, rest, Code::PreconditionFailed);
                 break;
             }
-            let is_full =
-                |open: &Bundle| open.entries.bytes() + entry.encoded.len() > BATCH_BYTES_MAX || open.ids_len == IDS_MAX;
+            let is_full = |open: &Bundle| {
+                open.entries.bytes() + entry.encoded.len() > BATCH_BYTES_MAX
+                    || open.ids_len == IDS_MAX
+            };
             if self.publishers.open.as_ref().is_some_and(is_full) {
                 self.send_bundle();
             }
             let open = self.publishers.open.get_or_insert_with(|| Bundle {
                 entries: Builder::default(),
                 stored: Vec::new(),
-                sent: Sent { publisher: owner, ids: Vec::new() },
+                sent: Sent {
+                    publisher: owner,
+                    ids: Vec::new(),
+                },
                 ids_len: 0,
             });
             push_id(&mut open.sent.ids, publishing_id);
@@ -215,10 +281,27 @@ impl Connection {
     }
 
     pub(super) fn send_bundle(&mut self) {
-        let Some(Bundle { entries, stored, sent, ids_len }) = self.publishers.open.take() else { return };
-        let (names_bytes, publishers) = (if stored.is_empty() { 0 } else { self.names_bytes() }, &mut self.publishers);
-        let publisher =
-            publishers.by_id.get_mut(&sent.publisher.0).expect("a bundle is sent before its publisher ends");
+        let Some(Bundle {
+            entries,
+            stored,
+            sent,
+            ids_len,
+        }) = self.publishers.open.take()
+        else {
+            return;
+        };
+        let (names_bytes, publishers) = (
+            if stored.is_empty() {
+                0
+            } else {
+                self.names_bytes()
+            },
+            &mut self.publishers,
+        );
+        let publisher = publishers
+            .by_id
+            .get_mut(&sent.publisher.0)
+            .expect("a bundle is sent before its publisher ends");
         publisher.listed.published += ids_len as u64;
         let append = Append {
             messages: entries.messages,
@@ -227,15 +310,34 @@ impl Connection {
             names_bytes,
         };
         let (head, body) = entries.finish();
-        let (exchange, routing_key, body) = ("".into(), publisher.stream.name.as_str().into(), vec![body].into());
-        let bundle = Message { exchange, routing_key, head, body, is_mandatory: false, is_settled: false };
-        self.session.call(self.channel, publisher.stream.group, Call::Append(&bundle, append), Expect::Confirm);
-        (publishers.sequence, publishers.unconfirmed_bytes) =
-            (publishers.sequence + 1, publishers.unconfirmed_bytes + sent.bytes());
+        let (exchange, routing_key, body) = (
+            "".into(),
+            publisher.stream.name.as_str().into(),
+            vec![body].into(),
+        );
+        let bundle = Message {
+            exchange,
+            routing_key,
+            head,
+            body,
+            is_mandatory: false,
+            is_settled: false,
+        };
+        self.session.call(
+            self.channel,
+            publisher.stream.group,
+            Call::Append(&bundle, append),
+            Expect::Confirm,
+        );
+        (publishers.sequence, publishers.unconfirmed_bytes) = (
+            publishers.sequence + 1,
+            publishers.unconfirmed_bytes + sent.bytes(),
+        );
         publishers.unconfirmed.insert(publishers.sequence, sent);
     }
 
-    /// Tells the publishers of the bundles whose outcome is known, and ends those with a name whose bundles have failed.
+    /// Tells the publishers of the bundles whose outcome is known, and ends those with a name whose
+    /// bundles have failed.
     pub(super) fn confirm(&mut self) {
         let mut confirms = Vec::new();
         let mut failed_streams = BTreeSet::new();
@@ -243,14 +345,27 @@ impl Connection {
         for confirm in confirms {
             let (numbers, code) = match confirm {
                 Confirm::Ack { tag, multiple } => (if multiple { 0 } else { tag }..=tag, Code::Ok),
-                Confirm::Nack { tag, cause: NackCause::Deleted } => (tag..=tag, Code::NoStream),
-                Confirm::Nack { tag, cause: NackCause::Unavailable(_) } => (tag..=tag, Code::NotAvailable),
-                Confirm::Nack { tag, cause: NackCause::Full(_) } => (tag..=tag, Code::InternalError),
+                Confirm::Nack {
+                    tag,
+                    cause: NackCause::Deleted,
+                } => (tag..=tag, Code::NoStream),
+                Confirm::Nack {
+                    tag,
+                    cause: NackCause::Unavailable(_),
+                } => (tag..=tag, Code::NotAvailable),
+                Confirm::Nack {
+                    tag,
+                    cause: NackCause::Full(_),
+                } => (tag..=tag, Code::InternalError),
             };
-            for (_, sent) in Vec::from_iter(self.publishers.unconfirmed.extract_if(numbers, |_, _| true)) {
+            for (_, sent) in
+                Vec::from_iter(self.publishers.unconfirmed.extract_if(numbers, |_, _| true))
+            {
                 self.publishers.unconfirmed_bytes -= sent.bytes();
                 let (id, number) = sent.publisher;
-                let Some(publisher) = self.publishers.by_id.get_mut(&id) else { continue };
+                let Some(publisher) = self.publishers.by_id.get_mut(&id) else {
+                    continue;
+                };
                 if publisher.number != number || publisher.has_failed {
                     continue;
                 }
@@ -259,7 +374,10 @@ impl Connection {
                     failed_streams.insert(publisher.stream.group);
                     continue;
                 }
-                let ids = sent.ids.iter().flat_map(|range| (0..range.len).map(|nth| range.first + u64::from(nth)));
+                let ids = sent
+                    .ids
+                    .iter()
+                    .flat_map(|range| (0..range.len).map(|nth| range.first + u64::from(nth)));
                 self.send_outcomes(id, ids, code);
             }
         }
@@ -270,17 +388,35 @@ impl Connection {
 
     /// Sends PublishConfirm, or PublishError with any other code.
     fn send_outcomes(&mut self, publisher: u8, ids: impl Iterator<Item = u64>, code: Code) {
-        let per_frame = if self.frame_max == 0 { IDS_MAX } else { (self.frame_max as usize / 16).max(1) };
+        let per_frame = if self.frame_max == 0 {
+            IDS_MAX
+        } else {
+            (self.frame_max as usize / 16).max(1)
+        };
         let (mut ids, mut count) = (ids.peekable(), 0);
         while ids.peek().is_some() {
-            let mut frame = self.send(if code == Code::Ok { key::PUBLISH_CONFIRM } else { key::PUBLISH_ERROR });
-            frame.u8(publisher).list(ids.by_ref().take(per_frame), |frame, id| {
-                count += 1;
-                if code == Code::Ok { frame.u64(id) } else { frame.u64(id).u16(code as u16) }
+            let mut frame = self.send(if code == Code::Ok {
+                key::PUBLISH_CONFIRM
+            } else {
+                key::PUBLISH_ERROR
             });
+            frame
+                .u8(publisher)
+                .list(ids.by_ref().take(per_frame), |frame, id| {
+                    count += 1;
+                    if code == Code::Ok {
+                        frame.u64(id)
+                    } else {
+                        frame.u64(id).u16(code as u16)
+                    }
+                });
         }
         if let Some(Publisher { listed, .. }) = self.publishers.by_id.get_mut(&publisher) {
-            *(if code == Code::Ok { &mut listed.confirmed } else { &mut listed.errored }) += count;
+            *(if code == Code::Ok {
+                &mut listed.confirmed
+            } else {
+                &mut listed.errored
+            }) += count;
         }
     }
 }

@@ -19,16 +19,34 @@ const NO_BROKER: u16 = u16::MAX;
 type Address = (String, u16);
 
 impl Connection {
-    pub(super) fn create(&mut self, asked: Asked, name: &str, settings: &[(&str, &str)]) -> Result<(), Stop> {
+    pub(super) fn create(
+        &mut self,
+        asked: Asked,
+        name: &str,
+        settings: &[(&str, &str)],
+    ) -> Result<(), Stop> {
         let (name, arguments) = (without_line_breaks(name), self.arguments(settings)?);
         if name.is_empty() {
             return Err(Code::PreconditionFailed.into());
         }
-        let exists = self.session.catalog().queue(self.session.vhost(), &name).is_some();
-        let new = NewQueue { name: &name, durable: true, exclusive: false, auto_delete: false, arguments: &arguments };
+        let exists = self
+            .session
+            .catalog()
+            .queue(self.session.vhost(), &name)
+            .is_some();
+        let new = NewQueue {
+            name: &name,
+            durable: true,
+            exclusive: false,
+            auto_delete: false,
+            arguments: &arguments,
+        };
         self.change(
             asked,
-            Request::DeclareQueue { new, is_counted: false },
+            Request::DeclareQueue {
+                new,
+                is_counted: false,
+            },
             if exists { Code::StreamExists } else { Code::Ok },
         );
         Ok(())
@@ -43,7 +61,11 @@ impl Connection {
 
     pub(super) fn delete(&mut self, asked: Asked, name: &str) -> Result<(), Stop> {
         self.stream(Access::Configure, name)?;
-        self.change(asked, Request::DeleteQueue(name, Delete::default()), Code::Ok);
+        self.change(
+            asked,
+            Request::DeleteQueue(name, Delete::default()),
+            Code::Ok,
+        );
         Ok(())
     }
 
@@ -54,12 +76,21 @@ impl Connection {
         (partitions, keys): (&[&str], &[&str]),
         settings: &[(&str, &str)],
     ) -> Result<(), Stop> {
-        if partitions.len() != keys.len() || !(1..=self.settings.partitions_max).contains(&partitions.len()) {
+        if partitions.len() != keys.len()
+            || !(1..=self.settings.partitions_max).contains(&partitions.len())
+        {
             return Err(Code::PreconditionFailed.into());
         }
-        let partitions =
-            partitions.iter().zip(keys).map(|(name, key)| ((*name).to_owned(), (*key).to_owned())).collect();
-        let new = SuperStream { name: name.to_owned(), partitions, arguments: self.arguments(settings)? };
+        let partitions = partitions
+            .iter()
+            .zip(keys)
+            .map(|(name, key)| ((*name).to_owned(), (*key).to_owned()))
+            .collect();
+        let new = SuperStream {
+            name: name.to_owned(),
+            partitions,
+            arguments: self.arguments(settings)?,
+        };
         self.change(asked, Request::DeclareSuperStream(new), Code::Ok);
         Ok(())
     }
@@ -84,49 +115,91 @@ impl Connection {
     }
 
     /// Refuses unless the user has one of these kinds of access.
-    fn check_any<'a>(&mut self, accesses: &[Access], need: impl Fn(Access) -> Need<'a>) -> Result<(), Stop> {
+    fn check_any<'a>(
+        &mut self,
+        accesses: &[Access],
+        need: impl Fn(Access) -> Need<'a>,
+    ) -> Result<(), Stop> {
         self.session.add_work(accesses.len());
-        let mut results = accesses.iter().map(|access| self.session.check(need(*access)).map_err(Stop::from));
+        let mut results = accesses
+            .iter()
+            .map(|access| self.session.check(need(*access)).map_err(Stop::from));
         results
             .find(|result| !matches!(result, Err(Stop::Refused(_))))
             .unwrap_or(Err(Stop::Refused(Code::AccessRefused)))
     }
 
     /// Partitions, and Route if there is a key.
-    pub(super) fn partitions(&mut self, asked: Asked, name: &str, key: Option<&str>) -> Result<(), Stop> {
-        let accesses: &[Access] = if key.is_some() { &[Access::Write] } else { &[Access::Read, Access::Write] };
+    pub(super) fn partitions(
+        &mut self,
+        asked: Asked,
+        name: &str,
+        key: Option<&str>,
+    ) -> Result<(), Stop> {
+        let accesses: &[Access] = if key.is_some() {
+            &[Access::Write]
+        } else {
+            &[Access::Read, Access::Write]
+        };
         self.check_any(accesses, |access| Need::Exchange(access, name))?;
         let catalog = self.session.catalog();
         let mut partitions = catalog.partitions(self.session.vhost(), name)?;
         self.session.add_work(partitions.len());
         partitions.retain(|(_, binding)| key.is_none_or(|key| binding.routing_key == *key));
         // A backend is asked for all of them in one wait.
-        let checks =
-            partitions.iter().map(|(queue, _)| self.check_any(accesses, |access| Need::Queue(access, &queue.name)));
+        let checks = partitions
+            .iter()
+            .map(|(queue, _)| self.check_any(accesses, |access| Need::Queue(access, &queue.name)));
         checks.fold(Ok(()), Result::and)?;
-        self.respond(asked, Code::Ok).list(partitions, |frame, (queue, _)| frame.str(&queue.name));
+        self.respond(asked, Code::Ok)
+            .list(partitions, |frame, (queue, _)| frame.str(&queue.name));
         Ok(())
     }
 
     pub(super) fn metadata(&mut self, asked: Asked, names: &[&str]) -> Result<(), Stop> {
-        let checks =
-            names.iter().map(|name| self.check_any(&[Access::Read, Access::Write], |access| Need::Queue(access, name)));
+        let checks = names.iter().map(|name| {
+            self.check_any(&[Access::Read, Access::Write], |access| {
+                Need::Queue(access, name)
+            })
+        });
         let checks = Vec::from_iter(checks);
         if checks.contains(&Err(Stop::Later)) {
             return Err(Stop::Later);
         }
-        let (catalog, is_encrypted) = (self.session.catalog(), usize::from(self.session.greeting().is_encrypted));
+        let (catalog, is_encrypted) = (
+            self.session.catalog(),
+            usize::from(self.session.greeting().is_encrypted),
+        );
         let (settings, mut brokers) = (Arc::clone(&self.settings), Vec::new());
-        let (own, is_local) =
-            (&settings.advertised[is_encrypted], self.session.endpoints().peer.ip().to_canonical().is_loopback());
+        let (own, is_local) = (
+            &settings.advertised[is_encrypted],
+            self.session
+                .endpoints()
+                .peer
+                .ip()
+                .to_canonical()
+                .is_loopback(),
+        );
         let streams = Vec::from_iter(names.iter().zip(checks).map(|(name, check)| {
-            let stream = catalog.queue(self.session.vhost(), name).filter(|queue| queue.kind == Kind::Stream);
+            let stream = catalog
+                .queue(self.session.vhost(), name)
+                .filter(|queue| queue.kind == Kind::Stream);
             let (Some(stream), Ok(())) = (stream, check) else {
-                return (name, if check.is_ok() { Code::NoStream } else { Code::AccessRefused }, NO_BROKER, Vec::new());
+                return (
+                    name,
+                    if check.is_ok() {
+                        Code::NoStream
+                    } else {
+                        Code::AccessRefused
+                    },
+                    NO_BROKER,
+                    Vec::new(),
+                );
             };
             let mut addresses = addresses(&catalog, stream, LISTENERS[is_encrypted]);
-            // This node serves the stream as well as any other. A client on its machine gains nothing by going elsewhere, and
-            // the Java client, if it is given only `localhost`, waits until that is named as the leader.
+            // This node serves the stream as well as any other. A client on its machine gains
+            // nothing by going elsewhere, and the Java client, if it is given only `localhost`,
+            // waits until that is named as the leader.
             if addresses.is_empty() || is_local {
                 addresses.retain(|address| *address != own);
                 addresses.insert(0, own);
@@ -136,26 +209,40 @@ impl Connection {
                 brokers.extend(known.is_none().then_some(address));
                 known.unwrap_or(brokers.len() - 1) as u16
             });
-            let (leader, mut replicas) = (references.next().unwrap_or(NO_BROKER), Vec::from_iter(references));
+            let (leader, mut replicas) = (
+                references.next().unwrap_or(NO_BROKER),
+                Vec::from_iter(references),
+            );
             replicas.sort_unstable();
             replicas.dedup();
             (name, Code::Ok, leader, replicas)
         }));
         self.send(asked.key | key::RESPONSE)
             .u32(asked.correlation)
-            .list(brokers.into_iter().zip(0..), |frame, ((host, port), at)| frame.u16(at).str(host).u32((*port).into()))
+            .list(brokers.into_iter().zip(0..), |frame, ((host, port), at)| {
+                frame.u16(at).str(host).u32((*port).into())
+            })
             .list(streams, |frame, (name, code, leader, replicas)| {
-                frame.str(name).u16(code as u16).u16(leader).list(replicas, |frame, at| frame.u16(at))
+                frame
+                    .str(name)
+                    .u16(code as u16)
+                    .u16(leader)
+                    .list(replicas, |frame, at| frame.u16(at))
             });
         Ok(())
     }
 }
 
-/// What a stream's replicas advertise for this listener, without those that are down or drained. The first is the one that
-/// leads whenever it can. A client loses nothing if it does not.
+/// What a stream's replicas advertise for this listener, without those that are down or drained.
+/// The first is the one that leads whenever it can. A client loses nothing if it does not.
 fn addresses<'a>(catalog: &'a Catalog, stream: &Queue, listener: &str) -> Vec<&'a Address> {
     let mut replicas = stream.replicas().to_vec();
     replicas.sort_by_key(|node| *node != stream.preferred_leader());
-    let serving = replicas.into_iter().filter_map(|node| catalog.node(node)).filter(|node| node.live && !node.draining);
-    serving.filter_map(|node| node.advertised.get(listener)).collect()
+    let serving = replicas
+        .into_iter()
+        .filter_map(|node| catalog.node(node))
+        .filter(|node| node.live && !node.draining);
+    serving
+        .filter_map(|node| node.advertised.get(listener))
+        .collect()
 }

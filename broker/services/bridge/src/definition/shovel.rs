@@ -56,43 +56,65 @@ pub enum DeleteAfter {
 }
 
 impl Shovel {
-    /// Identifies where a shovel from an exchange has its own queue. Hosts and logins may change without changing it.
+    /// Identifies where a shovel from an exchange has its own queue. Hosts and logins may change
+    /// without changing it.
     pub(crate) fn queue_place(&self) -> Option<String> {
-        let uri = self.source.uris.first().filter(|_| self.source.exchange.is_some())?;
+        let uri = self
+            .source
+            .uris
+            .first()
+            .filter(|_| self.source.exchange.is_some())?;
         Some(format!("{} {}", uri.host.is_empty(), uri.vhost))
     }
 
     /// That place, and the exchange and key of the queue's binding.
     pub(crate) fn subscription(&self) -> Option<(String, ShortStr, ShortStr)> {
-        Some((self.queue_place()?, self.source.exchange.clone()?, self.source.routing_key.clone().unwrap_or_default()))
+        Some((
+            self.queue_place()?,
+            self.source.exchange.clone()?,
+            self.source.routing_key.clone().unwrap_or_default(),
+        ))
     }
 
     pub(super) fn read(fields: &mut Fields<'_>) -> Self {
         let expected = "a number greater than or equal to 0, \"never\" or \"queue-length\"";
-        let delete_after = fields.read("src-delete-after delete-after", expected, |value| match value.as_str() {
-            Some("never") => Some(DeleteAfter::Never),
-            Some("queue-length") => Some(DeleteAfter::QueueLength),
-            _ => value.as_u64().map(DeleteAfter::Count),
-        });
+        let delete_after =
+            fields.read(
+                "src-delete-after delete-after",
+                expected,
+                |value| match value.as_str() {
+                    Some("never") => Some(DeleteAfter::Never),
+                    Some("queue-length") => Some(DeleteAfter::QueueLength),
+                    _ => value.as_u64().map(DeleteAfter::Count),
+                },
+            );
         let shovel = Self {
             source: Address::read(fields, "src"),
             destination: Address::read(fields, "dest"),
             flow: fields.flow("src-prefetch-count prefetch-count"),
             delete_after: delete_after.unwrap_or(DeleteAfter::Never),
-            lifetime_s: fields.number("src-delete-after-duration").map(|seconds| seconds.max(LIFETIME_S_MIN)),
+            lifetime_s: fields
+                .number("src-delete-after-duration")
+                .map(|seconds| seconds.max(LIFETIME_S_MIN)),
             consumer_tag: fields.name("src-consumer-name"),
             consumer_arguments: fields.table("src-consumer-args"),
-            adds_forward_headers: fields.boolean("dest-add-forward-headers add-forward-headers") == Some(true),
-            adds_timestamp: fields.boolean("dest-add-timestamp-header add-timestamp-header") == Some(true),
+            adds_forward_headers: fields.boolean("dest-add-forward-headers add-forward-headers")
+                == Some(true),
+            adds_timestamp: fields.boolean("dest-add-timestamp-header add-timestamp-header")
+                == Some(true),
             properties: properties(fields),
             is_internal: fields.boolean("internal") == Some(true),
         };
         fields.object("internal_owner");
         if shovel.source.queue.is_none() && shovel.source.exchange.is_none() {
-            fields.faults.push("Must specify 'src-exchange' or 'src-queue'".to_owned());
+            fields
+                .faults
+                .push("Must specify 'src-exchange' or 'src-queue'".to_owned());
         }
         if shovel.flow.is_no_ack && matches!(shovel.delete_after, DeleteAfter::Count(_)) {
-            fields.faults.push("Cannot specify 'no-ack' and numerical 'delete-after'".to_owned());
+            fields
+                .faults
+                .push("Cannot specify 'no-ack' and numerical 'delete-after'".to_owned());
         }
         shovel
     }
@@ -114,15 +136,23 @@ impl Address {
         };
         match address.protocol {
             "local" => address.uris.iter_mut().for_each(|uri| uri.host.clear()),
-            "amqp10" => fields.faults.push(format!("{side}-protocol amqp10 is not supported: use amqp091 or local")),
+            "amqp10" => fields.faults.push(format!(
+                "{side}-protocol amqp10 is not supported: use amqp091 or local"
+            )),
             _ => {}
         }
         if address.queue.is_some() && address.exchange.is_some() {
-            fields.faults.push(format!("Cannot specify '{side}-exchange' and '{side}-queue'"));
+            fields.faults.push(format!(
+                "Cannot specify '{side}-exchange' and '{side}-queue'"
+            ));
         }
         let arguments = &address.queue_arguments;
-        if let Err(Refusal::InvalidArgument { key, term, .. }) = validate(Kind::of(arguments), "", "", arguments) {
-            fields.faults.push(format!("invalid arg '{key}' in {side}-queue-args: {term}"));
+        if let Err(Refusal::InvalidArgument { key, term, .. }) =
+            validate(Kind::of(arguments), "", "", arguments)
+        {
+            fields
+                .faults
+                .push(format!("invalid arg '{key}' in {side}-queue-args: {term}"));
         }
         address
     }
@@ -131,7 +161,11 @@ impl Address {
 fn properties(outer: &mut Fields<'_>) -> Option<Bytes> {
     let given = outer.object("dest-publish-properties publish-properties");
     let mut fields = Fields::new("publish-properties", Value::Object(given));
-    let mut octet = |key| fields.read(key, "a number up to 255", |value| value.as_u64()?.try_into().ok());
+    let mut octet = |key| {
+        fields.read(key, "a number up to 255", |value| {
+            value.as_u64()?.try_into().ok()
+        })
+    };
     let properties = Properties {
         delivery_mode: octet("delivery_mode"),
         priority: octet("priority"),

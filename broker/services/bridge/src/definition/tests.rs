@@ -16,10 +16,26 @@ fn faults_of(component: &str, value: &Value) -> Vec<String> {
 #[test]
 fn each_fault_of_a_shovel_has_a_line() {
     for (key, value, expected) in [
-        ("foo", json!(1), r#"Unrecognised terms [{<<"foo">>,1}] in n"#),
-        ("prefetch-count", json!("1"), r#"prefetch-count should be a number, actually was <<"1">>"#),
-        ("src-predeclared", json!(null), "src-predeclared should be boolean, actually was null"),
-        ("src-exchange", json!("e"), "Cannot specify 'src-exchange' and 'src-queue'"),
+        (
+            "foo",
+            json!(1),
+            r#"Unrecognised terms [{<<"foo">>,1}] in n"#,
+        ),
+        (
+            "prefetch-count",
+            json!("1"),
+            r#"prefetch-count should be a number, actually was <<"1">>"#,
+        ),
+        (
+            "src-predeclared",
+            json!(null),
+            "src-predeclared should be boolean, actually was null",
+        ),
+        (
+            "src-exchange",
+            json!("e"),
+            "Cannot specify 'src-exchange' and 'src-queue'",
+        ),
         (
             "src-uri",
             json!("amqp://u:secret@h:x"),
@@ -35,8 +51,16 @@ fn each_fault_of_a_shovel_has_a_line() {
             json!("amqp://u:12/secret@h?frame_max=x"),
             r#""amqp://u" not a valid URI: frame_max is not a number in its range"#,
         ),
-        ("src-uri", json!(vec!["amqp://"; 65]), "src-uri has more than 64 URIs"),
-        ("uri", json!("amqp://u:secret@h"), r#"Unrecognised terms [{<<"uri">>,<<"amqp://h">>}] in n"#),
+        (
+            "src-uri",
+            json!(vec!["amqp://"; 65]),
+            "src-uri has more than 64 URIs",
+        ),
+        (
+            "uri",
+            json!("amqp://u:secret@h"),
+            r#"Unrecognised terms [{<<"uri">>,<<"amqp://h">>}] in n"#,
+        ),
         (
             "publish-properties",
             json!({"headers": []}),
@@ -53,7 +77,10 @@ fn each_fault_of_a_shovel_has_a_line() {
 #[test]
 fn a_set_cannot_override_the_uri() {
     let set = json!([{"upstream": "a", "max-hops": 2}, {"uri": "amqp://h"}]);
-    let expected = [r#"Key "upstream" not found in n"#, r#"Unrecognised terms [{<<"uri">>,<<"amqp://h">>}] in n"#];
+    let expected = [
+        r#"Key "upstream" not found in n"#,
+        r#"Unrecognised terms [{<<"uri">>,<<"amqp://h">>}] in n"#,
+    ];
     assert_eq!(faults_of(UPSTREAM_SET, &set), expected);
 }
 

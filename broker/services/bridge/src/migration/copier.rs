@@ -1,7 +1,8 @@
-//! Copies the messages of the source's queues into the queues here, and holds the originals until it is told what to do.
+//! Copies the messages of the source's queues into the queues here, and holds the originals until
+//! it is told what to do.
 //!
-//! One channel holds them all, so whatever ends it gives all of them back. The [driver](super::driver) decides what is
-//! taken and acknowledged.
+//! One channel holds them all, so whatever ends it gives all of them back. The
+//! [driver](super::driver) decides what is taken and acknowledged.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -52,7 +53,8 @@ enum Order {
 
 struct Task {
     source: Connection,
-    /// `None` if the messages were copied by an earlier driver, and are only taken to be acknowledged.
+    /// `None` if the messages were copied by an earlier driver, and are only taken to be
+    /// acknowledged.
     destination: Option<(Client, Local)>,
     id: i64,
     /// A consumer's tag is a position in this list.
@@ -75,7 +77,8 @@ struct Queue {
     take: Take,
     /// The delivery tag of each message, and [`Copied::mark`] up to it.
     held: Vec<(u64, u64)>,
-    /// The positions in `held` of the messages that have spares, and the delivery tags of the spares that have arrived.
+    /// The positions in `held` of the messages that have spares, and the delivery tags of the
+    /// spares that have arrived.
     spared: Vec<u64>,
     spares: Vec<u64>,
     /// How many consumers it has had. A quorum queue counts each as long as it holds a message.
@@ -97,30 +100,64 @@ impl Copier {
     ) -> Result<Self, String> {
         let mut destination = None;
         if let Some(shared) = shared {
-            let principal = Principal { name: COPIER.into(), ..Principal::broker() };
+            let principal = Principal {
+                name: COPIER.into(),
+                ..Principal::broker()
+            };
             let open = async {
-                let mut client =
-                    Client::open(shared, (principal.into(), Ipv4Addr::LOCALHOST.into()), vhost, None).await?;
+                let mut client = Client::open(
+                    shared,
+                    (principal.into(), Ipv4Addr::LOCALHOST.into()),
+                    vhost,
+                    None,
+                )
+                .await?;
                 client.ask(Request::UseConfirms).await.map(|_| client)
             };
-            destination = Some((open.await.map_err(|refusal| Error::of_session(refusal).text)?, Local::default()));
+            destination = Some((
+                open.await
+                    .map_err(|refusal| Error::of_session(refusal).text)?,
+                Local::default(),
+            ));
         }
-        source.kept_bytes_max = Some(shared.map_or(u64::MAX, |shared| shared.limits.message_size_max));
+        source.kept_bytes_max =
+            Some(shared.map_or(u64::MAX, |shared| shared.limits.message_size_max));
         source.socket.set_input_bytes(INPUT_BYTES);
         source.start_heartbeats();
         if !source.is_channel_open {
             source.send(&Method::ChannelOpen {});
         }
-        let ((orders_tx, orders_rx), progress) = (mpsc::unbounded_channel(), Rc::<RefCell<Holding>>::default());
+        let ((orders_tx, orders_rx), progress) =
+            (mpsc::unbounded_channel(), Rc::<RefCell<Holding>>::default());
         let (queues, positions, gets, waiting, unconfirmed, published) = Default::default();
         let (id, round, shown) = (id.cast_signed(), Err(Instant::now()), Rc::clone(&progress));
-        let task =
-            Task { source, destination, id, queues, positions, gets, waiting, unconfirmed, published, round, progress };
-        Ok(Self { orders_tx, progress: shown, task: actix_rt::spawn(Box::pin(task.run(orders_rx))) })
+        let task = Task {
+            source,
+            destination,
+            id,
+            queues,
+            positions,
+            gets,
+            waiting,
+            unconfirmed,
+            published,
+            round,
+            progress,
+        };
+        Ok(Self {
+            orders_tx,
+            progress: shown,
+            task: actix_rt::spawn(Box::pin(task.run(orders_rx))),
+        })
     }
 
     pub fn take(&self, take: Take) {
-        self.progress.borrow_mut().queues.entry(take.queue.clone()).or_default().quiet_ms = 0;
+        self.progress
+            .borrow_mut()
+            .queues
+            .entry(take.queue.clone())
+            .or_default()
+            .quiet_ms = 0;
         // A task that has ended has reported why.
         drop(self.orders_tx.send(Order::Take(take)));
     }
@@ -129,8 +166,8 @@ impl Copier {
         self.progress.borrow().clone()
     }
 
-    /// Acknowledges the first messages that were taken from these queues, if they are the copied ones, and gives back all
-    /// others. Waits for at most this time until the source has done that.
+    /// Acknowledges the first messages that were taken from these queues, if they are the copied
+    /// ones, and gives back all others. Waits for at most this time until the source has done that.
     pub async fn end(self, originals: Vec<(String, Copied)>, within: Duration) {
         drop(self.orders_tx.send(Order::End(originals)));
         drop(timeout(within, self.task).await);
@@ -144,13 +181,24 @@ impl Task {
             Vec::new()
         });
         if self.source.is_channel_open {
-            for (consumer_tag, _) in self.queues.iter_mut().filter_map(|queue| queue.consumer.take()) {
-                self.source.send(&Method::BasicCancel { consumer_tag, no_wait: true });
+            for (consumer_tag, _) in self
+                .queues
+                .iter_mut()
+                .filter_map(|queue| queue.consumer.take())
+            {
+                self.source.send(&Method::BasicCancel {
+                    consumer_tag,
+                    no_wait: true,
+                });
             }
             self.acknowledge(originals.into_iter().collect());
             drop(self.drain().await);
             // RabbitMQ 4.3 does not count this as a failed delivery, unlike the end of the channel.
-            self.source.send(&Method::BasicNack { delivery_tag: 0, multiple: true, requeue: true });
+            self.source.send(&Method::BasicNack {
+                delivery_tag: 0,
+                multiple: true,
+                requeue: true,
+            });
         }
         self.source.kept_bytes_max = None;
         drop(self.source.close("OK").await);
@@ -159,10 +207,14 @@ impl Task {
     /// Looks at the deliveries that are still on their way, because one of them may need a spare.
     async fn drain(&mut self) -> client::Result<()> {
         self.destination = None;
-        self.queues
-            .iter_mut()
-            .for_each(|queue| (queue.changed_at, queue.quiet) = (Some(Instant::now()), Duration::ZERO));
-        while self.queues.iter().any(|queue| queue.take.delivery_limit.is_some() && queue.quiet < 2 * ROUND_PAUSE) {
+        self.queues.iter_mut().for_each(|queue| {
+            (queue.changed_at, queue.quiet) = (Some(Instant::now()), Duration::ZERO)
+        });
+        while self
+            .queues
+            .iter()
+            .any(|queue| queue.take.delivery_limit.is_some() && queue.quiet < 2 * ROUND_PAUSE)
+        {
             if let Err(next_round) = self.round {
                 sleep_until(next_round).await;
                 self.begin_round();
@@ -181,15 +233,22 @@ impl Task {
 
     fn begin_round(&mut self) {
         self.round = Ok(Instant::now());
-        self.source.send(&methods::exchange_declaration(&"amq.direct".into(), None));
+        self.source
+            .send(&methods::exchange_declaration(&"amq.direct".into(), None));
     }
 
     /// Returns the originals that are to be acknowledged.
-    async fn serve(&mut self, orders_rx: &mut mpsc::UnboundedReceiver<Order>) -> Result<Vec<(String, Copied)>> {
+    async fn serve(
+        &mut self,
+        orders_rx: &mut mpsc::UnboundedReceiver<Order>,
+    ) -> Result<Vec<(String, Copied)>> {
         loop {
             self.take_confirms()?;
             while self.publish_waiting()?
-                && let Some(event) = self.source.next_event().map_err(|error| self.blame(error))?
+                && let Some(event) = self
+                    .source
+                    .next_event()
+                    .map_err(|error| self.blame(error))?
             {
                 self.on_event(event)?;
             }
@@ -216,12 +275,21 @@ impl Task {
     }
 
     fn take(&mut self, take: Take) {
-        let at = *self.positions.entry(take.queue.clone()).or_insert(self.queues.len());
-        self.queues.resize_with(self.queues.len().max(at + 1), Queue::default);
+        let at = *self
+            .positions
+            .entry(take.queue.clone())
+            .or_insert(self.queues.len());
+        self.queues
+            .resize_with(self.queues.len().max(at + 1), Queue::default);
         let (queue, name) = (&mut self.queues[at], ShortStr::cut(&take.queue));
         if take.is_auto_delete {
-            for _ in self.gets.iter().filter(|asked| **asked == at).count() as u64..take.ready.min(PREFETCH.into()) {
-                self.source.send(&Method::BasicGet { queue: name.clone(), no_ack: false });
+            for _ in self.gets.iter().filter(|asked| **asked == at).count() as u64
+                ..take.ready.min(PREFETCH.into())
+            {
+                self.source.send(&Method::BasicGet {
+                    queue: name.clone(),
+                    no_ack: false,
+                });
                 self.gets.push_back(at);
             }
         }
@@ -238,24 +306,48 @@ impl Task {
         queue.consumers += 1;
         let tag = ShortStr::cut(&format!("{at}-{}", queue.consumers));
         if let Some((consumer_tag, _)) = queue.consumer.replace((tag.clone(), PREFETCH)) {
-            self.source.send(&Method::BasicCancel { consumer_tag, no_wait: true });
+            self.source.send(&Method::BasicCancel {
+                consumer_tag,
+                no_wait: true,
+            });
         }
         if queue.take.is_stream {
             arguments.insert(STREAM_OFFSET, "first");
         }
-        self.source.send(&methods::qos(if queue.take.is_stream { STREAM_PREFETCH } else { PREFETCH }));
-        self.source.send(&methods::consume(ShortStr::cut(&queue.take.queue), tag, false, arguments));
+        self.source.send(&methods::qos(if queue.take.is_stream {
+            STREAM_PREFETCH
+        } else {
+            PREFETCH
+        }));
+        self.source.send(&methods::consume(
+            ShortStr::cut(&queue.take.queue),
+            tag,
+            false,
+            arguments,
+        ));
     }
 
-    /// One acknowledgement covers all, because a channel that closes drops the last of many for a quorum queue. So the other
-    /// messages are given back first.
+    /// One acknowledgement covers all, because a channel that closes drops the last of many for a
+    /// quorum queue. So the other messages are given back first.
     fn acknowledge(&mut self, originals: BTreeMap<String, Copied>) {
         let (mut last, mut others) = (0, Vec::<&u64>::new());
-        for Queue { take, held, spared, spares, .. } in self.queues.iter().filter(|queue| !queue.take.is_stream) {
+        for Queue {
+            take,
+            held,
+            spared,
+            spares,
+            ..
+        } in self.queues.iter().filter(|queue| !queue.take.is_stream)
+        {
             let is_held = |copied: &&Copied| {
-                held.get(..copied.count as usize).and_then(<[_]>::last).is_some_and(|last| last.1 == copied.mark)
+                held.get(..copied.count as usize)
+                    .and_then(<[_]>::last)
+                    .is_some_and(|last| last.1 == copied.mark)
             };
-            let count = originals.get(&take.queue).filter(is_held).map_or(0, |copied| copied.count);
+            let count = originals
+                .get(&take.queue)
+                .filter(is_held)
+                .map_or(0, |copied| copied.count);
             if originals.contains_key(&take.queue) && count == 0 {
                 tracing::warn!(
                     queue = take.queue,
@@ -267,20 +359,34 @@ impl Task {
                 held.split_at(count as usize),
                 spares.split_at(spares.len().min(spared.partition_point(|at| *at < count))),
             );
-            last = held.0.iter().map(|(tag, _)| tag).chain(spares.0).fold(last, |last, tag| last.max(*tag));
+            last = held
+                .0
+                .iter()
+                .map(|(tag, _)| tag)
+                .chain(spares.0)
+                .fold(last, |last, tag| last.max(*tag));
             others.extend(held.1.iter().map(|(tag, _)| tag).chain(spares.1));
         }
         for &delivery_tag in others.into_iter().filter(|tag| **tag < last) {
-            self.source.send(&Method::BasicNack { delivery_tag, multiple: false, requeue: true });
+            self.source.send(&Method::BasicNack {
+                delivery_tag,
+                multiple: false,
+                requeue: true,
+            });
         }
         if last > 0 {
-            self.source.send(&Method::BasicAck { delivery_tag: last, multiple: true });
+            self.source.send(&Method::BasicAck {
+                delivery_tag: last,
+                multiple: true,
+            });
         }
     }
 
     /// The queue of a delivery to the consumer with this tag, or of the next get.
     fn queue_of(&self, consumer_tag: &str) -> Option<usize> {
-        let at = consumer_tag.split_once('-').map_or_else(|| self.gets.front().copied(), |(at, _)| at.parse().ok());
+        let at = consumer_tag
+            .split_once('-')
+            .map_or_else(|| self.gets.front().copied(), |(at, _)| at.parse().ok());
         at.filter(|at| *at < self.queues.len())
     }
 
@@ -305,8 +411,11 @@ impl Task {
                     Some(Method::BasicDeliver { consumer_tag, .. }) => self.queue_of(consumer_tag),
                     _ => self.gets.pop_front(),
                 };
-                let at = at.ok_or_else(|| Error::new("the source has sent a message that nobody has asked for"))?;
-                self.on_message(at, event_of(message)).map_err(|error| error.at(&self.place(at)))?;
+                let at = at.ok_or_else(|| {
+                    Error::new("the source has sent a message that nobody has asked for")
+                })?;
+                self.on_message(at, event_of(message))
+                    .map_err(|error| error.at(&self.place(at)))?;
             }
             client::Event::Reply(reply) => match (*reply, self.round) {
                 (Method::BasicGetEmpty { .. }, _) => _ = self.gets.pop_front(),
@@ -314,7 +423,9 @@ impl Task {
                     self.round = Err(Instant::now() + ROUND_PAUSE);
                     for at in 0..self.queues.len() {
                         let queue = &mut self.queues[at];
-                        queue.quiet = queue.changed_at.map_or(Duration::ZERO, |at| began.saturating_duration_since(at));
+                        queue.quiet = queue
+                            .changed_at
+                            .map_or(Duration::ZERO, |at| began.saturating_duration_since(at));
                         self.report(at);
                     }
                 }
@@ -329,26 +440,46 @@ impl Task {
         let mut message = match event {
             Event::Delivered(message) => message,
             Event::Oversized(size) => {
-                return Err(Error::new(format!("a message has {size} bytes, more than amqp.message_size_max")));
+                return Err(Error::new(format!(
+                    "a message has {size} bytes, more than amqp.message_size_max"
+                )));
             }
             _ => return Err(Error::new("the source has returned a message")),
         };
-        let maker = if message.may_have(SPARE) { message.edit_headers(|headers| headers.remove(SPARE))? } else { None };
+        let maker = if message.may_have(SPARE) {
+            message.edit_headers(|headers| headers.remove(SPARE))?
+        } else {
+            None
+        };
         let queue = &mut self.queues[at];
         let before = queue.held.last().map_or(0, |(_, mark)| *mark);
         (queue.changed_at, queue.quiet) = (Some(Instant::now()), Duration::ZERO);
         if maker.and_then(|maker| maker.as_i64()) == Some(self.id) {
             queue.spares.push(message.tag);
         } else if queue.take.is_stream {
-            queue.held.push((message.tag, offset_of(&message)?.map_or(0, |offset| offset + 1)));
-            self.source.send(&Method::BasicAck { delivery_tag: message.tag, multiple: false });
+            queue.held.push((
+                message.tag,
+                offset_of(&message)?.map_or(0, |offset| offset + 1),
+            ));
+            self.source.send(&Method::BasicAck {
+                delivery_tag: message.tag,
+                multiple: false,
+            });
             self.waiting = Some((at, message));
         } else {
-            // An original that was copied before comes again as redelivered. No other may pass for it.
+            // An original that was copied before comes again as redelivered. No other may pass for
+            // it.
             let is_other = self.destination.is_none() && !message.is_repeat;
             let hash = message.fingerprint()?;
-            queue.held.push((message.tag, before.wrapping_add(hash).wrapping_add(is_other.into())));
-            if queue.take.delivery_limit.is_some_and(|limit| delivery_count(&message) >= limit) {
+            queue.held.push((
+                message.tag,
+                before.wrapping_add(hash).wrapping_add(is_other.into()),
+            ));
+            if queue
+                .take
+                .delivery_limit
+                .is_some_and(|limit| delivery_count(&message) >= limit)
+            {
                 queue.spared.push(queue.held.len() as u64 - 1);
                 self.make_spare(at, message.clone())?;
             }
@@ -365,22 +496,38 @@ impl Task {
         Ok(())
     }
 
-    /// The source would drop this message if it came back once more. So it gets a copy that is as good as new, which is
-    /// held and acknowledged like the original.
+    /// The source would drop this message if it came back once more. So it gets a copy that is as
+    /// good as new, which is held and acknowledged like the original.
     fn make_spare(&mut self, at: usize, mut message: Message) -> Result<()> {
         message.edit_headers(|headers| headers.insert(SPARE, self.id))?;
         // Only its own user may publish a message with a `user_id`.
         message.replace_properties(&Properties::default().to_bytes(), false)?;
-        let (exchange, routing_key) = (ShortStr::empty(), ShortStr::cut(&self.queues[at].take.queue));
-        self.source.send(&Method::BasicPublish { exchange, routing_key, mandatory: false, immediate: false });
+        let (exchange, routing_key) = (
+            ShortStr::empty(),
+            ShortStr::cut(&self.queues[at].take.queue),
+        );
+        self.source.send(&Method::BasicPublish {
+            exchange,
+            routing_key,
+            mandatory: false,
+            immediate: false,
+        });
         let Connection { socket, tuning, .. } = &mut self.source;
-        put_content(&mut socket.output, CHANNEL, &message.properties, &message.body, tuning.frame_max);
+        put_content(
+            &mut socket.output,
+            CHANNEL,
+            &message.properties,
+            &message.body,
+            tuning.frame_max,
+        );
         Ok(())
     }
 
     /// Returns whether no message waits any more.
     fn publish_waiting(&mut self) -> Result<bool> {
-        let Some((at, mut message)) = self.waiting.take() else { return Ok(true) };
+        let Some((at, mut message)) = self.waiting.take() else {
+            return Ok(true);
+        };
         let Some((client, local)) = &mut self.destination else {
             self.queues[at].confirmed += 1;
             self.report(at);
@@ -407,7 +554,9 @@ impl Task {
             let (number, why) = match client.take(|state| local.next_event(state)) {
                 None => break,
                 Some(Event::Confirmed(last, multiple)) => {
-                    let confirmed = self.unconfirmed.extract_if(if multiple { 0 } else { last }..=last, |_, _| true);
+                    let confirmed = self
+                        .unconfirmed
+                        .extract_if(if multiple { 0 } else { last }..=last, |_, _| true);
                     for at in Vec::from_iter(confirmed.map(|(_, at)| at)) {
                         self.queues[at].confirmed += 1;
                         self.report(at);
@@ -423,18 +572,30 @@ impl Task {
                 Some(_) => return Err(Error::new("a queue is missing here")),
             };
             let at = self.unconfirmed.get(&number);
-            return Err(Error::new(why).at(&at.map_or_else(|| "a queue".to_owned(), |at| self.place(*at))));
+            return Err(
+                Error::new(why).at(&at.map_or_else(|| "a queue".to_owned(), |at| self.place(*at)))
+            );
         }
         Ok(())
     }
 
     fn report(&self, at: usize) {
-        let Queue { take, held, confirmed, consumers, quiet, .. } = &self.queues[at];
+        let Queue {
+            take,
+            held,
+            confirmed,
+            consumers,
+            quiet,
+            ..
+        } = &self.queues[at];
         let mark = held[..*confirmed].last().map_or(0, |(_, mark)| *mark);
         if let Some(copying) = self.progress.borrow_mut().queues.get_mut(&take.queue) {
             *copying = Copying {
                 received: held.len() as u64,
-                confirmed: Copied { count: *confirmed as u64, mark },
+                confirmed: Copied {
+                    count: *confirmed as u64,
+                    mark,
+                },
                 consumers: *consumers,
                 quiet_ms: quiet.as_millis() as u64,
             };

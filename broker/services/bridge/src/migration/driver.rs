@@ -1,7 +1,8 @@
 //! Decides the next steps of a vhost's migration, from its record and a survey of both brokers.
 //!
-//! A new driver can take over at any step: it undoes a switch that is not committed, and completes one that is. Two may run
-//! at once: the metadata refuse the changes of the one whose record is outdated.
+//! A new driver can take over at any step: it undoes a switch that is not committed, and completes
+//! one that is. Two may run at once: the metadata refuse the changes of the one whose record is
+//! outdated.
 
 use std::collections::BTreeMap;
 
@@ -12,14 +13,15 @@ use super::frames::CLOSE_STEP_MS;
 
 /// How long the source may take to obey a request that has timed out.
 const SETTLE_MS: u64 = 1_000;
-/// A queue has delivered all that it will once it has delivered nothing for this time, in which the source has answered.
-/// That is only needed for a stream, and for a queue whose messages expire.
+/// A queue has delivered all that it will once it has delivered nothing for this time, in which the
+/// source has answered. That is only needed for a stream, and for a queue whose messages expire.
 const QUIET_MS: u64 = 500;
 /// The source's statistics are up to 5 s late.
 const LATE_MS: u64 = 6_000;
 /// How long the vhost's own shovels have to subscribe before clients publish.
 const START_MS: u64 = 1_000;
-/// After this time, a driver no longer waits for the originals that an earlier one held, nor for a bridge's copy to run.
+/// After this time, a driver no longer waits for the originals that an earlier one held, nor for a
+/// bridge's copy to run.
 const RELEASE_MS_MAX: u64 = 60_000;
 /// A reason names no more queues than this.
 const NAMES_MAX: usize = 5;
@@ -49,15 +51,18 @@ pub struct Survey {
 pub struct SourceBridge {
     pub component: String,
     pub name: String,
-    /// Whether removing it misses nothing: its messages wait in a queue that stays, or its copy here runs.
+    /// Whether removing it misses nothing: its messages wait in a queue that stays, or its copy
+    /// here runs.
     pub is_replaced: bool,
 }
 
 #[derive(Clone, Debug, Default)]
 pub struct QueueSurvey {
-    /// How a copier would take from it, and how many messages it could get now. That is late for a stream.
+    /// How a copier would take from it, and how many messages it could get now. That is late for a
+    /// stream.
     pub take: Take,
-    /// All its messages by the source's statistics, which are late, but include unacknowledged and delayed ones.
+    /// All its messages by the source's statistics, which are late, but include unacknowledged and
+    /// delayed ones.
     pub total: u64,
     pub is_down: bool,
     pub consumers: u64,
@@ -71,7 +76,8 @@ pub struct Take {
     pub queue: String,
     pub ready: u64,
     pub is_stream: bool,
-    /// The queue would go with a consumer, so only the `ready` messages are taken, with `basic.get`.
+    /// The queue would go with a consumer, so only the `ready` messages are taken, with
+    /// `basic.get`.
     pub is_auto_delete: bool,
     pub delivery_limit: Option<u64>,
 }
@@ -101,13 +107,15 @@ pub enum Step {
     Store(Box<Migration>),
     /// Copies the definitions, and then stores this record.
     Copy(Box<Migration>),
-    /// Takes these permissions away at the source, or puts them back. [`Driver::amend`] follows, even after a failure.
+    /// Takes these permissions away at the source, or puts them back. [`Driver::amend`] follows,
+    /// even after a failure.
     SetAccess {
         permissions: Vec<SetPermissions>,
         is_locked: bool,
     },
     Close(Vec<String>),
-    /// Gives orders to the copier, which starts if there is none and the record is still current. Only in the stage `Moving` does it copy.
+    /// Gives orders to the copier, which starts if there is none and the record is still current.
+    /// Only in the stage `Moving` does it copy.
     Take(Vec<Take>),
     /// Has the copier acknowledge these originals as far as it holds them, and ends it.
     Acknowledge(Vec<(String, Copied)>),
@@ -145,7 +153,10 @@ pub fn needs_shovel(account: &Account) -> bool {
 
 impl Driver {
     pub fn new(id: u64) -> Self {
-        Self { id, ..Self::default() }
+        Self {
+            id,
+            ..Self::default()
+        }
     }
 
     /// Whether a record in this stage needs a driver.
@@ -153,24 +164,44 @@ impl Driver {
         !matches!(stage, Stage::Relaying | Stage::Aborted | Stage::Done)
     }
 
-    /// Whether a copier that was started for the attempt that began at this time may go on holding its messages.
+    /// Whether a copier that was started for the attempt that began at this time may go on holding
+    /// its messages.
     pub fn may_hold(record: &Migration, began_ms: u64) -> bool {
-        let is_needed = matches!(record.stage, Stage::Moving | Stage::Opening | Stage::Releasing);
+        let is_needed = matches!(
+            record.stage,
+            Stage::Moving | Stage::Opening | Stage::Releasing
+        );
         is_needed && record.switch.began_ms == began_ms && !record.switch.is_released
     }
 
-    /// Precedes each survey. Returns when [`Driver::on_deadline`] is due, whether or not the survey has ended by then.
+    /// Precedes each survey. Returns when [`Driver::on_deadline`] is due, whether or not the survey
+    /// has ended by then.
     pub fn begin(&mut self, record: &Migration, now_ms: u64) -> Option<u64> {
-        let (stage, switch) = ((record.stage, record.switch.began_ms, record.switch.is_released), &record.switch);
+        let (stage, switch) = (
+            (
+                record.stage,
+                record.switch.began_ms,
+                record.switch.is_released,
+            ),
+            &record.switch,
+        );
         if self.stage != stage {
-            *self = Self { stage, entered_ms: now_ms, accounts: switch.queues.clone(), ..Self::new(self.id) };
+            *self = Self {
+                stage,
+                entered_ms: now_ms,
+                accounts: switch.queues.clone(),
+                ..Self::new(self.id)
+            };
         }
         match record.stage {
             Stage::Moving if switch.driver != self.id => Some(now_ms),
             // The clock of the node that began the switch may be ahead.
-            Stage::Locking | Stage::Moving => {
-                Some(switch.began_ms.min(self.entered_ms).saturating_add(switch.pause_ms_max))
-            }
+            Stage::Locking | Stage::Moving => Some(
+                switch
+                    .began_ms
+                    .min(self.entered_ms)
+                    .saturating_add(switch.pause_ms_max),
+            ),
             Stage::Opening => Some(self.entered_ms + START_MS),
             _ => None,
         }
@@ -181,7 +212,10 @@ impl Driver {
         if record.stage == Stage::Opening {
             return open(record, now_ms);
         } else if record.stage == Stage::Moving && record.switch.driver != self.id {
-            return undo(record, "the node that copied has failed, or no longer leads. Switch again in a minute");
+            return undo(
+                record,
+                "the node that copied has failed, or no longer leads. Switch again in a minute",
+            );
         }
         let advice = "Allow a longer --max-pause, or let long queues --follow";
         let cause = match (&self.failure[..], &self.obstacles[..]) {
@@ -189,19 +223,31 @@ impl Driver {
             ("", obstacles) => format!("{}. {advice}", obstacles.join("; ")),
             (failure, _) => format!("{failure}. Fix that, and switch again"),
         };
-        undo(record, &format!("after {} s, {cause}", record.switch.pause_ms_max / 1_000))
+        undo(
+            record,
+            &format!("after {} s, {cause}", record.switch.pause_ms_max / 1_000),
+        )
     }
 
     pub fn on_failure(&mut self, reason: String) {
-        (self.failure, self.quiet_ms, self.has_closed, self.has_taken) = (reason, None, false, false);
+        (self.failure, self.quiet_ms, self.has_closed, self.has_taken) =
+            (reason, None, false, false);
         self.has_failed = true;
     }
 
-    /// The source knows no revisions, so it obeys a driver that was frozen, too. Returns what undoes a step that does not
-    /// suit the `record` as it is after the step.
+    /// The source knows no revisions, so it obeys a driver that was frozen, too. Returns what
+    /// undoes a step that does not suit the `record` as it is after the step.
     pub fn amend(step: &Step, record: &Migration) -> Option<Step> {
-        let Step::SetAccess { permissions, is_locked } = step else { return None };
-        let is_saved = permissions.iter().all(|set| record.switch.permissions.contains_key(set.user.as_str()));
+        let Step::SetAccess {
+            permissions,
+            is_locked,
+        } = step
+        else {
+            return None;
+        };
+        let is_saved = permissions
+            .iter()
+            .all(|set| record.switch.permissions.contains_key(set.user.as_str()));
         let must_lock = record.stage.has_moved() || (record.stage.is_locked() && is_saved);
         set_access(permissions.clone(), must_lock).filter(|_| must_lock != *is_locked)
     }
@@ -217,7 +263,9 @@ impl Driver {
             Stage::Locking => self.lock(record, survey, now_ms),
             Stage::Moving => self.copy(record, survey, now_ms),
             Stage::Unlocking { is_aborted } => self.unlock(record, survey, is_aborted, now_ms),
-            Stage::Opening => Vec::from_iter((!survey.has_starting_bridge).then(|| open(record, now_ms))),
+            Stage::Opening => {
+                Vec::from_iter((!survey.has_starting_bridge).then(|| open(record, now_ms)))
+            }
             Stage::Releasing if !record.switch.is_released => self.release(record, survey, now_ms),
             Stage::Releasing => self.hand_over(record, survey, now_ms),
             Stage::Relaying | Stage::Aborted | Stage::Done => Vec::new(),
@@ -226,11 +274,17 @@ impl Driver {
 
     fn lock(&mut self, record: &Migration, survey: &Survey, now_ms: u64) -> Vec<Step> {
         let mut next = record.clone();
-        next.switch.permissions.extend(survey.permissions.iter().map(|set| (set.user.to_string(), set.clone())));
+        next.switch.permissions.extend(
+            survey
+                .permissions
+                .iter()
+                .map(|set| (set.user.to_string(), set.clone())),
+        );
         if next != *record {
             return vec![Step::Store(next.into())];
         }
-        // Relayed clients get their last confirms first. The lock would close their channels with an error.
+        // Relayed clients get their last confirms first. The lock would close their channels with
+        // an error.
         let has_clients = !survey.clients.is_empty() || survey.own.len() > 1;
         if has_clients && now_ms < self.entered_ms + CLOSE_STEP_MS {
             return Vec::new();
@@ -238,26 +292,40 @@ impl Driver {
         if let Some(lock) = set_access(survey.permissions.clone(), true) {
             return vec![lock];
         }
-        // Open channels outlive their permissions. A closed connection is listed until its client answers.
+        // Open channels outlive their permissions. A closed connection is listed until its client
+        // answers.
         if has_clients && !std::mem::replace(&mut self.has_closed, true) {
             return vec![Step::Close([&survey.clients[..], &survey.own].concat())];
         }
-        (next.stage, next.switch.driver, next.attempts) = (Stage::Moving, self.id, record.attempts + 1);
+        (next.stage, next.switch.driver, next.attempts) =
+            (Stage::Moving, self.id, record.attempts + 1);
         vec![Step::Copy(next.into())]
     }
 
-    /// Has the copier take what the source has, and commits once two surveys in a row have found all of it here. The second
-    /// one finds the dead letters that were between two queues during the first.
+    /// Has the copier take what the source has, and commits once two surveys in a row have found
+    /// all of it here. The second one finds the dead letters that were between two queues during
+    /// the first.
     fn copy(&mut self, record: &Migration, survey: &Survey, now_ms: u64) -> Vec<Step> {
         let (mut takes, mut late) = (Vec::new(), Vec::new());
         for (name, queue) in &survey.queues {
-            let Take { ready, is_stream, is_auto_delete, .. } = queue.take;
-            let copying =
-                survey.holding.as_ref().and_then(|both| Some([both[0].queues.get(name)?, both[1].queues.get(name)?]));
-            let way = self.accounts.get(name).map_or(Way::Copied, |account| account.way);
+            let Take {
+                ready,
+                is_stream,
+                is_auto_delete,
+                ..
+            } = queue.take;
+            let copying = survey
+                .holding
+                .as_ref()
+                .and_then(|both| Some([both[0].queues.get(name)?, both[1].queues.get(name)?]));
+            let way = self
+                .accounts
+                .get(name)
+                .map_or(Way::Copied, |account| account.way);
             // A client whose connection was closed may not have given its messages back yet.
             let own = copying.map_or(0, |[_, after]| after.consumers);
-            let is_contested = !way.is_collected() && !way.is_followed() && !is_stream && queue.consumers > own;
+            let is_contested =
+                !way.is_collected() && !way.is_followed() && !is_stream && queue.consumers > own;
             if is_contested {
                 late.push(format!("queue '{name}' still has a consumer at the source"));
             }
@@ -271,16 +339,25 @@ impl Driver {
             if way.is_followed() || is_contested {
                 continue;
             }
-            if copying.is_none_or(|[before, _]| is_auto_delete && ready > 0 && before.quiet_ms > 0) {
+            if copying.is_none_or(|[before, _]| is_auto_delete && ready > 0 && before.quiet_ms > 0)
+            {
                 takes.push(queue.take.clone());
             }
-            let [before, after] = copying.map_or_else(Default::default, |both| both.map(|copying| *copying));
+            let [before, after] =
+                copying.map_or_else(Default::default, |both| both.map(|copying| *copying));
             let (count, is_quiet) = (before.confirmed.count, after.quiet_ms >= QUIET_MS);
             let has_all_found = count >= account.found;
-            let is_empty =
-                count == after.received && if is_stream { is_quiet } else { ready == 0 && (has_all_found || is_quiet) };
+            let is_empty = count == after.received
+                && if is_stream {
+                    is_quiet
+                } else {
+                    ready == 0 && (has_all_found || is_quiet)
+                };
             account.moved = before.confirmed;
-            if copying.is_none() || !(is_empty || way.is_collected() && has_all_found) || queue.moved < count {
+            if copying.is_none()
+                || !(is_empty || way.is_collected() && has_all_found)
+                || queue.moved < count
+            {
                 late.push(format!(
                     "queue '{name}' has {} of {} messages here",
                     count.min(queue.moved),
@@ -296,35 +373,73 @@ impl Driver {
         }
         let mut next = record.at(Stage::Opening);
         next.switch.queues.clone_from(&self.accounts);
-        vec![if survey.bridges.is_empty() { open(&next, now_ms) } else { Step::Store(next.into()) }]
+        vec![if survey.bridges.is_empty() {
+            open(&next, now_ms)
+        } else {
+            Step::Store(next.into())
+        }]
     }
 
-    fn unlock(&mut self, record: &Migration, survey: &Survey, is_aborted: bool, now_ms: u64) -> Vec<Step> {
+    fn unlock(
+        &mut self,
+        record: &Migration,
+        survey: &Survey,
+        is_aborted: bool,
+        now_ms: u64,
+    ) -> Vec<Step> {
         let mut missing = record.switch.permissions.clone();
-        survey.permissions.iter().for_each(|set| drop(missing.remove(set.user.as_str())));
+        survey
+            .permissions
+            .iter()
+            .for_each(|set| drop(missing.remove(set.user.as_str())));
         // A frozen copier still holds its messages, which clients should get first.
         let close = !survey.own.is_empty() && !std::mem::replace(&mut self.has_closed, true);
         let mut steps = Vec::from_iter(close.then(|| Step::Close(survey.own.clone())));
         steps.extend(set_access(missing.into_values().collect(), false));
-        // A request that has timed out may still take a permission away, so they are put back for a while.
+        // A request that has timed out may still take a permission away, so they are put back for a
+        // while.
         if self.is_quiet(true, SETTLE_MS, now_ms) {
-            let next = Box::new(record.at(if is_aborted { Stage::Aborted } else { Stage::Copying }));
-            steps.push(if record.switch.driver == 0 { Step::Store(next) } else { Step::Clear(next) });
+            let next = Box::new(record.at(if is_aborted {
+                Stage::Aborted
+            } else {
+                Stage::Copying
+            }));
+            steps.push(if record.switch.driver == 0 {
+                Step::Store(next)
+            } else {
+                Step::Clear(next)
+            });
         }
         steps
     }
 
-    /// Acknowledges the originals. If their copier has ended, a new one takes them again, and knows them by their hashes.
+    /// Acknowledges the originals. If their copier has ended, a new one takes them again, and knows
+    /// them by their hashes.
     fn release(&mut self, record: &Migration, survey: &Survey, now_ms: u64) -> Vec<Step> {
-        let originals = record.switch.queues.iter().filter(|(_, account)| account.moved.count > 0);
-        let originals = originals.filter_map(|(name, account)| Some((name, account.moved, survey.queues.get(name)?)));
+        let originals = record
+            .switch
+            .queues
+            .iter()
+            .filter(|(_, account)| account.moved.count > 0);
+        let originals = originals
+            .filter_map(|(name, account)| Some((name, account.moved, survey.queues.get(name)?)));
         let originals = Vec::from_iter(originals.filter(|(.., queue)| !queue.take.is_stream));
         let is_late = now_ms >= self.entered_ms + RELEASE_MS_MAX;
         match &survey.holding {
-            Some([_, Holding { failure: Some(_), .. }]) if !is_late => return vec![Step::Acknowledge(Vec::new())],
+            Some(
+                [
+                    _,
+                    Holding {
+                        failure: Some(_), ..
+                    },
+                ],
+            ) if !is_late => return vec![Step::Acknowledge(Vec::new())],
             Some([_, holding]) => {
                 let is_awaited = |(name, moved, _): &(&String, Copied, _)| {
-                    holding.queues.get(*name).is_some_and(|it| it.received < moved.count && it.quiet_ms < LATE_MS)
+                    holding
+                        .queues
+                        .get(*name)
+                        .is_some_and(|it| it.received < moved.count && it.quiet_ms < LATE_MS)
                 };
                 if originals.iter().any(is_awaited) && !is_late {
                     return Vec::new();
@@ -332,13 +447,22 @@ impl Driver {
             }
             // Each attempt may count as a delivery, also of messages that are no originals.
             None if originals.is_empty() || is_late || self.has_taken => {}
-            None if !std::mem::replace(&mut self.has_closed, true) => return vec![Step::Close(survey.own.clone())],
+            None if !std::mem::replace(&mut self.has_closed, true) => {
+                return vec![Step::Close(survey.own.clone())];
+            }
             None => {
-                let are_back =
-                    Vec::from_iter(originals.iter().filter(|(_, moved, queue)| queue.take.ready >= moved.count));
+                let are_back = Vec::from_iter(
+                    originals
+                        .iter()
+                        .filter(|(_, moved, queue)| queue.take.ready >= moved.count),
+                );
                 // The earlier copier may also have acknowledged them.
                 if are_back.len() < originals.len()
-                    && !self.is_quiet(originals.iter().all(|(.., queue)| !queue.is_down), LATE_MS, now_ms)
+                    && !self.is_quiet(
+                        originals.iter().all(|(.., queue)| !queue.is_down),
+                        LATE_MS,
+                        now_ms,
+                    )
                 {
                     return Vec::new();
                 }
@@ -351,8 +475,13 @@ impl Driver {
         }
         let mut next = record.clone();
         next.switch.is_released = true;
-        let acknowledged = originals.into_iter().map(|(name, moved, _)| (name.clone(), moved));
-        vec![Step::Acknowledge(acknowledged.collect()), Step::Store(next.into())]
+        let acknowledged = originals
+            .into_iter()
+            .map(|(name, moved, _)| (name.clone(), moved));
+        vec![
+            Step::Acknowledge(acknowledged.collect()),
+            Step::Store(next.into()),
+        ]
     }
 
     /// Removes the source's bridges, and leaves to shovels whatever is in its queues after that.
@@ -363,29 +492,57 @@ impl Driver {
         if survey.own.len() > 1 && !std::mem::replace(&mut self.has_closed, true) {
             steps.push(Step::Close(survey.own.clone()));
         }
-        steps.extend(survey.bridges.iter().filter(|bridge| bridge.is_replaced).cloned().map(Step::Remove));
-        let bridges = survey.bridges.iter().map(|SourceBridge { component, name, .. }| {
-            format!("{component} '{name}' stays at the source, because its copy does not run here")
-        });
+        steps.extend(
+            survey
+                .bridges
+                .iter()
+                .filter(|bridge| bridge.is_replaced)
+                .cloned()
+                .map(Step::Remove),
+        );
+        let bridges = survey.bridges.iter().map(
+            |SourceBridge {
+                 component, name, ..
+             }| {
+                format!(
+                    "{component} '{name}' stays at the source, because its copy does not run here"
+                )
+            },
+        );
         self.obstacles = bridges.collect();
         let is_late = now_ms >= self.entered_ms + RELEASE_MS_MAX;
-        let has_hidden =
-            |queue: &QueueSurvey| queue.is_down || (queue.total > queue.take.ready && !queue.take.is_stream);
+        let has_hidden = |queue: &QueueSurvey| {
+            queue.is_down || (queue.total > queue.take.ready && !queue.take.is_stream)
+        };
         // For some seconds after the source has restarted, a quorum queue says that it is empty.
-        let quiet_ms = if self.has_failed || survey.queues.values().any(has_hidden) { 3 * LATE_MS } else { LATE_MS };
-        if self.is_quiet(is_late || (steps.is_empty() && self.obstacles.is_empty()), quiet_ms, now_ms) {
+        let quiet_ms = if self.has_failed || survey.queues.values().any(has_hidden) {
+            3 * LATE_MS
+        } else {
+            LATE_MS
+        };
+        if self.is_quiet(
+            is_late || (steps.is_empty() && self.obstacles.is_empty()),
+            quiet_ms,
+            now_ms,
+        ) {
             let mut next = record.at(Stage::Done);
             next.switch.failure = self.obstacles.join("; ");
             for (name, queue @ QueueSurvey { take, .. }) in &survey.queues {
                 let mut account = next.switch.queues.remove(name).unwrap_or_default();
-                account.left = take.ready.saturating_sub(if take.is_stream { account.moved.count } else { 0 });
+                account.left = take.ready.saturating_sub(if take.is_stream {
+                    account.moved.count
+                } else {
+                    0
+                });
                 // Nobody can tell when such messages become ready.
                 account.way = match (has_hidden(queue), account.way.is_followed()) {
                     (false, _) => account.way,
                     (true, false) => Way::Collected,
                     (true, true) => Way::FollowedAndCollected,
                 };
-                next.switch.queues.extend((account != Account::default()).then(|| (name.clone(), account)));
+                next.switch
+                    .queues
+                    .extend((account != Account::default()).then(|| (name.clone(), account)));
             }
             steps.push(Step::Follow(next.into()));
         }
@@ -395,22 +552,40 @@ impl Driver {
     /// Whether `holds` has been true in all surveys of the last `for_ms`.
     fn is_quiet(&mut self, holds: bool, for_ms: u64, now_ms: u64) -> bool {
         self.quiet_ms = holds.then(|| self.quiet_ms.unwrap_or(now_ms));
-        self.quiet_ms.is_some_and(|since_ms| now_ms >= since_ms + for_ms)
+        self.quiet_ms
+            .is_some_and(|since_ms| now_ms >= since_ms + for_ms)
     }
 }
 
 fn reason_to_undo(record: &Migration, survey: &Survey) -> Option<String> {
-    if let Some([_, Holding { failure: Some(failure), .. }]) = &survey.holding {
-        return Some(format!("{failure}. Fix that and switch again, or let the queue --follow"));
+    if let Some(
+        [
+            _,
+            Holding {
+                failure: Some(failure),
+                ..
+            },
+        ],
+    ) = &survey.holding
+    {
+        return Some(format!(
+            "{failure}. Fix that and switch again, or let the queue --follow"
+        ));
     }
     // RabbitMQ 3 does not export the bindings of such a queue either.
     if let Some((name, _)) = survey.queues.iter().find(|(_, queue)| queue.is_down) {
         return Some(format!(
-            "queue '{name}' is down at the source. Start its node, or delete it there, and switch again"
+            "queue '{name}' is down at the source. Start its node, or delete it there, and switch \
+             again"
         ));
     }
-    let uncollected = survey.delayed.iter().find(|exchange| !record.switch.delayed.contains(*exchange));
-    uncollected.map(|exchange| format!("exchange '{exchange}' has got delayed messages since the checks. Switch again"))
+    let uncollected = survey
+        .delayed
+        .iter()
+        .find(|exchange| !record.switch.delayed.contains(*exchange));
+    uncollected.map(|exchange| {
+        format!("exchange '{exchange}' has got delayed messages since the checks. Switch again")
+    })
 }
 
 fn undo(record: &Migration, reason: &str) -> Step {
@@ -426,5 +601,8 @@ fn open(record: &Migration, now_ms: u64) -> Step {
 }
 
 fn set_access(permissions: Vec<SetPermissions>, is_locked: bool) -> Option<Step> {
-    (!permissions.is_empty()).then_some(Step::SetAccess { permissions, is_locked })
+    (!permissions.is_empty()).then_some(Step::SetAccess {
+        permissions,
+        is_locked,
+    })
 }

@@ -1,8 +1,9 @@
-//! Passes frames between a relayed client and the source, and closes both so that as little as possible is lost or
-//! repeated.
+//! Passes frames between a relayed client and the source, and closes both so that as little as
+//! possible is lost or repeated.
 //!
-//! The end that is closed first is heard until it answers. That is the client if it publishes without confirms, so that
-//! all its messages arrive. Otherwise it is the source, once that has sent the confirms that it owes.
+//! The end that is closed first is heard until it answers. That is the client if it publishes
+//! without confirms, so that all its messages arrive. Otherwise it is the source, once that has
+//! sent the confirms that it owes.
 
 use std::collections::BTreeMap;
 
@@ -54,7 +55,8 @@ pub(super) struct Frames {
     confirms: BTreeMap<u16, (u64, u64)>,
     /// For each channel with transactions: whether a commit waits for its answer.
     commits: BTreeMap<u16, bool>,
-    /// The channel of a publish whose content has not arrived in full, with the missing bytes once they are known.
+    /// The channel of a publish whose content has not arrived in full, with the missing bytes once
+    /// they are known.
     unfinished: Option<(u16, u64)>,
     publishes_blindly: bool,
     /// One end has closed the connection by itself.
@@ -64,7 +66,11 @@ pub(super) struct Frames {
 
 impl End {
     fn other(self) -> Self {
-        if self == Self::Client { Self::Source } else { Self::Client }
+        if self == Self::Client {
+            Self::Source
+        } else {
+            Self::Client
+        }
     }
 }
 
@@ -89,39 +95,60 @@ impl Frames {
     fn on_frame(&mut self, from: End, frame: &Frame) {
         let method = peek_id(&frame.payload).filter(|_| frame.kind == Kind::Method);
         match self.phase {
-            Phase::ClosingFirst(end) | Phase::ClosingLast(end) if end == from && method == Some(CLOSE_OK) => {
+            Phase::ClosingFirst(end) | Phase::ClosingLast(end)
+                if end == from && method == Some(CLOSE_OK) =>
+            {
                 return self.advance();
             }
             Phase::Open => {}
-            Phase::Confirming if from == End::Source || (self.unfinished.is_some() && method.is_none()) => {}
+            Phase::Confirming
+                if from == End::Source || (self.unfinished.is_some() && method.is_none()) => {}
             Phase::ClosingFirst(end) if end == from => {}
             _ => return,
         }
         frame.encode(&mut self.output[from.other() as usize]);
         let counts = self.confirms.get_mut(&frame.channel);
         // Both an acknowledgement's tag and a header's body size follow four other bytes.
-        let number =
-            || frame.payload.get(4..).and_then(<[u8]>::first_chunk).map_or(0, |bytes| u64::from_be_bytes(*bytes));
+        let number = || {
+            frame
+                .payload
+                .get(4..)
+                .and_then(<[u8]>::first_chunk)
+                .map_or(0, |bytes| u64::from_be_bytes(*bytes))
+        };
         match (from, method, counts) {
             (_, Some(CLOSE), _) => self.has_close = true,
             (_, Some(CHANNEL_CLOSE), _) => {
                 self.confirms.remove(&frame.channel);
                 self.commits.remove(&frame.channel);
             }
-            (_, Some(id @ (TX_SELECT | COMMIT | COMMIT_OK)), _) => _ = self.commits.insert(frame.channel, id == COMMIT),
+            (_, Some(id @ (TX_SELECT | COMMIT | COMMIT_OK)), _) => {
+                _ = self.commits.insert(frame.channel, id == COMMIT)
+            }
             (End::Client, Some(SELECT), None) => drop(self.confirms.insert(frame.channel, (0, 0))),
-            (End::Client, Some(PUBLISH), None) => self.publishes_blindly |= !self.commits.contains_key(&frame.channel),
+            (End::Client, Some(PUBLISH), None) => {
+                self.publishes_blindly |= !self.commits.contains_key(&frame.channel)
+            }
             (End::Client, Some(PUBLISH), Some((published, _))) => {
                 (*published, self.unfinished) = (*published + 1, Some((frame.channel, u64::MAX)));
             }
             (End::Client, None, _) => {
-                if let Some((channel, missing)) = self.unfinished.filter(|(channel, _)| *channel == frame.channel) {
+                if let Some((channel, missing)) = self
+                    .unfinished
+                    .filter(|(channel, _)| *channel == frame.channel)
+                {
                     let is_header = frame.kind == Kind::Header;
-                    let missing = if is_header { number() } else { missing.saturating_sub(frame.payload.len() as u64) };
+                    let missing = if is_header {
+                        number()
+                    } else {
+                        missing.saturating_sub(frame.payload.len() as u64)
+                    };
                     self.unfinished = (missing > 0).then_some((channel, missing));
                 }
             }
-            (End::Source, Some(ACK | NACK), Some((_, confirmed))) => *confirmed = number().max(*confirmed),
+            (End::Source, Some(ACK | NACK), Some((_, confirmed))) => {
+                *confirmed = number().max(*confirmed)
+            }
             _ => {}
         }
         self.advance_if_confirmed();
@@ -137,7 +164,9 @@ impl Frames {
 
     fn advance_if_confirmed(&mut self) {
         let is_confirmed = || {
-            self.confirms.values().all(|(published, confirmed)| published <= confirmed)
+            self.confirms
+                .values()
+                .all(|(published, confirmed)| published <= confirmed)
                 && self.commits.values().all(|waits| !waits)
         };
         if self.phase == Phase::Confirming && (self.publishes_blindly || is_confirmed()) {
@@ -145,25 +174,39 @@ impl Frames {
         }
     }
 
-    /// Takes the next step of the close. Due when a phase other than [`Phase::Open`] has lasted [`CLOSE_STEP_MS`].
+    /// Takes the next step of the close. Due when a phase other than [`Phase::Open`] has lasted
+    /// [`CLOSE_STEP_MS`].
     pub(super) fn advance(&mut self) {
         self.phase = match self.phase {
             Phase::Open => Phase::Open,
-            Phase::Confirming => Phase::ClosingFirst(if self.publishes_blindly { End::Client } else { End::Source }),
+            Phase::Confirming => Phase::ClosingFirst(if self.publishes_blindly {
+                End::Client
+            } else {
+                End::Source
+            }),
             Phase::ClosingFirst(end) => Phase::ClosingLast(end.other()),
             Phase::ClosingLast(_) | Phase::Closed => Phase::Closed,
         };
-        if let (Phase::ClosingFirst(end) | Phase::ClosingLast(end), false) = (self.phase, self.has_close) {
-            self.send(end, &Fault::new(ReplyCode::ConnectionForced, self.reason.clone()).connection_close());
+        if let (Phase::ClosingFirst(end) | Phase::ClosingLast(end), false) =
+            (self.phase, self.has_close)
+        {
+            self.send(
+                end,
+                &Fault::new(ReplyCode::ConnectionForced, self.reason.clone()).connection_close(),
+            );
         }
     }
 
     /// An end has closed its socket, or that has failed.
     pub(super) fn on_lost(&mut self, end: End) {
         match self.phase {
-            Phase::ClosingFirst(closing) | Phase::ClosingLast(closing) if closing == end => self.advance(),
+            Phase::ClosingFirst(closing) | Phase::ClosingLast(closing) if closing == end => {
+                self.advance()
+            }
             Phase::ClosingLast(_) | Phase::Closed => {}
-            Phase::Open | Phase::Confirming | Phase::ClosingFirst(_) => self.phase = Phase::ClosingLast(end.other()),
+            Phase::Open | Phase::Confirming | Phase::ClosingFirst(_) => {
+                self.phase = Phase::ClosingLast(end.other())
+            }
         }
     }
 
@@ -189,12 +232,22 @@ mod tests {
     }
 
     fn heard(frames: &mut Frames, by: End) -> Vec<(u16, u16)> {
-        let output = std::iter::from_fn(|| frame::decode(&mut frames.output[by as usize], 4_096).expect("frames"));
-        output.filter(|frame| frame.kind == Kind::Method).filter_map(|frame| peek_id(&frame.payload)).collect()
+        let output = std::iter::from_fn(|| {
+            frame::decode(&mut frames.output[by as usize], 4_096).expect("frames")
+        });
+        output
+            .filter(|frame| frame.kind == Kind::Method)
+            .filter_map(|frame| peek_id(&frame.payload))
+            .collect()
     }
 
     fn publish() -> Method {
-        Method::BasicPublish { exchange: "".into(), routing_key: "q".into(), mandatory: false, immediate: false }
+        Method::BasicPublish {
+            exchange: "".into(),
+            routing_key: "q".into(),
+            mandatory: false,
+            immediate: false,
+        }
     }
 
     #[test]
@@ -205,7 +258,14 @@ mod tests {
         frames.stop("switch".to_owned());
         say(frames, Client, &publish());
         assert_eq!(heard(frames, Source), [SELECT, PUBLISH]);
-        say(frames, Source, &Method::BasicAck { delivery_tag: 1, multiple: false });
+        say(
+            frames,
+            Source,
+            &Method::BasicAck {
+                delivery_tag: 1,
+                multiple: false,
+            },
+        );
         assert_eq!(heard(frames, Source), [CLOSE]);
         say(frames, Source, &Method::ConnectionCloseOk {});
         assert_eq!(heard(frames, Client), [ACK, CLOSE]);

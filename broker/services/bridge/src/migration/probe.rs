@@ -1,4 +1,5 @@
-//! Counts the messages of the source's queues by passive declarations, which are exact where its HTTP API is late.
+//! Counts the messages of the source's queues by passive declarations, which are exact where its
+//! HTTP API is late.
 
 use warren_client::methods::declaration;
 use warren_client::{self as client, Connection};
@@ -9,7 +10,8 @@ use crate::port::{Error, Result};
 /// So many declarations are sent before their answers are read. Those fit the buffers of a socket.
 const WINDOW: usize = 128;
 
-/// A connection of the source's administrator. It sends no heartbeats, so the source closes it unless it is used.
+/// A connection of the source's administrator. It sends no heartbeats, so the source closes it
+/// unless it is used.
 pub struct Probe(pub Connection);
 
 /// What the source says about a queue.
@@ -35,24 +37,38 @@ impl Probe {
         let mut counts = Vec::new();
         while counts.len() < queues.len() {
             let window = &queues[counts.len()..queues.len().min(counts.len() + WINDOW)];
-            self.count_some(window, &mut counts).await.map_err(|error| Error::of_handshake(error).text)?;
+            self.count_some(window, &mut counts)
+                .await
+                .map_err(|error| Error::of_handshake(error).text)?;
         }
         Ok(counts)
     }
 
     /// Stops at the first queue that is refused, since that closes the channel.
-    async fn count_some(&mut self, queues: &[&str], counts: &mut Vec<Counted>) -> client::Result<()> {
+    async fn count_some(
+        &mut self,
+        queues: &[&str],
+        counts: &mut Vec<Counted>,
+    ) -> client::Result<()> {
         if !self.0.is_channel_open {
             self.0.call(&Method::ChannelOpen {}).await?;
         }
-        queues.iter().for_each(|queue| self.0.send(&declaration(&ShortStr::cut(queue), None)));
+        queues
+            .iter()
+            .for_each(|queue| self.0.send(&declaration(&ShortStr::cut(queue), None)));
         for _ in queues {
             match self.0.queue_counts().await {
                 Err(error @ client::Error::ChannelClosed(..)) => {
-                    counts.push(if Error::of_client(error).is_queue_gone() { Counted::Deleted } else { Counted::Down });
+                    counts.push(if Error::of_client(error).is_queue_gone() {
+                        Counted::Deleted
+                    } else {
+                        Counted::Down
+                    });
                     return self.0.socket.turn().await;
                 }
-                counted => counts.push(counted.map(|(ready, consumers)| Counted::Up { ready, consumers })?),
+                counted => {
+                    counts.push(counted.map(|(ready, consumers)| Counted::Up { ready, consumers })?)
+                }
             }
         }
         Ok(())

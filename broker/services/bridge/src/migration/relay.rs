@@ -1,4 +1,5 @@
-//! Relays clients to the source of their vhost: logs in as the client, and then does the IO for [`Frames`].
+//! Relays clients to the source of their vhost: logs in as the client, and then does the IO for
+//! [`Frames`].
 
 use std::pin::{Pin, pin};
 use std::time::Duration;
@@ -50,7 +51,12 @@ impl Relay for Relays {
         let relays = self.clone();
         Box::pin(async move {
             let source = relays.log_in(&client, password).await;
-            if source.is_err() && matches!(relays.view.catalog().stage(&client.vhost), Stage::Unlocking { .. }) {
+            if source.is_err()
+                && matches!(
+                    relays.view.catalog().stage(&client.vhost),
+                    Stage::Unlocking { .. }
+                )
+            {
                 sleep(RETRY_PAUSE).await;
             }
             let (source, vhost) = (source?, client.vhost);
@@ -74,7 +80,11 @@ impl Relay for Relays {
 impl Relays {
     /// `tls` is the node's settings for connections to other brokers.
     pub fn new(view: View, tls: Settings) -> Self {
-        Self { view, tls, stages_tx: watch::Sender::new(()) }
+        Self {
+            view,
+            tls,
+            stages_tx: watch::Sender::new(()),
+        }
     }
 
     /// Closes the connections whose vhosts are no longer relayed.
@@ -82,17 +92,31 @@ impl Relays {
         self.stages_tx.send_replace(());
     }
 
-    async fn log_in(&self, client: &ConnectionInfo, password: Option<Bytes>) -> Result<Connection, Refusal> {
+    async fn log_in(
+        &self,
+        client: &ConnectionInfo,
+        password: Option<Bytes>,
+    ) -> Result<Connection, Refusal> {
         let vhost = &client.vhost;
-        let refusal =
-            |reason, why: &str| Refusal::new(reason, format!("vhost '{vhost}' is still on its old broker, {why}"));
+        let refusal = |reason, why: &str| {
+            Refusal::new(
+                reason,
+                format!("vhost '{vhost}' is still on its old broker, {why}"),
+            )
+        };
         let password = password.and_then(|password| String::from_utf8(password.into()).ok());
         let Some(password) = password.filter(|_| client.protocol_label == "amqp091") else {
-            return Err(refusal(Reason::NoVhostAccess, "and only clients of AMQP 0-9-1 with a password are relayed"));
+            return Err(refusal(
+                Reason::NoVhostAccess,
+                "and only clients of AMQP 0-9-1 with a password are relayed",
+            ));
         };
         let mut properties = client.client_properties.clone();
         if properties.contains(RELAYED) {
-            return Err(refusal(Reason::NoVhostAccess, "whose address leads to a relay"));
+            return Err(refusal(
+                Reason::NoVhostAccess,
+                "whose address leads to a relay",
+            ));
         }
         properties.insert(RELAYED, client.peer.to_string());
         let capabilities = properties.get("capabilities").and_then(Value::as_table);
@@ -111,30 +135,64 @@ impl Relays {
             // The client must not get in by this node's certificate.
             uri.query.retain(|(key, _)| key != "auth_mechanism");
             let (heartbeat, channel_max) = (client.timeout_s.into(), client.channel_max.into());
-            let tuning = [("heartbeat", heartbeat), ("channel_max", channel_max), ("frame_max", client.frame_max)];
-            uri.query.splice(..0, tuning.map(|(key, value)| (key.to_owned(), value.to_string())));
+            let tuning = [
+                ("heartbeat", heartbeat),
+                ("channel_max", channel_max),
+                ("frame_max", client.frame_max),
+            ];
+            uri.query.splice(
+                ..0,
+                tuning.map(|(key, value)| (key.to_owned(), value.to_string())),
+            );
             match dial_as(&uri, &self.tls, properties.clone()).await {
                 Ok(source) if source.tuning.frame_max < client.frame_max.min(FRAME_MAX) => {
-                    return Err(refusal(Reason::Forced, &format!("whose frame_max is {}", source.tuning.frame_max)));
-                }
-                Ok(source) => return Ok(source),
-                Err(error) if error.is(ReplyCode::AccessRefused) || error.is(ReplyCode::NotAllowed) => {
-                    let reason =
-                        if error.is(ReplyCode::NotAllowed) { Reason::NoVhostAccess } else { Reason::AccessRefused };
-                    return Err(Refusal::new(
-                        reason,
-                        error.text.split_once(" - ").map_or(&*error.text, |(_, text)| text),
+                    return Err(refusal(
+                        Reason::Forced,
+                        &format!("whose frame_max is {}", source.tuning.frame_max),
                     ));
                 }
-                Err(error) => tracing::warn!(uri = uri.shown, reason = error.text, "a client cannot be relayed"),
+                Ok(source) => return Ok(source),
+                Err(error)
+                    if error.is(ReplyCode::AccessRefused) || error.is(ReplyCode::NotAllowed) =>
+                {
+                    let reason = if error.is(ReplyCode::NotAllowed) {
+                        Reason::NoVhostAccess
+                    } else {
+                        Reason::AccessRefused
+                    };
+                    return Err(Refusal::new(
+                        reason,
+                        error
+                            .text
+                            .split_once(" - ")
+                            .map_or(&*error.text, |(_, text)| text),
+                    ));
+                }
+                Err(error) => tracing::warn!(
+                    uri = uri.shown,
+                    reason = error.text,
+                    "a client cannot be relayed"
+                ),
             }
         }
-        Err(refusal(Reason::Forced, "which does not answer, or breaks off this client's handshake"))
+        Err(refusal(
+            Reason::Forced,
+            "which does not answer, or breaks off this client's handshake",
+        ))
     }
 }
 
-async fn run(client: Socket, mut from_client: BytesMut, source: Connection, stop: impl Future<Output = String>) {
-    let Tuning { frame_max, heartbeat_s, .. } = source.tuning;
+async fn run(
+    client: Socket,
+    mut from_client: BytesMut,
+    source: Connection,
+    stop: impl Future<Output = String>,
+) {
+    let Tuning {
+        frame_max,
+        heartbeat_s,
+        ..
+    } = source.tuning;
     let mut from_source = BytesMut::from(source.socket.unparsed());
     let (mut reader, mut writer) = tokio::io::split(source.socket.stream);
     let (mut frames, mut stop) = (Frames::default(), pin!(stop));
@@ -154,26 +212,38 @@ async fn run(client: Socket, mut from_client: BytesMut, source: Connection, stop
         if to_source.is_empty() {
             to_source = for_source.split().freeze();
         }
-        let (reads_source, reads_client) = (for_client.len() < OUTPUT_BYTES_MAX, for_source.len() < OUTPUT_BYTES_MAX);
+        let (reads_source, reads_client) = (
+            for_client.len() < OUTPUT_BYTES_MAX,
+            for_source.len() < OUTPUT_BYTES_MAX,
+        );
         if std::mem::replace(&mut phase, frames.phase) != phase {
             let is_last = matches!(phase, Phase::ClosingLast(_));
-            due = Instant::now() + if is_last { LINGER } else { Duration::from_millis(CLOSE_STEP_MS) };
+            due = Instant::now()
+                + if is_last {
+                    LINGER
+                } else {
+                    Duration::from_millis(CLOSE_STEP_MS)
+                };
             // The source requeues what the client holds only when its socket is closed.
             if phase == Phase::ClosingLast(End::Client) {
                 (reader, writer) = tokio::io::split(Box::new(tokio::io::empty()) as _);
             }
         }
-        // The end that is left reads the end of its input. Closing its socket could discard what it has not read.
+        // The end that is left reads the end of its input. Closing its socket could discard what it
+        // has not read.
         match phase {
             Phase::Closed => return,
-            Phase::ClosingLast(End::Client) if !has_source && to_client.is_empty() => client.shut_down(),
+            Phase::ClosingLast(End::Client) if !has_source && to_client.is_empty() => {
+                client.shut_down()
+            }
             Phase::ClosingLast(End::Source) if !has_client && to_source.is_empty() => {
                 drop(tokio::time::timeout_at(due, writer.shutdown()).await);
             }
             _ => {}
         }
         from_source.reserve(READ_BYTES);
-        // An end that cannot be written to may still have input, and counts as lost once that is read.
+        // An end that cannot be written to may still have input, and counts as lost once that is
+        // read.
         tokio::select! {
             read = client.read(&mut from_client), if has_client && reads_client => has_client = matches!(read, Ok(1..)),
             read = reader.read_buf(&mut from_source), if has_source && reads_source => has_source = matches!(read, Ok(1..)),
@@ -190,7 +260,10 @@ async fn run(client: Socket, mut from_client: BytesMut, source: Connection, stop
             () = sleep(2 * Duration::from_secs(heartbeat_s.into())), if !reads_source && heartbeat_s > 0 => return,
             () = sleep_until(due), if phase != Phase::Open => frames.advance(),
         }
-        for (end, _) in [(End::Client, has_client), (End::Source, has_source)].into_iter().filter(|(_, has)| !has) {
+        for (end, _) in [(End::Client, has_client), (End::Source, has_source)]
+            .into_iter()
+            .filter(|(_, has)| !has)
+        {
             frames.on_lost(end);
         }
     }

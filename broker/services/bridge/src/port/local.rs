@@ -29,37 +29,67 @@ impl Local {
             return Some(Event::Missed(number, cause));
         }
         if let Some(received) = state.take_delivery() {
-            return Some(Event::Delivered(message_of(&received, self.queue.as_deref())));
+            return Some(Event::Delivered(message_of(
+                &received,
+                self.queue.as_deref(),
+            )));
         }
         Some(match state.take_confirm() {
             Some(Confirm::Ack { tag, multiple }) => Event::Confirmed(tag, multiple),
             Some(Confirm::Nack { tag, .. }) => Event::Refused(tag, false),
-            None => match state.take_reply()?.map_err(|refusal| self.failure = Some(refusal)).ok()? {
-                Reply::Answer(Answer::Queue { ready, consumers, .. }) => Event::Answered { ready, consumers },
-                _ => Event::Answered { ready: 0, consumers: 0 },
+            None => match state
+                .take_reply()?
+                .map_err(|refusal| self.failure = Some(refusal))
+                .ok()?
+            {
+                Reply::Answer(Answer::Queue {
+                    ready, consumers, ..
+                }) => Event::Answered { ready, consumers },
+                _ => Event::Answered {
+                    ready: 0,
+                    consumers: 0,
+                },
             },
         })
     }
 
     pub fn send(&mut self, state: &mut State, command: Command) -> Result<(), Refusal> {
         match command {
-            Command::Consume(Consumer { queue, tag, arguments, prefetch, holder }) => {
-                self.queue = Some(state.consume(&queue, &tag, (prefetch, arguments), false, holder)?);
+            Command::Consume(Consumer {
+                queue,
+                tag,
+                arguments,
+                prefetch,
+                holder,
+            }) => {
+                self.queue =
+                    Some(state.consume(&queue, &tag, (prefetch, arguments), false, holder)?);
                 Ok(())
             }
             Command::Cancel(_) => state.cancel(),
-            Command::Count(queue) => state.start(Request::InspectQueue { name: &queue, is_counted: true }),
+            Command::Count(queue) => state.start(Request::InspectQueue {
+                name: &queue,
+                is_counted: true,
+            }),
             Command::Ack(tag, true) => state.settle(Tags::Through(tag), Settlement::Ack),
             Command::Ack(tag, false) => state.settle(Tags::One(tag), Settlement::Ack),
             Command::GiveBack(tag) => state.settle(Tags::Through(tag), Settlement::Release),
         }
     }
 
-    pub fn publish(&mut self, state: &mut State, message: &Message, queues: Queues) -> Result<(), Refusal> {
+    pub fn publish(
+        &mut self,
+        state: &mut State,
+        message: &Message,
+        queues: Queues,
+    ) -> Result<(), Refusal> {
         state.publish(&Outgoing {
             exchange: message.exchange.clone(),
             routing_key: message.routing_key.clone(),
-            properties: message.sections.is_none().then(|| message.properties.clone()),
+            properties: message
+                .sections
+                .is_none()
+                .then(|| message.properties.clone()),
             body: message.sections.as_ref().unwrap_or(&message.body).clone(),
             forwarded: Some(Forwarded {
                 queue: message.queue.clone(),
@@ -90,6 +120,8 @@ fn message_of(received: &Received, queue: Option<&Queue>) -> Message {
         body: content.body(),
         sections: content.own_sections(),
         is_repeat: delivery.redelivered,
-        origin: queue.map(|queue| Origin::forwarded(queue.source_number(queue.recovery_epoch()), delivery.seq)),
+        origin: queue.map(|queue| {
+            Origin::forwarded(queue.source_number(queue.recovery_epoch()), delivery.seq)
+        }),
     }
 }

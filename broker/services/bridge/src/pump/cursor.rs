@@ -1,15 +1,19 @@
 //! A pump's position in its source stream.
 //!
-//! A stream that is deleted and declared again counts its offsets from 0. A local stream then has another group id, but
-//! AMQP does not tell one remote stream from another of the same name. So the cursor remembers two messages of a remote
-//! stream as [`Landmarks`], and reads them again before it trusts an offset:
+//! A stream that is deleted and declared again counts its offsets from 0. A local stream then has
+//! another group id, but AMQP does not tell one remote stream from another of the same name. So the
+//! cursor remembers two messages of a remote stream as [`Landmarks`], and reads them again before
+//! it trusts an offset:
 //!
-//! 1. A short-lived consumer reads the stream's first message. That reveals a new stream which is still shorter than the
-//!    old one. RabbitMQ would deliver nothing at the old offset until the new stream has grown that far.
-//! 2. The next consumer starts at the message where the shovel has stopped. That reveals a new stream which begins like
-//!    the old one. This consumer stays, so the source cancels it if the stream is deleted later.
+//! 1. A short-lived consumer reads the stream's first message. That reveals a new stream which is
+//!    still shorter than the old one. RabbitMQ would deliver nothing at the old offset until the
+//!    new stream has grown that far.
+//! 2. The next consumer starts at the message where the shovel has stopped. That reveals a new
+//!    stream which begins like the old one. This consumer stays, so the source cancels it if the
+//!    stream is deleted later.
 //!
-//! If either message differs, the cursor goes back to offset 0. It never moves past a message that the pump has not taken.
+//! If either message differs, the cursor goes back to offset 0. It never moves past a message that
+//! the pump has not taken.
 
 use std::collections::VecDeque;
 
@@ -28,7 +32,8 @@ pub(super) struct Cursor {
     is_first_unchecked: bool,
     /// The position of each delivery from the oldest one that is not done, with its delivery tag.
     unfinished: VecDeque<(u64, Position)>,
-    /// The position behind the last delivery. `None` while the shovel's arguments say where to start.
+    /// The position behind the last delivery. `None` while the shovel's arguments say where to
+    /// start.
     next: Option<Position>,
     /// Set when the cursor goes back to offset 0. The pump clears it.
     pub(super) has_rewound: bool,
@@ -70,12 +75,16 @@ impl Cursor {
             first: if uses_first { first } else { None },
             is_first_unchecked: uses_first,
             unfinished: VecDeque::new(),
-            next: memory.checkpoint.offset.map(|offset| Position { offset, landmark: latest }),
+            next: memory.checkpoint.offset.map(|offset| Position {
+                offset,
+                landmark: latest,
+            }),
             has_rewound: false,
         }
     }
 
-    /// Sets where a new consumer starts. The source must have confirmed the end of the previous one.
+    /// Sets where a new consumer starts. The source must have confirmed the end of the previous
+    /// one.
     pub(super) fn place(&mut self, consumer: &mut Consumer) {
         if self.must_check_first() {
             self.phase = Phase::AwaitsFirst;
@@ -91,7 +100,9 @@ impl Cursor {
             self.phase = Phase::AwaitsLandmark(landmark);
             start = landmark.offset;
         }
-        consumer.arguments.insert(STREAM_OFFSET, start.cast_signed());
+        consumer
+            .arguments
+            .insert(STREAM_OFFSET, start.cast_signed());
     }
 
     /// Whether the pump must cancel its consumer and start another one.
@@ -103,8 +114,8 @@ impl Cursor {
         }
     }
 
-    /// A new shovel first waits for a delivery. Otherwise the end of the stream, where it may have to start, would move on
-    /// during the check.
+    /// A new shovel first waits for a delivery. Otherwise the end of the stream, where it may have
+    /// to start, would move on during the check.
     fn must_check_first(&self) -> bool {
         let has_read_before = self.next.is_some() || self.first.is_some();
         self.is_first_unchecked && has_read_before
@@ -133,15 +144,22 @@ impl Cursor {
             return Ok(Verdict::Forward(None));
         };
         if !self.is_remote {
-            return Ok(Verdict::Forward(Some(Position { offset, landmark: None })));
+            return Ok(Verdict::Forward(Some(Position {
+                offset,
+                landmark: None,
+            })));
         }
 
-        let found = Landmark { offset, fingerprint: message.fingerprint()? };
+        let found = Landmark {
+            offset,
+            fingerprint: message.fingerprint()?,
+        };
         let was_taken = self.next.is_some_and(|next| offset < next.offset);
         match self.phase {
             Phase::AwaitsFirst => self.check_first(found),
             Phase::AwaitsLandmark(expected) if found == expected => self.phase = Phase::Reading,
-            // If only the retention has removed the landmark, offset 0 now stands for the first unread message.
+            // If only the retention has removed the landmark, offset 0 now stands for the first
+            // unread message.
             Phase::AwaitsLandmark(_) => self.rewind(),
             // Without a landmark, an offset that goes back is the only sign of a new stream.
             Phase::Reading if was_taken => self.rewind(),
@@ -151,11 +169,15 @@ impl Cursor {
         if self.phase != Phase::Reading || was_taken {
             return Ok(Verdict::Skip);
         }
-        Ok(Verdict::Forward(Some(Position { offset, landmark: Some(found) })))
+        Ok(Verdict::Forward(Some(Position {
+            offset,
+            landmark: Some(found),
+        })))
     }
 
     fn check_first(&mut self, found: Landmark) {
-        // Other offsets prove nothing: the retention moves the first one, and each of RabbitMQ's replicas has its own.
+        // Other offsets prove nothing: the retention moves the first one, and each of RabbitMQ's
+        // replicas has its own.
         let is_new_stream = self.first.is_some_and(|known| {
             let is_comparable = found.offset == known.offset || found.offset == 0;
             is_comparable && found != known
@@ -172,23 +194,32 @@ impl Cursor {
     fn rewind(&mut self) {
         self.has_rewound = true;
         self.unfinished.clear();
-        self.next = Some(Position { offset: 0, landmark: None });
+        self.next = Some(Position {
+            offset: 0,
+            landmark: None,
+        });
         self.phase = Phase::Misplaced;
     }
 
     /// Moves past the delivery with this tag, which the pump has taken.
     pub(super) fn advance(&mut self, tag: u64, position: Position) {
         self.unfinished.push_back((tag, position));
-        self.next = Some(Position { offset: position.offset + 1, ..position });
+        self.next = Some(Position {
+            offset: position.offset + 1,
+            ..position
+        });
     }
 
     /// Records that the destination has all deliveries with a lower tag.
     pub(super) fn finish_before(&mut self, tag: u64) {
-        let finished = self.unfinished.partition_point(|(unfinished_tag, _)| *unfinished_tag < tag);
+        let finished = self
+            .unfinished
+            .partition_point(|(unfinished_tag, _)| *unfinished_tag < tag);
         self.unfinished.drain(..finished);
     }
 
-    /// Whether the checkpoint lacks more than recent progress: where the shovel has started, or which stream it reads.
+    /// Whether the checkpoint lacks more than recent progress: where the shovel has started, or
+    /// which stream it reads.
     pub(super) fn has_news_for(&self, checkpoint: &Checkpoint) -> bool {
         let lacks_start = checkpoint.offset.is_none() && self.next.is_some();
         lacks_start || checkpoint.landmarks.first != self.first
@@ -199,7 +230,10 @@ impl Cursor {
         let oldest_unfinished = self.unfinished.front().map(|(_, position)| *position);
         let position = oldest_unfinished.or(self.next);
         checkpoint.offset = position.map(|position| position.offset);
-        checkpoint.landmarks = Landmarks { first: self.first, latest: position.and_then(|position| position.landmark) };
+        checkpoint.landmarks = Landmarks {
+            first: self.first,
+            latest: position.and_then(|position| position.landmark),
+        };
     }
 }
 

@@ -1,7 +1,9 @@
-//! The half of a pump that faces the destination: publishes messages until all their queues have them.
+//! The half of a pump that faces the destination: publishes messages until all their queues have
+//! them.
 //!
-//! A refused message waits in the *lane* of the queue that has refused it, and is sent again to that queue alone. Later
-//! messages for that queue join the lane, and go to their other queues at once.
+//! A refused message waits in the *lane* of the queue that has refused it, and is sent again to
+//! that queue alone. Later messages for that queue join the lane, and go to their other queues at
+//! once.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -13,12 +15,13 @@ use crate::port::{Event, Message, Port, Result};
 
 /// The limit for messages that were published and are not done, whatever the prefetch limit is.
 const STARTED_BYTES_MAX: usize = 16 << 20;
-/// The limit for messages that wait for their first publish. Further ones stay in the source's buffers.
+/// The limit for messages that wait for their first publish. Further ones stay in the source's
+/// buffers.
 const WAITING_BYTES_MAX: usize = 1 << 20;
 /// The pause after a refusal.
 const PAUSE_MS: u64 = 250;
-/// Another broker does not say which queue has refused, so each attempt may repeat a message for the others. The pause
-/// then doubles up to this.
+/// Another broker does not say which queue has refused, so each attempt may repeat a message for
+/// the others. The pause then doubles up to this.
 const PAUSE_MS_MAX: u64 = 30_000;
 /// How often a message checks whether its lagging node has the metadata that it needs.
 const LAG_POLL_MS: u64 = 50;
@@ -48,7 +51,8 @@ struct Held {
     message: Message,
     bytes: usize,
     taken_ms: u64,
-    /// The log index of the metadata that its routing needs: a binding may have been made just before it was published.
+    /// The log index of the metadata that its routing needs: a binding may have been made just
+    /// before it was published.
     required: u64,
     /// The number of its flights and of the lanes that it waits in.
     open: u32,
@@ -73,9 +77,18 @@ struct Lane {
 
 impl Sender {
     pub(super) fn push(&mut self, message: Message, destination: &impl Port, now_ms: u64) {
-        let (bytes, required) = (size_of::<Held>() + message.len(), destination.view().map_or(0, View::required));
+        let (bytes, required) = (
+            size_of::<Held>() + message.len(),
+            destination.view().map_or(0, View::required),
+        );
         self.waiting_bytes += bytes;
-        self.waiting.push_back(Held { message, bytes, taken_ms: now_ms, required, open: 1 });
+        self.waiting.push_back(Held {
+            message,
+            bytes,
+            taken_ms: now_ms,
+            required,
+            open: 1,
+        });
     }
 
     /// Publishes what is due, up to these numbers of unanswered publishes and of started messages.
@@ -89,14 +102,22 @@ impl Sender {
             while lane.due_ms <= now_ms
                 && lane.flights < lane.window
                 && (self.flights.len() as u64) < flights_max
-                && let Some(Held { message, .. }) = lane.tags.first().and_then(|tag| self.started.get_mut(tag))
+                && let Some(Held { message, .. }) =
+                    lane.tags.first().and_then(|tag| self.started.get_mut(tag))
                 && destination.has_room(message)
             {
                 destination.publish(message, id.map_or(Queues::All, Queues::Only))?;
                 lane.tags.pop_first();
                 lane.flights += 1;
                 self.published += 1;
-                self.flights.insert(self.published, Flight { tag: message.tag, lane: Some(*id), is_missed: false });
+                self.flights.insert(
+                    self.published,
+                    Flight {
+                        tag: message.tag,
+                        lane: Some(*id),
+                        is_missed: false,
+                    },
+                );
             }
         }
         let reached = destination.view().map_or(0, View::reached);
@@ -109,8 +130,14 @@ impl Sender {
             })
         {
             let full: Vec<u64> = self.lanes.keys().flatten().copied().collect();
-            let result = destination
-                .publish(&mut held.message, if full.is_empty() { Queues::All } else { Queues::Except(full) });
+            let result = destination.publish(
+                &mut held.message,
+                if full.is_empty() {
+                    Queues::All
+                } else {
+                    Queues::Except(full)
+                },
+            );
             if result.is_err() {
                 self.waiting.push_front(held);
                 return result;
@@ -118,10 +145,20 @@ impl Sender {
             self.waiting_bytes -= held.bytes;
             self.started_bytes += held.bytes;
             self.published += 1;
-            self.flights.insert(self.published, Flight { tag: held.message.tag, lane: None, is_missed: false });
+            self.flights.insert(
+                self.published,
+                Flight {
+                    tag: held.message.tag,
+                    lane: None,
+                    is_missed: false,
+                },
+            );
             self.started.insert(held.message.tag, held);
         }
-        self.lags = self.waiting.front().is_some_and(|next| next.required > reached);
+        self.lags = self
+            .waiting
+            .front()
+            .is_some_and(|next| next.required > reached);
         Ok(())
     }
 
@@ -132,7 +169,13 @@ impl Sender {
                 Event::Confirmed(number, multiple) => self.land(number, multiple, false, now_ms),
                 Event::Refused(number, multiple) => self.land(number, multiple, true, now_ms),
                 // A return does not say which message it is about, so no confirm can be trusted.
-                Event::Returned if self.started.values().next().is_some_and(|first| first.message.queue.is_some()) => {
+                Event::Returned
+                    if self
+                        .started
+                        .values()
+                        .next()
+                        .is_some_and(|first| first.message.queue.is_some()) =>
+                {
                     self.land(u64::MAX, true, true, now_ms);
                     self.is_queue_missing = true;
                 }
@@ -141,16 +184,27 @@ impl Sender {
                 Event::Delivered(_) | Event::Oversized(_) | Event::Answered { .. } => {}
             }
         }
-        self.lanes.retain(|_, lane| lane.flights > 0 || !lane.tags.is_empty());
+        self.lanes
+            .retain(|_, lane| lane.flights > 0 || !lane.tags.is_empty());
     }
 
     /// Puts the message of a flight into a lane.
     fn miss(&mut self, number: u64, cause: Option<NackCause>, now_ms: u64) {
-        let Some(flight) = self.flights.get_mut(&number) else { return };
-        let held = self.started.get_mut(&flight.tag).expect("a flight keeps its message");
-        let (to_exchange, is_full) = (held.message.queue.is_none(), matches!(cause, Some(NackCause::Full(_))));
+        let Some(flight) = self.flights.get_mut(&number) else {
+            return;
+        };
+        let held = self
+            .started
+            .get_mut(&flight.tag)
+            .expect("a flight keeps its message");
+        let (to_exchange, is_full) = (
+            held.message.queue.is_none(),
+            matches!(cause, Some(NackCause::Full(_))),
+        );
         let id = match cause {
-            Some(NackCause::Full(group) | NackCause::Unavailable(group)) if to_exchange => Some(group),
+            Some(NackCause::Full(group) | NackCause::Unavailable(group)) if to_exchange => {
+                Some(group)
+            }
             _ => flight.lane.flatten(),
         };
         flight.is_missed = true;
@@ -159,7 +213,11 @@ impl Sender {
         let lane = self.lanes.entry(id).or_default();
         held.open += u32::from(lane.tags.insert(flight.tag));
         if lane.window == 0 || (flight.lane.is_some() && lane.due_ms <= now_ms) {
-            let pause_ms_max = if to_exchange && id.is_none() { PAUSE_MS_MAX } else { PAUSE_MS };
+            let pause_ms_max = if to_exchange && id.is_none() {
+                PAUSE_MS_MAX
+            } else {
+                PAUSE_MS
+            };
             lane.pause_ms = (2 * lane.pause_ms).clamp(PAUSE_MS, pause_ms_max);
             (lane.window, lane.due_ms) = (1, now_ms + lane.pause_ms);
         }
@@ -167,7 +225,11 @@ impl Sender {
 
     /// Ends the flights that a confirm or a refusal covers.
     fn land(&mut self, last: u64, multiple: bool, is_refused: bool, now_ms: u64) {
-        while let Some((&number, _)) = self.flights.range(if multiple { 0 } else { last }..=last).next() {
+        while let Some((&number, _)) = self
+            .flights
+            .range(if multiple { 0 } else { last }..=last)
+            .next()
+        {
             if is_refused {
                 self.miss(number, None, now_ms);
             }
@@ -183,7 +245,10 @@ impl Sender {
     }
 
     fn close_one(&mut self, tag: u64) {
-        let held = self.started.get_mut(&tag).expect("flights and lanes keep their messages");
+        let held = self
+            .started
+            .get_mut(&tag)
+            .expect("flights and lanes keep their messages");
         held.open -= 1;
         if held.open == 0 {
             self.started_bytes -= held.bytes;
@@ -195,7 +260,11 @@ impl Sender {
     /// Forgets all messages, and returns the last one's tag. There must be no flights.
     pub(super) fn clear(&mut self) -> Option<u64> {
         let last = self.held().next_back()?.message.tag;
-        *self = Self { published: self.published, unroutable: self.unroutable, ..Self::default() };
+        *self = Self {
+            published: self.published,
+            unroutable: self.unroutable,
+            ..Self::default()
+        };
         Some(last)
     }
 
@@ -205,7 +274,9 @@ impl Sender {
 
     /// The oldest message that is not done, and when it was taken.
     pub(super) fn oldest(&self) -> Option<(&Message, u64)> {
-        self.held().next().map(|held| (&held.message, held.taken_ms))
+        self.held()
+            .next()
+            .map(|held| (&held.message, held.taken_ms))
     }
 
     pub(super) fn len(&self) -> usize {
@@ -228,14 +299,24 @@ impl Sender {
         !self.lanes.is_empty()
     }
 
-    /// Whether more than `count` messages after the tag `after` wait for one local queue, and others could pass them.
+    /// Whether more than `count` messages after the tag `after` wait for one local queue, and
+    /// others could pass them.
     pub(super) fn is_crowded(&self, after: u64, count: usize) -> bool {
-        let parked = self.lanes.range(Some(0)..).flat_map(|(_, lane)| lane.tags.range(after + 1..));
+        let parked = self
+            .lanes
+            .range(Some(0)..)
+            .flat_map(|(_, lane)| lane.tags.range(after + 1..));
         self.waiting.is_empty() && !self.is_full() && parked.take(count + 1).count() > count
     }
 
     pub(super) fn next_wake_ms(&self, now_ms: u64) -> Option<u64> {
-        let pauses = self.lanes.values().map(|lane| lane.due_ms).filter(|due_ms| *due_ms > now_ms);
-        pauses.chain(self.lags.then_some(now_ms + LAG_POLL_MS)).min()
+        let pauses = self
+            .lanes
+            .values()
+            .map(|lane| lane.due_ms)
+            .filter(|due_ms| *due_ms > now_ms);
+        pauses
+            .chain(self.lags.then_some(now_ms + LAG_POLL_MS))
+            .min()
     }
 }

@@ -14,11 +14,13 @@ use warren_proto::tls::Settings;
 use crate::options::{FRAME_MAX, Options};
 use crate::port::{Error, Result};
 
-/// How long a tenant's peer has to greet: the name, TCP, TLS and AMQP take five round trips, of 300 ms around the world,
-/// and a lost packet takes a second. No failure is reported sooner, or its time would tell an open port from a closed one.
+/// How long a tenant's peer has to greet: the name, TCP, TLS and AMQP take five round trips, of 300
+/// ms around the world, and a lost packet takes a second. No failure is reported sooner, or its
+/// time would tell an open port from a closed one.
 const TENANT_GREETING: Duration = Duration::from_secs(3);
 
-/// The owner of a bridge who is no administrator. Such a user must gain nothing from the node's place in the network.
+/// The owner of a bridge who is no administrator. Such a user must gain nothing from the node's
+/// place in the network.
 #[derive(Clone, Copy)]
 pub(crate) struct Tenant<'a> {
     pub(crate) principal: &'a Principal,
@@ -32,22 +34,36 @@ impl Tenant<'_> {
         let user = user.split('\0').next().unwrap_or_default();
         let is_itself = self.principal.is_local() && user == self.principal.name.as_str();
         if !is_itself && self.loopback_users.iter().any(|name| name == user) {
-            return Err(Error::new(format!("only an administrator's bridge may log in as '{user}' on this machine")));
+            return Err(Error::new(format!(
+                "only an administrator's bridge may log in as '{user}' on this machine"
+            )));
         }
         Ok(())
     }
 }
 
 impl Options {
-    async fn in_time(&self, dialed: impl Future<Output = Result<Connection>>) -> Result<Connection> {
+    async fn in_time(
+        &self,
+        dialed: impl Future<Output = Result<Connection>>,
+    ) -> Result<Connection> {
         let late = |_| Error::new(format!("no answer within {} ms", self.timeout_ms));
-        timeout(Duration::from_millis(self.timeout_ms), dialed).await.map_err(late)?
+        timeout(Duration::from_millis(self.timeout_ms), dialed)
+            .await
+            .map_err(late)?
     }
 }
 
 /// Opens a socket to the URI's host, with TLS if the URI asks for it.
 pub async fn connect(uri: &Uri, tls: &Settings) -> Result<Box<dyn Stream>, String> {
-    let connected = async { secure(uri, tls, TcpStream::connect((uri.host.as_str(), uri.port)).await?).await };
+    let connected = async {
+        secure(
+            uri,
+            tls,
+            TcpStream::connect((uri.host.as_str(), uri.port)).await?,
+        )
+        .await
+    };
     connected.await.map_err(|error| error.text)
 }
 
@@ -58,35 +74,62 @@ async fn secure(uri: &Uri, tls: &Settings, socket: TcpStream) -> Result<Box<dyn 
     }
     // The files are read for each connection, so renewed ones count from the next.
     let settings = tls.clone().with_query(&uri.query).map_err(Error::new)?;
-    let credentials = tokio::task::spawn_blocking(|| Credentials::read_for_client(settings)).await??;
+    let credentials =
+        tokio::task::spawn_blocking(|| Credentials::read_for_client(settings)).await??;
     Ok(Box::new(credentials.connect(&uri.host, socket).await?))
 }
 
 /// Logs in with these client properties, at an address that an administrator has chosen.
 pub(crate) async fn dial_as(uri: &Uri, tls: &Settings, properties: Table) -> Result<Connection> {
     let options = Options::of(uri).map_err(Error::new)?;
-    options.in_time(async { Greeted::connect(uri, tls).await?.log_in(uri, &options, properties).await }).await
+    options
+        .in_time(async {
+            Greeted::connect(uri, tls)
+                .await?
+                .log_in(uri, &options, properties)
+                .await
+        })
+        .await
 }
 
 /// Connects and logs in. The peer lists the connection under `name`.
-pub(crate) async fn dial(uri: &Uri, tls: &Settings, name: &str, tenant: Option<Tenant<'_>>) -> Result<Connection> {
-    let Some(tenant) = tenant else { return dial_as(uri, tls, client_properties(name)).await };
+pub(crate) async fn dial(
+    uri: &Uri,
+    tls: &Settings,
+    name: &str,
+    tenant: Option<Tenant<'_>>,
+) -> Result<Connection> {
+    let Some(tenant) = tenant else {
+        return dial_as(uri, tls, client_properties(name)).await;
+    };
     let options = Options::of(uri).map_err(Error::new)?;
     // Only an administrator can have named a file.
     if options.mechanisms.contains(&"EXTERNAL") && uri.option("certfile").is_none() {
-        return Err(Error::new("only an administrator's bridge may log in with the node's certificate"));
+        return Err(Error::new(
+            "only an administrator's bridge may log in with the node's certificate",
+        ));
     }
     let deadline = Instant::now() + TENANT_GREETING;
     let connect = async {
-        let greeted = timeout_at(deadline, Greeted::connect(uri, tls)).await.map_err(Error::from).flatten();
+        let greeted = timeout_at(deadline, Greeted::connect(uri, tls))
+            .await
+            .map_err(Error::from)
+            .flatten();
         let greeted = greeted.map_err(|error| {
-            tracing::debug!(bridge = name, uri = uri.shown, reason = error.text, "a tenant's bridge finds no broker");
+            tracing::debug!(
+                bridge = name,
+                uri = uri.shown,
+                reason = error.text,
+                "a tenant's bridge finds no broker"
+            );
             Error::new("no AMQP 0-9-1 broker answers; only an administrator's bridge shows why")
         })?;
         if greeted.is_this_machine {
             tenant.check_local_login(&uri.user)?;
         }
-        options.in_time(greeted.log_in(uri, &options, client_properties(name))).await
+        options
+            .in_time(greeted.log_in(uri, &options, client_properties(name)))
+            .await
     };
     let dialed = connect.await;
     if dialed.is_err() {
@@ -105,23 +148,40 @@ struct Greeted {
 impl Greeted {
     async fn connect(uri: &Uri, tls: &Settings) -> Result<Self> {
         let socket = TcpStream::connect((uri.host.as_str(), uri.port)).await?;
-        let (own, peer) = (socket.local_addr()?.ip().to_canonical(), socket.peer_addr()?.ip().to_canonical());
+        let (own, peer) = (
+            socket.local_addr()?.ip().to_canonical(),
+            socket.peer_addr()?.ip().to_canonical(),
+        );
         let socket = Socket::new(secure(uri, tls, socket).await?, uri.address());
         let mut connection = Connection::new(socket, FRAME_MAX, Duration::MAX);
         connection.greet().await.map_err(Error::of_handshake)?;
-        Ok(Self { connection, is_this_machine: own.is_loopback() || own == peer })
+        Ok(Self {
+            connection,
+            is_this_machine: own.is_loopback() || own == peer,
+        })
     }
 
     async fn log_in(self, uri: &Uri, options: &Options, properties: Table) -> Result<Connection> {
         let mut connection = self.connection;
-        connection.log_in(uri, &options.mechanisms, properties, options.tuning).await.map_err(Error::of_handshake)?;
+        connection
+            .log_in(uri, &options.mechanisms, properties, options.tuning)
+            .await
+            .map_err(Error::of_handshake)?;
         let virtual_host = ShortStr::new(&uri.vhost)?;
-        connection.call(&Method::ConnectionOpen { virtual_host }).await.map_err(Error::of_handshake)?;
+        connection
+            .call(&Method::ConnectionOpen { virtual_host })
+            .await
+            .map_err(Error::of_handshake)?;
         Ok(connection)
     }
 }
 
 pub(crate) fn client_properties(name: &str) -> Table {
-    let capabilities = ["authentication_failure_close", "basic.nack", "connection.blocked", "consumer_cancel_notify"];
+    let capabilities = [
+        "authentication_failure_close",
+        "basic.nack",
+        "connection.blocked",
+        "consumer_cancel_notify",
+    ];
     methods::client_properties("Warren", Some(name), &capabilities)
 }

@@ -4,8 +4,9 @@
 //! ldap3 ◀─▶ socket pair ◀─▶ relay ◀─▶ our TLS ◀─▶ TCP
 //! ```
 //!
-//! `ldap3` trusts its server: it buffers any length, parses by recursion, and panics at what it does not expect. So the
-//! relay bounds size and depth, and panics are contained. All of it runs within the caller's task.
+//! `ldap3` trusts its server: it buffers any length, parses by recursion, and panics at what it
+//! does not expect. So the relay bounds size and depth, and panics are contained. All of it runs
+//! within the caller's task.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -42,18 +43,33 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    pub(super) async fn open(address: &Address, tls: Option<&Credentials>, use_starttls: bool) -> Result<Self> {
+    pub(super) async fn open(
+        address: &Address,
+        tls: Option<&Credentials>,
+        use_starttls: bool,
+    ) -> Result<Self> {
         let mut socket = TcpStream::connect((address.host(), address.port())).await?;
         socket.set_nodelay(true)?;
-        let Some(tls) = tls else { return Self::over(socket).await };
+        let Some(tls) = tls else {
+            return Self::over(socket).await;
+        };
         if use_starttls {
             socket.write_all(START_TLS).await?;
-            // There is no buffer, so nothing that follows the answer can pass for having come through TLS.
+            // There is no buffer, so nothing that follows the answer can pass for having come
+            // through TLS.
             let answer = read_message(&mut socket, &ANSWER_BYTES_MAX.into()).await?;
-            ensure!(result_code(&answer) == Some(&[0]), "the server refuses StartTLS");
+            ensure!(
+                result_code(&answer) == Some(&[0]),
+                "the server refuses StartTLS"
+            );
         }
         crate::reload(tls).await;
-        Self::over(tls.connect(address.host(), socket).await.map_err(|error| anyhow!("TLS failed: {error}"))?).await
+        Self::over(
+            tls.connect(address.host(), socket)
+                .await
+                .map_err(|error| anyhow!("TLS failed: {error}"))?,
+        )
+        .await
     }
 
     async fn over(server: impl AsyncRead + AsyncWrite + Send + 'static) -> Result<Self> {
@@ -67,42 +83,63 @@ impl Connection {
             let (relayed, driven) = tokio::join!(relay, library.drive());
             relayed.and_then(|()| Ok(driven?))
         });
-        Ok(Self { ldap, driver, bytes_left })
+        Ok(Self {
+            ldap,
+            driver,
+            bytes_left,
+        })
     }
 
     pub(super) async fn bind(&mut self, account: &Account) -> Result<LdapResult> {
         let mut ldap = self.ldap.clone();
-        self.drive(ldap.simple_bind(&account.name, account.password.reveal())).await
+        self.drive(ldap.simple_bind(&account.name, account.password.reveal()))
+            .await
     }
 
-    pub(super) async fn search(&mut self, search: Search<'_>) -> Result<(LdapResult, Vec<SearchEntry>)> {
+    pub(super) async fn search(
+        &mut self,
+        search: Search<'_>,
+    ) -> Result<(LdapResult, Vec<SearchEntry>)> {
         let (mut ldap, filter) = (self.ldap.clone(), search.filter());
         let attributes = [search.attribute.unwrap_or(NO_ATTRIBUTES).to_owned()];
         self.drive(Box::pin(async {
             // `Ldap::search` would keep the id of each request for as long as the connection lives.
-            let mut stream = ldap.streaming_search(search.base, search.scope, &filter, attributes).await?;
+            let mut stream = ldap
+                .streaming_search(search.base, search.scope, &filter, attributes)
+                .await?;
             let mut entries = Vec::new();
             while let Some(entry) = stream.next().await? {
-                entries.extend((!entry.is_ref() && !entry.is_intermediate()).then(|| SearchEntry::construct(entry)));
+                entries.extend(
+                    (!entry.is_ref() && !entry.is_intermediate())
+                        .then(|| SearchEntry::construct(entry)),
+                );
             }
             Ok((stream.finish().await, entries))
         }))
         .await
     }
 
-    async fn drive<T>(&mut self, request: impl Future<Output = ldap3::result::Result<T>>) -> Result<T> {
+    async fn drive<T>(
+        &mut self,
+        request: impl Future<Output = ldap3::result::Result<T>>,
+    ) -> Result<T> {
         self.bytes_left.store(ANSWER_BYTES_MAX, Relaxed);
         let exchange = async {
             let mut request = Box::pin(request);
-            // The library's errors may contain the request, with its password, in their `Debug` form.
+            // The library's errors may contain the request, with its password, in their `Debug`
+            // form.
             let end = tokio::select! {
                 answer = &mut request => return answer.map_err(|error| anyhow!("{error}")),
                 end = &mut self.driver => end,
             };
             self.driver = Box::pin(async { Ok(()) });
-            request.await.map_err(|_| end.err().unwrap_or_else(|| anyhow!(CLOSED)))
+            request
+                .await
+                .map_err(|_| end.err().unwrap_or_else(|| anyhow!(CLOSED)))
         };
-        contain_future(Box::pin(exchange)).await.unwrap_or_else(|_| bail!("the answer is malformed"))
+        contain_future(Box::pin(exchange))
+            .await
+            .unwrap_or_else(|_| bail!("the answer is malformed"))
     }
 }
 
@@ -116,7 +153,9 @@ async fn relay(
     let mut from_server = BufReader::new(from_server);
     let answers = async {
         loop {
-            to_library.write_all(&read_message(&mut from_server, &bytes_left).await?).await?;
+            to_library
+                .write_all(&read_message(&mut from_server, &bytes_left).await?)
+                .await?;
         }
     };
     tokio::select! {
@@ -126,18 +165,29 @@ async fn relay(
 }
 
 /// Reads exactly one message, and takes its size from `bytes_left`.
-async fn read_message(server: &mut (impl AsyncRead + Unpin), bytes_left: &AtomicUsize) -> Result<Vec<u8>> {
+async fn read_message(
+    server: &mut (impl AsyncRead + Unpin),
+    bytes_left: &AtomicUsize,
+) -> Result<Vec<u8>> {
     let mut message = vec![0; 2];
     server.read_exact(&mut message).await.context(CLOSED)?;
     ensure!(message[0] == 0x30, "the answer is not LDAP");
     message.resize(2 + usize::from(message[1].saturating_sub(0x80)), 0);
     server.read_exact(&mut message[2..]).await.context(CLOSED)?;
     let fits = |(_, end): &(usize, usize)| *end <= bytes_left.load(Relaxed);
-    let (start, end) = content_range(&message).filter(fits).context("the answer is too large")?;
+    let (start, end) = content_range(&message)
+        .filter(fits)
+        .context("the answer is too large")?;
     bytes_left.fetch_sub(end, Relaxed);
     message.resize(end, 0);
-    server.read_exact(&mut message[start..]).await.context(CLOSED)?;
-    ensure!(is_well_formed(&message, DEPTH_MAX), "the answer is malformed");
+    server
+        .read_exact(&mut message[start..])
+        .await
+        .context(CLOSED)?;
+    ensure!(
+        is_well_formed(&message, DEPTH_MAX),
+        "the answer is malformed"
+    );
     // Only a notice of disconnection has the id 0.
     ensure!(!message[start..].starts_with(&[2, 1, 0]), CLOSED);
     Ok(message)
@@ -146,10 +196,19 @@ async fn read_message(server: &mut (impl AsyncRead + Unpin), bytes_left: &Atomic
 /// Where the content of the first BER element begins and ends, by its header.
 fn content_range(bytes: &[u8]) -> Option<(usize, usize)> {
     let first = usize::from(*bytes.get(1)?);
-    let Some(digits) = first.checked_sub(0x80) else { return Some((2, 2 + first)) };
+    let Some(digits) = first.checked_sub(0x80) else {
+        return Some((2, 2 + first));
+    };
     let append = |len: usize, digit: &u8| Some(len.checked_mul(256)? + usize::from(*digit));
     let start = 2 + digits;
-    Some((start, bytes.get(2..start)?.iter().try_fold(0, append)?.checked_add(start)?))
+    Some((
+        start,
+        bytes
+            .get(2..start)?
+            .iter()
+            .try_fold(0, append)?
+            .checked_add(start)?,
+    ))
 }
 
 /// The content of the first element, and the elements after it.

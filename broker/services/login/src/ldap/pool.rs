@@ -1,7 +1,8 @@
 //! Chooses the server, and keeps connections between checks.
 //!
-//! A check has its connection to itself and binds before its first search, so no search runs under another check's bind.
-//! A server that has failed comes last until it answers again. A probe finds that out, so that no client waits for it.
+//! A check has its connection to itself and binds before its first search, so no search runs under
+//! another check's bind. A server that has failed comes last until it answers again. A probe finds
+//! that out, so that no client waits for it.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
@@ -31,7 +32,10 @@ const ACCOUNT_REFUSED: [u32; 7] = [19, 32, 34, 48, 49, 50, 53];
 const ACTIVE_DIRECTORY: [(&str, &str); 10] = [
     ("525", "there is no such user"),
     ("52e", "the name or the password is wrong"),
-    ("52f", "a restriction of the account forbids this kind of login"),
+    (
+        "52f",
+        "a restriction of the account forbids this kind of login",
+    ),
     ("530", "the user may not log in at this time"),
     ("531", "the user may not log in from this machine"),
     ("532", "the password has expired"),
@@ -47,7 +51,8 @@ pub(super) struct Pool {
     use_starttls: bool,
     /// The time for the last attempt at a request.
     timeout: Duration,
-    /// The time for any other attempt. A check has enough for a kept connection and a new one to each server.
+    /// The time for any other attempt. A check has enough for a kept connection and a new one to
+    /// each server.
     patience: Duration,
     idle_timeout: Duration,
 }
@@ -59,7 +64,8 @@ struct Server {
 
 #[derive(Default)]
 struct State {
-    /// Each with the time of its last use, oldest first. There are no more than checks have run at a time.
+    /// Each with the time of its last use, oldest first. There are no more than checks have run at
+    /// a time.
     idle: Vec<(Instant, Connection)>,
     /// When it has last failed, unless it has answered since.
     failed: Option<Instant>,
@@ -74,7 +80,8 @@ pub(super) struct Lease<'a> {
     held: Option<(&'a Server, Connection)>,
     /// Whether the held connection is bound as `account`.
     is_bound: bool,
-    /// The answer to all further requests, so that a check neither waits twice nor repeats a wrong password.
+    /// The answer to all further requests, so that a check neither waits twice nor repeats a wrong
+    /// password.
     failure: Option<Denial>,
 }
 
@@ -82,15 +89,24 @@ type Answer = Result<Vec<SearchEntry>, Denial>;
 
 impl Pool {
     /// `check_time` is the limit for a whole check. Reads the files for TLS.
-    pub(super) fn new(options: &Options, servers: &[Address], check_time: Duration) -> anyhow::Result<Arc<Self>> {
+    pub(super) fn new(
+        options: &Options,
+        servers: &[Address],
+        check_time: Duration,
+    ) -> anyhow::Result<Arc<Self>> {
         let uses_tls = options.use_ssl || options.use_starttls;
         let timeout = Duration::from_millis(options.timeout_ms);
         let pool = Arc::new(Self {
             servers: servers
                 .iter()
-                .map(|address| Server { address: address.clone(), state: Mutex::default() })
+                .map(|address| Server {
+                    address: address.clone(),
+                    state: Mutex::default(),
+                })
                 .collect(),
-            tls: uses_tls.then(|| Credentials::read_for_client(options.tls.clone())).transpose()?,
+            tls: uses_tls
+                .then(|| Credentials::read_for_client(options.tls.clone()))
+                .transpose()?,
             use_starttls: options.use_starttls,
             timeout,
             patience: timeout.min(check_time / u32::try_from(servers.len() + 1)?),
@@ -103,20 +119,44 @@ impl Pool {
     }
 
     pub(super) fn lease<'a>(&'a self, trace: &'a Trace) -> Lease<'a> {
-        Lease { pool: self, trace, account: None, held: None, is_bound: false, failure: None }
+        Lease {
+            pool: self,
+            trace,
+            account: None,
+            held: None,
+            is_bound: false,
+            failure: None,
+        }
     }
 
     async fn connect(&self, server: &Server) -> anyhow::Result<Connection> {
-        Box::pin(Connection::open(&server.address, self.tls.as_ref(), self.use_starttls)).await
+        Box::pin(Connection::open(
+            &server.address,
+            self.tls.as_ref(),
+            self.use_starttls,
+        ))
+        .await
     }
 
     /// Closes a server's idle connections, and probes it after a failure.
     async fn maintain(pool: Weak<Self>, index: usize) {
         while let Some(pool) = pool.upgrade() {
             let server = &pool.servers[index];
-            server.state().idle.retain(|(used, _)| used.elapsed() < pool.idle_timeout);
-            if server.state().failed.is_some_and(|failed| failed.elapsed() >= PROBE_PAUSE) {
-                let root = Search { base: "", scope: Scope::Base, having: None, attribute: None };
+            server
+                .state()
+                .idle
+                .retain(|(used, _)| used.elapsed() < pool.idle_timeout);
+            if server
+                .state()
+                .failed
+                .is_some_and(|failed| failed.elapsed() >= PROBE_PAUSE)
+            {
+                let root = Search {
+                    base: "",
+                    scope: Scope::Base,
+                    having: None,
+                    attribute: None,
+                };
                 let probe = async { available(pool.connect(server).await?.search(root).await?.0) };
                 match timeout(pool.patience, probe).await {
                     Ok(Ok(_)) => server.on_answer(),
@@ -174,26 +214,40 @@ impl<'a> Lease<'a> {
 
     /// Tries a kept connection, and then a new one to each server.
     async fn try_servers(&mut self, search: Option<Search<'_>>) -> Answer {
-        let (mut untried, mut reasons): (Vec<&'a Server>, _) = (self.pool.servers.iter().collect(), Vec::new());
-        while let Some(best) = (0..untried.len()).min_by_key(|index| untried[*index].state().failed) {
+        let (mut untried, mut reasons): (Vec<&'a Server>, _) =
+            (self.pool.servers.iter().collect(), Vec::new());
+        while let Some(best) = (0..untried.len()).min_by_key(|index| untried[*index].state().failed)
+        {
             let mut kept = self.held.take();
             self.is_bound &= kept.is_some();
             if kept.is_none() && reasons.is_empty() {
-                kept = untried[best].state().idle.pop().map(|(_, connection)| (untried[best], connection));
+                kept = untried[best]
+                    .state()
+                    .idle
+                    .pop()
+                    .map(|(_, connection)| (untried[best], connection));
             }
             let (server, kept) = kept.unzip();
-            let (server, is_new) = (server.unwrap_or_else(|| untried.remove(best)), kept.is_none());
-            let limit = if untried.is_empty() { self.pool.timeout } else { self.pool.patience };
-            let (reason, has_failed) = match timeout(limit, self.attempt(server, kept, search)).await {
-                Ok(Ok((connection, answer))) => {
-                    server.on_answer();
-                    self.held = Some((server, connection));
-                    return answer;
-                }
-                // Servers close the connections that are idle for too long.
-                Ok(Err(error)) => (format!("{error:#}"), is_new),
-                Err(_) => (format!("no answer within {} ms", limit.as_millis()), true),
+            let (server, is_new) = (
+                server.unwrap_or_else(|| untried.remove(best)),
+                kept.is_none(),
+            );
+            let limit = if untried.is_empty() {
+                self.pool.timeout
+            } else {
+                self.pool.patience
             };
+            let (reason, has_failed) =
+                match timeout(limit, self.attempt(server, kept, search)).await {
+                    Ok(Ok((connection, answer))) => {
+                        server.on_answer();
+                        self.held = Some((server, connection));
+                        return answer;
+                    }
+                    // Servers close the connections that are idle for too long.
+                    Ok(Err(error)) => (format!("{error:#}"), is_new),
+                    Err(_) => (format!("no answer within {} ms", limit.as_millis()), true),
+                };
             server.state().idle.clear();
             if has_failed {
                 server.on_failure(&reason);
@@ -217,17 +271,31 @@ impl<'a> Lease<'a> {
             None => self.pool.connect(server).await?,
         };
         let Some(account) = &self.account else {
-            return Ok((connection, Err(Failed("the query needs the user's password, or other_bind".into()))));
+            return Ok((
+                connection,
+                Err(Failed(
+                    "the query needs the user's password, or other_bind".into(),
+                )),
+            ));
         };
         if !self.is_bound {
             let result = available(connection.bind(account).await?)?;
             let is_anonymous = account.name.is_empty();
-            let who = if is_anonymous { "nobody".into() } else { format!("'{}'", account.name) };
-            let outcome = format!("{}: bind as {who}: {}", server.address, explain(&result, account));
+            let who = if is_anonymous {
+                "nobody".into()
+            } else {
+                format!("'{}'", account.name)
+            };
+            let outcome = format!(
+                "{}: bind as {who}: {}",
+                server.address,
+                explain(&result, account)
+            );
             self.trace.note(|| outcome.clone());
             match result.rc {
                 SUCCESS => {}
-                // A refused bind leaves the connection anonymous too (RFC 4513, 4), and searches may be allowed.
+                // A refused bind leaves the connection anonymous too (RFC 4513, 4), and searches
+                // may be allowed.
                 INAPPROPRIATE_AUTHENTICATION if is_anonymous && search.is_some() => {}
                 code if search.is_none() && ACCOUNT_REFUSED.contains(&code) => {
                     return Ok((connection, Err(Refused(outcome))));
@@ -236,11 +304,17 @@ impl<'a> Lease<'a> {
             }
             self.is_bound = true;
         }
-        let Some(search) = search else { return Ok((connection, Ok(Vec::new()))) };
+        let Some(search) = search else {
+            return Ok((connection, Ok(Vec::new())));
+        };
         let (result, entries) = connection.search(search).await?;
         let answer = match available(result)? {
             LdapResult { rc: SUCCESS, .. } => Ok(entries),
-            result => Err(Refused(format!("search at '{}': {}", search.base, explain(&result, account)))),
+            result => Err(Refused(format!(
+                "search at '{}': {}",
+                search.base,
+                explain(&result, account)
+            ))),
         };
         Ok((connection, answer))
     }
@@ -248,14 +322,21 @@ impl<'a> Lease<'a> {
 
 impl Drop for Lease<'_> {
     fn drop(&mut self) {
-        if let Some((server, connection)) = self.held.take().filter(|_| !self.pool.idle_timeout.is_zero()) {
+        if let Some((server, connection)) = self
+            .held
+            .take()
+            .filter(|_| !self.pool.idle_timeout.is_zero())
+        {
             server.state().idle.push((Instant::now(), connection));
         }
     }
 }
 
 fn available(result: LdapResult) -> anyhow::Result<LdapResult> {
-    anyhow::ensure!(!BUSY_OR_UNAVAILABLE.contains(&result.rc), "the server is busy or unavailable");
+    anyhow::ensure!(
+        !BUSY_OR_UNAVAILABLE.contains(&result.rc),
+        "the server is busy or unavailable"
+    );
     Ok(result)
 }
 
@@ -273,9 +354,15 @@ fn explain(LdapResult { rc, text, .. }: &LdapResult, account: &Account) -> Strin
         _ => &format!("result code {rc}"),
     };
     let has_password = !account.password.is_empty() && text.contains(account.password.reveal());
-    match ACTIVE_DIRECTORY.iter().find(|(code, _)| text.contains(&format!("data {code},"))) {
+    match ACTIVE_DIRECTORY
+        .iter()
+        .find(|(code, _)| text.contains(&format!("data {code},")))
+    {
         Some((code, words)) => format!("{meaning} (data {code}: {words})"),
         None if text.is_empty() || has_password => meaning.into(),
-        None => format!("{meaning} ({:.200})", text.replace(char::is_control, " ").trim()),
+        None => format!(
+            "{meaning} ({:.200})",
+            text.replace(char::is_control, " ").trim()
+        ),
     }
 }

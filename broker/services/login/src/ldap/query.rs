@@ -1,5 +1,5 @@
-//! Evaluates queries. A query is true, false, or undecided with a reason. `not` leaves it undecided, and only a true
-//! query allows anything.
+//! Evaluates queries. A query is true, false, or undecided with a reason. `not` leaves it
+//! undecided, and only a true query allows anything.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -48,17 +48,38 @@ impl<'a, D: Directory> Evaluation<'a, D> {
                     self.noted(outcome, || format!("exists '{dn}'"))
                 }
                 Query::InGroup { group, attribute } => {
-                    let (base, having) =
-                        (&self.variables.dn(group)?, Some((attribute.as_str(), self.member(attribute)?)));
-                    let found =
-                        self.directory.search(Search { base, scope: Scope::Base, having, attribute: None }).await;
-                    self.noted(found.map(|found| !found.is_empty()), || format!("in_group '{base}' by {attribute}"))
+                    let (base, having) = (
+                        &self.variables.dn(group)?,
+                        Some((attribute.as_str(), self.member(attribute)?)),
+                    );
+                    let found = self
+                        .directory
+                        .search(Search {
+                            base,
+                            scope: Scope::Base,
+                            having,
+                            attribute: None,
+                        })
+                        .await;
+                    self.noted(found.map(|found| !found.is_empty()), || {
+                        format!("in_group '{base}' by {attribute}")
+                    })
                 }
-                Query::InGroupNested { group, attribute, is_subtree } => {
+                Query::InGroupNested {
+                    group,
+                    attribute,
+                    is_subtree,
+                } => {
                     let group = self.variables.dn(group)?;
-                    let scope = if *is_subtree { Scope::Subtree } else { Scope::OneLevel };
+                    let scope = if *is_subtree {
+                        Scope::Subtree
+                    } else {
+                        Scope::OneLevel
+                    };
                     let outcome = self.is_nested_in(&group, attribute, scope).await;
-                    self.noted(outcome, || format!("in_group_nested '{group}' by {attribute}"))
+                    self.noted(outcome, || {
+                        format!("in_group_nested '{group}' by {attribute}")
+                    })
                 }
                 Query::For(cases) => {
                     for (variable, value, query) in cases {
@@ -79,7 +100,9 @@ impl<'a, D: Directory> Evaluation<'a, D> {
                     for query in queries {
                         match self.evaluate(query).await {
                             Ok(value) if value == decisive => return Ok(value),
-                            Err(denial) if !matches!(outcome, Err(Failed(_))) => outcome = Err(denial),
+                            Err(denial) if !matches!(outcome, Err(Failed(_))) => {
+                                outcome = Err(denial)
+                            }
                             _ => {}
                         }
                     }
@@ -87,7 +110,10 @@ impl<'a, D: Directory> Evaluation<'a, D> {
                 }
                 Query::Equals(left, right) => {
                     let is_name = names_user(left) || names_user(right);
-                    let (left, right) = (self.values(left, false).await?, self.values(right, false).await?);
+                    let (left, right) = (
+                        self.values(left, false).await?,
+                        self.values(right, false).await?,
+                    );
                     let outcome = any_pair(&left, &right, |left, right| match left == right {
                         // Otherwise `Bob` would pass a query that excludes `bob`.
                         false if is_name && is_same_in_directory(left, right) => {
@@ -98,8 +124,10 @@ impl<'a, D: Directory> Evaluation<'a, D> {
                     self.noted(outcome, || format!("{left:?} equals {right:?}"))
                 }
                 Query::Match(texts, expressions) => {
-                    let (texts, expressions) =
-                        (self.values(texts, false).await?, self.values(expressions, true).await?);
+                    let (texts, expressions) = (
+                        self.values(texts, false).await?,
+                        self.values(expressions, true).await?,
+                    );
                     self.noted(any_pair(&texts, &expressions, is_match), || {
                         format!("{texts:?} matches {expressions:?}")
                     })
@@ -108,22 +136,34 @@ impl<'a, D: Directory> Evaluation<'a, D> {
         })
     }
 
-    /// What a group has for the user. No group has `DOMAIN\user` among its DNs, which must not pass for a no.
+    /// What a group has for the user. No group has `DOMAIN\user` among its DNs, which must not pass
+    /// for a no.
     fn member(&self, attribute: &str) -> Result<&'a str, Denial> {
         match self.variables.get("user_dn")? {
             dn if dn.contains('=') || attribute.eq_ignore_ascii_case("memberUid") => Ok(dn),
-            name => Err(Refused(format!("'{name}' is no DN, so groups need dn_lookup_attribute"))),
+            name => Err(Refused(format!(
+                "'{name}' is no DN, so groups need dn_lookup_attribute"
+            ))),
         }
     }
 
     /// Searches breadth-first from the user upwards, and visits each group once.
     async fn is_nested_in(&mut self, group: &str, attribute: &str, scope: Scope) -> Outcome {
         let (base, wanted) = (self.groups_base.unwrap_or_default(), dn_parts(group));
-        let (mut members, mut seen) = (VecDeque::from([self.member(attribute)?.to_owned()]), BTreeSet::new());
+        let (mut members, mut seen) = (
+            VecDeque::from([self.member(attribute)?.to_owned()]),
+            BTreeSet::new(),
+        );
         while let Some(member) = members.pop_front() {
-            let search = Search { base, scope, having: Some((attribute, &member)), attribute: None };
+            let search = Search {
+                base,
+                scope,
+                having: Some((attribute, &member)),
+                attribute: None,
+            };
             for parent in self.directory.search(search).await? {
-                self.trace.note(|| format!("'{member}' is in the group '{}'", parent.dn));
+                self.trace
+                    .note(|| format!("'{member}' is in the group '{}'", parent.dn));
                 let parts = dn_parts(&parent.dn);
                 if parts == wanted {
                     return Ok(true);
@@ -131,28 +171,45 @@ impl<'a, D: Directory> Evaluation<'a, D> {
                 members.extend(seen.insert(parts).then_some(parent.dn));
             }
             if seen.len() > GROUPS_MAX {
-                return Err(Refused(format!("the user is in more than {GROUPS_MAX} groups")));
+                return Err(Refused(format!(
+                    "the user is in more than {GROUPS_MAX} groups"
+                )));
             }
         }
         if !base.is_empty() && !wanted.ends_with(&dn_parts(base)) {
             return Err(Refused(format!("the group is not below '{base}'")));
         }
-        self.directory.read(group, None).await.map(|entry| seen.contains(&dn_parts(&entry.dn)))
+        self.directory
+            .read(group, None)
+            .await
+            .map(|entry| seen.contains(&dn_parts(&entry.dn)))
     }
 
-    async fn values(&mut self, operand: &Operand, is_expression: bool) -> Result<Vec<String>, Denial> {
+    async fn values(
+        &mut self,
+        operand: &Operand,
+        is_expression: bool,
+    ) -> Result<Vec<String>, Denial> {
         let (dn, name) = match operand {
-            Operand::Text(text) if is_expression => return Ok(vec![self.variables.expression(text)?]),
+            Operand::Text(text) if is_expression => {
+                return Ok(vec![self.variables.expression(text)?]);
+            }
             Operand::Text(text) => return Ok(vec![self.variables.text(text)?]),
             Operand::Attribute(dn, name) => (self.variables.dn(dn)?, name),
         };
         let entry = self.directory.read(&dn, Some(name)).await?;
         let is_absent = entry.bin_attrs.is_empty() && entry.attrs.values().all(Vec::is_empty);
-        match entry.attrs.into_iter().find(|(own, values)| own.eq_ignore_ascii_case(name) && !values.is_empty()) {
+        match entry
+            .attrs
+            .into_iter()
+            .find(|(own, values)| own.eq_ignore_ascii_case(name) && !values.is_empty())
+        {
             Some((_, values)) => Ok(values),
             None if is_absent => Ok(Vec::new()),
             // Active Directory returns the first part of a long list as `member;range=0-1499`.
-            None => Err(Refused(format!("{name} of '{dn}' is binary, incomplete, or has another name"))),
+            None => Err(Refused(format!(
+                "{name} of '{dn}' is binary, incomplete, or has another name"
+            ))),
         }
     }
 
@@ -166,7 +223,13 @@ impl<'a, D: Directory> Evaluation<'a, D> {
 }
 
 fn names_user(operand: &Operand) -> bool {
-    let variables = ["username", "user_dn", "ad_user", "ad_domain", "variable_map.username"];
+    let variables = [
+        "username",
+        "user_dn",
+        "ad_user",
+        "ad_domain",
+        "variable_map.username",
+    ];
     matches!(operand, Operand::Text(text) if variables.into_iter().any(|name| text.has(name)))
 }
 
@@ -176,7 +239,10 @@ fn any_pair(left: &[String], right: &[String], test: impl Fn(&str, &str) -> Outc
         return Err(Refused("both sides have several values".into()));
     }
     let mut outcome = Ok(false);
-    for (left, right) in left.iter().flat_map(|left| right.iter().map(move |right| (left, right))) {
+    for (left, right) in left
+        .iter()
+        .flat_map(|left| right.iter().map(move |right| (left, right)))
+    {
         match test(left, right) {
             Ok(true) => return Ok(true),
             other => outcome = outcome.and(other),
@@ -186,8 +252,10 @@ fn any_pair(left: &[String], right: &[String], test: impl Fn(&str, &str) -> Outc
 }
 
 fn is_match(text: &str, expression: &str) -> Outcome {
-    let pattern = Pattern::new(expression).map_err(|error| Refused(format!("invalid regular expression: {error}")))?;
-    let (is_match, _) =
-        pattern.try_match(text, usize::MAX).ok_or_else(|| Refused("the match takes too long".into()))?;
+    let pattern = Pattern::new(expression)
+        .map_err(|error| Refused(format!("invalid regular expression: {error}")))?;
+    let (is_match, _) = pattern
+        .try_match(text, usize::MAX)
+        .ok_or_else(|| Refused("the match takes too long".into()))?;
     Ok(is_match)
 }

@@ -8,7 +8,8 @@ use super::*;
 
 mod servers;
 
-/// Each entry is a DN and its values. `login` is another name for a bind, as Active Directory has them.
+/// Each entry is a DN and its values. `login` is another name for a bind, as Active Directory has
+/// them.
 const ENTRIES: &str = r"cn=ann,o=x | uid:ann | password:a | login:CORP\ann | login:ann@corp | title:dev | title:ops | note:^q
 cn=Doe\, Jo,o=x | uid:jo | password:j | uid:twin
 cn=guest,o=x | uid:guest | uid:visitor | password:g | uid:twin
@@ -25,11 +26,23 @@ struct Memory(Vec<String>);
 
 fn entries() -> impl Iterator<Item = (&'static str, Vec<(&'static str, &'static str)>)> {
     let split = ENTRIES.lines().filter_map(|line| line.split_once(" | "));
-    split.map(|(dn, values)| (dn, values.split(" | ").filter_map(|value| value.split_once(':')).collect()))
+    split.map(|(dn, values)| {
+        (
+            dn,
+            values
+                .split(" | ")
+                .filter_map(|value| value.split_once(':'))
+                .collect(),
+        )
+    })
 }
 
 fn entry(dn: &str) -> SearchEntry {
-    SearchEntry { dn: dn.into(), attrs: Default::default(), bin_attrs: Default::default() }
+    SearchEntry {
+        dn: dn.into(),
+        attrs: Default::default(),
+        bin_attrs: Default::default(),
+    }
 }
 
 impl Directory for Memory {
@@ -40,45 +53,89 @@ impl Directory for Memory {
     async fn bind(&mut self, account: Account) -> Result<(), Denial> {
         let (name, password) = (account.name.as_str(), account.password.reveal());
         self.0.push(name.into());
-        let named = entries().find(|(dn, values)| dn_parts(dn) == dn_parts(name) || values.contains(&("login", name)));
+        let named = entries().find(|(dn, values)| {
+            dn_parts(dn) == dn_parts(name) || values.contains(&("login", name))
+        });
         let is_right = named.is_some_and(|(_, values)| values.contains(&("password", password)));
-        if is_right || password.trim_matches('\0').is_empty() { Ok(()) } else { Err(Refused("wrong".into())) }
+        if is_right || password.trim_matches('\0').is_empty() {
+            Ok(())
+        } else {
+            Err(Refused("wrong".into()))
+        }
     }
 
     async fn search(
         &mut self,
-        Search { base, scope, having, attribute }: Search<'_>,
+        Search {
+            base,
+            scope,
+            having,
+            attribute,
+        }: Search<'_>,
     ) -> Result<Vec<SearchEntry>, Denial> {
         match (base, having) {
             ("o=down", _) => return Err(Failed("down".into())),
             (_, Some(("endless", member))) => {
-                return Ok(["a", "b"].map(|letter| entry(&format!("{member}{letter}"))).into());
+                return Ok(["a", "b"]
+                    .map(|letter| entry(&format!("{member}{letter}")))
+                    .into());
             }
             _ => {}
         }
         let base = dn_parts(base);
-        let below: Vec<_> = entries().filter(|(dn, _)| dn_parts(dn).ends_with(&base)).collect();
+        let below: Vec<_> = entries()
+            .filter(|(dn, _)| dn_parts(dn).ends_with(&base))
+            .collect();
         let found = below.iter().filter(|(dn, values)| {
-            let has = |(name, value)| values.iter().any(|own| own.0 == name && is_same_in_directory(own.1, value));
-            (scope == Scope::Subtree || dn_parts(dn).len() - base.len() == 2 * scope as usize) && having.is_none_or(has)
+            let has = |(name, value)| {
+                values
+                    .iter()
+                    .any(|own| own.0 == name && is_same_in_directory(own.1, value))
+            };
+            (scope == Scope::Subtree || dn_parts(dn).len() - base.len() == 2 * scope as usize)
+                && having.is_none_or(has)
         });
         let found = found.map(|(dn, values)| {
             let mut entry = entry(dn);
-            for (name, value) in values.iter().filter(|(name, _)| name.split(';').next() == attribute) {
-                entry.attrs.entry(name.to_uppercase()).or_default().push((*value).into());
+            for (name, value) in values
+                .iter()
+                .filter(|(name, _)| name.split(';').next() == attribute)
+            {
+                entry
+                    .attrs
+                    .entry(name.to_uppercase())
+                    .or_default()
+                    .push((*value).into());
             }
             entry
         });
-        if below.is_empty() { Err(Refused("no such entry".into())) } else { Ok(found.collect()) }
+        if below.is_empty() {
+            Err(Refused("no such entry".into()))
+        } else {
+            Ok(found.collect())
+        }
     }
 }
 
 /// Each option is `NAME=VALUE`.
 fn backend(options: &[&str]) -> Ldap {
-    let usual =
-        ["servers=far", "user_dn_pattern=cn=${username},o=x", "dn_lookup_base=o=x", "group_lookup_base=ou=g,o=x"];
-    let all = usual.iter().chain(&["other_bind_password=b"]).chain(options).filter_map(|option| option.split_once('='));
-    let env = all.map(|(name, value)| (format!("WARREN_LDAP_{}", name.to_uppercase()), value.to_owned()));
+    let usual = [
+        "servers=far",
+        "user_dn_pattern=cn=${username},o=x",
+        "dn_lookup_base=o=x",
+        "group_lookup_base=ou=g,o=x",
+    ];
+    let all = usual
+        .iter()
+        .chain(&["other_bind_password=b"])
+        .chain(options)
+        .filter_map(|option| option.split_once('='));
+    let env = all.map(|(name, value)| {
+        (
+            format!("WARREN_LDAP_{}", name.to_uppercase()),
+            value.to_owned(),
+        )
+    });
     Ldap::new(&Config::load_with([], env, |_| Ok(String::new())).expect("valid")).expect("valid")
 }
 
@@ -89,17 +146,30 @@ fn log_in(
     password: Option<&str>,
 ) -> Result<(Remote, Vec<String>), Denial> {
     let password = password.map(|text| Password(text.into()));
-    let principal = ldap.log_in(memory, name, password.as_ref(), &Trace::default()).now_or_never().expect("no wait")?;
-    let Rights::Remote(remote) = principal.rights else { panic!("the directory decides") };
+    let principal = ldap
+        .log_in(memory, name, password.as_ref(), &Trace::default())
+        .now_or_never()
+        .expect("no wait")?;
+    let Rights::Remote(remote) = principal.rights else {
+        panic!("the directory decides")
+    };
     Ok((remote, principal.external_tags))
 }
 
 #[test]
 fn logins() {
-    let (bare, by_uid, service) =
-        ("user_dn_pattern=${username}", "dn_lookup_attribute=uid", "other_bind=cn=broker,o=x");
+    let (bare, by_uid, service) = (
+        "user_dn_pattern=${username}",
+        "dn_lookup_attribute=uid",
+        "other_bind=cn=broker,o=x",
+    );
     let before = &[bare, by_uid, "dn_lookup_bind=anon"][..];
-    let after = &["user_bind_pattern=${username}", "user_dn_pattern=${ad_user}", by_uid, service][..];
+    let after = &[
+        "user_bind_pattern=${username}",
+        "user_dn_pattern=${ad_user}",
+        by_uid,
+        service,
+    ][..];
     for (options, name, password, expected) in [
         (&[][..], "ann", Some("a"), Ok("cn=ann,o=x")),
         (&[], "Doe, Jo", Some("j"), Ok(r"cn=Doe\2c Jo,o=x")),
@@ -110,7 +180,12 @@ fn logins() {
         (&[], "ann ", Some("a"), Err("outer spaces")),
         (&[bare], "", Some("a"), Err("name is empty")),
         (&[bare], r"CORP\ann", Some("a"), Ok(r"CORP\ann")),
-        (&["user_bind_pattern=${username}@corp", bare, by_uid], "ann", Some("a"), Ok("cn=ann,o=x")),
+        (
+            &["user_bind_pattern=${username}@corp", bare, by_uid],
+            "ann",
+            Some("a"),
+            Ok("cn=ann,o=x"),
+        ),
         (after, r"CORP\ann", Some("a"), Ok("cn=ann,o=x")),
         (after, r"FAR\ann", Some("f"), Err("wrong")),
         (after, "ann@corp", Some("a"), Err("${ad_user} has no value")),
@@ -119,8 +194,18 @@ fn logins() {
         (before, "jo", Some(""), Err("password is empty")),
         (before, "twin", Some("j"), Err("'twin': 2")),
         (before, "cn=ann,o=far", Some("f"), Err(": 0")),
-        (&[by_uid, "dn_lookup_bind=anon"], "ann", Some("a"), Ok("cn=ann,o=x")),
-        (&[by_uid, "dn_lookup_bind=anon"], "ann", Some("b"), Err("wrong")),
+        (
+            &[by_uid, "dn_lookup_bind=anon"],
+            "ann",
+            Some("a"),
+            Ok("cn=ann,o=x"),
+        ),
+        (
+            &[by_uid, "dn_lookup_bind=anon"],
+            "ann",
+            Some("b"),
+            Err("wrong"),
+        ),
         (&["dn_lookup_bind=anon"], "ann", Some("b"), Err("wrong")),
         (&[], "guest", Some("g"), Ok("cn=guest,o=x")),
         (&[], "Guest", Some("g"), Err("loopback_users")),
@@ -131,9 +216,17 @@ fn logins() {
         (&[service], "ann", None, Ok("cn=ann,o=x")),
         (&[service], "nobody", None, Err("no such entry")),
         (&[service, bare, by_uid], "jo", None, Ok(r"cn=Doe\, Jo,o=x")),
-        (&[r#"tag_queries=[{a, {exists, "o=down"}}]"#], "ann", Some("a"), Err("down")),
+        (
+            &[r#"tag_queries=[{a, {exists, "o=down"}}]"#],
+            "ann",
+            Some("a"),
+            Err("down"),
+        ),
     ] {
-        match (log_in(&backend(options), &mut Memory::default(), name, password), expected) {
+        match (
+            log_in(&backend(options), &mut Memory::default(), name, password),
+            expected,
+        ) {
             (Ok((remote, _)), Ok(dn)) if remote.subject == dn => {}
             (Err(denial), Err(reason)) if denial.to_string().contains(reason) => {}
             wrong => panic!("{options:?} {name} {password:?}: {wrong:?}"),
@@ -147,17 +240,37 @@ fn the_password_is_kept_only_if_queries_need_it() {
     let reads = r#"topic_access_query={'not', {equals, "a", {attribute, "o=x", "cn"}}}"#;
     for (options, is_kept, actor) in [
         (&[tags, reads][..], true, "cn=ann,o=x"),
-        (&[tags, reads, "other_bind=cn=broker,o=x"], false, "cn=broker,o=x"),
-        (&[tags, r#"topic_access_query={match, "${name}", "a"}"#], false, "cn=ann,o=x"),
+        (
+            &[tags, reads, "other_bind=cn=broker,o=x"],
+            false,
+            "cn=broker,o=x",
+        ),
+        (
+            &[tags, r#"topic_access_query={match, "${name}", "a"}"#],
+            false,
+            "cn=ann,o=x",
+        ),
     ] {
         let mut memory = Memory::default();
-        let (remote, tags) = log_in(&backend(options), &mut memory, "ann", Some("a")).expect("the password is right");
-        assert_eq!((remote.password.is_some(), remote.allows_resources, remote.allows_topics), (is_kept, true, false));
-        assert_eq!((tags, memory.0.pop()), (vec!["b".into()], Some(actor.into())));
+        let (remote, tags) = log_in(&backend(options), &mut memory, "ann", Some("a"))
+            .expect("the password is right");
+        assert_eq!(
+            (
+                remote.password.is_some(),
+                remote.allows_resources,
+                remote.allows_topics
+            ),
+            (is_kept, true, false)
+        );
+        assert_eq!(
+            (tags, memory.0.pop()),
+            (vec!["b".into()], Some(actor.into()))
+        );
     }
 }
 
-/// Each line has the result, the routing key with which `ann` writes to the exchange `q.1` in `v`, and the query.
+/// Each line has the result, the routing key with which `ann` writes to the exchange `q.1` in `v`,
+/// and the query.
 const QUERIES: &str = r#"true k {constant, true}
 true team {exists, "cn=${routing_key},ou=g,o=x"}
 undecided team,ou=g {exists, "cn=${routing_key},o=x"}
@@ -201,11 +314,25 @@ undecided aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa! {match, "${routing_key}", "^
 
 fn evaluate(subject: &str, key: &str, query: &str) -> &'static str {
     let ldap = backend(&[&format!("topic_access_query={query}")]);
-    let (remote, tags) = log_in(&ldap, &mut Memory::default(), "ann", Some("a")).expect("the password is right");
-    let remote = Remote { subject: subject.into(), ..remote };
+    let (remote, tags) =
+        log_in(&ldap, &mut Memory::default(), "ann", Some("a")).expect("the password is right");
+    let remote = Remote {
+        subject: subject.into(),
+        ..remote
+    };
     let question = Question::Topic(Access::Write, "q.1".into(), key.into());
-    let inquiry = Inquiry { user: "ann".into(), tags, remote, vhost: "v".into(), question };
-    match ldap.answer(&mut Memory::default(), &inquiry, &Trace::default()).now_or_never().expect("no wait") {
+    let inquiry = Inquiry {
+        user: "ann".into(),
+        tags,
+        remote,
+        vhost: "v".into(),
+        question,
+    };
+    match ldap
+        .answer(&mut Memory::default(), &inquiry, &Trace::default())
+        .now_or_never()
+        .expect("no wait")
+    {
         Ok(()) => "true",
         Err(Refused(reason)) if reason.ends_with("is false") => "false",
         Err(Refused(_)) => "undecided",
@@ -216,16 +343,36 @@ fn evaluate(subject: &str, key: &str, query: &str) -> &'static str {
 #[test]
 fn queries_and_their_negations() {
     for line in QUERIES.lines() {
-        let [expected, key, query] = line.splitn(3, ' ').collect::<Vec<_>>()[..] else { panic!("{line}") };
+        let [expected, key, query] = line.splitn(3, ' ').collect::<Vec<_>>()[..] else {
+            panic!("{line}")
+        };
         assert_eq!(evaluate("cn=ann,o=x", key, query), expected, "{line}");
-        let negated = expected.parse().map_or(expected, |value| if value { "false" } else { "true" });
-        assert_eq!(evaluate("cn=ann,o=x", key, &format!("{{'not', {query}}}")), negated, "not {line}");
+        let negated = expected
+            .parse()
+            .map_or(expected, |value| if value { "false" } else { "true" });
+        assert_eq!(
+            evaluate("cn=ann,o=x", key, &format!("{{'not', {query}}}")),
+            negated,
+            "not {line}"
+        );
     }
-    assert_eq!(evaluate(r"CORP\ann", "k", r#"{'not', {in_group, "cn=team,ou=g,o=x"}}"#), "undecided");
+    assert_eq!(
+        evaluate(
+            r"CORP\ann",
+            "k",
+            r#"{'not', {in_group, "cn=team,ou=g,o=x"}}"#
+        ),
+        "undecided"
+    );
 }
 
 #[test]
 fn filters_are_escaped() {
-    let search = Search { base: "", scope: Scope::Base, having: Some(("uid", "*)(a=\\\0")), attribute: None };
+    let search = Search {
+        base: "",
+        scope: Scope::Base,
+        having: Some(("uid", "*)(a=\\\0")),
+        attribute: None,
+    };
     assert_eq!(search.filter(), r"(uid=\2a\29\28a=\5c\00)");
 }

@@ -1,6 +1,7 @@
 //! The provider's keys. One task fetches them, when the [`Schedule`] says so.
 //!
-//! A login with a known key never waits. A fetched set replaces the previous one; after a failure the previous one stays.
+//! A login with a known key never waits. A fetched set replaces the previous one; after a failure
+//! the previous one stays.
 
 use std::sync::{Arc, LazyLock, Once};
 use std::time::Duration;
@@ -23,16 +24,24 @@ const INTERVAL_MIN: Duration = Duration::from_secs(10);
 /// For how long a withdrawn key stays valid.
 const REFRESH: Duration = Duration::from_secs(3_600);
 
-/// The memory for logins that wait: a node's 10,000 connections, each with a token of 4 KiB and its task.
+/// The memory for logins that wait: a node's 10,000 connections, each with a token of 4 KiB and its
+/// task.
 const WAITING_KIB_MAX: usize = 10_000 * (4 + TASK_KIB);
 const TASK_KIB: usize = 4;
 
 static FETCHES: LazyLock<IntCounterVec> = LazyLock::new(|| {
-    let opts = Opts::new("warren_oauth2_key_fetches_total", "Fetches of the OAuth 2 provider's keys, by result");
+    let opts = Opts::new(
+        "warren_oauth2_key_fetches_total",
+        "Fetches of the OAuth 2 provider's keys, by result",
+    );
     register(IntCounterVec::new(opts, &["result"]))
 });
-static KEYS: LazyLock<IntGauge> =
-    LazyLock::new(|| register(IntGauge::new("warren_oauth2_keys", "Usable keys from the OAuth 2 provider")));
+static KEYS: LazyLock<IntGauge> = LazyLock::new(|| {
+    register(IntGauge::new(
+        "warren_oauth2_keys",
+        "Usable keys from the OAuth 2 provider",
+    ))
+});
 
 pub(super) struct Provider {
     settings: OAuth2,
@@ -70,11 +79,15 @@ impl Schedule {
     }
 
     fn begin(&mut self, now: Instant) {
-        *self = Self { began: Some(now), outcome: None, is_wanted: false };
+        *self = Self {
+            began: Some(now),
+            outcome: None,
+            is_wanted: false,
+        };
     }
 
-    /// Notes that a login lacks its key, and returns whether it should wait. A login that cannot wait still causes the
-    /// next fetch, so that its client's retry succeeds.
+    /// Notes that a login lacks its key, and returns whether it should wait. A login that cannot
+    /// wait still causes the next fetch, so that its client's retry succeeds.
     fn miss(&mut self, arrived: Instant, deadline: Instant) -> bool {
         if self.outcome.is_none() {
             return true;
@@ -88,13 +101,22 @@ impl Schedule {
 impl Provider {
     pub(super) fn new(settings: &OAuth2) -> anyhow::Result<Arc<Self>> {
         // A rate needs its counter before the first event.
-        ["ok", "failed"].into_iter().for_each(|result| FETCHES.with_label_values(&[result]).inc_by(0));
+        ["ok", "failed"]
+            .into_iter()
+            .for_each(|result| FETCHES.with_label_values(&[result]).inc_by(0));
         LazyLock::force(&KEYS);
         let (state, waiting) = (watch::Sender::default(), Semaphore::new(WAITING_KIB_MAX));
-        Ok(Arc::new(Self { settings: settings.clone(), client: client(settings)?, state, task: Once::new(), waiting }))
+        Ok(Arc::new(Self {
+            settings: settings.clone(),
+            client: client(settings)?,
+            state,
+            task: Once::new(),
+            waiting,
+        }))
     }
 
-    /// The keys, as soon as `id` is among them or waiting is of no use. The caller ends the wait after `timeout_ms`.
+    /// The keys, as soon as `id` is among them or waiting is of no use. The caller ends the wait
+    /// after `timeout_ms`.
     pub(super) async fn keys_for(
         self: &Arc<Self>,
         id: &str,
@@ -103,8 +125,11 @@ impl Provider {
     ) -> Result<Arc<[Key]>, Denial> {
         let arrived = Instant::now();
         let deadline = arrived + Duration::from_millis(self.settings.timeout_ms);
-        self.task.call_once(|| drop(tokio::spawn(Arc::clone(self).keep_current())));
-        let room = self.waiting.try_acquire_many(u32::try_from(token_len / 1_024 + TASK_KIB).unwrap_or(u32::MAX));
+        self.task
+            .call_once(|| drop(tokio::spawn(Arc::clone(self).keep_current())));
+        let room = self
+            .waiting
+            .try_acquire_many(u32::try_from(token_len / 1_024 + TASK_KIB).unwrap_or(u32::MAX));
         let has_key = |state: &State| state.keys.iter().any(|key| key.id == id);
         if !has_key(&self.state.borrow()) {
             trace.note(|| {
@@ -123,15 +148,27 @@ impl Provider {
                 break;
             }
             if room.is_err() {
-                return Err(Denial::Failed("too many logins wait for the provider's keys".into()));
+                return Err(Denial::Failed(
+                    "too many logins wait for the provider's keys".into(),
+                ));
             }
-            changes.changed().await.expect("the provider has the sender");
+            changes
+                .changed()
+                .await
+                .expect("the provider has the sender");
         }
         let state = self.state.borrow();
-        match (&state.schedule.outcome, state.unusable.iter().find(|(unusable, _)| unusable == id)) {
+        match (
+            &state.schedule.outcome,
+            state.unusable.iter().find(|(unusable, _)| unusable == id),
+        ) {
             _ if has_key(&state) => Ok(Arc::clone(&state.keys)),
-            (Some(Err(error)), _) => Err(Denial::Failed(format!("the provider's keys cannot be fetched: {error}"))),
-            (_, Some((_, reason))) => Err(Denial::Refused(format!("the provider's key {id:?} is not used: {reason}"))),
+            (Some(Err(error)), _) => Err(Denial::Failed(format!(
+                "the provider's keys cannot be fetched: {error}"
+            ))),
+            (_, Some((_, reason))) => Err(Denial::Refused(format!(
+                "the provider's key {id:?} is not used: {reason}"
+            ))),
             _ => Ok(Arc::clone(&state.keys)),
         }
     }
@@ -144,13 +181,17 @@ impl Provider {
                 let _ = timeout_at(due, changes.changed()).await;
                 continue;
             }
-            self.state.send_modify(|state| state.schedule.begin(Instant::now()));
+            self.state
+                .send_modify(|state| state.schedule.begin(Instant::now()));
             let outcome = self.fetch().await;
-            FETCHES.with_label_values(&[if outcome.is_ok() { "ok" } else { "failed" }]).inc();
+            FETCHES
+                .with_label_values(&[if outcome.is_ok() { "ok" } else { "failed" }])
+                .inc();
             if let Err(error) = &outcome {
                 tracing::warn!(%error, "the OAuth 2 provider's keys cannot be fetched; the known keys stay in use");
             }
-            self.state.send_modify(|state| state.schedule.outcome = Some(outcome));
+            self.state
+                .send_modify(|state| state.schedule.outcome = Some(outcome));
         }
     }
 
@@ -159,20 +200,31 @@ impl Provider {
         if url.is_none() {
             url = discover(&self.client, &self.settings, None).await?.jwks_uri;
         }
-        let set = get_json(&self.client, &url.ok_or("the discovery document has no jwks_uri with HTTPS")?).await?;
+        let set = get_json(
+            &self.client,
+            &url.ok_or("the discovery document has no jwks_uri with HTTPS")?,
+        )
+        .await?;
         let (mut keys, mut unusable) = (Vec::new(), Vec::new());
-        for jwk in set["keys"].as_array().ok_or("the answer is not a key set")? {
+        for jwk in set["keys"]
+            .as_array()
+            .ok_or("the answer is not a key set")?
+        {
             let id = jwk["kid"].as_str().unwrap_or_default();
             match Key::from_jwk(id, jwk) {
                 Ok(key) if !key.is_symmetric() => keys.push(key),
-                Ok(_) => unusable.push((id.to_owned(), "anybody can sign with a published symmetric key".into())),
+                Ok(_) => unusable.push((
+                    id.to_owned(),
+                    "anybody can sign with a published symmetric key".into(),
+                )),
                 Err(reason) => unusable.push((id.to_owned(), reason.to_string())),
             }
             // Validating thousands of keys must not hold up the logins on this thread.
             tokio::task::yield_now().await;
         }
         KEYS.set(keys.len().try_into().unwrap_or(i64::MAX));
-        self.state.send_modify(|state| (state.keys, state.unusable) = (keys.into(), unusable));
+        self.state
+            .send_modify(|state| (state.keys, state.unusable) = (keys.into(), unusable));
         Ok(())
     }
 }
@@ -197,11 +249,18 @@ mod tests {
             (&failed, 99, false, 110),
             (&failed, 103, true, 110),
         ] {
-            let mut schedule = Schedule { is_wanted: true, ..Schedule::default() };
+            let mut schedule = Schedule {
+                is_wanted: true,
+                ..Schedule::default()
+            };
             schedule.begin(at(100));
             schedule.outcome.clone_from(outcome);
             let decided = (schedule.miss(at(arrived), at(arrived + 8)), schedule.due());
-            assert_eq!(decided, (waits, Some(at(due))), "{outcome:?}, second {arrived}");
+            assert_eq!(
+                decided,
+                (waits, Some(at(due))),
+                "{outcome:?}, second {arrived}"
+            );
         }
     }
 }

@@ -1,6 +1,7 @@
 //! `backup` and `restore`: moves records between a node and a file, one at a time.
 //!
-//! A backup gets its name only when it is whole and synced. A restore reads the whole file before it calls the node.
+//! A backup gets its name only when it is whole and synced. A restore reads the whole file before
+//! it calls the node.
 
 use std::fs::File;
 use std::io::{self, IsTerminal as _, Read, Seek as _};
@@ -22,7 +23,10 @@ mod restore;
 /// Carries out the command, and returns its output.
 pub(super) async fn run(invocation: &Invocation) -> Result<String, Failure> {
     let path = invocation.file();
-    let (restores, verifies) = (invocation.is("restore"), invocation.request().is_set("verify"));
+    let (restores, verifies) = (
+        invocation.is("restore"),
+        invocation.request().is_set("verify"),
+    );
     let name = match path {
         Some(path) => path.display().to_string(),
         None if restores || verifies => "standard input".to_owned(),
@@ -49,33 +53,47 @@ impl Job<'_> {
     async fn back_up(&self, path: Option<&Path>) -> Result<String, Failure> {
         let failed = |error| self.unwritable(&error);
         let copied = match path {
-            None if io::stdout().is_terminal() => return Err(failed(io::Error::other("it is a terminal"))),
+            None if io::stdout().is_terminal() => {
+                return Err(failed(io::Error::other("it is a terminal")));
+            }
             None => {
                 let out = io::stdout().as_fd().try_clone_to_owned().map_err(failed)?;
                 self.download(&File::from(out), false).await?;
                 return Ok(String::new());
             }
-            // A pipe or a device must not be replaced. It may be standard output, so nothing is printed.
+            // A pipe or a device must not be replaced. It may be standard output, so nothing is
+            // printed.
             Some(path) if path.exists() && !path.is_file() => {
-                self.download(&File::create(path).map_err(failed)?, false).await?;
+                self.download(&File::create(path).map_err(failed)?, false)
+                    .await?;
                 return Ok(String::new());
             }
             Some(path) => {
                 // A symbolic link stays one.
                 let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
-                let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty());
+                let directory = path
+                    .parent()
+                    .filter(|parent| !parent.as_os_str().is_empty());
                 let directory = directory.unwrap_or_else(|| Path::new("."));
                 // Its mode is 0600, and it is deleted if the backup fails.
-                let partial = tempfile::Builder::new().prefix("partial-backup-").tempfile_in(directory);
+                let partial = tempfile::Builder::new()
+                    .prefix("partial-backup-")
+                    .tempfile_in(directory);
                 let partial = partial.map_err(|error| failed(error.kind().into()))?;
                 let copied = self.download(partial.as_file(), true).await?;
                 partial.as_file().sync_all().map_err(failed)?;
-                partial.persist(&path).map_err(|error| failed(error.error))?;
-                File::open(directory).and_then(|directory| directory.sync_all()).map_err(failed)?;
+                partial
+                    .persist(&path)
+                    .map_err(|error| failed(error.error))?;
+                File::open(directory)
+                    .and_then(|directory| directory.sync_all())
+                    .map_err(failed)?;
                 copied
             }
         };
-        Ok(self.invocation.done(&[], &format!("Wrote {}: {copied}", self.name)))
+        Ok(self
+            .invocation
+            .done(&[], &format!("Wrote {}: {copied}", self.name)))
     }
 
     /// Reads a whole backup. Returns what it holds.
@@ -99,10 +117,14 @@ impl Job<'_> {
             true => ProgressBar::no_length(),
             false => ProgressBar::hidden(),
         };
-        let style = ProgressStyle::with_template("{msg} {wide_bar} {human_pos}/{human_len} messages, {eta} left");
+        let style = ProgressStyle::with_template(
+            "{msg} {wide_bar} {human_pos}/{human_len} messages, {eta} left",
+        );
         let bar = bar.with_style(style.expect("the template is valid"));
         Progress {
-            bar: bar.with_message(activity).with_finish(ProgressFinish::AndClear),
+            bar: bar
+                .with_message(activity)
+                .with_finish(ProgressFinish::AndClear),
             queues: None,
             has_queue: false,
         }
@@ -113,7 +135,10 @@ impl Job<'_> {
     }
 
     fn unwritable(&self, error: &io::Error) -> Failure {
-        Failure::new(Cause::Invalid, format!("{} cannot be written: {error}", self.name))
+        Failure::new(
+            Cause::Invalid,
+            format!("{} cannot be written: {error}", self.name),
+        )
     }
 }
 
@@ -131,7 +156,13 @@ impl Progress {
     fn count(&mut self, record: &Kind) -> bool {
         match (record, self.queues) {
             (Kind::Header(header), None) => {
-                self.bar.set_length(header.queues.iter().map(|queue| queue.messages).fold(0, u64::saturating_add));
+                self.bar.set_length(
+                    header
+                        .queues
+                        .iter()
+                        .map(|queue| queue.messages)
+                        .fold(0, u64::saturating_add),
+                );
                 self.queues = Some(header.queues.len() as u64);
                 true
             }
@@ -150,16 +181,27 @@ impl Progress {
 
     fn summary(&self) -> String {
         let found = summary(self.bar.position(), self.queues.unwrap_or(0));
-        match self.bar.length().unwrap_or(0).saturating_sub(self.bar.position()) {
+        match self
+            .bar
+            .length()
+            .unwrap_or(0)
+            .saturating_sub(self.bar.position())
+        {
             0 => found,
-            missing => format!("{found}, without {missing} whose queues were deleted during the backup"),
+            missing => {
+                format!("{found}, without {missing} whose queues were deleted during the backup")
+            }
         }
     }
 }
 
 fn summary(messages: u64, queues: u64) -> String {
     let plural = |count| if count == 1 { "" } else { "s" };
-    format!("{messages} message{} in {queues} queue{}", plural(messages), plural(queues))
+    format!(
+        "{messages} message{} in {queues} queue{}",
+        plural(messages),
+        plural(queues)
+    )
 }
 
 /// Opens a file, or standard input.
@@ -180,9 +222,17 @@ fn rereadable(mut input: File) -> io::Result<File> {
         io::copy(&mut input, &mut copy)?;
         copy.rewind().map(|()| copy)
     });
-    copied.map_err(|error| io::Error::other(format!("{error}, while it was copied to {}", directory.display())))
+    copied.map_err(|error| {
+        io::Error::other(format!(
+            "{error}, while it was copied to {}",
+            directory.display()
+        ))
+    })
 }
 
 fn not_understood() -> Failure {
-    Failure::new(Cause::Failed, "the tool does not understand the node's answer".to_owned())
+    Failure::new(
+        Cause::Failed,
+        "the tool does not understand the node's answer".to_owned(),
+    )
 }

@@ -51,7 +51,10 @@ impl Receiver {
                 handle,
                 is_receiver: true,
                 snd_settle_mode: Some(if options.no_ack { SETTLED } else { UNSETTLED }),
-                source: Some(Source { address: Some(&address), ..Source::default() }),
+                source: Some(Source {
+                    address: Some(&address),
+                    ..Source::default()
+                }),
                 target: Some(AnyTarget::Target(Target::default())),
                 ..Attach::default()
             };
@@ -62,18 +65,31 @@ impl Receiver {
                 _ => None,
             })
             .await?;
-            links.push(Link { delivery_count, credit: 0 });
+            links.push(Link {
+                delivery_count,
+                credit: 0,
+            });
         }
         let is_limited = options.prefetch > 0 && !options.no_ack;
-        let credit = if is_limited { options.prefetch.into() } else { UNLIMITED };
+        let credit = if is_limited {
+            options.prefetch.into()
+        } else {
+            UNLIMITED
+        };
         let is_stamped = options.is_stamped() && !options.drain;
-        let mut receiver = Self { links, credit, is_stamped, next_transfer: begin.next_outgoing_id, incomplete: None };
+        let mut receiver = Self {
+            links,
+            credit,
+            is_stamped,
+            next_transfer: begin.next_outgoing_id,
+            incomplete: None,
+        };
         receiver.grant(&mut connection.socket);
         Ok((connection, Some(receiver)))
     }
 
-    /// The id of the next complete delivery, and whether it is a redelivery. If bodies are stamped, `on_body` gets
-    /// the part of each that is in its first frame.
+    /// The id of the next complete delivery, and whether it is a redelivery. If bodies are stamped,
+    /// `on_body` gets the part of each that is in its first frame.
     pub(crate) fn next_delivery(
         &mut self,
         socket: &mut Socket,
@@ -94,7 +110,10 @@ impl Receiver {
                 }
             }
             if !more {
-                let link = self.links.get_mut(handle as usize).filter(|link| link.credit > 0);
+                let link = self
+                    .links
+                    .get_mut(handle as usize)
+                    .filter(|link| link.credit > 0);
                 let link = link.ok_or_else(|| unexpected("a transfer without credit"))?;
                 link.delivery_count = link.delivery_count.wrapping_add(1);
                 link.credit -= 1;
@@ -126,7 +145,16 @@ impl Receiver {
 /// Accepts the `count` deliveries up to the id `last`.
 pub(crate) fn accept(socket: &mut Socket, last: u32, count: u32) {
     let (first, state) = (last.wrapping_sub(count - 1), Some(State::ACCEPTED));
-    put(socket, &Disposition { is_receiver: true, first, last: Some(last), settled: true, state });
+    put(
+        socket,
+        &Disposition {
+            is_receiver: true,
+            first,
+            last: Some(last),
+            settled: true,
+            state,
+        },
+    );
 }
 
 /// The handle, delivery id, `more` and payload, if the frame's body is a transfer.
@@ -148,13 +176,17 @@ pub(super) fn data(mut message: &[u8]) -> Option<&[u8]> {
     message.get(1 + size_len(*message.first()?)..)
 }
 
-/// Takes a list with this descriptor, and returns its first fields as numbers: 1 for true, 0 for false and null.
+/// Takes a list with this descriptor, and returns its first fields as numbers: 1 for true, 0 for
+/// false and null.
 fn take_fields<const N: usize>(rest: &mut &[u8], descriptor: u8) -> Option<[u32; N]> {
     *rest = rest.strip_prefix(&[0, 0x53, descriptor])?;
     let (code, list) = take_value(rest)?;
     let mut fields = list.get(size_len(code)..).unwrap_or_default();
     Some(std::array::from_fn(|_| {
-        take_value(&mut fields).map_or(0, |(code, data)| if code == 0x41 { 1 } else { number(data) })
+        take_value(&mut fields).map_or(
+            0,
+            |(code, data)| if code == 0x41 { 1 } else { number(data) },
+        )
     }))
 }
 

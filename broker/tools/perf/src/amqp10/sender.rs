@@ -29,8 +29,8 @@ pub(crate) struct Sender {
 }
 
 impl Sender {
-    /// Connects, attaches the link, and encodes a message for each routing key. With several keys, the link has no
-    /// address, and each message names its own.
+    /// Connects, attaches the link, and encodes a message for each routing key. With several keys,
+    /// the link has no address, and each message names its own.
     pub(crate) async fn open(
         uri: &Uri,
         options: &Options,
@@ -40,38 +40,70 @@ impl Sender {
         let exchange = options.exchange_name();
         let address_of = |key: &ShortStr| match exchange.as_str() {
             "" => address::of_queue(key),
-            _ => format!("/exchanges/{}/{}", address::encode(&exchange), address::encode(key)),
+            _ => format!(
+                "/exchanges/{}/{}",
+                address::encode(&exchange),
+                address::encode(key)
+            ),
         };
         let addresses: Vec<_> = keys.iter().map(address_of).collect();
         let is_anonymous = addresses.len() > 1;
         let attach = Attach {
             name: "publisher",
-            snd_settle_mode: Some(if options.confirm == 0 { SETTLED } else { UNSETTLED }),
+            snd_settle_mode: Some(if options.confirm == 0 {
+                SETTLED
+            } else {
+                UNSETTLED
+            }),
             source: Some(Source::default()),
             target: Some(AnyTarget::Target(Target {
-                address: addresses.first().filter(|_| !is_anonymous).map(String::as_str),
+                address: addresses
+                    .first()
+                    .filter(|_| !is_anonymous)
+                    .map(String::as_str),
                 ..Target::default()
             })),
             initial_delivery_count: Some(0),
             ..Attach::default()
         };
         put(&mut connection.socket, &attach);
-        wait(&mut connection, |answer| matches!(answer, Performative::Attach(_)).then_some(())).await?;
-        let heads: Vec<_> = addresses.iter().map(|to| head(options, is_anonymous.then_some(to))).collect();
-        // All messages are cut at the same places of their bodies, so that they have the same number of frames.
+        wait(&mut connection, |answer| {
+            matches!(answer, Performative::Attach(_)).then_some(())
+        })
+        .await?;
+        let heads: Vec<_> = addresses
+            .iter()
+            .map(|to| head(options, is_anonymous.then_some(to)))
+            .collect();
+        // All messages are cut at the same places of their bodies, so that they have the same
+        // number of frames.
         let overhead = TRANSFER_OVERHEAD + heads.iter().map(BytesMut::len).max().unwrap_or(0);
-        let part_len = (connection.tuning.frame_max as usize).saturating_sub(overhead).max(crate::options::STAMP_LEN);
-        let sender = Self { frames_per_message: options.size.div_ceil(part_len).max(1) as u32, ..Self::default() };
-        let templates = heads.iter().map(|head| template(options, head, part_len)).collect();
+        let part_len = (connection.tuning.frame_max as usize)
+            .saturating_sub(overhead)
+            .max(crate::options::STAMP_LEN);
+        let sender = Self {
+            frames_per_message: options.size.div_ceil(part_len).max(1) as u32,
+            ..Self::default()
+        };
+        let templates = heads
+            .iter()
+            .map(|head| template(options, head, part_len))
+            .collect();
         Ok((connection, templates, sender))
     }
 
     /// How many messages the link's credit and the session's window allow now.
     pub(crate) fn room(&self) -> u64 {
-        let left = |end: u32, used: u32| end.wrapping_sub(used).cast_signed().max(0).cast_unsigned();
+        let left =
+            |end: u32, used: u32| end.wrapping_sub(used).cast_signed().max(0).cast_unsigned();
         let messages = self.messages as u32;
-        let frames = left(self.frames_end, messages.wrapping_mul(self.frames_per_message));
-        left(self.messages_end, messages).min(frames / self.frames_per_message).into()
+        let frames = left(
+            self.frames_end,
+            messages.wrapping_mul(self.frames_per_message),
+        );
+        left(self.messages_end, messages)
+            .min(frames / self.frames_per_message)
+            .into()
     }
 
     /// Gives the copy of a template the next delivery id and tag.
@@ -82,7 +114,8 @@ impl Sender {
         self.messages += 1;
     }
 
-    /// Handles the server's credit, and tells `confirm` the tag of each settled message and whether it was accepted.
+    /// Handles the server's credit, and tells `confirm` the tag of each settled message and whether
+    /// it was accepted.
     pub(crate) fn read(
         &mut self,
         socket: &mut Socket,
@@ -91,13 +124,18 @@ impl Sender {
         while let Some(body) = next_body(socket)? {
             match decode(body)? {
                 Performative::Flow(flow) => {
-                    self.frames_end = flow.next_incoming_id.unwrap_or(0).wrapping_add(flow.incoming_window);
+                    self.frames_end = flow
+                        .next_incoming_id
+                        .unwrap_or(0)
+                        .wrapping_add(flow.incoming_window);
                     if let Some(credit) = flow.link_credit {
                         self.messages_end = flow.delivery_count.unwrap_or(0).wrapping_add(credit);
                     }
                 }
                 Performative::Disposition(outcome) => {
-                    for tag in self.tag(outcome.first)..=self.tag(outcome.last.unwrap_or(outcome.first)) {
+                    for tag in
+                        self.tag(outcome.first)..=self.tag(outcome.last.unwrap_or(outcome.first))
+                    {
                         confirm(tag, matches!(outcome.state, Some(State::Accepted(_))))?;
                     }
                 }
@@ -107,7 +145,8 @@ impl Sender {
         Ok(())
     }
 
-    /// The tag in the publisher's window of the latest message with this delivery id; 0 if there is none.
+    /// The tag in the publisher's window of the latest message with this delivery id; 0 if there is
+    /// none.
     fn tag(&self, id: u32) -> u64 {
         let later = (self.messages as u32).wrapping_sub(id).wrapping_sub(1);
         self.messages.saturating_sub(later.into())
@@ -117,10 +156,12 @@ impl Sender {
 /// What a message has before the bytes of its body.
 fn head(options: &Options, to: Option<&str>) -> BytesMut {
     let mut head = Writer::collect(|out| {
-        out.described(0x70).list(|header| header.put(options.persistent));
+        out.described(0x70)
+            .list(|header| header.put(options.persistent));
         if let Some(to) = to {
             let fields = [Value::Null, Value::Null, to.into()];
-            out.described(0x73).list(|properties| fields.into_iter().for_each(|field| properties.put(field)));
+            out.described(0x73)
+                .list(|properties| fields.into_iter().for_each(|field| properties.put(field)));
         }
     });
     head.extend_from_slice(&[0, 0x53, 0x75, 0xb0]);
@@ -144,8 +185,17 @@ fn template(options: &Options, head: &[u8], part_len: usize) -> Template {
     put_transfer(&mut frames, 0, &first, head, body.split_to(first_len));
     let body_at = frames.len() - first_len;
     while !body.is_empty() {
-        let next = Transfer { more: body.len() > part_len, ..Transfer::default() };
-        put_transfer(&mut frames, 0, &next, &[], body.split_to(part_len.min(body.len())));
+        let next = Transfer {
+            more: body.len() > part_len,
+            ..Transfer::default()
+        };
+        put_transfer(
+            &mut frames,
+            0,
+            &next,
+            &[],
+            body.split_to(part_len.min(body.len())),
+        );
     }
     Template::of(&frames, body_at, options.size)
 }
@@ -164,14 +214,20 @@ mod tests {
             let options = Options::parse_from(["warren-perf", "--size", &size.to_string()]);
             let (head, mut out) = (head(&options, Some("/queues/q")), BytesMut::new());
             template(&options, &head, 400).put(&mut out, 5, 6);
-            let mut sender = Sender { messages: 7, ..Sender::default() };
+            let mut sender = Sender {
+                messages: 7,
+                ..Sender::default()
+            };
             sender.number(&mut out);
             let (mut frames, mut message) = (BytesMut::from(&out[..]), Vec::new());
             for number in 1..=count {
-                let body =
-                    frame::decode(&mut frames, frame::SIZE_MIN).expect("it is valid").expect("it is complete").body;
+                let body = frame::decode(&mut frames, frame::SIZE_MIN)
+                    .expect("it is valid")
+                    .expect("it is complete")
+                    .body;
                 let mut payload = &body[..];
-                let Ok(Performative::Transfer(transfer)) = Performative::decode(&mut payload) else {
+                let Ok(Performative::Transfer(transfer)) = Performative::decode(&mut payload)
+                else {
                     panic!("frame {number} is no transfer");
                 };
                 let names = (number == 1).then_some((7, &[0, 0, 0, 7][..]));
@@ -182,19 +238,29 @@ mod tests {
                 message.extend_from_slice(payload);
             }
             assert!(frames.is_empty());
-            assert_eq!(numbers_of(receiver::data(&message).expect("a body"), &filler(size)), Some((5, 6)));
+            assert_eq!(
+                numbers_of(receiver::data(&message).expect("a body"), &filler(size)),
+                Some((5, 6))
+            );
         }
     }
 
     #[test]
     fn serial_numbers_wrap_around() {
-        let sender =
-            |messages, messages_end, frames_end| Sender { messages, messages_end, frames_per_message: 2, frames_end };
+        let sender = |messages, messages_end, frames_end| Sender {
+            messages,
+            messages_end,
+            frames_per_message: 2,
+            frames_end,
+        };
         let last = u64::from(u32::MAX);
         assert_eq!(sender(last, 9, 100).room(), 10);
         assert_eq!(sender(last, 9, 5).room(), 3);
         assert_eq!(sender(last + 20, 9, 100).room(), 0);
-        assert_eq!([u32::MAX, 0].map(|id| sender(last + 2, 0, 0).tag(id)), [last + 1, last + 2]);
+        assert_eq!(
+            [u32::MAX, 0].map(|id| sender(last + 2, 0, 0).tag(id)),
+            [last + 1, last + 2]
+        );
         assert_eq!([0, 1].map(|id| sender(1, 0, 0).tag(id)), [1, 0]);
     }
 }

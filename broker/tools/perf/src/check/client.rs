@@ -1,7 +1,9 @@
-//! Publishers and consumers that record their history, and survive the loss of their node as an application would.
+//! Publishers and consumers that record their history, and survive the loss of their node as an
+//! application would.
 //!
-//! A client that loses its connection, or misses the server's heartbeats, connects to the next node. A publisher then
-//! first sends again what was not confirmed. A body starts with the [`Key`] of its publish attempt.
+//! A client that loses its connection, or misses the server's heartbeats, connects to the next
+//! node. A publisher then first sends again what was not confirmed. A body starts with the [`Key`]
+//! of its publish attempt.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -15,10 +17,12 @@ use crate::connection;
 use crate::options::Protocol;
 use crate::template::{Template, filler, numbers_of};
 use crate::{
-    Error, consumer::Receiver, meter::now_ns, pace::Pace, publisher::Sender, topology::consume, window::Window,
+    Error, consumer::Receiver, meter::now_ns, pace::Pace, publisher::Sender, topology::consume,
+    window::Window,
 };
 
-/// The shortest heartbeat timeout that AMQP can express. A peer counts as dead after twice this time of silence.
+/// The shortest heartbeat timeout that AMQP can express. A peer counts as dead after twice this
+/// time of silence.
 const HEARTBEAT_S: u16 = 1;
 
 /// How often a client that hears nothing publishes what is due, or tries the next node.
@@ -41,7 +45,12 @@ pub(super) struct Watch {
 
 impl Watch {
     pub(super) fn new() -> Self {
-        Self { progressed: Instant::now(), longest: Duration::ZERO, error: None, awaits_confirms: false }
+        Self {
+            progressed: Instant::now(),
+            longest: Duration::ZERO,
+            error: None,
+            awaits_confirms: false,
+        }
     }
 
     pub(super) fn on_progress(&mut self) {
@@ -62,7 +71,11 @@ impl Watch {
 pub(super) async fn run(shared: Arc<Shared>, index: u32) {
     let options = &shared.options;
     let rate = options.rate.expect("--check requires --rate") / f64::from(options.publishers);
-    let mut outbox = Outbox { pace: Pace::new(rate, now_ns()), messages: 0, unconfirmed: BTreeSet::new() };
+    let mut outbox = Outbox {
+        pace: Pace::new(rate, now_ns()),
+        messages: 0,
+        unconfirmed: BTreeSet::new(),
+    };
     let (mut session, mut channel) = (options.is_mqtt().then(|| Session::new(options, index)), 0);
     let queue = index % options.queues;
     // The node that the client uses when all is well. The clients of one queue use different nodes.
@@ -89,7 +102,14 @@ pub(super) async fn run(shared: Arc<Shared>, index: u32) {
                 (None, _) => connection::open(uri, CALL_TIMEOUT, HEARTBEAT_S).await?,
             };
             channel += 1;
-            let mut client = Client { shared: &shared, index, queue, connection, channel, away_since };
+            let mut client = Client {
+                shared: &shared,
+                index,
+                queue,
+                connection,
+                channel,
+                away_since,
+            };
             match (&mut session, is_publisher) {
                 (Some(session), true) => session.publish(&mut client, &mut outbox.pace).await,
                 (Some(session), false) => session.consume(&mut client).await,
@@ -114,8 +134,12 @@ pub(super) async fn run(shared: Arc<Shared>, index: u32) {
 
 /// The record of a delivery with this body.
 pub(super) fn receipt(body: &[u8], filler: &[u8], redelivered: bool) -> Receipt {
-    let key = numbers_of(body, filler).and_then(|(id, attempt)| Some((id.try_into().ok()?, attempt)));
-    Receipt { key: key.unwrap_or(DAMAGED), redelivered }
+    let key =
+        numbers_of(body, filler).and_then(|(id, attempt)| Some((id.try_into().ok()?, attempt)));
+    Receipt {
+        key: key.unwrap_or(DAMAGED),
+        redelivered,
+    }
 }
 
 /// What a publisher keeps from one connection to the next.
@@ -126,7 +150,8 @@ struct Outbox {
     unconfirmed: BTreeSet<u64>,
 }
 
-/// A client on one connection. It works until that fails or it is time to return to the client's own node.
+/// A client on one connection. It works until that fails or it is time to return to the client's
+/// own node.
 pub(super) struct Client<'a> {
     pub(super) shared: &'a Shared,
     /// The position of its [`Watch`], and a publisher's id.
@@ -142,9 +167,13 @@ pub(super) struct Client<'a> {
 impl Client<'_> {
     /// Gives the socket a turn. Returns false instead if the client should return to its own node.
     pub(super) async fn turn(&mut self) -> Result<bool, Error> {
-        let stays = self.away_since.is_none_or(|repaired| repaired == self.shared.state().repaired);
+        let stays = self
+            .away_since
+            .is_none_or(|repaired| repaired == self.shared.state().repaired);
         if stays {
-            timeout(TICK, self.connection.socket.turn()).await.unwrap_or(Ok(()))?;
+            timeout(TICK, self.connection.socket.turn())
+                .await
+                .unwrap_or(Ok(()))?;
         }
         Ok(stays)
     }
@@ -158,17 +187,29 @@ impl Client<'_> {
     ) -> Result<(), Error> {
         let options = &self.shared.options;
         let template = template.unwrap_or_else(|| {
-            self.connection.send(&Method::ConfirmSelect { no_wait: false });
-            Template::new(options, options.queue_name(self.queue), self.connection.tuning.frame_max)
+            self.connection
+                .send(&Method::ConfirmSelect { no_wait: false });
+            Template::new(
+                options,
+                options.queue_name(self.queue),
+                self.connection.tuning.frame_max,
+            )
         });
         // In place of timestamps, the window has the numbers of the attempts, counted from 1.
         let mut window = Window::new(options.confirm);
         // The messages to send again before any new one.
         let mut again = outbox.unconfirmed.clone();
         while self.turn().await? {
-            let State { history, watches, is_ending, .. } = &mut *self.shared.state();
-            let (sendings, watch) =
-                (history.sendings.entry(self.index).or_default(), &mut watches[self.index as usize]);
+            let State {
+                history,
+                watches,
+                is_ending,
+                ..
+            } = &mut *self.shared.state();
+            let (sendings, watch) = (
+                history.sendings.entry(self.index).or_default(),
+                &mut watches[self.index as usize],
+            );
             sender.read(&mut self.connection, |tag, multiple, is_ack| {
                 let _unknown_tag = window.settle(tag, multiple, |attempt| {
                     let sending = &mut sendings[attempt as usize - 1];
@@ -187,11 +228,21 @@ impl Client<'_> {
             while window.unconfirmed() < options.confirm as usize
                 && sender.room(&self.connection) > 0
                 && outbox.pace.due(now_ns()) > 0
-                && let Some(message) = again.pop_first().or_else(|| (!*is_ending).then_some(outbox.messages + 1))
+                && let Some(message) = again
+                    .pop_first()
+                    .or_else(|| (!*is_ending).then_some(outbox.messages + 1))
             {
-                let frames = template.put(&mut self.connection.socket.output, self.index.into(), sendings.len() as u64);
+                let frames = template.put(
+                    &mut self.connection.socket.output,
+                    self.index.into(),
+                    sendings.len() as u64,
+                );
                 sender.number(frames);
-                sendings.push(Sending { message, channel: self.channel, confirmed: false });
+                sendings.push(Sending {
+                    message,
+                    channel: self.channel,
+                    confirmed: false,
+                });
                 window.sent(1, sendings.len() as u64);
                 outbox.messages = outbox.messages.max(message);
                 outbox.unconfirmed.insert(message);
@@ -217,12 +268,19 @@ impl Client<'_> {
             self.connection.send(&consume(options, self.queue));
         }
         while self.turn().await? {
-            let (State { history, watches, .. }, mut last) = (&mut *self.shared.state(), None);
+            let (
+                State {
+                    history, watches, ..
+                },
+                mut last,
+            ) = (&mut *self.shared.state(), None);
             let (receipts, connection) = (&mut history.receipts[position], &mut self.connection);
             if let Some(link) = link {
                 let (before, mut key) = (receipts.len(), DAMAGED);
-                while let Some((id, redelivered)) =
-                    link.next_delivery(&mut connection.socket, |body| key = receipt(body, &filler, false).key)?
+                while let Some((id, redelivered)) = link
+                    .next_delivery(&mut connection.socket, |body| {
+                        key = receipt(body, &filler, false).key
+                    })?
                 {
                     receipts.push(Receipt { key, redelivered });
                     last = Some(id);
@@ -234,15 +292,25 @@ impl Client<'_> {
             } else {
                 while let Some(event) = connection.next_event()? {
                     if event == Event::Message {
-                        let Message { tag, redelivered, ref body, .. } = connection.message;
+                        let Message {
+                            tag,
+                            redelivered,
+                            ref body,
+                            ..
+                        } = connection.message;
                         let receipt = receipt(body, &filler, redelivered);
                         receipts.push(receipt);
-                        history.arrivals.extend(options.message_groups.then_some((position, receipt.key)));
+                        history
+                            .arrivals
+                            .extend(options.message_groups.then_some((position, receipt.key)));
                         last = Some(tag);
                     }
                 }
                 if let Some(delivery_tag) = last {
-                    connection.send(&Method::BasicAck { delivery_tag, multiple: true });
+                    connection.send(&Method::BasicAck {
+                        delivery_tag,
+                        multiple: true,
+                    });
                 }
             }
             if last.is_some() {

@@ -1,14 +1,14 @@
 //! Checks the history that publishers and consumers observed against the delivery guarantees.
 //! `--check` and the durability suite both use it.
 //!
-//! The checker is a pure function of a finished run's records. A `Sending` is one publish attempt; retrying an
-//! unconfirmed message creates another one. The rules:
+//! The checker is a pure function of a finished run's records. A `Sending` is one publish attempt;
+//! retrying an unconfirmed message creates another one. The rules:
 //! - every confirmed attempt is delivered;
 //! - no attempt, confirmed or not, is delivered twice without the redelivered flag;
 //! - first deliveries to a consumer follow the publish order of each channel;
 //! - messages that were sent only once also keep their order across a publisher's channels;
-//! - with message groups, these orders hold for each key. And in a channel's order, no delivery to any consumer goes back, not even a
-//!   redelivery;
+//! - with message groups, these orders hold for each key. And in a channel's order, no delivery to
+//!   any consumer goes back, not even a redelivery;
 //! - nothing arrives that was not sent.
 
 use std::collections::BTreeMap;
@@ -48,11 +48,14 @@ pub struct Receipt {
 pub struct History {
     /// Each publisher's publish attempts, in the order they were sent.
     pub sendings: BTreeMap<u32, Vec<Sending>>,
-    /// Each consumer's deliveries, in arrival order. A consumer that reconnects counts as a new one.
+    /// Each consumer's deliveries, in arrival order. A consumer that reconnects counts as a new
+    /// one.
     pub receipts: Vec<Vec<Receipt>>,
-    /// The number of message groups in strict order, which each publisher's attempts use in turn; 0 without them.
+    /// The number of message groups in strict order, which each publisher's attempts use in turn; 0
+    /// without them.
     pub message_groups: u64,
-    /// With message groups: the deliveries to all consumers in arrival order, each with its consumer.
+    /// With message groups: the deliveries to all consumers in arrival order, each with its
+    /// consumer.
     pub arrivals: Vec<(usize, Key)>,
 }
 
@@ -64,7 +67,11 @@ pub enum Violation {
     /// Delivered again without the redelivered flag.
     Duplicate(Key),
     /// The consumer got a delivery of `late` after `after`, although `late` was published first.
-    Order { consumer: usize, late: Key, after: Key },
+    Order {
+        consumer: usize,
+        late: Key,
+        after: Key,
+    },
     /// A message was delivered that was never published.
     Unknown(Key),
 }
@@ -89,7 +96,10 @@ impl Account {
     }
 
     fn count(&self, is_counted: impl Fn(&Violation) -> bool) -> usize {
-        self.violations.iter().filter(|violation| is_counted(violation)).count()
+        self.violations
+            .iter()
+            .filter(|violation| is_counted(violation))
+            .count()
     }
 }
 
@@ -125,8 +135,12 @@ impl fmt::Display for Violation {
         let ((publisher, number), what) = match self {
             Self::Lost(key) => (key, "was confirmed and never delivered".to_owned()),
             Self::Duplicate(key) => (key, "was delivered twice without the flag".to_owned()),
-            Self::Order { late, after, .. } => (late, format!("was delivered after its message {}", after.1)),
-            Self::Unknown(_) => return write!(out, "a delivery is damaged, or nobody published it"),
+            Self::Order { late, after, .. } => {
+                (late, format!("was delivered after its message {}", after.1))
+            }
+            Self::Unknown(_) => {
+                return write!(out, "a delivery is damaged, or nobody published it");
+            }
         };
         write!(out, "message {number} of publisher {publisher} {what}")
     }
@@ -147,9 +161,12 @@ struct Fate {
 pub fn check(history: &History) -> Account {
     let mut account = Account::default();
     let publishers = history.sendings.iter();
-    let mut fates: BTreeMap<u32, Vec<Fate>> = publishers.map(|(id, sendings)| (*id, fates_of(sendings))).collect();
+    let mut fates: BTreeMap<u32, Vec<Fate>> = publishers
+        .map(|(id, sendings)| (*id, fates_of(sendings)))
+        .collect();
     for (consumer, receipts) in history.receipts.iter().enumerate() {
-        // The last attempt seen per (publisher, channel, message group). Channel `None` tracks the messages that were sent only once.
+        // The last attempt seen per (publisher, channel, message group). Channel `None` tracks the
+        // messages that were sent only once.
         let mut last: BTreeMap<(u32, Option<u32>, u64), u64> = BTreeMap::new();
         for &Receipt { key, redelivered } in receipts {
             let (publisher, number) = key;
@@ -163,17 +180,24 @@ pub fn check(history: &History) -> Account {
                 account.redelivered += 1;
                 continue;
             }
-            // A history does not say which of two consumers got a message first, so one of them may lack the flag.
+            // A history does not say which of two consumers got a message first, so one of them may
+            // lack the flag.
             if std::mem::replace(&mut fate.is_delivered_unflagged, true) || had_it {
                 account.violations.push(Violation::Duplicate(key));
                 continue;
             }
             let across = fate.is_only_attempt.then_some(None);
             for lane in [Some(fate.sending.channel)].into_iter().chain(across) {
-                let seen = last.entry((publisher, lane, number % history.message_groups.max(1))).or_insert(number);
+                let seen = last
+                    .entry((publisher, lane, number % history.message_groups.max(1)))
+                    .or_insert(number);
                 if *seen > number {
                     let (late, after) = (key, (publisher, *seen));
-                    account.violations.push(Violation::Order { consumer, late, after });
+                    account.violations.push(Violation::Order {
+                        consumer,
+                        late,
+                        after,
+                    });
                     break;
                 }
                 *seen = number;
@@ -182,10 +206,26 @@ pub fn check(history: &History) -> Account {
     }
     let mut last = BTreeMap::new();
     for &(consumer, late @ (publisher, number)) in &history.arrivals {
-        let Some(sending) = history.sendings.get(&publisher).and_then(|all| all.get(number as usize)) else { continue };
-        let seen = last.entry((publisher, sending.channel, number % history.message_groups.max(1))).or_insert(number);
+        let Some(sending) = history
+            .sendings
+            .get(&publisher)
+            .and_then(|all| all.get(number as usize))
+        else {
+            continue;
+        };
+        let seen = last
+            .entry((
+                publisher,
+                sending.channel,
+                number % history.message_groups.max(1),
+            ))
+            .or_insert(number);
         if *seen > number {
-            account.violations.push(Violation::Order { consumer, late, after: (publisher, *seen) });
+            account.violations.push(Violation::Order {
+                consumer,
+                late,
+                after: (publisher, *seen),
+            });
         }
         *seen = number.max(*seen);
     }
@@ -194,7 +234,9 @@ pub fn check(history: &History) -> Account {
             account.confirmed += usize::from(fate.sending.confirmed);
             account.delivered += usize::from(fate.consumer.is_some());
             match (fate.sending.confirmed, fate.consumer.is_some()) {
-                (true, false) => account.violations.push(Violation::Lost((publisher, number))),
+                (true, false) => account
+                    .violations
+                    .push(Violation::Lost((publisher, number))),
                 (false, true) => account.unconfirmed_delivered += 1,
                 _ => {}
             }

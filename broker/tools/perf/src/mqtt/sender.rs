@@ -10,7 +10,8 @@ use warren_mqtt::codec::{Qos, kind};
 use super::{Answer, Client, id_of, put_ack, set_id, template};
 use crate::{Error, Options, template::Template, unexpected};
 
-/// For each publisher, the deliveries of its messages so far. Subscribers count them only for `--ahead`.
+/// For each publisher, the deliveries of its messages so far. Subscribers count them only for
+/// `--ahead`.
 pub(crate) type Arrivals = Arc<[Arrived]>;
 
 #[derive(Default)]
@@ -40,21 +41,39 @@ impl Sender {
     ) -> Result<(Connection, Vec<Template>, Self), Error> {
         let mut client = Client::new(options, index);
         let connection = client.open(options.uri_of(index)).await?;
-        let templates = options.queues_of(index, options.publishers).into_iter().map(|queue| template(options, queue));
+        let templates = options
+            .queues_of(index, options.publishers)
+            .into_iter()
+            .map(|queue| template(options, queue));
         let ahead = options.ahead.map(|ahead| (ahead.into(), options.copies()));
-        let sender = Self { client, qos: options.qos(), sent: 0, finished: 0, index: index as usize, arrivals, ahead };
+        let sender = Self {
+            client,
+            qos: options.qos(),
+            sent: 0,
+            finished: 0,
+            index: index as usize,
+            arrivals,
+            ahead,
+        };
         Ok((connection, templates.collect(), sender))
     }
 
     /// How many messages the server's Receive Maximum and `--ahead` allow now.
     pub(crate) fn room(&self) -> u64 {
-        let end = if self.qos == Qos::AtMostOnce { u64::MAX } else { self.client.server_receive_max.into() };
-        end.saturating_add(self.finished).min(self.ahead_end()).saturating_sub(self.sent)
+        let end = if self.qos == Qos::AtMostOnce {
+            u64::MAX
+        } else {
+            self.client.server_receive_max.into()
+        };
+        end.saturating_add(self.finished)
+            .min(self.ahead_end())
+            .saturating_sub(self.sent)
     }
 
     fn ahead_end(&self) -> u64 {
         let arrived = || self.arrivals[self.index].count.load(Ordering::Relaxed);
-        self.ahead.map_or(u64::MAX, |(ahead, copies)| ahead + arrived() / copies)
+        self.ahead
+            .map_or(u64::MAX, |(ahead, copies)| ahead + arrived() / copies)
     }
 
     /// Returns when `--ahead` may allow more messages.
@@ -70,8 +89,8 @@ impl Sender {
         self.sent += 1;
     }
 
-    /// Tells `confirm` the tag of each message that the server has finished with, and whether it was accepted. With QoS 2
-    /// that is at PUBCOMP.
+    /// Tells `confirm` the tag of each message that the server has finished with, and whether it
+    /// was accepted. With QoS 2 that is at PUBCOMP.
     pub(crate) fn read(
         &mut self,
         socket: &mut Socket,
@@ -91,7 +110,8 @@ impl Sender {
     }
 }
 
-/// The tag in the publisher's window of the latest of `sent` messages with this packet id; 0 if there is none.
+/// The tag in the publisher's window of the latest of `sent` messages with this packet id; 0 if
+/// there is none.
 pub(super) fn tag(sent: u64, id: u16) -> u64 {
     let ids = u64::from(u16::MAX);
     let later = (u64::from(id_of(sent)) + 2 * ids - 1 - u64::from(id)) % ids;

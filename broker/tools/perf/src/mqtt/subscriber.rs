@@ -1,4 +1,5 @@
-//! One connection that subscribes. If the server ends it, the subscriber counts that and connects again.
+//! One connection that subscribes. If the server ends it, the subscriber counts that and connects
+//! again.
 
 use std::sync::atomic::Ordering;
 
@@ -18,11 +19,23 @@ pub(crate) async fn run(
     ready: oneshot::Sender<()>,
     mut stop: Stop,
 ) -> Result<(), Error> {
-    let (mut client, mut ready) = (Client::new(&options, options.publishers + index), Some(ready));
-    let count = |MetricGroup { totals, deliver_latencies, .. }: &mut MetricGroup, now, payload: &[u8], is_dup: bool| {
+    let (mut client, mut ready) = (
+        Client::new(&options, options.publishers + index),
+        Some(ready),
+    );
+    let count = |MetricGroup {
+                     totals,
+                     deliver_latencies,
+                     ..
+                 }: &mut MetricGroup,
+                 now,
+                 payload: &[u8],
+                 is_dup: bool| {
         totals.consumed.add(1, now);
         totals.redelivered.add(is_dup.into(), now);
-        let Some((stamp, publisher)) = origin_of(payload) else { return };
+        let Some((stamp, publisher)) = origin_of(payload) else {
+            return;
+        };
         deliver_latencies.record(stamp, now);
         if let Some(arrived) = arrivals.get(publisher).filter(|_| options.ahead.is_some()) {
             arrived.count.fetch_add(1, Ordering::Relaxed);
@@ -30,17 +43,27 @@ pub(crate) async fn run(
         }
     };
     loop {
-        let mut connection = client.open(options.uri_of(options.publishers + index)).await?;
+        let mut connection = client
+            .open(options.uri_of(options.publishers + index))
+            .await?;
         let socket = &mut connection.socket;
         let served = async {
-            let topics = options.queues_of(index, options.consumers).into_iter().map(|queue| topic(&options, queue));
-            let early = |payload: &[u8], is_dup| count(&mut meter.lock(), now_ns(), payload, is_dup);
-            client.subscribe(socket, topics, options.qos(), early).await?;
+            let topics = options
+                .queues_of(index, options.consumers)
+                .into_iter()
+                .map(|queue| topic(&options, queue));
+            let early =
+                |payload: &[u8], is_dup| count(&mut meter.lock(), now_ns(), payload, is_dup);
+            client
+                .subscribe(socket, topics, options.qos(), early)
+                .await?;
             ready = None;
             while !stop.is_terminated() {
                 {
                     let (now, metrics) = (now_ns(), &mut *meter.lock());
-                    client.receive(socket, |payload, is_dup| count(metrics, now, payload, is_dup))?;
+                    client.receive(socket, |payload, is_dup| {
+                        count(metrics, now, payload, is_dup)
+                    })?;
                 }
                 connection::turn(socket, &mut stop).await?;
             }

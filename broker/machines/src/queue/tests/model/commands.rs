@@ -20,7 +20,10 @@ impl Model {
         let last_seq = self.last_seq(session);
         if first_seq > last_seq + 1 {
             self.report_refused(session);
-            self.effects.push(Effect::Gap { session, expected: last_seq + 1 });
+            self.effects.push(Effect::Gap {
+                session,
+                expected: last_seq + 1,
+            });
             return;
         }
         for ((command, log_ref), seq) in commands.iter().zip(first_seq..) {
@@ -68,7 +71,9 @@ impl Model {
                             self.remove_dead(number, Reason::Rejected);
                             self.update_rotation();
                         }
-                        Outcome::Reject | Outcome::Release => self.requeue(number, *outcome == Outcome::Reject),
+                        Outcome::Reject | Outcome::Release => {
+                            self.requeue(number, *outcome == Outcome::Reject)
+                        }
                     }
                 }
             }
@@ -82,7 +87,11 @@ impl Model {
                     .map(|consumer| (consumer.session, consumer.attach.consumer))
                     .eq([(session, cancel.consumer)]);
                 let queue_ended = self.ended || (self.config.auto_delete && is_last);
-                self.reply(session, seq, ReplyKind::Cancelled(queue::Cancelled { queue_ended }));
+                self.reply(
+                    session,
+                    seq,
+                    ReplyKind::Cancelled(queue::Cancelled { queue_ended }),
+                );
                 let mine = |consumer: &&mut ModelConsumer| {
                     (consumer.session, consumer.attach.consumer) == (session, cancel.consumer)
                 };
@@ -92,9 +101,9 @@ impl Model {
                 let was_cancelled = std::mem::replace(&mut consumer.cancelled, true);
                 if cancel.requeue {
                     let of = |message: &Message| {
-                        message
-                            .holder
-                            .is_some_and(|holder| (holder.session, holder.consumer) == (session, cancel.consumer))
+                        message.holder.is_some_and(|holder| {
+                            (holder.session, holder.consumer) == (session, cancel.consumer)
+                        })
                     };
                     let unacked = self.messages.iter().filter(|(_, message)| of(message));
                     for number in unacked.map(|(number, _)| *number).collect::<Vec<_>>() {
@@ -129,12 +138,23 @@ impl Model {
             Command::Delete(delete) => {
                 let (ready, _, consumers) = self.counts();
                 let ready = ready + self.delayed();
-                let (in_use, not_empty) = (delete.if_unused && consumers > 0, delete.if_empty && ready > 0);
+                let (in_use, not_empty) = (
+                    delete.if_unused && consumers > 0,
+                    delete.if_empty && ready > 0,
+                );
                 if in_use || not_empty {
-                    self.reply(session, seq, ReplyKind::DeleteRefused(queue::DeleteRefused { in_use, not_empty }));
+                    self.reply(
+                        session,
+                        seq,
+                        ReplyKind::DeleteRefused(queue::DeleteRefused { in_use, not_empty }),
+                    );
                     return;
                 }
-                self.reply(session, seq, ReplyKind::Deleted(queue::Deleted { count: ready }));
+                self.reply(
+                    session,
+                    seq,
+                    ReplyKind::Deleted(queue::Deleted { count: ready }),
+                );
                 if !self.ended {
                     self.end();
                 }
@@ -149,10 +169,12 @@ impl Model {
             }
             Command::Grant(grant) => {
                 let mine = |consumer: &&mut ModelConsumer| {
-                    (consumer.session, consumer.attach.consumer) == (session, grant.consumer) && !consumer.cancelled
+                    (consumer.session, consumer.attach.consumer) == (session, grant.consumer)
+                        && !consumer.cancelled
                 };
                 if let Some(consumer) = self.consumers.iter_mut().find(mine) {
-                    (consumer.attach.allowance, consumer.attach.more_waits_sent) = (grant.allowance, false);
+                    (consumer.attach.allowance, consumer.attach.more_waits_sent) =
+                        (grant.allowance, false);
                     consumer.attach.is_echo_due =
                         std::mem::replace(&mut consumer.attach.echo, grant.echo) != grant.echo;
                 }
@@ -184,7 +206,11 @@ impl Model {
     }
 
     fn answer_grant(&mut self) {
-        if let Some(at) = self.consumers.iter().position(|consumer| consumer.attach.is_echo_due) {
+        if let Some(at) = self
+            .consumers
+            .iter()
+            .position(|consumer| consumer.attach.is_echo_due)
+        {
             self.consumers[at].attach.is_echo_due = false;
             self.effects.push(self.granted(&self.consumers[at]));
         }
@@ -192,8 +218,19 @@ impl Model {
 
     pub(super) fn granted(&self, of: &ModelConsumer) -> Effect {
         let ready = self.ready();
-        let granted = queue::Granted { consumer: of.attach.consumer, echo: of.attach.echo, last: of.last_id, ready };
-        Effect::Reply { session: of.session, seq: 0, reply: queue::Reply { kind: Some(ReplyKind::Granted(granted)) } }
+        let granted = queue::Granted {
+            consumer: of.attach.consumer,
+            echo: of.attach.echo,
+            last: of.last_id,
+            ready,
+        };
+        Effect::Reply {
+            session: of.session,
+            seq: 0,
+            reply: queue::Reply {
+                kind: Some(ReplyKind::Granted(granted)),
+            },
+        }
     }
 
     fn get(&mut self, session: SessionId, seq: u64) -> Option<u64> {
@@ -203,6 +240,10 @@ impl Model {
 
     pub(super) fn stat(&mut self, session: SessionId, seq: u64) {
         let (ready, _, consumers) = self.counts();
-        self.reply(session, seq, ReplyKind::Stats(queue::Stats { ready, consumers }));
+        self.reply(
+            session,
+            seq,
+            ReplyKind::Stats(queue::Stats { ready, consumers }),
+        );
     }
 }

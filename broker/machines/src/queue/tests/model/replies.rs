@@ -14,26 +14,39 @@ impl Model {
             }
             Command::Get(_) | Command::Purge | Command::Stat if self.ended => return,
             Command::Attach(attach) => {
-                let known = self.consumers_of(session).iter().any(|(number, _)| *number == attach.consumer);
+                let known = self
+                    .consumers_of(session)
+                    .iter()
+                    .any(|(number, _)| *number == attach.consumer);
                 if known {
                     ReplyKind::Attached(queue::Attached { offset: None })
-                } else if !self.ended && self.attached().all(|other| !attach.exclusive && !other.attach.exclusive) {
+                } else if !self.ended
+                    && self
+                        .attached()
+                        .all(|other| !attach.exclusive && !other.attach.exclusive)
+                {
                     ReplyKind::Cancelled(queue::Cancelled::default())
                 } else {
-                    ReplyKind::AttachRefused(queue::AttachRefused { exclusive: !self.ended })
+                    ReplyKind::AttachRefused(queue::AttachRefused {
+                        exclusive: !self.ended,
+                    })
                 }
             }
-            Command::Cancel(_) => ReplyKind::Cancelled(queue::Cancelled { queue_ended: self.ended }),
+            Command::Cancel(_) => ReplyKind::Cancelled(queue::Cancelled {
+                queue_ended: self.ended,
+            }),
             Command::Get(_) => {
                 let mine = |message: &Message| {
-                    message
-                        .holder
-                        .is_some_and(|holder| (holder.session, holder.consumer, holder.delivery) == (session, 0, seq))
+                    message.holder.is_some_and(|holder| {
+                        (holder.session, holder.consumer, holder.delivery) == (session, 0, seq)
+                    })
                 };
                 match self.messages.iter().find(|(_, message)| mine(message)) {
                     Some((number, _)) => {
                         self.effects.push(self.deliver_effect(*number));
-                        ReplyKind::GetOk(queue::GetOk { ready: self.ready() })
+                        ReplyKind::GetOk(queue::GetOk {
+                            ready: self.ready(),
+                        })
                     }
                     None => ReplyKind::GetAgain(queue::GetAgain {}),
                 }
@@ -44,11 +57,16 @@ impl Model {
             Command::Delete(delete) => {
                 let (ready, _, consumers) = self.counts();
                 let ready = ready + self.delayed();
-                let (in_use, not_empty) = (delete.if_unused && consumers > 0, delete.if_empty && ready > 0);
-                // The refusal of a duplicate delete must still give a reason. If neither reason applies any more, it
-                // reports `in_use` if the request set `if_unused`, and `not_empty` otherwise.
+                let (in_use, not_empty) = (
+                    delete.if_unused && consumers > 0,
+                    delete.if_empty && ready > 0,
+                );
+                // The refusal of a duplicate delete must still give a reason. If neither reason
+                // applies any more, it reports `in_use` if the request set `if_unused`, and
+                // `not_empty` otherwise.
                 let neither = !in_use && !not_empty;
-                let in_use = in_use || neither && delete.if_unused && !(delete.if_empty && ready > 0);
+                let in_use =
+                    in_use || neither && delete.if_unused && !(delete.if_empty && ready > 0);
                 let not_empty = not_empty || neither && !delete.if_unused;
                 ReplyKind::DeleteRefused(queue::DeleteRefused { in_use, not_empty })
             }

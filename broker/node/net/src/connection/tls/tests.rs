@@ -19,17 +19,25 @@ async fn ends<T: Send + 'static>(
     client: impl FnOnce(Stream) -> T + Send + 'static,
 ) -> (TcpStream, Tls, JoinHandle<T>) {
     let request = "req -x509 -newkey ed25519 -nodes -subj /CN=localhost -keyout -";
-    let made = Command::new("openssl").args(request.split(' ')).output().expect("openssl is installed");
+    let made = Command::new("openssl")
+        .args(request.split(' '))
+        .output()
+        .expect("openssl is installed");
     let mut file = tempfile::NamedTempFile::new().expect("a file");
     file.write_all(&made.stdout).expect("written");
-    let settings =
-        Settings { cert_file: Some(file.path().into()), versions: vec![version.into()], ..Settings::default() };
+    let settings = Settings {
+        cert_file: Some(file.path().into()),
+        versions: vec![version.into()],
+        ..Settings::default()
+    };
     let server = Credentials::read(settings).expect("a pair");
     let listener = TcpListener::bind(("127.0.0.1", 0)).await.expect("a port");
     let address = listener.local_addr().expect("bound");
     let thread = std::thread::spawn(move || {
         let stream = std::net::TcpStream::connect(address).expect("it listens");
-        let context = SslContext::builder(SslMethod::tls()).expect("a context").build();
+        let context = SslContext::builder(SslMethod::tls())
+            .expect("a context")
+            .build();
         let mut session = Ssl::new(&context).expect("a session");
         session.set_connect_state();
         client(SslStream::new(session, stream).expect("a stream"))
@@ -39,7 +47,12 @@ async fn ends<T: Send + 'static>(
 }
 
 /// Reads until `input` has `len` bytes or the connection ends. Also writes handshake messages.
-async fn read(socket: &TcpStream, tls: &mut Tls, input: &mut BytesMut, len: usize) -> io::Result<()> {
+async fn read(
+    socket: &TcpStream,
+    tls: &mut Tls,
+    input: &mut BytesMut,
+    len: usize,
+) -> io::Result<()> {
     while input.len() < len {
         match tls.read(Stack(socket, &mut []), input) {
             Ok(0) => return Ok(()),
@@ -86,7 +99,9 @@ async fn data_is_unchanged_when_writes_are_partial() {
         .await;
         assert_eq!(tls.take_info(), None, "before the handshake");
         let mut input = BytesMut::new();
-        read(&socket, &mut tls, &mut input, 300_000).await.expect("a client");
+        read(&socket, &mut tls, &mut input, 300_000)
+            .await
+            .expect("a client");
         assert_eq!(input, bytes(300_000));
         let take_info = tls.take_info().expect("agreed");
         assert_eq!(tls.take_info(), None, "returned only once");
@@ -106,7 +121,9 @@ async fn data_is_unchanged_when_writes_are_partial() {
                 break;
             }
         }
-        write(&socket, &mut tls, &mut output).await.expect("a client");
+        write(&socket, &mut tls, &mut output)
+            .await
+            .expect("a client");
         assert!(output.is_empty());
         tls.close(Stack(&socket, &mut []));
         drop(socket);
@@ -125,9 +142,16 @@ async fn a_close_by_the_client_ends_the_input() {
     })
     .await;
     let mut input = BytesMut::new();
-    read(&socket, &mut tls, &mut input, usize::MAX).await.expect("an orderly end");
+    read(&socket, &mut tls, &mut input, usize::MAX)
+        .await
+        .expect("an orderly end");
     assert_eq!(&input[..], b"bye");
-    assert_eq!(tls.read(Stack(&socket, &mut []), &mut input).expect("an end"), 0, "and it stays one");
+    assert_eq!(
+        tls.read(Stack(&socket, &mut []), &mut input)
+            .expect("an end"),
+        0,
+        "and it stays one"
+    );
     drop(client.join().expect("no panic"));
 }
 
@@ -141,7 +165,9 @@ async fn input_that_is_not_tls_is_an_error() {
         })
         .await;
         let mut input = BytesMut::new();
-        let error = read(&socket, &mut tls, &mut input, 1).await.expect_err("no TLS");
+        let error = read(&socket, &mut tls, &mut input, 1)
+            .await
+            .expect_err("no TLS");
         assert_eq!(error.kind(), io::ErrorKind::InvalidData);
         assert!(input.is_empty());
         tls.close(Stack(&socket, &mut []));
@@ -149,7 +175,8 @@ async fn input_that_is_not_tls_is_an_error() {
     }
 }
 
-/// A layer like WebSocket: a frame is a byte with its length, and so many bytes. An empty frame is the last.
+/// A layer like WebSocket: a frame is a byte with its length, and so many bytes. An empty frame is
+/// the last.
 #[derive(Default)]
 struct Frames {
     received: BytesMut,
@@ -159,7 +186,10 @@ struct Frames {
 }
 
 fn framed(bytes: &[u8]) -> Vec<u8> {
-    bytes.chunks(200).flat_map(|chunk| [&[chunk.len() as u8], chunk].concat()).collect()
+    bytes
+        .chunks(200)
+        .flat_map(|chunk| [&[chunk.len() as u8], chunk].concat())
+        .collect()
 }
 
 impl Layer for Frames {
@@ -177,9 +207,12 @@ impl Layer for Frames {
 
     fn write(&mut self, mut below: Stack<'_>, output: &[IoSlice<'_>]) -> io::Result<usize> {
         if self.framed_len == 0 {
-            let Some(first) = output.first() else { return below.write(&[]) };
+            let Some(first) = output.first() else {
+                return below.write(&[]);
+            };
             self.framed_len = first.len().min(100_000);
-            self.unsent.extend_from_slice(&framed(&first[..self.framed_len]));
+            self.unsent
+                .extend_from_slice(&framed(&first[..self.framed_len]));
         }
         while !self.unsent.is_empty() {
             let written = below.write(&[IoSlice::new(&self.unsent)])?;
@@ -189,7 +222,9 @@ impl Layer for Frames {
     }
 
     fn close(&mut self, mut below: Stack<'_>) {
-        below.write(&[IoSlice::new(&[0])]).expect("the client has read everything");
+        below
+            .write(&[IoSlice::new(&[0])])
+            .expect("the client has read everything");
     }
 }
 
@@ -205,20 +240,34 @@ async fn with_a_layer_on_top_of_tls_writes_still_count_the_bytes_of_the_protocol
         stream
     })
     .await;
-    let mut socket = Layered { stream: stream.into(), layers: vec![Box::new(tls), Box::new(Frames::default())] };
+    let mut socket = Layered {
+        stream: stream.into(),
+        layers: vec![Box::new(tls), Box::new(Frames::default())],
+    };
     let (mut input, mut output, mut counted) = (BytesMut::new(), Output::new(), 0);
     while input.len() < LEN {
         socket.stream.readable().await.expect("a client");
         let read = socket.read(&mut input, 0, 0).map_err(|error| error.kind());
-        assert!(matches!(read, Ok(1..) | Err(io::ErrorKind::WouldBlock)), "{read:?}");
+        assert!(
+            matches!(read, Ok(1..) | Err(io::ErrorKind::WouldBlock)),
+            "{read:?}"
+        );
         socket.stream.writable().await.expect("a client");
-        assert_eq!(socket.write(&output).expect("a client"), 0, "the handshake does not count");
+        assert_eq!(
+            socket.write(&output).expect("a client"),
+            0,
+            "the handshake does not count"
+        );
     }
     warren_model::output::Sink::share(&mut output, input.freeze());
     while !output.is_empty() {
         socket.stream.writable().await.expect("a client");
-        let written = socket.write(&output).inspect_err(|error| assert_eq!(error.kind(), io::ErrorKind::WouldBlock));
-        counted += written.inspect(|written| output.advance(*written)).unwrap_or(0);
+        let written = socket
+            .write(&output)
+            .inspect_err(|error| assert_eq!(error.kind(), io::ErrorKind::WouldBlock));
+        counted += written
+            .inspect(|written| output.advance(*written))
+            .unwrap_or(0);
     }
     assert_eq!(counted, LEN);
     // What was counted reaches the client without a further write.

@@ -29,7 +29,8 @@ type Fault = (u16, &'static str);
 pub(super) struct Reader {
     /// An incomplete frame header or control frame.
     pub(super) held: Vec<u8>,
-    /// How much of the current data frame's payload has yet to arrive, and the mask from its next byte on.
+    /// How much of the current data frame's payload has yet to arrive, and the mask from its next
+    /// byte on.
     unread_len: u64,
     mask: [u8; 4],
     /// The last data frame was not the final one of its message.
@@ -42,10 +43,16 @@ pub(super) struct Reader {
 
 impl Reader {
     /// Appends the payloads of data frames to `input`, and acts on control frames.
-    pub(super) fn read(&mut self, mut bytes: &[u8], takes_text: bool, input: &mut BytesMut) -> Result<(), Fault> {
+    pub(super) fn read(
+        &mut self,
+        mut bytes: &[u8],
+        takes_text: bool,
+        input: &mut BytesMut,
+    ) -> Result<(), Fault> {
         while !bytes.is_empty() && !self.is_closed {
             if self.unread_len == 0 {
-                let (start, rest) = bytes.split_at(bytes.len().min(start_len(&self.held)? - self.held.len()));
+                let (start, rest) =
+                    bytes.split_at(bytes.len().min(start_len(&self.held)? - self.held.len()));
                 self.held.extend_from_slice(start);
                 bytes = rest;
                 if self.held.len() == start_len(&self.held)? {
@@ -53,7 +60,8 @@ impl Reader {
                     self.held.clear();
                 }
             } else {
-                let (payload, rest) = bytes.split_at(self.unread_len.min(bytes.len() as u64) as usize);
+                let (payload, rest) =
+                    bytes.split_at(self.unread_len.min(bytes.len() as u64) as usize);
                 input.extend_from_slice(payload);
                 let start = input.len() - payload.len();
                 unmask(&mut input[start..], self.mask);
@@ -70,12 +78,17 @@ impl Reader {
     fn begin_frame(&mut self, takes_text: bool) -> Result<(), Fault> {
         let (first, short_len) = (self.held[0], self.held[1] & 0x7f);
         let (long_len, rest) = self.held[2..].split_at_mut(long_len_size(short_len));
-        let (mask, payload) = rest.split_first_chunk_mut().expect("the header is complete");
+        let (mask, payload) = rest
+            .split_first_chunk_mut()
+            .expect("the header is complete");
         unmask(payload, *mask);
         match (first & !FINAL, first & FINAL > 0) {
             (TEXT, _) if !takes_text => return Err((UNSUPPORTED_DATA, "a frame has text")),
-            (kind @ (TEXT | BINARY | CONTINUATION), is_final) if (kind == CONTINUATION) == self.is_fragmented => {
-                (self.unread_len, self.mask, self.is_fragmented) = (payload_len(short_len, long_len), *mask, !is_final);
+            (kind @ (TEXT | BINARY | CONTINUATION), is_final)
+                if (kind == CONTINUATION) == self.is_fragmented =>
+            {
+                (self.unread_len, self.mask, self.is_fragmented) =
+                    (payload_len(short_len, long_len), *mask, !is_final);
             }
             (PING, true) => self.ping = Some(payload.to_vec()),
             (PONG, true) => self.has_pong = true,
@@ -86,9 +99,12 @@ impl Reader {
     }
 }
 
-/// How many bytes of a frame must be held before it is acted on, as far as those that are `held` tell.
+/// How many bytes of a frame must be held before it is acted on, as far as those that are `held`
+/// tell.
 fn start_len(held: &[u8]) -> Result<usize, Fault> {
-    let [first, second, ..] = *held else { return Ok(2) };
+    let [first, second, ..] = *held else {
+        return Ok(2);
+    };
     match (second.checked_sub(0x80), first & CLOSE > 0) {
         (None, _) => Err((PROTOCOL_ERROR, "a frame is not masked")),
         (Some(len), false) => Ok(2 + long_len_size(len) + 4),
@@ -107,7 +123,10 @@ fn long_len_size(short_len: u8) -> usize {
 }
 
 fn payload_len(short_len: u8, long_len: &[u8]) -> u64 {
-    let long = long_len.iter().map(|byte| u64::from(*byte)).reduce(|len, byte| len << 8 | byte);
+    let long = long_len
+        .iter()
+        .map(|byte| u64::from(*byte))
+        .reduce(|len, byte| len << 8 | byte);
     long.unwrap_or_else(|| short_len.into())
 }
 
@@ -116,7 +135,9 @@ fn unmask(payload: &mut [u8], mask: [u8; 4]) {
     for word in words {
         *word = (u32::from_ne_bytes(*word) ^ u32::from_ne_bytes(mask)).to_ne_bytes();
     }
-    rest.iter_mut().zip(mask).for_each(|(byte, mask)| *byte ^= mask);
+    rest.iter_mut()
+        .zip(mask)
+        .for_each(|(byte, mask)| *byte ^= mask);
 }
 
 /// Appends the header of a frame that is a whole message.
@@ -131,7 +152,8 @@ pub(super) fn put_header(out: &mut BytesMut, kind: u8, len: usize) {
     }
 }
 
-/// The length of the first frames of an output that begins with one, until that is `enough`. The last of them may end beyond the slices.
+/// The length of the first frames of an output that begins with one, until that is `enough`. The
+/// last of them may end beyond the slices.
 pub(super) fn whole_frames_len(output: &[IoSlice<'_>], enough: usize) -> usize {
     let (mut start, mut end) = (0, 0);
     for slice in output {

@@ -14,12 +14,21 @@ const REQUEST: &str = "GET /ws?token=1 HTTP/1.1\r\nHost: a\r\nUpgrade: WebSocket
 
 fn new() -> WebSocket {
     let origins = vec!["https://shop.example".into()];
-    WebSocket::new(&Arc::new(Settings { path: "/ws".into(), origins, subprotocols: &["mqtt"], has_messages: false }))
+    WebSocket::new(&Arc::new(Settings {
+        path: "/ws".into(),
+        origins,
+        subprotocols: &["mqtt"],
+        has_messages: false,
+    }))
 }
 
 fn with_messages() -> WebSocket {
-    let settings =
-        Settings { path: "/ws".into(), origins: Vec::new(), subprotocols: &["mqtt", "chat"], has_messages: true };
+    let settings = Settings {
+        path: "/ws".into(),
+        origins: Vec::new(),
+        subprotocols: &["mqtt", "chat"],
+        has_messages: true,
+    };
     WebSocket::new(&Arc::new(settings))
 }
 
@@ -30,7 +39,11 @@ fn frame(first: u8, payload: &[u8]) -> Vec<u8> {
         126..65_536 => [&[0xfe][..], &(len as u16).to_be_bytes()].concat(),
         _ => [&[0xff][..], &(len as u64).to_be_bytes()].concat(),
     };
-    let masked: Vec<u8> = payload.iter().zip(mask.iter().cycle()).map(|(byte, mask)| byte ^ mask).collect();
+    let masked: Vec<u8> = payload
+        .iter()
+        .zip(mask.iter().cycle())
+        .map(|(byte, mask)| byte ^ mask)
+        .collect();
     [&[first][..], &len, &mask, &masked].concat()
 }
 
@@ -42,7 +55,12 @@ fn bytes(len: usize) -> Vec<u8> {
 fn only_a_fitting_request_is_upgraded() {
     let long = format!("Cookie: {}\r\nHost", "a".repeat(REQUEST_LEN_MAX));
     for (part, other, expected) in [
-        ("", "", "Sec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\nSec-WebSocket-Protocol: mqtt\r\n"),
+        (
+            "",
+            "",
+            "Sec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n\
+             Sec-WebSocket-Protocol: mqtt\r\n",
+        ),
         ("Origin:", "Other:", " 101 "),
         ("shop.example", "shop.example.org", " 403 "),
         ("/ws", "/wsx", " 404 "),
@@ -54,7 +72,10 @@ fn only_a_fitting_request_is_upgraded() {
         ("Host", long.as_str(), " 431 "),
     ] {
         let mut layer = new();
-        layer.receive(REQUEST.replacen(part, other, 1).as_bytes(), &mut BytesMut::new());
+        layer.receive(
+            REQUEST.replacen(part, other, 1).as_bytes(),
+            &mut BytesMut::new(),
+        );
         let response = String::from_utf8_lossy(&layer.unsent);
         assert!(response.contains(expected), "{part}: {response}");
         assert_eq!(layer.end.is_none(), response.contains(" 101 "), "{part}");
@@ -83,7 +104,10 @@ fn payloads_are_one_stream_however_the_input_is_cut() {
             assert!(layer.settings.is_some() || layer.reader.held.capacity() < 14);
         }
         assert!(input == all, "{step}");
-        assert_eq!((layer.reader.ping.as_deref(), layer.end, layer.fault), (Some(&b"last"[..]), Some(NORMAL), None));
+        assert_eq!(
+            (layer.reader.ping.as_deref(), layer.end, layer.fault),
+            (Some(&b"last"[..]), Some(NORMAL), None)
+        );
         assert_eq!(layer.reader.held.capacity(), 0);
     }
 }
@@ -96,13 +120,23 @@ fn a_wrong_frame_ends_the_input_after_what_came_before() {
         (frame(FINAL | 0x40 | BINARY, b"a"), PROTOCOL_ERROR),
         (frame(FINAL | 3, b"a"), PROTOCOL_ERROR),
         (frame(FINAL | CONTINUATION, b"a"), PROTOCOL_ERROR),
-        ([frame(BINARY, b""), frame(BINARY, b"a")].concat(), PROTOCOL_ERROR),
+        (
+            [frame(BINARY, b""), frame(BINARY, b"a")].concat(),
+            PROTOCOL_ERROR,
+        ),
         (frame(PING, b"a"), PROTOCOL_ERROR),
         (frame(FINAL | PING, &[0; 126]), PROTOCOL_ERROR),
     ] {
         let (mut layer, mut input) = (new(), BytesMut::new());
-        layer.receive(&[REQUEST.as_bytes(), &frame(FINAL | BINARY, b"ok"), &wrong].concat(), &mut input);
-        assert_eq!((&input[..], layer.end), (&b"ok"[..], Some(status)), "{wrong:?}");
+        layer.receive(
+            &[REQUEST.as_bytes(), &frame(FINAL | BINARY, b"ok"), &wrong].concat(),
+            &mut input,
+        );
+        assert_eq!(
+            (&input[..], layer.end),
+            (&b"ok"[..], Some(status)),
+            "{wrong:?}"
+        );
     }
 }
 
@@ -111,12 +145,19 @@ fn a_wrong_frame_ends_the_input_after_what_came_before() {
 async fn pongs_wait_for_the_end_of_a_frame_and_do_not_pile_up() {
     const LEN: usize = 12 << 20;
     let listener = TcpListener::bind(("127.0.0.1", 0)).await.expect("a port");
-    let client = TcpStream::connect(listener.local_addr().expect("bound")).await.expect("it listens");
+    let client = TcpStream::connect(listener.local_addr().expect("bound"))
+        .await
+        .expect("it listens");
     let stream = Rc::new(listener.accept().await.expect("it calls").0);
-    let mut socket = Layered { stream: Rc::clone(&stream), layers: vec![Box::new(new())] };
+    let mut socket = Layered {
+        stream: Rc::clone(&stream),
+        layers: vec![Box::new(new())],
+    };
     let send = async |socket: &mut Layered, bytes: &[u8]| {
         client.writable().await.expect("open");
-        client.try_write(&[bytes, &frame(FINAL | BINARY, b"x")].concat()).expect("room");
+        client
+            .try_write(&[bytes, &frame(FINAL | BINARY, b"x")].concat())
+            .expect("room");
         while socket.read(&mut BytesMut::new(), 0, 0).is_err() {
             stream.readable().await.expect("open");
         }
@@ -140,7 +181,11 @@ async fn pongs_wait_for_the_end_of_a_frame_and_do_not_pile_up() {
     drop((socket, stream));
     while client.readable().await.is_ok() && !matches!(client.try_read_buf(&mut received), Ok(0)) {}
 
-    let start = received.windows(4).position(|window| window == b"\r\n\r\n").expect("a response") + 4;
+    let start = received
+        .windows(4)
+        .position(|window| window == b"\r\n\r\n")
+        .expect("a response")
+        + 4;
     let (mut rest, mut payload, mut pongs) = (&received[start..], Vec::new(), 0);
     while rest != [FINAL | CLOSE, 2, 3, 232] {
         let (header, len) = match rest[1] {
@@ -155,30 +200,60 @@ async fn pongs_wait_for_the_end_of_a_frame_and_do_not_pile_up() {
         rest = &rest[header + len..];
     }
     assert!(payload == bytes(LEN), "bytes were changed on the way");
-    assert!((1..=rounds).contains(&pongs), "{pongs} pongs in {rounds} rounds");
+    assert!(
+        (1..=rounds).contains(&pongs),
+        "{pongs} pongs in {rounds} rounds"
+    );
 }
 
 #[test]
 fn a_protocol_with_messages_takes_text_and_its_best_subprotocol_or_none() {
-    for (offered, expected) in [("chat, mqtt", "Protocol: mqtt\r\n\r\n"), ("", "xOo=\r\n\r\n"), ("other", " 400 ")] {
+    for (offered, expected) in [
+        ("chat, mqtt", "Protocol: mqtt\r\n\r\n"),
+        ("", "xOo=\r\n\r\n"),
+        ("other", " 400 "),
+    ] {
         let mut layer = with_messages();
-        layer.receive(REQUEST.replace("chat, mqtt", offered).as_bytes(), &mut BytesMut::new());
-        assert!(String::from_utf8_lossy(&layer.unsent).contains(expected), "{offered}");
+        layer.receive(
+            REQUEST.replace("chat, mqtt", offered).as_bytes(),
+            &mut BytesMut::new(),
+        );
+        assert!(
+            String::from_utf8_lossy(&layer.unsent).contains(expected),
+            "{offered}"
+        );
     }
     let (mut layer, mut input) = (with_messages(), BytesMut::new());
     let request = REQUEST.replace("Host: a", "Authorization: Basic YTpiOmM=");
-    let frames =
-        [frame(TEXT, b"a"), frame(FINAL | PONG, b""), frame(FINAL | CONTINUATION, b"b"), frame(FINAL | BINARY, b"c")];
+    let frames = [
+        frame(TEXT, b"a"),
+        frame(FINAL | PONG, b""),
+        frame(FINAL | CONTINUATION, b"b"),
+        frame(FINAL | BINARY, b"c"),
+    ];
     layer.receive(&[request.as_bytes(), &frames.concat()].concat(), &mut input);
-    assert_eq!((&input[..], layer.reader.has_pong, layer.end), (&b"abc"[..], true, None));
-    let expected = PlainCredentials { user: "a".into(), password: "b:c".into() };
-    assert_eq!(layer.upgrade.and_then(|upgrade| upgrade.credentials), Some(expected));
+    assert_eq!(
+        (&input[..], layer.reader.has_pong, layer.end),
+        (&b"abc"[..], true, None)
+    );
+    let expected = PlainCredentials {
+        user: "a".into(),
+        password: "b:c".into(),
+    };
+    assert_eq!(
+        layer.upgrade.and_then(|upgrade| upgrade.credentials),
+        Some(expected)
+    );
 }
 
 #[test]
 fn a_write_of_messages_ends_where_a_message_ends() {
     let (mut output, mut ends) = (Output::new(), Vec::new());
-    for len in [0, 125, 126, 5_000, 65_535, 65_536, 1, 300_000].into_iter().chain([4_096; 200]).chain([7; 20_000]) {
+    for len in [0, 125, 126, 5_000, 65_535, 65_536, 1, 300_000]
+        .into_iter()
+        .chain([4_096; 200])
+        .chain([7; 20_000])
+    {
         framing(output.buffer(), Payload::Text, len);
         output.share(bytes(len).into());
         ends.push(output.len());
@@ -189,7 +264,10 @@ fn a_write_of_messages_ends_where_a_message_ends() {
         let count = output.chunks(&mut slices);
         let len = whole_frames_len(&slices[..count], PART_LEN);
         written += len;
-        assert!(len > 0 && ends.binary_search(&written).is_ok(), "{len} bytes up to {written}");
+        assert!(
+            len > 0 && ends.binary_search(&written).is_ok(),
+            "{len} bytes up to {written}"
+        );
         output.advance(len);
     }
 }

@@ -1,9 +1,11 @@
 //! Decides which dead letter goes to which target next, and when a dead letter may leave its queue.
 //!
-//! Each target has a *lane*: the numbers of the dead letters that it has yet to get, and a window for those that it has
-//! not answered. So a target that is slow, full or down holds up only its own lane, and what waits takes no body's memory.
+//! Each target has a *lane*: the numbers of the dead letters that it has yet to get, and a window
+//! for those that it has not answered. So a target that is slow, full or down holds up only its own
+//! lane, and what waits takes no body's memory.
 //!
-//! Invariant: a dead letter is done only when each of its targets has taken it, has refused it for good, or is deleted.
+//! Invariant: a dead letter is done only when each of its targets has taken it, has refused it for
+//! good, or is deleted.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -14,7 +16,8 @@ use warren_proto::record::{Exit, NumberRange};
 
 /// The shortest and the longest pause of a lane whose target takes nothing.
 const PAUSE_MS: (u64, u64) = (10, 1_000);
-/// How long a target that does not answer may keep the memory that other targets wait for, at first.
+/// How long a target that does not answer may keep the memory that other targets wait for, at
+/// first.
 pub(super) const PATIENCE_MS: u64 = 1_000;
 
 /// What has become of a dead letter's copy.
@@ -60,7 +63,8 @@ struct Lane {
     /// The sizes of the unanswered copies, and their sum.
     sent: VecDeque<usize>,
     bytes: usize,
-    /// The limit for `sent`. It starts again at 1 after a pause, and grows with each copy that is taken.
+    /// The limit for `sent`. It starts again at 1 after a pause, and grows with each copy that is
+    /// taken.
     window: u32,
     is_paused: bool,
     pause_ms: u64,
@@ -71,8 +75,12 @@ struct Lane {
 
 impl Lane {
     fn next(&self, bounds: Bounds) -> Option<u64> {
-        let has_room = self.sent.len() < self.window as usize && self.bytes < bounds.window_bytes as usize;
-        self.backlog.first().filter(|_| has_room && !self.is_paused).map(|first| first.start)
+        let has_room =
+            self.sent.len() < self.window as usize && self.bytes < bounds.window_bytes as usize;
+        self.backlog
+            .first()
+            .filter(|_| has_room && !self.is_paused)
+            .map(|first| first.start)
     }
 
     /// Returns the end of the pause.
@@ -84,12 +92,20 @@ impl Lane {
 
 impl Lanes {
     pub(super) fn new(bounds: Bounds) -> Self {
-        Self { bounds, ..Self::default() }
+        Self {
+            bounds,
+            ..Self::default()
+        }
     }
 
     /// Puts a dead letter into the lanes of its targets, of which there is at least one.
     pub(super) fn add(&mut self, id: u64, targets: &[GroupId], is_at_least_once: bool) {
-        let letter = Letter { lanes: targets.len() as u32, exit: None, is_at_least_once, is_misrouted: false };
+        let letter = Letter {
+            lanes: targets.len() as u32,
+            exit: None,
+            is_at_least_once,
+            is_misrouted: false,
+        };
         assert!(
             self.letters.insert(id, letter).is_none(),
             "a dead letter is routed again only after it has left all lanes"
@@ -121,19 +137,30 @@ impl Lanes {
         });
     }
 
-    /// Takes a dead letter out of a lane unsent. It is routed again once it has left its other lanes.
+    /// Takes a dead letter out of a lane unsent. It is routed again once it has left its other
+    /// lanes.
     pub(super) fn withdraw(&mut self, (id, group): (u64, GroupId)) {
         self.change(group, |lane| lane.backlog.remove(id..id + 1));
-        self.letters.entry(id).and_modify(|letter| letter.is_misrouted = true);
+        self.letters
+            .entry(id)
+            .and_modify(|letter| letter.is_misrouted = true);
         self.leave_lane(id, None);
     }
 
-    pub(super) fn answered(&mut self, group: GroupId, ids: NumberRange, answer: Answer, now_ms: u64) {
+    pub(super) fn answered(
+        &mut self,
+        group: GroupId,
+        ids: NumberRange,
+        answer: Answer,
+        now_ms: u64,
+    ) {
         let mut again = Vec::new();
         for id in ids.numbers() {
             match answer {
                 Answer::Taken => self.leave_lane(id, Some(Exit::DeadLettered)),
-                Answer::Refused if !self.letters[&id].is_at_least_once => self.leave_lane(id, Some(Exit::Refused)),
+                Answer::Refused if !self.letters[&id].is_at_least_once => {
+                    self.leave_lane(id, Some(Exit::Refused))
+                }
                 Answer::Refused | Answer::Unknown => again.push(id..id + 1),
             }
         }
@@ -142,7 +169,8 @@ impl Lanes {
             let bytes: usize = lane.sent.drain(..ids.len as usize).sum();
             lane.bytes -= bytes;
             if answer != Answer::Unknown {
-                lane.patience_ms = 2 * now_ms.abs_diff(std::mem::replace(&mut lane.since_ms, now_ms));
+                lane.patience_ms =
+                    2 * now_ms.abs_diff(std::mem::replace(&mut lane.since_ms, now_ms));
             }
             if again.is_empty() {
                 (lane.window, lane.pause_ms) = (window_max.min(lane.window + ids.len), 0);
@@ -152,12 +180,15 @@ impl Lanes {
             (bytes, (!lane.is_paused).then(|| lane.pause(now_ms)))
         });
         self.bytes -= bytes;
-        self.paused.extend(pause_ends_ms.map(|ends_ms| (ends_ms, group)));
+        self.paused
+            .extend(pause_ends_ms.map(|ends_ms| (ends_ms, group)));
     }
 
     /// Ends the pauses that are over, for the targets that have answered everything.
     pub(super) fn resume(&mut self, has_answered: impl Fn(GroupId) -> bool, now_ms: u64) {
-        for (_, group) in Vec::from_iter(self.paused.extract_if(..=(now_ms, GroupId::MAX), |_| true)) {
+        for (_, group) in
+            Vec::from_iter(self.paused.extract_if(..=(now_ms, GroupId::MAX), |_| true))
+        {
             if has_answered(group) {
                 self.change(group, |lane| (lane.is_paused, lane.window) = (false, 1));
             } else {
@@ -172,10 +203,13 @@ impl Lanes {
         self.paused.first().map(|(ends_ms, _)| *ends_ms)
     }
 
-    /// The targets whose unanswered copies should be given up, and sent again when they answer. Each gets twice as
-    /// long the next time, so that a slow one makes progress.
+    /// The targets whose unanswered copies should be given up, and sent again when they answer.
+    /// Each gets twice as long the next time, so that a slow one makes progress.
     pub(super) fn take_silent(&mut self, now_ms: u64) -> Vec<GroupId> {
-        let waiting = self.lanes.iter_mut().filter(|(_, lane)| !lane.sent.is_empty());
+        let waiting = self
+            .lanes
+            .iter_mut()
+            .filter(|(_, lane)| !lane.sent.is_empty());
         let silent = waiting.filter_map(|(group, lane)| {
             let patience_ms = lane.patience_ms.max(PATIENCE_MS);
             (now_ms.abs_diff(lane.since_ms) >= patience_ms).then(|| {
@@ -189,9 +223,17 @@ impl Lanes {
     /// Removes the lane of a deleted target, all of whose copies were [answered](Lanes::answered).
     pub(super) fn remove(&mut self, group: GroupId) {
         let backlog = self.change(group, |lane| std::mem::take(&mut lane.backlog));
-        assert!(self.lanes.remove(&group).is_some_and(|lane| lane.sent.is_empty()), "no copy is forgotten");
+        assert!(
+            self.lanes
+                .remove(&group)
+                .is_some_and(|lane| lane.sent.is_empty()),
+            "no copy is forgotten"
+        );
         self.paused.retain(|(_, other)| *other != group);
-        backlog.into_iter().flatten().for_each(|id| self.leave_lane(id, None));
+        backlog
+            .into_iter()
+            .flatten()
+            .for_each(|id| self.leave_lane(id, None));
     }
 
     /// All targets so far that still exist.
@@ -200,7 +242,10 @@ impl Lanes {
     }
 
     fn leave_lane(&mut self, id: u64, exit: Option<Exit>) {
-        let letter = self.letters.get_mut(&id).expect("a dead letter in a lane has a record");
+        let letter = self
+            .letters
+            .get_mut(&id)
+            .expect("a dead letter in a lane has a record");
         letter.lanes -= 1;
         if letter.exit != Some(Exit::Refused) {
             letter.exit = exit.or(letter.exit);
@@ -216,8 +261,12 @@ impl Lanes {
 
     /// Changes a lane, and keeps `due` in step.
     fn change<T>(&mut self, group: GroupId, change: impl FnOnce(&mut Lane) -> T) -> T {
-        let lane = self.lanes.entry(group).or_insert_with(|| Lane { window: self.bounds.window, ..Lane::default() });
-        let (before, result, after) = (lane.next(self.bounds), change(lane), lane.next(self.bounds));
+        let lane = self.lanes.entry(group).or_insert_with(|| Lane {
+            window: self.bounds.window,
+            ..Lane::default()
+        });
+        let (before, result, after) =
+            (lane.next(self.bounds), change(lane), lane.next(self.bounds));
         if before != after {
             before.map(|id| self.due.remove(&(id, group)));
             self.due.extend(after.map(|id| (id, group)));

@@ -1,8 +1,9 @@
-//! Builds the message that is sent for a dead letter: its new routing keys, and its deaths. Also undoes that, for a
-//! replay. The publisher's properties and body stay as they are.
+//! Builds the message that is sent for a dead letter: its new routing keys, and its deaths. Also
+//! undoes that, for a replay. The publisher's properties and body stay as they are.
 //!
-//! As in RabbitMQ 4, a message has one death for each queue and reason, the latest first. If it is dead-lettered again
-//! for the same reason in the same queue, that death moves to the front and its count increases.
+//! As in RabbitMQ 4, a message has one death for each queue and reason, the latest first. If it is
+//! dead-lettered again for the same reason in the same queue, that death moves to the front and its
+//! count increases.
 
 use std::collections::BTreeSet;
 
@@ -16,8 +17,8 @@ use warren_proto::queue::Death;
 use warren_proto::record::{Publish, Stored, put_short_string, short_strings};
 use warren_session::session::deferred::OwnedPublish;
 
-/// This many bytes of a message's properties and routing keys count as one step of work. Annotations are encoded more
-/// compactly, so each of their bytes counts as one.
+/// This many bytes of a message's properties and routing keys count as one step of work.
+/// Annotations are encoded more compactly, so each of their bytes counts as one.
 const BYTES_PER_STEP: usize = 4;
 /// The steps for each additional routing key, which is copied several times.
 const STEPS_PER_KEY: usize = 16;
@@ -29,9 +30,11 @@ pub(super) struct OutgoingMessage<'a> {
     pub(super) message: Message<'a>,
     /// All routing keys. Consumers see only the first.
     pub(super) routing_keys: Vec<String>,
-    /// The keys that a bridge has given the message. They are used if those from its source queue lead nowhere.
+    /// The keys that a bridge has given the message. They are used if those from its source queue
+    /// lead nowhere.
     pub(super) fallback_keys: Option<Vec<String>>,
-    /// The number of the message's own routing keys, even if `x-dead-letter-routing-key` replaces them.
+    /// The number of the message's own routing keys, even if `x-dead-letter-routing-key` replaces
+    /// them.
     keys_len: usize,
     /// The headers that the message had in the queue.
     headers: Table,
@@ -50,14 +53,26 @@ impl<'a> OutgoingMessage<'a> {
         let properties = message.properties().unwrap_or_default();
         let headers = properties.headers.unwrap_or_default();
         let note = bridge_note(&Stored::decode(payload).ok()?).unwrap_or_default();
-        let (mut exchange, mut keys) = (text(message.stored.exchange), Keys::of(&message.stored, &headers));
+        let (mut exchange, mut keys) = (
+            text(message.stored.exchange),
+            Keys::of(&message.stored, &headers),
+        );
         let mut fallback_keys = None;
         if !note.routing_keys.is_empty() {
             fallback_keys = Some(keys.all).filter(|_| route.routing_key.is_none());
-            (exchange, keys) = (note.exchange, Keys { all: note.routing_keys.clone(), visible: note.routing_keys });
+            (exchange, keys) = (
+                note.exchange,
+                Keys {
+                    all: note.routing_keys.clone(),
+                    visible: note.routing_keys,
+                },
+            );
         }
-        let mut deaths =
-            if note.keeps_deaths { annotations::deaths_in(&headers) } else { earlier_deaths(&message, &headers) };
+        let mut deaths = if note.keeps_deaths {
+            annotations::deaths_in(&headers)
+        } else {
+            earlier_deaths(&message, &headers)
+        };
         let is_same = |death: &Death| death.queue == queue && death.reason == dead.reason.name();
         let mut death = match deaths.iter().position(is_same) {
             Some(at) => deaths.remove(at),
@@ -95,21 +110,25 @@ impl<'a> OutgoingMessage<'a> {
         })
     }
 
-    /// Builds the outgoing copy of a hidden queue's message: the published message. One whose delay has passed is annotated
-    /// so that it is not delayed again. Returns `None` if the payload is not a valid message.
+    /// Builds the outgoing copy of a hidden queue's message: the published message. One whose delay
+    /// has passed is annotated so that it is not delayed again. Returns `None` if the payload is
+    /// not a valid message.
     pub(super) fn as_published(payload: &'a Bytes, was_delayed: bool) -> Option<Self> {
         let mut message = Message::read(payload).ok()?;
         let properties = message.properties().unwrap_or_default();
         let headers = properties.headers.unwrap_or_default();
         let routing_keys = Keys::of(&message.stored, &headers).all;
-        message.annotations.delayed_ms = was_delayed.then(|| delay_of(&headers).unwrap_or_default().max(0));
+        message.annotations.delayed_ms =
+            was_delayed.then(|| delay_of(&headers).unwrap_or_default().max(0));
         Some(Self {
             message,
             keys_len: routing_keys.len(),
             fallback_keys: None,
             routing_keys,
             headers,
-            ttl_ms: properties.expiration.and_then(|text| expiration_ms(&text).ok()),
+            ttl_ms: properties
+                .expiration
+                .and_then(|text| expiration_ms(&text).ok()),
         })
     }
 
@@ -141,20 +160,26 @@ impl<'a> OutgoingMessage<'a> {
     pub(super) fn steps(&self) -> u32 {
         let stored = &self.message.stored;
         let bytes = stored.properties.len() + stored.bcc.len();
-        let annotations = stored.annotations.len().max(self.message.annotations.modified.len());
+        let annotations = stored
+            .annotations
+            .len()
+            .max(self.message.annotations.modified.len());
         let steps = bytes / BYTES_PER_STEP + annotations + STEPS_PER_KEY * (self.keys_len - 1);
         u32::try_from(steps).unwrap_or(u32::MAX)
     }
 
-    /// Whether sending the message to this queue would close a cycle: it was dead-lettered there before, and
-    /// since then no consumer has rejected it and no operator has replayed it.
+    /// Whether sending the message to this queue would close a cycle: it was dead-lettered there
+    /// before, and since then no consumer has rejected it and no operator has replayed it.
     pub(super) fn is_cycle(&self, queue: &str) -> bool {
         self.automatic_deaths().any(|death| death.queue == queue)
     }
 
-    /// Whether it was dead-lettered anywhere before this time, and was neither rejected nor replayed since.
+    /// Whether it was dead-lettered anywhere before this time, and was neither rejected nor
+    /// replayed since.
     pub(super) fn has_died_before(&self) -> bool {
-        self.automatic_deaths().enumerate().any(|(nth, death)| nth > 0 || death.count > 1)
+        self.automatic_deaths()
+            .enumerate()
+            .any(|(nth, death)| nth > 0 || death.count > 1)
     }
 
     fn automatic_deaths(&self) -> impl Iterator<Item = &Death> {
@@ -163,17 +188,19 @@ impl<'a> OutgoingMessage<'a> {
     }
 }
 
-/// A stored message as it was first published, except that it keeps its deaths. They are marked as replayed, so that
-/// the message may pass through the same queues again.
+/// A stored message as it was first published, except that it keeps its deaths. They are marked as
+/// replayed, so that the message may pass through the same queues again.
 pub struct Revived(OwnedPublish);
 
 impl Revived {
-    /// Prepares the message in a publish payload for the queue `target`. It gets its expiration back only for the queue
-    /// in which it first died: another queue might drop it for good. Returns `None` if the payload is not a message.
+    /// Prepares the message in a publish payload for the queue `target`. It gets its expiration
+    /// back only for the queue in which it first died: another queue might drop it for good.
+    /// Returns `None` if the payload is not a message.
     pub fn new(payload: &Bytes, target: &str) -> Option<Self> {
         let mut message = Message::read(payload).ok()?;
         let mut stored = message.stored;
-        let mut deaths = earlier_deaths(&message, &message.properties()?.headers.unwrap_or_default());
+        let mut deaths =
+            earlier_deaths(&message, &message.properties()?.headers.unwrap_or_default());
         for death in &mut deaths {
             death.is_replayed = true;
         }
@@ -182,7 +209,10 @@ impl Revived {
         let (exchange, key);
         if let Some(first) = deaths.iter().find(|death| death.is_first) {
             let mut keys = first.routing_keys.iter().map(String::as_str);
-            (exchange, key) = (ShortStr::cut(&first.exchange), ShortStr::cut(keys.next().unwrap_or_default()));
+            (exchange, key) = (
+                ShortStr::cut(&first.exchange),
+                ShortStr::cut(keys.next().unwrap_or_default()),
+            );
             (stored.exchange, stored.routing_key) = (exchange.as_bytes(), key.as_bytes());
             let known: BTreeSet<&[u8]> = short_strings(stored.bcc).collect();
             for key in keys.filter(|key| !known.contains(key.as_bytes())) {
@@ -211,8 +241,9 @@ impl Revived {
     }
 }
 
-/// The deaths that a message has had so far. It has none if a client or an exchange's history has sent it to this queue,
-/// whatever its headers say. A dead letter that a client has published again keeps them only through a delayed exchange.
+/// The deaths that a message has had so far. It has none if a client or an exchange's history has
+/// sent it to this queue, whatever its headers say. A dead letter that a client has published again
+/// keeps them only through a delayed exchange.
 fn earlier_deaths(message: &Message<'_>, headers: &Table) -> Vec<Death> {
     match (message.stored.origin, &message.annotations.deaths[..]) {
         (None, _) => Vec::new(),
@@ -234,16 +265,22 @@ struct Keys {
 
 impl Keys {
     fn of(stored: &Stored<'_>, headers: &Table) -> Self {
-        let cc = headers.get("CC").and_then(Value::as_array).unwrap_or_default();
+        let cc = headers
+            .get("CC")
+            .and_then(Value::as_array)
+            .unwrap_or_default();
         let cc = || cc.iter().filter_map(Value::as_str);
         let others = short_strings(stored.bcc).map(text);
         let key = || std::iter::once(text(stored.routing_key));
         if stored.origin.is_some() {
-            // A dead letter stores all its additional routing keys in `bcc`. Its CC header may be left over from an
-            // earlier publish.
+            // A dead letter stores all its additional routing keys in `bcc`. Its CC header may be
+            // left over from an earlier publish.
             let cc: BTreeSet<&str> = cc().collect();
             let all: Vec<String> = key().chain(others).collect();
-            let visible = all[1..].iter().filter(|key| cc.contains(key.as_str())).cloned();
+            let visible = all[1..]
+                .iter()
+                .filter(|key| cc.contains(key.as_str()))
+                .cloned();
             let visible = key().chain(visible).collect();
             Self { all, visible }
         } else {

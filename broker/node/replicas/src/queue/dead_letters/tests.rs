@@ -22,7 +22,10 @@ const FANOUT_BYTES_MAX: usize = 2 * Bounds::DEFAULT.window_bytes as usize;
 /// Three copies of this size exceed [`FANOUT_BYTES_MAX`].
 const LARGE: usize = 3 << 20;
 const AT_MOST_ONCE: &[(&str, &str)] = &[];
-const AT_LEAST_ONCE: &[(&str, &str)] = &[("x-dead-letter-strategy", "at-least-once"), ("x-overflow", "reject-publish")];
+const AT_LEAST_ONCE: &[(&str, &str)] = &[
+    ("x-dead-letter-strategy", "at-least-once"),
+    ("x-overflow", "reject-publish"),
+];
 
 /// Keeps what is sent to the node of the target queues.
 #[derive(Default)]
@@ -65,11 +68,15 @@ impl MessageSource for Source {
     }
 
     fn read(&mut self, at: LogRef) -> Option<Bytes> {
-        Some(self.entry.slice(at.offset as usize..(at.offset + at.len) as usize))
+        Some(
+            self.entry
+                .slice(at.offset as usize..(at.offset + at.len) as usize),
+        )
     }
 }
 
-/// A queue that dead-letters to the default exchange, and its targets `t0`, `t1` and so on, on another node.
+/// A queue that dead-letters to the default exchange, and its targets `t0`, `t1` and so on, on
+/// another node.
 struct World {
     publisher: DeadLetterPublisher,
     source: Source,
@@ -82,11 +89,19 @@ struct World {
 }
 
 fn meta(index: u64, time_ms: u64) -> Meta {
-    Meta { index, term: 1, time_ms, version: 1 }
+    Meta {
+        index,
+        term: 1,
+        time_ms,
+        version: 1,
+    }
 }
 
 fn run_of(node: NodeId) -> NodeIncarnation {
-    NodeIncarnation { node, incarnation: 1 }
+    NodeIncarnation {
+        node,
+        incarnation: 1,
+    }
 }
 
 /// Metadata with the targets, and with a quorum queue `source` that has these additional arguments.
@@ -114,16 +129,32 @@ fn metadata(further: &[(&'static str, &'static str)]) -> View {
         defaults: Default::default(),
         vhost: "/".into(),
         permissions: None,
-        user: AddUser { name: "guest".into(), password: None, tags: Vec::new() },
+        user: AddUser {
+            name: "guest".into(),
+            password: None,
+            tags: Vec::new(),
+        },
     });
-    let mut changes = vec![bootstrap, declare("source", true, arguments, Placement::on(vec![2], 2))];
+    let mut changes = vec![
+        bootstrap,
+        declare("source", true, arguments, Placement::on(vec![2], 2)),
+    ];
     for number in 0..TARGETS {
         let placement = Placement::Transient { home: run_of(1) };
-        changes.push(declare(&format!("t{number}"), false, Table::new(), placement));
+        changes.push(declare(
+            &format!("t{number}"),
+            false,
+            Table::new(),
+            placement,
+        ));
     }
     let mut machine = MetadataMachine::new();
     for (id, change) in (1_u64..).zip(changes) {
-        let request = Request { node: 1, incarnation: 1, id };
+        let request = Request {
+            node: 1,
+            incarnation: 1,
+            id,
+        };
         machine.apply(&meta(id, 1), &change.encode(request), &mut Vec::new());
     }
     let view = View::new();
@@ -132,19 +163,32 @@ fn metadata(further: &[(&'static str, &'static str)]) -> View {
 }
 
 impl World {
-    /// Sets up a source queue with `count` dead letters. Each has `keys` routing keys: `t0`, `t1` and so on.
-    fn new(arguments: &[(&'static str, &'static str)], count: usize, keys: usize, body_len: usize) -> Self {
+    /// Sets up a source queue with `count` dead letters. Each has `keys` routing keys: `t0`, `t1`
+    /// and so on.
+    fn new(
+        arguments: &[(&'static str, &'static str)],
+        count: usize,
+        keys: usize,
+        body_len: usize,
+    ) -> Self {
         let view = metadata(arguments);
         let queue = view.queue("/", "source").expect("it is declared");
         let targets = (0..TARGETS)
-            .map(|number| view.queue("/", &format!("t{number}")).expect("it is declared"))
+            .map(|number| {
+                view.queue("/", &format!("t{number}"))
+                    .expect("it is declared")
+            })
             .map(|target| (target.group, QueueMachine::new(declared(&target))))
             .collect();
         let mut bcc = Vec::new();
         for number in 1..keys {
             put_short_string(&mut bcc, format!("t{number}").as_bytes());
         }
-        let client = SessionId { node: 1, incarnation: 1, id: 1 };
+        let client = SessionId {
+            node: 1,
+            incarnation: 1,
+            id: 1,
+        };
         let mut batch = BatchWriter::new(client, 1);
         for _ in 0..count {
             batch.publish(&Publish {
@@ -181,32 +225,51 @@ impl World {
     }
 
     fn session(&self) -> &PublisherSession {
-        self.publisher.session.as_deref().expect("there were dead letters")
+        self.publisher
+            .session
+            .as_deref()
+            .expect("there were dead letters")
     }
 
-    /// Runs the dead-letter publisher once, and checks that its unapplied bytes stay within the fan-out limit.
+    /// Runs the dead-letter publisher once, and checks that its unapplied bytes stay within the
+    /// fan-out limit.
     fn work(&mut self) {
         if let Some(delivered) = self.publisher.work(&mut self.source, self.now_ms) {
             let meta = self.next_meta();
-            self.source.machine.apply(&meta, &delivered, &mut Vec::new());
+            self.source
+                .machine
+                .apply(&meta, &delivered, &mut Vec::new());
         }
         let bytes = self.session().clients.unapplied_bytes();
         assert!(bytes < FANOUT_BYTES_MAX + LARGE, "{bytes}");
     }
 
-    /// Passes the batches in transit to the targets, and their events to the publisher. Returns whether there were any.
+    /// Passes the batches in transit to the targets, and their events to the publisher. Returns
+    /// whether there were any.
     fn deliver(&mut self) -> bool {
         let envelopes = std::mem::take(&mut *self.link.0.lock().expect("one thread"));
         let mut has_delivered = false;
         for envelope in envelopes {
             let (group, meta) = (envelope.to, self.next_meta());
-            let Some((_, target)) = self.targets.iter_mut().skip(self.down).find(|(id, _)| **id == group) else {
+            let Some((_, target)) = self
+                .targets
+                .iter_mut()
+                .skip(self.down)
+                .find(|(id, _)| **id == group)
+            else {
                 continue;
             };
             let mut effects: Vec<Effect> = Vec::new();
             target.apply(&meta, &envelope.payload, &mut effects);
-            let mut events = Events { group, term: 1, ..Events::default() };
-            for effect in effects.into_iter().filter(|effect| effect.session().is_some()) {
+            let mut events = Events {
+                group,
+                term: 1,
+                ..Events::default()
+            };
+            for effect in effects
+                .into_iter()
+                .filter(|effect| effect.session().is_some())
+            {
                 effect.add_to(&mut events, Bytes::new());
             }
             self.publisher.on_event(
@@ -225,7 +288,9 @@ impl World {
         self.publisher.tick(self.now_ms);
         loop {
             self.work();
-            let next_ms = self.publisher.next_tick_ms(&self.source.machine, self.now_ms);
+            let next_ms = self
+                .publisher
+                .next_tick_ms(&self.source.machine, self.now_ms);
             if !self.deliver() && next_ms.is_none_or(|at_ms| at_ms > self.now_ms) {
                 return;
             }
@@ -238,20 +303,37 @@ impl World {
 
     /// Makes `t0` refuse messages beyond this length.
     fn limit_first(&mut self, len_max: Option<u64>) {
-        let (meta, first) = (self.next_meta(), self.targets.values_mut().next().expect("there are targets"));
+        let (meta, first) = (
+            self.next_meta(),
+            self.targets.values_mut().next().expect("there are targets"),
+        );
         let mut config = first.base().config.clone();
         (config.settings.len_max, config.settings.overflow) = (len_max, Overflow::RejectPublish);
-        first.apply(&meta, &system(&Command::Configure(config.to_proto(meta.index))), &mut Vec::new());
+        first.apply(
+            &meta,
+            &system(&Command::Configure(config.to_proto(meta.index))),
+            &mut Vec::new(),
+        );
     }
 
     /// The reasons for which messages have left the source.
     fn gone(&self) -> Vec<(Exit, u64)> {
-        self.source.machine.base().totals.gone.iter().filter(|(_, count)| *count > 0).collect()
+        self.source
+            .machine
+            .base()
+            .totals
+            .gone
+            .iter()
+            .filter(|(_, count)| *count > 0)
+            .collect()
     }
 
     /// The number of messages in each target.
     fn ready(&self) -> Vec<u64> {
-        self.targets.values().map(|target| target.stats().ready).collect()
+        self.targets
+            .values()
+            .map(|target| target.stats().ready)
+            .collect()
     }
 }
 
@@ -285,7 +367,13 @@ fn on_a_lagging_node_dead_letters_wait_for_earlier_changes_only() {
         world.publisher.view.give_up();
         world.run_after(0);
         assert_eq!(world.ready()[0], ready);
-        assert!(ready > 0 || world.publisher.next_tick_ms(&world.source.machine, world.now_ms).is_some());
+        assert!(
+            ready > 0
+                || world
+                    .publisher
+                    .next_tick_ms(&world.source.machine, world.now_ms)
+                    .is_some()
+        );
     }
 }
 
@@ -295,7 +383,12 @@ fn dead_letters_wait_while_their_node_has_no_lease() {
     world.publisher.view.lease().hold_until(0);
     world.run_after(0);
     assert_eq!(world.ready()[0], 0);
-    assert!(world.publisher.next_tick_ms(&world.source.machine, world.now_ms).is_some());
+    assert!(
+        world
+            .publisher
+            .next_tick_ms(&world.source.machine, world.now_ms)
+            .is_some()
+    );
     world.publisher.view.lease().hold_until(u64::MAX);
     world.run_after(0);
     assert_eq!(world.ready()[0], 2);
@@ -310,8 +403,11 @@ fn a_costly_dead_letter_is_followed_by_a_pause_however_often_the_queue_is_woken(
         if sent == 3 {
             break;
         }
-        let pause_ms =
-            world.publisher.next_tick_ms(&world.source.machine, world.now_ms).expect("it goes on") - world.now_ms;
+        let pause_ms = world
+            .publisher
+            .next_tick_ms(&world.source.machine, world.now_ms)
+            .expect("it goes on")
+            - world.now_ms;
         assert!((10..50).contains(&pause_ms), "{pause_ms}");
         world.now_ms += pause_ms;
     }
@@ -349,7 +445,13 @@ fn targets_that_do_not_answer_hold_up_no_other_target_and_lose_nothing() {
         world.run_after(3_600_000);
         world.down = 0;
         world.run_for(4_000);
-        assert_eq!((world.ready(), world.gone()), (vec![all, all, all, all, 0, 0], vec![(Exit::DeadLettered, all)]));
+        assert_eq!(
+            (world.ready(), world.gone()),
+            (
+                vec![all, all, all, all, 0, 0],
+                vec![(Exit::DeadLettered, all)]
+            )
+        );
     }
 }
 
@@ -364,28 +466,47 @@ fn a_target_that_takes_longer_than_the_first_patience_gets_everything() {
             world.deliver();
         }
     }
-    assert_eq!((world.ready(), world.gone()), (vec![2, 2, 2, 2, 0, 0], vec![(Exit::DeadLettered, 2)]));
+    assert_eq!(
+        (world.ready(), world.gone()),
+        (vec![2, 2, 2, 2, 0, 0], vec![(Exit::DeadLettered, 2)])
+    );
 }
 
 #[test]
 fn a_full_target_holds_up_no_other_and_is_tried_again_with_one_dead_letter_at_a_time() {
-    let (mut world, all) = (World::new(AT_LEAST_ONCE, WINDOW + 100, 2, 0), WINDOW as u64 + 100);
+    let (mut world, all) = (
+        World::new(AT_LEAST_ONCE, WINDOW + 100, 2, 0),
+        WINDOW as u64 + 100,
+    );
     world.limit_first(Some(10));
     world.run_for(3_000);
     assert_eq!(world.ready(), [10, all, 0, 0, 0, 0]);
-    let refused = |world: &World| world.targets.values().map(|target| target.stats().totals.refused).sum::<u64>();
+    let refused = |world: &World| {
+        world
+            .targets
+            .values()
+            .map(|target| target.stats().totals.refused)
+            .sum::<u64>()
+    };
     let before = refused(&world);
     world.run_for(5_000);
     assert_eq!(refused(&world) - before, 5);
     world.limit_first(None);
     world.run_for(2_000);
-    assert_eq!((world.ready(), world.gone()), (vec![all, all, 0, 0, 0, 0], vec![(Exit::DeadLettered, all)]));
+    assert_eq!(
+        (world.ready(), world.gone()),
+        (vec![all, all, 0, 0, 0, 0], vec![(Exit::DeadLettered, all)])
+    );
 }
 
 #[test]
 fn a_dead_letter_that_no_target_takes_leaves_with_its_reason() {
     let key = |key| [("x-dead-letter-routing-key", key)];
-    for (key, exit) in [(key("t0"), Exit::Refused), (key("none"), Exit::NoRoute), (key("source"), Exit::Cycle)] {
+    for (key, exit) in [
+        (key("t0"), Exit::Refused),
+        (key("none"), Exit::NoRoute),
+        (key("source"), Exit::Cycle),
+    ] {
         let mut world = World::new(&key, 3, 1, 0);
         world.limit_first(Some(0));
         world.run_after(0);
@@ -398,10 +519,21 @@ fn a_late_confirm_for_an_earlier_session_confirms_nothing() {
     let mut world = World::new(AT_MOST_ONCE, 1, 1, 0);
     world.down = 1;
     world.run_after(0);
-    let (earlier, group) = (world.session().id.id, *world.targets.keys().next().expect("there are targets"));
+    let (earlier, group) = (
+        world.session().id.id,
+        *world.targets.keys().next().expect("there are targets"),
+    );
     world.publisher.stop();
     world.run_after(0);
-    world.publisher.on_event(earlier, SessionEvent::Events(Events { group, applied: 1, ..Events::default() }), 10);
+    world.publisher.on_event(
+        earlier,
+        SessionEvent::Events(Events {
+            group,
+            applied: 1,
+            ..Events::default()
+        }),
+        10,
+    );
     world.run_after(0);
     assert_eq!(world.gone(), []);
 }

@@ -33,13 +33,20 @@ impl Transport for PeerLink {
 
 fn outbox() -> (Arc<PeerLink>, Outbox) {
     let link = Arc::new(PeerLink::default());
-    let process = NodeIncarnation { node: 1, incarnation: 1 };
+    let process = NodeIncarnation {
+        node: 1,
+        incarnation: 1,
+    };
     let directory = Arc::new(Directory::new(process, View::new(), link.clone()));
     (link, Outbox::new(7, directory))
 }
 
 fn session(id: u64) -> SessionId {
-    SessionId { node: 2, incarnation: 3, id }
+    SessionId {
+        node: 2,
+        incarnation: 3,
+        id,
+    }
 }
 
 #[test]
@@ -70,8 +77,11 @@ fn messages_for_a_full_peer_link_stay_in_order() {
 /// What was sent: the message number of each delivery, and 0 for anything else.
 fn sent(link: &PeerLink) -> Vec<u64> {
     let sent = std::mem::take(&mut *link.sent.lock().expect("one thread"));
-    let sent = sent.iter().filter(|envelope| envelope.port == Port::SESSION);
-    let events = sent.map(|envelope| Events::decode(&envelope.payload.slice(8..)).expect("it was encoded"));
+    let sent = sent
+        .iter()
+        .filter(|envelope| envelope.port == Port::SESSION);
+    let events =
+        sent.map(|envelope| Events::decode(&envelope.payload.slice(8..)).expect("it was encoded"));
     let mut numbers = Vec::new();
     for events in events {
         numbers.extend(events.deliveries.iter().map(|delivery| delivery.seq));
@@ -83,7 +93,9 @@ fn sent(link: &PeerLink) -> Vec<u64> {
 #[test]
 fn no_empty_message_follows_a_full_one() {
     let (link, mut outbox) = outbox();
-    outbox.add(deliver(4, 1, 1), 1, |_| Some(vec![0; EVENTS_BYTES_MAX + 1].into()));
+    outbox.add(deliver(4, 1, 1), 1, |_| {
+        Some(vec![0; EVENTS_BYTES_MAX + 1].into())
+    });
     outbox.flush();
     assert_eq!(link.sent.lock().expect("one thread").len(), 1);
 }
@@ -100,7 +112,11 @@ fn deliver(id: u64, consumer: u32, seq: u64) -> Effect {
         modified: None,
         acquired: 0,
         failed: 0,
-        log_ref: LogRef { index: seq, offset: 0, len: 1 << 20 },
+        log_ref: LogRef {
+            index: seq,
+            offset: 0,
+            len: 1 << 20,
+        },
     }
 }
 
@@ -121,13 +137,20 @@ fn deferred_messages_are_read_when_the_peer_link_has_room() {
         // A message for a basic.get is read at once, because the log may not have it later.
         deliver(4, 0, 4),
         deliver(5, 1, 5),
-        Effect::Applied { session: session(5), upto: 9 },
+        Effect::Applied {
+            session: session(5),
+            upto: 9,
+        },
         deliver(4, 1, 6),
     ] {
         outbox.add(effect, 1, payload);
     }
     assert!(outbox.flush().is_empty());
-    assert_eq!(read.take(), [1, 4], "only the first message and the basic.get are read");
+    assert_eq!(
+        read.take(),
+        [1, 4],
+        "only the first message and the basic.get are read"
+    );
     assert_eq!(outbox.stalled(), [2, 2]);
     outbox.send_deferred(payload);
     assert!(read.take().is_empty(), "the peer link is still full");
@@ -140,7 +163,11 @@ fn deferred_messages_are_read_when_the_peer_link_has_room() {
     outbox.send_deferred(payload);
     assert!(outbox.flush().is_empty());
     assert_eq!(read.take(), [3, 5]);
-    assert_eq!(sent(&link), [1, 3, 4, 0], "message 5 is no longer in the log");
+    assert_eq!(
+        sent(&link),
+        [1, 3, 4, 0],
+        "message 5 is no longer in the log"
+    );
     assert!(!outbox.can_send_deferred() && outbox.stalled().is_empty());
 
     // A peer link reset discards what was waiting for the peer link.
@@ -156,24 +183,49 @@ fn deferred_messages_are_read_when_the_peer_link_has_room() {
 }
 
 fn resync(id: u64, consumer: u32) -> Resync {
-    let SessionId { node, incarnation, id } = session(id);
-    let consumers = vec![queue::ResyncConsumer { consumer, ..Default::default() }];
-    Resync { node, incarnation, id, consumers, ..Resync::default() }
+    let SessionId {
+        node,
+        incarnation,
+        id,
+    } = session(id);
+    let consumers = vec![queue::ResyncConsumer {
+        consumer,
+        ..Default::default()
+    }];
+    Resync {
+        node,
+        incarnation,
+        id,
+        consumers,
+        ..Resync::default()
+    }
 }
 
 #[test]
 fn a_message_that_is_being_fetched_holds_up_deliveries_but_no_other_sessions_confirms() {
     let (link, mut outbox) = outbox();
-    let without =
-        |index| move |at: LogRef| if at.index == index { Poll::Pending } else { Poll::Ready(Some(Bytes::new())) };
-    let applied = |id| Effect::Applied { session: session(id), upto: 9 };
+    let without = |index| {
+        move |at: LogRef| {
+            if at.index == index {
+                Poll::Pending
+            } else {
+                Poll::Ready(Some(Bytes::new()))
+            }
+        }
+    };
+    let applied = |id| Effect::Applied {
+        session: session(id),
+        upto: 9,
+    };
     for effect in [
         deliver(4, 1, 1),
         deliver(4, 0, 2),
         applied(4),
         applied(5),
         deliver(6, 1, 3),
-        Effect::SessionEnded { session: session(6) },
+        Effect::SessionEnded {
+            session: session(6),
+        },
     ] {
         outbox.add(effect, 1, |_| Payload::Pending);
     }
@@ -191,7 +243,11 @@ fn a_message_that_is_being_fetched_holds_up_deliveries_but_no_other_sessions_con
 fn announced_terms(link: &PeerLink) -> Vec<u64> {
     let sent = std::mem::take(&mut *link.sent.lock().expect("one thread"));
     let messages = sent.iter().filter(|envelope| envelope.port == Port::NODE);
-    let kinds = messages.map(|envelope| NodeMessage::decode(envelope.payload.clone()).expect("it was encoded").kind);
+    let kinds = messages.map(|envelope| {
+        NodeMessage::decode(envelope.payload.clone())
+            .expect("it was encoded")
+            .kind
+    });
     kinds
         .map(|kind| match kind {
             Some(Kind::LeaderAnnouncement(is)) => {
@@ -207,7 +263,10 @@ fn announced_terms(link: &PeerLink) -> Vec<u64> {
 fn leadership_is_announced_when_the_peer_link_has_room() {
     let (link, mut outbox) = outbox();
     outbox.announce_to(2);
-    assert!(announced_terms(&link).is_empty(), "a follower announces nothing");
+    assert!(
+        announced_terms(&link).is_empty(),
+        "a follower announces nothing"
+    );
     link.full.store(true, Ordering::Relaxed);
     outbox.start_leading((0, 5));
     link.full.store(false, Ordering::Relaxed);
@@ -225,7 +284,10 @@ fn leadership_is_announced_when_the_peer_link_has_room() {
     outbox.stop_leading();
     link.full.store(false, Ordering::Relaxed);
     outbox.on_peer_link_writable(2);
-    assert!(announced_terms(&link).is_empty(), "this replica no longer leads");
+    assert!(
+        announced_terms(&link).is_empty(),
+        "this replica no longer leads"
+    );
 }
 
 #[test]
@@ -234,7 +296,9 @@ fn the_reply_to_a_deletion_is_sent_before_the_queue_disappears() {
     let reply = || Effect::Reply {
         session: session(4),
         seq: 1,
-        reply: queue::Reply { kind: Some(ReplyKind::Deleted(queue::Deleted { count: 5 })) },
+        reply: queue::Reply {
+            kind: Some(ReplyKind::Deleted(queue::Deleted { count: 5 })),
+        },
     };
     outbox.add(reply(), 1, |_| None);
     outbox.add(Effect::QueueEnded, 1, |_| None);
@@ -247,7 +311,10 @@ fn the_reply_to_a_deletion_is_sent_before_the_queue_disappears() {
     outbox.add(reply(), 1, |_| None);
     outbox.add(Effect::QueueEnded, 1, |_| None);
     assert!(outbox.flush().is_empty());
-    assert!(!outbox.has_announced_end(), "the reply waits for the peer link");
+    assert!(
+        !outbox.has_announced_end(),
+        "the reply waits for the peer link"
+    );
     link.full.store(false, Ordering::Relaxed);
     outbox.on_peer_link_writable(2);
     assert!(outbox.has_announced_end());

@@ -7,7 +7,11 @@ use super::*;
 const ALL: usize = 10_000;
 
 fn session(id: u64) -> SessionId {
-    SessionId { node: 1, incarnation: 1, id }
+    SessionId {
+        node: 1,
+        incarnation: 1,
+        id,
+    }
 }
 
 fn publish(id: u64, first_seq: u64) -> Bytes {
@@ -44,7 +48,10 @@ fn consumers_go_before_publishers() {
     for batch in &batches {
         pending.push(batch.clone());
     }
-    assert_eq!(pending.take(ALL, None), [batches[2].clone(), batches[0].clone(), batches[1].clone()]);
+    assert_eq!(
+        pending.take(ALL, None),
+        [batches[2].clone(), batches[0].clone(), batches[1].clone()]
+    );
     assert!(pending.is_empty() && pending.bytes() == 0);
 }
 
@@ -55,7 +62,10 @@ fn a_session_that_publishes_keeps_its_order() {
     for batch in &batches {
         pending.push(batch.clone());
     }
-    assert_eq!(pending.take(ALL, None), [batches[2].clone(), batches[0].clone(), batches[1].clone()]);
+    assert_eq!(
+        pending.take(ALL, None),
+        [batches[2].clone(), batches[0].clone(), batches[1].clone()]
+    );
 }
 
 #[test]
@@ -66,8 +76,12 @@ fn commands_that_read_messages_wait_for_earlier_publishes() {
         batch.push(command);
         batch.finish()
     };
-    let commands =
-        [Command::Get(queue::Get::default()), Command::Purge, Command::Stat, Command::Delete(queue::Delete::default())];
+    let commands = [
+        Command::Get(queue::Get::default()),
+        Command::Purge,
+        Command::Stat,
+        Command::Delete(queue::Delete::default()),
+    ];
     for command in commands {
         let mut pending = PendingBatches::default();
         let busy = Some(1);
@@ -82,7 +96,11 @@ fn commands_that_read_messages_wait_for_earlier_publishes() {
             assert!(!entry.is_empty(), "{command:?} is throttled");
             taken.extend(entry);
         }
-        assert_eq!(taken[0], settle(3, 1), "a command that reads no messages goes first");
+        assert_eq!(
+            taken[0],
+            settle(3, 1),
+            "a command that reads no messages goes first"
+        );
         assert_eq!(taken[1..3_001], before);
         assert_eq!(taken[3_001], request(&command));
     }
@@ -99,14 +117,23 @@ fn system_commands_go_before_publishes() {
 
 #[test]
 fn the_end_of_a_session_stays_behind_its_publishes() {
-    let ends = [Command::SessionDown(session(1)), Command::NodeDown { node: 1, incarnation: 1 }];
+    let ends = [
+        Command::SessionDown(session(1)),
+        Command::NodeDown {
+            node: 1,
+            incarnation: 1,
+        },
+    ];
     for end in ends {
         let mut pending = PendingBatches::default();
         let batches = [publish(1, 1), record::system(&end), settle(3, 1)];
         for batch in &batches {
             pending.push(batch.clone());
         }
-        assert_eq!(pending.take(ALL, None), [batches[2].clone(), batches[0].clone(), batches[1].clone()]);
+        assert_eq!(
+            pending.take(ALL, None),
+            [batches[2].clone(), batches[0].clone(), batches[1].clone()]
+        );
     }
 }
 
@@ -131,16 +158,29 @@ fn publishes_are_throttled_while_dead_letters_pile_up() {
     }
     assert_eq!(pending.take(ALL, Some(1_000)).len(), 10);
     assert!(pending.take(ALL, Some(1_000)).is_empty());
-    assert_eq!(pending.take(ALL, Some(1_000 + pending.throttle_ms())).len(), 10);
-    assert_eq!(pending.take(ALL, Some(5)).len(), 10, "the clock was set back");
+    assert_eq!(
+        pending.take(ALL, Some(1_000 + pending.throttle_ms())).len(),
+        10
+    );
+    assert_eq!(
+        pending.take(ALL, Some(5)).len(),
+        10,
+        "the clock was set back"
+    );
     assert_eq!(pending.take(10 * ALL, None).len(), 70);
 }
 
 #[test]
 fn settlements_and_incoming_dead_letters_pass_the_throttle() {
     let mut dead_letter = BatchWriter::new(session(3), 1);
-    dead_letter.publish(&Publish { origin: Some(record::Origin::default()), ..Publish::default() });
-    let (mut pending, passing) = (PendingBatches::default(), [publish(2, 1), dead_letter.finish(), settle(2, 2)]);
+    dead_letter.publish(&Publish {
+        origin: Some(record::Origin::default()),
+        ..Publish::default()
+    });
+    let (mut pending, passing) = (
+        PendingBatches::default(),
+        [publish(2, 1), dead_letter.finish(), settle(2, 2)],
+    );
     (1..=20)
         .map(|seq| publish(1, seq))
         .chain(passing.clone())

@@ -1,7 +1,8 @@
-//! Chunks for the readers of the stream protocol. A chunk has consecutive offsets, and costs one credit.
+//! Chunks for the readers of the stream protocol. A chunk has consecutive offsets, and costs one
+//! credit.
 //!
-//! The entries of bundles are copied as they are, and other messages are converted. A chunk joins log entries while the reader
-//! is behind, and never waits for more.
+//! The entries of bundles are copied as they are, and other messages are converted. A chunk joins
+//! log entries while the reader is behind, and never waits for more.
 
 use bytes::{Bytes, BytesMut};
 use warren_machines::base::Effect;
@@ -12,10 +13,12 @@ use warren_proto::record::{ChunkHead, MessageTimes, Stored};
 
 use super::{Cursor, DecodedEntry, Filter, MESSAGE_COST, Mode, Reader, Readers};
 
-/// Clients take a chunk's time for that of all its messages, so none of them is newer by more than this.
+/// Clients take a chunk's time for that of all its messages, so none of them is newer by more than
+/// this.
 const TIME_SPREAD_MS: u64 = 100;
-/// The most entries of a reader's first chunk. Each further chunk may have twice as many, as RabbitMQ's do under load. So a
-/// client that gives little credit gets few messages at first. The last bundle is not cut: it is "the last chunk".
+/// The most entries of a reader's first chunk. Each further chunk may have twice as many, as
+/// RabbitMQ's do under load. So a client that gives little credit gets few messages at first. The
+/// last bundle is not cut: it is "the last chunk".
 const FIRST_ENTRIES_MAX: u16 = 64;
 /// Copying this many bytes into a chunk counts as reading one.
 const COPIES_PER_READ: usize = 8;
@@ -34,7 +37,11 @@ impl Chunk {
     /// Whether an entry with this offset and time can be added.
     #[inline]
     fn takes(&self, entry: &Entry<'_>, offset: u64, time_ms: u64, reader: &Reader) -> bool {
-        let doublings = if self.head.first < self.head.last { reader.next.saturating_sub(1) } else { u64::MAX };
+        let doublings = if self.head.first < self.head.last {
+            reader.next.saturating_sub(1)
+        } else {
+            u64::MAX
+        };
         offset == self.head.end()
             && self.head.entries < FIRST_ENTRIES_MAX.saturating_mul(1 << doublings.min(10))
             && self.payload.len() - ChunkHead::LEN + entry.encoded.len() <= reader.chunk_bytes
@@ -43,9 +50,10 @@ impl Chunk {
 }
 
 impl Readers {
-    /// Adds the messages of a log entry from the reader's position on, and sends each chunk that is full. Stops when the credit
-    /// is used up. A filter skips bundles without a match, and single messages if the whole entry has none: a chunk for each
-    /// would be slow. `last` is for [`ChunkHead::last`].
+    /// Adds the messages of a log entry from the reader's position on, and sends each chunk that is
+    /// full. Stops when the credit is used up. A filter skips bundles without a match, and single
+    /// messages if the whole entry has none: a chunk for each would be slow. `last` is for
+    /// [`ChunkHead::last`].
     pub(super) fn fill_chunks(
         &mut self,
         reader: &mut Reader,
@@ -60,18 +68,28 @@ impl Readers {
                 spans = &[];
             }
         }
-        let (times, mut converted) = (MessageTimes::of(&decoded.payload, decoded.time_ms), BytesMut::new());
+        let (times, mut converted) = (
+            MessageTimes::of(&decoded.payload, decoded.time_ms),
+            BytesMut::new(),
+        );
         for span in spans.iter().filter(|span| span.len > 0) {
             let (payload, time_ms) = (span.payload(&decoded.payload), times.at(span.start));
             let stored = if is_bundle(&payload) {
-                if reader.filter.as_ref().is_some_and(|filter| !filter.has_value_in(span, decoded)) {
+                if reader
+                    .filter
+                    .as_ref()
+                    .is_some_and(|filter| !filter.has_value_in(span, decoded))
+                {
                     continue;
                 }
                 Stored::decode(&payload).unwrap_or_default()
             } else {
                 converted.clear();
                 bundle::put_entry(&mut converted, &payload);
-                Stored { body: &converted, ..Stored::default() }
+                Stored {
+                    body: &converted,
+                    ..Stored::default()
+                }
             };
             self.read += MESSAGE_COST + payload.len() / COPIES_PER_READ;
             let (mut next, end) = (cursor.first + span.before, cursor.first + span.after());
@@ -88,9 +106,16 @@ impl Readers {
                     }
                 }
                 if chunk.payload.is_empty() {
-                    chunk.head = ChunkHead { first: offset, time_ms, last, ..ChunkHead::default() };
+                    chunk.head = ChunkHead {
+                        first: offset,
+                        time_ms,
+                        last,
+                        ..ChunkHead::default()
+                    };
                     chunk.wanted = reader.position.max(offset);
-                    chunk.payload.reserve(ChunkHead::LEN + decoded.payload.len().min(reader.chunk_bytes));
+                    chunk
+                        .payload
+                        .reserve(ChunkHead::LEN + decoded.payload.len().min(reader.chunk_bytes));
                     chunk.payload.resize(ChunkHead::LEN, 0);
                 }
                 chunk.payload.extend_from_slice(entry.encoded);
@@ -109,11 +134,18 @@ impl Readers {
         chunk: &mut Chunk,
         deliver: &mut impl FnMut(Effect, Bytes),
     ) {
-        let Chunk { head, wanted, mut payload } = std::mem::take(chunk);
+        let Chunk {
+            head,
+            wanted,
+            mut payload,
+        } = std::mem::take(chunk);
         if !payload.is_empty() {
             head.write(&mut payload);
             self.delivered += u64::from(head.messages) * u64::from(reader.mode == Mode::Leader);
-            deliver(reader.delivery(wanted..head.end(), payload.len()), payload.freeze());
+            deliver(
+                reader.delivery(wanted..head.end(), payload.len()),
+                payload.freeze(),
+            );
         }
     }
 }

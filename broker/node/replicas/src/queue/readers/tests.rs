@@ -1,5 +1,5 @@
-//! Tests the leader's readers together with the session's side, over a peer link that loses messages and through leader
-//! changes.
+//! Tests the leader's readers together with the session's side, over a peer link that loses
+//! messages and through leader changes.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +23,11 @@ const PUBLISHER: SessionId = session(1);
 const READER: SessionId = session(2);
 
 const fn session(id: u64) -> SessionId {
-    SessionId { node: 1, incarnation: 1, id }
+    SessionId {
+        node: 1,
+        incarnation: 1,
+        id,
+    }
 }
 
 /// The log of a stream's leader.
@@ -48,7 +52,10 @@ impl StreamLog for Log {
 impl Log {
     fn new(config: Config) -> Self {
         Self {
-            machine: StreamMachine::new(Config { kind: Kind::Stream, ..config }),
+            machine: StreamMachine::new(Config {
+                kind: Kind::Stream,
+                ..config
+            }),
             entries: BTreeMap::new(),
             index: 0,
             time_ms: 0,
@@ -58,22 +65,30 @@ impl Log {
     fn apply(&mut self, payload: Bytes) -> Vec<Effect> {
         self.index += 1;
         self.time_ms += 10;
-        let meta =
-            Meta { index: self.index, term: 1, time_ms: self.time_ms, version: warren_proto::version::STREAM_PROTOCOL };
+        let meta = Meta {
+            index: self.index,
+            term: 1,
+            time_ms: self.time_ms,
+            version: warren_proto::version::STREAM_PROTOCOL,
+        };
         let mut effects = Vec::new();
         self.machine.apply(&meta, &payload, &mut effects);
         self.entries.insert(self.index, (self.time_ms, payload));
         effects
     }
 
-    /// Publishes messages in one entry. Their filter value is the last digit of their offset; those ending in 9 have
-    /// none.
+    /// Publishes messages in one entry. Their filter value is the last digit of their offset; those
+    /// ending in 9 have none.
     fn publish(&mut self, messages: u64, body: usize) {
         let first = self.machine.base().last_seq(PUBLISHER) + 1;
         let mut batch = BatchWriter::new(PUBLISHER, first);
         for number in first..first + messages {
             let body = [Bytes::from(vec![1; body])];
-            batch.publish(&Publish { properties: &properties(number - 1), body: &body, ..Publish::default() });
+            batch.publish(&Publish {
+                properties: &properties(number - 1),
+                body: &body,
+                ..Publish::default()
+            });
         }
         self.apply(batch.finish());
     }
@@ -90,9 +105,15 @@ impl Log {
 fn properties(offset: u64) -> Bytes {
     let mut headers = Table::new();
     if offset % 10 < 9 {
-        headers.insert("x-stream-filter-value", Value::LongStr((offset % 10).to_string().into()));
+        headers.insert(
+            "x-stream-filter-value",
+            Value::LongStr((offset % 10).to_string().into()),
+        );
     }
-    let properties = Properties { headers: Some(headers), ..Properties::default() };
+    let properties = Properties {
+        headers: Some(headers),
+        ..Properties::default()
+    };
     properties.to_bytes()
 }
 
@@ -111,7 +132,8 @@ struct World {
     /// The latest link credit, and the highest since the last answer.
     upto: u64,
     upto_max: u64,
-    /// While a grant waits for its answer: whether it drains, and the stream's next offset when it was made.
+    /// While a grant waits for its answer: whether it drains, and the stream's next offset when it
+    /// was made.
     asked: Option<(bool, u64)>,
     /// The offsets of the messages that the client has received.
     got: Vec<u64>,
@@ -120,7 +142,8 @@ struct World {
     events: VecDeque<Events>,
     /// Requests that the session has sent and the leader has not received yet.
     requests: VecDeque<Resync>,
-    /// Messages below this offset may be missing: retention may have dropped them before the reader got to them.
+    /// Messages below this offset may be missing: retention may have dropped them before the reader
+    /// got to them.
     lost_below: u64,
 }
 
@@ -137,16 +160,27 @@ impl World {
             consumer: 3,
             prefetch,
             upto: (prefetch == 0).then_some(0),
-            from: Some(StreamFrom { at: Some(from), not_before_ms: 0 }),
+            from: Some(StreamFrom {
+                at: Some(from),
+                not_before_ms: 0,
+            }),
             filter: filter.iter().map(u64::to_string).collect(),
             match_unfiltered: filter.contains(&9),
             ..queue::Attach::default()
         };
-        client.ask(ChannelId::default(), RequestKind::Attach(3), &Command::Attach(attach), 1);
+        client.ask(
+            ChannelId::default(),
+            RequestKind::Attach(3),
+            &Command::Attach(attach),
+            1,
+        );
         client.seal(1);
         let batch = client.next_send().expect("an attach");
         let effects = log.apply(batch);
-        let mut events = Events { group: GROUP, ..Events::default() };
+        let mut events = Events {
+            group: GROUP,
+            ..Events::default()
+        };
         for effect in effects {
             effect.add_to(&mut events, Bytes::new());
         }
@@ -179,17 +213,25 @@ impl World {
         self.client.place_readers(|| self.follower.is_some());
         let request = self.client.take_resync(Share::of(1), self.now_ms);
         let mut request = request.or_else(|| self.client.take_credit(Share::of(1), self.now_ms));
-        if let (Some(local), Some(follower)) = (request.as_mut().and_then(Resync::take_local), &mut self.follower) {
+        if let (Some(local), Some(follower)) = (
+            request.as_mut().and_then(Resync::take_local),
+            &mut self.follower,
+        ) {
             follower.read_locally(&local, self.now_ms);
         }
         self.requests.extend(request.filter(|_| !is_lost));
     }
 
-    /// The follower gives its readers one turn, with this log or else with all that the leader has. Its events overtake the
-    /// leader's. Returns the number of its deliveries.
+    /// The follower gives its readers one turn, with this log or else with all that the leader has.
+    /// Its events overtake the leader's. Returns the number of its deliveries.
     fn work_locally(&mut self, log: Option<&mut Log>) -> usize {
-        let Some(follower) = &mut self.follower else { return 0 };
-        let mut events = Events { group: GROUP, ..Events::default() };
+        let Some(follower) = &mut self.follower else {
+            return 0;
+        };
+        let mut events = Events {
+            group: GROUP,
+            ..Events::default()
+        };
         let add = |effect: Effect, payload| effect.add_to(&mut events, payload);
         follower.deliver(log.unwrap_or(&mut self.log), self.now_ms, |_| false, add);
         let deliveries = events.deliveries.len();
@@ -207,29 +249,41 @@ impl World {
 
     /// The leader handles the requests and gives its readers one turn.
     fn work(&mut self, is_stalled: bool) {
-        let mut events = Events { group: GROUP, term: self.term, ..Events::default() };
+        let mut events = Events {
+            group: GROUP,
+            term: self.term,
+            ..Events::default()
+        };
         for request in self.requests.drain(..) {
             self.readers.on_resync(&request, &self.log.machine);
             let mut effects = Vec::new();
             self.log.machine.resync(&request, &mut effects);
-            effects.into_iter().for_each(|effect| effect.add_to(&mut events, Bytes::new()));
+            effects
+                .into_iter()
+                .for_each(|effect| effect.add_to(&mut events, Bytes::new()));
         }
         let stalls = |_| is_stalled;
-        self.readers.deliver(&mut self.log, self.now_ms, stalls, |effect, payload| {
-            effect.add_to(&mut events, payload);
-        });
+        self.readers
+            .deliver(&mut self.log, self.now_ms, stalls, |effect, payload| {
+                effect.add_to(&mut events, payload);
+            });
         assert!(!is_stalled || events.deliveries.is_empty());
         self.events.push_back(events);
     }
 
     /// The session receives one message from the leader.
     fn arrive(&mut self) {
-        let Some(events) = self.events.pop_front() else { return };
+        let Some(events) = self.events.pop_front() else {
+            return;
+        };
         self.client.apply(&events, self.now_ms, &mut Vec::new());
         for delivery in &events.deliveries {
             match self.client.accept(&events, delivery, self.now_ms) {
                 Accepted::Deliver => {
-                    assert!(self.got.last().is_none_or(|last| *last < delivery.seq), "out of order");
+                    assert!(
+                        self.got.last().is_none_or(|last| *last < delivery.seq),
+                        "out of order"
+                    );
                     assert!(self.matches(delivery.seq));
                     self.got.push(delivery.seq);
                     self.unsettled += 1;
@@ -249,7 +303,10 @@ impl World {
             let (drain, next) = self.asked.take().expect("a grant is answered once");
             if drain {
                 let got = self.got.len() as u64;
-                let position = self.got.last().map_or(next, |last| self.log.first().max(last + 1));
+                let position = self
+                    .got
+                    .last()
+                    .map_or(next, |last| self.log.first().max(last + 1));
                 assert!(
                     got >= self.upto || !(position..next).any(|offset| self.matches(offset)),
                     "the drain has left messages"
@@ -269,7 +326,8 @@ impl World {
         }
     }
 
-    /// The peer link breaks: messages in transit are lost, except the first `arriving` ones, and the session is told.
+    /// The peer link breaks: messages in transit are lost, except the first `arriving` ones, and
+    /// the session is told.
     fn peer_link_breaks(&mut self, arriving: usize) {
         (0..arriving).for_each(|_| self.arrive());
         self.events.clear();
@@ -284,16 +342,22 @@ impl World {
         }
     }
 
-    /// Another replica becomes the leader. It only knows the log. If `is_announced` is false, the session finds out
-    /// only from the leader's messages.
+    /// Another replica becomes the leader. It only knows the log. If `is_announced` is false, the
+    /// session finds out only from the leader's messages.
     fn new_leader(&mut self, is_announced: bool) {
         self.readers = Readers::default();
         self.requests.clear();
         self.term += 1;
-        let mut events = Events { group: GROUP, term: self.term, ..Events::default() };
+        let mut events = Events {
+            group: GROUP,
+            term: self.term,
+            ..Events::default()
+        };
         let mut effects = Vec::new();
         self.log.machine.entered_leader(&mut effects);
-        effects.into_iter().for_each(|effect| effect.add_to(&mut events, Bytes::new()));
+        effects
+            .into_iter()
+            .for_each(|effect| effect.add_to(&mut events, Bytes::new()));
         self.events.push_back(events);
         if is_announced {
             self.client.rewind(self.now_ms);
@@ -304,7 +368,8 @@ impl World {
         self.filter.is_empty() || self.filter.contains(&(offset % 10))
     }
 
-    /// Runs without further faults, and checks that the client gets exactly the messages that are missing.
+    /// Runs without further faults, and checks that the client gets exactly the messages that are
+    /// missing.
     fn finish(&mut self, start: u64) {
         for _ in 0..2_000 {
             self.now_ms += 300;
@@ -318,18 +383,31 @@ impl World {
             if self.got.len() as u64 >= self.upto {
                 self.grant(50, false, false);
             }
-            if self.asked.is_none() && self.got.last().copied() >= self.expected(start).last().copied() {
+            if self.asked.is_none()
+                && self.got.last().copied() >= self.expected(start).last().copied()
+            {
                 break;
             }
         }
         assert_eq!(self.asked, None, "every grant is answered");
-        let got: Vec<u64> = self.got.iter().copied().filter(|at| *at >= self.lost_below).collect();
-        let expected: Vec<u64> = self.expected(start).into_iter().filter(|at| *at >= self.lost_below).collect();
+        let got: Vec<u64> = self
+            .got
+            .iter()
+            .copied()
+            .filter(|at| *at >= self.lost_below)
+            .collect();
+        let expected: Vec<u64> = self
+            .expected(start)
+            .into_iter()
+            .filter(|at| *at >= self.lost_below)
+            .collect();
         assert_eq!(got, expected);
     }
 
     fn expected(&self, start: u64) -> Vec<u64> {
-        (start..self.log.next()).filter(|offset| self.matches(*offset)).collect()
+        (start..self.log.next())
+            .filter(|offset| self.matches(*offset))
+            .collect()
     }
 }
 
@@ -396,8 +474,8 @@ proptest! {
             },
             ..Config::default()
         };
-        // In a filter, 9 stands for messages without a filter value. A filter with nothing but 9 is treated as no
-        // filter.
+        // In a filter, 9 stands for messages without a filter value. A filter with nothing but 9 is
+        // treated as no filter.
         let filter = if filter.iter().all(|value| *value == 9) { Vec::new() } else { filter };
         let mut world = World::new(config, from, &filter, prefetch, before);
         world.follower = has_follower.then(Readers::default);
@@ -445,14 +523,24 @@ fn a_turn_reads_a_limited_amount() {
     while world.got.len() < 80 {
         world.work(false);
         let events = world.events.back().expect("of this turn");
-        bytes.push(events.deliveries.iter().map(|delivery| delivery.payload.len()).sum::<usize>());
+        bytes.push(
+            events
+                .deliveries
+                .iter()
+                .map(|delivery| delivery.payload.len())
+                .sum::<usize>(),
+        );
         world.arrive();
         world.flush(false);
         world.now_ms += 1;
         turns += 1;
         assert!(turns < 200, "no progress");
     }
-    assert!(bytes.iter().all(|bytes| *bytes <= BYTES_PER_MS + (101 << 10)));
+    assert!(
+        bytes
+            .iter()
+            .all(|bytes| *bytes <= BYTES_PER_MS + (101 << 10))
+    );
     assert!(turns > 10);
 }
 
@@ -467,17 +555,29 @@ fn messages_before_the_start_time_are_skipped() {
     let attach = queue::Attach {
         consumer: 1,
         prefetch: 100,
-        from: Some(StreamFrom { at: Some(At::TimeMs(time_ms)), not_before_ms: 0 }),
+        from: Some(StreamFrom {
+            at: Some(At::TimeMs(time_ms)),
+            not_before_ms: 0,
+        }),
         ..queue::Attach::default()
     };
-    client.ask(ChannelId::default(), RequestKind::Attach(1), &Command::Attach(attach), 1);
+    client.ask(
+        ChannelId::default(),
+        RequestKind::Attach(1),
+        &Command::Attach(attach),
+        1,
+    );
     client.seal(1);
     let effects = world.log.apply(client.next_send().expect("an attach"));
     let mut events = Events::default();
-    effects.into_iter().for_each(|effect| effect.add_to(&mut events, Bytes::new()));
+    effects
+        .into_iter()
+        .for_each(|effect| effect.add_to(&mut events, Bytes::new()));
     client.apply(&events, 1, &mut Vec::new());
     client.finish(&events, 1, &mut Vec::new());
-    let request = client.take_credit(Share::of(1), 1).expect("it has credit to give");
+    let request = client
+        .take_credit(Share::of(1), 1)
+        .expect("it has credit to give");
     world.readers.on_resync(&request, &world.log.machine);
     let mut offsets = Vec::new();
     world.readers.deliver(
@@ -545,12 +645,20 @@ fn many_readers_at_different_positions_share_one_limit() {
         batch.push(&Command::Attach(queue::Attach {
             consumer: 1,
             prefetch: 1,
-            from: Some(StreamFrom { at: Some(At::First(true)), not_before_ms: 0 }),
+            from: Some(StreamFrom {
+                at: Some(At::First(true)),
+                not_before_ms: 0,
+            }),
             ..queue::Attach::default()
         }));
         world.log.apply(batch.finish());
     }
-    let entry = world.log.entries.values().map(|(_, payload)| payload.len()).max();
+    let entry = world
+        .log
+        .entries
+        .values()
+        .map(|(_, payload)| payload.len())
+        .max();
     let cost = entry.expect("an entry") + MESSAGES as usize * SPAN_COST;
     let mut served = BTreeMap::new();
     let work = |world: &mut World, now_ms: u64, served: &mut BTreeMap<SessionId, u64>| {
@@ -568,11 +676,17 @@ fn many_readers_at_different_positions_share_one_limit() {
     };
     // All requests arrive within one millisecond, each followed by a turn.
     for id in 0..READERS {
-        world.readers.on_resync(&request(session(100 + id), id * MESSAGES, 1), &world.log.machine);
+        world.readers.on_resync(
+            &request(session(100 + id), id * MESSAGES, 1),
+            &world.log.machine,
+        );
         work(&mut world, 1_000, &mut served);
         assert!(world.readers.read <= BYTES_PER_MS + cost + READER_BYTES);
     }
-    assert!((1..READERS / 2).contains(&(served.len() as u64)), "{served:?}");
+    assert!(
+        (1..READERS / 2).contains(&(served.len() as u64)),
+        "{served:?}"
+    );
     assert!(world.readers.lines[PLAIN].continues);
     // As time passes, all readers get their turn.
     let mut now_ms = 1_000;
@@ -583,34 +697,56 @@ fn many_readers_at_different_positions_share_one_limit() {
     }
     assert_eq!(served.len() as u64, READERS);
     assert!(served.values().all(|count| *count == 1));
-    assert!(world.readers.lines[PLAIN].candidates.is_empty(), "no reader has credit");
+    assert!(
+        world.readers.lines[PLAIN].candidates.is_empty(),
+        "no reader has credit"
+    );
 }
 
 #[test]
 fn the_readers_of_a_session_share_its_turns() {
-    let (mut log, mut readers, mut turns) = (Log::new(Config::default()), Readers::default(), Vec::new());
+    let (mut log, mut readers, mut turns) =
+        (Log::new(Config::default()), Readers::default(), Vec::new());
     for _ in 0..4 {
         log.publish(1, READER_BYTES);
     }
     for (id, consumers) in [(100, 3), (101, 1)] {
         for consumer in 1..=consumers {
             let mut batch = BatchWriter::new(session(id), consumer.into());
-            batch.push(&Command::Attach(queue::Attach { consumer, prefetch: 9, ..queue::Attach::default() }));
+            batch.push(&Command::Attach(queue::Attach {
+                consumer,
+                prefetch: 9,
+                ..queue::Attach::default()
+            }));
             log.apply(batch.finish());
             let mut request = request(session(id), 0, 1);
-            (request.consumers[0].consumer, request.consumers[0].delivery_max) = (consumer, 9);
+            (
+                request.consumers[0].consumer,
+                request.consumers[0].delivery_max,
+            ) = (consumer, 9);
             readers.on_resync(&request, &log.machine);
         }
     }
     let mut deliver = |effect, _| {
-        if let Effect::Deliver { session, consumer, .. } = effect {
+        if let Effect::Deliver {
+            session, consumer, ..
+        } = effect
+        {
             turns.push((session.id, consumer));
         }
     };
     for now_ms in 1..10 {
         readers.deliver(&mut log, now_ms, |_| false, &mut deliver);
     }
-    let expected = [(100, 1), (101, 1), (100, 2), (101, 1), (100, 3), (101, 1), (100, 1)];
+    let expected = [
+        (100, 1),
+        (101, 1),
+        (100, 2),
+        (101, 1),
+        (100, 3),
+        (101, 1),
+        (100, 1),
+    ];
     assert_eq!(turns[..7], expected);
 }
 
@@ -628,10 +764,15 @@ fn a_client_that_does_not_read_gets_only_its_share() {
         let request = world.client.take_credit(share, world.now_ms);
         world.requests.extend(request);
         world.work(false);
-        let Some(events) = world.events.pop_front() else { break };
+        let Some(events) = world.events.pop_front() else {
+            break;
+        };
         world.client.apply(&events, world.now_ms, &mut Vec::new());
         for delivery in &events.deliveries {
-            assert_eq!(world.client.accept(&events, delivery, world.now_ms), Accepted::Deliver);
+            assert_eq!(
+                world.client.accept(&events, delivery, world.now_ms),
+                Accepted::Deliver
+            );
             // The client does not read, so the message is not reported as written to the socket.
             bytes += delivery.payload.len();
             messages += 1;
@@ -643,9 +784,14 @@ fn a_client_that_does_not_read_gets_only_its_share() {
     for _ in 0..messages {
         world.client.wrote(3);
     }
-    world.requests.extend(world.client.take_credit(share, world.now_ms));
+    world
+        .requests
+        .extend(world.client.take_credit(share, world.now_ms));
     world.work(false);
-    assert!(!world.events[0].deliveries.is_empty(), "written messages give new credit");
+    assert!(
+        !world.events[0].deliveries.is_empty(),
+        "written messages give new credit"
+    );
 }
 
 #[test]
@@ -669,7 +815,10 @@ fn a_session_learns_which_messages_its_filter_has_skipped() {
     let mut world = World::new(Config::default(), At::First(true), &[8], 100, 100);
     let mut publisher = world.log.machine.base().last_seq(PUBLISHER) + 1;
     let properties = properties(9);
-    let publish = Publish { properties: &properties, ..Publish::default() };
+    let publish = Publish {
+        properties: &properties,
+        ..Publish::default()
+    };
     for _ in 0..5 {
         let mut batch = BatchWriter::new(PUBLISHER, publisher);
         (0..100).for_each(|_| batch.publish(&publish));
@@ -700,18 +849,33 @@ fn a_reader_skips_a_lost_entry_and_the_other_messages_keep_their_offsets() {
         let mut world = World::new(Config::default(), At::Offset(from), &[], 100, 21);
         world.log.entries.remove(&index);
         let stream = &world.log.machine.stream;
-        let counts = stream.count_missing(&[index], |index| Some(world.log.entries[&index].1.clone()));
+        let counts =
+            stream.count_missing(&[index], |index| Some(world.log.entries[&index].1.clone()));
         // A new leader may repeat the command.
         for count in counts.repeat(2) {
             world.log.apply(system(&Command::MessagesLost(count)));
         }
-        assert_eq!((world.log.machine.stats().ready, world.log.machine.base().losses.messages), (14, 7));
-        world.log.apply(system(&Command::EntriesLost(vec![NumberRange { first: index, len: 1 }])));
+        assert_eq!(
+            (
+                world.log.machine.stats().ready,
+                world.log.machine.base().losses.messages
+            ),
+            (14, 7)
+        );
+        world
+            .log
+            .apply(system(&Command::EntriesLost(vec![NumberRange {
+                first: index,
+                len: 1,
+            }])));
         world.log.publish(1, 5);
         world.flush(false);
         world.work(false);
         world.arrive();
-        assert_eq!(world.got, Vec::from_iter((from..22).filter(|offset| offset / 7 + 1 != index)));
+        assert_eq!(
+            world.got,
+            Vec::from_iter((from..22).filter(|offset| offset / 7 + 1 != index))
+        );
     }
 }
 
@@ -784,11 +948,19 @@ fn expressions_run_only_in_their_turns_and_end_with_their_session() {
     let (log, readers) = (&mut Log::new(Config::default()), &mut Readers::default());
     log.publish(500, 5);
     let costly = attach(log, readers, &format!("{}1 > 0", "1 + ".repeat(90)), &[]);
-    assert!(delivered(log, readers).is_empty() && readers.awaits_turn() && !readers.lines[PLAIN].continues);
+    assert!(
+        delivered(log, readers).is_empty()
+            && readers.awaits_turn()
+            && !readers.lines[PLAIN].continues
+    );
     readers.begin_turn();
     assert!(!delivered(log, readers).is_empty() && readers.awaits_turn());
     attach(log, readers, "", &[]);
-    assert_eq!(delivered(log, readers), Vec::from_iter(0..500), "another reader does not pay for the filter");
+    assert_eq!(
+        delivered(log, readers),
+        Vec::from_iter(0..500),
+        "another reader does not pay for the filter"
+    );
     log.apply(system(&Command::SessionDown(costly)));
     readers.begin_turn();
     assert!(delivered(log, readers).is_empty() && !readers.awaits_turn());
@@ -806,8 +978,14 @@ fn expressions_select_messages_and_use_up_the_turn() {
         });
     }
     log.apply(batch.finish());
-    assert_eq!(first_turn(&mut log, "h.priority IN (3, 12, 13)", &[]), [3, 12, 13]);
-    assert_eq!(first_turn(&mut log, "h.priority IN (3, 12, 13)", &["3"]), [3, 13]);
+    assert_eq!(
+        first_turn(&mut log, "h.priority IN (3, 12, 13)", &[]),
+        [3, 12, 13]
+    );
+    assert_eq!(
+        first_turn(&mut log, "h.priority IN (3, 12, 13)", &["3"]),
+        [3, 13]
+    );
     assert_eq!(first_turn(&mut log, "UTC() = 1000", &[]).len(), 500);
     let costly = format!("{}1 > 0", "1 + ".repeat(90));
     assert!((1..250).contains(&first_turn(&mut log, &costly, &[]).len()));

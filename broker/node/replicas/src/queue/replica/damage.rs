@@ -9,9 +9,13 @@ use warren_proto::record::{Command, NumberRange, system};
 use super::{Log, QueueReplica};
 
 impl QueueReplica {
-    /// Begins a repair if `result` is a failed read that the group can repair. The replica drops what it was about to
-    /// send, as in a crash: the sessions get it from the next leader.
-    pub(in crate::queue) fn repair_after(&mut self, mut result: Result<(), Error>, now_ms: u64) -> Result<(), Error> {
+    /// Begins a repair if `result` is a failed read that the group can repair. The replica drops
+    /// what it was about to send, as in a crash: the sessions get it from the next leader.
+    pub(in crate::queue) fn repair_after(
+        &mut self,
+        mut result: Result<(), Error>,
+        now_ms: u64,
+    ) -> Result<(), Error> {
         while let Err(Error::Log(error)) = &result
             && error.repairable_by().is_some()
         {
@@ -25,8 +29,15 @@ impl QueueReplica {
     /// Tells a repair which nodes it must have asked before it gives anything up.
     pub(super) fn name_holders(&mut self) {
         let catalog = self.metadata.view().catalog();
-        if let Some(queue) = catalog.queue_by_group(self.group()).filter(|_| self.directory.is_up_to_date()) {
-            let holders = queue.replicas().iter().copied().filter(|node| !catalog.is_gone(*node));
+        if let Some(queue) = catalog
+            .queue_by_group(self.group())
+            .filter(|_| self.directory.is_up_to_date())
+        {
+            let holders = queue
+                .replicas()
+                .iter()
+                .copied()
+                .filter(|node| !catalog.is_gone(*node));
             self.shell.core_mut().set_holders(holders.collect());
         }
     }
@@ -40,8 +51,9 @@ impl QueueReplica {
         lost.sort_unstable();
         let (losses, salvage_since) = (machine.base().losses, machine.base().salvage_since);
         let mut log = Log::of(&mut self.shell);
-        let holes =
-            |index: &u64| Some((*index, log.entry_with_holes(*index)?.2)).filter(|(_, holes)| !holes.is_empty());
+        let holes = |index: &u64| {
+            Some((*index, log.entry_with_holes(*index)?.2)).filter(|(_, holes)| !holes.is_empty())
+        };
         self.partial_entries = lost.iter().filter_map(holes).collect();
         log.end()?;
         lost.retain(|index| !self.partial_entries.contains_key(index));
@@ -50,8 +62,12 @@ impl QueueReplica {
         let is_new = |(entry, holes): &(&u64, &Vec<_>)| {
             salvage_since == Some(**entry) || machine.has_messages_in(**entry, holes)
         };
-        let partial =
-            Vec::from_iter(self.partial_entries.iter().filter(is_new).map(|(entry, holes)| (*entry, holes.clone())));
+        let partial = Vec::from_iter(
+            self.partial_entries
+                .iter()
+                .filter(is_new)
+                .map(|(entry, holes)| (*entry, holes.clone())),
+        );
         if lost.len() + partial.len() > 0 {
             self.with_driver(|driver, replica| driver.count_losses(replica, &lost, &partial))?;
         }
@@ -65,14 +81,19 @@ impl QueueReplica {
                 redelivers_settled = salvage_since.is_some(),
                 "the messages in a part of this log entry are lost: no replica has an intact copy"
             );
-            let holes = holes.iter().map(|hole| NumberRange { first: hole.start as u64, len: hole.len() as u32 });
-            self.pending.push(system(&Command::PartsLost(entry, holes.collect())));
+            let holes = holes.iter().map(|hole| NumberRange {
+                first: hole.start as u64,
+                len: hole.len() as u32,
+            });
+            self.pending
+                .push(system(&Command::PartsLost(entry, holes.collect())));
         }
         if !lost.is_empty() {
             let redelivers_settled = salvage_since.is_some();
             METRICS.lost_entries.inc_by(lost.len() as u64);
             let mut ranges = Vec::new();
-            lost.iter().for_each(|index| NumberRange::push(&mut ranges, *index));
+            lost.iter()
+                .for_each(|index| NumberRange::push(&mut ranges, *index));
             tracing::error!(
                 queue = %self.queue.resource(),
                 entries = ?lost,
@@ -84,7 +105,8 @@ impl QueueReplica {
         Ok(())
     }
 
-    /// Tells the operator and the machine if the queue's only replica has gone on with a store that may have forgotten.
+    /// Tells the operator and the machine if the queue's only replica has gone on with a store that
+    /// may have forgotten.
     pub(super) fn report_truncation(&mut self) {
         if !self.may_be_truncated || !self.directory.is_up_to_date() {
             return;
@@ -98,14 +120,17 @@ impl QueueReplica {
         }
     }
 
-    /// Whether the machine has yet to remove messages that are lost. Until then a driver must not read the log.
+    /// Whether the machine has yet to remove messages that are lost. Until then a driver must not
+    /// read the log.
     pub fn awaits_losses(&self) -> bool {
         self.losses_before.is_some()
     }
 
     /// Counts the lost messages once the machine has removed them.
     pub(super) fn note_losses(&mut self) {
-        let Some(before) = self.losses_before else { return };
+        let Some(before) = self.losses_before else {
+            return;
+        };
         let (core, machine) = (self.shell.core(), self.shell.core().machine());
         let is_known = |index| match self.partial_entries.get(&index) {
             Some(holes) => !machine.has_messages_in(index, holes),

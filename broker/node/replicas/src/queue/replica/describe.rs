@@ -10,12 +10,17 @@ use super::super::readers::StreamLog as _;
 use super::super::report::{contents, describe, report};
 use super::{Log, QueueReplica};
 
-/// A replica that reaches a majority reports only after this long without a leader, so that an election costs no report.
+/// A replica that reaches a majority reports only after this long without a leader, so that an
+/// election costs no report.
 const ELECTION_MS: u64 = 1_000;
 
 impl QueueReplica {
     pub(super) fn describe(&mut self, in_detail: bool, now_ms: u64) -> Result<Replica, Error> {
-        let details = if in_detail { Some(self.details(now_ms)?) } else { None };
+        let details = if in_detail {
+            Some(self.details(now_ms)?)
+        } else {
+            None
+        };
         let status = self.shell.status();
         let machine = self.shell.core().machine();
         let role = match (status.role, status.leader) {
@@ -43,12 +48,19 @@ impl QueueReplica {
             && core.leader().is_none_or(|leader| leader == self.io.node)
             && core.reaches_majority()
             && core.is_active()
-            && self.leaderless_since_ms.is_some_and(|since_ms| now_ms < since_ms + ELECTION_MS)
+            && self
+                .leaderless_since_ms
+                .is_some_and(|since_ms| now_ms < since_ms + ELECTION_MS)
     }
 
-    /// Takes the timestamp that the last report has lacked, because its entry may leave the cache before the next one.
+    /// Takes the timestamp that the last report has lacked, because its entry may leave the cache
+    /// before the next one.
     pub(super) fn read_awaited_head(&mut self) {
-        if let Some(cache) = self.head_timestamp.as_mut().filter(|cache| cache.awaited.is_some()) {
+        if let Some(cache) = self
+            .head_timestamp
+            .as_mut()
+            .filter(|cache| cache.awaited.is_some())
+        {
             cache.refresh(cache.awaited, |at| Log::of(&mut self.shell).poll(at));
         }
     }
@@ -63,7 +75,10 @@ impl QueueReplica {
                 // A read error is ignored: statistics must not stop the queue.
                 Log::of(&mut self.shell).poll(at)
             };
-            let head_timestamp = self.head_timestamp.as_mut().and_then(|cache| cache.refresh(head, read));
+            let head_timestamp = self
+                .head_timestamp
+                .as_mut()
+                .and_then(|cache| cache.refresh(head, read));
             let core = self.shell.core();
             let mut replica = QueueReport {
                 utilisation: self.utilisation.share(now_ms),
@@ -74,20 +89,23 @@ impl QueueReplica {
                 ..QueueReport::default()
             };
             replica.messages.deliver = self.outbox.stream_deliveries;
-            replica.gauges.memory = (size_of::<Self>() + self.preview.as_ref().map_or(0, |preview| preview.memory()))
+            replica.gauges.memory = (size_of::<Self>()
+                + self.preview.as_ref().map_or(0, |preview| preview.memory()))
                 as u64
                 + core.cache().bytes;
             replica.disk.reads = core.cache().reads;
             report(&**core.machine(), replica)
         });
-        // Reading the first message for its timestamp may have put its log entry into the cache. The cache is emptied
-        // when a replica becomes idle, so one that is idle already must empty it again here.
+        // Reading the first message for its timestamp may have put its log entry into the cache.
+        // The cache is emptied when a replica becomes idle, so one that is idle already must empty
+        // it again here.
         if has_read && !self.needs_ticks() {
             self.release_memory();
         }
     }
 
-    /// Offers this replica's counts to the node while the queue has no leader. Such a replica gets ticks.
+    /// Offers this replica's counts to the node while the queue has no leader. Such a replica gets
+    /// ticks.
     pub(super) fn report_without_leader(&mut self, now_ms: u64) {
         let core = self.shell.core();
         let status = core.status();
@@ -97,10 +115,15 @@ impl QueueReplica {
             if self.leaderless_since_ms.take().is_some() {
                 self.reporter.step_down(self.queue.group);
             }
-        } else if now_ms >= *self.leaderless_since_ms.get_or_insert(now_ms) + ELECTION_MS || !core.reaches_majority() {
+        } else if now_ms >= *self.leaderless_since_ms.get_or_insert(now_ms) + ELECTION_MS
+            || !core.reaches_majority()
+        {
             // A node that has just started has not heard its peers yet.
             let is_alone = self.directory.is_up_to_date()
-                && core.members().iter().all(|node| *node == self.io.node || core.is_down(*node));
+                && core
+                    .members()
+                    .iter()
+                    .all(|node| *node == self.io.node || core.is_down(*node));
             match self.own_counts() {
                 Some(report) => self.reporter.offer(&self.queue, report, is_alone),
                 None => self.reporter.step_down(self.queue.group),
@@ -110,15 +133,20 @@ impl QueueReplica {
 
     /// What this replica can report without a leader.
     pub(super) fn own_counts(&self) -> Option<QueueReport> {
-        let replica = QueueReport { raft: Some(self.shell.status()), ..QueueReport::default() };
+        let replica = QueueReport {
+            raft: Some(self.shell.status()),
+            ..QueueReport::default()
+        };
         self.knows_counts().then(|| report(self.machine(), replica))
     }
 
-    /// Counts that lag are better than none. But only a replica that is level may call the queue empty.
+    /// Counts that lag are better than none. But only a replica that is level may call the queue
+    /// empty.
     fn knows_counts(&self) -> bool {
         let core = self.shell.core();
         let is_complete = self.is_level && core.members().contains(&self.io.node);
-        !core.may_have_lost_log() && (is_complete || contents(&core.machine().stats()).0.messages > 0)
+        !core.may_have_lost_log()
+            && (is_complete || contents(&core.machine().stats()).0.messages > 0)
     }
 
     fn details(&mut self, now_ms: u64) -> Result<Details, Error> {
@@ -135,7 +163,8 @@ impl QueueReplica {
             cached: details.cached,
             memory: (self.machine().memory()
                 + size_of::<Self>()
-                + self.preview.as_ref().map_or(0, |preview| preview.memory())) as u64
+                + self.preview.as_ref().map_or(0, |preview| preview.memory()))
+                as u64
                 + cache.bytes,
         })
     }

@@ -66,68 +66,126 @@ impl QueueReplica {
         let shell = GroupShell::open(io.clone(), group, founders, machine, options)?;
         let first_leader = queue.first_leader().filter(|_| is_new);
         Ok((
-            Self { may_be_truncated, ..Self::new(queue, kind, environment, shell) },
+            Self {
+                may_be_truncated,
+                ..Self::new(queue, kind, environment, shell)
+            },
             Beginning::Opened { first_leader },
         ))
     }
 
-    /// Reads the replica from the store, and returns its record if it can be dormant. Changes nothing.
-    pub(in crate::queue) fn load(queue: &Queue, environment: &Environment, facts: &Facts<'_>) -> Option<Dormant> {
-        let machine = environment.kinds.of(queue).ok()?.new_machine(queue, &environment.directory);
+    /// Reads the replica from the store, and returns its record if it can be dormant. Changes
+    /// nothing.
+    pub(in crate::queue) fn load(
+        queue: &Queue,
+        environment: &Environment,
+        facts: &Facts<'_>,
+    ) -> Option<Dormant> {
+        let machine = environment
+            .kinds
+            .of(queue)
+            .ok()?
+            .new_machine(queue, &environment.directory);
         let (founders, options) = group_options(queue, environment);
         let (may_have_lost_log, mut deadline_ms) = (options.may_have_lost_log, u64::MAX);
-        let loaded = environment.io.load((queue.group, founders), machine, options, |core| {
-            deadline_ms = dormant::deadline_ms(core, facts.now_ms);
-            // Only the actor of a sole replica tells the operator that it has begun anew.
-            let may_be_empty = !may_have_lost_log && queue.placement_epoch() == 0;
-            (may_be_empty || core.status().term > 0)
-                && dormant::is_at_rest(core.machine())
-                && !reclaim::is_mostly_garbage(core)
-        })?;
-        Some(Dormant::new(environment.io.node, loaded, deadline_ms, facts.changes.count))
+        let loaded = environment
+            .io
+            .load((queue.group, founders), machine, options, |core| {
+                deadline_ms = dormant::deadline_ms(core, facts.now_ms);
+                // Only the actor of a sole replica tells the operator that it has begun anew.
+                let may_be_empty = !may_have_lost_log && queue.placement_epoch() == 0;
+                (may_be_empty || core.status().term > 0)
+                    && dormant::is_at_rest(core.machine())
+                    && !reclaim::is_mostly_garbage(core)
+            })?;
+        Some(Dormant::new(
+            environment.io.node,
+            loaded,
+            deadline_ms,
+            facts.changes.count,
+        ))
     }
 
-    /// Wakes a dormant replica, without waiting for the disk. [`QueueReplica::begin`] must be called next.
+    /// Wakes a dormant replica, without waiting for the disk. [`QueueReplica::begin`] must be
+    /// called next.
     pub(in crate::queue) fn resume(
         queue: Arc<Queue>,
         environment: &Environment,
-        Waking { mut record, leftovers, may_campaign }: Waking,
+        Waking {
+            mut record,
+            leftovers,
+            may_campaign,
+        }: Waking,
         facts: &Facts<'_>,
     ) -> Result<(Self, Beginning), Error> {
         let io = &environment.io;
         record.refresh(&queue, facts);
-        if let Some(leader) = record.group.leader().filter(|leader| record.is_behind && *leader != io.node) {
+        if let Some(leader) = record
+            .group
+            .leader()
+            .filter(|leader| record.is_behind && *leader != io.node)
+        {
             record.group.depose(leader);
         }
         let beginning = match record.group.leader() {
             Some(leader) if leader == io.node => {
-                let has_ended = record.sessions.iter().any(|session| facts.has_ended(*session));
+                let has_ended = record
+                    .sessions
+                    .iter()
+                    .any(|session| facts.has_ended(*session));
                 Beginning::Leads {
-                    has_doubtful_sessions: record.has_doubtful_sessions || record.is_asked_for || has_ended,
+                    has_doubtful_sessions: record.has_doubtful_sessions
+                        || record.is_asked_for
+                        || has_ended,
                 }
             }
             leader => Beginning::Follows {
-                campaigns: leader.is_none() && may_campaign && (record.is_behind || record.is_first(&queue, facts)),
+                campaigns: leader.is_none()
+                    && may_campaign
+                    && (record.is_behind || record.is_first(&queue, facts)),
                 was_listed: record.listing != Listing::None,
             },
         };
         let machine = Arc::unwrap_or_clone(Dormant::unpack(record.machine, &queue, environment));
         let options = group_options(&queue, environment).1;
         let shell = GroupShell::resume(io.clone(), queue.group, &record.group, machine, options)?;
-        let kind = environment.kinds.of(&queue).expect("the replica was opened with its machine");
-        let mut replica = Self { is_level: true, ..Self::new(queue, kind, environment, shell) };
-        if let Some(Leftovers { driver, head_timestamp, stream_deliveries }) = leftovers.map(|boxed| *boxed) {
+        let kind = environment
+            .kinds
+            .of(&queue)
+            .expect("the replica was opened with its machine");
+        let mut replica = Self {
+            is_level: true,
+            ..Self::new(queue, kind, environment, shell)
+        };
+        if let Some(Leftovers {
+            driver,
+            head_timestamp,
+            stream_deliveries,
+        }) = leftovers.map(|boxed| *boxed)
+        {
             let leads = matches!(beginning, Beginning::Leads { .. });
             if let Some(driver) = driver.filter(|driver| leads || driver.is_local()) {
                 replica.driver = driver;
             }
-            (replica.head_timestamp, replica.outbox.stream_deliveries) = (head_timestamp, stream_deliveries);
+            (replica.head_timestamp, replica.outbox.stream_deliveries) =
+                (head_timestamp, stream_deliveries);
         }
         Ok((replica, beginning))
     }
 
-    fn new(queue: Arc<Queue>, kind: MachineKind, environment: &Environment, shell: GroupShell<AnyMachine>) -> Self {
-        let Environment { directory, metadata, io, options, .. } = environment;
+    fn new(
+        queue: Arc<Queue>,
+        kind: MachineKind,
+        environment: &Environment,
+        shell: GroupShell<AnyMachine>,
+    ) -> Self {
+        let Environment {
+            directory,
+            metadata,
+            io,
+            options,
+            ..
+        } = environment;
         Self {
             directory: directory.clone(),
             metadata: metadata.clone(),
@@ -135,7 +193,11 @@ impl QueueReplica {
             shell,
             outputs: Vec::new(),
             outbox: Outbox::new(queue.group, directory.clone()),
-            dead_letters: DeadLetterPublisher::new(queue.clone(), directory.clone(), metadata.view().clone()),
+            dead_letters: DeadLetterPublisher::new(
+                queue.clone(),
+                directory.clone(),
+                metadata.view().clone(),
+            ),
             pending: Default::default(),
             credit: Default::default(),
             driver: (kind.driver)(),
@@ -173,9 +235,16 @@ impl QueueReplica {
         }
     }
 
-    /// Catches up with what has happened without this replica, and starts an election if it is its turn.
-    pub(in crate::queue) fn begin(&mut self, beginning: Beginning, now_ms: u64) -> Result<(), Error> {
-        self.shell.core_mut().force_recovery(self.queue.founders(), self.queue.recovery_epoch());
+    /// Catches up with what has happened without this replica, and starts an election if it is its
+    /// turn.
+    pub(in crate::queue) fn begin(
+        &mut self,
+        beginning: Beginning,
+        now_ms: u64,
+    ) -> Result<(), Error> {
+        self.shell
+            .core_mut()
+            .force_recovery(self.queue.founders(), self.queue.recovery_epoch());
         self.shell.handle(self.directory.sick_nodes_event());
         match beginning {
             Beginning::Opened { first_leader } => {
@@ -191,8 +260,13 @@ impl QueueReplica {
                     _ => self.shell.handle(Event::Campaign),
                 }
             }
-            Beginning::Leads { has_doubtful_sessions } => self.resume_leading(has_doubtful_sessions, now_ms),
-            Beginning::Follows { campaigns, was_listed } => {
+            Beginning::Leads {
+                has_doubtful_sessions,
+            } => self.resume_leading(has_doubtful_sessions, now_ms),
+            Beginning::Follows {
+                campaigns,
+                was_listed,
+            } => {
                 if was_listed {
                     self.directory.statistics().list_dormant(&self.queue, None);
                 }
@@ -209,9 +283,13 @@ impl QueueReplica {
         (self.role, self.term) = (Role::Leader, self.shell.status().term);
         self.outbox.resume_leading(self.leader_epoch(self.term));
         if has_doubtful_sessions {
-            let mut nodes = Vec::from_iter(self.machine().base().sessions().map(|session| session.node));
+            let mut nodes =
+                Vec::from_iter(self.machine().base().sessions().map(|session| session.node));
             nodes.dedup();
-            nodes.into_iter().filter(|node| *node != self.io.node).for_each(|node| self.outbox.announce_to(node));
+            nodes
+                .into_iter()
+                .filter(|node| *node != self.io.node)
+                .for_each(|node| self.outbox.announce_to(node));
             self.check_sessions(None);
             self.schedule_session_checks(now_ms);
         }
@@ -222,8 +300,13 @@ impl QueueReplica {
         self.report(now_ms);
     }
 
-    /// Does what would otherwise need a timer later. Returns whether the replica can then fall dormant.
-    pub(in crate::queue) fn prepare_dormancy(&mut self, soon_ms: u64, now_ms: u64) -> Result<bool, Error> {
+    /// Does what would otherwise need a timer later. Returns whether the replica can then fall
+    /// dormant.
+    pub(in crate::queue) fn prepare_dormancy(
+        &mut self,
+        soon_ms: u64,
+        now_ms: u64,
+    ) -> Result<bool, Error> {
         if !self.is_idle(soon_ms, now_ms) {
             return Ok(false);
         }
@@ -232,8 +315,9 @@ impl QueueReplica {
         self.utilisation = Utilisation::settled(self.machine().backlog() > 0);
         self.reporter.hurry();
         self.drive(now_ms)?;
-        let is_ready =
-            self.is_idle(soon_ms, now_ms) && self.shell.core().is_settled() && self.reclaim.due_ms().is_none();
+        let is_ready = self.is_idle(soon_ms, now_ms)
+            && self.shell.core().is_settled()
+            && self.reclaim.due_ms().is_none();
         if is_ready {
             self.shell.store_commit();
             self.directory.statistics().note_dormant(&self.queue);
@@ -245,12 +329,15 @@ impl QueueReplica {
     fn is_idle(&mut self, soon_ms: u64, now_ms: u64) -> bool {
         if self.role == Role::Leader && !self.needs_ticks() {
             let base = self.shell.core().machine().base();
-            self.unreachable_nodes.waive(|node| base.sessions().all(|session| session.node != node));
+            self.unreachable_nodes
+                .waive(|node| base.sessions().all(|session| session.node != node));
         }
         let (core, queue) = (self.shell.core(), &self.queue);
-        // What a node's ended sessions were to be told must not keep the queue awake for as long as that node is down.
+        // What a node's ended sessions were to be told must not keep the queue awake for as long as
+        // that node is down.
         let is_needless = |node| {
-            !self.directory.reachable().contains(&node) && self.machine().base().sessions().all(|it| it.node != node)
+            !self.directory.reachable().contains(&node)
+                && self.machine().base().sessions().all(|it| it.node != node)
         };
         let leads_idly = || {
             self.next_check_ms(now_ms).is_none()
@@ -278,14 +365,32 @@ impl QueueReplica {
     ) -> (Dormant, Option<Box<Leftovers>>) {
         self.driver.release_memory();
         let deadline_ms = dormant::deadline_ms(self.shell.core_mut(), now_ms);
-        let (driver, stream_deliveries) =
-            (Some(self.driver).filter(|driver| driver.has_state()), self.outbox.stream_deliveries);
+        let (driver, stream_deliveries) = (
+            Some(self.driver).filter(|driver| driver.has_state()),
+            self.outbox.stream_deliveries,
+        );
         let has_any = driver.is_some()
             || stream_deliveries > 0
-            || self.head_timestamp.as_ref().is_some_and(HeadTimestamp::has_head);
-        let leftovers =
-            has_any.then(|| Box::new(Leftovers { driver, head_timestamp: self.head_timestamp, stream_deliveries }));
-        (Dormant::new(self.io.node, self.shell.into_core().into_dormant(), deadline_ms, changes_seen), leftovers)
+            || self
+                .head_timestamp
+                .as_ref()
+                .is_some_and(HeadTimestamp::has_head);
+        let leftovers = has_any.then(|| {
+            Box::new(Leftovers {
+                driver,
+                head_timestamp: self.head_timestamp,
+                stream_deliveries,
+            })
+        });
+        (
+            Dormant::new(
+                self.io.node,
+                self.shell.into_core().into_dormant(),
+                deadline_ms,
+                changes_seen,
+            ),
+            leftovers,
+        )
     }
 }
 
@@ -301,28 +406,36 @@ fn group_options<'a>(queue: &'a Queue, environment: &Environment) -> (&'a [NodeI
         skipped_entries: queue.skipped_entries.clone(),
         ..environment.options.clone()
     };
-    // If the node may have lost an earlier replica of this group, the founders may be outdated. The replica then
-    // starts without members and learns them from the leader.
-    (if may_have_lost_log && queue.placement_epoch() > 0 { &[] } else { queue.founders() }, options)
+    // If the node may have lost an earlier replica of this group, the founders may be outdated. The
+    // replica then starts without members and learns them from the leader.
+    (
+        if may_have_lost_log && queue.placement_epoch() > 0 {
+            &[]
+        } else {
+            queue.founders()
+        },
+        options,
+    )
 }
 
-/// The first placement epoch that can have added a replica to this node's present data directory. Earlier placements
-/// refer to a directory that the node has lost.
+/// The first placement epoch that can have added a replica to this node's present data directory.
+/// Earlier placements refer to a directory that the node has lost.
 fn added_since_epoch(catalog: &Catalog, io: &Io) -> u64 {
     match catalog.node(io.node) {
         Some(known) if known.data_dir_id == io.data_dir_id => known.first_group,
-        // The metadata do not know this data directory yet, so no placement refers to it; the leader says when the
-        // replica has caught up.
+        // The metadata do not know this data directory yet, so no placement refers to it; the
+        // leader says when the replica has caught up.
         _ => u64::MAX,
     }
 }
 
-/// Whether this node may have had a replica of the group before, in a data directory that it has lost.
+/// Whether this node may have had a replica of the group before, in a data directory that it has
+/// lost.
 fn may_have_lost_log(catalog: &Catalog, io: &Io, group: GroupId) -> bool {
     match catalog.nodes().find(|(node, _)| *node == io.node) {
         Some((_, known)) if known.data_dir_id == io.data_dir_id => group < known.first_group,
-        // The metadata only know an earlier data directory of this node, so the group may be older than the present
-        // directory.
+        // The metadata only know an earlier data directory of this node, so the group may be older
+        // than the present directory.
         _ => true,
     }
 }

@@ -1,13 +1,15 @@
 //! Collects waiting batches into log entries, and decides when the leader proposes the next one.
 //!
-//! While the leader has a preview, the batches of consumers join the next entry as soon as they arrive. Their order and
-//! their time are fixed from then on, so the preview can apply them before the entry is proposed.
+//! While the leader has a preview, the batches of consumers join the next entry as soon as they
+//! arrive. Their order and their time are fixed from then on, so the preview can apply them before
+//! the entry is proposed.
 //!
-//! Nobody waits for the commit of settlements and gets whose deliveries leave early. They are collected for an
-//! interval, because a round of Raft for each would take most of the processor time.
+//! Nobody waits for the commit of settlements and gets whose deliveries leave early. They are
+//! collected for an interval, because a round of Raft for each would take most of the processor
+//! time.
 //!
-//! Nor does anybody wait for an acknowledgement while no message is ready. It is deferred, and rides with the next publish.
-//! A session that begins to wait for it says so with one more command.
+//! Nor does anybody wait for an acknowledgement while no message is ready. It is deferred, and
+//! rides with the next publish. A session that begins to wait for it says so with one more command.
 
 use bytes::Bytes;
 use warren_cluster::group::{ProposeError, Role};
@@ -21,17 +23,20 @@ use super::QueueReplica;
 
 /// While fewer entries than this are uncommitted, the leader proposes the next one at once.
 const ENTRIES_AT_ONCE: u64 = 2;
-/// The interval between proposals while [`ENTRIES_AT_ONCE`] or more entries are uncommitted. So the slower the disks
-/// are, the more entries are in flight, and each sync writes all that have arrived since the previous sync.
+/// The interval between proposals while [`ENTRIES_AT_ONCE`] or more entries are uncommitted. So the
+/// slower the disks are, the more entries are in flight, and each sync writes all that have arrived
+/// since the previous sync.
 const PROPOSE_INTERVAL_MS: u64 = 2;
-/// Acknowledgements whose deliveries leave early are collected for this long. The lease grows with it, and so does the
-/// number of messages that a leader's crash can mark as redelivered.
+/// Acknowledgements whose deliveries leave early are collected for this long. The lease grows with
+/// it, and so does the number of messages that a leader's crash can mark as redelivered.
 const COLLECT_MS: u64 = 10;
-/// They are not collected beyond this many batches, so that a session has room for more while those are committed.
+/// They are not collected beyond this many batches, so that a session has room for more while those
+/// are committed.
 const COLLECTED_BATCHES_MAX: usize = PACED_BATCHES_MAX / 3;
 /// An acknowledgement is deferred for this long, or until the Raft tick after that.
 const DEFERRED_MS: u64 = 75;
-/// None is deferred this long before a deadline of the machine, which may be its consumer's timeout.
+/// None is deferred this long before a deadline of the machine, which may be its consumer's
+/// timeout.
 const DEADLINE_MARGIN_MS: u64 = 500;
 /// Publishes wait while the uncommitted entries have this size.
 const UNCOMMITTED_BYTES_MAX: u64 = 8 << 20;
@@ -87,17 +92,23 @@ impl QueueReplica {
             self.fill_entry(may_propose, now_ms);
             let (can_wait, interval_ms) = (self.can_wait(), self.interval_ms());
             let proposals = &mut self.proposals;
-            let is_due = (may_propose && !can_wait) || proposals.is_sealed || proposals.is_due(interval_ms, now_ms);
+            let is_due = (may_propose && !can_wait)
+                || proposals.is_sealed
+                || proposals.is_due(interval_ms, now_ms);
             if !proposals.has_entry() || !is_due {
                 break;
             }
             match self.shell.propose_at(&proposals.entry, proposals.time_ms) {
                 Ok(()) => {
-                    self.credit.proposed(&proposals.entry, self.shell.status().last_index);
-                    *proposals = Proposals { proposed_ms: now_ms, ..Proposals::default() };
+                    self.credit
+                        .proposed(&proposals.entry, self.shell.status().last_index);
+                    *proposals = Proposals {
+                        proposed_ms: now_ms,
+                        ..Proposals::default()
+                    };
                 }
-                // After `NotLeader`, the next poll reports the new role. The batches are then dropped, and their
-                // sessions resend them to the next leader.
+                // After `NotLeader`, the next poll reports the new role. The batches are then
+                // dropped, and their sessions resend them to the next leader.
                 Err(ProposeError::Full | ProposeError::NotLeader) => {
                     proposals.is_sealed = true;
                     break;
@@ -109,9 +120,11 @@ impl QueueReplica {
         } else if self.may_propose(now_ms) && !self.can_wait() {
             Some(now_ms + self.pending.throttle_ms())
         } else {
-            // Once the interval is over, the next commit or the return of a peer triggers the next proposal.
+            // Once the interval is over, the next commit or the return of a peer triggers the next
+            // proposal.
             let interval_ms = self.interval_ms();
-            (!self.proposals.is_due(interval_ms, now_ms)).then_some(self.proposals.proposed_ms + interval_ms)
+            (!self.proposals.is_due(interval_ms, now_ms))
+                .then_some(self.proposals.proposed_ms + interval_ms)
         };
     }
 
@@ -122,15 +135,16 @@ impl QueueReplica {
         self.propose(now_ms);
     }
 
-    /// Proposes the deferred acknowledgements at once. Returns the index of the last entry, if there were any.
+    /// Proposes the deferred acknowledgements at once. Returns the index of the last entry, if
+    /// there were any.
     pub(super) fn end_deferral(&mut self, now_ms: u64) -> Option<u64> {
         self.proposals.deferred_ms?;
         self.propose_now(now_ms);
         Some(self.shell.status().last_index)
     }
 
-    /// Whether the waiting commands are acknowledgements that can wait for the next entry. A federation link waits for the
-    /// credit that they give.
+    /// Whether the waiting commands are acknowledgements that can wait for the next entry. A
+    /// federation link waits for the credit that they give.
     fn defers(&mut self, now_ms: u64) -> bool {
         let is_drained = || match &self.preview {
             Some(preview) => preview.backlog() == 0,
@@ -141,8 +155,9 @@ impl QueueReplica {
             && self.demand.is_empty()
             && is_drained();
         let deadline_ms = can_wait.then(|| self.machine().next_deadline()).flatten();
-        let is_far =
-            |deadline_ms| self.shell.core_mut().local_time_ms(deadline_ms, now_ms) > now_ms + DEADLINE_MARGIN_MS;
+        let is_far = |deadline_ms| {
+            self.shell.core_mut().local_time_ms(deadline_ms, now_ms) > now_ms + DEADLINE_MARGIN_MS
+        };
         can_wait
             && deadline_ms.is_none_or(is_far)
             && now_ms.abs_diff(*self.proposals.deferred_ms.get_or_insert(now_ms)) < DEFERRED_MS
@@ -159,12 +174,19 @@ impl QueueReplica {
         !(self.proposals.is_awaited || self.proposals.is_sealed)
             && self.proposals.entry.len() < COLLECTED_BATCHES_MAX
             && self.pending.is_empty()
-            && self.preview.as_ref().is_some_and(|preview| preview.has_lease_left(self.machine().expect()))
+            && self
+                .preview
+                .as_ref()
+                .is_some_and(|preview| preview.has_lease_left(self.machine().expect()))
     }
 
     fn interval_ms(&self) -> u64 {
         let is_unwatched = !self.proposals.has_requests && self.demand.is_empty();
-        if is_unwatched && self.can_wait() { COLLECT_MS } else { PROPOSE_INTERVAL_MS }
+        if is_unwatched && self.can_wait() {
+            COLLECT_MS
+        } else {
+            PROPOSE_INTERVAL_MS
+        }
     }
 
     fn has_room_in_log(&self) -> bool {
@@ -190,7 +212,8 @@ impl QueueReplica {
             return;
         }
         let bytes_max = machine.entry_bytes_max();
-        let all_fit = self.proposals.entry_bytes + self.pending.bytes() <= bytes_max && self.has_room_in_log();
+        let all_fit = self.proposals.entry_bytes + self.pending.bytes() <= bytes_max
+            && self.has_room_in_log();
         let batches = if may_propose || all_fit {
             let is_throttled = machine.base().throttles_publishes();
             if is_throttled {
@@ -208,8 +231,8 @@ impl QueueReplica {
         self.shell.core_mut().next_meta(now_ms).time_ms
     }
 
-    /// Whether an idle leader knows the lag of the group's time, and the log has another. Without an entry, the next leader
-    /// could not count the time since the last one.
+    /// Whether an idle leader knows the lag of the group's time, and the log has another. Without
+    /// an entry, the next leader could not count the time since the last one.
     fn has_news_of_lag(&mut self, now_ms: u64) -> bool {
         let is_idle = !self.has_unproposed() && self.shell.core().in_flight() == 0;
         if !is_idle || self.machine().base().ended || !self.can_record_lag() {
@@ -220,11 +243,15 @@ impl QueueReplica {
     }
 
     fn can_record_lag(&self) -> bool {
-        self.io.versions.agreed().max(self.machine().base().stamp().version) >= version::CLOCK_LAG
+        self.io
+            .versions
+            .agreed()
+            .max(self.machine().base().stamp().version)
+            >= version::CLOCK_LAG
     }
 
-    /// Ends the lag of the group's time if that is harmless. Returns the command with which the next entry has to begin, if
-    /// the log has another lag. That entry must not have a batch yet.
+    /// Ends the lag of the group's time if that is harmless. Returns the command with which the
+    /// next entry has to begin, if the log has another lag. That entry must not have a batch yet.
     fn update_clock_lag(&mut self, now_ms: u64) -> Option<Bytes> {
         let core = self.shell.core_mut();
         let mut lag_ms = core.clock_lag_ms(now_ms);
@@ -238,7 +265,10 @@ impl QueueReplica {
         if !has_news || !self.can_record_lag() {
             return None;
         }
-        Some(system(&Command::ClockLag(ClockLag { lag_ms, follows_correction })))
+        Some(system(&Command::ClockLag(ClockLag {
+            lag_ms,
+            follows_correction,
+        })))
     }
 
     fn add_to_entry(&mut self, mut batches: Vec<Bytes>, now_ms: u64) {
@@ -260,7 +290,14 @@ impl QueueReplica {
             // The preview needs to know whether the entry has nothing but a tick.
             proposals.is_sealed = others.is_empty() && *first == system(&Command::Tick);
             if let Some(preview) = preview {
-                preview.open_entry(&meta, &if proposals.is_sealed { first.clone() } else { Bytes::new() });
+                preview.open_entry(
+                    &meta,
+                    &if proposals.is_sealed {
+                        first.clone()
+                    } else {
+                        Bytes::new()
+                    },
+                );
             }
             to_add = if proposals.is_sealed { others } else { to_add };
         }

@@ -1,5 +1,5 @@
-//! The leader's side of reads (see `client/reads.rs` in the core). It computes the answer when the read arrives, and
-//! sends it once a majority has confirmed that this replica still leads.
+//! The leader's side of reads (see `client/reads.rs` in the core). It computes the answer when the
+//! read arrives, and sends it once a majority has confirmed that this replica still leads.
 
 use std::collections::VecDeque;
 
@@ -20,9 +20,17 @@ impl QueueReplica {
         let time_ms = core.next_meta(now_ms).time_ms;
         // The answer must take into account all commands that have arrived before the read.
         let stats = match &self.preview {
-            _ if self.role != Role::Leader || !self.pending.is_empty() || self.answers.len() >= RESYNCS_MAX => None,
+            _ if self.role != Role::Leader
+                || !self.pending.is_empty()
+                || self.answers.len() >= RESYNCS_MAX =>
+            {
+                None
+            }
             Some(preview) => preview.read(core.machine().expect(), session, read, time_ms),
-            None => core.machine().read(session, read, time_ms).filter(|_| is_idle),
+            None => core
+                .machine()
+                .read(session, read, time_ms)
+                .filter(|_| is_idle),
         };
         let answer = Effect::answer(session, read, stats);
         if stats.is_none() {
@@ -35,8 +43,9 @@ impl QueueReplica {
     }
 
     pub(super) fn send_answers(&mut self) -> Result<(), Error> {
-        while let Some((_, answer)) =
-            self.answers.pop_front_if(|(round, _)| *round == 0 || self.shell.core().is_confirmed(*round))
+        while let Some((_, answer)) = self
+            .answers
+            .pop_front_if(|(round, _)| *round == 0 || self.shell.core().is_confirmed(*round))
         {
             self.effect(answer)?;
         }

@@ -1,15 +1,18 @@
-//! Decides when a replica gives the disk space of its departed messages back without further traffic.
+//! Decides when a replica gives the disk space of its departed messages back without further
+//! traffic.
 //!
-//! A growing log is compacted by itself. This is for the rest: after a purge, an expiry or the last acknowledgement.
-//! Each replica decides alone, because compaction does not change the replicated state.
+//! A growing log is compacted by itself. This is for the rest: after a purge, an expiry or the last
+//! acknowledgement. Each replica decides alone, because compaction does not change the replicated
+//! state.
 
 use warren_cluster::group::{GroupCore, Options};
 use warren_machines::base::AnyMachine;
 
 /// A log of at most this size, one block of a disk, is left alone.
 pub const IDLE_LOG_BYTES_MAX: u64 = 4 << 10;
-/// Much space is reclaimed this many times sooner than [`Options::reclaim_after_ms`], because a disk alarm may wait for
-/// it. Little space can wait: a replica that was away needs a snapshot once the log is gone.
+/// Much space is reclaimed this many times sooner than [`Options::reclaim_after_ms`], because a
+/// disk alarm may wait for it. Little space can wait: a replica that was away needs a snapshot once
+/// the log is gone.
 const URGENCY: u64 = 10;
 
 /// A replica's timer for reclaiming space.
@@ -23,7 +26,11 @@ pub(super) struct Reclaim {
 
 impl Reclaim {
     pub(super) fn new(options: &Options) -> Self {
-        Self { after_ms: options.reclaim_after_ms, urgent_bytes: options.snapshot_log_bytes / 16, due: None }
+        Self {
+            after_ms: options.reclaim_after_ms,
+            urgent_bytes: options.snapshot_log_bytes / 16,
+            due: None,
+        }
     }
 
     /// When [`Reclaim::wake`] has to be called.
@@ -57,10 +64,16 @@ impl Reclaim {
     }
 }
 
-/// Whether the uncompacted log is more than twice as large as the queue's messages and its snapshot. Then taking a
-/// snapshot costs less than it frees, and sending one to a replica that was away costs less than sending that log.
+/// Whether the uncompacted log is more than twice as large as the queue's messages and its
+/// snapshot. Then taking a snapshot costs less than it frees, and sending one to a replica that was
+/// away costs less than sending that log.
 pub(super) fn is_mostly_garbage(core: &GroupCore<AnyMachine>) -> bool {
-    // An estimate may miss one large entry among many small ones, so it does not show that the log is small.
-    let tolerated = if core.has_retained_entries() { 0 } else { IDLE_LOG_BYTES_MAX };
+    // An estimate may miss one large entry among many small ones, so it does not show that the log
+    // is small.
+    let tolerated = if core.has_retained_entries() {
+        0
+    } else {
+        IDLE_LOG_BYTES_MAX
+    };
     core.uncompacted_bytes() > tolerated + 2 * core.machine().log_bytes()
 }

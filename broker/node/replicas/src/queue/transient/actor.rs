@@ -25,7 +25,8 @@ pub struct TransientActor {
 }
 
 impl TransientActor {
-    /// Starts the actor of an empty queue on `arbiter`. `register` receives its address before it starts.
+    /// Starts the actor of an empty queue on `arbiter`. `register` receives its address before it
+    /// starts.
     pub fn start(
         arbiter: &ArbiterHandle,
         queue: Arc<Queue>,
@@ -43,7 +44,11 @@ impl TransientActor {
     }
 
     /// Calls `act` with the current time. A panic in `act` stops only this queue.
-    fn contained(&mut self, ctx: &mut Context<Self>, act: impl FnOnce(&mut Self, &mut Context<Self>, u64)) {
+    fn contained(
+        &mut self,
+        ctx: &mut Context<Self>,
+        act: impl FnOnce(&mut Self, &mut Context<Self>, u64),
+    ) {
         let began_ms = own_ms();
         if let Err(panic) = contain(|| act(self, ctx, began_ms)) {
             self.core.crashed(&panic);

@@ -1,8 +1,9 @@
-//! Batches that a transient queue defers while it cannot page out, because the disk does not keep up, and an inbox
-//! while its connections do not.
+//! Batches that a transient queue defers while it cannot page out, because the disk does not keep
+//! up, and an inbox while its connections do not.
 //!
-//! A deferred batch is not confirmed and still counts against its connection's memory, so its publisher slows down.
-//! The later batches of the same session wait behind it. Other sessions, such as those of consumers, go on.
+//! A deferred batch is not confirmed and still counts against its connection's memory, so its
+//! publisher slows down. The later batches of the same session wait behind it. Other sessions, such
+//! as those of consumers, go on.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -12,7 +13,8 @@ use crate::queue::credit::{BatchId, id_of};
 
 /// How often a queue checks whether it can page out again.
 const RETRY_MS: u64 = 10;
-/// After this time without progress the oldest batch is applied anyway, so that other queues cannot starve this one.
+/// After this time without progress the oldest batch is applied anyway, so that other queues cannot
+/// starve this one.
 const WAIT_MAX_MS: u64 = 1_000;
 
 /// The deferred batches, in the order of their arrival.
@@ -28,7 +30,12 @@ pub(super) struct Deferred {
 
 impl Deferred {
     /// Keeps the batch for [`Deferred::pop`] if it has to wait. Returns whether it has to.
-    pub(super) fn defer(&mut self, bytes: &Bytes, must_wait: impl FnOnce(&[u8]) -> bool, now_ms: u64) -> bool {
+    pub(super) fn defer(
+        &mut self,
+        bytes: &Bytes,
+        must_wait: impl FnOnce(&[u8]) -> bool,
+        now_ms: u64,
+    ) -> bool {
         if !must_wait(bytes) && !self.has_batch_before(bytes) {
             return false;
         }
@@ -42,15 +49,24 @@ impl Deferred {
         true
     }
 
-    /// Whether a deferred batch must be applied before this one. A batch of no session can end any session, so it waits
-    /// for all.
+    /// Whether a deferred batch must be applied before this one. A batch of no session can end any
+    /// session, so it waits for all.
     fn has_batch_before(&self, bytes: &[u8]) -> bool {
-        let has_batch = |(session, _)| self.ids.range((session, 0)..=(session, u64::MAX)).next().is_some();
+        let has_batch = |(session, _)| {
+            self.ids
+                .range((session, 0)..=(session, u64::MAX))
+                .next()
+                .is_some()
+        };
         !self.batches.is_empty() && id_of(bytes).is_none_or(has_batch)
     }
 
     /// Returns the oldest batch if the queue can apply it now.
-    pub(super) fn pop(&mut self, must_wait: impl FnOnce(&[u8]) -> bool, now_ms: u64) -> Option<Bytes> {
+    pub(super) fn pop(
+        &mut self,
+        must_wait: impl FnOnce(&[u8]) -> bool,
+        now_ms: u64,
+    ) -> Option<Bytes> {
         let bytes = self.batches.front()?;
         if must_wait(bytes) && now_ms < self.since_ms + WAIT_MAX_MS {
             self.retry_ms = now_ms + RETRY_MS;
@@ -88,8 +104,18 @@ mod tests {
     /// A batch of the session `id` with this sequence number, and a body of `len` bytes.
     fn batch(id: u64, seq: u64, len: usize) -> Bytes {
         let (node, incarnation) = (1, 1);
-        let mut writer = BatchWriter::new(SessionId { node, incarnation, id }, seq);
-        writer.publish(&Publish { body: &[vec![0; len].into()], ..Publish::default() });
+        let mut writer = BatchWriter::new(
+            SessionId {
+                node,
+                incarnation,
+                id,
+            },
+            seq,
+        );
+        writer.publish(&Publish {
+            body: &[vec![0; len].into()],
+            ..Publish::default()
+        });
         writer.finish()
     }
 
@@ -104,35 +130,64 @@ mod tests {
 
     #[test]
     fn a_sessions_batches_wait_in_order_while_the_disk_does_not_keep_up() {
-        let pool = Arc::new(Pool::new(std::env::temp_dir(), NodeMemory::new(Pool::BUDGET_MAX)));
+        let pool = Arc::new(Pool::new(
+            std::env::temp_dir(),
+            NodeMemory::new(Pool::BUDGET_MAX),
+        ));
         let resume = pool.files.pause();
         let (entries, mut deferred) = (backlogged(&pool), Deferred::default());
         let other_queue = Entries::new(pool.clone());
-        assert!(!deferred.defer(&batch(1, 1, LONG), |bytes| other_queue.must_wait(bytes), 0), "it fits");
-        assert!(!deferred.defer(&batch(1, 1, 0), |bytes| entries.must_wait(bytes), 0), "it is short");
+        assert!(
+            !deferred.defer(&batch(1, 1, LONG), |bytes| other_queue.must_wait(bytes), 0),
+            "it fits"
+        );
+        assert!(
+            !deferred.defer(&batch(1, 1, 0), |bytes| entries.must_wait(bytes), 0),
+            "it is short"
+        );
 
         let waiting = [batch(1, 2, LONG), batch(1, 3, 0), system(&Command::Tick)];
         for bytes in waiting.iter().chain(&waiting[..2]) {
             assert!(deferred.defer(bytes, |bytes| entries.must_wait(bytes), 0));
         }
-        assert!(!deferred.defer(&batch(2, 1, 0), |bytes| entries.must_wait(bytes), 0), "another session");
-        assert_eq!(deferred.pop(|bytes| entries.must_wait(bytes), RETRY_MS), None);
+        assert!(
+            !deferred.defer(&batch(2, 1, 0), |bytes| entries.must_wait(bytes), 0),
+            "another session"
+        );
+        assert_eq!(
+            deferred.pop(|bytes| entries.must_wait(bytes), RETRY_MS),
+            None
+        );
         assert_eq!(deferred.next_retry_ms(), Some(2 * RETRY_MS));
 
         drop(resume);
         pool.files.settle();
-        let applied = std::iter::from_fn(|| deferred.pop(|bytes| entries.must_wait(bytes), 2 * RETRY_MS));
+        let applied =
+            std::iter::from_fn(|| deferred.pop(|bytes| entries.must_wait(bytes), 2 * RETRY_MS));
         assert_eq!(applied.collect::<Vec<_>>(), waiting);
         assert_eq!(deferred.next_retry_ms(), None);
     }
 
     #[test]
     fn a_lasting_backlog_does_not_starve_the_queue() {
-        let pool = Arc::new(Pool::new(std::env::temp_dir(), NodeMemory::new(Pool::BUDGET_MAX)));
+        let pool = Arc::new(Pool::new(
+            std::env::temp_dir(),
+            NodeMemory::new(Pool::BUDGET_MAX),
+        ));
         let _resume = pool.files.pause();
         let (entries, mut deferred) = (backlogged(&pool), Deferred::default());
-        assert!((1..3).all(|seq| deferred.defer(&batch(1, seq, LONG), |bytes| entries.must_wait(bytes), 0)));
-        assert_eq!(deferred.pop(|bytes| entries.must_wait(bytes), WAIT_MAX_MS), Some(batch(1, 1, LONG)));
-        assert_eq!(deferred.pop(|bytes| entries.must_wait(bytes), WAIT_MAX_MS), None);
+        assert!((1..3).all(|seq| deferred.defer(
+            &batch(1, seq, LONG),
+            |bytes| entries.must_wait(bytes),
+            0
+        )));
+        assert_eq!(
+            deferred.pop(|bytes| entries.must_wait(bytes), WAIT_MAX_MS),
+            Some(batch(1, 1, LONG))
+        );
+        assert_eq!(
+            deferred.pop(|bytes| entries.must_wait(bytes), WAIT_MAX_MS),
+            None
+        );
     }
 }

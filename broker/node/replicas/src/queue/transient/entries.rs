@@ -1,5 +1,6 @@
-//! A transient queue's substitute for a log: each entry stands for the batches that arrived in one mailbox message. Only
-//! the parts of an entry that hold messages are kept, as blocks of the node's [`Pool`].
+//! A transient queue's substitute for a log: each entry stands for the batches that arrived in one
+//! mailbox message. Only the parts of an entry that hold messages are kept, as blocks of the node's
+//! [`Pool`].
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -15,9 +16,11 @@ use warren_proto::record::parts;
 use super::paging::Hole;
 use super::pool::{Block, Pool};
 
-/// How often a queue looks whether the kernel has fetched a block: about the latency of a cloud volume.
+/// How often a queue looks whether the kernel has fetched a block: about the latency of a cloud
+/// volume.
 const POLL_MS: u64 = 2;
-/// A block that has not come after ten seconds is read with waiting, because only that reports an error.
+/// A block that has not come after ten seconds is read with waiting, because only that reports an
+/// error.
 const POLLS_MAX: u64 = 10_000 / POLL_MS;
 
 /// An entry's index, and an offset in that entry.
@@ -55,14 +58,17 @@ impl Entries {
     /// Whether a part of this entry would have to be paged out while the disk does not keep up.
     pub(super) fn must_wait(&self, entry: &[u8]) -> bool {
         self.pool.files.is_backlogged(entry.len())
-            && parts(entry).iter().any(|part| self.pool.would_page_out(part, self.memory))
+            && parts(entry)
+                .iter()
+                .any(|part| self.pool.would_page_out(part, self.memory))
     }
 
     pub(super) fn insert(&mut self, index: u64, time_ms: u64, entry: &Bytes) {
         for part in parts(entry) {
             let block = self.pool.keep(entry, &part, self.memory);
             self.memory += block.queue_memory();
-            self.blocks.insert((index, part.range.start), (time_ms, block));
+            self.blocks
+                .insert((index, part.range.start), (time_ms, block));
         }
     }
 
@@ -76,7 +82,9 @@ impl Entries {
 
     fn release(&mut self, block: Arc<Block>) {
         self.memory -= block.queue_memory();
-        let Some(freed) = self.pool.release(block) else { return };
+        let Some(freed) = self.pool.release(block) else {
+            return;
+        };
         let freed = match &mut self.hole {
             Some(hole) => hole.extend(freed).err(),
             None => Some(freed),
@@ -96,11 +104,17 @@ impl Entries {
 
     /// When the queue must try its pending reads again, after calling [`Entries::wake`].
     pub(super) fn next_poll_ms(&self, now_ms: u64) -> Option<u64> {
-        self.is_fetching.get().then(|| (now_ms + 1).next_multiple_of(POLL_MS))
+        self.is_fetching
+            .get()
+            .then(|| (now_ms + 1).next_multiple_of(POLL_MS))
     }
 
     pub(super) fn wake(&mut self) {
-        self.polls.set(if self.is_fetching.take() { self.polls.get() + 1 } else { 0 });
+        self.polls.set(if self.is_fetching.take() {
+            self.polls.get() + 1
+        } else {
+            0
+        });
     }
 
     /// The publish payload at `at`; pending while it is fetched. Panics if its file cannot be read.
@@ -119,13 +133,22 @@ impl Entries {
     }
 
     fn read(&self, at: LogRef, may_wait: bool) -> Poll<Option<io::Result<Bytes>>> {
-        let before = self.blocks.range(..=(at.index, at.offset as usize)).next_back();
+        let before = self
+            .blocks
+            .range(..=(at.index, at.offset as usize))
+            .next_back();
         let Some((&start, (_, block))) = before.filter(|((index, _), _)| *index == at.index) else {
             return Poll::Ready(None);
         };
-        let at = LogRef { offset: at.offset - start.1 as u32, ..at };
+        let at = LogRef {
+            offset: at.offset - start.1 as u32,
+            ..at
+        };
         let mut last_read = self.last_read.borrow_mut();
-        let cached = last_read.as_ref().filter(|(last, _)| *last == start).map(|(_, bytes)| bytes);
+        let cached = last_read
+            .as_ref()
+            .filter(|(last, _)| *last == start)
+            .map(|(_, bytes)| bytes);
         if let Some(bytes) = block.in_memory().or(cached) {
             return Poll::Ready(Some(Ok(payload_at(bytes, at))));
         }
@@ -138,8 +161,8 @@ impl Entries {
         read.map(|read| Some(read.map(|bytes| payload_at(&last_read.insert((start, bytes)).1, at))))
     }
 
-    /// Returns an entry with its messages at their offsets, and zeros between its parts. Panics if its file cannot be
-    /// read.
+    /// Returns an entry with its messages at their offsets, and zeros between its parts. Panics if
+    /// its file cannot be read.
     pub(super) fn entry(&self, index: u64) -> Option<Bytes> {
         let mut entry = Vec::new();
         for ((_, offset), (_, block)) in self.blocks.range(positions(index)) {
@@ -151,7 +174,10 @@ impl Entries {
 
     /// When an entry was applied.
     pub(super) fn time_ms(&self, index: u64) -> Option<u64> {
-        self.blocks.range(positions(index)).next().map(|(_, (time_ms, _))| *time_ms)
+        self.blocks
+            .range(positions(index))
+            .next()
+            .map(|(_, (time_ms, _))| *time_ms)
     }
 
     /// The size of the messages that are in memory, in bytes, without broadcasts.
@@ -175,12 +201,18 @@ fn positions(index: u64) -> RangeInclusive<Position> {
 }
 
 fn ready<T>(poll: Poll<T>) -> Option<T> {
-    if let Poll::Ready(value) = poll { Some(value) } else { None }
+    if let Poll::Ready(value) = poll {
+        Some(value)
+    } else {
+        None
+    }
 }
 
 /// A panic deletes this queue and no other. The queue is useless without its messages.
 fn expect_read(read: io::Result<Bytes>) -> Bytes {
-    read.unwrap_or_else(|error| panic!("messages that were paged to a file cannot be read: {error}"))
+    read.unwrap_or_else(|error| {
+        panic!("messages that were paged to a file cannot be read: {error}")
+    })
 }
 
 /// The publish payload at `at` in its entry.

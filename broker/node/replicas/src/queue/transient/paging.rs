@@ -1,15 +1,17 @@
-//! Files for messages of transient queues that do not fit into memory. The files have no names, so the operating system
-//! removes them when the process ends.
+//! Files for messages of transient queues that do not fit into memory. The files have no names, so
+//! the operating system removes them when the process ends.
 //!
 //! All queues of the node write to the same file. Disk space is freed by punching holes in it.
 //!
-//! On a busy disk, writing or punching a hole can take seconds. A paging thread does both, so that queues do not wait
-//! for the disk. A message stays in memory until it is written. While the thread is backlogged, queues that would page
-//! out more stop taking batches, which slows down their publishers. A queue writes to the file itself only if too many
-//! messages wait to be written all the same, or if the last write has failed.
+//! On a busy disk, writing or punching a hole can take seconds. A paging thread does both, so that
+//! queues do not wait for the disk. A message stays in memory until it is written. While the thread
+//! is backlogged, queues that would page out more stop taking batches, which slows down their
+//! publishers. A queue writes to the file itself only if too many messages wait to be written all
+//! the same, or if the last write has failed.
 //!
-//! A small amount stays in the page cache, and is usually consumed before it reaches the disk. A large amount is synced
-//! in short steps: the kernel would write it back in long bursts, and the Raft log's syncs would wait behind them.
+//! A small amount stays in the page cache, and is usually consumed before it reaches the disk. A
+//! large amount is synced in short steps: the kernel would write it back in long bursts, and the
+//! Raft log's syncs would wait behind them.
 
 use std::fs::File;
 use std::io::{self};
@@ -25,8 +27,8 @@ use warren_host::files;
 
 /// The length after which a new file is begun, far below what file systems allow.
 const FILE_LEN: u64 = 64 << 30;
-/// Replaces [`FILE_LEN`] if the file system cannot punch holes: a file then takes its full space until its last message
-/// is gone.
+/// Replaces [`FILE_LEN`] if the file system cannot punch holes: a file then takes its full space
+/// until its last message is gone.
 const SOLID_FILE_LEN: u64 = 16 << 20;
 /// Entries are aligned to this block size, because only whole blocks can be freed as holes.
 const BLOCK_LEN: u64 = 4_096;
@@ -36,8 +38,8 @@ const BACKLOG_BYTES: usize = 8 << 20;
 const UNSYNCED_FILES_MAX: u64 = 24 << 20;
 /// The number of bytes that are written between two syncs.
 const SYNC_BYTES: usize = 2 << 20;
-/// The size limit for all messages that wait to be written, in bytes. Beyond it, a queue writes its messages itself,
-/// which slows down its publishers.
+/// The size limit for all messages that wait to be written, in bytes. Beyond it, a queue writes its
+/// messages itself, which slows down its publishers.
 const UNWRITTEN_MAX: usize = 32 << 20;
 
 /// The files to which a node's transient queues page out messages.
@@ -61,7 +63,8 @@ struct Shared {
     queued: AtomicUsize,
     /// The file space of all entries that were not freed, in bytes.
     used: AtomicU64,
-    /// The last write has failed. A queue then does the next write itself, so that it sees any error.
+    /// The last write has failed. A queue then does the next write itself, so that it sees any
+    /// error.
     has_failed: AtomicBool,
 }
 
@@ -95,13 +98,18 @@ struct DirtyEntry {
 impl DirtyEntry {
     fn new(bytes: Bytes, shared: &Arc<Shared>) -> Self {
         shared.unwritten.fetch_add(bytes.len(), Ordering::Relaxed);
-        Self { bytes, shared: Arc::clone(shared) }
+        Self {
+            bytes,
+            shared: Arc::clone(shared),
+        }
     }
 }
 
 impl Drop for DirtyEntry {
     fn drop(&mut self) {
-        self.shared.unwritten.fetch_sub(self.bytes.len(), Ordering::Relaxed);
+        self.shared
+            .unwritten
+            .fetch_sub(self.bytes.len(), Ordering::Relaxed);
     }
 }
 
@@ -130,8 +138,8 @@ impl PagingFiles {
         }
     }
 
-    /// Whether so much waits for the paging thread that an entry of `len` bytes should wait too. A short entry, such as
-    /// a batch of acknowledgements, need not.
+    /// Whether so much waits for the paging thread that an entry of `len` bytes should wait too. A
+    /// short entry, such as a batch of acknowledgements, need not.
     pub(super) fn is_backlogged(&self, len: usize) -> bool {
         len as u64 > BLOCK_LEN && self.shared.queued.load(Ordering::Relaxed) >= BACKLOG_BYTES
     }
@@ -140,10 +148,21 @@ impl PagingFiles {
     pub(super) fn write(&self, bytes: Bytes) -> io::Result<Paged> {
         let len = bytes.len();
         let (file, start) = self.reserve(len as u64)?;
-        let paged = Paged { file, start, len, unwritten: Arc::default() };
-        let Shared { unwritten, has_failed, .. } = &*self.shared;
+        let paged = Paged {
+            file,
+            start,
+            len,
+            unwritten: Arc::default(),
+        };
+        let Shared {
+            unwritten,
+            has_failed,
+            ..
+        } = &*self.shared;
         let is_full = unwritten.load(Ordering::Relaxed) + len > UNWRITTEN_MAX;
-        let jobs = self.jobs().filter(|_| !is_full && !has_failed.load(Ordering::Relaxed));
+        let jobs = self
+            .jobs()
+            .filter(|_| !is_full && !has_failed.load(Ordering::Relaxed));
         match jobs {
             Some(jobs) => {
                 *paged.unwritten() = Some(DirtyEntry::new(bytes, &self.shared));
@@ -166,7 +185,10 @@ impl PagingFiles {
             let (jobs_tx, jobs) = channel();
             let shared = Arc::clone(&self.shared);
             let thread = std::thread::Builder::new().name("paging".to_owned());
-            thread.spawn(move || shared.run(&jobs)).ok().map(|_| jobs_tx)
+            thread
+                .spawn(move || shared.run(&jobs))
+                .ok()
+                .map(|_| jobs_tx)
         };
         self.jobs.get_or_init(start).as_ref()
     }
@@ -190,7 +212,9 @@ impl PagingFiles {
     }
 
     pub(super) fn free(&self, hole: Hole) {
-        self.shared.used.fetch_sub(hole.end - hole.start, Ordering::Relaxed);
+        self.shared
+            .used
+            .fetch_sub(hole.end - hole.start, Ordering::Relaxed);
         match self.jobs() {
             // Sending cannot fail: the thread runs as long as this sender exists.
             Some(jobs) => drop(jobs.send(Job::Free(hole))),
@@ -242,7 +266,9 @@ impl Shared {
                     self.write(&paged);
                     self.queued.fetch_sub(paged.len, Ordering::Relaxed);
                     unsynced += paged.len;
-                    if unsynced >= SYNC_BYTES && self.used.load(Ordering::Relaxed) > UNSYNCED_FILES_MAX {
+                    if unsynced >= SYNC_BYTES
+                        && self.used.load(Ordering::Relaxed) > UNSYNCED_FILES_MAX
+                    {
                         unsynced = 0;
                         self.sync(&paged.file);
                     }
@@ -257,12 +283,16 @@ impl Shared {
     }
 
     fn write(&self, paged: &Paged) {
-        // If this thread holds the only reference, the queue has dropped the entry and the write can be skipped.
+        // If this thread holds the only reference, the queue has dropped the entry and the write
+        // can be skipped.
         let is_gone = Arc::strong_count(&paged.unwritten) == 1;
         if is_gone {
             return;
         }
-        let bytes = paged.unwritten().as_ref().map(|unwritten| unwritten.bytes.clone());
+        let bytes = paged
+            .unwritten()
+            .as_ref()
+            .map(|unwritten| unwritten.bytes.clone());
         let written = bytes.map_or(Ok(()), |bytes| paged.file.write_all_at(&bytes, paged.start));
         match written {
             Ok(()) => *paged.unwritten() = None,
@@ -291,14 +321,22 @@ impl Shared {
 
 impl Paged {
     fn clone(&self) -> Self {
-        Self { file: Arc::clone(&self.file), start: self.start, len: self.len, unwritten: Arc::clone(&self.unwritten) }
+        Self {
+            file: Arc::clone(&self.file),
+            start: self.start,
+            len: self.len,
+            unwritten: Arc::clone(&self.unwritten),
+        }
     }
 
     fn unwritten(&self) -> MutexGuard<'_, Option<DirtyEntry>> {
-        self.unwritten.lock().unwrap_or_else(PoisonError::into_inner)
+        self.unwritten
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Reads the entry. Without `may_wait`, an entry that is not in the page cache is pending, and the kernel fetches it.
+    /// Reads the entry. Without `may_wait`, an entry that is not in the page cache is pending, and
+    /// the kernel fetches it.
     pub(super) fn read(&self, may_wait: bool) -> Poll<io::Result<Bytes>> {
         if let Some(unwritten) = &*self.unwritten() {
             return Poll::Ready(Ok(unwritten.bytes.clone()));
@@ -311,7 +349,10 @@ impl Paged {
         // If the file system cannot tell what is cached, the read has to wait.
         let (may_wait, cached) = (may_wait || cached.is_err(), cached.unwrap_or(0));
         let (rest, at) = (&mut bytes[cached..], self.start + cached as u64);
-        if !may_wait && !rest.is_empty() && files::prefetch(&self.file, at, rest.len() as u64).is_ok() {
+        if !may_wait
+            && !rest.is_empty()
+            && files::prefetch(&self.file, at, rest.len() as u64).is_ok()
+        {
             return Poll::Pending;
         }
         Poll::Ready(self.file.read_exact_at(rest, at).map(|()| bytes.into()))
@@ -321,10 +362,15 @@ impl Paged {
 impl Hole {
     pub(super) fn new(paged: Paged) -> Self {
         let end = paged.start + (paged.len as u64).next_multiple_of(BLOCK_LEN);
-        Self { file: paged.file, start: paged.start, end }
+        Self {
+            file: paged.file,
+            start: paged.start,
+            end,
+        }
     }
 
-    /// Merges `next` into this hole if it directly follows in the same file; otherwise returns it as the error.
+    /// Merges `next` into this hole if it directly follows in the same file; otherwise returns it
+    /// as the error.
     pub(super) fn extend(&mut self, next: Self) -> Result<(), Self> {
         if next.start == self.end && Arc::ptr_eq(&self.file, &next.file) {
             self.end = next.end;
@@ -342,7 +388,9 @@ mod tests {
     use super::*;
 
     fn read(paged: &Paged) -> io::Result<Bytes> {
-        let Poll::Ready(read) = paged.read(true) else { panic!("the read may wait") };
+        let Poll::Ready(read) = paged.read(true) else {
+            panic!("the read may wait")
+        };
         read
     }
 
@@ -350,7 +398,11 @@ mod tests {
     fn what_is_freed_takes_no_space_where_files_have_holes() {
         let files = PagingFiles::new(std::env::temp_dir());
         let write = |byte: u8| files.write(vec![byte; 100_000].into()).expect("a file");
-        let (first, paged, last) = (write(1), (2..100).map(write).collect::<Vec<_>>(), write(100));
+        let (first, paged, last) = (
+            write(1),
+            (2..100).map(write).collect::<Vec<_>>(),
+            write(100),
+        );
         let space = || {
             files.settle();
             first.file.metadata().expect("an open file").blocks() * 512
@@ -371,19 +423,26 @@ mod tests {
     fn without_holes_a_full_file_is_followed_by_another() {
         let files = PagingFiles::new(std::env::temp_dir());
         files.shared.has_holes.store(false, Ordering::Relaxed);
-        let first = files.write(vec![1; SOLID_FILE_LEN as usize].into()).expect("a file");
+        let first = files
+            .write(vec![1; SOLID_FILE_LEN as usize].into())
+            .expect("a file");
         let second = files.write(vec![2; 10].into()).expect("a file");
         assert!(!Arc::ptr_eq(&first.file, &second.file));
         let file = Arc::downgrade(&first.file);
         files.settle();
         drop(first);
-        assert!(file.upgrade().is_none(), "it is closed, and thereby deleted");
+        assert!(
+            file.upgrade().is_none(),
+            "it is closed, and thereby deleted"
+        );
     }
 
     #[test]
     fn an_entry_can_be_read_before_it_is_written() {
         let files = PagingFiles::new(std::env::temp_dir());
-        let all: Vec<Paged> = (0..200).map(|byte| files.write(vec![byte; 300_000].into()).expect("a file")).collect();
+        let all: Vec<Paged> = (0..200)
+            .map(|byte| files.write(vec![byte; 300_000].into()).expect("a file"))
+            .collect();
         for (paged, byte) in all.iter().zip(0..) {
             assert_eq!(read(paged).expect("readable"), vec![byte; 300_000]);
         }

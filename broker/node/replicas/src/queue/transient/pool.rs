@@ -1,7 +1,8 @@
-//! The messages of all transient queues of a node: in memory within one budget, and in files beyond it.
+//! The messages of all transient queues of a node: in memory within one budget, and in files beyond
+//! it.
 //!
-//! The queues that get a broadcast share one block for it, which is freed with its last holder. It counts once for the
-//! node, and for no queue.
+//! The queues that get a broadcast share one block for it, which is freed with its last holder. It
+//! counts once for the node, and for no queue.
 
 use std::collections::hash_map::Entry;
 use std::io;
@@ -19,7 +20,8 @@ use super::paging::{Hole, Paged, PagingFiles};
 
 /// The maximum number of bytes that a queue keeps in memory for itself.
 pub(super) const QUEUE_MEMORY_MAX: usize = 2 << 20;
-/// Replaces [`QUEUE_MEMORY_MAX`] while half of the budget is used, which leaves the other half to short queues.
+/// Replaces [`QUEUE_MEMORY_MAX`] while half of the budget is used, which leaves the other half to
+/// short queues.
 const SMALL_QUEUE_MEMORY_MAX: usize = QUEUE_MEMORY_MAX / 16;
 
 /// Where a node's transient queues keep their messages.
@@ -50,7 +52,8 @@ enum Place {
 }
 
 impl Pool {
-    /// The budget of a node with plenty of memory. Its page cache serves further messages nearly as quickly.
+    /// The budget of a node with plenty of memory. Its page cache serves further messages nearly as
+    /// quickly.
     pub const BUDGET_MAX: usize = 64 * QUEUE_MEMORY_MAX;
 
     /// An empty pool, which pages out to files in `dir`.
@@ -66,11 +69,14 @@ impl Pool {
 
     /// Returns a block with this part of `entry`, for a queue that has `queue_bytes` in memory.
     pub(super) fn keep(&self, entry: &Bytes, part: &Part, queue_bytes: usize) -> Arc<Block> {
-        let Some(id) = part.id else { return self.create(entry, part, queue_bytes) };
+        let Some(id) = part.id else {
+            return self.create(entry, part, queue_bytes);
+        };
         if let Some(shared) = self.broadcasts().get(&id).and_then(Weak::upgrade) {
             return shared;
         }
-        // Creating a block can write to a file, so it needs to happen outside the lock. Another queue may be quicker.
+        // Creating a block can write to a file, so it needs to happen outside the lock. Another
+        // queue may be quicker.
         let created = self.create(entry, part, queue_bytes);
         let mut broadcasts = self.broadcasts();
         let Some(shared) = broadcasts.get(&id).and_then(Weak::upgrade) else {
@@ -84,11 +90,13 @@ impl Pool {
         shared
     }
 
-    /// Gives up a block. If this was its last holder and it was paged out, returns the file space to free.
+    /// Gives up a block. If this was its last holder and it was paged out, returns the file space
+    /// to free.
     pub(super) fn release(&self, block: Arc<Block>) -> Option<Hole> {
         let block = Arc::into_inner(block)?;
         if let Some(id) = &block.id {
-            self.broadcast_bytes.fetch_sub(block.memory(), Ordering::Relaxed);
+            self.broadcast_bytes
+                .fetch_sub(block.memory(), Ordering::Relaxed);
             // A late copy of the broadcast may have got a new block already.
             if let Entry::Occupied(known) = self.broadcasts().entry(**id)
                 && known.get().strong_count() == 0
@@ -104,13 +112,17 @@ impl Pool {
 
     /// Whether [`Pool::keep`] would write to a file.
     pub(super) fn would_page_out(&self, part: &Part, queue_bytes: usize) -> bool {
-        !self.fits(part, queue_bytes) && part.id.is_none_or(|id| !self.broadcasts().contains_key(&id))
+        !self.fits(part, queue_bytes)
+            && part
+                .id
+                .is_none_or(|id| !self.broadcasts().contains_key(&id))
     }
 
     fn fits(&self, part: &Part, queue_bytes: usize) -> bool {
         let (used, limit) = (self.budget.used(), self.budget.limit());
         let (held, held_max) = match part.id {
-            // A subscriber that lags must not use half of the budget, which would make all queues small.
+            // A subscriber that lags must not use half of the budget, which would make all queues
+            // small.
             Some(_) => (self.broadcast_bytes.load(Ordering::Relaxed), limit / 4),
             None if used > limit / 2 => (queue_bytes, SMALL_QUEUE_MEMORY_MAX),
             None => (queue_bytes, QUEUE_MEMORY_MAX),
@@ -133,9 +145,13 @@ impl Pool {
             held.set(bytes.len());
             Place::Memory(bytes, held)
         };
-        let block = Block { id: part.id.map(Box::new), place };
+        let block = Block {
+            id: part.id.map(Box::new),
+            place,
+        };
         if block.id.is_some() {
-            self.broadcast_bytes.fetch_add(block.memory(), Ordering::Relaxed);
+            self.broadcast_bytes
+                .fetch_add(block.memory(), Ordering::Relaxed);
         }
         Arc::new(block)
     }
@@ -151,13 +167,19 @@ impl Pool {
     }
 
     fn broadcasts(&self) -> MutexGuard<'_, FxHashMap<PayloadId, Weak<Block>>> {
-        self.broadcasts.lock().unwrap_or_else(PoisonError::into_inner)
+        self.broadcasts
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The bytes in memory, the bytes in files, and the number of broadcasts.
     #[cfg(test)]
     pub(super) fn usage(&self) -> (usize, u64, usize) {
-        (self.budget.used(), self.files.used(), self.broadcasts().len())
+        (
+            self.budget.used(),
+            self.files.used(),
+            self.broadcasts().len(),
+        )
     }
 }
 

@@ -1,8 +1,10 @@
-//! Renews this node's [read lease](warren_machines::metadata::Lease) on the metadata, and grants those of other nodes.
+//! Renews this node's [read lease](warren_machines::metadata::Lease) on the metadata, and grants
+//! those of other nodes.
 //!
-//! A node holds its lease while a majority of the voters has granted it. A barrier that leaves a node out is passed by a
-//! majority too. So one voter is in both: the barrier waits until that voter's last grant has ended, and its next grant
-//! demands the change. No verdict of the failure detector is trusted, because a firewall can make a node look dead.
+//! A node holds its lease while a majority of the voters has granted it. A barrier that leaves a
+//! node out is passed by a majority too. So one voter is in both: the barrier waits until that
+//! voter's last grant has ended, and its next grant demands the change. No verdict of the failure
+//! detector is trusted, because a firewall can make a node look dead.
 
 use std::collections::BTreeMap;
 
@@ -12,14 +14,17 @@ use warren_proto::node::{LeaseGrant, LeaseRequest, OpenGrant, node_message::Kind
 
 use super::MetadataReplica;
 
-/// Changes wait this long for a node that is killed. It is renewed every second tick, and outlasts one lost renewal.
+/// Changes wait this long for a node that is killed. It is renewed every second tick, and outlasts
+/// one lost renewal.
 const LENGTH_MS_MIN: u64 = 500;
-/// While renewals are in time, each tick shortens the lease by this fraction: from the longest to the shortest in 4 s.
+/// While renewals are in time, each tick shortens the lease by this fraction: from the longest to
+/// the shortest in 4 s.
 const DECAY: u64 = 32;
 
 /// All times are on the lease's clock.
 pub(super) struct Leases {
-    /// What this node asks for. It doubles whenever a renewal is late, as on a long link or under load.
+    /// What this node asks for. It doubles whenever a renewal is late, as on a long link or under
+    /// load.
     length_ms: u64,
     /// Until when each voter has granted this node's lease.
     held: BTreeMap<NodeId, u64>,
@@ -34,13 +39,28 @@ pub(super) struct Leases {
 impl Leases {
     pub(super) fn new(now_ms: u64) -> Self {
         let (held, pending, given) = Default::default();
-        Self { length_ms: LENGTH_MS_MIN, held, pending, given, inherited_ms: now_ms + Lease::LENGTH_MS_MAX }
+        Self {
+            length_ms: LENGTH_MS_MIN,
+            held,
+            pending,
+            given,
+            inherited_ms: now_ms + Lease::LENGTH_MS_MAX,
+        }
     }
 
     /// This node's grants that have not ended.
     pub(super) fn open_grants(&self, now_ms: u64) -> Vec<OpenGrant> {
-        let all = self.given.iter().chain([(&OpenGrant::ANY_NODE, &self.inherited_ms)]);
-        all.filter_map(|(&node, until_ms)| Some(OpenGrant { node, left_ms: until_ms.checked_sub(now_ms)? })).collect()
+        let all = self
+            .given
+            .iter()
+            .chain([(&OpenGrant::ANY_NODE, &self.inherited_ms)]);
+        all.filter_map(|(&node, until_ms)| {
+            Some(OpenGrant {
+                node,
+                left_ms: until_ms.checked_sub(now_ms)?,
+            })
+        })
+        .collect()
     }
 }
 
@@ -49,14 +69,24 @@ impl MetadataReplica {
         self.setup.client.view().lease().now_ms()
     }
 
-    /// A node that has joined has all the changes whose barriers its earlier incarnations have passed.
-    pub(super) fn lease_asked(&mut self, node: NodeId, LeaseRequest { length_ms, until_ms }: LeaseRequest) {
+    /// A node that has joined has all the changes whose barriers its earlier incarnations have
+    /// passed.
+    pub(super) fn lease_asked(
+        &mut self,
+        node: NodeId,
+        LeaseRequest {
+            length_ms,
+            until_ms,
+        }: LeaseRequest,
+    ) {
         if self.joined && self.is_live(node) && length_ms <= Lease::LENGTH_MS_MAX {
             let end_ms = self.lease_clock_ms() + length_ms;
             let given = self.leases.given.entry(node).or_default();
             *given = end_ms.max(*given);
             let index = self.published.max(self.barriers.asked);
-            self.setup.directory.tell(node, Kind::LeaseGrant(LeaseGrant { until_ms, index }));
+            self.setup
+                .directory
+                .tell(node, Kind::LeaseGrant(LeaseGrant { until_ms, index }));
         }
     }
 
@@ -75,19 +105,35 @@ impl MetadataReplica {
         }
         let (now_ms, length_ms) = (self.lease_clock_ms(), self.leases.length_ms);
         let left_ms = self.update_lease().saturating_sub(now_ms);
-        let next_ms = if left_ms < length_ms / 2 { 2 * length_ms } else { length_ms - length_ms / DECAY };
+        let next_ms = if left_ms < length_ms / 2 {
+            2 * length_ms
+        } else {
+            length_ms - length_ms / DECAY
+        };
         self.leases.length_ms = next_ms.clamp(LENGTH_MS_MIN, Lease::LENGTH_MS_MAX);
         if left_ms <= length_ms - length_ms / 4 {
-            let request = LeaseRequest { length_ms: self.leases.length_ms, until_ms: now_ms + self.leases.length_ms };
-            for voter in self.shell.core().members().iter().filter(|voter| self.hears(**voter)) {
-                self.setup.directory.tell(*voter, Kind::LeaseRequest(request));
+            let request = LeaseRequest {
+                length_ms: self.leases.length_ms,
+                until_ms: now_ms + self.leases.length_ms,
+            };
+            for voter in self
+                .shell
+                .core()
+                .members()
+                .iter()
+                .filter(|voter| self.hears(**voter))
+            {
+                self.setup
+                    .directory
+                    .tell(*voter, Kind::LeaseRequest(request));
             }
         }
     }
 
     /// Sets the lease to the time until which a majority has granted it, and returns that time.
     pub(super) fn update_lease(&mut self) -> u64 {
-        // The time until a node has joined does not count as time for which its clients have waited.
+        // The time until a node has joined does not count as time for which its clients have
+        // waited.
         if !self.joined {
             return 0;
         }
@@ -100,10 +146,20 @@ impl MetadataReplica {
             }
             grant.index > self.published && grant.until_ms > now_ms
         });
-        let end = |voter| if voter == own { u64::MAX } else { held.get(&voter).copied().unwrap_or(0) };
+        let end = |voter| {
+            if voter == own {
+                u64::MAX
+            } else {
+                held.get(&voter).copied().unwrap_or(0)
+            }
+        };
         let mut ends = Vec::from_iter(self.shell.core().members().iter().copied().map(end));
         ends.sort_unstable_by(|one, other| other.cmp(one));
-        let until_ms = ends.get(ends.len() / 2).copied().filter(|_| self.is_live(own)).unwrap_or(0);
+        let until_ms = ends
+            .get(ends.len() / 2)
+            .copied()
+            .filter(|_| self.is_live(own))
+            .unwrap_or(0);
         self.setup.client.view().lease().hold_until(until_ms);
         until_ms
     }

@@ -1,8 +1,8 @@
 //! Compares what this node knows about its cluster with what other nodes say when they connect.
 //!
-//! A node without data cannot know whether a cluster exists that lists it as a member. Nor can the nodes from its
-//! configuration if they have no data either. So nodes introduce themselves on every new peer link ([`Introduction`]),
-//! and this module decides what follows:
+//! A node without data cannot know whether a cluster exists that lists it as a member. Nor can the
+//! nodes from its configuration if they have no data either. So nodes introduce themselves on every
+//! new peer link ([`Introduction`]), and this module decides what follows:
 //!
 //! ```text
 //! this node has ...           the other node lists it           the other node does not list it
@@ -15,9 +15,10 @@
 //! the same cluster's id       stops if it missed a forced recovery
 //! ```
 //!
-//! The replica stores the cluster's id when it first applies it, so that later incarnations know it from the start.
-//! Until then it stores which peers it has met: after a crash, it accepts a cluster only from one of those.
-//! A node among those of another cluster does not stop, because the others may be the ones with the wrong volumes.
+//! The replica stores the cluster's id when it first applies it, so that later incarnations know it
+//! from the start. Until then it stores which peers it has met: after a crash, it accepts a cluster
+//! only from one of those. A node among those of another cluster does not stop, because the others
+//! may be the ones with the wrong volumes.
 
 use std::fmt;
 
@@ -27,19 +28,20 @@ use warren_machines::metadata::{Catalog, EVENT_EXCHANGE, Vhost, predeclared, rec
 
 use super::MetadataReplica;
 
-/// Ticks after which a node without data stops if no peer lists it as a member. It waits because a peer may not yet
-/// have applied the command that added this node.
+/// Ticks after which a node without data stops if no peer lists it as a member. It waits because a
+/// peer may not yet have applied the command that added this node.
 const UNLISTED_TICKS: u32 = 100;
 /// Maximum number of nodes whose introductions are kept.
 const INTRODUCTIONS_MAX: usize = 256;
 
-/// Why this node cannot be a member of the existing cluster. Only an operator can resolve the conflict. Each variant
-/// holds the name of the peer that reported the cluster.
+/// Why this node cannot be a member of the existing cluster. Only an operator can resolve the
+/// conflict. Each variant holds the name of the peer that reported the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Conflict {
     /// This node has no data, and the cluster does not list it.
     NotAMember(String),
-    /// This node is a member of the existing cluster, but has bootstrapped a second cluster, which is still unused.
+    /// This node is a member of the existing cluster, but has bootstrapped a second cluster, which
+    /// is still unused.
     SecondCluster(String),
     /// There was a forced recovery of the cluster, and this node did not take part in it.
     MissedRecovery(String),
@@ -50,28 +52,32 @@ impl fmt::Display for Conflict {
         match self {
             Self::NotAMember(by) => write!(
                 f,
-                "node '{by}' is a member of a cluster of this name already. This node has no data, and is not a member: \
-                 let it join with an empty data directory and cluster.join = true, or with warrenctl join_cluster"
+                "node '{by}' is a member of a cluster of this name already. This node has no data, \
+                 and is not a member: let it join with an empty data directory and cluster.join = \
+                 true, or with warrenctl join_cluster"
             ),
             Self::SecondCluster(by) => write!(
                 f,
-                "node '{by}' is a member of a cluster of this name, which lists this node as a member as well. But this \
-                 node has created a second cluster, which is empty: start it again with an empty data directory, and it \
-                 gets its data from the other nodes"
+                "node '{by}' is a member of a cluster of this name, which lists this node as a \
+                 member as well. But this node has created a second cluster, which is empty: start \
+                 it again with an empty data directory, and it gets its data from the other nodes"
             ),
             Self::MissedRecovery(by) => write!(
                 f,
                 "node '{by}' went through a forced recovery in which this node did not take part. \
-                 If this node was abandoned, let it join again with an empty data directory. If it is one of \
-                 the survivors, run recover_lost_majority on it as well, unless it had lost its disk"
+                 If this node was abandoned, let it join again with an empty data directory. If it \
+                 is one of the survivors, run recover_lost_majority on it as well, unless it had \
+                 lost its disk"
             ),
         }
     }
 }
 
-/// This node's state while it has no cluster id. It decides whether a peer's introduction is a conflict.
+/// This node's state while it has no cluster id. It decides whether a peer's introduction is a
+/// conflict.
 struct Clusterless {
-    /// The node has no data, would bootstrap a cluster with the nodes of its configuration, and no node has listed it.
+    /// The node has no data, would bootstrap a cluster with the nodes of its configuration, and no
+    /// node has listed it.
     may_bootstrap: bool,
     /// Whether the node's metadata replica may have lost its log, and has not caught up since.
     may_have_lost_log: bool,
@@ -85,15 +91,17 @@ impl Clusterless {
         if self.may_bootstrap {
             return Some(Conflict::NotAMember(other.name.clone()));
         }
-        // This node may be a founder of the cluster that a forced recovery left out before it had applied the cluster's
-        // id. The surviving nodes ignore its messages, so it would wait forever.
+        // This node may be a founder of the cluster that a forced recovery left out before it had
+        // applied the cluster's id. The surviving nodes ignore its messages, so it would wait
+        // forever.
         missed_recovery(other, self.may_have_lost_log, self.recovery_epoch)
             .then(|| Conflict::MissedRecovery(other.name.clone()))
     }
 }
 
-/// Whether the other node knows of a later forced recovery than this node's metadata replica. A replica that may have
-/// lost its log has missed nothing: it learns the epoch when the leader sends it the data.
+/// Whether the other node knows of a later forced recovery than this node's metadata replica. A
+/// replica that may have lost its log has missed nothing: it learns the epoch when the leader sends
+/// it the data.
 fn missed_recovery(other: &Introduction, may_have_lost_log: bool, recovery_epoch: u64) -> bool {
     !may_have_lost_log && other.recovery_epoch > Some(recovery_epoch)
 }
@@ -104,52 +112,87 @@ impl MetadataReplica {
         self.conflict.as_ref()
     }
 
-    /// A later incarnation of this node that its cluster remembers, unless this process has joined already.
+    /// A later incarnation of this node that its cluster remembers, unless this process has joined
+    /// already.
     ///
-    /// Incarnations begin at the wall clock's time. So a node that has lost its disk, and whose clock is behind or once was
-    /// ahead, starts with one that its cluster takes for outdated. It has to start again with a higher one.
+    /// Incarnations begin at the wall clock's time. So a node that has lost its disk, and whose
+    /// clock is behind or once was ahead, starts with one that its cluster takes for outdated. It
+    /// has to start again with a higher one.
     pub fn later_incarnation(&self) -> Option<u64> {
         if self.joined {
             return None;
         }
         let own = self.setup.announce.process;
-        let recorded = self.shell.core().machine().catalog().node(own.node).map(|known| known.process.incarnation);
-        let peers = self.introductions.values().filter(|other| !self.setup.membership.is_foreign(other));
-        let latest = peers.map(|other| other.our_incarnation).chain(recorded).max()?;
+        let recorded = self
+            .shell
+            .core()
+            .machine()
+            .catalog()
+            .node(own.node)
+            .map(|known| known.process.incarnation);
+        let peers = self
+            .introductions
+            .values()
+            .filter(|other| !self.setup.membership.is_foreign(other));
+        let latest = peers
+            .map(|other| other.our_incarnation)
+            .chain(recorded)
+            .max()?;
         (latest > own.incarnation).then_some(latest)
     }
 
-    /// Tells the directory whose clocks decide on the time. A node that knows no cluster may not know them yet.
+    /// Tells the directory whose clocks decide on the time. A node that knows no cluster may not
+    /// know them yet.
     pub(super) fn publish_clock_voters(&self) {
         let core = self.shell.core();
         if !core.cluster_id().is_empty() && !core.members().is_empty() {
-            self.setup.directory.set_clock_voters(core.members(), self.now_ms);
+            self.setup
+                .directory
+                .set_clock_voters(core.members(), self.now_ms);
         }
     }
 
-    /// Updates the membership that the peer links announce to peers. If it has changed, compares it again with what
-    /// each peer has announced.
+    /// Updates the membership that the peer links announce to peers. If it has changed, compares it
+    /// again with what each peer has announced.
     pub(super) fn publish_membership(&mut self) {
         let catalog = self.setup.client.view().catalog();
-        // A replica that started without data may not know the epoch of the latest forced recovery (which replaces
-        // the voters without a quorum). The epoch follows from the cluster id, which counts these recoveries.
+        // A replica that started without data may not know the epoch of the latest forced recovery
+        // (which replaces the voters without a quorum). The epoch follows from the cluster id,
+        // which counts these recoveries.
         let recovery_epoch = recovery_epoch_of(catalog.cluster_id());
         self.shell.core_mut().learn_recovery_epoch(recovery_epoch);
-        // Forced recoveries only change what follows the first dot. A restored snapshot may not be published yet.
-        let applied_id = self.shell.core().machine().catalog().cluster_id().to_owned();
-        self.shell.core_mut().learn_cluster_id(applied_id.split('.').next().unwrap_or_default());
+        // Forced recoveries only change what follows the first dot. A restored snapshot may not be
+        // published yet.
+        let applied_id = self
+            .shell
+            .core()
+            .machine()
+            .catalog()
+            .cluster_id()
+            .to_owned();
+        self.shell
+            .core_mut()
+            .learn_cluster_id(applied_id.split('.').next().unwrap_or_default());
         self.publish_clock_voters();
         let core = self.shell.core();
-        // Include the Raft group's members, because a founding node may not have announced itself yet.
+        // Include the Raft group's members, because a founding node may not have announced itself
+        // yet.
         let members = core.members().iter().chain(core.learners()).copied();
         let nodes = catalog.nodes().map(|(node, _)| node).chain(members);
         let recovery = self.pending_recovery(&catalog);
-        let survives = |node: &NodeId| recovery.is_none_or(|recovery| recovery.survivors.contains(node));
+        let survives =
+            |node: &NodeId| recovery.is_none_or(|recovery| recovery.survivors.contains(node));
         let view = MembershipView {
             cluster_id: core.cluster_id().to_owned(),
-            first_peers: if self.awaits_first_peer { core.first_peers().to_vec() } else { Vec::new() },
+            first_peers: if self.awaits_first_peer {
+                core.first_peers().to_vec()
+            } else {
+                Vec::new()
+            },
             recovery_epoch: core.recovery_epoch(),
-            nodes: nodes.filter(|node| survives(node) && !catalog.is_gone(*node)).collect(),
+            nodes: nodes
+                .filter(|node| survives(node) && !catalog.is_gone(*node))
+                .collect(),
             is_up_to_date: self.joined,
         };
         if self.setup.membership.set(view) {
@@ -173,19 +216,29 @@ impl MetadataReplica {
             self.publish_membership();
         }
         let was_outnumbered = self.is_outnumbered();
-        if self.introductions.len() < INTRODUCTIONS_MAX || self.introductions.contains_key(&other.node) {
+        if self.introductions.len() < INTRODUCTIONS_MAX
+            || self.introductions.contains_key(&other.node)
+        {
             self.introductions.insert(other.node, other.clone());
         }
         if !was_outnumbered && !self.joined && self.is_outnumbered() {
             tracing::error!(
                 ours = self.shell.core().cluster_id(),
                 theirs = other.cluster_id,
-                "this node's data directory belongs to another cluster than those of most nodes. Nothing passes \
-                 between them, and this node waits: start each node with its own volume"
+                "this node's data directory belongs to another cluster than those of most nodes. \
+                 Nothing passes between them, and this node waits: start each node with its own \
+                 volume"
             );
         }
         self.compare(&other);
-        if self.setup.client.view().catalog().node(other.node).is_some() {
+        if self
+            .setup
+            .client
+            .view()
+            .catalog()
+            .node(other.node)
+            .is_some()
+        {
             // The other node's address may have changed.
             self.update_peers();
         }
@@ -194,15 +247,26 @@ impl MetadataReplica {
     /// The members that had the data of another cluster when they last connected.
     pub(super) fn foreign_nodes(&self) -> Vec<NodeId> {
         let membership = &self.setup.membership;
-        let is_foreign = |node: &NodeId| self.introductions.get(node).is_some_and(|other| membership.is_foreign(other));
-        membership.view().nodes.iter().copied().filter(is_foreign).collect()
+        let is_foreign = |node: &NodeId| {
+            self.introductions
+                .get(node)
+                .is_some_and(|other| membership.is_foreign(other))
+        };
+        membership
+            .view()
+            .nodes
+            .iter()
+            .copied()
+            .filter(is_foreign)
+            .collect()
     }
 
     fn is_outnumbered(&self) -> bool {
         2 * self.foreign_nodes().len() > self.setup.membership.view().nodes.len()
     }
 
-    /// Compares this node's cluster with a peer's introduction, to find conflicts and unknown members.
+    /// Compares this node's cluster with a peer's introduction, to find conflicts and unknown
+    /// members.
     fn compare(&mut self, other: &Introduction) {
         if other.cluster_id.is_empty() {
             return;
@@ -216,13 +280,21 @@ impl MetadataReplica {
         let is_known = catalog.node(other.node).is_some();
         match own.relation_to(other) {
             // Only an up-to-date catalog can show that the cluster is unused.
-            Relation::OtherCluster if lists_us && own.lists(other.node) == Some(false) && is_unused(&catalog) => {
+            Relation::OtherCluster
+                if lists_us && own.lists(other.node) == Some(false) && is_unused(&catalog) =>
+            {
                 self.conflict = Some(Conflict::SecondCluster(other.name.clone()));
             }
-            Relation::NewerEpoch => self.conflict = Some(Conflict::MissedRecovery(other.name.clone())),
-            // The other node joined while this one was down. It may be the leader now, and this node can only catch up
-            // if it is connected to the leader.
-            Relation::Same if lists_us && !is_known && !catalog.is_forgotten(other.node, other.data_dir_id) => {
+            Relation::NewerEpoch => {
+                self.conflict = Some(Conflict::MissedRecovery(other.name.clone()))
+            }
+            // The other node joined while this one was down. It may be the leader now, and this
+            // node can only catch up if it is connected to the leader.
+            Relation::Same
+                if lists_us
+                    && !is_known
+                    && !catalog.is_forgotten(other.node, other.data_dir_id) =>
+            {
                 self.learn_peer(other);
             }
             // The transport refuses peer links across different clusters or epochs, and logs it.
@@ -230,23 +302,28 @@ impl MetadataReplica {
         }
     }
 
-    /// Handles a cluster member's introduction while this node has no cluster id: waits for the cluster's data, or
-    /// records a conflict.
+    /// Handles a cluster member's introduction while this node has no cluster id: waits for the
+    /// cluster's data, or records a conflict.
     fn compare_without_cluster(&mut self, other: &Introduction) {
         match other.lists_us {
             Some(true) => {
                 let recovery_epoch = other.recovery_epoch.unwrap_or(0);
                 let awaits_data = self.shell.core_mut().await_existing_group(recovery_epoch);
                 let core = self.shell.core();
-                // A replica with data waits for its leader. After a missed forced recovery it would wait forever,
-                // because it ignores messages from another recovery epoch.
-                if !awaits_data && missed_recovery(other, core.may_have_lost_log(), core.recovery_epoch()) {
+                // A replica with data waits for its leader. After a missed forced recovery it would
+                // wait forever, because it ignores messages from another recovery epoch.
+                if !awaits_data
+                    && missed_recovery(other, core.may_have_lost_log(), core.recovery_epoch())
+                {
                     self.conflict = Some(Conflict::MissedRecovery(other.name.clone()));
                 }
                 self.learn_peer(other);
             }
             Some(false) => {
-                let is_listed = self.introductions.values().any(|other| other.lists_us == Some(true));
+                let is_listed = self
+                    .introductions
+                    .values()
+                    .any(|other| other.lists_us == Some(true));
                 let core = self.shell.core();
                 let own = Clusterless {
                     may_bootstrap: self.would_bootstrap() && !is_listed,
@@ -267,13 +344,21 @@ impl MetadataReplica {
         core.may_have_lost_log() && core.status().last_index == 0
     }
 
-    /// Called on every tick. Stops this node if it has joined a cluster, but was removed again before it received the
-    /// cluster's data.
+    /// Called on every tick. Stops this node if it has joined a cluster, but was removed again
+    /// before it received the cluster's data.
     pub(super) fn detect_removal(&mut self) {
-        let unlisted_by = self.introductions.values().find(|other| other.lists_us == Some(false));
+        let unlisted_by = self
+            .introductions
+            .values()
+            .find(|other| other.lists_us == Some(false));
         // Nodes that are down do not count: they may have missed the removal.
-        let is_up = |other: &Introduction| matches!(self.peers.get(&other.node), Some(PeerState::Up { .. }));
-        let is_listed = self.introductions.values().any(|other| other.lists_us == Some(true) && is_up(other));
+        let is_up = |other: &Introduction| {
+            matches!(self.peers.get(&other.node), Some(PeerState::Up { .. }))
+        };
+        let is_listed = self
+            .introductions
+            .values()
+            .any(|other| other.lists_us == Some(true) && is_up(other));
         match unlisted_by {
             Some(by) if self.has_no_data() && !is_listed => {
                 self.unlisted_ticks += 1;
@@ -292,26 +377,38 @@ impl MetadataReplica {
 
     /// Connects to a member of this node's cluster that is not in the local metadata yet.
     fn learn_peer(&mut self, other: &Introduction) {
-        let peer = Peer { node: other.node, name: other.name.clone(), address: other.address.clone() };
-        let known = self.setup.peers.iter().position(|known| known.node == other.node);
+        let peer = Peer {
+            node: other.node,
+            name: other.name.clone(),
+            address: other.address.clone(),
+        };
+        let known = self
+            .setup
+            .peers
+            .iter()
+            .position(|known| known.node == other.node);
         match known {
             _ if peer.address.is_empty() => return,
-            Some(at) if has_rejoined(&self.setup.client.view().catalog(), other) => self.setup.peers[at] = peer,
-            // An address from this node's configuration takes precedence: the other node may be reached by a different
-            // one from here.
+            Some(at) if has_rejoined(&self.setup.client.view().catalog(), other) => {
+                self.setup.peers[at] = peer
+            }
+            // An address from this node's configuration takes precedence: the other node may be
+            // reached by a different one from here.
             Some(_) => {}
             None => self.setup.peers.push(peer),
         }
-        // Update the transport's peer list even if this peer was known: the transport does not connect to a removed
-        // node until that node has rejoined.
+        // Update the transport's peer list even if this peer was known: the transport does not
+        // connect to a removed node until that node has rejoined.
         self.update_peers();
     }
 }
 
-/// Whether a node that was removed from the cluster has joined it again with a new data directory, and this node's
-/// metadata do not show that yet.
+/// Whether a node that was removed from the cluster has joined it again with a new data directory,
+/// and this node's metadata do not show that yet.
 pub(super) fn has_rejoined(catalog: &Catalog, other: &Introduction) -> bool {
-    other.lists_us == Some(true) && catalog.is_gone(other.node) && !catalog.is_forgotten(other.node, other.data_dir_id)
+    other.lists_us == Some(true)
+        && catalog.is_gone(other.node)
+        && !catalog.is_forgotten(other.node, other.data_dir_id)
 }
 
 /// Whether the cluster contains only the defaults that it was bootstrapped with.
@@ -320,10 +417,12 @@ fn is_unused(catalog: &Catalog) -> bool {
     let is_added = |exchange: &str| predeclared(exchange).is_none() && exchange != EVENT_EXCHANGE;
     let is_empty = |vhost: &Vhost| {
         let mut exchanges = catalog.exchanges(&vhost.name);
-        let policies = [false, true].map(|operator| catalog.policies(&vhost.name, operator).count());
+        let policies =
+            [false, true].map(|operator| catalog.policies(&vhost.name, operator).count());
         !exchanges.any(|exchange| is_added(&exchange.name)) && policies == [0, 0]
     };
-    let has_first_vhost_only = vhosts.next().is_none_or(|vhost| is_empty(vhost)) && vhosts.next().is_none();
+    let has_first_vhost_only =
+        vhosts.next().is_none_or(|vhost| is_empty(vhost)) && vhosts.next().is_none();
     has_first_vhost_only
         && catalog.all_queues().next().is_none()
         && catalog.users().count() <= 1
@@ -355,7 +454,11 @@ mod tests {
             (true, true, 0, Some(1 << 56), &not_a_member),
             (true, true, 0, None, &not_a_member),
         ] {
-            let own = Clusterless { may_bootstrap, may_have_lost_log, recovery_epoch };
+            let own = Clusterless {
+                may_bootstrap,
+                may_have_lost_log,
+                recovery_epoch,
+            };
             assert_eq!(
                 own.unlisted_by(&other(theirs)),
                 *conflict,

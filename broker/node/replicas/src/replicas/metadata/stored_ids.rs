@@ -1,8 +1,9 @@
 //! Keeps the ids of stored queues from being given out again.
 //!
-//! A queue's id comes from the index of the entry that declares it. If all nodes have lost the end of the metadata's log,
-//! their stores can have queues whose ids lie beyond that end. Those are kept for adoption, and a new queue with the same
-//! id would get their messages. So the log is filled with entries that change nothing, until it has passed those ids.
+//! A queue's id comes from the index of the entry that declares it. If all nodes have lost the end
+//! of the metadata's log, their stores can have queues whose ids lie beyond that end. Those are
+//! kept for adoption, and a new queue with the same id would get their messages. So the log is
+//! filled with entries that change nothing, until it has passed those ids.
 
 use warren_cluster::group::shell::Io;
 use warren_cluster::log;
@@ -10,19 +11,22 @@ use warren_machines::metadata::{Change, IDS_MAX};
 
 use super::MetadataReplica;
 
-/// The index of the entry that has declared the newest queue in this node's store; 0 if there is no queue.
+/// The index of the entry that has declared the newest queue in this node's store; 0 if there is no
+/// queue.
 pub(super) fn last_declaration(io: &Io) -> Result<u64, log::Error> {
     let newest = io.stored_groups()?.pop().unwrap_or(0);
     Ok(newest / IDS_MAX)
 }
 
 impl MetadataReplica {
-    /// Whether the next entry could declare a queue with the id of a stored one. A leader then proposes an empty entry.
+    /// Whether the next entry could declare a queue with the id of a stored one. A leader then
+    /// proposes an empty entry.
     pub(super) fn may_reuse_id(&self) -> bool {
         self.shell.core().status().last_index < self.last_declaration
     }
 
-    /// Asks for one more entry while ids may be reused, because the leader may have no replica of those queues.
+    /// Asks for one more entry while ids may be reused, because the leader may have no replica of
+    /// those queues.
     pub(super) fn pass_stored_ids(&self) {
         if self.joined && self.requests.is_empty() && self.may_reuse_id() {
             self.setup.client.submit_later(Change::NoOp);

@@ -1,4 +1,5 @@
-//! The sweep finds exclusive queues of ended sessions and retries their deletion, one request per session at a time.
+//! The sweep finds exclusive queues of ended sessions and retries their deletion, one request per
+//! session at a time.
 
 use std::cell::RefCell;
 
@@ -11,7 +12,9 @@ fn declare_exclusive(name: &str, owner: SessionId) -> Change {
     Change::DeclareQueue(DeclareQueue {
         durable: false,
         exclusive_owner: Some(owner),
-        placement: Placement::Transient { home: process(owner.node, 1) },
+        placement: Placement::Transient {
+            home: process(owner.node, 1),
+        },
         ..declare(name)
     })
 }
@@ -23,7 +26,10 @@ fn deleting_orphaned_queues_is_retried() {
         node.apply(&declare_exclusive(name, session(id)));
     }
     // The sweep ignores the sessions of other nodes, which clean up their own.
-    let of_other = SessionId { node: 2, ..session(3) };
+    let of_other = SessionId {
+        node: 2,
+        ..session(3)
+    };
     node.apply(&Change::NodeUp {
         process: process(2, 1),
         name: "two".into(),
@@ -51,7 +57,9 @@ fn deleting_orphaned_queues_is_retried() {
     assert_eq!(sweep(&node, 1), [session(2)], "an outcome is awaited");
     open.borrow_mut().clear();
     assert_eq!(sweep(&node, 1), [session(2)], "none will come: again");
-    node.apply(&Change::SessionEnded { session: session(2) });
+    node.apply(&Change::SessionEnded {
+        session: session(2),
+    });
     let (_, answer_tx) = open.borrow_mut().remove(0);
     answer_tx.send(Outcome::Done).expect("it is awaited");
     assert!(sweep(&node, 1).is_empty());

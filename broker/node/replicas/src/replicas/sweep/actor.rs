@@ -24,19 +24,36 @@ impl SweepActor {
         Self { sweep, timer: None }
     }
 
-    /// Takes a step if one is due, even while the mailbox never empties, and sets the timer for the next.
+    /// Takes a step if one is due, even while the mailbox never empties, and sets the timer for the
+    /// next.
     fn advance(&mut self, ctx: &mut Context<Self>) {
-        if self.sweep.next_step_ms(own_ms()).is_some_and(|due_ms| due_ms <= own_ms()) {
+        if self
+            .sweep
+            .next_step_ms(own_ms())
+            .is_some_and(|due_ms| due_ms <= own_ms())
+        {
             self.sweep.step(own_ms);
         }
         let now = own_ms();
-        let Some(due_ms) = self.sweep.next_step_ms(now).map(|due_ms| due_ms.min(now + DELAY_MAX_MS)) else { return };
+        let Some(due_ms) = self
+            .sweep
+            .next_step_ms(now)
+            .map(|due_ms| due_ms.min(now + DELAY_MAX_MS))
+        else {
+            return;
+        };
         if self.timer.is_none_or(|(_, armed_ms)| due_ms < armed_ms) {
-            self.timer.take().into_iter().for_each(|(timer, _)| _ = ctx.cancel_future(timer));
-            let timer = ctx.run_later(Duration::from_millis(due_ms.saturating_sub(now)), |actor, ctx| {
-                actor.timer = None;
-                actor.advance(ctx);
-            });
+            self.timer
+                .take()
+                .into_iter()
+                .for_each(|(timer, _)| _ = ctx.cancel_future(timer));
+            let timer = ctx.run_later(
+                Duration::from_millis(due_ms.saturating_sub(now)),
+                |actor, ctx| {
+                    actor.timer = None;
+                    actor.advance(ctx);
+                },
+            );
             self.timer = Some((timer, due_ms));
         }
     }

@@ -3,7 +3,8 @@
 use warren_cluster::machine::{Machine as _, Meta};
 use warren_cluster::version;
 use warren_machines::metadata::{
-    AddUser, Bootstrap, Catalog, Change, DeclareQueue, Effect, MetadataMachine, NodeIncarnation, Placement, Request,
+    AddUser, Bootstrap, Catalog, Change, DeclareQueue, Effect, MetadataMachine, NodeIncarnation,
+    Placement, Request,
 };
 use warren_model::types::Table;
 use warren_proto::record::SessionId;
@@ -36,10 +37,20 @@ impl Node {
 
     pub(crate) fn apply(&mut self, change: &Change) -> Vec<Effect> {
         self.index += 1;
-        let meta = Meta { index: self.index, term: 1, time_ms: 1, version: version::LATEST };
-        let request = Request { node: 1, incarnation: 1, id: self.index };
+        let meta = Meta {
+            index: self.index,
+            term: 1,
+            time_ms: 1,
+            version: version::LATEST,
+        };
+        let request = Request {
+            node: 1,
+            incarnation: 1,
+            id: self.index,
+        };
         let mut effects = Vec::new();
-        self.machine.apply(&meta, &change.encode(request), &mut effects);
+        self.machine
+            .apply(&meta, &change.encode(request), &mut effects);
         effects
     }
 }
@@ -49,7 +60,11 @@ pub(crate) fn process(node: u64, incarnation: u64) -> NodeIncarnation {
 }
 
 pub(crate) fn session(id: u64) -> SessionId {
-    SessionId { node: 1, incarnation: 1, id }
+    SessionId {
+        node: 1,
+        incarnation: 1,
+        id,
+    }
 }
 
 fn bootstrap() -> Change {
@@ -60,7 +75,11 @@ fn bootstrap() -> Change {
         defaults: Default::default(),
         vhost: "/".into(),
         permissions: None,
-        user: AddUser { name: "guest".into(), password: None, tags: vec!["administrator".into()] },
+        user: AddUser {
+            name: "guest".into(),
+            password: None,
+            tags: vec!["administrator".into()],
+        },
     })
 }
 

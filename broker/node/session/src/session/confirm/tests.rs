@@ -21,10 +21,25 @@ fn one_ack_covers_contiguous_numbers() {
     }
     assert_eq!(
         drained(&mut confirms),
-        [Confirm::Ack { tag: 3, multiple: true }, Confirm::Ack { tag: 5, multiple: false }]
+        [
+            Confirm::Ack {
+                tag: 3,
+                multiple: true
+            },
+            Confirm::Ack {
+                tag: 5,
+                multiple: false
+            }
+        ]
     );
     confirms.confirmed(4);
-    assert_eq!(drained(&mut confirms), [Confirm::Ack { tag: 4, multiple: false }]);
+    assert_eq!(
+        drained(&mut confirms),
+        [Confirm::Ack {
+            tag: 4,
+            multiple: false
+        }]
+    );
     assert_eq!(confirms.unfinished_len(), 0);
 }
 
@@ -41,7 +56,16 @@ fn a_nack_is_sent_once_and_before_the_ack_that_covers_its_number() {
     }
     assert_eq!(
         drained(&mut confirms),
-        [Confirm::Nack { tag: 2, cause: NackCause::Full(7) }, Confirm::Ack { tag: 3, multiple: true }]
+        [
+            Confirm::Nack {
+                tag: 2,
+                cause: NackCause::Full(7)
+            },
+            Confirm::Ack {
+                tag: 3,
+                multiple: true
+            }
+        ]
     );
     assert_eq!(drained(&mut confirms), []);
 }
@@ -58,17 +82,38 @@ fn a_publish_is_nacked_if_all_its_queues_ended_without_an_answer() {
     confirms.confirmed(2);
     assert_eq!(
         drained(&mut confirms),
-        [Confirm::Nack { tag: 1, cause: NackCause::Deleted }, Confirm::Ack { tag: 2, multiple: false }]
+        [
+            Confirm::Nack {
+                tag: 1,
+                cause: NackCause::Deleted
+            },
+            Confirm::Ack {
+                tag: 2,
+                multiple: false
+            }
+        ]
     );
     confirms.confirmed(3);
-    assert_eq!(drained(&mut confirms), [Confirm::Ack { tag: 3, multiple: false }]);
+    assert_eq!(
+        drained(&mut confirms),
+        [Confirm::Ack {
+            tag: 3,
+            multiple: false
+        }]
+    );
 }
 
 #[test]
 fn an_unroutable_publish_is_acknowledged_at_once() {
     let mut confirms = Confirms::default();
     assert_eq!(confirms.publish(0), 1);
-    assert_eq!(drained(&mut confirms), [Confirm::Ack { tag: 1, multiple: false }]);
+    assert_eq!(
+        drained(&mut confirms),
+        [Confirm::Ack {
+            tag: 1,
+            multiple: false
+        }]
+    );
 }
 
 #[derive(Clone, Debug)]
@@ -100,12 +145,18 @@ struct Client {
 impl Client {
     fn take(&mut self, frame: Confirm) {
         match frame {
-            Confirm::Ack { tag, multiple: true } => {
+            Confirm::Ack {
+                tag,
+                multiple: true,
+            } => {
                 let later = self.open.split_off(&(tag + 1));
                 self.acked.append(&mut self.open);
                 self.open = later;
             }
-            Confirm::Ack { tag, multiple: false } => {
+            Confirm::Ack {
+                tag,
+                multiple: false,
+            } => {
                 assert!(self.open.remove(&tag), "{tag} is acknowledged but not open");
                 self.acked.insert(tag);
             }

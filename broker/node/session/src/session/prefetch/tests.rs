@@ -4,7 +4,8 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// A model of a queue: it enforces its consumer's allowance, and has messages in transit in both directions.
+/// A model of a queue: it enforces its consumer's allowance, and has messages in transit in both
+/// directions.
 #[derive(Debug, Default)]
 struct Queue {
     ready: u32,
@@ -13,7 +14,8 @@ struct Queue {
     has_reported: bool,
     /// The number of allowances without an answer. Only the answer to the latest is reported.
     unanswered: u32,
-    /// Commands in transit from the channel to the queue: a new allowance, or `None` for a settled message.
+    /// Commands in transit from the channel to the queue: a new allowance, or `None` for a settled
+    /// message.
     commands: VecDeque<Option<u32>>,
     /// Events in transit from the queue to the channel.
     events: VecDeque<Event>,
@@ -65,12 +67,23 @@ struct World {
 
 impl World {
     fn new(limit: u16, queues: usize) -> Self {
-        let mut world =
-            Self { prefetch: SharedPrefetch::default(), queues: Vec::new(), held: Vec::new(), done: vec![0; queues] };
-        world.prefetch.set_limit(limit, std::iter::empty(), std::iter::empty());
+        let mut world = Self {
+            prefetch: SharedPrefetch::default(),
+            queues: Vec::new(),
+            held: Vec::new(),
+            done: vec![0; queues],
+        };
+        world
+            .prefetch
+            .set_limit(limit, std::iter::empty(), std::iter::empty());
         for number in 0..queues {
-            let allowance = world.prefetch.add_consumer(number as u32 + 1, number as u64);
-            world.queues.push(Queue { allowance, ..Queue::default() });
+            let allowance = world
+                .prefetch
+                .add_consumer(number as u32 + 1, number as u64);
+            world.queues.push(Queue {
+                allowance,
+                ..Queue::default()
+            });
         }
         world
     }
@@ -115,10 +128,13 @@ impl World {
             return;
         }
         let queues = &self.queues;
-        let is_idle =
-            |group: u64| queues[group as usize].commands.is_empty() && queues[group as usize].events.is_empty();
+        let is_idle = |group: u64| {
+            queues[group as usize].commands.is_empty() && queues[group as usize].events.is_empty()
+        };
         for (id, allowance) in self.prefetch.rebalance(is_idle) {
-            self.queues[id as usize - 1].commands.push_back(Some(allowance));
+            self.queues[id as usize - 1]
+                .commands
+                .push_back(Some(allowance));
             self.queues[id as usize - 1].unanswered += 1;
         }
     }
@@ -145,11 +161,17 @@ fn a_single_consumer_gets_the_whole_limit() {
     world.run_until_idle();
     assert_eq!(world.held.len(), 2);
     for (limit, held) in [(3, 3), (5, 5), (2, 5)] {
-        world.prefetch.set_limit(limit, std::iter::empty(), std::iter::empty());
+        world
+            .prefetch
+            .set_limit(limit, std::iter::empty(), std::iter::empty());
         world.balance();
         assert_eq!(world.prefetch.is_lowering(), limit == 2);
         world.run_until_idle();
-        assert_eq!((world.held.len(), world.prefetch.is_lowering()), (held, false), "{limit}");
+        assert_eq!(
+            (world.held.len(), world.prefetch.is_lowering()),
+            (held, false),
+            "{limit}"
+        );
     }
     for held in [4, 3, 2, 2, 2] {
         world.settle(0);
@@ -164,7 +186,11 @@ fn unused_allowance_goes_to_other_consumers() {
     world.run_until_idle();
     world.publish(1, 100);
     world.run_until_idle();
-    assert_eq!(world.held.len(), 12, "one queue has messages, so it gets the whole limit");
+    assert_eq!(
+        world.held.len(),
+        12,
+        "one queue has messages, so it gets the whole limit"
+    );
     world.publish(0, 100);
     world.run_until_idle();
     assert_eq!(world.held.len(), 12);
@@ -187,7 +213,11 @@ fn consumers_take_turns_if_the_limit_is_smaller_than_their_number() {
         world.settle(0);
         world.run_until_idle();
         let (least, most) = (world.done.iter().min(), world.done.iter().max());
-        assert!(most <= least.map(|least| least + 2).as_ref(), "{:?}", world.done);
+        assert!(
+            most <= least.map(|least| least + 2).as_ref(),
+            "{:?}",
+            world.done
+        );
     }
     assert!(world.held.is_empty());
 }
@@ -210,10 +240,17 @@ fn unsettled_messages_of_ended_consumers_count() {
 fn a_new_limit_applies_to_existing_consumers() {
     let mut prefetch = SharedPrefetch::default();
     let existing = || [(7, 1), (8, 2)].into_iter();
-    assert!(prefetch.set_limit(4, existing(), [7, 7, 7, 9].into_iter()).is_empty());
+    assert!(
+        prefetch
+            .set_limit(4, existing(), [7, 7, 7, 9].into_iter())
+            .is_empty()
+    );
     let allowances = prefetch.rebalance(|_| false);
     assert_eq!(
-        allowances.iter().map(|(_, allowance)| allowance).sum::<u32>(),
+        allowances
+            .iter()
+            .map(|(_, allowance)| allowance)
+            .sum::<u32>(),
         3,
         "one message of an ended consumer is unsettled"
     );
@@ -222,13 +259,16 @@ fn a_new_limit_applies_to_existing_consumers() {
     assert!(prefetch.is_lowering());
     prefetch.on_applied(8);
     assert!(!prefetch.is_lowering());
-    assert_eq!(prefetch.set_limit(0, existing(), std::iter::empty()), [7, 8]);
+    assert_eq!(
+        prefetch.set_limit(0, existing(), std::iter::empty()),
+        [7, 8]
+    );
     assert!(prefetch.limit() == 0 && !prefetch.may_rebalance());
 }
 
 proptest! {
-    /// In any order of events, the client never has more unsettled messages than the channel's prefetch limit, and no
-    /// message stays in a queue while that limit permits its delivery.
+    /// In any order of events, the client never has more unsettled messages than the channel's
+    /// prefetch limit, and no message stays in a queue while that limit permits its delivery.
     #[test]
     fn the_limit_is_kept_and_used(
         limit in 1..9_u16,

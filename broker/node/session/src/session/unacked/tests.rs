@@ -32,7 +32,13 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 
 #[test]
 fn restoring_only_compacts_or_sorts_if_the_holes_are_gone() {
-    let message = UnackedMessage { group: 1, seq: 1, consumer: 1, kind: Kind::Classic, is_timed_out: false };
+    let message = UnackedMessage {
+        group: 1,
+        seq: 1,
+        consumer: 1,
+        kind: Kind::Classic,
+        is_timed_out: false,
+    };
     let mut unacked = Unacked::default();
     for tag in 1..=200 {
         unacked.push(tag, message);
@@ -102,11 +108,23 @@ proptest! {
 
 #[test]
 fn a_range_skips_what_is_settled_and_visits_only_what_is_there() {
-    let message = UnackedMessage { group: 1, seq: 1, consumer: 1, kind: Kind::Classic, is_timed_out: false };
+    let message = UnackedMessage {
+        group: 1,
+        seq: 1,
+        consumer: 1,
+        kind: Kind::Classic,
+        is_timed_out: false,
+    };
     let mut unacked = Unacked::default();
-    [1, 2, 4, 5, 7].into_iter().for_each(|tag| unacked.push(tag, message));
-    let cases: [(u64, u64, &[u64], usize); 4] =
-        [(3, 5, &[4, 5], 2), (7, 1, &[], 0), (2, u64::MAX, &[2, 7], 4), (0, 1, &[1], 1)];
+    [1, 2, 4, 5, 7]
+        .into_iter()
+        .for_each(|tag| unacked.push(tag, message));
+    let cases: [(u64, u64, &[u64], usize); 4] = [
+        (3, 5, &[4, 5], 2),
+        (7, 1, &[], 0),
+        (2, u64::MAX, &[2, 7], 4),
+        (0, 1, &[1], 1),
+    ];
     for (first, last, expected, entries) in cases {
         let mut tags = Vec::new();
         let visited = unacked.take_if(first, last, |tag, _| {

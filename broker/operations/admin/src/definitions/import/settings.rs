@@ -11,9 +11,18 @@ use crate::definitions::STATE;
 impl Importer<'_> {
     pub(super) fn global_parameter(&mut self, entry: &Entry<'_>) -> Checked<()> {
         let value = entry.fields.get("value").unwrap_or_default().to_string();
-        let parameter = Parameter { name: entry.name("name")?.to_owned(), value, ..Parameter::default() };
+        let parameter = Parameter {
+            name: entry.name("name")?.to_owned(),
+            value,
+            ..Parameter::default()
+        };
         if !STATE.contains(&parameter.name.as_str()) {
-            self.phase(Phase::Settings, entry, Change::SetParameter(parameter), false);
+            self.phase(
+                Phase::Settings,
+                entry,
+                Change::SetParameter(parameter),
+                false,
+            );
         }
         Ok(())
     }
@@ -25,7 +34,9 @@ impl Importer<'_> {
     /// `entry` has the policy's vhost and name, `value` its other fields.
     fn set_policy(&mut self, entry: &Entry<'_>, value: &Entry<'_>, operator: bool) -> Checked<()> {
         let (vhost, name) = (self.known_vhost(entry)?, entry.name("name")?.to_owned());
-        let apply_to = value.text_or("apply-to", "all").or_else(|fault| entry.fault(fault))?;
+        let apply_to = value
+            .text_or("apply-to", "all")
+            .or_else(|fault| entry.fault(fault))?;
         let Some(apply_to) = ApplyTo::from_name(apply_to) else {
             return entry.fault(ApplyTo::unrecognised(apply_to));
         };
@@ -39,12 +50,17 @@ impl Importer<'_> {
             definition: value.read("definition", OBJECT)?,
         };
         set.check().or_else(|refusal| entry.fault(refusal))?;
-        let idle = set.definition.keys().filter(|key| policy::is_without_effect(key));
+        let idle = set
+            .definition
+            .keys()
+            .filter(|key| policy::is_without_effect(key));
         let idle: Vec<&str> = idle.map(String::as_str).collect();
         if !idle.is_empty() {
             let (name, idle) = (&set.name, idle.join(", "));
-            let note =
-                format!("policy '{name}' in vhost '{vhost}' is kept, but these of its keys have no effect: {idle}");
+            let note = format!(
+                "policy '{name}' in vhost '{vhost}' is kept, but these of its keys have no effect: \
+                 {idle}"
+            );
             self.note(note);
         }
         let known = self.catalog.policies(&vhost, operator);
@@ -61,9 +77,15 @@ impl Importer<'_> {
             _ => return entry.read("priority", INTEGER),
         };
         if number.fract() != 0.0 {
-            self.note(format!("{}: the priority {number} is rounded down", entry.label()));
+            self.note(format!(
+                "{}: the priority {number} is rounded down",
+                entry.label()
+            ));
         }
-        #[expect(clippy::cast_possible_truncation, reason = "beyond the bounds the greatest or the least one is meant")]
+        #[expect(
+            clippy::cast_possible_truncation,
+            reason = "beyond the bounds the greatest or the least one is meant"
+        )]
         Ok(number.floor() as i64)
     }
 
@@ -76,7 +98,11 @@ impl Importer<'_> {
                 let Value::Object(fields) = value else {
                     return entry.fault("value must be an object");
                 };
-                self.set_policy(entry, &Entry { fields, ..*entry }, component == "operator_policy")?;
+                self.set_policy(
+                    entry,
+                    &Entry { fields, ..*entry },
+                    component == "operator_policy",
+                )?;
             }
             "vhost-limits" => {
                 if let Some(limits) = entry.limits("value", VHOST_LIMITS)? {
@@ -94,7 +120,8 @@ impl Importer<'_> {
                     name: name.to_owned(),
                     value: value.to_string(),
                     user: owner.map(|owner| Owner::of(&owner.principal())),
-                    // A copy's shovels and links must not take the messages that are meant for the original.
+                    // A copy's shovels and links must not take the messages that are meant for the
+                    // original.
                     is_stopped: self.target.purpose == Purpose::Restore,
                     ..Parameter::default()
                 };
@@ -104,19 +131,33 @@ impl Importer<'_> {
         Ok(())
     }
 
-    /// Keeps a parameter even if it is invalid or its component unknown, so that the rest of the document is imported.
+    /// Keeps a parameter even if it is invalid or its component unknown, so that the rest of the
+    /// document is imported.
     fn component_parameter(&mut self, entry: &Entry<'_>, parameter: Parameter) {
-        let Parameter { vhost, component, name, .. } = &parameter;
+        let Parameter {
+            vhost,
+            component,
+            name,
+            ..
+        } = &parameter;
         let kept = format!("{component} '{name}' in vhost '{vhost}' is kept, but");
         match faults(&parameter) {
-            None => self.note(format!("{kept} has no effect: nothing here reads such parameters")),
+            None => self.note(format!(
+                "{kept} has no effect: nothing here reads such parameters"
+            )),
             Some(faults) if faults.is_empty() => {}
             Some(faults) => self.note(format!("{kept} is invalid: {}", faults.join("; "))),
         }
-        // An unchanged bridge keeps its owner's limits, and stays stopped if it comes from a backup.
+        // An unchanged bridge keeps its owner's limits, and stays stopped if it comes from a
+        // backup.
         let known = self.catalog.parameter(vhost, component, name);
         if known.is_none_or(|known| known.value != parameter.value) {
-            self.phase(Phase::Settings, entry, Change::SetParameter(parameter), false);
+            self.phase(
+                Phase::Settings,
+                entry,
+                Change::SetParameter(parameter),
+                false,
+            );
         }
     }
 }

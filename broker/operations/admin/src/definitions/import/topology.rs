@@ -3,8 +3,9 @@
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use warren_machines::metadata::arguments::{since, validate_key_cache};
 use warren_machines::metadata::{
-    Bind, Change, DeclareExchange, DeclareQueue, Destination, EVENT_EXCHANGE, Kind, Placement, Refusal, Resource,
-    check_new_queue, fill_in_type, place_hidden_queue, predeclared, validate_exchange,
+    Bind, Change, DeclareExchange, DeclareQueue, Destination, EVENT_EXCHANGE, Kind, Placement,
+    Refusal, Resource, check_new_queue, fill_in_type, place_hidden_queue, predeclared,
+    validate_exchange,
 };
 use warren_model::exchange;
 use warren_model::types::{Table, Value};
@@ -18,7 +19,8 @@ impl Importer<'_> {
             return entry.table();
         }
         let encoded = BASE64_STANDARD.decode(entry.text("arguments")?);
-        Table::decode(&encoded.or_else(|error| entry.fault(error))?.into()).or_else(|error| entry.fault(error))
+        Table::decode(&encoded.or_else(|error| entry.fault(error))?.into())
+            .or_else(|error| entry.fault(error))
     }
 
     /// Tells the operator if a restore finds something in place that differs from the backup's.
@@ -32,7 +34,9 @@ impl Importer<'_> {
         if self.target.purpose == Purpose::Restore
             && (entry.text("type")? != kind || self.arguments(entry)? != *arguments)
         {
-            self.note(format!("{resource} exists with another type or other arguments, and keeps them"));
+            self.note(format!(
+                "{resource} exists with another type or other arguments, and keeps them"
+            ));
         }
         Ok(())
     }
@@ -40,16 +44,23 @@ impl Importer<'_> {
     pub(super) fn exchange(&mut self, entry: &Entry<'_>) -> Checked<()> {
         let vhost = self.known_vhost(entry)?;
         let name = entry.name("name")?;
-        // Skip existing exchanges. The default exchange and the `amq.*` exchanges are predeclared in every vhost.
+        // Skip existing exchanges. The default exchange and the `amq.*` exchanges are predeclared
+        // in every vhost.
         if name.is_empty() || name.starts_with("amq.") {
             return Ok(());
         }
         let resource = Resource::exchange(&vhost, name);
         if let Some(known) = self.catalog.exchange(&vhost, name) {
-            return self.note_difference(entry, &resource, known.kind.name(), &known.arguments.unpack());
+            return self.note_difference(
+                entry,
+                &resource,
+                known.kind.name(),
+                &known.arguments.unpack(),
+            );
         }
         let kind = entry.text("type")?;
-        // Skip the exchanges that federation links declare for themselves, which some exports include.
+        // Skip the exchanges that federation links declare for themselves, which some exports
+        // include.
         if kind == "x-federation-upstream" && self.target.purpose != Purpose::Migration {
             return self.leave_out(resource, "its federation link declares it again");
         }
@@ -58,7 +69,8 @@ impl Importer<'_> {
         };
         let mut arguments = self.arguments(entry)?;
         // The source has ignored such a value.
-        while let Err(Refusal::InvalidArgument { key, term, .. }) = validate_key_cache(parsed, name, &vhost, &arguments)
+        while let Err(Refusal::InvalidArgument { key, term, .. }) =
+            validate_key_cache(parsed, name, &vhost, &arguments)
         {
             arguments.remove(key.as_str());
             self.note(format!("argument {key} of {resource} left out: {term}"));
@@ -66,7 +78,13 @@ impl Importer<'_> {
         validate_exchange(name, &vhost, &arguments).or_else(|refusal| entry.fault(refusal))?;
         exchange::validate_arguments(parsed, &arguments).or_else(|error| entry.fault(error))?;
         let matching = parsed.matching(&arguments);
-        let Target { home, members, lagging, group_size, .. } = *self.target;
+        let Target {
+            home,
+            members,
+            lagging,
+            group_size,
+            ..
+        } = *self.target;
         let declare = DeclareExchange {
             delays: parsed
                 .keeps_messages()
@@ -80,7 +98,12 @@ impl Importer<'_> {
             arguments,
         };
         self.exchanges.insert((vhost, name.to_owned()), matching);
-        self.phase(Phase::Exchanges, entry, Change::DeclareExchange(declare), true);
+        self.phase(
+            Phase::Exchanges,
+            entry,
+            Change::DeclareExchange(declare),
+            true,
+        );
         Ok(())
     }
 
@@ -90,12 +113,19 @@ impl Importer<'_> {
         let key = (vhost.clone(), name.to_owned());
         let resource = Resource::queue(&vhost, name);
         if let Some(known) = self.catalog.queue(&vhost, name) {
-            return self.note_difference(entry, &resource, known.kind.name(), &known.arguments.unpack());
+            return self.note_difference(
+                entry,
+                &resource,
+                known.kind.name(),
+                &known.arguments.unpack(),
+            );
         }
         if self.queues.contains(&key) {
             return Ok(());
         }
-        if name.is_empty() || (name.starts_with("amq.") && self.target.purpose != Purpose::Migration) {
+        if name.is_empty()
+            || (name.starts_with("amq.") && self.target.purpose != Purpose::Migration)
+        {
             return self.leave_out(resource, "only the broker gives such names");
         }
         let mut declare = DeclareQueue {
@@ -105,14 +135,18 @@ impl Importer<'_> {
             auto_delete: entry.read("auto_delete", FLAG)?,
             exclusive_owner: None,
             arguments: self.arguments(entry)?,
-            placement: Placement::Transient { home: self.target.home },
+            placement: Placement::Transient {
+                home: self.target.home,
+            },
         };
         // RabbitMQ reads `undefined` as no type.
-        if matches!(declare.arguments.get("x-queue-type"), Some(Value::LongStr(kind)) if kind == "undefined") {
+        if matches!(declare.arguments.get("x-queue-type"), Some(Value::LongStr(kind)) if kind == "undefined")
+        {
             declare.arguments.remove("x-queue-type");
         }
-        // The field `type` is ignored: RabbitMQ exports it next to `x-queue-type`, which decides. A restored or
-        // migrated queue without that argument was classic, whatever the defaults are now.
+        // The field `type` is ignored: RabbitMQ exports it next to `x-queue-type`, which decides. A
+        // restored or migrated queue without that argument was classic, whatever the defaults are
+        // now.
         if self.target.purpose == Purpose::Import {
             let default = self.vhosts.get(&vhost).map_or("", String::as_str);
             fill_in_type(default, self.target.default_queue_type, &mut declare);
@@ -129,7 +163,12 @@ impl Importer<'_> {
             return self.leave_out(resource, reason);
         }
         if !declare.is_transient() {
-            let Target { home, members, group_size, .. } = *self.target;
+            let Target {
+                home,
+                members,
+                group_size,
+                ..
+            } = *self.target;
             declare.placement = self.placer.place(home.node, members, group_size, &declare);
         }
         *self.new_queues.entry(vhost).or_default() += 1;
@@ -138,14 +177,17 @@ impl Importer<'_> {
         Ok(())
     }
 
-    /// Validates a new queue. Removes the arguments that only older versions of RabbitMQ accept for classic queues,
-    /// and invalid ones that its source may have ignored: those of a plugin, and those that are newer than the first release.
+    /// Validates a new queue. Removes the arguments that only older versions of RabbitMQ accept for
+    /// classic queues, and invalid ones that its source may have ignored: those of a plugin, and
+    /// those that are newer than the first release.
     fn check_queue(&mut self, declare: &mut DeclareQueue) -> Result<(), Refusal> {
         loop {
             let unsupported = |kind: Kind| format!("{} queues do not support it", kind.name());
             let is_new = |key: &str| since(key) > version::FIRST;
             let (key, why) = match check_new_queue(declare) {
-                Err(Refusal::UnsupportedArgument { key, kind, .. }) if kind == Kind::Classic || is_new(&key) => {
+                Err(Refusal::UnsupportedArgument { key, kind, .. })
+                    if kind == Kind::Classic || is_new(&key) =>
+                {
                     (key, unsupported(kind))
                 }
                 Err(Refusal::InvalidArgument { key, .. }) if key == "x-queue-version" => {
@@ -174,30 +216,53 @@ impl Importer<'_> {
         if source.is_empty() {
             return Ok(());
         }
-        let routing_key = if entry.has("routing_key") { entry.name("routing_key")? } else { "" };
+        let routing_key = if entry.has("routing_key") {
+            entry.name("routing_key")?
+        } else {
+            ""
+        };
         if source == EVENT_EXCHANGE && self.target.event_vhost != Some(&vhost) {
             let exchange = Resource::exchange(&vhost, source);
-            self.note(format!("'{destination}' gets nothing from {exchange}: see events.enabled and events.vhost"));
+            self.note(format!(
+                "'{destination}' gets nothing from {exchange}: see events.enabled and events.vhost"
+            ));
         }
         // The import may be what creates the exchange's vhost.
         if source == EVENT_EXCHANGE
             && self.catalog.version() >= version::EVENTS
             && self.catalog.exchange(&vhost, source).is_none()
-            && self.exchanges.insert((vhost.clone(), source.to_owned()), exchange::Kind::Topic).is_none()
+            && self
+                .exchanges
+                .insert((vhost.clone(), source.to_owned()), exchange::Kind::Topic)
+                .is_none()
         {
-            self.phase(Phase::Exchanges, entry, Change::DeclareEventExchange { vhost: vhost.as_str().into() }, true);
+            self.phase(
+                Phase::Exchanges,
+                entry,
+                Change::DeclareEventExchange {
+                    vhost: vhost.as_str().into(),
+                },
+                true,
+            );
         }
         let exchange = |name: &str| match self.catalog.exchange(&vhost, name) {
             Some(known) => Some(known.kind.matching(&known.arguments.unpack())),
-            None => self.exchanges.get(&(vhost.clone(), name.to_owned())).copied().or_else(|| predeclared(name)),
+            None => self
+                .exchanges
+                .get(&(vhost.clone(), name.to_owned()))
+                .copied()
+                .or_else(|| predeclared(name)),
         };
         let has_queue = |name: &str| {
-            self.catalog.queue(&vhost, name).is_some() || self.queues.contains(&(vhost.clone(), name.to_owned()))
+            self.catalog.queue(&vhost, name).is_some()
+                || self.queues.contains(&(vhost.clone(), name.to_owned()))
         };
         let (is_there, missing, destination) = match entry.text_or("destination_type", "queue")? {
-            "queue" => {
-                (has_queue(destination), Resource::queue(&vhost, destination), Destination::Queue(destination.into()))
-            }
+            "queue" => (
+                has_queue(destination),
+                Resource::queue(&vhost, destination),
+                Destination::Queue(destination.into()),
+            ),
             "exchange" if destination.is_empty() => {
                 return self.leave_out(entry.label(), "the default exchange cannot be bound");
             }
@@ -206,18 +271,26 @@ impl Importer<'_> {
                 Resource::exchange(&vhost, destination),
                 Destination::Exchange(destination.into()),
             ),
-            kind => return entry.fault(format_args!("destination_type must be queue or exchange, not '{kind}'")),
+            kind => {
+                return entry.fault(format_args!(
+                    "destination_type must be queue or exchange, not '{kind}'"
+                ));
+            }
         };
-        // Skip a binding whose source or destination is missing. RabbitMQ's exports omit exclusive queues and internal
-        // exchanges, but include their bindings.
+        // Skip a binding whose source or destination is missing. RabbitMQ's exports omit exclusive
+        // queues and internal exchanges, but include their bindings.
         let Some(kind) = exchange(source).filter(|_| is_there) else {
             let source = Resource::exchange(&vhost, source);
             let missing = if is_there { source } else { missing };
-            *self.dangling_bindings.entry(missing.to_string()).or_default() += 1;
+            *self
+                .dangling_bindings
+                .entry(missing.to_string())
+                .or_default() += 1;
             return Ok(());
         };
         let arguments = self.arguments(entry)?;
-        exchange::validate_binding(kind, routing_key, &arguments).or_else(|error| entry.fault(error.0))?;
+        exchange::validate_binding(kind, routing_key, &arguments)
+            .or_else(|error| entry.fault(error.0))?;
         let bind = Bind {
             vhost: vhost.as_str().into(),
             source: source.into(),
@@ -226,7 +299,11 @@ impl Importer<'_> {
             arguments,
             session: warren_proto::record::SessionId::SYSTEM,
         };
-        if !self.catalog.check_bind(&bind).is_ok_and(|known| known.is_some()) {
+        if !self
+            .catalog
+            .check_bind(&bind)
+            .is_ok_and(|known| known.is_some())
+        {
             self.phase(Phase::Bindings, entry, Change::Bind(bind), false);
         }
         Ok(())

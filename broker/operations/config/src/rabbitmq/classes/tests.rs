@@ -5,20 +5,28 @@ use crate::rabbitmq::tests::Machine;
 
 /// The keys of RabbitMQ's schemas, each with a value.
 fn schema_keys() -> impl Iterator<Item = (String, &'static str)> {
-    let lines = include_str!("schema-keys.txt").lines().filter(|line| !line.starts_with('#'));
-    lines.map(|line| line.split_once(" = ").unwrap_or((line, "1"))).map(|(key, value)| (key.replace('*', "1"), value))
+    let lines = include_str!("schema-keys.txt")
+        .lines()
+        .filter(|line| !line.starts_with('#'));
+    lines
+        .map(|line| line.split_once(" = ").unwrap_or((line, "1")))
+        .map(|(key, value)| (key.replace('*', "1"), value))
 }
 
 #[test]
 fn every_key_of_the_schemas_has_a_class() {
-    let unknown: Vec<_> = schema_keys().filter(|(key, value)| row_of(key, value).is_none()).collect();
+    let unknown: Vec<_> = schema_keys()
+        .filter(|(key, value)| row_of(key, value).is_none())
+        .collect();
     assert_eq!(unknown, []);
     assert!(schema_keys().count() > 1_000);
 }
 
 #[test]
 fn a_key_is_translated_if_and_only_if_the_table_says_so() {
-    let conf: Vec<_> = schema_keys().map(|(key, value)| format!("{key} = {value}")).collect();
+    let conf: Vec<_> = schema_keys()
+        .map(|(key, value)| format!("{key} = {value}"))
+        .collect();
     let printed = Machine::with(&[
         ("rabbitmq.conf", &conf.join("\n")),
         ("WARREN_AUTH_BACKENDS", "oauth2,http,ldap"),
@@ -29,7 +37,8 @@ fn a_key_is_translated_if_and_only_if_the_table_says_so() {
     .printed("--print-config");
     assert!(printed.contains("\n[amqp]\n"), "{printed}");
     let is_wrong = |(key, value): &(String, &str)| {
-        let said = [" has no effect", " is not supported"].map(|text| printed.contains(&format!(": {key}{text}")));
+        let said = [" has no effect", " is not supported"]
+            .map(|text| printed.contains(&format!(": {key}{text}")));
         said != match row_of(key, value).map(|row| row.class) {
             Some(Class::Obeyed | Class::Always) => [false, false],
             Some(Class::Refused) => [false, true],
@@ -37,8 +46,17 @@ fn a_key_is_translated_if_and_only_if_the_table_says_so() {
         }
     };
     // Each of these is the alternative to another key, which wins in a file that has all keys.
-    let overruled = ["credential_validator.regexp", "management.listener.ssl_opts.versions.1"];
-    assert_eq!(schema_keys().filter(is_wrong).map(|(key, _)| key).collect::<Vec<_>>(), overruled);
+    let overruled = [
+        "credential_validator.regexp",
+        "management.listener.ssl_opts.versions.1",
+    ];
+    assert_eq!(
+        schema_keys()
+            .filter(is_wrong)
+            .map(|(key, _)| key)
+            .collect::<Vec<_>>(),
+        overruled
+    );
 }
 
 #[test]
@@ -52,11 +70,20 @@ fn the_guide_has_the_table() {
     ] {
         table += &format!("\n## {title}\n\n| | keys |\n|---|---|\n");
         for row in ROWS.iter().filter(|row| classes.contains(&row.class)) {
-            table +=
-                &format!("| {} | `{}` |\n", row.text, row.patterns.join("`, `").replace(',', ", ").replace("  ", " "));
+            table += &format!(
+                "| {} | `{}` |\n",
+                row.text,
+                row.patterns
+                    .join("`, `")
+                    .replace(',', ", ")
+                    .replace("  ", " ")
+            );
         }
     }
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../deploy/guide/rabbitmq-keys.md");
+    let path = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../../../deploy/guide/rabbitmq-keys.md"
+    );
     let page = fs::read_to_string(path).expect("the guide has this page");
     let expected = page.split("\n## ").next().unwrap_or_default().to_owned() + &table;
     match std::env::var_os("UPDATE_EXPECT") {

@@ -39,25 +39,53 @@ sections! {
 
 fn parameter(item: &str) -> Result<(String, Secret), String> {
     match item.split_once('=').ok_or("each must be NAME=VALUE")? {
-        (name, _) if RESERVED.split(' ').any(|own| own == name) => Err(format!("the node sets {name} itself")),
+        (name, _) if RESERVED.split(' ').any(|own| own == name) => {
+            Err(format!("the node sets {name} itself"))
+        }
         ("response_mode", mode) if mode != "query" => Err("response_mode can only be query".into()),
         (name, value) => Ok((name.to_owned(), Secret::new(value))),
     }
 }
 
-pub(crate) fn check(Config { auth, management, oauth2, .. }: &Config) -> Result<(), Conflict> {
+pub(crate) fn check(
+    Config {
+        auth,
+        management,
+        oauth2,
+        ..
+    }: &Config,
+) -> Result<(), Conflict> {
     let console = &management.oauth;
     if !console.enabled {
         return Ok(());
     }
-    let chain = if auth.management_backends.is_empty() { &auth.backends } else { &auth.management_backends };
+    let chain = if auth.management_backends.is_empty() {
+        &auth.backends
+    } else {
+        &auth.management_backends
+    };
     let takes_tokens = chain.iter().any(|pair| pair.authn == BackendKind::OAuth2);
-    require(takes_tokens, "management.oauth_enabled", "needs the login backend oauth2")?;
-    require(!console.client_id.is_empty(), "management.oauth_client_id", "must be given with oauth_enabled")?;
+    require(
+        takes_tokens,
+        "management.oauth_enabled",
+        "needs the login backend oauth2",
+    )?;
+    require(
+        !console.client_id.is_empty(),
+        "management.oauth_client_id",
+        "must be given with oauth_enabled",
+    )?;
     let has_endpoints = oauth2.authorization_endpoint.is_some() && oauth2.token_endpoint.is_some();
-    let url = console.metadata_url.as_ref().or(oauth2.issuer.as_ref()).or(console.provider_url.as_ref());
-    let key =
-        if console.metadata_url.is_some() { "management.oauth_metadata_url" } else { "management.oauth_provider_url" };
+    let url = console
+        .metadata_url
+        .as_ref()
+        .or(oauth2.issuer.as_ref())
+        .or(console.provider_url.as_ref());
+    let key = if console.metadata_url.is_some() {
+        "management.oauth_metadata_url"
+    } else {
+        "management.oauth_provider_url"
+    };
     require(
         url.map_or(has_endpoints, |url| is_https(url)),
         key,
@@ -71,7 +99,9 @@ mod tests {
 
     #[test]
     fn a_sign_in_that_cannot_work_is_refused_by_its_key() {
-        let (mut config, refused) = (Config::default(), |config: &Config| check(config).err().unwrap_or_default().0);
+        let (mut config, refused) = (Config::default(), |config: &Config| {
+            check(config).err().unwrap_or_default().0
+        });
         config.management.oauth.enabled = true;
         assert_eq!(refused(&config), "management.oauth_enabled");
         config.auth.management_backends = vec![BackendKind::OAuth2.into()];
@@ -82,7 +112,15 @@ mod tests {
         assert_eq!(refused(&config), "");
         config.management.oauth.metadata_url = Some("http://provider".into());
         assert_eq!(refused(&config), "management.oauth_metadata_url");
-        let items = ["audience=a=b", "code_challenge_method=plain", "response_mode=form_post", "audience"];
-        assert_eq!(items.map(|item| parameter(item).is_ok()), [true, false, false, false]);
+        let items = [
+            "audience=a=b",
+            "code_challenge_method=plain",
+            "response_mode=form_post",
+            "audience",
+        ];
+        assert_eq!(
+            items.map(|item| parameter(item).is_ok()),
+            [true, false, false, false]
+        );
     }
 }

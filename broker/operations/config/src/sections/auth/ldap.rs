@@ -98,27 +98,50 @@ impl Ldap {
             Err(_) if server.contains(':') => server.parse(),
             Err(_) => format!("{server}:{}", self.port).parse::<Address>(),
         };
-        let user_bind = self.user_bind_pattern.as_ref().unwrap_or(&self.user_dn_pattern);
+        let user_bind = self
+            .user_bind_pattern
+            .as_ref()
+            .unwrap_or(&self.user_dn_pattern);
         Ok(Parsed {
-            servers: self.servers.iter().map(address).collect::<Result<_, _>>().map_err(blame("servers"))?,
+            servers: self
+                .servers
+                .iter()
+                .map(address)
+                .collect::<Result<_, _>>()
+                .map_err(blame("servers"))?,
             user_dn: Template::for_user(&self.user_dn_pattern).map_err(blame("user_dn_pattern"))?,
             user_bind: Template::for_user(user_bind).map_err(blame("user_bind_pattern"))?,
-            vhost_access: self.vhost_access_query.parse().map_err(blame("vhost_access_query"))?,
-            resource_access: self.resource_access_query.parse().map_err(blame("resource_access_query"))?,
-            topic_access: self.topic_access_query.parse().map_err(blame("topic_access_query"))?,
+            vhost_access: self
+                .vhost_access_query
+                .parse()
+                .map_err(blame("vhost_access_query"))?,
+            resource_access: self
+                .resource_access_query
+                .parse()
+                .map_err(blame("resource_access_query"))?,
+            topic_access: self
+                .topic_access_query
+                .parse()
+                .map_err(blame("topic_access_query"))?,
             tags: query::tags(&self.tag_queries).map_err(blame("tag_queries"))?,
         })
     }
 
     /// Where nested groups are searched.
     pub fn groups_base(&self) -> Option<&str> {
-        self.group_lookup_base.as_deref().or(self.dn_lookup_base.as_deref())
+        self.group_lookup_base
+            .as_deref()
+            .or(self.dn_lookup_base.as_deref())
     }
 }
 
 impl Parsed {
     pub fn access_queries(&self) -> [&Query; 3] {
-        [&self.vhost_access, &self.resource_access, &self.topic_access]
+        [
+            &self.vhost_access,
+            &self.resource_access,
+            &self.topic_access,
+        ]
     }
 }
 
@@ -127,24 +150,72 @@ pub(crate) fn check(Config { auth, ldap, .. }: &Config) -> Result<(), Conflict> 
         return Ok(());
     }
     let parsed = ldap.parse()?;
-    require(!parsed.servers.is_empty(), "ldap.servers", "the backend ldap needs a server (auth_ldap.servers.1)")?;
-    require(!(ldap.use_ssl && ldap.use_starttls), "ldap.use_starttls", "cannot be combined with use_ssl")?;
+    require(
+        !parsed.servers.is_empty(),
+        "ldap.servers",
+        "the backend ldap needs a server (auth_ldap.servers.1)",
+    )?;
+    require(
+        !(ldap.use_ssl && ldap.use_starttls),
+        "ldap.use_starttls",
+        "cannot be combined with use_ssl",
+    )?;
     if let Some(attribute) = &ldap.dn_lookup_attribute {
-        require(query::is_attribute(attribute), "ldap.dn_lookup_attribute", "must be the name of an attribute")?;
-        require(ldap.dn_lookup_base.is_some(), "ldap.dn_lookup_base", "must be given with dn_lookup_attribute")?;
+        require(
+            query::is_attribute(attribute),
+            "ldap.dn_lookup_attribute",
+            "must be the name of an attribute",
+        )?;
+        require(
+            ldap.dn_lookup_base.is_some(),
+            "ldap.dn_lookup_base",
+            "must be given with dn_lookup_attribute",
+        )?;
     }
     for (key, name, password) in [
-        ("ldap.dn_lookup_bind_password", &ldap.dn_lookup_bind, &ldap.dn_lookup_bind_password),
-        ("ldap.other_bind_password", &ldap.other_bind, &ldap.other_bind_password),
+        (
+            "ldap.dn_lookup_bind_password",
+            &ldap.dn_lookup_bind,
+            &ldap.dn_lookup_bind_password,
+        ),
+        (
+            "ldap.other_bind_password",
+            &ldap.other_bind,
+            &ldap.other_bind_password,
+        ),
     ] {
         let is_complete = name == AS_USER || name == ANONYMOUS || !password.is_empty();
-        require(is_complete, key, "must be given unless the bind is as_user or anon")?;
-        require(!password.reveal().starts_with("encrypted:"), key, "encrypted values are not supported")?;
+        require(
+            is_complete,
+            key,
+            "must be given unless the bind is as_user or anon",
+        )?;
+        require(
+            !password.reveal().starts_with("encrypted:"),
+            key,
+            "encrypted values are not supported",
+        )?;
     }
-    let mut queries = parsed.access_queries().into_iter().chain(parsed.tags.iter().map(|(_, query)| query));
-    let is_nested = queries.any(|query| query.contains(|part| matches!(part, Query::InGroupNested { .. })));
-    require(!is_nested || ldap.groups_base().is_some(), "ldap.group_lookup_base", "in_group_nested needs it")?;
-    let for_tokens = BackendPair { authn: BackendKind::OAuth2, authz: BackendKind::Ldap };
-    let has_tokens = auth.backends.contains(&for_tokens) || auth.management_backends.contains(&for_tokens);
-    require(!has_tokens || ldap.other_bind != AS_USER, "ldap.other_bind", "oauth2+ldap needs an account or anon")
+    let mut queries = parsed
+        .access_queries()
+        .into_iter()
+        .chain(parsed.tags.iter().map(|(_, query)| query));
+    let is_nested =
+        queries.any(|query| query.contains(|part| matches!(part, Query::InGroupNested { .. })));
+    require(
+        !is_nested || ldap.groups_base().is_some(),
+        "ldap.group_lookup_base",
+        "in_group_nested needs it",
+    )?;
+    let for_tokens = BackendPair {
+        authn: BackendKind::OAuth2,
+        authz: BackendKind::Ldap,
+    };
+    let has_tokens =
+        auth.backends.contains(&for_tokens) || auth.management_backends.contains(&for_tokens);
+    require(
+        !has_tokens || ldap.other_bind != AS_USER,
+        "ldap.other_bind",
+        "oauth2+ldap needs an account or anon",
+    )
 }

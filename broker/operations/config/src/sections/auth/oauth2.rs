@@ -51,7 +51,8 @@ sections! {
         /// See [`OAuth2::prefix`].
         scope_prefix: String = "{resource_server_id}.".into() =>
             text("TEXT").rabbitmq("auth_oauth2.scope_prefix", Words(&[("\"\"", "")])),
-        /// Further claims with scopes, separated by spaces; each may be a path such as realm_access.roles
+        /// Further claims with scopes, separated by spaces; each may be a path such as
+        /// realm_access.roles
         additional_scopes_key: String => text("CLAIMS").rabbitmq("auth_oauth2.additional_scopes_key", Same),
         /// Scopes or roles that stand for other scopes, which are separated by spaces
         scope_aliases: Vec<(String, String)> => list("ALIAS=SCOPES,...", |item| pair(item.rsplit_once('='))),
@@ -66,7 +67,8 @@ sections! {
 impl OAuth2 {
     /// `scope_prefix` with the id filled in.
     pub fn prefix(&self) -> String {
-        self.scope_prefix.replace("{resource_server_id}", &self.resource_server_id)
+        self.scope_prefix
+            .replace("{resource_server_id}", &self.resource_server_id)
     }
 
     /// Whether keys are fetched from a provider.
@@ -83,25 +85,49 @@ impl OAuth2 {
             ("token_endpoint", &self.token_endpoint),
             ("end_session_endpoint", &self.end_session_endpoint),
         ] {
-            require(url.as_deref().is_none_or(is_https), &format!("oauth2.{name}"), "must be an https:// URL")?;
+            require(
+                url.as_deref().is_none_or(is_https),
+                &format!("oauth2.{name}"),
+                "must be an https:// URL",
+            )?;
         }
         let is_known = |name: &String| ALGORITHMS.split(' ').any(|known| known == name);
-        require(self.algorithms.iter().all(is_known), "oauth2.algorithms", format!("must be some of {ALGORITHMS}"))?;
+        require(
+            self.algorithms.iter().all(is_known),
+            "oauth2.algorithms",
+            format!("must be some of {ALGORITHMS}"),
+        )?;
         let needs_id = self.verify_aud || self.prefix() != self.scope_prefix;
         let reason = "must be given for the login backend oauth2";
-        require(!needs_id || !self.resource_server_id.is_empty(), "oauth2.resource_server_id", reason)?;
-        require(!self.verify_issuer || self.issuer.is_some(), "oauth2.verify_issuer", "needs oauth2.issuer")?;
-        let has_keys = self.has_provider() || !self.signing_keys.is_empty() || !self.inline_keys.is_empty();
-        require(has_keys, "oauth2.issuer", "the login backend oauth2 needs this, jwks_uri or signing_keys")
+        require(
+            !needs_id || !self.resource_server_id.is_empty(),
+            "oauth2.resource_server_id",
+            reason,
+        )?;
+        require(
+            !self.verify_issuer || self.issuer.is_some(),
+            "oauth2.verify_issuer",
+            "needs oauth2.issuer",
+        )?;
+        let has_keys =
+            self.has_provider() || !self.signing_keys.is_empty() || !self.inline_keys.is_empty();
+        require(
+            has_keys,
+            "oauth2.issuer",
+            "the login backend oauth2 needs this, jwks_uri or signing_keys",
+        )
     }
 }
 
 /// Whether a provider may have this URL.
 pub fn is_https(url: &str) -> bool {
-    url.strip_prefix("https://").is_some_and(|rest| !rest.is_empty() && rest.chars().all(|c| c.is_ascii_graphic()))
+    url.strip_prefix("https://")
+        .is_some_and(|rest| !rest.is_empty() && rest.chars().all(|c| c.is_ascii_graphic()))
 }
 
 fn pair(parts: Option<(&str, &str)>) -> Result<(String, String), String> {
-    let (name, value) = parts.filter(|(name, _)| !name.trim().is_empty()).ok_or("each must be NAME=VALUE")?;
+    let (name, value) = parts
+        .filter(|(name, _)| !name.trim().is_empty())
+        .ok_or("each must be NAME=VALUE")?;
     Ok((name.trim().to_owned(), value.trim().to_owned()))
 }

@@ -21,7 +21,8 @@ pub(super) const HEADER_ROOM: usize = 2 * FRAME_OVERHEAD + HEAD_LEN;
 pub struct Header {
     pub class: u16,
     pub body_size: u64,
-    /// The property flags and values exactly as on the wire; [`warren_model::types::peek_properties`] validates them.
+    /// The property flags and values exactly as on the wire;
+    /// [`warren_model::types::peek_properties`] validates them.
     pub properties: Bytes,
 }
 
@@ -33,7 +34,11 @@ impl Header {
         let class = reader.short()?;
         let _weight = reader.short()?;
         let body_size = reader.long_long()?;
-        Ok(Self { class, body_size, properties: payload.slice(reader.at()..) })
+        Ok(Self {
+            class,
+            body_size,
+            properties: payload.slice(reader.at()..),
+        })
     }
 
     /// Appends a header frame's payload.
@@ -52,9 +57,16 @@ fn put_header(out: &mut BytesMut, class: u16, body_size: u64, properties: &[u8])
 
 /// Appends a header frame and as many body frames as `frame_max` requires: none for an empty body.
 ///
-/// A `frame_max` below the protocol's minimum is raised to the minimum. Properties are never split: they arrived in one
-/// frame, and there is no way to tell a client that its `frame_max` is too small for them.
-pub fn put_content(out: &mut impl Sink, channel: u16, properties: &[u8], body: &Bytes, frame_max: u32) {
+/// A `frame_max` below the protocol's minimum is raised to the minimum. Properties are never split:
+/// they arrived in one frame, and there is no way to tell a client that its `frame_max` is too
+/// small for them.
+pub fn put_content(
+    out: &mut impl Sink,
+    channel: u16,
+    properties: &[u8],
+    body: &Bytes,
+    frame_max: u32,
+) {
     frame::put_framed(out.buffer(), Kind::Header, channel, |out| {
         put_header(out, BASIC_CLASS, body.len() as u64, properties);
     });

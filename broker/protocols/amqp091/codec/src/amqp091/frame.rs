@@ -59,7 +59,8 @@ pub struct Frame {
 /// A framing error. The stream cannot be read further, and the connection is closed with 501.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// The payload is too large. `size` and `max` count payload bytes, without the frame's overhead.
+    /// The payload is too large. `size` and `max` count payload bytes, without the frame's
+    /// overhead.
     #[error("{{frame_too_large,{size},{max}}}")]
     TooLarge { size: u32, max: u32 },
     #[error("unknown_frame: type {0}")]
@@ -70,19 +71,31 @@ pub enum Error {
 
 /// Whether `input` begins with a method other than basic.ack, basic.reject and basic.nack.
 pub fn is_request(input: &[u8]) -> bool {
-    let is_method = input.first().is_some_and(|octet| Kind::from_octet(*octet) == Some(Kind::Method));
-    is_method && !matches!(input.get(HEAD_LEN..HEAD_LEN + 4), None | Some([0, 60, 0, 80 | 90 | 120]))
+    let is_method = input
+        .first()
+        .is_some_and(|octet| Kind::from_octet(*octet) == Some(Kind::Method));
+    is_method
+        && !matches!(
+            input.get(HEAD_LEN..HEAD_LEN + 4),
+            None | Some([0, 60, 0, 80 | 90 | 120])
+        )
 }
 
 /// Takes one frame off the front of `buffer`. See [`peek`].
 #[inline]
 pub fn decode(buffer: &mut BytesMut, frame_max: u32) -> Result<Option<Frame>, Error> {
-    let Some((kind, channel, payload)) = peek(buffer, frame_max)? else { return Ok(None) };
+    let Some((kind, channel, payload)) = peek(buffer, frame_max)? else {
+        return Ok(None);
+    };
     let size = payload.len();
     let mut payload = buffer.split_to(FRAME_OVERHEAD + size).freeze();
     payload.advance(HEAD_LEN);
     payload.truncate(size);
-    Ok(Some(Frame { kind, channel, payload }))
+    Ok(Some(Frame {
+        kind,
+        channel,
+        payload,
+    }))
 }
 
 /// A frame in a buffer: its kind, channel and payload.
@@ -90,12 +103,15 @@ pub type Peeked<'a> = (Kind, u16, &'a [u8]);
 
 /// The first frame in `buffer`. Returns `None` if the frame is incomplete.
 ///
-/// `frame_max` counts the whole frame. Like RabbitMQ, we accept a payload of up to `frame_max`, eight bytes more than
-/// the specification allows, because some clients do not count the overhead. Zero does not mean "no limit" here. Kind
-/// and size are checked as soon as they arrive, so a caller never buffers more than `frame_max` + 8 bytes for a frame.
+/// `frame_max` counts the whole frame. Like RabbitMQ, we accept a payload of up to `frame_max`,
+/// eight bytes more than the specification allows, because some clients do not count the overhead.
+/// Zero does not mean "no limit" here. Kind and size are checked as soon as they arrive, so a
+/// caller never buffers more than `frame_max` + 8 bytes for a frame.
 #[inline]
 pub fn peek(buffer: &[u8], frame_max: u32) -> Result<Option<Peeked<'_>>, Error> {
-    let Some(&octet) = buffer.first() else { return Ok(None) };
+    let Some(&octet) = buffer.first() else {
+        return Ok(None);
+    };
     let kind = Kind::from_octet(octet).ok_or(Error::UnknownKind(octet))?;
     let Some(mut head) = buffer.get(1..HEAD_LEN) else {
         return Ok(None);
@@ -103,7 +119,10 @@ pub fn peek(buffer: &[u8], frame_max: u32) -> Result<Option<Peeked<'_>>, Error> 
     let channel = head.get_u16();
     let size = head.get_u32();
     if size > frame_max {
-        return Err(Error::TooLarge { size, max: frame_max.saturating_sub(FRAME_OVERHEAD as u32) });
+        return Err(Error::TooLarge {
+            size,
+            max: frame_max.saturating_sub(FRAME_OVERHEAD as u32),
+        });
     }
     let end = HEAD_LEN + size as usize;
     match buffer.get(end) {
@@ -114,7 +133,8 @@ pub fn peek(buffer: &[u8], frame_max: u32) -> Result<Option<Peeked<'_>>, Error> 
 }
 
 impl Frame {
-    /// Appends the frame. The payload fits a frame (`u32`) because frames are cut to `frame_max` before they are built.
+    /// Appends the frame. The payload fits a frame (`u32`) because frames are cut to `frame_max`
+    /// before they are built.
     pub fn encode(&self, out: &mut BytesMut) {
         out.reserve(FRAME_OVERHEAD + self.payload.len());
         put_head(out, self.kind, self.channel, self.payload.len());
@@ -137,11 +157,17 @@ pub(super) fn put_head(out: &mut BytesMut, kind: Kind, channel: u16, size: usize
 }
 
 /// Appends a frame whose payload `fill` writes; its size is filled in afterwards.
-pub(super) fn put_framed(out: &mut BytesMut, kind: Kind, channel: u16, fill: impl FnOnce(&mut BytesMut)) {
+pub(super) fn put_framed(
+    out: &mut BytesMut,
+    kind: Kind,
+    channel: u16,
+    fill: impl FnOnce(&mut BytesMut),
+) {
     let start = out.len();
     put_head(out, kind, channel, 0);
     fill(out);
-    let size = u32::try_from(out.len() - start - HEAD_LEN).expect("no payload is built near four gigabytes");
+    let size = u32::try_from(out.len() - start - HEAD_LEN)
+        .expect("no payload is built near four gigabytes");
     out[start + 3..start + HEAD_LEN].copy_from_slice(&size.to_be_bytes());
     out.put_u8(FRAME_END);
 }

@@ -26,7 +26,10 @@ pub enum Error {
     UnknownFieldType(u8),
     #[error("cannot decode the arguments: tables are nested too deep")]
     TooDeep,
-    #[error("a table has more than {} values", warren_model::types::table::VALUES_MAX)]
+    #[error(
+        "a table has more than {} values",
+        warren_model::types::table::VALUES_MAX
+    )]
     TooManyValues,
 }
 
@@ -52,9 +55,9 @@ pub trait Source<T> {
 
 /// `Name = (class, method, "class.method" [, content]) [reserved] { fields } [reserved]`
 ///
-/// The type of a field is its wire type: `bool` bit, `u8` octet, `u16` short, `u32` long, `u64` longlong, `ShortStr`
-/// shortstr, `Bytes` longstr, `Table` table. Reserved arguments only come first or last in a method; they are read and
-/// dropped, and written as their type's default.
+/// The type of a field is its wire type: `bool` bit, `u8` octet, `u16` short, `u32` long, `u64`
+/// longlong, `ShortStr` shortstr, `Bytes` longstr, `Table` table. Reserved arguments only come
+/// first or last in a method; they are read and dropped, and written as their type's default.
 macro_rules! methods {
     ($(
         $name:ident = ($class:literal, $method:literal, $text:literal $(, $content:ident)?)
@@ -133,7 +136,8 @@ macro_rules! methods {
             }
         }
 
-        /// For each method, a function that builds it with arguments from a source. For fuzzers in other crates.
+        /// For each method, a function that builds it with arguments from a source. For fuzzers in
+        /// other crates.
         pub fn builders<S>() -> Vec<fn(&mut S) -> Method>
         where
             S: Source<bool> + Source<u8> + Source<u16> + Source<u32> + Source<u64>,
@@ -258,8 +262,8 @@ methods! {
     BasicRecoverAsync = (60, 100, "basic.recover-async") { requeue: bool };
     BasicRecover = (60, 110, "basic.recover") { requeue: bool };
     BasicRecoverOk = (60, 111, "basic.recover-ok") {};
-    // The server sends basic.nack as a negative confirm. `requeue` is meaningless then, and is sent as its default,
-    // true.
+    // The server sends basic.nack as a negative confirm. `requeue` is meaningless then, and is sent
+    // as its default, true.
     BasicNack = (60, 120, "basic.nack") { delivery_tag: u64, multiple: bool, requeue: bool };
 
     ConfirmSelect = (85, 10, "confirm.select") { no_wait: bool };
@@ -273,7 +277,8 @@ methods! {
     TxRollbackOk = (90, 31, "tx.rollback-ok") {};
 }
 
-/// The class and method id at the start of a payload, for reporting a method whose arguments cannot be decoded.
+/// The class and method id at the start of a payload, for reporting a method whose arguments cannot
+/// be decoded.
 #[inline]
 pub fn peek_id(mut payload: &[u8]) -> Option<(u16, u16)> {
     Some((payload.try_get_u16().ok()?, payload.try_get_u16().ok()?))

@@ -13,12 +13,15 @@ const DELIVER: u16 = 60;
 const GET_OK: u16 = 71;
 const RETURN: u16 = 50;
 
-/// An upper bound for the size of a deliver, get-ok or return frame without its short strings: overhead, ids and
-/// fixed-size fields.
+/// An upper bound for the size of a deliver, get-ok or return frame without its short strings:
+/// overhead, ids and fixed-size fields.
 const METHOD_ROOM: usize = frame::FRAME_OVERHEAD + 4 + 24;
 
 /// Appends `basic.deliver` with its content. `properties` are the encoded flags and values.
-#[expect(clippy::too_many_arguments, reason = "the fields of one method; a struct would only be taken apart again")]
+#[expect(
+    clippy::too_many_arguments,
+    reason = "the fields of one method; a struct would only be taken apart again"
+)]
 pub fn put_deliver(
     out: &mut Output,
     channel: u16,
@@ -31,7 +34,12 @@ pub fn put_deliver(
     body: Bytes,
     frame_max: u32,
 ) {
-    reserve(out, consumer_tag.len() + exchange.len() + routing_key.len(), properties, &body);
+    reserve(
+        out,
+        consumer_tag.len() + exchange.len() + routing_key.len(),
+        properties,
+        &body,
+    );
     put_basic(out, channel, DELIVER, |writer| {
         put_short_bytes(writer.whole(), consumer_tag);
         writer.whole().put_u64(delivery_tag);
@@ -43,7 +51,10 @@ pub fn put_deliver(
 }
 
 /// Appends `basic.get-ok` with its content.
-#[expect(clippy::too_many_arguments, reason = "the fields of one method; a struct would only be taken apart again")]
+#[expect(
+    clippy::too_many_arguments,
+    reason = "the fields of one method; a struct would only be taken apart again"
+)]
 pub fn put_get_ok(
     out: &mut Output,
     channel: u16,
@@ -68,7 +79,10 @@ pub fn put_get_ok(
 }
 
 /// Appends `basic.return` with its content.
-#[expect(clippy::too_many_arguments, reason = "the fields of one method; a struct would only be taken apart again")]
+#[expect(
+    clippy::too_many_arguments,
+    reason = "the fields of one method; a struct would only be taken apart again"
+)]
 pub fn put_return(
     out: &mut Output,
     channel: u16,
@@ -80,7 +94,12 @@ pub fn put_return(
     body: Bytes,
     frame_max: u32,
 ) {
-    reserve(out, reply_text.len() + exchange.len() + routing_key.len(), properties, &body);
+    reserve(
+        out,
+        reply_text.len() + exchange.len() + routing_key.len(),
+        properties,
+        &body,
+    );
     put_basic(out, channel, RETURN, |writer| {
         writer.whole().put_u16(reply_code);
         put_short_bytes(writer.whole(), reply_text);
@@ -92,8 +111,13 @@ pub fn put_return(
 
 /// Reserves space in the tail, so that appending a message allocates at most once.
 fn reserve(out: &mut Output, strings_len: usize, properties: &[u8], body: &Bytes) {
-    let copied = if body.len() < SHARE_MIN { body.len() } else { 0 };
-    out.buffer().reserve(METHOD_ROOM + strings_len + content::HEADER_ROOM + properties.len() + copied);
+    let copied = if body.len() < SHARE_MIN {
+        body.len()
+    } else {
+        0
+    };
+    out.buffer()
+        .reserve(METHOD_ROOM + strings_len + content::HEADER_ROOM + properties.len() + copied);
 }
 
 fn put_basic(out: &mut Output, channel: u16, method: u16, fill: impl FnOnce(&mut Writer<'_>)) {

@@ -38,7 +38,8 @@ macro_rules! reply_codes {
                 }
             }
 
-            /// Whether it is a hard error, which always closes the connection. A soft error closes a channel.
+            /// Whether it is a hard error, which always closes the connection. A soft error closes
+            /// a channel.
             pub const fn is_hard(self) -> bool {
                 match self {
                     $(Self::$name => reply_codes!(@$hardness),)*
@@ -72,21 +73,28 @@ reply_codes! {
     InternalError = 541 "INTERNAL_ERROR" hard;
 }
 
-/// An error that closes a channel, or the connection if its code is hard or it was raised on channel 0.
+/// An error that closes a channel, or the connection if its code is hard or it was raised on
+/// channel 0.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{} - {text}", code.name())]
 pub struct Fault {
     pub code: ReplyCode,
     /// The explanation alone, without the code's name.
     pub text: String,
-    /// `class` and `method` identify the method that failed. Both are 0 if no method caused the error.
+    /// `class` and `method` identify the method that failed. Both are 0 if no method caused the
+    /// error.
     pub class: u16,
     pub method: u16,
 }
 
 impl Fault {
     pub fn new(code: ReplyCode, text: impl Into<String>) -> Self {
-        Self { code, text: text.into(), class: 0, method: 0 }
+        Self {
+            code,
+            text: text.into(),
+            class: 0,
+            method: 0,
+        }
     }
 
     /// Attributes the fault to the method with this class id and method id.
@@ -96,8 +104,8 @@ impl Fault {
         self
     }
 
-    /// Formats the fault as `NAME - explanation`. Text beyond 255 bytes is cut at a character boundary and ends in
-    /// `...`.
+    /// Formats the fault as `NAME - explanation`. Text beyond 255 bytes is cut at a character
+    /// boundary and ends in `...`.
     pub fn reply_text(&self) -> ShortStr {
         const ELLIPSIS: &str = "...";
         let mut text = String::with_capacity(LEN_MAX);

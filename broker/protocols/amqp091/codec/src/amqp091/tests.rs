@@ -1,4 +1,5 @@
-//! Codec tests: round trips, truncated input, garbage, and differential tests against another codec.
+//! Codec tests: round trips, truncated input, garbage, and differential tests against another
+//! codec.
 
 use super::{Properties, ShortStr, Table, Value};
 

@@ -7,7 +7,8 @@ use warren_session::session::limits::{FEW_DECLARATIONS, REQUESTS_MAX, SEND_TIMEO
 use warren_session::session::{Drive as _, Phase, Protocol as _};
 
 use super::harness::{
-    Broker, Received, ack, bind_to_fanout, consume, declare, publishes, put_publish, short, start_ok,
+    Broker, Received, ack, bind_to_fanout, consume, declare, publishes, put_publish, short,
+    start_ok,
 };
 
 const BODY_LEN: usize = 1_000;
@@ -47,10 +48,15 @@ fn read(broker: &mut Broker, at: usize) -> Vec<(Method, Bytes)> {
         Received::Content(_, method, _, body) => Some((method, body)),
         _ => None,
     };
-    broker.clients[at].received.drain(..).filter_map(content).collect()
+    broker.clients[at]
+        .received
+        .drain(..)
+        .filter_map(content)
+        .collect()
 }
 
-/// A client that has received `thousands` times 1,000 messages from the queue `q`, and has acknowledged none.
+/// A client that has received `thousands` times 1,000 messages from the queue `q`, and has
+/// acknowledged none.
 fn with_unacked(broker: &mut Broker, thousands: usize) -> usize {
     let (at, publisher) = (broker.channel(), broker.channel());
     broker.call(at, 1, &declare("q"));
@@ -65,14 +71,18 @@ fn with_unacked(broker: &mut Broker, thousands: usize) -> usize {
 }
 
 fn ack_all() -> Method {
-    Method::BasicAck { delivery_tag: 0, multiple: true }
+    Method::BasicAck {
+        delivery_tag: 0,
+        multiple: true,
+    }
 }
 
 fn unsettled_bytes(broker: &Broker, at: usize) -> usize {
     broker.clients[at].core.client.session.unsettled_bytes()
 }
 
-/// Passes input to a client's connection, and returns the processing cost that the session counted for that turn.
+/// Passes input to a client's connection, and returns the processing cost that the session counted
+/// for that turn.
 fn work_of(broker: &mut Broker, at: usize, mut input: BytesMut) -> u32 {
     let (core, len) = (&mut broker.clients[at].core, input.len());
     core.begin(broker.now_ms);
@@ -97,13 +107,21 @@ fn unread_deliveries_wait_in_their_queues_and_arrive_once_in_order() {
     let at = stalled_consumer(&mut broker, &["a", "b"]);
     let mut next = [0, 0];
     for (method, body) in read(&mut broker, at) {
-        let Method::BasicDeliver { consumer_tag, redelivered: false, .. } = method else {
+        let Method::BasicDeliver {
+            consumer_tag,
+            redelivered: false,
+            ..
+        } = method
+        else {
             panic!("{method:?}");
         };
         let expected = &mut next[usize::from(consumer_tag == "b")];
         assert_eq!(body[0], *expected);
         *expected += 1;
-        assert!(next[0].abs_diff(next[1]) <= 10, "the queues take turns: {next:?}");
+        assert!(
+            next[0].abs_diff(next[1]) <= 10,
+            "the queues take turns: {next:?}"
+        );
     }
     assert_eq!(next, [100, 100]);
 }
@@ -112,7 +130,14 @@ fn unread_deliveries_wait_in_their_queues_and_arrive_once_in_order() {
 fn skipped_deliveries_of_a_cancelled_consumer_are_requeued() {
     let mut broker = Broker::new();
     let at = stalled_consumer(&mut broker, &["q"]);
-    broker.send(at, 1, &Method::BasicCancel { consumer_tag: short("q"), no_wait: false });
+    broker.send(
+        at,
+        1,
+        &Method::BasicCancel {
+            consumer_tag: short("q"),
+            no_wait: false,
+        },
+    );
     let received = read(&mut broker, at).len() as u64;
     let stats = broker.stats("q");
     assert_eq!((stats.unacked, stats.ready), (received, 100 - received));
@@ -129,7 +154,14 @@ fn gets_on_many_channels_wait_until_the_client_reads() {
     for channel in 2..102 {
         broker.call(at, channel, &Method::ChannelOpen {});
         for _ in 0..2 {
-            put_method(&mut gets, channel, &Method::BasicGet { queue: short("q"), no_ack: false });
+            put_method(
+                &mut gets,
+                channel,
+                &Method::BasicGet {
+                    queue: short("q"),
+                    no_ack: false,
+                },
+            );
         }
     }
     broker.clients[at].is_not_reading = true;
@@ -164,9 +196,16 @@ fn the_connection_with_too_many_consumers_is_closed() {
     broker.limits.declared = NodeMemory::new(1 << 20);
     let (greedy, modest) = (broker.channel(), broker.channel());
     broker.call(greedy, 1, &declare("q"));
-    let text = (0..1_000).find_map(|_| close_text(&broker.call(greedy, 1, &consume("q", "", false))));
-    assert!(text.expect("it is closed").contains("limits.client_memory_max"));
-    assert_eq!(close_text(&broker.call(modest, 1, &consume("q", "", false))), None);
+    let text =
+        (0..1_000).find_map(|_| close_text(&broker.call(greedy, 1, &consume("q", "", false))));
+    assert!(
+        text.expect("it is closed")
+            .contains("limits.client_memory_max")
+    );
+    assert_eq!(
+        close_text(&broker.call(modest, 1, &consume("q", "", false))),
+        None
+    );
 }
 
 #[test]
@@ -220,7 +259,11 @@ fn methods_that_visit_deliveries_or_consumers_count_as_work() {
     assert_eq!(work(Method::TxRollback {}), 0);
     work(ack_all());
     assert_eq!(work(Method::TxRollback {}), 1_000);
-    let qos = Method::BasicQos { prefetch_size: 0, prefetch_count: 2_000, global: true };
+    let qos = Method::BasicQos {
+        prefetch_size: 0,
+        prefetch_count: 2_000,
+        global: true,
+    };
     assert!(work(qos) > 1_000);
     assert_eq!(work(ack_all()), 1_000 / 16);
 }
@@ -229,12 +272,15 @@ fn methods_that_visit_deliveries_or_consumers_count_as_work() {
 fn only_reachable_exchanges_are_searched_for_uncacheable_routes_and_only_once() {
     let mut broker = Broker::new();
     let at = broker.channel();
-    // amq.fanout is bound to a queue and to the exchange `inner`. `inner` is bound back to amq.fanout, and has
-    // amq.headers as its alternate exchange.
+    // amq.fanout is bound to a queue and to the exchange `inner`. `inner` is bound back to
+    // amq.fanout, and has amq.headers as its alternate exchange.
     broker.call(at, 1, &declare("q"));
     broker.call(at, 1, &bind_to_fanout("q"));
     let mut arguments = Table::new();
-    arguments.insert("alternate-exchange", Value::LongStr(Bytes::from_static(b"amq.headers")));
+    arguments.insert(
+        "alternate-exchange",
+        Value::LongStr(Bytes::from_static(b"amq.headers")),
+    );
     let inner = Method::ExchangeDeclare {
         exchange: short("inner"),
         kind: short("direct"),
@@ -258,7 +304,15 @@ fn only_reachable_exchanges_are_searched_for_uncacheable_routes_and_only_once() 
     }
     let mut work = |exchange: &str| {
         let mut input = BytesMut::new();
-        put_publish(&mut input, 1, exchange, "key", false, &Properties::default(), b"1");
+        put_publish(
+            &mut input,
+            1,
+            exchange,
+            "key",
+            false,
+            &Properties::default(),
+            b"1",
+        );
         work_of(&mut broker, at, input)
     };
     let (first, second) = (work("amq.fanout"), work("amq.fanout"));
@@ -278,11 +332,26 @@ fn the_connection_that_declares_most_is_refused_first() {
         Some((count, text))
     });
     let (count, text) = refused.expect("it is refused");
-    assert!(count > FEW_DECLARATIONS && text.contains("limits.client_memory_max"), "{count}: {text}");
-    assert_eq!(close_text(&broker.call(modest, 1, &declare(&count.to_string()))), None);
+    assert!(
+        count > FEW_DECLARATIONS && text.contains("limits.client_memory_max"),
+        "{count}: {text}"
+    );
+    assert_eq!(
+        close_text(&broker.call(modest, 1, &declare(&count.to_string()))),
+        None
+    );
     for number in 0..=count {
         let queue = short(&number.to_string());
-        broker.call(modest, 1, &Method::QueueDelete { queue, if_unused: false, if_empty: false, no_wait: false });
+        broker.call(
+            modest,
+            1,
+            &Method::QueueDelete {
+                queue,
+                if_unused: false,
+                if_empty: false,
+                no_wait: false,
+            },
+        );
     }
     assert_eq!(broker.view.catalog().topology_memory("/").total, 0);
 }
@@ -309,7 +378,10 @@ fn a_client_that_does_not_read_is_only_disconnected_if_the_node_needs_the_memory
         broker.tick(SEND_TIMEOUT_MS - 1);
         assert_ne!(broker.clients[at].core.session().phase(), Phase::Lost);
         broker.tick(1);
-        assert_eq!(broker.stats("q").ready, if is_disconnected { 200 } else { 0 });
+        assert_eq!(
+            broker.stats("q").ready,
+            if is_disconnected { 200 } else { 0 }
+        );
     }
 }
 
@@ -324,21 +396,34 @@ fn a_close_does_not_overtake_publishes_that_wait_for_a_fan_out() {
     }
     let mut input = BytesMut::new();
     for _ in 0..50 {
-        put_publish(&mut input, 1, "amq.fanout", "", false, &Properties::default(), &[0; BODY_LEN]);
+        put_publish(
+            &mut input,
+            1,
+            "amq.fanout",
+            "",
+            false,
+            &Properties::default(),
+            &[0; BODY_LEN],
+        );
     }
     put_method(
         &mut input,
         0,
-        &Method::ConnectionClose { reply_code: 200, reply_text: short(""), class_id: 0, method_id: 0 },
+        &Method::ConnectionClose {
+            reply_code: 200,
+            reply_text: short(""),
+            class_id: 0,
+            method_id: 0,
+        },
     );
     broker.feed(at, &input);
     assert_eq!(broker.clients[at].methods(), [Method::ConnectionCloseOk {}]);
     assert_eq!((broker.stats("a").ready, broker.stats("b").ready), (50, 50));
 }
 
-/// Handles a client's input until the broker is idle. Batches for the queue named `down` are lost. Checks that the
-/// session's unapplied bytes stay near the size of five messages, and that queues deliver at most five messages at
-/// once.
+/// Handles a client's input until the broker is idle. Batches for the queue named `down` are lost.
+/// Checks that the session's unapplied bytes stay near the size of five messages, and that queues
+/// deliver at most five messages at once.
 fn feed_within_limit(broker: &mut Broker, at: usize, mut input: BytesMut, down: Option<&str>) {
     let down = down.map(|name| broker.view.queue("/", name).expect("it is declared").group);
     let read = input.len();
@@ -347,7 +432,10 @@ fn feed_within_limit(broker: &mut Broker, at: usize, mut input: BytesMut, down: 
     while broker.turn() {
         let unapplied = broker.clients[at].core.describe().unapplied_bytes;
         assert!(unapplied < 8_000, "{unapplied}");
-        broker.wire.batches.retain(|(group, _)| Some(*group) != down);
+        broker
+            .wire
+            .batches
+            .retain(|(group, _)| Some(*group) != down);
         let mut messages = 0;
         broker.deliver(|events| {
             messages += events.deliveries.len();
@@ -410,7 +498,9 @@ fn histories_are_copied_a_few_messages_at_a_time() {
     put_method(&mut input, 2, &to_exchange);
     feed_within_limit(&mut broker, at, input, None);
     let answers = broker.clients[at].methods();
-    assert!(answers.contains(&Method::QueueBindOk {}) && answers.contains(&Method::ExchangeBindOk {}));
+    assert!(
+        answers.contains(&Method::QueueBindOk {}) && answers.contains(&Method::ExchangeBindOk {})
+    );
     for queue in ["alone", "a", "b", "c"] {
         assert_eq!(broker.stats(queue).ready, 20, "{queue}");
     }
@@ -432,7 +522,15 @@ fn a_bind_to_a_history_is_answered_even_if_its_queue_makes_no_room() {
 
 fn one_message(key: &str) -> BytesMut {
     let mut input = BytesMut::new();
-    put_publish(&mut input, 1, "", key, false, &Properties::default(), &[0; BODY_LEN]);
+    put_publish(
+        &mut input,
+        1,
+        "",
+        key,
+        false,
+        &Properties::default(),
+        &[0; BODY_LEN],
+    );
     input
 }
 
@@ -460,7 +558,11 @@ fn the_firehose_leaves_out_deliveries_while_its_queues_are_far_behind() {
     let (publisher, consumer) = (broker.channel(), broker.channel());
     broker.call(consumer, 1, &declare("q"));
     broker.call(consumer, 1, &declare("trace"));
-    broker.call(consumer, 1, &bind("trace", "amq.rabbitmq.trace", "deliver.#"));
+    broker.call(
+        consumer,
+        1,
+        &bind("trace", "amq.rabbitmq.trace", "deliver.#"),
+    );
     broker.call(consumer, 1, &consume("q", "c", true));
     for _ in 0..50 {
         feed_within_limit(&mut broker, publisher, one_message("q"), Some("trace"));

@@ -15,12 +15,20 @@ fn requester(broker: &mut Broker) -> usize {
     let at = broker.channel();
     assert_eq!(
         broker.call(at, 1, &consume(QUEUE, "replies", true)),
-        [Method::BasicConsumeOk { consumer_tag: short("replies") }]
+        [Method::BasicConsumeOk {
+            consumer_tag: short("replies")
+        }]
     );
     at
 }
 
-fn publish(broker: &mut Broker, at: usize, key: &str, mandatory: bool, properties: &Properties) -> Vec<Received> {
+fn publish(
+    broker: &mut Broker,
+    at: usize,
+    key: &str,
+    mandatory: bool,
+    properties: &Properties,
+) -> Vec<Received> {
     broker.clients[at].received.clear();
     let mut bytes = BytesMut::new();
     put_publish(&mut bytes, 1, "", key, mandatory, properties, b"body");
@@ -30,16 +38,37 @@ fn publish(broker: &mut Broker, at: usize, key: &str, mandatory: bool, propertie
 
 /// Sends a request and returns the reply-to name in it.
 fn requested(broker: &mut Broker, at: usize) -> String {
-    let request =
-        Properties { reply_to: Some(short(QUEUE)), correlation_id: Some(short("c")), ..Properties::default() };
+    let request = Properties {
+        reply_to: Some(short(QUEUE)),
+        correlation_id: Some(short("c")),
+        ..Properties::default()
+    };
     broker.send(at, 1, &declare("requests"));
-    assert_eq!(publish(broker, at, "requests", false, &Properties::default()), []);
+    assert_eq!(
+        publish(broker, at, "requests", false, &Properties::default()),
+        []
+    );
     broker.clients[at].received.clear();
-    broker.send(at, 1, &Method::QueuePurge { queue: short("requests"), no_wait: true });
+    broker.send(
+        at,
+        1,
+        &Method::QueuePurge {
+            queue: short("requests"),
+            no_wait: true,
+        },
+    );
     publish(broker, at, "requests", false, &request);
-    broker.send(at, 1, &Method::BasicGet { queue: short("requests"), no_ack: true });
+    broker.send(
+        at,
+        1,
+        &Method::BasicGet {
+            queue: short("requests"),
+            no_ack: true,
+        },
+    );
     let received = std::mem::take(&mut broker.clients[at].received);
-    let Some(Received::Content(_, Method::BasicGetOk { .. }, properties, _)) = received.last() else {
+    let Some(Received::Content(_, Method::BasicGetOk { .. }, properties, _)) = received.last()
+    else {
         panic!("no request: {received:?}");
     };
     let properties = Properties::decode(properties).expect("they are well formed");
@@ -64,12 +93,31 @@ fn delivery(tag: u64, name: &str) -> Received {
 }
 
 fn returned(received: &[Received]) -> bool {
-    matches!(received, [Received::Content(_, Method::BasicReturn { reply_code: 312, .. }, ..), ..])
+    matches!(
+        received,
+        [
+            Received::Content(
+                _,
+                Method::BasicReturn {
+                    reply_code: 312,
+                    ..
+                },
+                ..
+            ),
+            ..
+        ]
+    )
 }
 
 fn closed(methods: &[Method]) -> (u16, &str) {
     match methods {
-        [Method::ChannelClose { reply_code, reply_text, .. }] => (*reply_code, reply_text.as_str()),
+        [
+            Method::ChannelClose {
+                reply_code,
+                reply_text,
+                ..
+            },
+        ] => (*reply_code, reply_text.as_str()),
         other => panic!("not closed: {other:?}"),
     }
 }
@@ -87,11 +135,18 @@ fn inspect(queue: &str) -> Method {
 }
 
 fn found(queue: &str) -> [Method; 1] {
-    [Method::QueueDeclareOk { queue: short(queue), message_count: 0, consumer_count: 1 }]
+    [Method::QueueDeclareOk {
+        queue: short(queue),
+        message_count: 0,
+        consumer_count: 1,
+    }]
 }
 
 fn cancel() -> Method {
-    Method::BasicCancel { consumer_tag: short("replies"), no_wait: false }
+    Method::BasicCancel {
+        consumer_tag: short("replies"),
+        no_wait: false,
+    }
 }
 
 #[test]
@@ -100,7 +155,10 @@ fn a_reply_goes_to_the_requesting_channel() {
     let (requester, replier) = (requester(&mut broker), broker.channel());
     let name = requested(&mut broker, requester);
     for tag in 2..4 {
-        assert_eq!(publish(&mut broker, replier, &name, true, &Properties::default()), []);
+        assert_eq!(
+            publish(&mut broker, replier, &name, true, &Properties::default()),
+            []
+        );
         broker.clients[requester].received.clear();
         broker.deliver_replies();
         // Direct replies use the channel's delivery tags like all deliveries.
@@ -114,8 +172,19 @@ fn replies_are_confirmed() {
     let (requester, replier) = (requester(&mut broker), broker.channel());
     let name = requested(&mut broker, requester);
     broker.call(replier, 1, &Method::ConfirmSelect { no_wait: true });
-    let ack = |tag| Received::Method(1, Method::BasicAck { delivery_tag: tag, multiple: false });
-    assert_eq!(publish(&mut broker, replier, &name, true, &Properties::default()), [ack(1)]);
+    let ack = |tag| {
+        Received::Method(
+            1,
+            Method::BasicAck {
+                delivery_tag: tag,
+                multiple: false,
+            },
+        )
+    };
+    assert_eq!(
+        publish(&mut broker, replier, &name, true, &Properties::default()),
+        [ack(1)]
+    );
     broker.call(requester, 1, &cancel());
     let received = publish(&mut broker, replier, &name, true, &Properties::default());
     assert!(returned(&received), "{received:?}");
@@ -129,14 +198,25 @@ fn the_name_becomes_invalid_with_its_consumer_channel_or_connection() {
         let (requester, replier) = (requester(&mut broker), broker.channel());
         let name = requested(&mut broker, requester);
         assert_eq!(broker.call(replier, 1, &inspect(&name)), found(&name));
-        assert_eq!(publish(&mut broker, replier, &name, true, &Properties::default()), []);
+        assert_eq!(
+            publish(&mut broker, replier, &name, true, &Properties::default()),
+            []
+        );
         match case {
             0 => {
                 broker.call(requester, 1, &cancel());
             }
             1 => {
-                let close = Method::ChannelClose { reply_code: 200, reply_text: short(""), class_id: 0, method_id: 0 };
-                assert_eq!(broker.call(requester, 1, &close), [Method::ChannelCloseOk {}]);
+                let close = Method::ChannelClose {
+                    reply_code: 200,
+                    reply_text: short(""),
+                    class_id: 0,
+                    method_id: 0,
+                };
+                assert_eq!(
+                    broker.call(requester, 1, &close),
+                    [Method::ChannelCloseOk {}]
+                );
                 broker.call(requester, 1, &Method::ChannelOpen {});
             }
             2 => {
@@ -152,7 +232,11 @@ fn the_name_becomes_invalid_with_its_consumer_channel_or_connection() {
         assert!(returned(&received), "{case}: {received:?}");
         assert!(broker.sent_replies.is_empty());
         let text = format!("NOT_FOUND - no queue '{name}' in vhost '/'");
-        assert_eq!(closed(&broker.call(replier, 1, &inspect(&name))), (404, &*text), "{case}");
+        assert_eq!(
+            closed(&broker.call(replier, 1, &inspect(&name))),
+            (404, &*text),
+            "{case}"
+        );
     }
 }
 
@@ -179,14 +263,20 @@ fn replies_in_a_transaction_are_sent_at_its_commit() {
     broker.call(replier, 1, &Method::TxRollback {});
     publish(&mut broker, replier, &name, true, &Properties::default());
     assert!(broker.sent_replies.is_empty());
-    assert_eq!(broker.call(replier, 1, &Method::TxCommit {}), [Method::TxCommitOk {}]);
+    assert_eq!(
+        broker.call(replier, 1, &Method::TxCommit {}),
+        [Method::TxCommitOk {}]
+    );
     assert_eq!(broker.sent_replies.len(), 1);
 }
 
 /// Adds a second live node, and returns the reply-to name of a requester there.
 fn with_other_node(broker: &mut Broker) -> String {
     broker.change(Change::NodeUp {
-        process: NodeIncarnation { node: 2, incarnation: 7 },
+        process: NodeIncarnation {
+            node: 2,
+            incarnation: 7,
+        },
         name: "two".to_owned(),
         address: "127.0.0.1:2".to_owned(),
         zone: String::new(),
@@ -198,8 +288,16 @@ fn with_other_node(broker: &mut Broker) -> String {
 }
 
 fn name_of_incarnation(node: u64, incarnation: u64) -> String {
-    let session = SessionId { node, incarnation, id: 1 };
-    let token = Token { session, channel: 1, secret: [1; 16] };
+    let session = SessionId {
+        node,
+        incarnation,
+        id: 1,
+    };
+    let token = Token {
+        session,
+        channel: 1,
+        secret: [1; 16],
+    };
     token.name()
 }
 
@@ -210,16 +308,24 @@ fn replies_are_only_sent_to_incarnations_that_may_be_alive() {
     let name = with_other_node(&mut broker);
     for (name, is_sent) in [
         (name, true),
-        // A requester on a later incarnation of the other node, which the metadata do not contain yet.
+        // A requester on a later incarnation of the other node, which the metadata do not contain
+        // yet.
         (name_of_incarnation(2, 8), true),
         (name_of_incarnation(2, 6), false),
         (name_of_incarnation(3, 1), false),
-        (name_of_incarnation(PROCESS.node, PROCESS.incarnation), false),
+        (
+            name_of_incarnation(PROCESS.node, PROCESS.incarnation),
+            false,
+        ),
         (format!("{QUEUE}.x"), false),
     ] {
         let received = publish(&mut broker, replier, &name, true, &Properties::default());
         assert_eq!(returned(&received), !is_sent, "{name}: {received:?}");
-        assert_eq!(std::mem::take(&mut broker.sent_replies).len(), usize::from(is_sent), "{name}");
+        assert_eq!(
+            std::mem::take(&mut broker.sent_replies).len(),
+            usize::from(is_sent),
+            "{name}"
+        );
     }
 }
 
@@ -229,7 +335,8 @@ fn another_node_is_asked_whether_its_requester_exists() {
     let replier = broker.channel();
     let name = with_other_node(&mut broker);
     assert_eq!(broker.call(replier, 1, &inspect(&name)), []);
-    // The client's next method is held back until the other node answers whether the requester exists.
+    // The client's next method is held back until the other node answers whether the requester
+    // exists.
     assert_eq!(broker.call(replier, 1, &inspect(QUEUE)), []);
     broker.answer_replies(true);
     let received = broker.clients[replier].methods();
@@ -282,15 +389,28 @@ fn the_copies_of_a_reply_are_together_no_larger_than_a_message() {
     let replier = broker.channel();
     with_other_node(&mut broker);
     let copies = |count: u64| {
-        let names = (0..count).map(|number| Value::LongStr(name_of_incarnation(2, 7 + number).into()));
+        let names =
+            (0..count).map(|number| Value::LongStr(name_of_incarnation(2, 7 + number).into()));
         let mut headers = Table::new();
         headers.insert("CC", Value::Array(names.collect()));
-        Properties { headers: Some(headers), ..Properties::default() }
+        Properties {
+            headers: Some(headers),
+            ..Properties::default()
+        }
     };
     assert_eq!(publish(&mut broker, replier, "", true, &copies(2)), []);
     let received = publish(&mut broker, replier, "", true, &copies(10));
     assert!(
-        matches!(received[..], [Received::Method(1, Method::ChannelClose { reply_code: 406, .. })]),
+        matches!(
+            received[..],
+            [Received::Method(
+                1,
+                Method::ChannelClose {
+                    reply_code: 406,
+                    ..
+                }
+            )]
+        ),
         "{received:?}"
     );
     assert_eq!(broker.sent_replies.len(), 2);

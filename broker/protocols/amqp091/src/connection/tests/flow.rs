@@ -1,5 +1,5 @@
-//! The whole path of messages through a connection: routing, confirms, deliveries and settlements, also when messages
-//! between the session and its queues are lost.
+//! The whole path of messages through a connection: routing, confirms, deliveries and settlements,
+//! also when messages between the session and its queues are lost.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,9 @@ use warren_session::session::consume::Consume;
 use warren_session::session::hold::Hold;
 use warren_session::session::{Drive as _, Protocol as _, Session};
 
-use super::harness::{Broker, Received, bind_to_fanout, consume, declare, get, publishes, put_publish, short};
+use super::harness::{
+    Broker, Received, bind_to_fanout, consume, declare, get, publishes, put_publish, short,
+};
 
 fn delivered(received: &[Received]) -> Vec<(u64, Bytes)> {
     received
@@ -31,12 +33,18 @@ fn get_sees_what_other_clients_have_published_before() {
     let mut broker = Broker::new();
     let (at, other) = (broker.channel(), broker.channel());
     broker.call(at, 1, &declare("q"));
-    assert_eq!(broker.call(at, 1, &get("q", true)), [Method::BasicGetEmpty {}]);
+    assert_eq!(
+        broker.call(at, 1, &get("q", true)),
+        [Method::BasicGetEmpty {}]
+    );
     broker.unread = Some((other, "q".to_owned()));
     let [Method::BasicGetOk { .. }] = broker.call(at, 1, &get("q", true))[..] else {
         panic!("a message that was published before is missing");
     };
-    assert_eq!(broker.call(at, 1, &get("q", true)), [Method::BasicGetEmpty {}]);
+    assert_eq!(
+        broker.call(at, 1, &get("q", true)),
+        [Method::BasicGetEmpty {}]
+    );
 }
 
 #[test]
@@ -53,8 +61,24 @@ fn a_large_message_is_sent_to_a_few_queues_at_a_time() {
     broker.send(at, 1, &Method::ConfirmSelect { no_wait: true });
     broker.clients[at].received.clear();
     let mut bytes = BytesMut::new();
-    put_publish(&mut bytes, 1, "amq.fanout", "", false, &Properties::default(), &[7; 100_000]);
-    put_publish(&mut bytes, 1, "amq.fanout", "", false, &Properties::default(), b"next");
+    put_publish(
+        &mut bytes,
+        1,
+        "amq.fanout",
+        "",
+        false,
+        &Properties::default(),
+        &[7; 100_000],
+    );
+    put_publish(
+        &mut bytes,
+        1,
+        "amq.fanout",
+        "",
+        false,
+        &Properties::default(),
+        b"next",
+    );
     put_method(&mut bytes, 1, &get("q0", true));
     broker.wire.is_full = true;
     broker.feed(at, &bytes);
@@ -67,7 +91,8 @@ fn a_large_message_is_sent_to_a_few_queues_at_a_time() {
     for n in 1..QUEUES {
         assert_eq!(broker.stats(&name(n)).ready, 2, "{n}");
     }
-    // Both publishes are confirmed. basic.get ran after both: it returns the first message and reports one more.
+    // Both publishes are confirmed. basic.get ran after both: it returns the first message and
+    // reports one more.
     let received = std::mem::take(&mut broker.clients[at].received);
     let acked = |received: &Received| match received {
         Received::Method(1, Method::BasicAck { delivery_tag, .. }) => Some(*delivery_tag),
@@ -75,7 +100,9 @@ fn a_large_message_is_sent_to_a_few_queues_at_a_time() {
     };
     assert_eq!(received.iter().filter_map(acked).max(), Some(2));
     let got = received.iter().find_map(|received| match received {
-        Received::Content(1, Method::BasicGetOk { message_count, .. }, _, body) => Some((*message_count, body.len())),
+        Received::Content(1, Method::BasicGetOk { message_count, .. }, _, body) => {
+            Some((*message_count, body.len()))
+        }
         _ => None,
     });
     assert_eq!(got, Some((1, 100_000)));
@@ -119,7 +146,12 @@ fn partly_received_messages_are_bounded_over_all_channels() {
         let mut put = |kind, payload: &[u8]| {
             let payload = Bytes::copy_from_slice(payload);
             let channel = number;
-            Frame { kind, channel, payload }.encode(&mut bytes);
+            Frame {
+                kind,
+                channel,
+                payload,
+            }
+            .encode(&mut bytes);
         };
         put(Kind::Header, &header);
         for _ in 0..parts {
@@ -143,7 +175,16 @@ fn partly_received_messages_are_bounded_over_all_channels() {
         broker.clients[at].received.clear();
         broker.bytes(at, &unfinished(3, parts, len));
         let methods = broker.clients[at].methods();
-        assert!(matches!(methods[..], [Method::ConnectionClose { reply_code: 506, .. }]), "{methods:?}");
+        assert!(
+            matches!(
+                methods[..],
+                [Method::ConnectionClose {
+                    reply_code: 506,
+                    ..
+                }]
+            ),
+            "{methods:?}"
+        );
     }
 }
 
@@ -153,23 +194,41 @@ fn publishers_are_blocked_during_an_alarm() {
     let (at, consumer) = (broker.channel(), broker.channel());
     broker.send(at, 1, &declare("q"));
     broker.send(consumer, 1, &consume("q", "t", false));
-    broker.set_alarms(ActiveAlarms { memory: true, disk: true });
+    broker.set_alarms(ActiveAlarms {
+        memory: true,
+        disk: true,
+    });
     broker.clients[at].received.clear();
     broker.clients[consumer].received.clear();
-    assert!(broker.clients[at].core.session().wants_input(), "it has not published yet");
+    assert!(
+        broker.clients[at].core.session().wants_input(),
+        "it has not published yet"
+    );
     broker.feed(at, &publishes(2, "q", 4));
-    let blocked = Method::ConnectionBlocked { reason: short("low on memory & low on disk") };
+    let blocked = Method::ConnectionBlocked {
+        reason: short("low on memory & low on disk"),
+    };
     assert_eq!(broker.clients[at].methods(), [blocked]);
     assert!(!broker.clients[at].core.session().wants_input());
     assert!(!broker.clients[at].core.has_unfinished_work());
-    assert_eq!(broker.stats("q").totals.published, 0, "not even the first is stored");
+    assert_eq!(
+        broker.stats("q").totals.published,
+        0,
+        "not even the first is stored"
+    );
     assert!(broker.clients[consumer].core.session().wants_input());
 
-    broker.set_alarms(ActiveAlarms { memory: false, disk: true });
+    broker.set_alarms(ActiveAlarms {
+        memory: false,
+        disk: true,
+    });
     assert!(broker.clients[at].methods().is_empty());
     assert!(!broker.clients[at].core.session().wants_input());
     broker.set_alarms(ActiveAlarms::default());
-    assert_eq!(broker.clients[at].methods(), [Method::ConnectionUnblocked {}]);
+    assert_eq!(
+        broker.clients[at].methods(),
+        [Method::ConnectionUnblocked {}]
+    );
     assert!(broker.clients[consumer].methods().is_empty());
     assert!(broker.clients[at].core.has_unfinished_work());
     broker.feed(at, &[]);
@@ -183,13 +242,30 @@ fn publishes_of_one_read_are_confirmed_together() {
     let mut broker = Broker::new();
     let at = broker.channel();
     broker.send(at, 1, &declare("q"));
-    assert_eq!(broker.call(at, 1, &Method::ConfirmSelect { no_wait: false }), [Method::ConfirmSelectOk {}]);
+    assert_eq!(
+        broker.call(at, 1, &Method::ConfirmSelect { no_wait: false }),
+        [Method::ConfirmSelectOk {}]
+    );
     let mut bytes = BytesMut::new();
     for _ in 0..100 {
-        put_publish(&mut bytes, 1, "", "q", false, &Properties::default(), b"body");
+        put_publish(
+            &mut bytes,
+            1,
+            "",
+            "q",
+            false,
+            &Properties::default(),
+            b"body",
+        );
     }
     broker.bytes(at, &bytes);
-    assert_eq!(broker.clients[at].methods(), [Method::BasicAck { delivery_tag: 100, multiple: true }]);
+    assert_eq!(
+        broker.clients[at].methods(),
+        [Method::BasicAck {
+            delivery_tag: 100,
+            multiple: true
+        }]
+    );
     assert_eq!(broker.stats("q").ready, 100);
 }
 
@@ -199,7 +275,15 @@ fn a_mandatory_message_is_returned_before_its_confirm() {
     let at = broker.channel();
     broker.send(at, 1, &Method::ConfirmSelect { no_wait: true });
     let mut bytes = BytesMut::new();
-    put_publish(&mut bytes, 1, "", "nowhere", true, &Properties::default(), b"body");
+    put_publish(
+        &mut bytes,
+        1,
+        "",
+        "nowhere",
+        true,
+        &Properties::default(),
+        b"body",
+    );
     broker.clients[at].received.clear();
     broker.bytes(at, &bytes);
     let returned = Method::BasicReturn {
@@ -208,7 +292,16 @@ fn a_mandatory_message_is_returned_before_its_confirm() {
         exchange: short(""),
         routing_key: short("nowhere"),
     };
-    assert_eq!(broker.clients[at].methods(), [returned, Method::BasicAck { delivery_tag: 1, multiple: false }]);
+    assert_eq!(
+        broker.clients[at].methods(),
+        [
+            returned,
+            Method::BasicAck {
+                delivery_tag: 1,
+                multiple: false
+            }
+        ]
+    );
 }
 
 #[test]
@@ -224,13 +317,22 @@ fn held_frames_keep_their_order() {
     put_method(
         &mut bytes,
         1,
-        &Method::ChannelClose { reply_code: 200, reply_text: short(""), class_id: 0, method_id: 0 },
+        &Method::ChannelClose {
+            reply_code: 200,
+            reply_text: short(""),
+            class_id: 0,
+            method_id: 0,
+        },
     );
     put_method(&mut bytes, 1, &Method::ChannelOpen {});
     put_method(&mut bytes, 1, &get("q", true));
     broker.clients[at].received.clear();
     broker.bytes(at, &bytes);
-    let ok = |count| Method::QueueDeclareOk { queue: short("q"), message_count: count, consumer_count: 0 };
+    let ok = |count| Method::QueueDeclareOk {
+        queue: short("q"),
+        message_count: count,
+        consumer_count: 0,
+    };
     let got = |redelivered| Method::BasicGetOk {
         delivery_tag: 1,
         redelivered,
@@ -272,7 +374,13 @@ fn a_message_goes_once_to_each_queue_and_is_confirmed_by_all() {
     broker.send(at, 1, &Method::ConfirmSelect { no_wait: true });
     broker.clients[at].received.clear();
     broker.publish(at, 1, "amq.topic", "x", b"body");
-    assert_eq!(broker.clients[at].methods(), [Method::BasicAck { delivery_tag: 1, multiple: false }]);
+    assert_eq!(
+        broker.clients[at].methods(),
+        [Method::BasicAck {
+            delivery_tag: 1,
+            multiple: false
+        }]
+    );
     assert_eq!((broker.stats("a").ready, broker.stats("b").ready), (1, 1));
 }
 
@@ -293,10 +401,24 @@ fn routes_by_headers_are_not_cached() {
     broker.send(at, 1, &bind);
     for colour in ["red", "blue", "red"] {
         let mut headers = Table::new();
-        headers.insert("colour", Value::LongStr(Bytes::copy_from_slice(colour.as_bytes())));
-        let properties = Properties { headers: Some(headers), ..Properties::default() };
+        headers.insert(
+            "colour",
+            Value::LongStr(Bytes::copy_from_slice(colour.as_bytes())),
+        );
+        let properties = Properties {
+            headers: Some(headers),
+            ..Properties::default()
+        };
         let mut bytes = BytesMut::new();
-        put_publish(&mut bytes, 1, "amq.headers", "k", false, &properties, b"body");
+        put_publish(
+            &mut bytes,
+            1,
+            "amq.headers",
+            "k",
+            false,
+            &properties,
+            b"body",
+        );
         broker.bytes(at, &bytes);
     }
     assert_eq!(broker.stats("q").ready, 2);
@@ -311,7 +433,9 @@ fn large_bodies_are_split_into_frames() {
     broker.publish(at, 1, "", "q", &body);
     broker.clients[at].received.clear();
     broker.send(at, 1, &get("q", true));
-    let [Received::Content(1, Method::BasicGetOk { .. }, _, got)] = &broker.clients[at].received[..] else {
+    let [Received::Content(1, Method::BasicGetOk { .. }, _, got)] =
+        &broker.clients[at].received[..]
+    else {
         panic!("no message");
     };
     assert_eq!(got, &body);
@@ -324,8 +448,13 @@ fn a_message_over_the_limit_closes_the_channel() {
     let at = broker.channel();
     broker.publish(at, 1, "", "q", b"01234567890");
     let methods = broker.clients[at].methods();
-    let Some(Method::ChannelClose { reply_text, .. }) = methods.last() else { panic!("not closed") };
-    assert_eq!(*reply_text, "PRECONDITION_FAILED - message size 11 is larger than configured max size 10");
+    let Some(Method::ChannelClose { reply_text, .. }) = methods.last() else {
+        panic!("not closed")
+    };
+    assert_eq!(
+        *reply_text,
+        "PRECONDITION_FAILED - message size 11 is larger than configured max size 10"
+    );
 }
 
 #[test]
@@ -336,7 +465,15 @@ fn consumers_without_acknowledgement_never_stall() {
     for _ in 0..10 {
         let mut bytes = BytesMut::new();
         for _ in 0..1_000 {
-            put_publish(&mut bytes, 1, "", "q", false, &Properties::default(), b"body");
+            put_publish(
+                &mut bytes,
+                1,
+                "",
+                "q",
+                false,
+                &Properties::default(),
+                b"body",
+            );
         }
         broker.bytes(at, &bytes);
     }
@@ -357,14 +494,50 @@ fn settlements_reach_the_queue() {
     }
     broker.send(at, 1, &consume("q", "t", false));
     assert_eq!(broker.stats("q").unacked, 10);
-    broker.send(at, 1, &Method::BasicAck { delivery_tag: 4, multiple: true });
-    broker.send(at, 1, &Method::BasicReject { delivery_tag: 6, requeue: false });
+    broker.send(
+        at,
+        1,
+        &Method::BasicAck {
+            delivery_tag: 4,
+            multiple: true,
+        },
+    );
+    broker.send(
+        at,
+        1,
+        &Method::BasicReject {
+            delivery_tag: 6,
+            requeue: false,
+        },
+    );
     assert_eq!(broker.stats("q").unacked, 5);
     broker.clients[at].received.clear();
-    broker.send(at, 1, &Method::BasicNack { delivery_tag: 8, multiple: true, requeue: true });
+    broker.send(
+        at,
+        1,
+        &Method::BasicNack {
+            delivery_tag: 8,
+            multiple: true,
+            requeue: true,
+        },
+    );
     let again = delivered(&broker.clients[at].received);
-    assert_eq!(again, [(11, Bytes::from(vec![4])), (12, Bytes::from(vec![6])), (13, Bytes::from(vec![7]))]);
-    broker.send(at, 1, &Method::BasicAck { delivery_tag: 0, multiple: true });
+    assert_eq!(
+        again,
+        [
+            (11, Bytes::from(vec![4])),
+            (12, Bytes::from(vec![6])),
+            (13, Bytes::from(vec![7]))
+        ]
+    );
+    broker.send(
+        at,
+        1,
+        &Method::BasicAck {
+            delivery_tag: 0,
+            multiple: true,
+        },
+    );
     assert_eq!(broker.stats("q").unacked, 0);
 }
 
@@ -375,10 +548,27 @@ fn messages_of_a_cancelled_consumer_can_still_be_acknowledged() {
     broker.send(at, 1, &declare("q"));
     broker.send(at, 1, &consume("q", "t", false));
     broker.publish(at, 1, "", "q", b"1");
-    broker.send(at, 1, &Method::BasicCancel { consumer_tag: short("t"), no_wait: false });
+    broker.send(
+        at,
+        1,
+        &Method::BasicCancel {
+            consumer_tag: short("t"),
+            no_wait: false,
+        },
+    );
     broker.publish(at, 1, "", "q", b"2");
     assert_eq!((broker.stats("q").ready, broker.stats("q").unacked), (1, 1));
-    assert_eq!(broker.call(at, 1, &Method::BasicAck { delivery_tag: 1, multiple: false }), []);
+    assert_eq!(
+        broker.call(
+            at,
+            1,
+            &Method::BasicAck {
+                delivery_tag: 1,
+                multiple: false
+            }
+        ),
+        []
+    );
     assert_eq!((broker.stats("q").ready, broker.stats("q").unacked), (1, 0));
 }
 
@@ -394,12 +584,23 @@ fn a_publish_that_no_leader_accepts_is_nacked_after_a_timeout() {
     broker.tick(29_000);
     assert_eq!(broker.clients[at].methods(), []);
     broker.tick(1_000);
-    let refused = Method::BasicNack { delivery_tag: 1, multiple: false, requeue: true };
+    let refused = Method::BasicNack {
+        delivery_tag: 1,
+        multiple: false,
+        requeue: true,
+    };
     assert_eq!(broker.clients[at].methods(), [refused]);
     broker.wire.is_full = false;
     broker.publish(at, 1, "", "q", b"2");
-    // The queue applies the first publish after it was nacked. The client gets no second confirm for it.
-    assert_eq!(broker.clients[at].methods(), [Method::BasicAck { delivery_tag: 2, multiple: false }]);
+    // The queue applies the first publish after it was nacked. The client gets no second confirm
+    // for it.
+    assert_eq!(
+        broker.clients[at].methods(),
+        [Method::BasicAck {
+            delivery_tag: 2,
+            multiple: false
+        }]
+    );
     assert_eq!(broker.stats("q").ready, 2);
 }
 
@@ -461,8 +662,8 @@ fn input(broker: &mut Broker, at: usize, bytes: &BytesMut) {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 200, ..ProptestConfig::default() })]
 
-    /// Whatever is lost between the session and the queue, each publish is stored once, is confirmed, and reaches the
-    /// consumer once and in order.
+    /// Whatever is lost between the session and the queue, each publish is stored once, is
+    /// confirmed, and reaches the consumer once and in order.
     #[test]
     fn nothing_is_lost_or_duplicated(steps in steps()) {
         let mut broker = Broker::new();
@@ -565,12 +766,21 @@ fn the_end_of_a_consumer_is_not_taken_for_the_answer_to_the_next_request() {
     broker.call(at, 1, &declare("b"));
     broker.call(at, 1, &consume("a", "a", false));
     broker.permit(".*", ".*", "b");
-    broker.clients[at].core.act(|session| session.renew(b"", false));
+    broker.clients[at]
+        .core
+        .act(|session| session.renew(b"", false));
     let answers = broker.call(at, 1, &consume("b", "b", false));
-    assert!(matches!(answers[..], [Method::BasicCancel { .. }, _, Method::BasicConsumeOk { .. }]), "{answers:?}");
+    assert!(
+        matches!(
+            answers[..],
+            [Method::BasicCancel { .. }, _, Method::BasicConsumeOk { .. }]
+        ),
+        "{answers:?}"
+    );
 }
 
-/// The protocol does not know the channel, so it takes no deliveries, like AMQP 1.0 behind a closed window.
+/// The protocol does not know the channel, so it takes no deliveries, like AMQP 1.0 behind a closed
+/// window.
 #[test]
 fn a_link_that_its_queue_cancels_gives_back_all_its_messages() {
     let mut broker = Broker::new();
@@ -581,10 +791,15 @@ fn a_link_that_its_queue_cancels_gives_back_all_its_messages() {
         arguments.insert("x-consumer-timeout", Value::I64(60_000));
     }
     broker.call(at, 1, &quorum);
-    let wanted = Consume { has_link_credit: true, ..Consume::default() };
+    let wanted = Consume {
+        has_link_credit: true,
+        ..Consume::default()
+    };
     let session = broker.clients[at].core.session_mut();
     let channel = session.open_channel(2, true).expect("a channel");
-    let id = session.consume(channel, "q", "link", wanted).expect("a valid consumer");
+    let id = session
+        .consume(channel, "q", "link", wanted)
+        .expect("a valid consumer");
     session.grant(id, 9, false, false);
     for (passed_ms, ready) in [(0, 0), (60_000, 0), (10_000, 3)] {
         broker.now_ms += passed_ms;
@@ -601,10 +816,20 @@ fn on_a_lagging_node_requests_wait_for_earlier_changes_and_settlements_do_not() 
     broker.publish(at, 1, "", "jobs", b"job");
     broker.call(at, 1, &get("jobs", false));
     broker.view.set_progress(7, 6);
-    broker.send(at, 1, &Method::BasicReject { delivery_tag: 1, requeue: true });
+    broker.send(
+        at,
+        1,
+        &Method::BasicReject {
+            delivery_tag: 1,
+            requeue: true,
+        },
+    );
     broker.feed(at, &publishes(1, "jobs", 10));
     assert_eq!(broker.stats("jobs").ready, 1);
-    assert_eq!(broker.clients[at].core.session().hold(), Some(Hold::Metadata));
+    assert_eq!(
+        broker.clients[at].core.session().hold(),
+        Some(Hold::Metadata)
+    );
     // A later change does not prolong the wait.
     broker.view.set_progress(8, 7);
     broker.tick(100);

@@ -1,8 +1,8 @@
-//! Whole connections with made-up method sequences: whatever clients send, in any order, the broker does not panic,
-//! sends only well-formed frames, and forgets a client that has gone.
+//! Whole connections with made-up method sequences: whatever clients send, in any order, the broker
+//! does not panic, sends only well-formed frames, and forgets a client that has gone.
 //!
-//! Most sequences contain errors. After an error, the client reopens the channel or reconnects, so that the remaining
-//! steps are tested too.
+//! Most sequences contain errors. After an error, the client reopens the channel or reconnects, so
+//! that the remaining steps are tested too.
 //!
 //! `FUZZ_CASES` sequences are tried (300 by default), new ones in each run, on all processors.
 
@@ -29,7 +29,10 @@ struct RandomArguments(TestRunner);
 
 impl<T: generate::Generate + std::fmt::Debug> Source<T> for RandomArguments {
     fn draw(&mut self) -> T {
-        T::strategy().new_tree(&mut self.0).expect("nothing is filtered").current()
+        T::strategy()
+            .new_tree(&mut self.0)
+            .expect("nothing is filtered")
+            .current()
     }
 }
 
@@ -39,12 +42,60 @@ const CHANNELS: u16 = 3;
 /// Delivery tags below this number are relative: 0 is the last delivery, 1 the one before.
 const RELATIVE_TAGS: u64 = 4;
 /// The queue names to draw from. Those that are listed several times are chosen more often.
-const QUEUES: [&str; 12] = ["q", "q", "q", "q", "q", "r", "r", "r", "", "missing", "amq.rabbitmq.reply-to", "amq.own"];
-const EXCHANGES: [&str; 14] =
-    ["", "", "", "", "", "", "e", "f", "missing", "amq.direct", "amq.topic", "amq.fanout", "amq.headers", "amq.own"];
-const KINDS: [&str; 8] =
-    ["direct", "topic", "fanout", "headers", "x-local-random", "x-recent-history", "x-consistent-hash", "unknown"];
-const KEYS: [&str; 12] = ["q", "q", "q", "q", "r", "r", "", "a.b", "a.*", "#.b.#", "*", "amq.rabbitmq.reply-to"];
+const QUEUES: [&str; 12] = [
+    "q",
+    "q",
+    "q",
+    "q",
+    "q",
+    "r",
+    "r",
+    "r",
+    "",
+    "missing",
+    "amq.rabbitmq.reply-to",
+    "amq.own",
+];
+const EXCHANGES: [&str; 14] = [
+    "",
+    "",
+    "",
+    "",
+    "",
+    "",
+    "e",
+    "f",
+    "missing",
+    "amq.direct",
+    "amq.topic",
+    "amq.fanout",
+    "amq.headers",
+    "amq.own",
+];
+const KINDS: [&str; 8] = [
+    "direct",
+    "topic",
+    "fanout",
+    "headers",
+    "x-local-random",
+    "x-recent-history",
+    "x-consistent-hash",
+    "unknown",
+];
+const KEYS: [&str; 12] = [
+    "q",
+    "q",
+    "q",
+    "q",
+    "r",
+    "r",
+    "",
+    "a.b",
+    "a.*",
+    "#.b.#",
+    "*",
+    "amq.rabbitmq.reply-to",
+];
 const TAGS: [&str; 3] = ["", "s", "t"];
 /// Arguments that the broker recognises.
 const ARGUMENTS: [&str; 22] = [
@@ -124,7 +175,9 @@ fn value() -> BoxedStrategy<Value> {
         4 => select(&TEXTS[..]).prop_map(|text| Value::LongStr(Bytes::from_static(text.as_bytes()))),
         1 => Just(Value::LongStr(Bytes::from(vec![b'x'; 300]))),
     ];
-    scalar.prop_recursive(2, 8, 3, |inner| vec(inner, 0..3).prop_map(Value::Array)).boxed()
+    scalar
+        .prop_recursive(2, 8, 3, |inner| vec(inner, 0..3).prop_map(Value::Array))
+        .boxed()
 }
 
 fn table() -> BoxedStrategy<Table> {
@@ -139,22 +192,28 @@ fn table() -> BoxedStrategy<Table> {
     prop_oneof![5 => Just(Table::new()), 2 => table].boxed()
 }
 
-/// Generates methods with names from small fixed lists, so that their queues, exchanges and consumers may exist.
+/// Generates methods with names from small fixed lists, so that their queues, exchanges and
+/// consumers may exist.
 fn method() -> BoxedStrategy<Method> {
     let (flag, queue) = (any::<bool>, || select(&QUEUES[..]).prop_map(short));
     let exchange = || select(&EXCHANGES[..]).prop_map(short);
-    let (key, tag) = (|| select(&KEYS[..]).prop_map(short), || select(&TAGS[..]).prop_map(short));
+    let (key, tag) = (
+        || select(&KEYS[..]).prop_map(short),
+        || select(&TAGS[..]).prop_map(short),
+    );
     // Small tags are relative to the last delivery.
     let delivery_tag = || prop_oneof![20 => 0..RELATIVE_TAGS, 1 => any::<u64>()];
     let declare = (queue(), (flag(), flag(), flag(), flag(), flag()), table()).prop_map(
-        |(queue, (passive, durable, exclusive, auto_delete, no_wait), arguments)| Method::QueueDeclare {
-            queue,
-            passive,
-            durable,
-            exclusive,
-            auto_delete,
-            no_wait,
-            arguments,
+        |(queue, (passive, durable, exclusive, auto_delete, no_wait), arguments)| {
+            Method::QueueDeclare {
+                queue,
+                passive,
+                durable,
+                exclusive,
+                auto_delete,
+                no_wait,
+                arguments,
+            }
         },
     );
     let declare_exchange = (
@@ -163,13 +222,29 @@ fn method() -> BoxedStrategy<Method> {
         (flag(), flag(), flag(), flag(), flag()),
         table(),
     )
-        .prop_map(|(exchange, kind, (passive, durable, auto_delete, internal, no_wait), arguments)| {
-            Method::ExchangeDeclare { exchange, kind, passive, durable, auto_delete, internal, no_wait, arguments }
-        });
-    let bind =
-        (queue(), exchange(), key(), flag(), table()).prop_map(|(queue, exchange, routing_key, no_wait, arguments)| {
-            Method::QueueBind { queue, exchange, routing_key, no_wait, arguments }
-        });
+        .prop_map(
+            |(exchange, kind, (passive, durable, auto_delete, internal, no_wait), arguments)| {
+                Method::ExchangeDeclare {
+                    exchange,
+                    kind,
+                    passive,
+                    durable,
+                    auto_delete,
+                    internal,
+                    no_wait,
+                    arguments,
+                }
+            },
+        );
+    let bind = (queue(), exchange(), key(), flag(), table()).prop_map(
+        |(queue, exchange, routing_key, no_wait, arguments)| Method::QueueBind {
+            queue,
+            exchange,
+            routing_key,
+            no_wait,
+            arguments,
+        },
+    );
     let bind_exchange = (exchange(), exchange(), key(), flag(), table()).prop_map(
         |(destination, source, routing_key, no_wait, arguments)| Method::ExchangeBind {
             destination,
@@ -180,22 +255,35 @@ fn method() -> BoxedStrategy<Method> {
         },
     );
     let consume = (queue(), tag(), (flag(), flag(), flag(), flag()), table()).prop_map(
-        |(queue, consumer_tag, (no_local, no_ack, exclusive, no_wait), arguments)| Method::BasicConsume {
-            queue,
-            consumer_tag,
-            no_local,
-            no_ack,
-            exclusive,
-            no_wait,
-            arguments,
+        |(queue, consumer_tag, (no_local, no_ack, exclusive, no_wait), arguments)| {
+            Method::BasicConsume {
+                queue,
+                consumer_tag,
+                no_local,
+                no_ack,
+                exclusive,
+                no_wait,
+                arguments,
+            }
         },
     );
-    let settle =
-        (delivery_tag(), flag(), flag(), 0..3).prop_map(|(delivery_tag, multiple, requeue, kind)| match kind {
-            0 => Method::BasicAck { delivery_tag, multiple },
-            1 => Method::BasicReject { delivery_tag, requeue },
-            _ => Method::BasicNack { delivery_tag, multiple, requeue },
-        });
+    let settle = (delivery_tag(), flag(), flag(), 0..3).prop_map(
+        |(delivery_tag, multiple, requeue, kind)| match kind {
+            0 => Method::BasicAck {
+                delivery_tag,
+                multiple,
+            },
+            1 => Method::BasicReject {
+                delivery_tag,
+                requeue,
+            },
+            _ => Method::BasicNack {
+                delivery_tag,
+                multiple,
+                requeue,
+            },
+        },
+    );
     let qos = (0..12_u16, flag()).prop_map(|(prefetch_count, global)| Method::BasicQos {
         prefetch_size: 0,
         prefetch_count,
@@ -212,7 +300,12 @@ fn method() -> BoxedStrategy<Method> {
     let disruptive = select(vec![
         Method::ChannelOpen {},
         Method::ChannelCloseOk {},
-        Method::ChannelClose { reply_code: 200, reply_text: short(""), class_id: 0, method_id: 0 },
+        Method::ChannelClose {
+            reply_code: 200,
+            reply_text: short(""),
+            class_id: 0,
+            method_id: 0,
+        },
         Method::TxSelect {},
     ]);
     let any_method = select(builders::<RandomArguments>()).prop_perturb(|build, rng| {
@@ -244,15 +337,18 @@ fn method() -> BoxedStrategy<Method> {
 }
 
 fn step() -> BoxedStrategy<Step> {
-    let (client, channel) = (|| 0..CLIENTS, || prop_oneof![1 => Just(0), 12 => 1..=CHANNELS]);
+    let (client, channel) = (
+        || 0..CLIENTS,
+        || prop_oneof![1 => Just(0), 12 => 1..=CHANNELS],
+    );
     let expiration = prop_oneof![
         10 => Just(None),
         5 => Just(Some("50")),
         1 => select(vec![Some(""), Some("soon")]),
     ];
     let reply_to = prop_oneof![20 => Just(None), 1 => Just(Some("amq.rabbitmq.reply-to"))];
-    let properties =
-        (table(), any::<Option<u8>>(), expiration, reply_to).prop_map(|(headers, priority, expiration, reply_to)| {
+    let properties = (table(), any::<Option<u8>>(), expiration, reply_to).prop_map(
+        |(headers, priority, expiration, reply_to)| {
             Box::new(Properties {
                 headers: Some(headers),
                 priority,
@@ -260,7 +356,8 @@ fn step() -> BoxedStrategy<Step> {
                 reply_to: reply_to.map(short),
                 ..Properties::default()
             })
-        });
+        },
+    );
     let publish = (
         (client(), channel()),
         select(&EXCHANGES[..]),
@@ -269,18 +366,32 @@ fn step() -> BoxedStrategy<Step> {
         properties,
         prop_oneof![8 => 0..50_usize, 1 => Just(300_000)],
     )
-        .prop_map(|((client, channel), exchange, key, mandatory, properties, len)| Step::Publish {
-            client,
-            channel,
-            exchange,
-            key,
-            mandatory,
-            properties,
-            len,
-        });
-    let kind = select(vec![Kind::Method, Kind::Header, Kind::Body, Kind::Heartbeat]);
-    let outages = vec![None, Some(Err(Denial::Failed("down".into()))), Some(Err(Denial::Refused("no".into())))];
-    let renewal = Method::ConnectionUpdateSecret { new_secret: Bytes::new(), reason: short("") };
+        .prop_map(
+            |((client, channel), exchange, key, mandatory, properties, len)| Step::Publish {
+                client,
+                channel,
+                exchange,
+                key,
+                mandatory,
+                properties,
+                len,
+            },
+        );
+    let kind = select(vec![
+        Kind::Method,
+        Kind::Header,
+        Kind::Body,
+        Kind::Heartbeat,
+    ]);
+    let outages = vec![
+        None,
+        Some(Err(Denial::Failed("down".into()))),
+        Some(Err(Denial::Refused("no".into()))),
+    ];
+    let renewal = Method::ConnectionUpdateSecret {
+        new_secret: Bytes::new(),
+        reason: short(""),
+    };
     let payload = || vec(any::<u8>(), 0..30).prop_map(Bytes::from);
     prop_oneof![
         40 => (client(), channel(), method()).prop_map(|(client, channel, method)| Step::Send(client, channel, method)),
@@ -317,7 +428,12 @@ impl Fuzzed {
         let mut broker = Broker::new();
         broker.accepted = Some(remote());
         let connections = [(); CLIENTS].map(|()| broker.connect());
-        let mut fuzzed = Self { broker, connections, last_tags: Default::default(), received: 0 };
+        let mut fuzzed = Self {
+            broker,
+            connections,
+            last_tags: Default::default(),
+            received: 0,
+        };
         for client in 0..CLIENTS {
             fuzzed.log_in(client);
         }
@@ -333,9 +449,17 @@ impl Fuzzed {
         let mut bytes = BytesMut::from(&frame::PROTOCOL_HEADER[..]);
         // A client that is refused would reconnect for ever.
         self.broker.answer_with(Ok(()));
-        let response = if client + 1 == CLIENTS { b"\0other\0other" } else { b"\0guest\0guest" };
+        let response = if client + 1 == CLIENTS {
+            b"\0other\0other"
+        } else {
+            b"\0guest\0guest"
+        };
         put_method(&mut bytes, 0, &start_ok("PLAIN", response));
-        let tuned = Method::ConnectionTuneOk { channel_max: CHANNELS, frame_max: 131_072, heartbeat: 60 };
+        let tuned = Method::ConnectionTuneOk {
+            channel_max: CHANNELS,
+            frame_max: 131_072,
+            heartbeat: 60,
+        };
         put_method(&mut bytes, 0, &tuned);
         let virtual_host = short("/");
         put_method(&mut bytes, 0, &Method::ConnectionOpen { virtual_host });
@@ -361,7 +485,8 @@ impl Fuzzed {
                 Received::Method(_, Method::ConnectionClose { .. }) => is_closed = true,
                 Received::Content(channel, method, ..) => {
                     self.received += 1;
-                    if let Method::BasicDeliver { delivery_tag, .. } | Method::BasicGetOk { delivery_tag, .. } = method
+                    if let Method::BasicDeliver { delivery_tag, .. }
+                    | Method::BasicGetOk { delivery_tag, .. } = method
                     {
                         self.last_tags[client][usize::from(channel)] = delivery_tag;
                     }
@@ -383,7 +508,8 @@ impl Fuzzed {
         self.log_in(client);
     }
 
-    /// The method with an absolute delivery tag. `None`: there was no delivery that it could settle.
+    /// The method with an absolute delivery tag. `None`: there was no delivery that it could
+    /// settle.
     fn with_tag(&self, client: usize, channel: u16, method: &Method) -> Option<Method> {
         let mut method = method.clone();
         if let Method::BasicAck { delivery_tag, .. }
@@ -406,12 +532,32 @@ impl Fuzzed {
                     self.feed(*client, &bytes);
                 }
             }
-            Step::Publish { client, channel, exchange, key, mandatory, properties, len } => {
-                put_publish(&mut bytes, *channel, exchange, key, *mandatory, properties, &vec![b'm'; *len]);
+            Step::Publish {
+                client,
+                channel,
+                exchange,
+                key,
+                mandatory,
+                properties,
+                len,
+            } => {
+                put_publish(
+                    &mut bytes,
+                    *channel,
+                    exchange,
+                    key,
+                    *mandatory,
+                    properties,
+                    &vec![b'm'; *len],
+                );
                 self.feed(*client, &bytes);
             }
             Step::Frame(client, kind, channel, payload) => {
-                let frame = Frame { kind: *kind, channel: *channel, payload: payload.clone() };
+                let frame = Frame {
+                    kind: *kind,
+                    channel: *channel,
+                    payload: payload.clone(),
+                };
                 frame.encode(&mut bytes);
                 self.feed(*client, &bytes);
             }
@@ -441,19 +587,30 @@ impl Fuzzed {
             self.broker.tick(1_000);
         }
         for connection in &self.broker.clients {
-            assert!(connection.core.session().is_over(), "a connection did not end");
+            assert!(
+                connection.core.session().is_over(),
+                "a connection did not end"
+            );
         }
         for (queue, stats) in self.broker.all_stats() {
             assert_eq!((stats.unacked, stats.consumers), (0, 0), "queue {queue}");
         }
         let counted = self.broker.counts.count("/", "guest");
-        assert_eq!((counted.vhost, counted.user), (0, 0), "connections are still counted");
+        assert_eq!(
+            (counted.vhost, counted.user),
+            (0, 0),
+            "connections are still counted"
+        );
     }
 }
 
 /// Tries `cases` random sequences. Returns the number of messages that the clients have received.
 fn try_sequences(cases: u32) -> u64 {
-    let mut runner = TestRunner::new(Config { cases, failure_persistence: None, ..Config::default() });
+    let mut runner = TestRunner::new(Config {
+        cases,
+        failure_persistence: None,
+        ..Config::default()
+    });
     let received = Cell::new(0);
     let result = runner.run(&vec(step(), 1..150), |steps| {
         let mut fuzzed = Fuzzed::new();
@@ -475,9 +632,16 @@ fn clients_can_send_anything() {
     let cases = std::env::var("FUZZ_CASES").ok();
     let cases: u32 = cases.map_or(300, |cases| cases.parse().expect("FUZZ_CASES is a number"));
     let threads = std::thread::available_parallelism().map_or(1, usize::from) as u32;
-    let workers: Vec<_> =
-        (0..threads).map(|_| std::thread::spawn(move || try_sequences(cases.div_ceil(threads)))).collect();
-    let received: u64 = workers.into_iter().map(|worker| worker.join().expect("no sequence fails")).sum();
+    let workers: Vec<_> = (0..threads)
+        .map(|_| std::thread::spawn(move || try_sequences(cases.div_ceil(threads))))
+        .collect();
+    let received: u64 = workers
+        .into_iter()
+        .map(|worker| worker.join().expect("no sequence fails"))
+        .sum();
     // Too few deliveries would mean that the sequences do not get far enough to test anything.
-    assert!(received > u64::from(cases), "only {received} messages were received");
+    assert!(
+        received > u64::from(cases),
+        "only {received} messages were received"
+    );
 }

@@ -1,7 +1,9 @@
-//! A broker for tests: the real connection cores with the real state machines of metadata and queues, but without
-//! threads and sockets. Batches and events are only delivered when a test says so, and can be lost.
+//! A broker for tests: the real connection cores with the real state machines of metadata and
+//! queues, but without threads and sockets. Batches and events are only delivered when a test says
+//! so, and can be lost.
 //!
-//! `benches/cores.rs` and `tests/allocations.rs` include this file too, so it uses only what the crate exports.
+//! `benches/cores.rs` and `tests/allocations.rs` include this file too, so it uses only what the
+//! crate exports.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -18,11 +20,14 @@ use warren_codec::amqp091::{Method, Properties, ShortStr, Table, put_content, pu
 use warren_directory::alarms::ActiveAlarms;
 use warren_directory::direct_reply::{Registry, Reply, Token};
 use warren_directory::directory::{Leader, NotSent, SessionEvent};
-use warren_machines::auth::{Algorithm, BackendKind, Denial, PasswordHash, Principal, Question, Remote, Rights};
+use warren_machines::auth::{
+    Algorithm, BackendKind, Denial, PasswordHash, Principal, Question, Remote, Rights,
+};
 use warren_machines::base::{self as machine, MessageMachine as _};
 use warren_machines::client::ChannelId;
 use warren_machines::metadata::{
-    self, AddUser, Bootstrap, Change, MetadataMachine, NodeIncarnation, Outcome, Request, SetPermissions, View,
+    self, AddUser, Bootstrap, Change, MetadataMachine, NodeIncarnation, Outcome, Request,
+    SetPermissions, View,
 };
 use warren_machines::queue::QueueMachine;
 use warren_proto::queue::Resync;
@@ -32,7 +37,8 @@ use warren_session::logins::Logins;
 use warren_session::session::catch_up::PublishCounts;
 use warren_session::session::counts::{ConnectionCounts, LimitUsage};
 use warren_session::session::{
-    BatchSender, Completion, Drive as _, Effect, Endpoints, Limits, Neighbours, Protocol as _, Purpose, Session,
+    BatchSender, Completion, Drive as _, Effect, Endpoints, Limits, Neighbours, Protocol as _,
+    Purpose, Session,
 };
 
 use crate::Connection;
@@ -59,7 +65,11 @@ struct Gathered {
 impl Gathered {
     fn of(&mut self, session: SessionId) -> &mut Events {
         let group = self.group;
-        self.per_session.entry(session).or_insert_with(|| Events { group, term: 1, ..Events::default() })
+        self.per_session.entry(session).or_insert_with(|| Events {
+            group,
+            term: 1,
+            ..Events::default()
+        })
     }
 }
 
@@ -103,7 +113,8 @@ pub(super) struct Client {
     pub(super) received: Vec<Received>,
     /// The client does not read its socket.
     pub(super) is_not_reading: bool,
-    /// The client drops what it reads without decoding it, so that a benchmark measures only the broker.
+    /// The client drops what it reads without decoding it, so that a benchmark measures only the
+    /// broker.
     pub(super) discards: bool,
     /// What [`Broker::feed`] has sent and the connection has not handled yet.
     input: BytesMut,
@@ -131,7 +142,10 @@ impl Client {
                         self.read.extend_from_slice(slice);
                     }
                 }
-                slices[..count].iter().map(|slice| slice.len()).sum::<usize>()
+                slices[..count]
+                    .iter()
+                    .map(|slice| slice.len())
+                    .sum::<usize>()
             };
             if written == 0 {
                 break;
@@ -142,7 +156,9 @@ impl Client {
             let header: [u8; 8] = self.read.split_to(8)[..].try_into().expect("eight bytes");
             self.received.push(Received::Header(header));
         }
-        while let Some(frame) = frame::decode(&mut self.read, u32::MAX).expect("the broker's frames are well formed") {
+        while let Some(frame) =
+            frame::decode(&mut self.read, u32::MAX).expect("the broker's frames are well formed")
+        {
             self.receive_frame(&frame);
         }
     }
@@ -151,7 +167,8 @@ impl Client {
         match (frame.kind, self.assembling.take()) {
             (Kind::Heartbeat, assembling) => self.assembling = assembling,
             (Kind::Method, None) => {
-                let method = Method::decode(&frame.payload).expect("the broker's methods are well formed");
+                let method =
+                    Method::decode(&frame.payload).expect("the broker's methods are well formed");
                 if method.has_content() {
                     self.assembling = Some((frame.channel, method, None, BytesMut::new()));
                 } else {
@@ -159,7 +176,8 @@ impl Client {
                 }
             }
             (Kind::Header, Some((channel, method, None, body))) => {
-                let header = Header::decode(&frame.payload).expect("the broker's headers are well formed");
+                let header =
+                    Header::decode(&frame.payload).expect("the broker's headers are well formed");
                 self.assemble(channel, method, header, body);
             }
             (Kind::Body, Some((channel, method, Some(header), mut body))) => {
@@ -172,7 +190,12 @@ impl Client {
 
     fn assemble(&mut self, channel: u16, method: Method, header: Header, body: BytesMut) {
         if body.len() as u64 == header.body_size {
-            self.received.push(Received::Content(channel, method, header.properties, body.freeze()));
+            self.received.push(Received::Content(
+                channel,
+                method,
+                header.properties,
+                body.freeze(),
+            ));
         } else {
             self.assembling = Some((channel, method, Some(header), body));
         }
@@ -200,8 +223,8 @@ pub(super) struct Broker {
     pub(super) counts: Arc<ConnectionCounts>,
     /// The connection and channel counts that the other nodes report.
     pub(super) other_nodes: LimitUsage,
-    /// Simulates a publish that is still unread in a socket, by client and queue. The broker handles it at the next
-    /// `Effect::CatchUp`.
+    /// Simulates a publish that is still unread in a socket, by client and queue. The broker
+    /// handles it at the next `Effect::CatchUp`.
     pub(super) unread: Option<(usize, String)>,
     /// Questions to other nodes whether a requester still exists.
     pub(super) asked_replies: Vec<(usize, ChannelId, Token)>,
@@ -216,7 +239,10 @@ pub(super) struct Broker {
     pub(super) questions: Vec<Question>,
 }
 
-pub(super) const PROCESS: NodeIncarnation = NodeIncarnation { node: 1, incarnation: 1 };
+pub(super) const PROCESS: NodeIncarnation = NodeIncarnation {
+    node: 1,
+    incarnation: 1,
+};
 
 impl Broker {
     pub(super) fn new() -> Self {
@@ -228,7 +254,10 @@ impl Broker {
             clients: Vec::new(),
             wire: Wire::default(),
             now_ms: 1,
-            limits: Limits { wall_ms: || WALL_MS.get(), ..Limits::default() },
+            limits: Limits {
+                wall_ms: || WALL_MS.get(),
+                ..Limits::default()
+            },
             holds_changes: false,
             held: Vec::new(),
             keeps_ended_queues: false,
@@ -247,7 +276,11 @@ impl Broker {
         };
         WALL_MS.set(broker.now_ms);
         let password = Some(PasswordHash::new(Algorithm::Sha256, [1; 16], b"guest"));
-        let user = AddUser { name: "guest".into(), password, tags: vec!["administrator".to_owned()] };
+        let user = AddUser {
+            name: "guest".into(),
+            password,
+            tags: vec!["administrator".to_owned()],
+        };
         broker.change(Change::Bootstrap(Bootstrap {
             version: 1,
             cluster_id: "test".to_owned(),
@@ -282,15 +315,27 @@ impl Broker {
     /// Applies a metadata change and its effects.
     pub(super) fn change(&mut self, change: Change) -> Outcome {
         self.index += 1;
-        let meta = Meta { index: self.index, term: 1, time_ms: self.now_ms, version: 1 };
-        let request = Request { node: 1, incarnation: 1, id: self.index };
+        let meta = Meta {
+            index: self.index,
+            term: 1,
+            time_ms: self.now_ms,
+            version: 1,
+        };
+        let request = Request {
+            node: 1,
+            incarnation: 1,
+            id: self.index,
+        };
         let mut effects = Vec::new();
-        self.metadata.apply(&meta, &change.encode(request), &mut effects);
+        self.metadata
+            .apply(&meta, &change.encode(request), &mut effects);
         self.view.publish(self.metadata.catalog().clone());
         let mut outcome = Outcome::Done;
         for effect in effects {
             match effect {
-                metadata::Effect::Answer { outcome: answer, .. } => outcome = answer,
+                metadata::Effect::Answer {
+                    outcome: answer, ..
+                } => outcome = answer,
                 metadata::Effect::Bound { exchange, binding } => {
                     let mut routes = (*exchange.routes()).clone();
                     routes.bind(
@@ -312,14 +357,19 @@ impl Broker {
                     exchange.publish_routes(Arc::new(routes));
                 }
                 metadata::Effect::QueueDeclared(queue) => {
-                    let log = Log { machine: QueueMachine::new(queue::declared(&queue)), entries: BTreeMap::new() };
+                    let log = Log {
+                        machine: QueueMachine::new(queue::declared(&queue)),
+                        entries: BTreeMap::new(),
+                    };
                     self.queues.insert(queue.group, log);
                 }
                 metadata::Effect::QueueDeleted(queue) => {
                     self.queues.remove(&queue.group);
                     for client in &mut self.clients {
                         client.core.begin(self.now_ms);
-                        client.core.act(|session| session.on_event(SessionEvent::QueueGone { group: queue.group }));
+                        client.core.act(|session| {
+                            session.on_event(SessionEvent::QueueGone { group: queue.group })
+                        });
                     }
                 }
                 _ => {}
@@ -331,9 +381,17 @@ impl Broker {
     /// A client that has connected and sent nothing yet.
     pub(super) fn connect(&mut self) -> usize {
         let at = self.clients.len();
-        let id = SessionId { node: PROCESS.node, incarnation: PROCESS.incarnation, id: at as u64 + 1 };
+        let id = SessionId {
+            node: PROCESS.node,
+            incarnation: PROCESS.incarnation,
+            id: at as u64 + 1,
+        };
         let address = |port| SocketAddr::from(([127, 0, 0, 1], port));
-        let endpoints = Endpoints { peer: address(40_000 + at as u16), local: address(5672), connected_at_ms: 0 };
+        let endpoints = Endpoints {
+            peer: address(40_000 + at as u16),
+            local: address(5672),
+            connected_at_ms: 0,
+        };
         let rng = StdRng::seed_from_u64(at as u64);
         let neighbours = Neighbours {
             counts: Arc::clone(&self.counts),
@@ -341,7 +399,15 @@ impl Broker {
             publish_counts: Arc::clone(&self.publish_counts),
         };
         let (limits, view) = (Arc::new(self.limits.clone()), self.view.clone());
-        let core = Connection::new(Session::new(limits, &neighbours, id, endpoints, view, rng, self.now_ms));
+        let core = Connection::new(Session::new(
+            limits,
+            &neighbours,
+            id,
+            endpoints,
+            view,
+            rng,
+            self.now_ms,
+        ));
         self.clients.push(Client {
             core,
             read: BytesMut::new(),
@@ -365,16 +431,36 @@ impl Broker {
         let at = self.connect();
         self.bytes(at, &frame::PROTOCOL_HEADER);
         self.send(at, 0, &start_ok("PLAIN", b"\0guest\0guest"));
-        self.send(at, 0, &Method::ConnectionTuneOk { channel_max: 2047, frame_max: 131_072, heartbeat });
-        self.send(at, 0, &Method::ConnectionOpen { virtual_host: "/".into() });
-        assert_eq!(self.clients[at].methods().last(), Some(&Method::ConnectionOpenOk {}));
+        self.send(
+            at,
+            0,
+            &Method::ConnectionTuneOk {
+                channel_max: 2047,
+                frame_max: 131_072,
+                heartbeat,
+            },
+        );
+        self.send(
+            at,
+            0,
+            &Method::ConnectionOpen {
+                virtual_host: "/".into(),
+            },
+        );
+        assert_eq!(
+            self.clients[at].methods().last(),
+            Some(&Method::ConnectionOpenOk {})
+        );
         at
     }
 
     /// A client with one open channel, number 1.
     pub(super) fn channel(&mut self) -> usize {
         let at = self.client();
-        assert_eq!(self.call(at, 1, &Method::ChannelOpen {}), [Method::ChannelOpenOk {}]);
+        assert_eq!(
+            self.call(at, 1, &Method::ChannelOpen {}),
+            [Method::ChannelOpenOk {}]
+        );
         at
     }
 
@@ -388,8 +474,8 @@ impl Broker {
         self.run();
     }
 
-    /// Like [`Broker::bytes`], but for arbitrary input: passes unconsumed bytes again while the connection makes
-    /// progress.
+    /// Like [`Broker::bytes`], but for arbitrary input: passes unconsumed bytes again while the
+    /// connection makes progress.
     pub(super) fn feed(&mut self, at: usize, bytes: &[u8]) {
         let mut input = std::mem::take(&mut self.clients[at].input);
         input.extend_from_slice(bytes);
@@ -421,9 +507,24 @@ impl Broker {
         self.clients[at].methods()
     }
 
-    pub(super) fn publish(&mut self, at: usize, channel: u16, exchange: &str, key: &str, body: &[u8]) {
+    pub(super) fn publish(
+        &mut self,
+        at: usize,
+        channel: u16,
+        exchange: &str,
+        key: &str,
+        body: &[u8],
+    ) {
         let mut bytes = BytesMut::new();
-        put_publish(&mut bytes, channel, exchange, key, false, &Properties::default(), body);
+        put_publish(
+            &mut bytes,
+            channel,
+            exchange,
+            key,
+            false,
+            &Properties::default(),
+            body,
+        );
         self.bytes(at, &bytes);
     }
 
@@ -438,15 +539,19 @@ impl Broker {
         self.run();
     }
 
-    /// Changes the leader of every queue: messages in transit are lost, and every session is notified.
+    /// Changes the leader of every queue: messages in transit are lost, and every session is
+    /// notified.
     pub(super) fn change_leaders(&mut self) {
         self.wire.batches.clear();
         for client in &mut self.clients {
             client.core.begin(self.now_ms);
             for group in self.queues.keys() {
-                client
-                    .core
-                    .act(|session| session.on_event(SessionEvent::Leader { group: *group, leader: Leader::Unknown }));
+                client.core.act(|session| {
+                    session.on_event(SessionEvent::Leader {
+                        group: *group,
+                        leader: Leader::Unknown,
+                    })
+                });
             }
         }
     }
@@ -487,13 +592,17 @@ impl Broker {
 
     fn perform(&mut self, at: usize, effect: Effect) {
         match effect {
-            Effect::Submit(channel, change) if self.holds_changes => self.held.push((at, channel, *change)),
+            Effect::Submit(channel, change) if self.holds_changes => {
+                self.held.push((at, channel, *change))
+            }
             Effect::Submit(channel, change) => self.submit(at, channel, *change),
             Effect::PutInForce(_) => unreachable!("all routes of a default view are in force"),
             Effect::EndSession(groups) => {
                 let session = self.clients[at].core.session().id();
                 for group in groups {
-                    self.wire.batches.push((group, system(&Command::SessionDown(session))));
+                    self.wire
+                        .batches
+                        .push((group, system(&Command::SessionDown(session))));
                 }
             }
             Effect::CountConnections(channel) => {
@@ -502,7 +611,10 @@ impl Broker {
             Effect::LogIn(_) => self.complete(at, Completion::LogIn(self.login())),
             Effect::Renew(..) => self.complete(at, Completion::Renew(self.login())),
             Effect::Ask(asking)
-                if matches!((asking.purpose, &asking.question), (Purpose::Review, Question::Vhost(_))) =>
+                if matches!(
+                    (asking.purpose, &asking.question),
+                    (Purpose::Review, Question::Vhost(_))
+                ) =>
             {
                 self.complete(at, Completion::Ask(asking, self.admission.clone(), TTL_MS));
             }
@@ -536,12 +648,18 @@ impl Broker {
     }
 
     fn login(&self) -> Result<Arc<Principal>, String> {
-        self.accepted.clone().map(Arc::new).ok_or_else(|| "refused".into())
+        self.accepted
+            .clone()
+            .map(Arc::new)
+            .ok_or_else(|| "refused".into())
     }
 
     /// Takes the user table out of the chain of backends.
     pub(super) fn accept(&mut self, principal: Principal) {
-        self.limits.logins = Arc::new(Logins { chain: vec![principal.authn.into()], ..Logins::default() });
+        self.limits.logins = Arc::new(Logins {
+            chain: vec![principal.authn.into()],
+            ..Logins::default()
+        });
         self.accepted = Some(principal);
     }
 
@@ -596,7 +714,13 @@ impl Broker {
             let core = &mut self.clients[at].core;
             core.begin(self.now_ms);
             let queue = token.name();
-            core.act(|session| session.on_event(SessionEvent::ReplyQueueStatus { channel, queue, exists }));
+            core.act(|session| {
+                session.on_event(SessionEvent::ReplyQueueStatus {
+                    channel,
+                    queue,
+                    exists,
+                })
+            });
         }
         self.run();
     }
@@ -608,8 +732,8 @@ impl Broker {
         self.run();
     }
 
-    /// Delivers everything in transit to the queues. Each resulting event reaches its session only if `keeps` returns
-    /// true for it. Returns whether any event was delivered.
+    /// Delivers everything in transit to the queues. Each resulting event reaches its session only
+    /// if `keeps` returns true for it. Returns whether any event was delivered.
     pub(super) fn deliver(&mut self, mut keeps: impl FnMut(&Events) -> bool) -> bool {
         let mut moved = false;
         for (group, batch) in std::mem::take(&mut self.wire.batches) {
@@ -617,13 +741,20 @@ impl Broker {
                 continue;
             };
             self.index += 1;
-            let meta = Meta { index: self.index, term: 1, time_ms: self.now_ms, version: 1 };
+            let meta = Meta {
+                index: self.index,
+                term: 1,
+                time_ms: self.now_ms,
+                version: 1,
+            };
             log.entries.insert(self.index, batch.clone());
             let mut effects = Vec::new();
             match warren_proto::record::peek_read(&batch) {
-                Some((session, read)) => {
-                    effects.push(machine::Effect::answer(session, &read, log.machine.read(session, &read, self.now_ms)))
-                }
+                Some((session, read)) => effects.push(machine::Effect::answer(
+                    session,
+                    &read,
+                    log.machine.read(session, &read, self.now_ms),
+                )),
                 None => log.machine.apply(&meta, &batch, &mut effects),
             }
             moved |= self.effects(group, effects, &mut keeps);
@@ -639,9 +770,17 @@ impl Broker {
         moved
     }
 
-    fn effects(&mut self, group: u64, effects: Vec<machine::Effect>, keeps: &mut impl FnMut(&Events) -> bool) -> bool {
+    fn effects(
+        &mut self,
+        group: u64,
+        effects: Vec<machine::Effect>,
+        keeps: &mut impl FnMut(&Events) -> bool,
+    ) -> bool {
         use machine::Effect;
-        let mut gathered = Gathered { group, per_session: BTreeMap::new() };
+        let mut gathered = Gathered {
+            group,
+            per_session: BTreeMap::new(),
+        };
         let mut is_gone = false;
         let Some(log) = self.queues.get_mut(&group) else {
             return false;
@@ -667,7 +806,9 @@ impl Broker {
             };
             if keeps(&events) {
                 client.core.begin(self.now_ms);
-                client.core.act(|session| session.on_event(SessionEvent::Events(events)));
+                client
+                    .core
+                    .act(|session| session.on_event(SessionEvent::Events(events)));
                 moved = true;
             }
         }
@@ -685,7 +826,9 @@ impl Broker {
 
     /// Every queue's group and statistics.
     pub(super) fn all_stats(&self) -> impl Iterator<Item = (u64, machine::Stats)> {
-        self.queues.iter().map(|(group, log)| (*group, log.machine.stats()))
+        self.queues
+            .iter()
+            .map(|(group, log)| (*group, log.machine.stats()))
     }
 
     pub(super) fn stats(&self, queue: &str) -> machine::Stats {
@@ -696,17 +839,34 @@ impl Broker {
 /// Somebody with the local user's name, whose backend has to be asked for everything.
 pub(super) fn remote() -> Principal {
     let (backend, subject) = (BackendKind::Http, String::new());
-    let remote = Remote { backend, subject, password: None, allows_resources: false, allows_topics: false };
-    Principal { authn: backend, rights: Rights::Remote(remote), ..Principal::local("guest".into()) }
+    let remote = Remote {
+        backend,
+        subject,
+        password: None,
+        allows_resources: false,
+        allows_topics: false,
+    };
+    Principal {
+        authn: backend,
+        rights: Rights::Remote(remote),
+        ..Principal::local("guest".into())
+    }
 }
 
 pub(super) fn start_ok(mechanism: &str, response: &[u8]) -> Method {
     let mut capabilities = Table::new();
-    for name in ["authentication_failure_close", "connection.blocked", "consumer_cancel_notify"] {
+    for name in [
+        "authentication_failure_close",
+        "connection.blocked",
+        "consumer_cancel_notify",
+    ] {
         capabilities.insert(name, warren_codec::amqp091::Value::Bool(true));
     }
     let mut client_properties = Table::new();
-    client_properties.insert("capabilities", warren_codec::amqp091::Value::Table(capabilities));
+    client_properties.insert(
+        "capabilities",
+        warren_codec::amqp091::Value::Table(capabilities),
+    );
     Method::ConnectionStartOk {
         client_properties,
         mechanism: short(mechanism),
@@ -728,17 +888,38 @@ pub(super) fn put_publish(
     properties: &Properties,
     body: &[u8],
 ) {
-    let method =
-        Method::BasicPublish { exchange: short(exchange), routing_key: short(key), mandatory, immediate: false };
+    let method = Method::BasicPublish {
+        exchange: short(exchange),
+        routing_key: short(key),
+        mandatory,
+        immediate: false,
+    };
     put_method(out, channel, &method);
-    put_content(out, channel, &properties.to_bytes(), &Bytes::copy_from_slice(body), 131_072);
+    put_content(
+        out,
+        channel,
+        &properties.to_bytes(),
+        &Bytes::copy_from_slice(body),
+        131_072,
+    );
 }
 
 /// The frames of `count` persistent messages for a queue, on channel 1.
 pub(super) fn publishes(count: usize, queue: &str, body_len: usize) -> Vec<u8> {
-    let properties = Properties { delivery_mode: Some(2), ..Properties::default() };
+    let properties = Properties {
+        delivery_mode: Some(2),
+        ..Properties::default()
+    };
     let mut one = BytesMut::new();
-    put_publish(&mut one, 1, "", queue, false, &properties, &vec![b'm'; body_len]);
+    put_publish(
+        &mut one,
+        1,
+        "",
+        queue,
+        false,
+        &properties,
+        &vec![b'm'; body_len],
+    );
     one.repeat(count)
 }
 
@@ -789,9 +970,15 @@ pub(super) fn consume(queue: &str, tag: &str, no_ack: bool) -> Method {
 }
 
 pub(super) fn get(queue: &str, no_ack: bool) -> Method {
-    Method::BasicGet { queue: short(queue), no_ack }
+    Method::BasicGet {
+        queue: short(queue),
+        no_ack,
+    }
 }
 
 pub(super) fn ack(delivery_tag: u64) -> Method {
-    Method::BasicAck { delivery_tag, multiple: false }
+    Method::BasicAck {
+        delivery_tag,
+        multiple: false,
+    }
 }

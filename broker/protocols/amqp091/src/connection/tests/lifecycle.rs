@@ -5,7 +5,8 @@ use warren_machines::metadata::Change;
 use warren_session::session::{Drive as _, Limits, Protocol as _, Session};
 
 use super::harness::{
-    Broker, Received, bind_to_fanout, consume, declare, declare_exclusive, put_publish, short, start_ok,
+    Broker, Received, bind_to_fanout, consume, declare, declare_exclusive, put_publish, short,
+    start_ok,
 };
 use crate::connection::handshake;
 
@@ -13,8 +14,16 @@ pub(super) fn close_text(methods: &[Method]) -> (u16, String) {
     match methods {
         [
             ..,
-            Method::ConnectionClose { reply_code, reply_text, .. }
-            | Method::ChannelClose { reply_code, reply_text, .. },
+            Method::ConnectionClose {
+                reply_code,
+                reply_text,
+                ..
+            }
+            | Method::ChannelClose {
+                reply_code,
+                reply_text,
+                ..
+            },
         ] => (*reply_code, reply_text.as_str().to_owned()),
         other => panic!("not closed: {other:?}"),
     }
@@ -25,10 +34,20 @@ fn connection_start_presents_the_broker_as_rabbitmq() {
     let mut broker = Broker::new();
     let at = broker.connect();
     broker.bytes(at, &frame::PROTOCOL_HEADER);
-    let [Method::ConnectionStart { server_properties, mechanisms, .. }] = &broker.clients[at].methods()[..] else {
+    let [
+        Method::ConnectionStart {
+            server_properties,
+            mechanisms,
+            ..
+        },
+    ] = &broker.clients[at].methods()[..]
+    else {
         panic!("no connection.start");
     };
-    assert_eq!(server_properties.get("product").and_then(Value::as_str), Some("RabbitMQ"));
+    assert_eq!(
+        server_properties.get("product").and_then(Value::as_str),
+        Some("RabbitMQ")
+    );
     assert_eq!(&mechanisms[..], b"PLAIN AMQPLAIN");
 }
 
@@ -37,7 +56,10 @@ fn an_unknown_protocol_header_is_answered_with_the_supported_one() {
     let mut broker = Broker::new();
     let at = broker.connect();
     broker.bytes(at, b"AMQP\x03\x01\x00\x00");
-    assert_eq!(broker.clients[at].received, [Received::Header(frame::PROTOCOL_HEADER)]);
+    assert_eq!(
+        broker.clients[at].received,
+        [Received::Header(frame::PROTOCOL_HEADER)]
+    );
     assert!(broker.clients[at].core.session().is_over());
 }
 
@@ -56,14 +78,30 @@ fn a_wrong_password_closes_with_access_refused() {
 fn tune_ok_must_be_within_the_offered_limits() {
     let check = |channel_max, frame_max, expected: Result<(u16, u32), &str>| {
         let tuned = handshake::tune(&Limits::default(), channel_max, frame_max);
-        let tuned = tuned.map(|tuned| (tuned.channel_max, tuned.frame_max)).map_err(|fault| fault.text);
+        let tuned = tuned
+            .map(|tuned| (tuned.channel_max, tuned.frame_max))
+            .map_err(|fault| fault.text);
         assert_eq!(tuned, expected.map_err(str::to_owned));
     };
     check(2047, 131_072, Ok((2047, 131_072)));
     check(1, 4096, Ok((1, 4096)));
-    check(2047, 100, Err("negotiated frame_max = 100 is lower than the minimum allowed value (4096)"));
-    check(2047, 0, Err("negotiated frame_max = 0 (no limit) is higher than the maximum allowed value (131072)"));
-    check(5000, 131_072, Err("negotiated channel_max = 5000 is higher than the maximum allowed value (2047)"));
+    check(
+        2047,
+        100,
+        Err("negotiated frame_max = 100 is lower than the minimum allowed value (4096)"),
+    );
+    check(
+        2047,
+        0,
+        Err(
+            "negotiated frame_max = 0 (no limit) is higher than the maximum allowed value (131072)",
+        ),
+    );
+    check(
+        5000,
+        131_072,
+        Err("negotiated channel_max = 5000 is higher than the maximum allowed value (2047)"),
+    );
 }
 
 #[test]
@@ -72,9 +110,26 @@ fn an_unknown_vhost_is_not_opened() {
     let at = broker.connect();
     broker.bytes(at, &frame::PROTOCOL_HEADER);
     broker.send(at, 0, &start_ok("PLAIN", b"\0guest\0guest"));
-    broker.send(at, 0, &Method::ConnectionTuneOk { channel_max: 10, frame_max: 8192, heartbeat: 0 });
-    let methods = broker.call(at, 0, &Method::ConnectionOpen { virtual_host: short("nowhere") });
-    assert_eq!(close_text(&methods), (530, "NOT_ALLOWED - vhost nowhere not found".to_owned()));
+    broker.send(
+        at,
+        0,
+        &Method::ConnectionTuneOk {
+            channel_max: 10,
+            frame_max: 8192,
+            heartbeat: 0,
+        },
+    );
+    let methods = broker.call(
+        at,
+        0,
+        &Method::ConnectionOpen {
+            virtual_host: short("nowhere"),
+        },
+    );
+    assert_eq!(
+        close_text(&methods),
+        (530, "NOT_ALLOWED - vhost nowhere not found".to_owned())
+    );
 }
 
 #[test]
@@ -101,25 +156,63 @@ fn faults_close_the_channel_or_the_connection() {
         assert_eq!(hard, ![403, 404, 405, 406].contains(&code), "{text}");
     };
     check(
-        &Method::BasicAck { delivery_tag: 7, multiple: false },
+        &Method::BasicAck {
+            delivery_tag: 7,
+            multiple: false,
+        },
         (406, "PRECONDITION_FAILED - unknown delivery tag 7"),
     );
-    check(&consume("q", "t", false), (530, "NOT_ALLOWED - attempt to reuse consumer tag 't'"));
-    check(&consume("none", "u", false), (404, "NOT_FOUND - no queue 'none' in vhost '/'"));
-    check(&Method::ChannelOpen {}, (504, "CHANNEL_ERROR - second 'channel.open' seen"));
     check(
-        &Method::BasicQos { prefetch_size: 5, prefetch_count: 0, global: false },
+        &consume("q", "t", false),
+        (530, "NOT_ALLOWED - attempt to reuse consumer tag 't'"),
+    );
+    check(
+        &consume("none", "u", false),
+        (404, "NOT_FOUND - no queue 'none' in vhost '/'"),
+    );
+    check(
+        &Method::ChannelOpen {},
+        (504, "CHANNEL_ERROR - second 'channel.open' seen"),
+    );
+    check(
+        &Method::BasicQos {
+            prefetch_size: 5,
+            prefetch_count: 0,
+            global: false,
+        },
         (540, "NOT_IMPLEMENTED - prefetch_size!=0 (5)"),
     );
-    check(&Method::BasicRecover { requeue: false }, (540, "NOT_IMPLEMENTED - requeue=false"));
-    check(&Method::ChannelFlow { active: false }, (540, "NOT_IMPLEMENTED - active=false"));
-    check(&declare("amq.x"), (403, "ACCESS_REFUSED - queue name 'amq.x' contains reserved prefix 'amq.*'"));
     check(
-        &Method::QueueDelete { queue: short("q"), if_unused: true, if_empty: false, no_wait: false },
+        &Method::BasicRecover { requeue: false },
+        (540, "NOT_IMPLEMENTED - requeue=false"),
+    );
+    check(
+        &Method::ChannelFlow { active: false },
+        (540, "NOT_IMPLEMENTED - active=false"),
+    );
+    check(
+        &declare("amq.x"),
+        (
+            403,
+            "ACCESS_REFUSED - queue name 'amq.x' contains reserved prefix 'amq.*'",
+        ),
+    );
+    check(
+        &Method::QueueDelete {
+            queue: short("q"),
+            if_unused: true,
+            if_empty: false,
+            no_wait: false,
+        },
         (406, "PRECONDITION_FAILED - queue 'q' in vhost '/' in use"),
     );
     check(
-        &Method::BasicPublish { exchange: short(""), routing_key: short("q"), mandatory: false, immediate: true },
+        &Method::BasicPublish {
+            exchange: short(""),
+            routing_key: short("q"),
+            mandatory: false,
+            immediate: true,
+        },
         (540, "NOT_IMPLEMENTED - immediate=true"),
     );
     // In a passive declaration, an empty name does not stand for the last declared queue.
@@ -136,8 +229,15 @@ fn faults_close_the_channel_or_the_connection() {
         (404, "NOT_FOUND - no queue '' in vhost '/'"),
     );
     for misplaced in [
-        Method::ConnectionClose { reply_code: 200, reply_text: short("bye"), class_id: 0, method_id: 0 },
-        Method::ConnectionOpen { virtual_host: short("/") },
+        Method::ConnectionClose {
+            reply_code: 200,
+            reply_text: short("bye"),
+            class_id: 0,
+            method_id: 0,
+        },
+        Method::ConnectionOpen {
+            virtual_host: short("/"),
+        },
         Method::ChannelCloseOk {},
         Method::BasicGetEmpty {},
         Method::ConfirmSelectOk {},
@@ -148,7 +248,10 @@ fn faults_close_the_channel_or_the_connection() {
 
 #[test]
 fn a_heartbeat_is_empty_and_on_channel_0() {
-    for (bytes, code) in [(&b"\x08\0\0\0\0\0\x03abc\xCE"[..], 501), (&b"\x08\0\x01\0\0\0\0\xCE"[..], 505)] {
+    for (bytes, code) in [
+        (&b"\x08\0\0\0\0\0\x03abc\xCE"[..], 501),
+        (&b"\x08\0\x01\0\0\0\0\xCE"[..], 505),
+    ] {
         let mut broker = Broker::new();
         let at = broker.channel();
         broker.clients[at].received.clear();
@@ -162,7 +265,10 @@ fn a_channel_that_was_never_opened_closes_the_connection() {
     let mut broker = Broker::new();
     let at = broker.client();
     let methods = broker.call(at, 3, &declare("q"));
-    assert_eq!(close_text(&methods), (504, "CHANNEL_ERROR - expected 'channel.open'".to_owned()));
+    assert_eq!(
+        close_text(&methods),
+        (504, "CHANNEL_ERROR - expected 'channel.open'".to_owned())
+    );
     let methods = broker.call(at, 0, &Method::ConnectionCloseOk {});
     assert!(methods.is_empty());
     assert!(broker.clients[at].core.session().is_over());
@@ -174,16 +280,23 @@ fn permissions_are_checked_first() {
     let at = broker.channel();
     broker.permit("^a", "^b", "^c");
     let methods = broker.call(at, 1, &declare("b"));
-    let text = "ACCESS_REFUSED - configure access to queue 'b' in vhost '/' refused for user 'guest'";
+    let text =
+        "ACCESS_REFUSED - configure access to queue 'b' in vhost '/' refused for user 'guest'";
     assert_eq!(close_text(&methods), (403, text.to_owned()));
     broker.send(at, 1, &Method::ChannelCloseOk {});
     broker.send(at, 1, &Method::ChannelOpen {});
-    assert!(matches!(broker.call(at, 1, &declare("a"))[..], [Method::QueueDeclareOk { .. }]));
+    assert!(matches!(
+        broker.call(at, 1, &declare("a"))[..],
+        [Method::QueueDeclareOk { .. }]
+    ));
     let mut bytes = bytes::BytesMut::new();
     put_publish(&mut bytes, 1, "", "a", false, &Properties::default(), b"x");
     broker.bytes(at, &bytes);
     let text = "ACCESS_REFUSED - write access to exchange 'amq.default' in vhost '/' refused for user 'guest'";
-    assert_eq!(close_text(&broker.clients[at].methods()), (403, text.to_owned()));
+    assert_eq!(
+        close_text(&broker.clients[at].methods()),
+        (403, text.to_owned())
+    );
 }
 
 #[test]
@@ -196,11 +309,17 @@ fn closing_a_channel_requeues_its_messages() {
         broker.publish(at, 1, "", "q", body.as_bytes());
     }
     assert_eq!(broker.stats("q").unacked, 3);
-    let close = Method::ChannelClose { reply_code: 200, reply_text: short("bye"), class_id: 0, method_id: 0 };
+    let close = Method::ChannelClose {
+        reply_code: 200,
+        reply_text: short("bye"),
+        class_id: 0,
+        method_id: 0,
+    };
     assert_eq!(broker.call(at, 1, &close), [Method::ChannelCloseOk {}]);
     let stats = broker.stats("q");
     assert_eq!((stats.ready, stats.unacked, stats.consumers), (3, 0, 0));
-    // The channel number can be used again, and the messages are redelivered in their original order.
+    // The channel number can be used again, and the messages are redelivered in their original
+    // order.
     broker.send(at, 1, &Method::ChannelOpen {});
     broker.clients[at].received.clear();
     broker.send(at, 1, &consume("q", "", false));
@@ -208,7 +327,14 @@ fn closing_a_channel_requeues_its_messages() {
         .received
         .iter()
         .filter_map(|received| match received {
-            Received::Content(1, Method::BasicDeliver { redelivered: true, .. }, _, body) => Some(body.clone()),
+            Received::Content(
+                1,
+                Method::BasicDeliver {
+                    redelivered: true, ..
+                },
+                _,
+                body,
+            ) => Some(body.clone()),
             _ => None,
         })
         .collect();
@@ -231,10 +357,18 @@ fn exclusive_queues_are_deleted_before_close_ok() {
     let [Method::QueueDeclareOk { queue, .. }] = &broker.call(at, 1, &exclusive)[..] else {
         panic!("not declared");
     };
-    assert!(queue.starts_with("amq.gen-") && queue.len() == 30, "{queue}");
+    assert!(
+        queue.starts_with("amq.gen-") && queue.len() == 30,
+        "{queue}"
+    );
     let methods = broker.call(other, 1, &consume(queue, "", false));
     assert_eq!(close_text(&methods).0, 405);
-    let close = Method::ConnectionClose { reply_code: 200, reply_text: short("bye"), class_id: 0, method_id: 0 };
+    let close = Method::ConnectionClose {
+        reply_code: 200,
+        reply_text: short("bye"),
+        class_id: 0,
+        method_id: 0,
+    };
     assert_eq!(broker.call(at, 0, &close), [Method::ConnectionCloseOk {}]);
     assert!(broker.view.queue("/", queue).is_none());
     assert!(broker.clients[at].core.session().is_over());
@@ -265,7 +399,10 @@ fn an_exclusive_queue_is_deleted_even_if_its_connection_ends_during_the_declarat
     broker.holds_changes = true;
     broker.send(at, 1, &declare_exclusive("q"));
     broker.lose(at);
-    assert!(!broker.clients[at].core.session().is_over(), "the declaration has no outcome");
+    assert!(
+        !broker.clients[at].core.session().is_over(),
+        "the declaration has no outcome"
+    );
     broker.apply_held_changes();
     assert!(broker.view.queue("/", "q").is_none());
     assert!(broker.clients[at].core.session().is_over());
@@ -277,7 +414,12 @@ fn a_connection_does_not_wait_forever_for_the_outcome_of_a_change() {
     let at = broker.channel();
     broker.holds_changes = true;
     broker.send(at, 1, &declare_exclusive("q"));
-    let close = Method::ConnectionClose { reply_code: 200, reply_text: short("bye"), class_id: 0, method_id: 0 };
+    let close = Method::ConnectionClose {
+        reply_code: 200,
+        reply_text: short("bye"),
+        class_id: 0,
+        method_id: 0,
+    };
     assert_eq!(broker.call(at, 0, &close), []);
     broker.tick(10_000);
     assert_eq!(broker.clients[at].methods(), [Method::ConnectionCloseOk {}]);
@@ -291,10 +433,27 @@ fn a_deleted_queue_cancels_its_consumers() {
     broker.send(at, 1, &declare("q"));
     broker.send(at, 1, &consume("q", "t", false));
     broker.clients[at].received.clear();
-    let delete = Method::QueueDelete { queue: short("q"), if_unused: false, if_empty: false, no_wait: false };
-    assert_eq!(broker.call(other, 1, &delete), [Method::QueueDeleteOk { message_count: 0 }]);
-    assert_eq!(broker.clients[at].methods(), [Method::BasicCancel { consumer_tag: short("t"), no_wait: true }]);
-    assert_eq!(broker.call(other, 1, &delete), [Method::QueueDeleteOk { message_count: 0 }]);
+    let delete = Method::QueueDelete {
+        queue: short("q"),
+        if_unused: false,
+        if_empty: false,
+        no_wait: false,
+    };
+    assert_eq!(
+        broker.call(other, 1, &delete),
+        [Method::QueueDeleteOk { message_count: 0 }]
+    );
+    assert_eq!(
+        broker.clients[at].methods(),
+        [Method::BasicCancel {
+            consumer_tag: short("t"),
+            no_wait: true
+        }]
+    );
+    assert_eq!(
+        broker.call(other, 1, &delete),
+        [Method::QueueDeleteOk { message_count: 0 }]
+    );
 }
 
 #[test]
@@ -309,7 +468,11 @@ fn a_queue_that_is_deleted_during_its_redeclaration_is_created_again() {
     broker.change(Change::DeleteQueue { group: old });
     broker.wire.is_full = false;
     broker.run();
-    let declared = Method::QueueDeclareOk { queue: short("q"), message_count: 0, consumer_count: 0 };
+    let declared = Method::QueueDeclareOk {
+        queue: short("q"),
+        message_count: 0,
+        consumer_count: 0,
+    };
     assert_eq!(broker.clients[at].methods(), [declared]);
     let queue = broker.view.queue("/", "q").expect("it is declared");
     assert_ne!(queue.group, old);
@@ -323,11 +486,19 @@ fn consuming_from_a_queue_that_has_just_ended_fails_with_not_found() {
     broker.send(at, 1, &declare("q"));
     // The queue's state machine has ended, but the metadata still contain the queue.
     broker.holds_changes = true;
-    let delete = Method::QueueDelete { queue: short("q"), if_unused: false, if_empty: false, no_wait: false };
+    let delete = Method::QueueDelete {
+        queue: short("q"),
+        if_unused: false,
+        if_empty: false,
+        no_wait: false,
+    };
     broker.keeps_ended_queues = true;
     broker.send(at, 1, &delete);
     let methods = broker.call(other, 1, &consume("q", "t", false));
-    assert_eq!(close_text(&methods), (404, "NOT_FOUND - no queue 'q' in vhost '/'".to_owned()));
+    assert_eq!(
+        close_text(&methods),
+        (404, "NOT_FOUND - no queue 'q' in vhost '/'".to_owned())
+    );
 }
 
 #[test]
@@ -341,14 +512,37 @@ fn a_publish_to_a_queue_that_has_just_ended_is_nacked_unless_another_queue_holds
     broker.call(publisher, 1, &Method::ConfirmSelect { no_wait: false });
     // The queue's state machine ends, but the metadata still contain the queue.
     (broker.holds_changes, broker.keeps_ended_queues) = (true, true);
-    let delete = Method::QueueDelete { queue: short("q"), if_unused: false, if_empty: false, no_wait: false };
+    let delete = Method::QueueDelete {
+        queue: short("q"),
+        if_unused: false,
+        if_empty: false,
+        no_wait: false,
+    };
     broker.send(at, 1, &delete);
     broker.publish(publisher, 1, "", "q", b"1");
     let methods = broker.clients[publisher].methods();
-    assert!(matches!(methods[..], [Method::BasicNack { delivery_tag: 1, .. }]), "{methods:?}");
+    assert!(
+        matches!(
+            methods[..],
+            [Method::BasicNack {
+                delivery_tag: 1,
+                ..
+            }]
+        ),
+        "{methods:?}"
+    );
     broker.publish(publisher, 1, "amq.fanout", "", b"2");
     let methods = broker.clients[publisher].methods();
-    assert!(matches!(methods[..], [Method::BasicAck { delivery_tag: 2, .. }]), "{methods:?}");
+    assert!(
+        matches!(
+            methods[..],
+            [Method::BasicAck {
+                delivery_tag: 2,
+                ..
+            }]
+        ),
+        "{methods:?}"
+    );
 }
 
 #[test]
@@ -363,12 +557,18 @@ fn a_publish_is_unroutable_after_the_connection_has_ended_its_auto_delete_queue(
     broker.publish(at, 1, "", "q", b"caches the route");
     broker.send(at, 1, &consume("q", "t", false));
     (broker.holds_changes, broker.keeps_ended_queues) = (true, true);
-    let cancel = Method::BasicCancel { consumer_tag: short("t"), no_wait: false };
+    let cancel = Method::BasicCancel {
+        consumer_tag: short("t"),
+        no_wait: false,
+    };
     broker.send(at, 1, &cancel);
     broker.call(at, 1, &Method::ConfirmSelect { no_wait: false });
     broker.publish(at, 1, "", "q", b"1");
     let methods = broker.clients[at].methods();
-    assert!(matches!(methods[..], [Method::BasicAck { .. }]), "{methods:?}");
+    assert!(
+        matches!(methods[..], [Method::BasicAck { .. }]),
+        "{methods:?}"
+    );
     assert!(broker.view.queue("/", "q").is_some());
 }
 
@@ -376,14 +576,43 @@ fn a_publish_is_unroutable_after_the_connection_has_ended_its_auto_delete_queue(
 fn an_auto_delete_queue_is_deleted_with_its_last_consumer() {
     let mut broker = Broker::new();
     let at = broker.channel();
-    let Method::QueueDeclare { queue, passive, durable, exclusive, no_wait, arguments, .. } = declare("q") else {
+    let Method::QueueDeclare {
+        queue,
+        passive,
+        durable,
+        exclusive,
+        no_wait,
+        arguments,
+        ..
+    } = declare("q")
+    else {
         panic!("a declaration");
     };
     let auto_delete = true;
-    broker.send(at, 1, &Method::QueueDeclare { queue, passive, durable, exclusive, auto_delete, no_wait, arguments });
+    broker.send(
+        at,
+        1,
+        &Method::QueueDeclare {
+            queue,
+            passive,
+            durable,
+            exclusive,
+            auto_delete,
+            no_wait,
+            arguments,
+        },
+    );
     broker.send(at, 1, &consume("q", "t", false));
-    let cancel = Method::BasicCancel { consumer_tag: short("t"), no_wait: false };
-    assert_eq!(broker.call(at, 1, &cancel), [Method::BasicCancelOk { consumer_tag: short("t") }]);
+    let cancel = Method::BasicCancel {
+        consumer_tag: short("t"),
+        no_wait: false,
+    };
+    assert_eq!(
+        broker.call(at, 1, &cancel),
+        [Method::BasicCancelOk {
+            consumer_tag: short("t")
+        }]
+    );
     assert!(broker.view.queue("/", "q").is_none());
 }
 
@@ -400,7 +629,10 @@ fn a_client_that_does_not_read_its_output_counts_as_dead() {
     broker.send(at, 1, &Method::ChannelOpen {});
     broker.clients[at].is_not_reading = true;
     broker.send(at, 1, &consume("q", "t", false));
-    assert!(!broker.clients[at].core.session().wants_input(), "its output is full");
+    assert!(
+        !broker.clients[at].core.session().wants_input(),
+        "its output is full"
+    );
     broker.tick(19_000);
     assert!(!broker.clients[at].core.session().is_over());
     broker.tick(1_000);
@@ -425,7 +657,10 @@ fn heartbeats_are_not_missed_while_the_socket_is_not_read() {
     broker.tick(100);
     assert!(broker.clients[at].core.session().wants_input());
     broker.tick(19_000);
-    assert!(!broker.clients[at].core.session().is_over(), "its socket was not read until now");
+    assert!(
+        !broker.clients[at].core.session().is_over(),
+        "its socket was not read until now"
+    );
     broker.tick(1_000);
     assert!(broker.clients[at].core.session().is_over());
 }

@@ -1,4 +1,5 @@
-//! Users from outside the user table: permissions that a backend has to be asked for, expiry and renewal.
+//! Users from outside the user table: permissions that a backend has to be asked for, expiry and
+//! renewal.
 
 use bytes::BytesMut;
 use warren_codec::amqp091::{Method, Properties, Table, Value, frame, put_method};
@@ -10,13 +11,22 @@ use warren_machines::metadata::Access::{Configure, Write};
 use warren_session::session::{Drive as _, Phase, Protocol as _};
 
 use super::harness::{
-    Broker, TTL_MS, consume, declare, declare_exclusive, get, publishes, put_publish, remote, start_ok,
+    Broker, TTL_MS, consume, declare, declare_exclusive, get, publishes, put_publish, remote,
+    start_ok,
 };
 
 /// The namesake of the local user, who may do everything.
 fn token(scopes: &str, expires_ms: u64) -> Principal {
-    let (rights, expires_ms) = (Rights::Scopes(Scopes::parse(scopes.split(' '), |_| None)), Some(expires_ms));
-    Principal { authn: BackendKind::OAuth2, rights, expires_ms, ..remote() }
+    let (rights, expires_ms) = (
+        Rights::Scopes(Scopes::parse(scopes.split(' '), |_| None)),
+        Some(expires_ms),
+    );
+    Principal {
+        authn: BackendKind::OAuth2,
+        rights,
+        expires_ms,
+        ..remote()
+    }
 }
 
 /// A broker with the queues `q` and `r`, and a client with heartbeats and one channel.
@@ -36,27 +46,44 @@ fn start(principal: Principal) -> (Broker, usize) {
 fn closed(broker: &mut Broker, at: usize) -> String {
     match broker.clients[at].methods().last() {
         Some(
-            Method::ChannelClose { reply_code, reply_text, .. }
-            | Method::ConnectionClose { reply_code, reply_text, .. },
+            Method::ChannelClose {
+                reply_code,
+                reply_text,
+                ..
+            }
+            | Method::ConnectionClose {
+                reply_code,
+                reply_text,
+                ..
+            },
         ) => format!("{reply_code} {reply_text}"),
         other => format!("open after {other:?}"),
     }
 }
 
 fn update_secret() -> Method {
-    Method::ConnectionUpdateSecret { new_secret: "new".into(), reason: "".into() }
+    Method::ConnectionUpdateSecret {
+        new_secret: "new".into(),
+        reason: "".into(),
+    }
 }
 
 fn with_copies(count: usize) -> BytesMut {
     let (mut headers, mut bytes) = (Table::new(), BytesMut::new());
-    headers.insert("BCC", Value::Array((0..count).map(|key| key.to_string().into()).collect()));
+    headers.insert(
+        "BCC",
+        Value::Array((0..count).map(|key| key.to_string().into()).collect()),
+    );
     put_publish(
         &mut bytes,
         1,
         "amq.topic",
         "k",
         true,
-        &Properties { headers: Some(headers), ..Properties::default() },
+        &Properties {
+            headers: Some(headers),
+            ..Properties::default()
+        },
         b"",
     );
     bytes
@@ -70,24 +97,45 @@ fn a_close_waits_behind_a_publish_that_waits_for_the_backend() {
     put_method(
         &mut bytes,
         0,
-        &Method::ConnectionClose { reply_code: 200, reply_text: "".into(), class_id: 0, method_id: 0 },
+        &Method::ConnectionClose {
+            reply_code: 200,
+            reply_text: "".into(),
+            class_id: 0,
+            method_id: 0,
+        },
     );
     broker.feed(at, &bytes);
     let waiting = broker.clients[at].core.describe();
-    assert_eq!((&*waiting.flow_reason, broker.stats("q").ready), ("auth_backend", 0));
+    assert_eq!(
+        (&*waiting.flow_reason, broker.stats("q").ready),
+        ("auth_backend", 0)
+    );
     assert!(waiting.memory > 50_000 && !broker.clients[at].core.has_unfinished_work());
     broker.clients[at].is_not_reading = true;
     broker.tick(2_000_000);
-    assert_eq!(broker.clients[at].core.session().output().len(), 8, "a heartbeat");
+    assert_eq!(
+        broker.clients[at].core.session().output().len(),
+        8,
+        "a heartbeat"
+    );
     broker.clients[at].is_not_reading = false;
     broker.answer_with(Ok(()));
-    assert_eq!((broker.stats("q").ready, broker.clients[at].methods()), (3, vec![Method::ConnectionCloseOk {}]));
-    assert_eq!(broker.questions, [Question::Exchange(Write, "amq.default".into())]);
+    assert_eq!(
+        (broker.stats("q").ready, broker.clients[at].methods()),
+        (3, vec![Method::ConnectionCloseOk {}])
+    );
+    assert_eq!(
+        broker.questions,
+        [Question::Exchange(Write, "amq.default".into())]
+    );
 }
 
 #[test]
 fn an_answer_after_the_end_does_nothing() {
-    let (mut broker, at) = start(Principal { expires_ms: Some(100), ..remote() });
+    let (mut broker, at) = start(Principal {
+        expires_ms: Some(100),
+        ..remote()
+    });
     broker.answer = None;
     broker.publish(at, 1, "", "q", b"");
     broker.tick(100);
@@ -99,24 +147,38 @@ fn an_answer_after_the_end_does_nothing() {
 #[test]
 fn a_generated_name_is_the_one_that_was_asked_for() {
     let (mut broker, at) = start(remote());
-    let [Method::QueueDeclareOk { queue, .. }] = &broker.call(at, 1, &declare_exclusive(""))[..] else {
+    let [Method::QueueDeclareOk { queue, .. }] = &broker.call(at, 1, &declare_exclusive(""))[..]
+    else {
         panic!("refused")
     };
-    assert_eq!(broker.questions, [Question::Queue(Configure, queue.to_string())]);
+    assert_eq!(
+        broker.questions,
+        [Question::Queue(Configure, queue.to_string())]
+    );
 }
 
 #[test]
 fn only_a_disclosed_reason_reaches_the_client() {
     for (denial, end) in [
         (Denial::Refused("why".into()), ""),
-        (Denial::Disclosed("why".into()), " by backend rabbit_auth_backend_http: why"),
-        (Denial::Failed("why".into()), ", backend rabbit_auth_backend_http returned an error"),
+        (
+            Denial::Disclosed("why".into()),
+            " by backend rabbit_auth_backend_http: why",
+        ),
+        (
+            Denial::Failed("why".into()),
+            ", backend rabbit_auth_backend_http returned an error",
+        ),
     ] {
         let (mut broker, at) = start(remote());
         broker.answer_with(Err(denial));
         broker.send(at, 1, &consume("q", "c", false));
-        let text = "403 ACCESS_REFUSED - read access to queue 'q' in vhost '/' refused for user 'guest'";
-        assert_eq!((closed(&mut broker, at), broker.stats("q").consumers), (format!("{text}{end}"), 0));
+        let text =
+            "403 ACCESS_REFUSED - read access to queue 'q' in vhost '/' refused for user 'guest'";
+        assert_eq!(
+            (closed(&mut broker, at), broker.stats("q").consumers),
+            (format!("{text}{end}"), 0)
+        );
     }
 }
 
@@ -124,7 +186,13 @@ fn only_a_disclosed_reason_reaches_the_client() {
 fn routing_keys_are_asked_for_once_and_only_at_topic_exchanges() {
     let (mut broker, at) = start(remote());
     for key in (0..500).chain(0..500) {
-        broker.publish(at, 1, "amq.topic", &format!("sensors.{key}.temperature"), b"");
+        broker.publish(
+            at,
+            1,
+            "amq.topic",
+            &format!("sensors.{key}.temperature"),
+            b"",
+        );
         broker.publish(at, 1, "amq.direct", &key.to_string(), b"");
     }
     assert_eq!(broker.questions.len(), 502);
@@ -134,20 +202,28 @@ fn routing_keys_are_asked_for_once_and_only_at_topic_exchanges() {
 fn a_message_with_more_keys_than_are_remembered_is_decided() {
     let (mut broker, at) = start(remote());
     broker.feed(at, &with_copies(4_000));
-    assert!(matches!(broker.clients[at].methods()[..], [Method::BasicReturn { .. }]));
+    assert!(matches!(
+        broker.clients[at].methods()[..],
+        [Method::BasicReturn { .. }]
+    ));
     assert_eq!(broker.questions.len(), 4_002);
     assert!(broker.clients[at].core.describe().memory < 200_000);
     broker.publish(at, 1, "amq.topic", "k", b"");
     broker.answer_with(Err(Denial::Failed("down".into())));
     broker.feed(at, &with_copies(4_000));
-    assert!(closed(&mut broker, at).contains("write access to topic") && broker.questions.len() < 4_020);
+    assert!(
+        closed(&mut broker, at).contains("write access to topic") && broker.questions.len() < 4_020
+    );
 }
 
 #[test]
 fn an_outdated_grant_outlasts_an_outage_but_not_a_refusal() {
     let (mut broker, at) = start(remote());
     broker.publish(at, 1, "", "q", b"");
-    for (denial, ready) in [(Denial::Failed("down".into()), 3), (Denial::Refused("no".into()), 5)] {
+    for (denial, ready) in [
+        (Denial::Failed("down".into()), 3),
+        (Denial::Refused("no".into()), 5),
+    ] {
         broker.tick(TTL_MS);
         broker.answer = None;
         broker.feed(at, &publishes(2, "q", 1));
@@ -172,7 +248,10 @@ fn a_request_does_not_rely_on_a_grant_that_has_long_been_unused() {
     let (mut broker, at) = start(remote());
     for answer in [Ok(()), Err(Denial::Failed("down".into()))] {
         broker.answer_with(answer);
-        assert_eq!(broker.call(at, 1, &get("q", true)), [Method::BasicGetEmpty {}]);
+        assert_eq!(
+            broker.call(at, 1, &get("q", true)),
+            [Method::BasicGetEmpty {}]
+        );
         broker.tick(2 * TTL_MS);
     }
     broker.answer_with(Err(Denial::Refused("no".into())));
@@ -195,14 +274,24 @@ fn expiry_closes_idle_blocked_and_unopened_connections() {
     let (mut broker, blocked) = start(token("write:*/*", 5_000));
     let (idle, unopened) = (broker.client(), broker.connect());
     broker.bytes(unopened, &frame::PROTOCOL_HEADER);
-    broker.send(unopened, 0, &start_ok("PLAIN", &[&b"\0\0"[..], &[b't'; 60_000]].concat()));
-    broker.set_alarms(ActiveAlarms { memory: true, ..ActiveAlarms::default() });
+    broker.send(
+        unopened,
+        0,
+        &start_ok("PLAIN", &[&b"\0\0"[..], &[b't'; 60_000]].concat()),
+    );
+    broker.set_alarms(ActiveAlarms {
+        memory: true,
+        ..ActiveAlarms::default()
+    });
     broker.feed(blocked, &publishes(1, "q", 1));
     broker.tick(4_998);
     assert_eq!(broker.clients[idle].core.next_tick_ms(), Some(5_000));
     broker.tick(1);
     for at in [blocked, idle, unopened] {
-        assert_eq!(closed(&mut broker, at), "320 CONNECTION_FORCED - credential expired");
+        assert_eq!(
+            closed(&mut broker, at),
+            "320 CONNECTION_FORCED - credential expired"
+        );
     }
 }
 
@@ -213,8 +302,14 @@ fn a_new_token_replaces_expiry_and_permissions() {
     broker.call(at, 1, &consume("r", "lost", false));
     broker.publish(at, 1, "amq.topic", "k", b"");
     broker.accept(token("read:*/q write:*/*/other", 9_000));
-    let cancel = Method::BasicCancel { consumer_tag: "lost".into(), no_wait: true };
-    assert_eq!(broker.call(at, 0, &update_secret()), [cancel, Method::ConnectionUpdateSecretOk {}]);
+    let cancel = Method::BasicCancel {
+        consumer_tag: "lost".into(),
+        no_wait: true,
+    };
+    assert_eq!(
+        broker.call(at, 0, &update_secret()),
+        [cancel, Method::ConnectionUpdateSecretOk {}]
+    );
     broker.tick(6_000);
     broker.publish(at, 1, "amq.topic", "k", b"");
     assert!(closed(&mut broker, at).contains("write access to topic 'k'"));
@@ -230,7 +325,16 @@ fn a_consumer_that_is_starting_does_not_outlive_its_token() {
     put_method(&mut bytes, 1, &consume("q", "c", false));
     put_method(&mut bytes, 0, &update_secret());
     broker.feed(at, &bytes);
-    assert!(matches!(broker.clients[at].methods()[..], [Method::ChannelClose { reply_code: 403, .. }, _]));
+    assert!(matches!(
+        broker.clients[at].methods()[..],
+        [
+            Method::ChannelClose {
+                reply_code: 403,
+                ..
+            },
+            _
+        ]
+    ));
     assert_eq!(broker.stats("q").consumers, 0);
 }
 
@@ -239,9 +343,18 @@ fn a_token_that_does_not_fit_closes_the_connection() {
     let refused = "New secret was refused by one of the backends";
     for (new, text) in [
         (None, refused),
-        (Some(Principal { name: "other".into(), ..token("read:*/*", 9_000) }), refused),
+        (
+            Some(Principal {
+                name: "other".into(),
+                ..token("read:*/*", 9_000)
+            }),
+            refused,
+        ),
         (Some(token("read:*/*", 1)), refused),
-        (Some(token("read:other/*", 9_000)), "access to vhost '/' refused for user 'guest'"),
+        (
+            Some(token("read:other/*", 9_000)),
+            "access to vhost '/' refused for user 'guest'",
+        ),
     ] {
         let (mut broker, at) = start(token("read:*/*", 5_000));
         broker.accepted = new;
@@ -258,8 +371,16 @@ fn a_namesake_shares_nothing_with_the_local_user() {
     broker.send(at, 1, &get("q", true));
     assert!(closed(&mut broker, at).starts_with("403"));
     let after = broker.clients.iter_mut().map(|client| {
-        client.core.act(|session| session.on_event(SessionEvent::Deleted(Deleted::User("guest".into()))));
+        client
+            .core
+            .act(|session| session.on_event(SessionEvent::Deleted(Deleted::User("guest".into()))));
         (client.core.describe().realm, client.core.session().phase())
     });
-    assert_eq!(Vec::from_iter(after), [(BackendKind::Internal, Phase::Closing), (BackendKind::OAuth2, Phase::Running)]);
+    assert_eq!(
+        Vec::from_iter(after),
+        [
+            (BackendKind::Internal, Phase::Closing),
+            (BackendKind::OAuth2, Phase::Running)
+        ]
+    );
 }

@@ -5,11 +5,15 @@ use warren_codec::amqp091::Method;
 use super::harness::{Broker, Received, ack, consume, declare, short};
 
 fn global_qos(prefetch_count: u16) -> Method {
-    Method::BasicQos { prefetch_size: 0, prefetch_count, global: true }
+    Method::BasicQos {
+        prefetch_size: 0,
+        prefetch_count,
+        global: true,
+    }
 }
 
-/// A client with a shared prefetch limit and one consumer on each of these queues, which have the given number of
-/// messages. Each consumer tag is the queue's name.
+/// A client with a shared prefetch limit and one consumer on each of these queues, which have the
+/// given number of messages. Each consumer tag is the queue's name.
 fn worker(broker: &mut Broker, limit: u16, queues: &[(&str, usize)]) -> usize {
     let (at, other) = (broker.channel(), broker.channel());
     broker.call(at, 1, &global_qos(limit));
@@ -25,9 +29,15 @@ fn worker(broker: &mut Broker, limit: u16, queues: &[(&str, usize)]) -> usize {
 fn delivered(broker: &mut Broker, at: usize) -> Vec<(u64, String)> {
     let received = std::mem::take(&mut broker.clients[at].received);
     let delivery = |received| match received {
-        Received::Content(_, Method::BasicDeliver { consumer_tag, delivery_tag, .. }, ..) => {
-            Some((delivery_tag, consumer_tag.to_string()))
-        }
+        Received::Content(
+            _,
+            Method::BasicDeliver {
+                consumer_tag,
+                delivery_tag,
+                ..
+            },
+            ..,
+        ) => Some((delivery_tag, consumer_tag.to_string())),
         _ => None,
     };
     received.into_iter().filter_map(delivery).collect()
@@ -40,7 +50,11 @@ fn a_new_limit_applies_to_existing_consumers_at_once() {
     assert_eq!(delivered(&mut broker, at).len(), 2);
     for (limit, more) in [(3, 1), (1, 0), (4, 1), (0, 5)] {
         broker.send(at, 1, &global_qos(limit));
-        assert!(broker.clients[at].received.contains(&Received::Method(1, Method::BasicQosOk {})));
+        assert!(
+            broker.clients[at]
+                .received
+                .contains(&Received::Method(1, Method::BasicQosOk {}))
+        );
         assert_eq!(delivered(&mut broker, at).len(), more, "with {limit}");
     }
 }
@@ -53,10 +67,16 @@ fn a_lower_limit_is_answered_once_the_queue_has_applied_it() {
     broker.wire.is_full = true;
     broker.send(at, 1, &global_qos(2));
     broker.send(at, 1, &Method::ConfirmSelect { no_wait: false });
-    assert!(broker.clients[at].methods().is_empty(), "the queue may still apply the old limit");
+    assert!(
+        broker.clients[at].methods().is_empty(),
+        "the queue may still apply the old limit"
+    );
     broker.wire.is_full = false;
     broker.tick(20);
-    assert_eq!(broker.clients[at].methods(), [Method::BasicQosOk {}, Method::ConfirmSelectOk {}]);
+    assert_eq!(
+        broker.clients[at].methods(),
+        [Method::BasicQosOk {}, Method::ConfirmSelectOk {}]
+    );
 }
 
 #[test]
@@ -93,9 +113,20 @@ fn messages_above_the_limit_stay_in_the_queue() {
     assert_eq!(delivered(&mut broker, busy).len(), 1);
     let idle = broker.channel();
     broker.publish(idle, 1, "", "second", b"m");
-    assert_eq!((broker.stats("second").ready, broker.stats("second").unacked), (1, 0));
-    // A cancelled consumer's allowance goes to the other consumer once the cancelled consumer's message is settled.
-    broker.send(busy, 1, &Method::BasicCancel { consumer_tag: short("first"), no_wait: true });
+    assert_eq!(
+        (broker.stats("second").ready, broker.stats("second").unacked),
+        (1, 0)
+    );
+    // A cancelled consumer's allowance goes to the other consumer once the cancelled consumer's
+    // message is settled.
+    broker.send(
+        busy,
+        1,
+        &Method::BasicCancel {
+            consumer_tag: short("first"),
+            no_wait: true,
+        },
+    );
     assert_eq!(broker.stats("second").ready, 1);
     broker.send(busy, 1, &ack(1));
     assert_eq!(delivered(&mut broker, busy), [(2, "second".to_owned())]);

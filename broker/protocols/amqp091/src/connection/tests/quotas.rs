@@ -16,21 +16,34 @@ fn limits(name: &str, max: i64) -> Limits {
 }
 
 fn limit_vhost(broker: &mut Broker, max: i64) {
-    broker.change(Change::SetVhostLimits { vhost: "/".into(), limits: limits("max-connections", max) });
+    broker.change(Change::SetVhostLimits {
+        vhost: "/".into(),
+        limits: limits("max-connections", max),
+    });
 }
 
 fn limit_user(broker: &mut Broker, name: &str, max: i64) {
-    broker.change(Change::SetUserLimits { user: "guest".into(), limits: limits(name, max) });
+    broker.change(Change::SetUserLimits {
+        user: "guest".into(),
+        limits: limits(name, max),
+    });
 }
 
-/// Connects a client and sends connection.open. Returns the client and the methods that the broker replied with.
+/// Connects a client and sends connection.open. Returns the client and the methods that the broker
+/// replied with.
 fn open(broker: &mut Broker) -> (usize, Vec<Method>) {
     let at = broker.connect();
     broker.bytes(at, &PROTOCOL_HEADER);
     broker.send(at, 0, &start_ok("PLAIN", b"\0guest\0guest"));
-    let tune = Method::ConnectionTuneOk { channel_max: 2047, frame_max: 131_072, heartbeat: 0 };
+    let tune = Method::ConnectionTuneOk {
+        channel_max: 2047,
+        frame_max: 131_072,
+        heartbeat: 0,
+    };
     broker.send(at, 0, &tune);
-    let open = Method::ConnectionOpen { virtual_host: "/".into() };
+    let open = Method::ConnectionOpen {
+        virtual_host: "/".into(),
+    };
     let received = broker.call(at, 0, &open);
     (at, received)
 }
@@ -52,7 +65,8 @@ fn the_connection_limit_includes_all_nodes() {
     assert_eq!(open(&mut broker).1, [Method::ConnectionOpenOk {}]);
     limit_vhost(&mut broker, -1);
     limit_user(&mut broker, "max-connections", 2);
-    let text = "NOT_ALLOWED - connection refused for user 'guest': user connection limit (2) is reached";
+    let text =
+        "NOT_ALLOWED - connection refused for user 'guest': user connection limit (2) is reached";
     assert_eq!(close_text(&open(&mut broker).1), (530, text.to_owned()));
     assert_eq!(broker.counts.count("/", "guest").user, 2);
 }
@@ -65,9 +79,15 @@ fn input_waits_while_other_nodes_are_asked() {
     broker.bytes(at, &PROTOCOL_HEADER);
     broker.send(at, 0, &start_ok("PLAIN", b"\0guest\0guest"));
     let mut input = BytesMut::new();
-    let tune = Method::ConnectionTuneOk { channel_max: 2047, frame_max: 131_072, heartbeat: 0 };
+    let tune = Method::ConnectionTuneOk {
+        channel_max: 2047,
+        frame_max: 131_072,
+        heartbeat: 0,
+    };
     put_method(&mut input, 0, &tune);
-    let open = Method::ConnectionOpen { virtual_host: "/".into() };
+    let open = Method::ConnectionOpen {
+        virtual_host: "/".into(),
+    };
     put_method(&mut input, 0, &open);
     put_method(&mut input, 1, &Method::ChannelOpen {});
     let core = &mut broker.clients[at].core;
@@ -80,7 +100,10 @@ fn input_waits_while_other_nodes_are_asked() {
     assert!(input.is_empty());
     broker.run();
     let received = broker.clients[at].methods();
-    assert!(received.ends_with(&[Method::ConnectionOpenOk {}, Method::ChannelOpenOk {}]), "{received:?}");
+    assert!(
+        received.ends_with(&[Method::ConnectionOpenOk {}, Method::ChannelOpenOk {}]),
+        "{received:?}"
+    );
 }
 
 #[test]
@@ -88,10 +111,12 @@ fn the_channel_limit_includes_all_nodes() {
     let mut broker = Broker::new();
     let at = broker.channel();
     limit_user(&mut broker, "max-channels", 3);
-    assert_eq!(broker.call(at, 2, &Method::ChannelOpen {}), [Method::ChannelOpenOk {}]);
+    assert_eq!(
+        broker.call(at, 2, &Method::ChannelOpen {}),
+        [Method::ChannelOpenOk {}]
+    );
     broker.other_nodes.channels = 1;
-    let text =
-        "NOT_ALLOWED - number of channels opened for user 'guest' has reached the maximum allowed user limit of 3";
+    let text = "NOT_ALLOWED - number of channels opened for user 'guest' has reached the maximum allowed user limit of 3";
     let received = broker.call(at, 3, &Method::ChannelOpen {});
     assert_eq!(close_text(&received), (530, text.to_owned()));
     assert_eq!(broker.counts.count("/", "guest"), LimitUsage::default());
@@ -110,13 +135,19 @@ fn the_session_limits_the_consumers_of_each_channel() {
     let refusal = |broker: &mut Broker, number: u16| {
         let core = &mut broker.clients[at].core;
         let channel = core.channels[&number].id();
-        let checked = core.client.session.consume(channel, "q", "new", Consume::default());
+        let checked = core
+            .client
+            .session
+            .consume(channel, "q", "new", Consume::default());
         checked.err().map(|refusal| refusal.text)
     };
     let text = "reached maximum (2) of consumers per channel";
     assert_eq!(refusal(&mut broker, 1).as_deref(), Some(text));
     assert_eq!(refusal(&mut broker, 2), None);
-    let cancel = Method::BasicCancel { consumer_tag: short("a"), no_wait: false };
+    let cancel = Method::BasicCancel {
+        consumer_tag: short("a"),
+        no_wait: false,
+    };
     broker.call(at, 1, &cancel);
     assert_eq!(refusal(&mut broker, 1), None);
 }

@@ -16,7 +16,11 @@ fn reported(broker: &mut Broker, at: usize) -> SessionReport {
 }
 
 fn requeue(delivery_tag: u64) -> Method {
-    Method::BasicNack { delivery_tag, multiple: false, requeue: true }
+    Method::BasicNack {
+        delivery_tag,
+        multiple: false,
+        requeue: true,
+    }
 }
 
 #[test]
@@ -30,7 +34,15 @@ fn connection_and_queue_count_the_same() {
     }
     broker.publish(at, 1, "amq.direct", "nowhere", b"dropped");
     let mut bytes = BytesMut::new();
-    put_publish(&mut bytes, 1, "amq.direct", "nowhere", true, &Properties::default(), b"returned");
+    put_publish(
+        &mut bytes,
+        1,
+        "amq.direct",
+        "nowhere",
+        true,
+        &Properties::default(),
+        b"returned",
+    );
     broker.bytes(at, &bytes);
     broker.send(at, 1, &get("q", true));
     broker.send(at, 1, &get("q", false));
@@ -42,7 +54,10 @@ fn connection_and_queue_count_the_same() {
     broker.send(at, 1, &ack(4));
     broker.send(at, 1, &ack(5));
     broker.send(at, 1, &get("q", true));
-    let stopped = Method::BasicCancel { consumer_tag: short("manual"), no_wait: true };
+    let stopped = Method::BasicCancel {
+        consumer_tag: short("manual"),
+        no_wait: true,
+    };
     broker.send(at, 1, &stopped);
     broker.send(at, 1, &requeue(6));
     broker.send(at, 1, &consume("q", "automatic", true));
@@ -60,14 +75,31 @@ fn connection_and_queue_count_the_same() {
         ack: 3,
         ..Messages::default()
     };
-    assert_eq!(report(broker.machine("q"), QueueReport::default()).messages, expected);
+    assert_eq!(
+        report(broker.machine("q"), QueueReport::default()).messages,
+        expected
+    );
     let first = reported(&mut broker, at);
-    let publisher = Messages { publish: 8, confirm: 8, return_unroutable: 1, drop_unroutable: 1, ..expected };
+    let publisher = Messages {
+        publish: 8,
+        confirm: 8,
+        return_unroutable: 1,
+        drop_unroutable: 1,
+        ..expected
+    };
     assert_eq!(first.tally.messages, publisher);
-    assert_eq!((first.churn.channel_created, first.churn.queue_declared), (1, 1));
+    assert_eq!(
+        (first.churn.channel_created, first.churn.queue_declared),
+        (1, 1)
+    );
     let mut exchanges = Vec::from_iter(first.exchanges);
     exchanges.sort_by(|one, other| one.0.cmp(&other.0));
-    let default = ExchangeMessages { publish_in: 6, publish_out: 6, confirm: 6, ..ExchangeMessages::default() };
+    let default = ExchangeMessages {
+        publish_in: 6,
+        publish_out: 6,
+        confirm: 6,
+        ..ExchangeMessages::default()
+    };
     let direct = ExchangeMessages {
         publish_in: 2,
         confirm: 2,
@@ -75,16 +107,30 @@ fn connection_and_queue_count_the_same() {
         drop_unroutable: 1,
         ..ExchangeMessages::default()
     };
-    assert_eq!(exchanges, [("".into(), default), ("amq.direct".into(), direct)]);
+    assert_eq!(
+        exchanges,
+        [("".into(), default), ("amq.direct".into(), direct)]
+    );
 
     // The connection's counts include those of its closed channels.
-    let close = Method::ChannelClose { reply_code: 200, reply_text: short(""), class_id: 0, method_id: 0 };
+    let close = Method::ChannelClose {
+        reply_code: 200,
+        reply_text: short(""),
+        class_id: 0,
+        method_id: 0,
+    };
     broker.send(at, 1, &close);
     broker.send(at, 2, &Method::ChannelOpen {});
     broker.publish(at, 2, "", "q", b"message");
     let second = reported(&mut broker, at);
-    assert_eq!((second.churn.channel_created, second.churn.channel_closed), (1, 1));
-    assert_eq!(first.tally.messages.publish + second.tally.messages.publish, 9);
+    assert_eq!(
+        (second.churn.channel_created, second.churn.channel_closed),
+        (1, 1)
+    );
+    assert_eq!(
+        first.tally.messages.publish + second.tally.messages.publish,
+        9
+    );
     assert_eq!(second.channels.len(), 1);
     assert_eq!(second.channels[0].messages.publish, 1);
 }

@@ -8,7 +8,10 @@ use super::harness::{Broker, ack, bind_to_fanout, declare, get, put_publish};
 fn with_transaction(broker: &mut Broker) -> usize {
     let at = broker.channel();
     broker.send(at, 1, &declare("q"));
-    assert_eq!(broker.call(at, 1, &Method::TxSelect {}), [Method::TxSelectOk {}]);
+    assert_eq!(
+        broker.call(at, 1, &Method::TxSelect {}),
+        [Method::TxSelectOk {}]
+    );
     at
 }
 
@@ -39,7 +42,10 @@ fn commit_ok_waits_for_the_queue() {
     assert_eq!(broker.call(at, 1, &Method::TxSelect {}), []);
     broker.wire.is_full = false;
     broker.tick(20);
-    assert_eq!(broker.clients[at].methods(), [Method::TxCommitOk {}, Method::TxSelectOk {}]);
+    assert_eq!(
+        broker.clients[at].methods(),
+        [Method::TxCommitOk {}, Method::TxSelectOk {}]
+    );
     assert_eq!(broker.stats("q").ready, 1);
 }
 
@@ -84,10 +90,14 @@ fn a_commit_without_a_leader_fails_after_a_timeout() {
     assert_eq!(broker.clients[at].methods(), []);
     broker.tick(1_000);
     let received = broker.clients[at].methods();
-    assert!(matches!(received.as_slice(), [close] if is_partial_completion(close)), "{received:?}");
+    assert!(
+        matches!(received.as_slice(), [close] if is_partial_completion(close)),
+        "{received:?}"
+    );
 }
 
-/// Sends tx.commit, and deletes the queue `q` before the transaction's commands reach it. Returns the broker's reply.
+/// Sends tx.commit, and deletes the queue `q` before the transaction's commands reach it. Returns
+/// the broker's reply.
 fn commit_and_delete(broker: &mut Broker, at: usize) -> Vec<Method> {
     broker.wire.is_full = true;
     assert_eq!(broker.call(at, 1, &Method::TxCommit {}), []);
@@ -105,7 +115,10 @@ fn a_commit_fails_if_the_only_queue_of_a_message_is_deleted() {
     broker.publish(at, 1, "", "unroutable", b"2");
     broker.publish(at, 1, "", "q", b"3");
     let received = commit_and_delete(&mut broker, at);
-    assert!(matches!(received.as_slice(), [close] if is_partial_completion(close)), "{received:?}");
+    assert!(
+        matches!(received.as_slice(), [close] if is_partial_completion(close)),
+        "{received:?}"
+    );
 }
 
 #[test]
@@ -132,23 +145,42 @@ fn the_size_of_open_transactions_is_limited() {
         put_publish(&mut bytes, 1, "", "q", false, &Properties::default(), &body);
     }
     // Both a commit and a rollback free the memory of the transaction.
-    for end in [Method::TxRollback {}, Method::TxCommit {}, Method::TxCommit {}] {
+    for end in [
+        Method::TxRollback {},
+        Method::TxCommit {},
+        Method::TxCommit {},
+    ] {
         broker.bytes(at, &bytes);
         let received = broker.call(at, 1, &end);
-        assert!(matches!(received.as_slice(), [Method::TxCommitOk {} | Method::TxRollbackOk {}]));
+        assert!(matches!(
+            received.as_slice(),
+            [Method::TxCommitOk {} | Method::TxRollbackOk {}]
+        ));
     }
     assert_eq!(broker.stats("q").ready, 20);
     broker.bytes(at, &bytes);
     broker.publish(at, 1, "", "q", &body);
     let received = broker.clients[at].methods();
-    assert!(matches!(received.as_slice(), [Method::ChannelClose { reply_code: 406, .. }]), "{received:?}");
+    assert!(
+        matches!(
+            received.as_slice(),
+            [Method::ChannelClose {
+                reply_code: 406,
+                ..
+            }]
+        ),
+        "{received:?}"
+    );
     // Closing the channel also frees the memory of the transaction.
     broker.send(at, 1, &Method::ChannelCloseOk {});
     broker.send(at, 1, &Method::ChannelOpen {});
     broker.send(at, 1, &Method::TxSelect {});
     broker.bytes(at, &bytes);
     broker.clients[at].received.clear();
-    assert_eq!(broker.call(at, 1, &Method::TxCommit {}), [Method::TxCommitOk {}]);
+    assert_eq!(
+        broker.call(at, 1, &Method::TxCommit {}),
+        [Method::TxCommitOk {}]
+    );
     assert_eq!(broker.stats("q").ready, 30);
 }
 
@@ -156,7 +188,10 @@ fn the_size_of_open_transactions_is_limited() {
 fn with_cc(keys: usize) -> BytesMut {
     let mut headers = Table::new();
     headers.insert("CC", Value::Array(vec![Value::LongStr(Bytes::new()); keys]));
-    let properties = Properties { headers: Some(headers), ..Properties::default() };
+    let properties = Properties {
+        headers: Some(headers),
+        ..Properties::default()
+    };
     let mut bytes = BytesMut::new();
     put_publish(&mut bytes, 1, "", "q", false, &properties, b"1");
     bytes
@@ -185,7 +220,13 @@ fn the_keys_of_cc_count_towards_the_size_of_a_transaction() {
     broker.limits.transaction_bytes_max = 1_000 * size_of::<String>();
     let at = with_transaction(&mut broker);
     broker.bytes(at, &with_cc(1_000));
-    assert!(matches!(broker.clients[at].methods()[..], [Method::ChannelClose { reply_code: 406, .. }]));
+    assert!(matches!(
+        broker.clients[at].methods()[..],
+        [Method::ChannelClose {
+            reply_code: 406,
+            ..
+        }]
+    ));
 }
 
 #[test]

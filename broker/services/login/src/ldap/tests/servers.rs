@@ -10,7 +10,11 @@ const DONE: u8 = 0x65;
 
 /// With four bytes for the length, as Active Directory writes it.
 fn header(tag: u8, len: usize) -> Vec<u8> {
-    [&[tag, 0x84][..], &u32::try_from(len).expect("it is small").to_be_bytes()].concat()
+    [
+        &[tag, 0x84][..],
+        &u32::try_from(len).expect("it is small").to_be_bytes(),
+    ]
+    .concat()
 }
 
 fn element(tag: u8, content: &[u8]) -> Vec<u8> {
@@ -18,11 +22,18 @@ fn element(tag: u8, content: &[u8]) -> Vec<u8> {
 }
 
 fn message(id: u8, operation: u8, content: &[u8]) -> Vec<u8> {
-    element(0x30, &[vec![2, 1, id], element(operation, content)].concat())
+    element(
+        0x30,
+        &[vec![2, 1, id], element(operation, content)].concat(),
+    )
 }
 
 fn result(id: u8, operation: u8, code: u8, text: &str) -> Vec<u8> {
-    message(id, operation, &[vec![10, 1, code, 4, 0], element(4, text.as_bytes())].concat())
+    message(
+        id,
+        operation,
+        &[vec![10, 1, code, 4, 0], element(4, text.as_bytes())].concat(),
+    )
 }
 
 fn found(id: u8, dn: &[u8]) -> Vec<u8> {
@@ -51,7 +62,14 @@ async fn explained(ldap: &Ldap) -> String {
     let trace = Trace::recording();
     let outcome = ldap
         .authenticate(
-            &Credentials { peer, user: "ann".into(), password, is_http: false, vhost: None, client_id: None },
+            &Credentials {
+                peer,
+                user: "ann".into(),
+                password,
+                is_http: false,
+                vhost: None,
+                client_id: None,
+            },
             &trace,
         )
         .await;
@@ -61,16 +79,33 @@ async fn explained(ldap: &Ldap) -> String {
 #[tokio::test]
 async fn odd_and_hostile_answers() {
     let bound = |answer| vec![result(1, BIND, 0, ""), answer, result(3, BIND, 0, "")];
-    let deep: Vec<u8> = (0..100_000).rev().flat_map(|level| header(0x30, 6 * level)).collect();
+    let deep: Vec<u8> = (0..100_000)
+        .rev()
+        .flat_map(|level| header(0x30, 6 * level))
+        .collect();
     let reference = message(2, 0x73, &element(4, b"ldap://far"));
     for (answers, expected) in [
-        (bound([reference, found(2, b"cn=a"), result(2, DONE, 0, "")].concat()), "DN is 'cn=a'\"] Ok"),
-        (bound([found(2, b"cn=a"), result(2, DONE, 4, "")].concat()), "limit of the server"),
+        (
+            bound([reference, found(2, b"cn=a"), result(2, DONE, 0, "")].concat()),
+            "DN is 'cn=a'\"] Ok",
+        ),
+        (
+            bound([found(2, b"cn=a"), result(2, DONE, 4, "")].concat()),
+            "limit of the server",
+        ),
         (bound(result(2, DONE, 10, "")), "referral"),
         (bound(found(2, b"cn=a").repeat(40_000)), "too large"),
         (bound(found(2, b"\xff")), "malformed"),
         (bound(result(2, BIND, 0, "")), "malformed"),
-        (vec![result(1, BIND, 49, "80090308: AcceptSecurityContext error, data 775, v4563\0")], "account is locked"),
+        (
+            vec![result(
+                1,
+                BIND,
+                49,
+                "80090308: AcceptSecurityContext error, data 775, v4563\0",
+            )],
+            "account is locked",
+        ),
         (vec![result(1, BIND, 49, "hush is wrong")], "Err(Refused"),
         (vec![result(1, BIND, 10, "")], "Err(Failed"),
         (vec![result(0, 0x78, 52, ""), vec![]], "closed"),
@@ -81,8 +116,16 @@ async fn odd_and_hostile_answers() {
         (vec![b"HTTP/1.1 400".into()], "not LDAP"),
     ] {
         let servers = format!("servers={}", serve(vec![answers]).await);
-        let text = explained(&backend(&[&servers, "dn_lookup_attribute=uid", "timeout_ms=60000"])).await;
-        assert!(text.contains(expected) && !text.contains("hush"), "{expected}: {text}");
+        let text = explained(&backend(&[
+            &servers,
+            "dn_lookup_attribute=uid",
+            "timeout_ms=60000",
+        ]))
+        .await;
+        assert!(
+            text.contains(expected) && !text.contains("hush"),
+            "{expected}: {text}"
+        );
         assert_eq!(text.ends_with("Ok(())"), expected.ends_with("Ok"), "{text}");
     }
 }
@@ -90,25 +133,39 @@ async fn odd_and_hostile_answers() {
 #[tokio::test]
 async fn a_refused_starttls_ends_the_login() {
     let server = serve(vec![vec![result(1, 0x78, 2, ""), result(1, BIND, 0, "")]]).await;
-    let text = explained(&backend(&[&format!("servers={server}"), "use_starttls=true"])).await;
+    let text = explained(&backend(&[
+        &format!("servers={server}"),
+        "use_starttls=true",
+    ]))
+    .await;
     assert!(text.ends_with("refuses StartTLS\"))"), "{text}");
 }
 
 #[tokio::test]
 async fn a_failed_server_comes_last_and_a_stale_connection_is_replaced() {
     let busy = serve(vec![vec![result(1, BIND, 51, "")]]).await;
-    let good = serve(vec![vec![result(1, BIND, 0, ""), result(2, BIND, 49, "")], vec![result(1, BIND, 0, "")]]).await;
+    let good = serve(vec![
+        vec![result(1, BIND, 0, ""), result(2, BIND, 49, "")],
+        vec![result(1, BIND, 0, "")],
+    ])
+    .await;
     let ldap = backend(&[&format!("servers={busy},{good}"), "timeout_ms=60000"]);
     for (tries_busy, expected) in [(true, "] Ok"), (false, "] Err(Refused"), (false, "] Ok")] {
         let text = explained(&ldap).await;
-        assert!(text.contains(expected) && text.contains(&busy) == tries_busy, "{text}");
+        assert!(
+            text.contains(expected) && text.contains(&busy) == tries_busy,
+            "{text}"
+        );
     }
 }
 
 #[tokio::test]
 async fn a_cancelled_check_closes_its_connection() {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let ldap = backend(&[&format!("servers={}", listener.local_addr().expect("it is bound"))]);
+    let ldap = backend(&[&format!(
+        "servers={}",
+        listener.local_addr().expect("it is bound")
+    )]);
     let request = async {
         let (mut socket, _) = listener.accept().await.expect("a connection");
         socket.read_u8().await.map(|_| socket).expect("a request")
@@ -117,5 +174,9 @@ async fn a_cancelled_check_closes_its_connection() {
         text = explained(&ldap) => panic!("{text}"),
         socket = request => socket,
     };
-    assert!(tokio::time::timeout(Duration::from_secs(30), socket.read_to_end(&mut Vec::new())).await.is_ok());
+    assert!(
+        tokio::time::timeout(Duration::from_secs(30), socket.read_to_end(&mut Vec::new()))
+            .await
+            .is_ok()
+    );
 }

@@ -5,8 +5,8 @@
 //! frame = len:u32 !len:u32 checksum:u32 record        (len bytes: a `Record` of backup.proto)
 //! ```
 //!
-//! A checksum is the CRC-32 of all records so far, so it also exposes a frame that is missing, repeated or misplaced. The
-//! last record is the end mark, and nothing follows it.
+//! A checksum is the CRC-32 of all records so far, so it also exposes a frame that is missing,
+//! repeated or misplaced. The last record is the end mark, and nothing follows it.
 
 use std::io::{self, Read, Write};
 
@@ -53,7 +53,8 @@ impl<W: Write> Writer<W> {
         let len = u32::try_from(record.len()).map_err(io::Error::other)?;
         self.checksum.update(record);
         let head = [len, !len, self.checksum.clone().finalize()];
-        self.out.write_all(head.map(u32::to_le_bytes).as_flattened())?;
+        self.out
+            .write_all(head.map(u32::to_le_bytes).as_flattened())?;
         self.out.write_all(record)
     }
 }
@@ -67,7 +68,11 @@ pub(super) struct Reader<R> {
 
 impl<R: Read> Reader<R> {
     pub(super) fn new(input: R) -> Result<Self, Error> {
-        let mut reader = Self { input, checksum: Hasher::new(), position: 0 };
+        let mut reader = Self {
+            input,
+            checksum: Hasher::new(),
+            position: 0,
+        };
         if reader.bytes(MAGIC.len() as u32)? != MAGIC {
             return Err(Error::Foreign);
         }
@@ -109,7 +114,11 @@ impl<R: Read> Reader<R> {
     fn bytes(&mut self, len: u32) -> Result<Vec<u8>, Error> {
         // The buffer grows with what the file really has.
         let mut bytes = Vec::new();
-        self.position += self.input.by_ref().take(len.into()).read_to_end(&mut bytes)? as u64;
+        self.position += self
+            .input
+            .by_ref()
+            .take(len.into())
+            .read_to_end(&mut bytes)? as u64;
         match bytes.len() == len as usize {
             true => Ok(bytes),
             false => Err(Error::Cut(self.position)),

@@ -1,7 +1,8 @@
 use super::Violation::{Duplicate, Lost, Order, Unknown};
 use super::*;
 
-/// `"1 2? /3"`: messages 1 and 2 on a first channel, 2 unconfirmed, then 3 on a second one; the publisher is 0.
+/// `"1 2? /3"`: messages 1 and 2 on a first channel, 2 unconfirmed, then 3 on a second one; the
+/// publisher is 0.
 fn sent(text: &str) -> BTreeMap<u32, Vec<Sending>> {
     let mut channel = 0;
     let sendings = text.split_whitespace().map(|word| {
@@ -9,19 +10,29 @@ fn sent(text: &str) -> BTreeMap<u32, Vec<Sending>> {
         channel += u32::from(rest.is_some());
         let rest = rest.unwrap_or(word);
         let number = rest.strip_suffix('?');
-        Sending { message: number.unwrap_or(rest).parse().expect("a number"), channel, confirmed: number.is_none() }
+        Sending {
+            message: number.unwrap_or(rest).parse().expect("a number"),
+            channel,
+            confirmed: number.is_none(),
+        }
     });
     BTreeMap::from([(0, sendings.collect())])
 }
 
-/// `"0 1r | 2"`: one consumer gets publish attempts 0 and 1 (redelivered), and another gets attempt 2.
+/// `"0 1r | 2"`: one consumer gets publish attempts 0 and 1 (redelivered), and another gets
+/// attempt 2.
 fn received(text: &str) -> Vec<Vec<Receipt>> {
     let receipt = |word: &str| {
         let number = word.strip_suffix('r');
         let key = (0, number.unwrap_or(word).parse().expect("a number"));
-        Receipt { key, redelivered: number.is_some() }
+        Receipt {
+            key,
+            redelivered: number.is_some(),
+        }
     };
-    text.split('|').map(|one| one.split_whitespace().map(receipt).collect()).collect()
+    text.split('|')
+        .map(|one| one.split_whitespace().map(receipt).collect())
+        .collect()
 }
 
 #[track_caller]
@@ -31,22 +42,33 @@ fn good(sendings: &str, receipts: &str) -> Account {
 
 #[track_caller]
 fn bad(sendings: &str, receipts: &str, expected: &[Violation]) -> Account {
-    let account = check(&History { sendings: sent(sendings), receipts: received(receipts), ..History::default() });
+    let account = check(&History {
+        sendings: sent(sendings),
+        receipts: received(receipts),
+        ..History::default()
+    });
     assert_eq!(account.violations, expected, "{sendings} / {receipts}");
     account
 }
 
 #[test]
 fn an_undisturbed_run_is_good() {
-    let expected = Account { confirmed: 3, delivered: 3, ..Account::default() };
+    let expected = Account {
+        confirmed: 3,
+        delivered: 3,
+        ..Account::default()
+    };
     assert_eq!(good("1 2 3", "0 1 2"), expected);
     good("", "");
 }
 
 #[test]
 fn the_account_counts_each_kind_of_violation() {
-    let account =
-        check(&History { sendings: sent("1 2 3 4 5?"), receipts: received("2 1 4 | 2 3r 9"), ..History::default() });
+    let account = check(&History {
+        sendings: sent("1 2 3 4 5?"),
+        receipts: received("2 1 4 | 2 3r 9"),
+        ..History::default()
+    });
     let expected = "\
 confirmed                                 4
 delivered                                 4  (1 without a confirm; 1 redeliveries with the flag)
@@ -90,7 +112,11 @@ fn a_duplicate_without_the_flag_is_seen() {
 
 #[test]
 fn order_violations_are_seen() {
-    let late = |consumer, late, after| Order { consumer, late: (0, late), after: (0, after) };
+    let late = |consumer, late, after| Order {
+        consumer,
+        late: (0, late),
+        after: (0, after),
+    };
     bad("1 2 3", "0 2 1", &[late(0, 1, 2)]);
     bad("1 2 3", "2 | 1 0", &[late(1, 0, 1)]);
     // Order must also hold across channels, for messages that were sent only once.
@@ -108,8 +134,15 @@ fn order_violations_are_seen() {
 #[test]
 fn what_was_never_sent_is_seen() {
     bad("1", "0 1", &[Unknown((0, 1))]);
-    let stranger = Receipt { key: (7, 0), redelivered: false };
-    let history = History { sendings: BTreeMap::new(), receipts: vec![vec![stranger]], ..History::default() };
+    let stranger = Receipt {
+        key: (7, 0),
+        redelivered: false,
+    };
+    let history = History {
+        sendings: BTreeMap::new(),
+        receipts: vec![vec![stranger]],
+        ..History::default()
+    };
     assert_eq!(check(&history).violations, [Unknown((7, 0))]);
 }
 
@@ -118,8 +151,21 @@ fn with_message_groups_only_other_keys_may_pass_and_not_even_a_redelivery_goes_b
     let violations = |arrivals: &str| {
         let receipts = received(arrivals);
         let arrivals = receipts[0].iter().map(|receipt| (0, receipt.key)).collect();
-        check(&History { sendings: sent("1 2 3 4"), receipts, message_groups: 2, arrivals }).violations
+        check(&History {
+            sendings: sent("1 2 3 4"),
+            receipts,
+            message_groups: 2,
+            arrivals,
+        })
+        .violations
     };
     assert_eq!(violations("1 3 0 0r 2"), []);
-    assert_eq!(violations("0 1 2 0r 3"), [Order { consumer: 0, late: (0, 0), after: (0, 2) }]);
+    assert_eq!(
+        violations("0 1 2 0r 3"),
+        [Order {
+            consumer: 0,
+            late: (0, 0),
+            after: (0, 2)
+        }]
+    );
 }

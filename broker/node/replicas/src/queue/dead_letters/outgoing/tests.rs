@@ -1,6 +1,8 @@
 use warren_machines::base::LogRef;
 use warren_model::types::Properties;
-use warren_proto::record::{BatchWriter, Command, Origin, Publish, SessionId, batches, put_short_string};
+use warren_proto::record::{
+    BatchWriter, Command, Origin, Publish, SessionId, batches, put_short_string,
+};
 
 use super::*;
 
@@ -22,17 +24,26 @@ fn encode(publish: &Publish<'_>) -> Bytes {
 
 /// The payload that a target queue stores for `letter`, which was built from `payload`.
 fn sent(letter: &OutgoingMessage<'_>, exchange: &str, payload: &Bytes) -> Bytes {
-    encode(&Publish { origin: Some(Origin::default()), ..letter.to_publish(exchange.as_bytes(), payload).as_publish() })
+    encode(&Publish {
+        origin: Some(Origin::default()),
+        ..letter.to_publish(exchange.as_bytes(), payload).as_publish()
+    })
 }
 
 /// The properties that a consumer gets.
 fn received(payload: &Bytes) -> Properties {
     let message = Message::read(payload).expect("a message");
-    Properties::decode(&Bytes::copy_from_slice(&message.encoded_properties(None))).expect("well formed")
+    Properties::decode(&Bytes::copy_from_slice(&message.encoded_properties(None)))
+        .expect("well formed")
 }
 
 /// A message that was published to exchange `x` with routing key `k`, as stored in a queue's log.
-fn payload(headers: Option<Table>, expiration: Option<&'static str>, bcc: &[&str], origin: bool) -> Bytes {
+fn payload(
+    headers: Option<Table>,
+    expiration: Option<&'static str>,
+    bcc: &[&str],
+    origin: bool,
+) -> Bytes {
     let properties = Properties {
         headers,
         message_id: Some(ShortStr::from("id")),
@@ -40,7 +51,8 @@ fn payload(headers: Option<Table>, expiration: Option<&'static str>, bcc: &[&str
         ..Properties::default()
     };
     let mut hidden = Vec::new();
-    bcc.iter().for_each(|key| put_short_string(&mut hidden, key.as_bytes()));
+    bcc.iter()
+        .for_each(|key| put_short_string(&mut hidden, key.as_bytes()));
     let mut batch = BatchWriter::new(SessionId::default(), 1);
     batch.publish(&Publish {
         exchange: b"x",
@@ -52,7 +64,10 @@ fn payload(headers: Option<Table>, expiration: Option<&'static str>, bcc: &[&str
         ..Publish::default()
     });
     let bytes = batch.finish();
-    let batch = batches(&bytes).next().expect("a batch").expect("as written");
+    let batch = batches(&bytes)
+        .next()
+        .expect("a batch")
+        .expect("as written");
     match batch.commands().next() {
         Some(Ok(Command::Publish { payload, .. })) => bytes.slice_ref(payload),
         other => panic!("{other:?}"),
@@ -61,16 +76,32 @@ fn payload(headers: Option<Table>, expiration: Option<&'static str>, bcc: &[&str
 
 /// A queue's name, and its route with this key.
 fn queue<'a>(name: &'a str, key: Option<&str>) -> (&'a str, Route) {
-    (name, Route { routing_key: key.map(Into::into), ..Route::default() })
+    (
+        name,
+        Route {
+            routing_key: key.map(Into::into),
+            ..Route::default()
+        },
+    )
 }
 
-fn outgoing<'a>((name, route): &(&str, Route), dead: &DeadLetter, payload: &'a Bytes) -> Option<OutgoingMessage<'a>> {
+fn outgoing<'a>(
+    (name, route): &(&str, Route),
+    dead: &DeadLetter,
+    payload: &'a Bytes,
+) -> Option<OutgoingMessage<'a>> {
     OutgoingMessage::from_dead_letter(name, (dead, route), payload)
 }
 
 fn dead_letter(reason: Reason, time_ms: u64) -> DeadLetter {
     let log_ref = LogRef::default();
-    DeadLetter { failed: 0, modified: None, log_ref, reason, time_ms }
+    DeadLetter {
+        failed: 0,
+        modified: None,
+        log_ref,
+        reason,
+        time_ms,
+    }
 }
 
 fn keys(names: &[&str]) -> Value {
@@ -78,13 +109,28 @@ fn keys(names: &[&str]) -> Value {
 }
 
 fn table(fields: Vec<(&'static str, Value)>) -> Table {
-    Table(fields.into_iter().map(|(name, value)| (ShortStr::from(name), value)).collect())
+    Table(
+        fields
+            .into_iter()
+            .map(|(name, value)| (ShortStr::from(name), value))
+            .collect(),
+    )
 }
 
 #[test]
 fn the_first_dead_lettering_adds_the_headers() {
-    let payload = payload(Some(table(vec![("own", Value::I32(1))])), Some("500"), &[], false);
-    let letter = outgoing(&queue("q", None), &dead_letter(Reason::Expired, 12_345), &payload).expect("a message");
+    let payload = payload(
+        Some(table(vec![("own", Value::I32(1))])),
+        Some("500"),
+        &[],
+        false,
+    );
+    let letter = outgoing(
+        &queue("q", None),
+        &dead_letter(Reason::Expired, 12_345),
+        &payload,
+    )
+    .expect("a message");
     let death = table(vec![
         ("original-expiration", long_str("500")),
         ("count", Value::I64(1)),
@@ -94,7 +140,10 @@ fn the_first_dead_lettering_adds_the_headers() {
         ("exchange", long_str("x")),
         ("routing-keys", keys(&["k"])),
     ]);
-    let mut expected = vec![("own", Value::I32(1)), ("x-death", Value::Array(vec![Value::Table(death)]))];
+    let mut expected = vec![
+        ("own", Value::I32(1)),
+        ("x-death", Value::Array(vec![Value::Table(death)])),
+    ];
     for (name, value) in [
         ("x-first-death-exchange", "x"),
         ("x-first-death-queue", "q"),
@@ -107,7 +156,10 @@ fn the_first_dead_lettering_adds_the_headers() {
     }
     let properties = received(&sent(&letter, "dlx", &payload));
     assert_eq!(properties.headers, Some(table(expected)));
-    assert_eq!((properties.message_id.as_deref(), properties.expiration), (Some("id"), None));
+    assert_eq!(
+        (properties.message_id.as_deref(), properties.expiration),
+        (Some("id"), None)
+    );
     assert_eq!(letter.routing_keys, ["k"]);
 }
 
@@ -115,24 +167,37 @@ fn the_first_dead_lettering_adds_the_headers() {
 fn all_keys_are_kept_but_bcc_is_not_visible() {
     let copied = || Some(table(vec![("CC", keys(&["cc"]))]));
     let shown = |letter: &OutgoingMessage<'_>| {
-        let Some(Value::Array(deaths)) = letter.headers().get(DEATHS).cloned() else { panic!("no history") };
-        deaths[0].as_table().and_then(|death| death.get("routing-keys")).cloned()
+        let Some(Value::Array(deaths)) = letter.headers().get(DEATHS).cloned() else {
+            panic!("no history")
+        };
+        deaths[0]
+            .as_table()
+            .and_then(|death| death.get("routing-keys"))
+            .cloned()
     };
     let first = payload(copied(), None, &["bcc"], false);
-    let letter = outgoing(&queue("q", None), &dead_letter(Reason::MaxLen, 0), &first).expect("a message");
+    let letter =
+        outgoing(&queue("q", None), &dead_letter(Reason::MaxLen, 0), &first).expect("a message");
     assert_eq!(letter.routing_keys, ["k", "cc", "bcc"]);
     assert_eq!(shown(&letter), Some(keys(&["k", "cc"])));
     // A dead letter stores all its routing keys.
     let second = payload(copied(), None, &["cc", "bcc"], true);
-    let letter = outgoing(&queue("q", None), &dead_letter(Reason::MaxLen, 0), &second).expect("a message");
+    let letter =
+        outgoing(&queue("q", None), &dead_letter(Reason::MaxLen, 0), &second).expect("a message");
     assert_eq!(letter.routing_keys, ["k", "cc", "bcc"]);
     assert_eq!(shown(&letter), Some(keys(&["k", "cc"])));
     // A configured dead-letter routing key replaces all of the message's keys.
     let third = payload(copied(), None, &[], true);
-    let letter = outgoing(&queue("q", None), &dead_letter(Reason::MaxLen, 0), &third).expect("a message");
+    let letter =
+        outgoing(&queue("q", None), &dead_letter(Reason::MaxLen, 0), &third).expect("a message");
     assert_eq!(letter.routing_keys, ["k"]);
     assert_eq!(shown(&letter), Some(keys(&["k"])));
-    let letter = outgoing(&queue("q", Some("other")), &dead_letter(Reason::MaxLen, 0), &first).expect("a message");
+    let letter = outgoing(
+        &queue("q", Some("other")),
+        &dead_letter(Reason::MaxLen, 0),
+        &first,
+    )
+    .expect("a message");
     assert_eq!(letter.routing_keys, ["other"]);
 }
 
@@ -146,10 +211,17 @@ fn the_history_grows_and_reveals_cycles() {
         (letter.headers(), cycles)
     };
     let summary = |headers: &Table| -> Vec<String> {
-        let deaths = headers.get(DEATHS).and_then(Value::as_array).unwrap_or_default();
+        let deaths = headers
+            .get(DEATHS)
+            .and_then(Value::as_array)
+            .unwrap_or_default();
         let one = |death: &Table| {
             let count = death.get("count").and_then(Value::as_i64).unwrap_or(0);
-            format!("{} {} {count}", field(death, "queue"), field(death, "reason"))
+            format!(
+                "{} {} {count}",
+                field(death, "queue"),
+                field(death, "reason")
+            )
         };
         deaths.iter().filter_map(Value::as_table).map(one).collect()
     };
@@ -166,7 +238,15 @@ fn the_history_grows_and_reveals_cycles() {
     assert_eq!(cycles, [false; 3]);
     let (headers, cycles) = die(Some(headers), true, "b", Reason::DeliveryLimit);
     assert_eq!(cycles, [false, true, false]);
-    assert_eq!(summary(&headers), ["b delivery_limit 1", "c rejected 1", "a expired 2", "b maxlen 1"]);
+    assert_eq!(
+        summary(&headers),
+        [
+            "b delivery_limit 1",
+            "c rejected 1",
+            "a expired 2",
+            "b maxlen 1"
+        ]
+    );
     let first = headers.get("x-first-death-queue").and_then(Value::as_str);
     let last = headers.get("x-last-death-queue").and_then(Value::as_str);
     assert_eq!((first, last), (Some("a"), Some("b")));
@@ -174,7 +254,10 @@ fn the_history_grows_and_reveals_cycles() {
     let (headers, cycles) = die(Some(headers), false, "c", Reason::Expired);
     assert_eq!(summary(&headers), ["c expired 1"]);
     assert_eq!(cycles, [false, false, true]);
-    assert_eq!(headers.get("x-first-death-queue").and_then(Value::as_str), Some("c"));
+    assert_eq!(
+        headers.get("x-first-death-queue").and_then(Value::as_str),
+        Some("c")
+    );
 }
 
 #[test]
@@ -184,10 +267,17 @@ fn deaths_and_replays_leave_the_published_message_unchanged() {
         let letter = outgoing(&queue(name, Some("other")), &dead, payload).expect("a message");
         let cycles = ["a", "b"].map(|target| letter.is_cycle(target));
         let next = sent(&letter, &format!("{name}.dlx"), payload);
-        assert_eq!(received(&next).headers, Some(letter.headers()), "routing sees what consumers see");
+        assert_eq!(
+            received(&next).headers,
+            Some(letter.headers()),
+            "routing sees what consumers see"
+        );
         (next, cycles)
     };
-    let forged = table(vec![("x-death", keys(&["?"])), ("x-first-death-queue", long_str("?"))]);
+    let forged = table(vec![
+        ("x-death", keys(&["?"])),
+        ("x-first-death-queue", long_str("?")),
+    ]);
     let published = payload(Some(forged), Some("500"), &[], false);
     let (once, cycles) = die(&published, "a", 1_000);
     assert_eq!(cycles, [true, false]);
@@ -195,19 +285,49 @@ fn deaths_and_replays_leave_the_published_message_unchanged() {
     assert_eq!(cycles, [true, true]);
     let (thrice, _) = die(&twice, "a", 3_000);
     let headers = received(&thrice).headers.expect("headers");
-    let summary = ["first-death-queue", "first-death-exchange", "last-death-queue", "last-death-exchange"];
-    assert_eq!(summary.map(|name| field(&headers, &format!("x-{name}"))), ["a", "x", "a", "b.dlx"]);
-    let deaths = Message::read(&thrice).expect("a message").annotations.deaths;
-    let deaths: Vec<_> =
-        deaths.iter().map(|death| (&*death.queue, death.count, death.time_ms, death.last_time_ms)).collect();
+    let summary = [
+        "first-death-queue",
+        "first-death-exchange",
+        "last-death-queue",
+        "last-death-exchange",
+    ];
+    assert_eq!(
+        summary.map(|name| field(&headers, &format!("x-{name}"))),
+        ["a", "x", "a", "b.dlx"]
+    );
+    let deaths = Message::read(&thrice)
+        .expect("a message")
+        .annotations
+        .deaths;
+    let deaths: Vec<_> = deaths
+        .iter()
+        .map(|death| {
+            (
+                &*death.queue,
+                death.count,
+                death.time_ms,
+                death.last_time_ms,
+            )
+        })
+        .collect();
     assert_eq!(deaths, [("a", 2, 1_000, 3_000), ("b", 1, 2_000, 2_000)]);
 
     let original = Stored::decode(&published).expect("a message");
     for (target, expiration, ttl_ms) in [("a", Some("500"), Some(500)), ("b", None, None)] {
-        let revived = encode(&Revived::new(&thrice, target).expect("a message").as_publish());
+        let revived = encode(
+            &Revived::new(&thrice, target)
+                .expect("a message")
+                .as_publish(),
+        );
         let stored = Stored::decode(&revived).expect("a message");
-        assert_eq!((stored.properties, stored.body), (original.properties, original.body));
-        assert_eq!((stored.exchange, stored.routing_key, stored.ttl_ms), (&b"x"[..], &b"k"[..], ttl_ms));
+        assert_eq!(
+            (stored.properties, stored.body),
+            (original.properties, original.body)
+        );
+        assert_eq!(
+            (stored.exchange, stored.routing_key, stored.ttl_ms),
+            (&b"x"[..], &b"k"[..], ttl_ms)
+        );
         assert_eq!(received(&revived).expiration.as_deref(), expiration);
         assert_eq!(received(&revived).headers.as_ref(), Some(&headers));
     }
@@ -225,7 +345,11 @@ fn only_deaths_since_the_last_replay_form_a_cycle() {
     let (dead, cycles) = die(&delayed, "work");
     assert_eq!(cycles, [true, true]);
 
-    let replayed = encode(&Revived::new(&dead, "delay").expect("a message").as_publish());
+    let replayed = encode(
+        &Revived::new(&dead, "delay")
+            .expect("a message")
+            .as_publish(),
+    );
     let (delayed, cycles) = die(&replayed, "delay");
     assert_eq!(cycles, [true, false]);
     let (_, cycles) = die(&delayed, "work");
@@ -240,11 +364,19 @@ fn invalid_payloads_are_refused() {
 
 #[test]
 fn a_delayed_message_is_sent_as_published() {
-    let headers = table(vec![("x-delay", Value::U32(5_000)), ("CC", keys(&["c"])), ("own", Value::I32(1))]);
+    let headers = table(vec![
+        ("x-delay", Value::U32(5_000)),
+        ("CC", keys(&["c"])),
+        ("own", Value::I32(1)),
+    ]);
     let payload = payload(Some(headers), Some("500"), &["b"], false);
     let letter = OutgoingMessage::as_published(&payload, true).expect("a message");
     assert_eq!(letter.routing_keys, ["k", "c", "b"]);
-    assert_eq!(letter.ttl_ms, Some(500), "its own time begins where it arrives");
+    assert_eq!(
+        letter.ttl_ms,
+        Some(500),
+        "its own time begins where it arrives"
+    );
     assert_eq!(letter.headers().get("x-delay"), Some(&Value::I64(-5_000)));
     assert_eq!(letter.headers().get("own"), Some(&Value::I32(1)));
     assert!(letter.headers().get("x-death").is_none());
@@ -256,7 +388,11 @@ fn a_delayed_message_is_sent_as_published() {
 
 #[test]
 fn a_delay_applies_only_once() {
-    for delay in [Value::I64(i64::MIN), Value::I64(-1), Value::LongStr("x".into())] {
+    for delay in [
+        Value::I64(i64::MIN),
+        Value::I64(-1),
+        Value::LongStr("x".into()),
+    ] {
         let payload = payload(Some(table(vec![("x-delay", delay)])), None, &[], false);
         let letter = OutgoingMessage::as_published(&payload, true).expect("a message");
         let delay = letter.headers().get("x-delay").and_then(Value::as_i64);
@@ -268,12 +404,25 @@ fn a_delay_applies_only_once() {
 #[test]
 fn the_failed_deliveries_of_all_queues_add_up() {
     let mut payload = payload(None, None, &[], false);
-    let dead = DeadLetter { failed: 2, ..dead_letter(Reason::Rejected, 1) };
+    let dead = DeadLetter {
+        failed: 2,
+        ..dead_letter(Reason::Rejected, 1)
+    };
     for failed in [2, 4] {
         let queue = queue("q", None);
-        let next = sent(&outgoing(&queue, &dead, &payload).expect("a message"), "dlx", &payload);
+        let next = sent(
+            &outgoing(&queue, &dead, &payload).expect("a message"),
+            "dlx",
+            &payload,
+        );
         payload = next;
-        assert_eq!(Message::read(&payload).expect("a message").annotations.failed, failed);
+        assert_eq!(
+            Message::read(&payload)
+                .expect("a message")
+                .annotations
+                .failed,
+            failed
+        );
     }
 }
 
@@ -295,5 +444,8 @@ fn a_delayed_amqp10_message_keeps_its_sections_its_ttl_and_its_keys() {
     assert_eq!(due.routing_keys, ["k", "c"]);
     let replayed = Revived::new(&sent(&due, "x", &payload), "q").expect("a message");
     let copy = replayed.as_publish();
-    assert_eq!((copy.format, copy.properties, copy.body), (format, &properties[..], &[body][..]));
+    assert_eq!(
+        (copy.format, copy.properties, copy.body),
+        (format, &properties[..], &[body][..])
+    );
 }

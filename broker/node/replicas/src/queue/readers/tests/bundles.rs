@@ -9,18 +9,39 @@ impl Log {
     fn append_sub_entries(&mut self, counts: &[u16], body: usize) {
         let mut builder = message::bundle::Builder::default();
         for count in counts {
-            let plain = [&(body as u32).to_be_bytes()[..], &vec![1; body]].concat().repeat((*count).into());
+            let plain = [&(body as u32).to_be_bytes()[..], &vec![1; body]]
+                .concat()
+                .repeat((*count).into());
             let mut data = Vec::new();
-            std::io::Write::write_all(&mut snap::write::FrameEncoder::new(&mut data), &plain).expect("in memory");
+            std::io::Write::write_all(&mut snap::write::FrameEncoder::new(&mut data), &plain)
+                .expect("in memory");
             let lengths = [plain.len() as u32, data.len() as u32].map(u32::to_be_bytes);
-            let encoded = [&[0xa0][..], &count.to_be_bytes(), lengths.as_flattened(), &data].concat();
+            let encoded = [
+                &[0xa0][..],
+                &count.to_be_bytes(),
+                lengths.as_flattened(),
+                &data,
+            ]
+            .concat();
             builder.push(&message::bundle::Entry::take(&mut &encoded[..]).expect("a whole entry"));
         }
-        let append = queue::Append { messages: builder.messages, ..queue::Append::default() };
+        let append = queue::Append {
+            messages: builder.messages,
+            ..queue::Append::default()
+        };
         let ((head, body), mut payload) = (builder.finish(), bytes::BytesMut::new());
-        Publish { format: head.format, body: &[body], ..Publish::default() }.encode(&mut payload);
+        Publish {
+            format: head.format,
+            body: &[body],
+            ..Publish::default()
+        }
+        .encode(&mut payload);
         let mut batch = BatchWriter::new(PUBLISHER, self.machine.base().last_seq(PUBLISHER) + 1);
-        batch.push(&Command::Append { offset: 0, payload: &payload, append });
+        batch.push(&Command::Append {
+            offset: 0,
+            payload: &payload,
+            append,
+        });
         self.apply(batch.finish());
     }
 }
@@ -42,13 +63,19 @@ fn a_reader_gets_an_ordinary_sub_entry_in_one_turn_and_waits_for_the_shell_at_a_
 #[test]
 fn a_large_sub_entry_is_kept_between_turns_only_within_half_of_the_budget() {
     for (limit, is_kept) in [(1 << 20, true), (512 << 10, false), (100 << 10, false)] {
-        let (mut world, budget) = (World::new(Config::default(), At::First(true), &[], 200, 0), NodeMemory::new(limit));
+        let (mut world, budget) = (
+            World::new(Config::default(), At::First(true), &[], 200, 0),
+            NodeMemory::new(limit),
+        );
         world.readers.budget = Some(budget.clone());
         world.log.append_sub_entries(&[300], 1_000);
         for got in [200, 300] {
             world.readers.begin_turn();
             world.exchange();
-            assert_eq!((world.got.len(), budget.used() > 300_000), (got, is_kept && got < 300));
+            assert_eq!(
+                (world.got.len(), budget.used() > 300_000),
+                (got, is_kept && got < 300)
+            );
             world.settle(200);
         }
     }
@@ -60,15 +87,22 @@ fn chunks_grow_join_entries_and_keep_sub_entries_whole() {
     log.publish(150, 5);
     log.publish(60, 5);
     log.append_sub_entries(&[10, 20], 5);
-    let attach = queue::Attach { consumer: 1, chunk_bytes: 1 << 20, ..queue::Attach::default() };
+    let attach = queue::Attach {
+        consumer: 1,
+        chunk_bytes: 1 << 20,
+        ..queue::Attach::default()
+    };
     let mut batch = BatchWriter::new(READER, 1);
     batch.push(&Command::Attach(attach));
     log.apply(batch.finish());
     let mut chunks_from = |offset| {
-        let (mut readers, mut asked, mut chunks) = (Readers::default(), request(READER, offset, 1), Vec::new());
+        let (mut readers, mut asked, mut chunks) =
+            (Readers::default(), request(READER, offset, 1), Vec::new());
         asked.consumers[0].delivery_max = 10;
         readers.on_resync(&asked, &log.machine);
-        let add = |_, payload: Bytes| chunks.extend(ChunkHead::read(&payload).map(|head| head.first..head.end()));
+        let add = |_, payload: Bytes| {
+            chunks.extend(ChunkHead::read(&payload).map(|head| head.first..head.end()))
+        };
         readers.deliver(&mut log, 1, |_| false, add);
         chunks
     };

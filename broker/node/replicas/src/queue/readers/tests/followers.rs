@@ -4,29 +4,45 @@ use super::*;
 
 /// A reader with a prefetch limit of 100 at the start of 30 messages, on a node with a follower.
 fn beside_follower(from: At) -> World {
-    World { follower: Some(Readers::default()), ..World::new(Config::default(), from, &[], 100, 30) }
+    World {
+        follower: Some(Readers::default()),
+        ..World::new(Config::default(), from, &[], 100, 30)
+    }
 }
 
 /// A follower's log that has these entries of the leader's.
 fn follow(leader: &Log, indexes: impl std::ops::RangeBounds<u64>, follower: &mut Log) {
-    leader.entries.range(indexes).for_each(|(_, (_, payload))| drop(follower.apply(payload.clone())));
+    leader
+        .entries
+        .range(indexes)
+        .for_each(|(_, (_, payload))| drop(follower.apply(payload.clone())));
 }
 
 #[test]
 fn a_follower_delivers_the_backlog_and_the_leader_the_rest() {
-    let (mut world, mut log) = (beside_follower(At::First(true)), Log::new(Config::default()));
+    let (mut world, mut log) = (
+        beside_follower(At::First(true)),
+        Log::new(Config::default()),
+    );
     let attached = world.log.index;
     world.log.publish(5, 5);
     follow(&world.log, ..attached, &mut log);
     world.exchange();
-    assert_eq!((world.work_locally(Some(&mut log)), world.got.len()), (0, 0), "it does not know the consumer yet");
+    assert_eq!(
+        (world.work_locally(Some(&mut log)), world.got.len()),
+        (0, 0),
+        "it does not know the consumer yet"
+    );
     follow(&world.log, attached..=attached, &mut log);
     assert_eq!(world.work_locally(Some(&mut log)), 30);
     world.flush(false);
     assert_eq!(world.requests[0].delivered_locally, 30);
     world.exchange();
     assert_eq!(world.got, Vec::from_iter(0..35));
-    assert_eq!((world.readers.delivered, world.client.needs_tick()), (5, false));
+    assert_eq!(
+        (world.readers.delivered, world.client.needs_tick()),
+        (5, false)
+    );
 }
 
 #[test]
@@ -54,18 +70,27 @@ fn a_reader_leaves_a_follower_that_is_silent() {
 
 #[test]
 fn a_reader_goes_on_at_the_leader_where_the_follower_cannot_read() {
-    let (mut world, mut log) = (beside_follower(At::First(true)), Log::new(Config::default()));
+    let (mut world, mut log) = (
+        beside_follower(At::First(true)),
+        Log::new(Config::default()),
+    );
     follow(&world.log, .., &mut log);
     log.entries.remove(&3);
     world.exchange();
     assert_eq!(world.work_locally(Some(&mut log)), 14);
     world.exchange();
-    assert_eq!((&world.got, world.readers.delivered), (&Vec::from_iter(0..30), 16));
+    assert_eq!(
+        (&world.got, world.readers.delivered),
+        (&Vec::from_iter(0..30), 16)
+    );
 }
 
 #[test]
 fn a_follower_forgets_a_request_whose_consumer_it_does_not_come_to_know_in_time() {
-    let (mut world, mut log) = (beside_follower(At::First(true)), Log::new(Config::default()));
+    let (mut world, mut log) = (
+        beside_follower(At::First(true)),
+        Log::new(Config::default()),
+    );
     let attached = world.log.index;
     follow(&world.log, ..attached, &mut log);
     world.exchange();

@@ -14,13 +14,26 @@ fn queues(count: usize, budget: usize) -> (Arc<Pool>, Vec<Entries>) {
 }
 
 fn writer(id: u64) -> BatchWriter {
-    BatchWriter::new(SessionId { node: 1, incarnation: 1, id }, 1)
+    BatchWriter::new(
+        SessionId {
+            node: 1,
+            incarnation: 1,
+            id,
+        },
+        1,
+    )
 }
 
 /// A batch with one publish payload of `len` bytes.
 fn batch(number: u64, len: usize, is_broadcast: bool) -> Bytes {
     let body = [vec![number as u8; len - Publish::default().payload_len()].into()];
-    let (mut batch, message) = (writer(1), Publish { body: &body, ..Publish::default() });
+    let (mut batch, message) = (
+        writer(1),
+        Publish {
+            body: &body,
+            ..Publish::default()
+        },
+    );
     match is_broadcast {
         true => batch.broadcast(number, &message),
         false => batch.publish(&message),
@@ -35,7 +48,10 @@ fn check(queue: &Entries, index: u64, entry: &Bytes) -> Vec<Bytes> {
         let at = LogRef { index, offset, len };
         let payload = queue.payload(at).expect("it is kept");
         assert!(payload == payload_at(entry, at), "{at:?}");
-        assert!(payload == payload_at(&queue.entry(index).expect("it is kept"), at), "{at:?}");
+        assert!(
+            payload == payload_at(&queue.entry(index).expect("it is kept"), at),
+            "{at:?}"
+        );
         payload
     };
     publishes(entry).map(read).collect()
@@ -46,11 +62,25 @@ fn what_does_not_fit_into_memory_is_read_from_a_file() {
     let (pool, mut queues) = queues(1, Pool::BUDGET_MAX);
     let queue = &mut queues[0];
     (1..=100).for_each(|index| queue.insert(index, 0, &batch(index, 100_000, false)));
-    assert!((1_900_000..=QUEUE_MEMORY_MAX).contains(&queue.memory()), "{}", queue.memory());
+    assert!(
+        (1_900_000..=QUEUE_MEMORY_MAX).contains(&queue.memory()),
+        "{}",
+        queue.memory()
+    );
     for index in (1..=100).rev() {
         check(queue, index, &batch(index, 100_000, false));
         queue.remove(index);
-        assert_eq!((queue.entry(index), queue.payload(LogRef { index, offset: 50, len: 1 })), (None, None));
+        assert_eq!(
+            (
+                queue.entry(index),
+                queue.payload(LogRef {
+                    index,
+                    offset: 50,
+                    len: 1
+                })
+            ),
+            (None, None)
+        );
     }
     queue.end_turn();
     assert_eq!((queue.memory(), pool.usage()), (0, (0, 0, 0)));
@@ -61,7 +91,11 @@ fn a_message_for_one_queue_is_not_copied() {
     let (_, mut queues) = queues(1, Pool::BUDGET_MAX);
     let entry = batch(1, 1_024, false);
     queues[0].insert(1, 0, &entry);
-    assert!(entry.as_ptr_range().contains(&check(&queues[0], 1, &entry)[0].as_ptr()));
+    assert!(
+        entry
+            .as_ptr_range()
+            .contains(&check(&queues[0], 1, &entry)[0].as_ptr())
+    );
 }
 
 #[test]
@@ -70,7 +104,10 @@ fn all_queues_have_one_budget_of_which_a_long_queue_leaves_half() {
     for queue in &mut queues {
         (0..12).for_each(|index| queue.insert(index, 0, &batch(index, 50_000, false)));
     }
-    assert_eq!([0, 1, 19].map(|at| queues[at].memory()), [550_000, 100_000, 0]);
+    assert_eq!(
+        [0, 1, 19].map(|at| queues[at].memory()),
+        [550_000, 100_000, 0]
+    );
     assert_eq!(pool.usage().0, 1_000_000);
     drop(queues);
     assert_eq!(pool.usage(), (0, 0, 0));
@@ -163,7 +200,14 @@ fn a_message_that_has_left_the_page_cache_is_fetched() {
     let (queue, entry) = (&mut queues[0], batch(7, 8 << 20, false));
     queue.insert(1, 0, &entry);
     pool.files.evict();
-    let at = publishes(&entry).map(|(offset, len)| LogRef { index: 1, offset, len }).next().expect("a message");
+    let at = publishes(&entry)
+        .map(|(offset, len)| LogRef {
+            index: 1,
+            offset,
+            len,
+        })
+        .next()
+        .expect("a message");
     while queue.poll(at).is_pending() {
         assert_eq!(queue.next_poll_ms(10), Some(12));
     }

@@ -1,4 +1,5 @@
-//! The syntax of RabbitMQ's LDAP queries, which are Erlang terms. See <https://www.rabbitmq.com/docs/ldap>.
+//! The syntax of RabbitMQ's LDAP queries, which are Erlang terms. See
+//! <https://www.rabbitmq.com/docs/ldap>.
 
 use std::str::FromStr;
 use std::sync::LazyLock;
@@ -68,7 +69,9 @@ impl Query {
         match self {
             Self::For(cases) => cases.iter().any(|(_, _, query)| query.contains(test)),
             Self::Not(query) => query.contains(test),
-            Self::And(queries) | Self::Or(queries) => queries.iter().any(|query| query.contains(test)),
+            Self::And(queries) | Self::Or(queries) => {
+                queries.iter().any(|query| query.contains(test))
+            }
             _ => test(self),
         }
     }
@@ -76,7 +79,10 @@ impl Query {
     pub fn reads_directory(&self) -> bool {
         use Operand::Text;
         self.contains(|part| {
-            !matches!(part, Self::Constant(_) | Self::Equals(Text(_), Text(_)) | Self::Match(Text(_), Text(_)))
+            !matches!(
+                part,
+                Self::Constant(_) | Self::Equals(Text(_), Text(_)) | Self::Match(Text(_), Text(_))
+            )
         })
     }
 }
@@ -86,14 +92,19 @@ impl Template {
         let template = Self::new(text, USER_VARIABLES)?;
         // Otherwise one password would be good for every name.
         let names_user = template.has("username") || template.has("ad_user");
-        names_user.then_some(template).ok_or_else(|| "must contain ${username} or ${ad_user}".into())
+        names_user
+            .then_some(template)
+            .ok_or_else(|| "must contain ${username} or ${ad_user}".into())
     }
 
     fn new(mut text: &str, known: &'static str) -> Result<Self, String> {
         let mut pieces = Vec::new();
         while let Some((before, rest)) = text.split_once("${") {
             let (name, after) = rest.split_once('}').ok_or("a variable lacks its }")?;
-            pieces.extend([Piece::Text(before.into()), Piece::Variable(variable(name, known)?)]);
+            pieces.extend([
+                Piece::Text(before.into()),
+                Piece::Variable(variable(name, known)?),
+            ]);
             text = after;
         }
         pieces.push(Piece::Text(text.into()));
@@ -107,7 +118,16 @@ impl Template {
 
     /// The text with a letter in the place of each variable.
     pub fn example(&self) -> String {
-        self.0.iter().map(|piece| if let Piece::Text(text) = piece { text } else { "a" }).collect()
+        self.0
+            .iter()
+            .map(|piece| {
+                if let Piece::Text(text) = piece {
+                    text
+                } else {
+                    "a"
+                }
+            })
+            .collect()
     }
 }
 
@@ -119,7 +139,8 @@ pub(super) fn tags(code: &str) -> Result<Vec<(String, Query)>, String> {
     })
 }
 
-/// Whether the name can stand before the `=` of a filter. With colons, it names a matching rule too.
+/// Whether the name can stand before the `=` of a filter. With colons, it names a matching rule
+/// too.
 pub(super) fn is_attribute(name: &str) -> bool {
     static SYNTAX: LazyLock<Regex> = LazyLock::new(|| {
         let name = r"([a-zA-Z][a-zA-Z0-9-]*|[0-9](\.(0|[1-9][0-9]*))+)";
@@ -129,29 +150,56 @@ pub(super) fn is_attribute(name: &str) -> bool {
 }
 
 fn term(code: &str) -> Result<Term, String> {
-    let code = format!("{}.", erlang::without_comments(code).trim().trim_end_matches('.'));
-    let terms = erlang::parse(&code).map_err(|offset| format!("the Erlang term cannot be read at byte {offset}"))?;
-    <[Term; 1]>::try_from(terms).map(|[term]| term).map_err(|_| "must be one Erlang term".into())
+    let code = format!(
+        "{}.",
+        erlang::without_comments(code).trim().trim_end_matches('.')
+    );
+    let terms = erlang::parse(&code)
+        .map_err(|offset| format!("the Erlang term cannot be read at byte {offset}"))?;
+    <[Term; 1]>::try_from(terms)
+        .map(|[term]| term)
+        .map_err(|_| "must be one Erlang term".into())
 }
 
 fn query(term: &Term) -> Result<Query, String> {
     let wrong = || format!("{term} is not a query");
-    let [Term::Atom(kind), arguments @ ..] = term.parts() else { return Err(wrong()) };
-    let membership = || arguments.get(1).map_or_else(|| Ok("member".into()), attribute);
+    let [Term::Atom(kind), arguments @ ..] = term.parts() else {
+        return Err(wrong());
+    };
+    let membership = || {
+        arguments
+            .get(1)
+            .map_or_else(|| Ok("member".into()), attribute)
+    };
     Ok(match (kind.as_str(), arguments) {
         ("constant", [Term::Atom(value)]) => Query::Constant(value.parse().map_err(|_| wrong())?),
         ("exists", [dn]) => Query::Exists(template(dn)?),
-        ("in_group", [group] | [group, _]) => Query::InGroup { group: template(group)?, attribute: membership()? },
+        ("in_group", [group] | [group, _]) => Query::InGroup {
+            group: template(group)?,
+            attribute: membership()?,
+        },
         ("in_group_nested", [group] | [group, _] | [group, _, _]) => {
             let is_subtree = match arguments.get(2).map(text).transpose()? {
                 None | Some("subtree") => true,
                 Some("single_level" | "singlelevel" | "one_level" | "onelevel") => false,
-                Some(other) => return Err(format!("the scope {other} is neither subtree nor single_level")),
+                Some(other) => {
+                    return Err(format!(
+                        "the scope {other} is neither subtree nor single_level"
+                    ));
+                }
             };
-            Query::InGroupNested { group: template(group)?, attribute: membership()?, is_subtree }
+            Query::InGroupNested {
+                group: template(group)?,
+                attribute: membership()?,
+                is_subtree,
+            }
         }
         ("for", [cases]) => Query::For(list(cases, |case| match case.parts() {
-            [name, value, then] => Ok((variable(text(name)?, VARIABLES)?, text(value)?.to_owned(), query(then)?)),
+            [name, value, then] => Ok((
+                variable(text(name)?, VARIABLES)?,
+                text(value)?.to_owned(),
+                query(then)?,
+            )),
             _ => Err(format!("{case} is not {{Variable, Value, Query}}")),
         })?),
         ("not", [inner]) => Query::Not(Box::new(query(inner)?)),
@@ -173,17 +221,24 @@ fn query(term: &Term) -> Result<Query, String> {
 fn operand(term: &Term) -> Result<Operand, String> {
     match term.parts() {
         [Term::Atom(kind), text] if kind == "string" => template(text).map(Operand::Text),
-        [Term::Atom(kind), dn, name] if kind == "attribute" => Ok(Operand::Attribute(template(dn)?, attribute(name)?)),
+        [Term::Atom(kind), dn, name] if kind == "attribute" => {
+            Ok(Operand::Attribute(template(dn)?, attribute(name)?))
+        }
         _ => template(term).map(Operand::Text),
     }
 }
 
 fn list<T>(term: &Term, item: fn(&Term) -> Result<T, String>) -> Result<Vec<T>, String> {
-    if let Term::List(items) = term { items.iter().map(item).collect() } else { Err(format!("{term} is not a list")) }
+    if let Term::List(items) = term {
+        items.iter().map(item).collect()
+    } else {
+        Err(format!("{term} is not a list"))
+    }
 }
 
 fn text(term: &Term) -> Result<&str, String> {
-    term.as_text().ok_or_else(|| format!("{term} is not a string"))
+    term.as_text()
+        .ok_or_else(|| format!("{term} is not a string"))
 }
 
 fn template(term: &Term) -> Result<Template, String> {
@@ -192,9 +247,13 @@ fn template(term: &Term) -> Result<Template, String> {
 
 fn attribute(term: &Term) -> Result<String, String> {
     let name = term.as_text().filter(|name| is_attribute(name));
-    name.map(str::to_owned).ok_or_else(|| format!("{term} is not the name of an attribute"))
+    name.map(str::to_owned)
+        .ok_or_else(|| format!("{term} is not the name of an attribute"))
 }
 
 fn variable(name: &str, known: &'static str) -> Result<&'static str, String> {
-    known.split(' ').find(|known| *known == name).ok_or_else(|| format!("{name} is none of the variables {known}"))
+    known
+        .split(' ')
+        .find(|known| *known == name)
+        .ok_or_else(|| format!("{name} is none of the variables {known}"))
 }

@@ -117,24 +117,34 @@ fn known_properties_have_known_bytes() {
 #[test]
 fn a_second_word_of_flags_is_refused() {
     for flags in [1, 3] {
-        assert_eq!(peek_properties(&Bytes::from(vec![0, flags])), Err(Error::UnknownFlags));
+        assert_eq!(
+            peek_properties(&Bytes::from(vec![0, flags])),
+            Err(Error::UnknownFlags)
+        );
     }
 }
 
 #[test]
 fn the_unused_flag_is_ignored() {
-    assert_eq!(peek_properties(&Bytes::from_static(b"\0\x02")), Ok(PropertySummary::default()));
+    assert_eq!(
+        peek_properties(&Bytes::from_static(b"\0\x02")),
+        Ok(PropertySummary::default())
+    );
     let summary = peek_properties(&Bytes::from_static(b"\x10\x02\x02")).expect("a delivery mode");
     assert_eq!(summary.delivery_mode, Some(2));
 }
 
-/// Some publishers put the raw bytes of a UUID into a correlation id, which RabbitMQ passes on as they are.
+/// Some publishers put the raw bytes of a UUID into a correlation id, which RabbitMQ passes on as
+/// they are.
 #[test]
 fn strings_that_only_clients_read_need_not_be_text() {
     let bytes = Bytes::from_static(b"\x04\x00\x03a\xff\xfe");
     assert_eq!(peek_properties(&bytes), Ok(PropertySummary::default()));
     let properties = Properties::decode(&bytes).expect("as peek_properties says");
-    assert_eq!(properties.correlation_id, ShortStr::new("a\u{fffd}\u{fffd}").ok());
+    assert_eq!(
+        properties.correlation_id,
+        ShortStr::new("a\u{fffd}\u{fffd}").ok()
+    );
     let headers = Table(vec![("k".into(), Value::Void)]);
     let changed = with_headers(&bytes, Some(&headers), false).expect("as peek_properties says");
     assert_eq!(changed, &b"\x24\x00\x00\x00\x00\x03\x01kV\x03a\xff\xfe"[..]);
@@ -160,7 +170,11 @@ fn headers_are_bounded_in_depth_as_tables_are() {
     for is_array in [false, true] {
         for (depth, expected) in [(DEPTH_MAX, None), (DEPTH_MAX + 1, Some(Error::TooDeep))] {
             let headers = Some(nested(depth, is_array));
-            let bytes = Properties { headers, ..Properties::default() }.to_bytes();
+            let bytes = Properties {
+                headers,
+                ..Properties::default()
+            }
+            .to_bytes();
             assert_eq!(peek_properties(&bytes).err(), expected);
             assert_eq!(Properties::decode(&bytes).err(), expected);
         }

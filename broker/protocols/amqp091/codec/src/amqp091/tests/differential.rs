@@ -1,10 +1,15 @@
 //! Differential tests: the `amq-protocol` crate must read what this codec writes, and vice versa.
 //!
-//! The pairs below are matched by field name, so two fields of one type in the wrong order are found too.
+//! The pairs below are matched by field name, so two fields of one type in the wrong order are
+//! found too.
 
 use amq_protocol::frame::{AMQPContentHeader, AMQPFrame, WriteContext, gen_frame, parse_frame};
-use amq_protocol::protocol::{AMQPClass, access, basic, channel, confirm, connection, exchange, queue, tx};
-use amq_protocol::types::{AMQPValue, ByteArray, DecimalValue, FieldArray, FieldTable, LongString, ShortString};
+use amq_protocol::protocol::{
+    AMQPClass, access, basic, channel, confirm, connection, exchange, queue, tx,
+};
+use amq_protocol::types::{
+    AMQPValue, ByteArray, DecimalValue, FieldArray, FieldTable, LongString, ShortString,
+};
 use bytes::{Bytes, BytesMut};
 use proptest::prelude::*;
 use warren_model::types::Properties;
@@ -73,11 +78,14 @@ impl Theirs for Value {
             Self::I64(value) => AMQPValue::LongLongInt(*value),
             Self::F32(value) => AMQPValue::Float(*value),
             Self::F64(value) => AMQPValue::Double(*value),
-            Self::Decimal { scale, value } => AMQPValue::DecimalValue(DecimalValue { scale: *scale, value: *value }),
+            Self::Decimal { scale, value } => AMQPValue::DecimalValue(DecimalValue {
+                scale: *scale,
+                value: *value,
+            }),
             Self::LongStr(bytes) => AMQPValue::LongString(bytes.theirs()),
-            Self::Array(values) => {
-                AMQPValue::FieldArray(FieldArray::from(values.iter().map(Self::theirs).collect::<Vec<_>>()))
-            }
+            Self::Array(values) => AMQPValue::FieldArray(FieldArray::from(
+                values.iter().map(Self::theirs).collect::<Vec<_>>(),
+            )),
             Self::Timestamp(seconds) => AMQPValue::Timestamp(*seconds),
             Self::Table(table) => AMQPValue::FieldTable(table.theirs()),
             Self::ByteArray(bytes) => AMQPValue::ByteArray(ByteArray::from(&bytes[..])),
@@ -86,7 +94,8 @@ impl Theirs for Value {
     }
 }
 
-/// `Ours = Class module Theirs { their_field: our_field, ... }`. The compiler checks that no method is missing.
+/// `Ours = Class module Theirs { their_field: our_field, ... }`. The compiler checks that no method
+/// is missing.
 macro_rules! pairs {
     ($($ours:ident = $class:ident $module:ident $theirs:ident { $($their_field:ident: $field:ident),* $(,)? };)*) => {
         fn their_method(method: &Method) -> AMQPClass {
@@ -213,7 +222,8 @@ pairs! {
     TxRollbackOk = Tx tx RollbackOk {};
 }
 
-/// `amq-protocol` stores tables as maps and compares floats numerically, so duplicate names and NaNs are removed.
+/// `amq-protocol` stores tables as maps and compares floats numerically, so duplicate names and
+/// NaNs are removed.
 fn plain_value(value: &mut Value) {
     match value {
         Value::F32(float) if float.is_nan() => *float = 0.0,
@@ -233,16 +243,37 @@ fn plain(table: &mut Table) {
 /// Normalises a method so that the `amq-protocol` crate can represent it.
 fn plain_method(mut method: Method) -> Method {
     match &mut method {
-        Method::ConnectionStart { server_properties: table, .. }
-        | Method::ConnectionStartOk { client_properties: table, .. }
-        | Method::ExchangeDeclare { arguments: table, .. }
-        | Method::ExchangeBind { arguments: table, .. }
-        | Method::ExchangeUnbind { arguments: table, .. }
-        | Method::QueueDeclare { arguments: table, .. }
-        | Method::QueueBind { arguments: table, .. }
-        | Method::QueueUnbind { arguments: table, .. }
-        | Method::BasicConsume { arguments: table, .. } => plain(table),
-        // `amq-protocol` treats these arguments as reserved: it skips them and writes their defaults.
+        Method::ConnectionStart {
+            server_properties: table,
+            ..
+        }
+        | Method::ConnectionStartOk {
+            client_properties: table,
+            ..
+        }
+        | Method::ExchangeDeclare {
+            arguments: table, ..
+        }
+        | Method::ExchangeBind {
+            arguments: table, ..
+        }
+        | Method::ExchangeUnbind {
+            arguments: table, ..
+        }
+        | Method::QueueDeclare {
+            arguments: table, ..
+        }
+        | Method::QueueBind {
+            arguments: table, ..
+        }
+        | Method::QueueUnbind {
+            arguments: table, ..
+        }
+        | Method::BasicConsume {
+            arguments: table, ..
+        } => plain(table),
+        // `amq-protocol` treats these arguments as reserved: it skips them and writes their
+        // defaults.
         Method::BasicQos { prefetch_size, .. } => *prefetch_size = 0,
         Method::AccessRequestOk { ticket } => *ticket = 1,
         _ => {}
@@ -263,7 +294,9 @@ fn their_frame(bytes: &[u8]) -> AMQPFrame {
 
 fn our_frame(bytes: &[u8]) -> Frame {
     let mut buffer = BytesMut::from(bytes);
-    let frame = frame::decode(&mut buffer, u32::MAX).expect("a frame").expect("all of it");
+    let frame = frame::decode(&mut buffer, u32::MAX)
+        .expect("a frame")
+        .expect("all of it");
     assert!(buffer.is_empty());
     frame
 }

@@ -12,13 +12,26 @@ use crate::amqp091::{put_content, put_method};
 const FRAME_MAX: u32 = 4096;
 
 fn any_frame() -> impl Strategy<Value = Frame> {
-    let kind = prop_oneof![Just(Kind::Method), Just(Kind::Header), Just(Kind::Body), Just(Kind::Heartbeat)];
-    (kind, any::<u16>(), Bytes::strategy()).prop_map(|(kind, channel, payload)| Frame { kind, channel, payload })
+    let kind = prop_oneof![
+        Just(Kind::Method),
+        Just(Kind::Header),
+        Just(Kind::Body),
+        Just(Kind::Heartbeat)
+    ];
+    (kind, any::<u16>(), Bytes::strategy()).prop_map(|(kind, channel, payload)| Frame {
+        kind,
+        channel,
+        payload,
+    })
 }
 
 #[track_caller]
 fn check_decode(bytes: &[u8], expected: Result<Option<Frame>, Error>) {
-    assert_eq!(decode(&mut BytesMut::from(bytes), FRAME_MAX), expected, "{bytes:?}");
+    assert_eq!(
+        decode(&mut BytesMut::from(bytes), FRAME_MAX),
+        expected,
+        "{bytes:?}"
+    );
 }
 
 #[test]
@@ -35,8 +48,18 @@ fn a_stream_split_at_any_byte_gives_the_same_frames() {
             immediate: false,
         },
     );
-    let properties = Properties { delivery_mode: Some(2), ..Properties::default() }.to_bytes();
-    put_content(&mut stream, 1, &properties, &Bytes::from(vec![FRAME_END; 100]), FRAME_MAX);
+    let properties = Properties {
+        delivery_mode: Some(2),
+        ..Properties::default()
+    }
+    .to_bytes();
+    put_content(
+        &mut stream,
+        1,
+        &properties,
+        &Bytes::from(vec![FRAME_END; 100]),
+        FRAME_MAX,
+    );
     let stream = stream.freeze();
 
     let mut whole = BytesMut::from(&stream[..]);
@@ -76,20 +99,41 @@ fn a_stream_split_at_any_byte_gives_the_same_frames() {
 fn payloads_are_slices_of_the_buffer() {
     let mut buffer = BytesMut::from(&b"\x03\x00\x01\x00\x00\x00\x02hi\xce\x08"[..]);
     let range = buffer.as_ptr_range();
-    let frame = decode(&mut buffer, FRAME_MAX).expect("a frame").expect("all of it");
+    let frame = decode(&mut buffer, FRAME_MAX)
+        .expect("a frame")
+        .expect("all of it");
     assert!(range.contains(&frame.payload.as_ptr()));
-    assert_eq!((&frame.payload[..], &buffer[..]), (&b"hi"[..], &b"\x08"[..]));
+    assert_eq!(
+        (&frame.payload[..], &buffer[..]),
+        (&b"hi"[..], &b"\x08"[..])
+    );
 }
 
 #[test]
 fn the_size_is_checked_before_the_payload_arrives() {
     // A payload of exactly `frame_max` is accepted, eight bytes more than specified.
     check_decode(b"\x03\x00\x01\x00\x00\x10\x00", Ok(None));
-    check_decode(b"\x03\x00\x01\x00\x00\x10\x01", Err(Error::TooLarge { size: 4097, max: 4088 }));
-    check_decode(b"\x03\x00\x01\xff\xff\xff\xff", Err(Error::TooLarge { size: u32::MAX, max: 4088 }));
+    check_decode(
+        b"\x03\x00\x01\x00\x00\x10\x01",
+        Err(Error::TooLarge {
+            size: 4097,
+            max: 4088,
+        }),
+    );
+    check_decode(
+        b"\x03\x00\x01\xff\xff\xff\xff",
+        Err(Error::TooLarge {
+            size: u32::MAX,
+            max: 4088,
+        }),
+    );
     check_decode(b"\x03\x00\x01\xff\xff\xff", Ok(None));
     let mut largest = BytesMut::new();
-    let frame = Frame { kind: Kind::Body, channel: 1, payload: Bytes::from(vec![7; 4096]) };
+    let frame = Frame {
+        kind: Kind::Body,
+        channel: 1,
+        payload: Bytes::from(vec![7; 4096]),
+    };
     frame.encode(&mut largest);
     check_decode(&largest, Ok(Some(frame)));
 }
@@ -106,15 +150,32 @@ fn the_frame_type_is_checked_at_the_first_byte() {
 fn a_wrong_end_octet_is_refused() {
     check_decode(
         b"\x08\x00\x00\x00\x00\x00\x00\xce",
-        Ok(Some(Frame { kind: Kind::Heartbeat, channel: 0, payload: Bytes::new() })),
+        Ok(Some(Frame {
+            kind: Kind::Heartbeat,
+            channel: 0,
+            payload: Bytes::new(),
+        })),
     );
-    check_decode(b"\x08\x00\x00\x00\x00\x00\x00\xcd", Err(Error::BadEnd(0xcd)));
-    check_decode(b"\x03\x00\x01\x00\x00\x00\x01x\x00\xce", Err(Error::BadEnd(0)));
+    check_decode(
+        b"\x08\x00\x00\x00\x00\x00\x00\xcd",
+        Err(Error::BadEnd(0xcd)),
+    );
+    check_decode(
+        b"\x03\x00\x01\x00\x00\x00\x01x\x00\xce",
+        Err(Error::BadEnd(0)),
+    );
 }
 
 #[test]
 fn errors_have_rabbitmqs_texts() {
-    assert_eq!(Error::TooLarge { size: 9000, max: 4088 }.to_string(), "{frame_too_large,9000,4088}");
+    assert_eq!(
+        Error::TooLarge {
+            size: 9000,
+            max: 4088
+        }
+        .to_string(),
+        "{frame_too_large,9000,4088}"
+    );
     assert_eq!(Error::BadEnd(7).to_string(), "{invalid_frame_end_marker,7}");
 }
 

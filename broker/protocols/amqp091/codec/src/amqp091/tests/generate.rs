@@ -25,7 +25,8 @@ generate_any!(bool, u8, u16, u32, u64);
 
 impl Generate for ShortStr {
     fn strategy() -> BoxedStrategy<Self> {
-        // Most strings are short. Some have multi-byte characters, and some have the maximum length.
+        // Most strings are short. Some have multi-byte characters, and some have the maximum
+        // length.
         prop_oneof![
             8 => "[a-z.#*]{0,12}".prop_map(|text| ShortStr::cut(&text)),
             2 => "\\PC{0,20}".prop_map(|text| ShortStr::cut(&text)),
@@ -69,7 +70,8 @@ impl Generate for Value {
             .prop_recursive(4, 32, 6, |inner| {
                 prop_oneof![
                     vec(inner.clone(), 0..6).prop_map(Value::Array),
-                    vec((ShortStr::strategy(), inner), 0..6).prop_map(|fields| Value::Table(Table(fields))),
+                    vec((ShortStr::strategy(), inner), 0..6)
+                        .prop_map(|fields| Value::Table(Table(fields))),
                 ]
             })
             .boxed()
@@ -78,33 +80,52 @@ impl Generate for Value {
 
 impl Generate for Table {
     fn strategy() -> BoxedStrategy<Self> {
-        vec((ShortStr::strategy(), Value::strategy()), 0..6).prop_map(Table).boxed()
+        vec((ShortStr::strategy(), Value::strategy()), 0..6)
+            .prop_map(Table)
+            .boxed()
     }
 }
 
 impl Generate for Properties {
     fn strategy() -> BoxedStrategy<Self> {
         let text = || proptest::option::of(ShortStr::strategy());
-        let strings = (text(), text(), text(), text(), text(), text(), text(), text(), text(), text());
-        let others =
-            (proptest::option::of(Table::strategy()), any::<Option<u8>>(), any::<Option<u8>>(), any::<Option<u64>>());
+        let strings = (
+            text(),
+            text(),
+            text(),
+            text(),
+            text(),
+            text(),
+            text(),
+            text(),
+            text(),
+            text(),
+        );
+        let others = (
+            proptest::option::of(Table::strategy()),
+            any::<Option<u8>>(),
+            any::<Option<u8>>(),
+            any::<Option<u64>>(),
+        );
         (strings, others)
-            .prop_map(|(mut strings, (headers, delivery_mode, priority, timestamp))| Properties {
-                content_type: strings.0.take(),
-                content_encoding: strings.1.take(),
-                headers,
-                delivery_mode,
-                priority,
-                correlation_id: strings.2.take(),
-                reply_to: strings.3.take(),
-                expiration: strings.4.take(),
-                message_id: strings.5.take(),
-                timestamp,
-                kind: strings.6.take(),
-                user_id: strings.7.take(),
-                app_id: strings.8.take(),
-                cluster_id: strings.9.take(),
-            })
+            .prop_map(
+                |(mut strings, (headers, delivery_mode, priority, timestamp))| Properties {
+                    content_type: strings.0.take(),
+                    content_encoding: strings.1.take(),
+                    headers,
+                    delivery_mode,
+                    priority,
+                    correlation_id: strings.2.take(),
+                    reply_to: strings.3.take(),
+                    expiration: strings.4.take(),
+                    message_id: strings.5.take(),
+                    timestamp,
+                    kind: strings.6.take(),
+                    user_id: strings.7.take(),
+                    app_id: strings.8.take(),
+                    cluster_id: strings.9.take(),
+                },
+            )
             .boxed()
     }
 }

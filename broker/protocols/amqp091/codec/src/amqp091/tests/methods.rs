@@ -23,14 +23,23 @@ pub(super) fn encoded(method: &Method) -> Bytes {
 
 #[test]
 fn the_list_has_every_method_once_and_in_order() {
-    let ids: BTreeSet<_> = ALL.iter().map(|&(class, method, _)| (class, method)).collect();
+    let ids: BTreeSet<_> = ALL
+        .iter()
+        .map(|&(class, method, _)| (class, method))
+        .collect();
     let names: BTreeSet<_> = ALL.iter().map(|&(_, _, name)| name).collect();
-    assert_eq!((ids.len(), names.len(), strategies().len()), (ALL.len(), ALL.len(), ALL.len()));
+    assert_eq!(
+        (ids.len(), names.len(), strategies().len()),
+        (ALL.len(), ALL.len(), ALL.len())
+    );
     assert!(ALL.is_sorted());
-    // There are 66 methods, including RabbitMQ's extensions. They are counted by class: connection, channel, access,
-    // exchange, queue, basic, confirm, tx.
+    // There are 66 methods, including RabbitMQ's extensions. They are counted by class: connection,
+    // channel, access, exchange, queue, basic, confirm, tx.
     let of_class = |class| ALL.iter().filter(|entry| entry.0 == class).count();
-    assert_eq!([10, 20, 30, 40, 50, 60, 85, 90].map(of_class), [14, 6, 2, 8, 10, 18, 2, 6]);
+    assert_eq!(
+        [10, 20, 30, 40, 50, 60, 85, 90].map(of_class),
+        [14, 6, 2, 8, 10, 18, 2, 6]
+    );
 }
 
 #[test]
@@ -98,21 +107,39 @@ fn strings_are_slices_of_the_payload() {
         mandatory: false,
         immediate: false,
     });
-    let Ok(Method::BasicPublish { exchange, .. }) = Method::decode(&payload) else { panic!("a publish") };
-    assert!(payload.as_ptr_range().contains(&exchange.as_bytes().as_ptr()));
-    assert!(!payload.as_ptr_range().contains(&exchange.detach().as_bytes().as_ptr()));
+    let Ok(Method::BasicPublish { exchange, .. }) = Method::decode(&payload) else {
+        panic!("a publish")
+    };
+    assert!(
+        payload
+            .as_ptr_range()
+            .contains(&exchange.as_bytes().as_ptr())
+    );
+    assert!(
+        !payload
+            .as_ptr_range()
+            .contains(&exchange.detach().as_bytes().as_ptr())
+    );
 }
 
 #[track_caller]
 fn check_bytes(method: &Method, expected: &[u8]) {
     assert_eq!(encoded(method), expected, "{method:?}");
-    assert_eq!(Method::decode(&Bytes::copy_from_slice(expected)).as_ref(), Ok(method));
+    assert_eq!(
+        Method::decode(&Bytes::copy_from_slice(expected)).as_ref(),
+        Ok(method)
+    );
 }
 
 #[test]
 fn known_methods_have_known_bytes() {
     check_bytes(
-        &Method::BasicPublish { exchange: "ex".into(), routing_key: "k".into(), mandatory: true, immediate: false },
+        &Method::BasicPublish {
+            exchange: "ex".into(),
+            routing_key: "k".into(),
+            mandatory: true,
+            immediate: false,
+        },
         b"\x00\x3c\x00\x28\x00\x00\x02ex\x01k\x01",
     );
     check_bytes(
@@ -139,14 +166,30 @@ fn known_methods_have_known_bytes() {
     );
     // A negative confirm from the server: `multiple` is bit 0, `requeue` is bit 1.
     check_bytes(
-        &Method::BasicNack { delivery_tag: 3, multiple: true, requeue: true },
+        &Method::BasicNack {
+            delivery_tag: 3,
+            multiple: true,
+            requeue: true,
+        },
         b"\x00\x3c\x00\x78\x00\x00\x00\x00\x00\x00\x00\x03\x03",
     );
     check_bytes(&Method::ExchangeUnbindOk {}, b"\x00\x28\x00\x33");
-    check_bytes(&Method::ConnectionOpen { virtual_host: "/".into() }, b"\x00\x0a\x00\x28\x01/\x00\x00");
-    check_bytes(&Method::ChannelOpenOk {}, b"\x00\x14\x00\x0b\x00\x00\x00\x00");
     check_bytes(
-        &Method::ConnectionTune { channel_max: 2047, frame_max: 131_072, heartbeat: 60 },
+        &Method::ConnectionOpen {
+            virtual_host: "/".into(),
+        },
+        b"\x00\x0a\x00\x28\x01/\x00\x00",
+    );
+    check_bytes(
+        &Method::ChannelOpenOk {},
+        b"\x00\x14\x00\x0b\x00\x00\x00\x00",
+    );
+    check_bytes(
+        &Method::ConnectionTune {
+            channel_max: 2047,
+            frame_max: 131_072,
+            heartbeat: 60,
+        },
         b"\x00\x0a\x00\x1e\x07\xff\x00\x02\x00\x00\x00\x3c",
     );
 }
@@ -154,14 +197,28 @@ fn known_methods_have_known_bytes() {
 #[test]
 fn reserved_arguments_may_hold_anything() {
     let payload = Bytes::from_static(b"\x00\x0a\x00\x28\x01/\x03abc\x01");
-    assert_eq!(Method::decode(&payload), Ok(Method::ConnectionOpen { virtual_host: "/".into() }));
+    assert_eq!(
+        Method::decode(&payload),
+        Ok(Method::ConnectionOpen {
+            virtual_host: "/".into()
+        })
+    );
 }
 
 #[test]
 fn unknown_methods_are_named() {
     let payload = Bytes::from_static(b"\x00\x3c\x00\x29");
-    assert_eq!(Method::decode(&payload), Err(Error::Unknown { class: 60, method: 41 }));
-    assert_eq!(Method::decode(&Bytes::from_static(b"\x00\x3c\x00")), Err(Error::Truncated));
+    assert_eq!(
+        Method::decode(&payload),
+        Err(Error::Unknown {
+            class: 60,
+            method: 41
+        })
+    );
+    assert_eq!(
+        Method::decode(&Bytes::from_static(b"\x00\x3c\x00")),
+        Err(Error::Truncated)
+    );
     assert_eq!(peek_id(b"\x00\x3c\x00"), None);
 }
 
@@ -175,8 +232,13 @@ fn short_strings_must_be_utf_8() {
 fn a_method_frame_is_framed() {
     let mut out = BytesMut::new();
     put_method(&mut out, 5, &Method::TxSelect {});
-    assert_eq!(&out[..], b"\x01\x00\x05\x00\x00\x00\x04\x00\x5a\x00\x0a\xce");
-    let frame = frame::decode(&mut out, 4096).expect("a frame").expect("all of it");
+    assert_eq!(
+        &out[..],
+        b"\x01\x00\x05\x00\x00\x00\x04\x00\x5a\x00\x0a\xce"
+    );
+    let frame = frame::decode(&mut out, 4096)
+        .expect("a frame")
+        .expect("all of it");
     assert_eq!((frame.kind, frame.channel), (frame::Kind::Method, 5));
     assert!(out.is_empty());
 }
@@ -187,11 +249,23 @@ fn only_four_methods_carry_content() {
         .into_iter()
         .filter(|(_, strategy)| {
             let mut runner = proptest::test_runner::TestRunner::deterministic();
-            strategy.new_tree(&mut runner).expect("an instance").current().has_content()
+            strategy
+                .new_tree(&mut runner)
+                .expect("an instance")
+                .current()
+                .has_content()
         })
         .map(|(name, _)| name)
         .collect();
-    assert_eq!(carriers, ["basic.publish", "basic.return", "basic.deliver", "basic.get-ok"]);
+    assert_eq!(
+        carriers,
+        [
+            "basic.publish",
+            "basic.return",
+            "basic.deliver",
+            "basic.get-ok"
+        ]
+    );
 }
 
 proptest! {

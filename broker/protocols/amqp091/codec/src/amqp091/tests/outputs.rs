@@ -16,7 +16,8 @@ use crate::amqp091::{Method, ShortStr};
 
 const FRAME_MAX: u32 = 8192;
 
-/// Drains the output like a socket that accepts `takes` bytes per write, from at most `slices` slices.
+/// Drains the output like a socket that accepts `takes` bytes per write, from at most `slices`
+/// slices.
 fn drain(output: &mut Output, slices: usize, takes: usize) -> BytesMut {
     let mut written = BytesMut::new();
     while !output.is_empty() {
@@ -78,7 +79,12 @@ fn any_body() -> impl Strategy<Value = Bytes> {
         2 * payload_max + SHARE_MIN - 2..2 * payload_max + SHARE_MIN + 2,
         0..40_000_usize,
     ];
-    len.prop_map(|len| (0..len).map(|at| (at % 251) as u8).collect::<Vec<_>>().into())
+    len.prop_map(|len| {
+        (0..len)
+            .map(|at| (at % 251) as u8)
+            .collect::<Vec<_>>()
+            .into()
+    })
 }
 
 proptest! {
@@ -131,11 +137,18 @@ proptest! {
 }
 
 fn deliver_method() -> impl Strategy<Value = (ShortStr, u64, bool, ShortStr, ShortStr)> {
-    (ShortStr::strategy(), any::<u64>(), any::<bool>(), ShortStr::strategy(), ShortStr::strategy())
+    (
+        ShortStr::strategy(),
+        any::<u64>(),
+        any::<bool>(),
+        ShortStr::strategy(),
+        ShortStr::strategy(),
+    )
 }
 
 proptest! {
-    // `any_method` seldom picks deliver, get-ok and return. They are the hot path, so they get their own test.
+    // `any_method` seldom picks deliver, get-ok and return. They are the hot path, so they get
+    // their own test.
     #[test]
     fn hot_path_encoders_match_method_encoding(
         (tag, delivery_tag, redelivered, exchange, routing_key) in deliver_method(), count in any::<u32>(), body in any_body(),
@@ -168,7 +181,18 @@ fn big_bodies_are_shared_and_small_ones_are_coalesced() {
     let mut output = Output::new();
     let (small, big) = (Bytes::from(vec![1; 100]), Bytes::from(vec![2; SHARE_MIN]));
     for body in [&small, &small, &big, &small] {
-        put_deliver(&mut output, 1, b"c", 1, false, b"", b"q", b"\0\0", body.clone(), 131_072);
+        put_deliver(
+            &mut output,
+            1,
+            b"c",
+            1,
+            false,
+            b"",
+            b"q",
+            b"\0\0",
+            body.clone(),
+            131_072,
+        );
     }
     let mut slices = [IoSlice::new(&[]); 8];
     assert_eq!(output.chunks(&mut slices), 3);
@@ -179,8 +203,21 @@ fn big_bodies_are_shared_and_small_ones_are_coalesced() {
 #[test]
 fn an_empty_body_has_no_body_frame() {
     let mut output = Output::new();
-    put_return(&mut output, 1, 312, b"NO_ROUTE", b"x", b"k", b"\0\0", Bytes::new(), FRAME_MAX);
-    let kinds: Vec<_> = frames(drain(&mut output, 1, 9)).into_iter().map(|frame| frame.kind).collect();
+    put_return(
+        &mut output,
+        1,
+        312,
+        b"NO_ROUTE",
+        b"x",
+        b"k",
+        b"\0\0",
+        Bytes::new(),
+        FRAME_MAX,
+    );
+    let kinds: Vec<_> = frames(drain(&mut output, 1, 9))
+        .into_iter()
+        .map(|frame| frame.kind)
+        .collect();
     assert_eq!(kinds, [Kind::Method, Kind::Header]);
 }
 
@@ -188,15 +225,34 @@ fn an_empty_body_has_no_body_frame() {
 fn a_frame_max_of_zero_still_makes_frames() {
     let mut out = BytesMut::new();
     put_content(&mut out, 1, b"\0\0", &Bytes::from(vec![0; 5_000]), 0);
-    assert_eq!(frames(out).iter().map(|frame| frame.payload.len()).collect::<Vec<_>>(), [14, 4_088, 912]);
+    assert_eq!(
+        frames(out)
+            .iter()
+            .map(|frame| frame.payload.len())
+            .collect::<Vec<_>>(),
+        [14, 4_088, 912]
+    );
 }
 
 #[test]
 fn names_that_do_not_fit_are_cut_and_the_stream_stays_whole() {
     let mut output = Output::new();
-    put_deliver(&mut output, 1, &[b'c'; 300], 1, false, b"", b"q", b"\0\0", Bytes::new(), FRAME_MAX);
+    put_deliver(
+        &mut output,
+        1,
+        &[b'c'; 300],
+        1,
+        false,
+        b"",
+        b"q",
+        b"\0\0",
+        Bytes::new(),
+        FRAME_MAX,
+    );
     let (_, method, _, _) = take_message(&mut frames(drain(&mut output, 1, 4_096)).into_iter());
-    assert!(matches!(method, Method::BasicDeliver { consumer_tag, .. } if consumer_tag.len() == 255));
+    assert!(
+        matches!(method, Method::BasicDeliver { consumer_tag, .. } if consumer_tag.len() == 255)
+    );
 }
 
 #[test]

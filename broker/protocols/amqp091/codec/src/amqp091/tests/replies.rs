@@ -8,7 +8,10 @@ use crate::amqp091::{Method, frame, method};
 
 #[test]
 fn codes_are_those_of_the_specification() {
-    let rows: Vec<_> = ReplyCode::ALL.iter().map(|code| (code.code(), code.name(), code.is_hard())).collect();
+    let rows: Vec<_> = ReplyCode::ALL
+        .iter()
+        .map(|code| (code.code(), code.name(), code.is_hard()))
+        .collect();
     let expected = [
         (200, "REPLY_SUCCESS", false),
         (311, "CONTENT_TOO_LARGE", false),
@@ -48,7 +51,13 @@ fn a_reply_text_has_the_codes_name_and_the_reason() {
         method_id: 20,
     };
     assert_eq!(fault.channel_close(), expected);
-    assert!(matches!(fault.connection_close(), Method::ConnectionClose { reply_code: 404, .. }));
+    assert!(matches!(
+        fault.connection_close(),
+        Method::ConnectionClose {
+            reply_code: 404,
+            ..
+        }
+    ));
 }
 
 proptest! {
@@ -67,14 +76,35 @@ proptest! {
 
 #[test]
 fn undecodable_input_has_its_codes() {
-    let check = |fault: Fault, code, text: &str| assert_eq!((fault.code, fault.text.as_str()), (code, text));
-    check(frame::Error::BadEnd(1).into(), ReplyCode::FrameError, "{invalid_frame_end_marker,1}");
-    check(method::Error::MalformedUtf8.into(), ReplyCode::FrameError, "Malformed UTF-8 in shortstr");
-    check(encoding::Error::MalformedUtf8.into(), ReplyCode::FrameError, "Malformed UTF-8 in shortstr");
-    let unknown = Fault::from(method::Error::Unknown { class: 60, method: 41 });
+    let check = |fault: Fault, code, text: &str| {
+        assert_eq!((fault.code, fault.text.as_str()), (code, text))
+    };
+    check(
+        frame::Error::BadEnd(1).into(),
+        ReplyCode::FrameError,
+        "{invalid_frame_end_marker,1}",
+    );
+    check(
+        method::Error::MalformedUtf8.into(),
+        ReplyCode::FrameError,
+        "Malformed UTF-8 in shortstr",
+    );
+    check(
+        encoding::Error::MalformedUtf8.into(),
+        ReplyCode::FrameError,
+        "Malformed UTF-8 in shortstr",
+    );
+    let unknown = Fault::from(method::Error::Unknown {
+        class: 60,
+        method: 41,
+    });
     assert_eq!((unknown.class, unknown.method), (60, 41));
     check(unknown, ReplyCode::CommandInvalid, "unimplemented method");
-    for error in [method::Error::Truncated, method::Error::UnknownFieldType(0), method::Error::TooDeep] {
+    for error in [
+        method::Error::Truncated,
+        method::Error::UnknownFieldType(0),
+        method::Error::TooDeep,
+    ] {
         let fault = Fault::from(error);
         assert_eq!(fault.code, ReplyCode::FrameError);
         assert!(fault.text.starts_with("cannot decode"), "{fault}");

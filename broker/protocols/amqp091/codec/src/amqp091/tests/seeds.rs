@@ -27,13 +27,19 @@ fn every_type() -> Table {
         Value::I64(-4),
         Value::F32(1.5),
         Value::F64(-1.5),
-        Value::Decimal { scale: 2, value: 314 },
+        Value::Decimal {
+            scale: 2,
+            value: 314,
+        },
         Value::LongStr(Bytes::from_static(b"text")),
         Value::Timestamp(1_700_000_000),
         Value::ByteArray(Bytes::from_static(b"\x00\xff")),
         Value::Void,
     ];
-    let mut table: Table = values.iter().map(|value| (value.type_name().into(), value.clone())).collect();
+    let mut table: Table = values
+        .iter()
+        .map(|value| (value.type_name().into(), value.clone()))
+        .collect();
     let inner = table.clone();
     table.insert("array", values);
     table.insert("table", inner);
@@ -73,8 +79,22 @@ fn handshake(out: &mut BytesMut) {
         locale: "en_US".into(),
     };
     put_method(out, 0, &start_ok);
-    put_method(out, 0, &Method::ConnectionTuneOk { channel_max: 2047, frame_max: 131_072, heartbeat: 60 });
-    put_method(out, 0, &Method::ConnectionOpen { virtual_host: "/".into() });
+    put_method(
+        out,
+        0,
+        &Method::ConnectionTuneOk {
+            channel_max: 2047,
+            frame_max: 131_072,
+            heartbeat: 60,
+        },
+    );
+    put_method(
+        out,
+        0,
+        &Method::ConnectionOpen {
+            virtual_host: "/".into(),
+        },
+    );
     put_method(out, 1, &Method::ChannelOpen {});
     frame::put_heartbeat(out);
 }
@@ -112,9 +132,23 @@ fn publishes(out: &mut BytesMut) {
             immediate: false,
         };
         put_method(out, 1, &publish);
-        put_content(out, 1, &properties, &Bytes::from(vec![b'x'; len]), FRAME_MAX);
+        put_content(
+            out,
+            1,
+            &properties,
+            &Bytes::from(vec![b'x'; len]),
+            FRAME_MAX,
+        );
     }
-    put_method(out, 1, &Method::BasicNack { delivery_tag: 2, multiple: true, requeue: true });
+    put_method(
+        out,
+        1,
+        &Method::BasicNack {
+            delivery_tag: 2,
+            multiple: true,
+            requeue: true,
+        },
+    );
 }
 
 /// Each method with all arguments zeroed, which is valid for every type.
@@ -126,7 +160,12 @@ fn every_method(out: &mut BytesMut) {
             payload.extend_from_slice(&[0]);
             assert!(payload.len() < 64, "{name} has no instance of zeros");
         }
-        Frame { kind: Kind::Method, channel: 1, payload: payload.freeze() }.encode(out);
+        Frame {
+            kind: Kind::Method,
+            channel: 1,
+            payload: payload.freeze(),
+        }
+        .encode(out);
     }
 }
 
@@ -134,12 +173,23 @@ fn every_method(out: &mut BytesMut) {
 fn check(name: &str, fill: impl FnOnce(&mut BytesMut)) {
     let mut bytes = BytesMut::new();
     fill(&mut bytes);
-    let path = [env!("CARGO_MANIFEST_DIR"), "../../../tools/fuzz", "corpus", "frame", name].iter().collect::<PathBuf>();
+    let path = [
+        env!("CARGO_MANIFEST_DIR"),
+        "../../../tools/fuzz",
+        "corpus",
+        "frame",
+        name,
+    ]
+    .iter()
+    .collect::<PathBuf>();
     if std::env::var_os("UPDATE_EXPECT").is_some() {
         std::fs::write(&path, &bytes).expect("a place to write seeds to");
     }
     let kept = std::fs::read(&path).expect("the seed");
-    assert!(kept == bytes, "{name} is not what it is made from; rewrite it with UPDATE_EXPECT=1");
+    assert!(
+        kept == bytes,
+        "{name} is not what it is made from; rewrite it with UPDATE_EXPECT=1"
+    );
 }
 
 #[test]
@@ -148,6 +198,8 @@ fn seed_files_are_up_to_date() {
     check("seed-declarations", declarations);
     check("seed-publishes", publishes);
     check("seed-every-method", every_method);
-    check("seed-properties", |out| out.extend_from_slice(&every_property()));
+    check("seed-properties", |out| {
+        out.extend_from_slice(&every_property())
+    });
     check("seed-table", |out| every_type().encode(out));
 }

@@ -17,7 +17,10 @@ fn check_bytes(value: Value, expected: &[u8]) {
     let table = Table(vec![("k".into(), value.clone())]);
     assert_eq!(Table::decode(&table.to_bytes()), Ok(table));
     // The value also survives a round trip when it is nested in a table inside an array.
-    let nested = Table(vec![("n".into(), Value::Array(vec![Value::Table(Table(vec![("k".into(), value)]))]))]);
+    let nested = Table(vec![(
+        "n".into(),
+        Value::Array(vec![Value::Table(Table(vec![("k".into(), value)]))]),
+    )]);
     assert_eq!(Table::decode(&nested.to_bytes()), Ok(nested));
 }
 
@@ -34,13 +37,34 @@ fn each_type_has_its_octet() {
     check_bytes(Value::F32(1.5), b"f\x3f\xc0\x00\x00");
     check_bytes(Value::F64(-1.5), b"d\xbf\xf8\x00\x00\x00\x00\x00\x00");
     check_bytes(Value::F64(f64::NAN), b"d\x7f\xf8\x00\x00\x00\x00\x00\x00");
-    check_bytes(Value::Decimal { scale: 2, value: 314 }, b"D\x02\x00\x00\x01\x3a");
-    check_bytes(Value::LongStr(Bytes::from_static(b"\xff\x00")), b"S\x00\x00\x00\x02\xff\x00");
-    check_bytes(Value::Array(vec![Value::Void, Value::Bool(false)]), b"A\x00\x00\x00\x03Vt\x00");
+    check_bytes(
+        Value::Decimal {
+            scale: 2,
+            value: 314,
+        },
+        b"D\x02\x00\x00\x01\x3a",
+    );
+    check_bytes(
+        Value::LongStr(Bytes::from_static(b"\xff\x00")),
+        b"S\x00\x00\x00\x02\xff\x00",
+    );
+    check_bytes(
+        Value::Array(vec![Value::Void, Value::Bool(false)]),
+        b"A\x00\x00\x00\x03Vt\x00",
+    );
     check_bytes(Value::Array(vec![]), b"A\x00\x00\x00\x00");
-    check_bytes(Value::Timestamp(1 << 33), b"T\x00\x00\x00\x02\x00\x00\x00\x00");
-    check_bytes(Value::Table(Table(vec![("a".into(), Value::Void)])), b"F\x00\x00\x00\x03\x01aV");
-    check_bytes(Value::ByteArray(Bytes::from_static(b"x")), b"x\x00\x00\x00\x01x");
+    check_bytes(
+        Value::Timestamp(1 << 33),
+        b"T\x00\x00\x00\x02\x00\x00\x00\x00",
+    );
+    check_bytes(
+        Value::Table(Table(vec![("a".into(), Value::Void)])),
+        b"F\x00\x00\x00\x03\x01aV",
+    );
+    check_bytes(
+        Value::ByteArray(Bytes::from_static(b"x")),
+        b"x\x00\x00\x00\x01x",
+    );
     check_bytes(Value::Void, b"V");
 }
 
@@ -58,11 +82,16 @@ fn any_byte_but_zero_is_true() {
     assert_eq!(table.get("k"), Some(&Value::Bool(true)));
 }
 
-/// A table with `depth` levels of nesting, counting itself. The inner levels are arrays if `is_array`, else tables.
+/// A table with `depth` levels of nesting, counting itself. The inner levels are arrays if
+/// `is_array`, else tables.
 pub(super) fn nested(depth: usize, is_array: bool) -> Table {
     let mut value = Value::Void;
     for _ in 1..depth {
-        value = if is_array { Value::Array(vec![value]) } else { Value::Table(Table(vec![("n".into(), value)])) };
+        value = if is_array {
+            Value::Array(vec![value])
+        } else {
+            Value::Table(Table(vec![("n".into(), value)]))
+        };
     }
     Table(vec![("n".into(), value)])
 }
@@ -72,7 +101,10 @@ fn nesting_is_bounded() {
     for is_array in [false, true] {
         let deepest = nested(DEPTH_MAX, is_array);
         assert_eq!(Table::decode(&deepest.to_bytes()), Ok(deepest));
-        assert_eq!(Table::decode(&nested(DEPTH_MAX + 1, is_array).to_bytes()), Err(Error::TooDeep));
+        assert_eq!(
+            Table::decode(&nested(DEPTH_MAX + 1, is_array).to_bytes()),
+            Err(Error::TooDeep)
+        );
     }
 }
 
@@ -89,8 +121,13 @@ fn the_deepest_tables_need_little_stack() {
             assert!(!format!("{:?}", copy.clone()).is_empty());
         }
     };
-    let small = std::thread::Builder::new().stack_size(512 << 10).spawn(work);
-    small.expect("a thread starts").join().expect("the stack suffices");
+    let small = std::thread::Builder::new()
+        .stack_size(512 << 10)
+        .spawn(work);
+    small
+        .expect("a thread starts")
+        .join()
+        .expect("the stack suffices");
 }
 
 /// A frame that consists only of nested tables must not overflow the stack.
@@ -107,9 +144,15 @@ fn nesting_is_refused_without_following_it_down() {
 #[test]
 fn comparing_deep_tables_takes_no_time() {
     let with_leaf = |leaf: i64| {
-        let mut table = Table(vec![("a".into(), Value::I64(leaf)), ("b".into(), Value::Void)]);
+        let mut table = Table(vec![
+            ("a".into(), Value::I64(leaf)),
+            ("b".into(), Value::Void),
+        ]);
         for _ in 1..DEPTH_MAX {
-            table = Table(vec![("a".into(), Value::Table(table)), ("b".into(), Value::Void)]);
+            table = Table(vec![
+                ("a".into(), Value::Table(table)),
+                ("b".into(), Value::Void),
+            ]);
         }
         table
     };
@@ -132,12 +175,19 @@ fn lengths_are_validated() {
         b"\x00\x00\x00",
         b"",
     ] {
-        assert_eq!(Table::decode(&Bytes::copy_from_slice(bytes)), Err(Error::Truncated), "{bytes:?}");
+        assert_eq!(
+            Table::decode(&Bytes::copy_from_slice(bytes)),
+            Err(Error::Truncated),
+            "{bytes:?}"
+        );
     }
     // A value must not extend past the end of its table, even if the buffer has more bytes.
     let past = Bytes::from_static(b"\x00\x00\x00\x03\x01kt\x01");
     assert_eq!(Table::decode(&past), Err(Error::Truncated));
-    assert_eq!(Table::decode(&Bytes::from_static(b"\x00\x00\x00\x00V")), Err(Error::Trailing));
+    assert_eq!(
+        Table::decode(&Bytes::from_static(b"\x00\x00\x00\x00V")),
+        Err(Error::Trailing)
+    );
 }
 
 #[test]
@@ -151,8 +201,9 @@ fn unknown_types_are_named() {
 
 #[test]
 fn fields_without_a_length_are_what_amqplain_sends() {
-    let table =
-        Table::decode_fields(&Bytes::from_static(b"\x05LOGINS\x00\x00\x00\x05guest\x08PASSWORDS\x00\x00\x00\x01x"));
+    let table = Table::decode_fields(&Bytes::from_static(
+        b"\x05LOGINS\x00\x00\x00\x05guest\x08PASSWORDS\x00\x00\x00\x01x",
+    ));
     let table = table.expect("fields");
     assert_eq!(table.get("LOGIN").and_then(Value::as_str), Some("guest"));
     assert_eq!(table.get("PASSWORD").and_then(Value::as_str), Some("x"));
@@ -164,7 +215,13 @@ fn fields_are_replaced_and_removed_by_name() {
     table.insert("a", 1);
     table.insert("b", "two");
     table.insert("a", true);
-    assert_eq!(table, Table(vec![("a".into(), Value::Bool(true)), ("b".into(), "two".into())]));
+    assert_eq!(
+        table,
+        Table(vec![
+            ("a".into(), Value::Bool(true)),
+            ("b".into(), "two".into())
+        ])
+    );
     assert_eq!(table.remove("a"), Some(Value::Bool(true)));
     assert_eq!(table.remove("a"), None);
     assert_eq!(table.len(), 1);
@@ -175,8 +232,14 @@ fn types_and_bits_tell_values_apart() {
     assert_ne!(Value::I32(1), Value::I64(1));
     assert_ne!(Value::F64(0.0), Value::F64(-0.0));
     assert_eq!(Value::F64(f64::NAN), Value::F64(f64::NAN));
-    assert_ne!(Value::LongStr(Bytes::from_static(b"a")), Value::ByteArray(Bytes::from_static(b"a")));
-    assert_eq!([Value::I8(-3), Value::U32(7), Value::Void].map(|value| value.as_i64()), [Some(-3), Some(7), None]);
+    assert_ne!(
+        Value::LongStr(Bytes::from_static(b"a")),
+        Value::ByteArray(Bytes::from_static(b"a"))
+    );
+    assert_eq!(
+        [Value::I8(-3), Value::U32(7), Value::Void].map(|value| value.as_i64()),
+        [Some(-3), Some(7), None]
+    );
 }
 
 proptest! {
@@ -209,11 +272,20 @@ fn a_login_decodes_only_so_many_values_however_they_are_nested() {
         let mut client_properties = Table::new();
         client_properties.insert("a", vec![Value::Void; half]);
         client_properties.insert("b", vec![Value::Void; half + more]);
-        assert_eq!(Table::decode_fields(&client_properties.to_bytes().slice(4..)).is_ok(), fits);
+        assert_eq!(
+            Table::decode_fields(&client_properties.to_bytes().slice(4..)).is_ok(),
+            fits
+        );
 
         let (mechanism, response, locale) = Default::default();
         let mut payload = BytesMut::new();
-        Method::ConnectionStartOk { client_properties, mechanism, response, locale }.encode(&mut payload);
+        Method::ConnectionStartOk {
+            client_properties,
+            mechanism,
+            response,
+            locale,
+        }
+        .encode(&mut payload);
         assert_eq!(Method::decode_limited(&payload.freeze()).is_ok(), fits);
     }
 }

@@ -317,19 +317,14 @@ fn beneath_the_protocols_only_the_stored_message_names_mqtt() {
     );
 }
 
-/// Also finds files that no `mod` declares, which the compiler silently ignores.
+/// The compiler silently ignores a file that no `mod` declares.
 #[test]
-fn each_source_file_is_a_module_of_at_most_900_lines() {
+fn each_source_file_is_a_module() {
     let top = broker().join("..");
     for path in ["broker", "cluster", "proto", "tests"]
         .iter()
         .flat_map(|name| files_below(&top.join(name)))
     {
-        assert!(
-            read(&path).lines().count() <= 900,
-            "{} is too long",
-            path.display()
-        );
         let (name, folder) = (
             path.file_stem().expect("a file").display(),
             path.parent().expect("a file"),

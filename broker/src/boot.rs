@@ -94,7 +94,8 @@ async fn run_node(config: Config, stage: Stage) -> anyhow::Result<Option<Stage>>
             node.stop().await?;
             return Err(error.into());
         }
-        let (dir, admin) = (&config.node.data_dir, node.admin.clone());
+        let dir = &config.node.data_dir;
+        let admin = node.admin.clone();
         data::record(dir.join(CLUSTER_SIZE), move || admin.nodes().len() as u64);
         let admin = node.admin.clone();
         data::record(dir.join(FORMAT), move || admin.catalog().version().into());

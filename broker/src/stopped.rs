@@ -72,7 +72,8 @@ impl StoppedNode {
     }
 
     async fn answer(&mut self, call: &str, ending: &mut Ending) -> Rows {
-        let (request, node) = (Request::decode(call)?, &self.config.node);
+        let request = Request::decode(call)?;
+        let node = &self.config.node;
         let row = |row: serde_json::Value| Ok(vec![row.to_string()]);
         match request.verb.as_str() {
             "ping" | "stop_app" | "force_boot" => Ok(Vec::new()),
@@ -128,10 +129,8 @@ impl StoppedNode {
 
     /// Resolves a node's name to its address, for the command-line tool.
     fn find_node(&self, wanted: &str) -> Rows {
-        let (own, others) = (
-            &self.config.node.name,
-            others(&self.config, self.open_replicas).unwrap_or_default(),
-        );
+        let own = &self.config.node.name;
+        let others = others(&self.config, self.open_replicas).unwrap_or_default();
         let unknown = || {
             Failure::new(
                 Cause::Unavailable,

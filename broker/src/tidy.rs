@@ -159,7 +159,9 @@ fn used<'a>(text: &'a str, start: &str) -> Vec<&'a str> {
 
 /// Splits a braced list into its top-level items. `group` starts after the opening brace.
 fn top_level(group: &str) -> Vec<&str> {
-    let (mut depth, mut from, mut items) = (0, 0, Vec::new());
+    let mut depth = 0;
+    let mut from = 0;
+    let mut items = Vec::new();
     for (at, c) in group.char_indices() {
         match c {
             '{' => depth += 1,
@@ -252,7 +254,8 @@ fn modules_do_not_use_each_other_in_cycles() {
     .join(" ")
     .split(' ')
     {
-        let (uses, mut done) = (uses(name), BTreeSet::new());
+        let uses = uses(name);
+        let mut done = BTreeSet::new();
         if let Some(found) = uses
             .keys()
             .find_map(|module| cycle(&uses, module, &mut Vec::new(), &mut done))
@@ -325,10 +328,8 @@ fn each_source_file_is_a_module() {
         .iter()
         .flat_map(|name| files_below(&top.join(name)))
     {
-        let (name, folder) = (
-            path.file_stem().expect("a file").display(),
-            path.parent().expect("a file"),
-        );
+        let name = path.file_stem().expect("a file").display();
+        let folder = path.parent().expect("a file");
         let parents = [
             folder.with_extension("rs"),
             folder.join("lib.rs"),
@@ -378,7 +379,8 @@ fn anchors(page: &str) -> Vec<String> {
 
 #[test]
 fn links_in_the_documents_lead_somewhere() {
-    let (mut links, mut broken) = (0, Vec::new());
+    let mut links = 0;
+    let mut broken = Vec::new();
     for folder in [
         ".",
         ".github",

@@ -104,7 +104,8 @@ impl Admission {
                 break permit.expect("the semaphore is never closed");
             }
         };
-        let (source, since) = (source_of(peer), Instant::now());
+        let source = source_of(peer);
+        let since = Instant::now();
         let (evict_tx, eviction) = oneshot::channel();
         let mut state = self.state();
         let number = state.next_number;
@@ -246,7 +247,8 @@ mod tests {
 
     #[tokio::test]
     async fn new_connections_are_only_evicted_during_a_flood() {
-        let (admission, before) = (Admission::new(4), Instant::now());
+        let admission = Admission::new(4);
+        let before = Instant::now();
         let mut connections = Vec::new();
         for _ in 0..4 {
             connections.push(admission.admit(host(1)).await);
@@ -288,7 +290,8 @@ mod tests {
         const MAX: u8 = 128;
         // A load balancer, an address for each client, and one honest client beside a flood.
         for (last_host, is_protected) in [(0, true), (MAX, true), (1, false)] {
-            let (admission, mut connections) = (Admission::new(MAX.into()), Vec::new());
+            let admission = Admission::new(MAX.into());
+            let mut connections = Vec::new();
             for nth in 0..MAX {
                 connections.push(admission.admit(host(nth.min(last_host))).await);
             }

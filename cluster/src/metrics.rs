@@ -151,10 +151,8 @@ impl Times {
     pub fn observe(&self, time: Duration) {
         self.histogram.observe(time.as_secs_f64());
         // If two threads do this at once, the average misses one of their times.
-        let (us, before) = (
-            time.as_micros() as u64,
-            self.recent_us.load(Ordering::Relaxed),
-        );
+        let us = time.as_micros() as u64;
+        let before = self.recent_us.load(Ordering::Relaxed);
         let average = if before == 0 {
             us
         } else {

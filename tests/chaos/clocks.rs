@@ -64,10 +64,8 @@ impl Clocks {
     }
 
     fn spawn(&self, cluster: &mut Cluster, node: usize) {
-        let (file, library) = (
-            self.files[node].display().to_string(),
-            self.shim.display().to_string(),
-        );
+        let file = self.files[node].display().to_string();
+        let library = self.shim.display().to_string();
         cluster.spawn_with(node, &[("LD_PRELOAD", &library), ("CLOCK_SHIFT", &file)]);
     }
 }
@@ -223,7 +221,8 @@ fn nothing_expires_early_while_clocks_disagree_or_when_they_agree_again() {
     // Each outage seems to last three hours, because all clocks are set forward.
     for (round, wrong_s) in (1..).zip([2 * HOUR, -2 * HOUR, to_1970_s() - 9 * HOUR]) {
         let real_s = round * 3 * HOUR;
-        let (old, new) = (format!("clocks.old.{round}"), format!("clocks.new.{round}"));
+        let old = format!("clocks.old.{round}");
+        let new = format!("clocks.new.{round}");
         declare(&cluster, &[(&old, "quorum")]);
         publish_for(&cluster, 1, &old, 4 * HOUR);
         cluster.kill_all(&[0, 1, 2]);
@@ -455,10 +454,8 @@ fn expires_without_a_third_node(cluster: &Cluster, queue: &str) {
 /// with a different clock.
 #[track_caller]
 fn expires(cluster: &Cluster, node: usize) {
-    let (queue, letters) = (
-        format!("clocks.short.{node}"),
-        format!("clocks.letters.{node}"),
-    );
+    let queue = format!("clocks.short.{node}");
+    let letters = format!("clocks.letters.{node}");
     declare(cluster, &[(&letters, "quorum")]);
     let mut connection =
         Connection::open(&cluster.address(node), PATIENCE).expect("a whole cluster serves");

@@ -360,7 +360,8 @@ fn a_disk_that_gets_full_holds_publishers_back_until_there_is_space() {
         }
     }
     // The last publish is held back.
-    let (tag, multiple) = (connection.published(), false);
+    let tag = connection.published();
+    let multiple = false;
     disks[0].give_back();
     assert_eq!(next(&mut connection), Event::Unblocked);
     assert_eq!(

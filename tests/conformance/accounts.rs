@@ -63,7 +63,8 @@ fn connections_close_when_their_user_or_vhost_is_deleted() {
     ctl(&format!("add_user {other} secret"));
     ctl(&format!("set_permissions -p {name} {other} '.*' '.*' '.*'"));
     let logins = (account.login(0), account.login(2));
-    let (one, two) = (logins.0.connect(), logins.1.connect());
+    let one = logins.0.connect();
+    let two = logins.1.connect();
     let theirs = Login {
         response: plain(&other, "secret"),
         ..account.login(1)

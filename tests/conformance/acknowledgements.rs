@@ -283,7 +283,8 @@ fn recover_requeues_all_unacked_messages_of_the_channel() {
 fn closing_a_channel_requeues_its_unacked_messages() {
     let case = Case::new();
     let mut client = Client::connect(0);
-    let (holding, waiting) = (client.channel(), client.channel());
+    let holding = client.channel();
+    let waiting = client.channel();
     let queue = case.declared(&mut client, holding, "held");
     fill(&mut client, &queue, &["1", "2", "3"]);
     client.call(holding, &prefetch(2));

@@ -27,7 +27,8 @@ struct Stage {
 }
 
 fn begin() -> (Stage, Client) {
-    let (mut old, case) = (amqp::Client::connect(0), Case::new());
+    let mut old = amqp::Client::connect(0);
+    let case = Case::new();
     old.channel();
     (Stage { old, case }, connect(0))
 }

@@ -465,7 +465,8 @@ fn whoever_sets_a_local_end_needs_the_permissions_that_it_uses() {
     const SETTER: &str = "bridge-setter";
     // `bridge-setter:secret`
     const CREDENTIALS: &str = "YnJpZGdlLXNldHRlcjpzZWNyZXQ=";
-    let (mut own, mut foreign) = (Vhost::new(), Vhost::new());
+    let mut own = Vhost::new();
+    let mut foreign = Vhost::new();
     add_user(SETTER, "policymaker");
     permit(&own.name, SETTER, ["^mine", "^mine|^amq.default$", "^mine"]);
     own.filled("mine", 1);

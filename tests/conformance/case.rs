@@ -145,7 +145,8 @@ impl Case {
 
 impl Drop for Case {
     fn drop(&mut self) {
-        let (queues, exchanges) = (self.queues.take(), self.exchanges.take());
+        let queues = self.queues.take();
+        let exchanges = self.exchanges.take();
         // Clean up in another thread: the case may be unwinding already, and a second panic would
         // abort the process.
         let cleaner = std::thread::spawn(move || {

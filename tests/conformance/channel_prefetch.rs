@@ -40,7 +40,8 @@ fn fill_numbered(client: &mut Client, queue: &str, count: usize) {
 #[test]
 fn a_new_global_prefetch_applies_to_an_existing_consumer_at_once() {
     let case = Case::new();
-    let (mut worker, mut other) = (Client::connect(1), Client::connect(0));
+    let mut worker = Client::connect(1);
+    let mut other = Client::connect(0);
     let setup = other.channel();
     for kind in kinds() {
         let channel = worker.channel();
@@ -78,10 +79,12 @@ fn a_new_global_prefetch_applies_to_an_existing_consumer_at_once() {
 #[test]
 fn a_global_prefetch_set_after_consume_leaves_the_other_messages_to_other_consumers() {
     let case = Case::new();
-    let (mut busy, mut quick) = (Client::connect(1), Client::connect(0));
+    let mut busy = Client::connect(1);
+    let mut quick = Client::connect(0);
     let setup = quick.channel();
     for kind in kinds() {
-        let (held, free) = (busy.channel(), quick.channel());
+        let held = busy.channel();
+        let free = quick.channel();
         let queue = case.queue(kind);
         quick.call(setup, &with(&queue, kind, Table::default()));
         busy.call(held, &consume(&queue, kind));
@@ -103,10 +106,12 @@ fn a_global_prefetch_set_after_consume_leaves_the_other_messages_to_other_consum
 #[test]
 fn no_message_waits_for_a_worker_that_is_busy_with_another_queue() {
     let case = Case::new();
-    let (mut busy, mut idle) = (Client::connect(1), Client::connect(0));
+    let mut busy = Client::connect(1);
+    let mut idle = Client::connect(0);
     let setup = idle.channel();
     for kind in kinds() {
-        let (held, free) = (busy.channel(), idle.channel());
+        let held = busy.channel();
+        let free = idle.channel();
         let [first, second] =
             ["first", "second"].map(|label| case.queue(&format!("{kind}.{label}")));
         busy.call(held, &together(1));
@@ -145,8 +150,10 @@ fn no_message_waits_for_a_worker_that_is_busy_with_another_queue() {
 #[test]
 fn queues_take_turns_with_a_global_prefetch_of_one() {
     let case = Case::new();
-    let (mut worker, mut other) = (Client::connect(1), Client::connect(0));
-    let (channel, setup) = (worker.channel(), other.channel());
+    let mut worker = Client::connect(1);
+    let mut other = Client::connect(0);
+    let channel = worker.channel();
+    let setup = other.channel();
     let queues = ["a", "b", "c"].map(|label| case.declared(&mut other, setup, label));
     worker.call(channel, &together(1));
     for queue in &queues {

@@ -106,7 +106,8 @@ fn channel_numbers_need_not_be_consecutive() {
 fn a_channel_error_leaves_the_other_channels_alone() {
     let case = Case::new();
     let mut client = Client::connect(0);
-    let (failing, steady) = (client.channel(), client.channel());
+    let failing = client.channel();
+    let steady = client.channel();
     let queue = case.declared(&mut client, steady, "steady");
     client.refused(failing, &passive("no such queue"));
     assert_eq!(counts(&mut client, steady, &queue), (0, 0));
@@ -117,7 +118,8 @@ fn a_channel_error_leaves_the_other_channels_alone() {
 fn after_an_error_a_channel_ignores_methods_until_close_ok() {
     let case = Case::new();
     let mut client = Client::connect(0);
-    let (channel, other) = (client.channel(), client.channel());
+    let channel = client.channel();
+    let other = client.channel();
     let queue = case.queue("never-made");
     client.send(channel, &passive("no such queue"));
     // Methods and messages in flight at the time of the error are discarded.
@@ -209,7 +211,8 @@ fn a_method_after_close_ok_ends_the_connection() {
 fn pipelined_methods_are_answered_in_order() {
     let case = Case::new();
     let mut client = Client::connect(0);
-    let (queue, exchange) = (case.queue("pipelined"), case.exchange("pipelined"));
+    let queue = case.queue("pipelined");
+    let exchange = case.exchange("pipelined");
     let channel = 9;
     let publish = BasicPublish {
         exchange: exchange.clone(),
@@ -259,11 +262,9 @@ fn nowait_methods_act_and_are_not_answered() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
-    let (queue, exchange, other) = (
-        case.queue("silent"),
-        case.exchange("silent"),
-        case.exchange("other"),
-    );
+    let queue = case.queue("silent");
+    let exchange = case.exchange("silent");
+    let other = case.exchange("other");
     let declare_exchange = |name: &str| ExchangeDeclare {
         nowait: true,
         ..crate::case::exchange(name, "fanout")

@@ -115,7 +115,8 @@ fn connections_that_close_at_once_all_get_close_ok_and_leave_nothing_behind() {
 
 #[test]
 fn the_close_does_not_overtake_publishes_that_follow_a_no_wait_method() {
-    let (case, mut client) = (Case::new(), Client::connect(0));
+    let case = Case::new();
+    let mut client = Client::connect(0);
     let channel = client.channel();
     let queue = case.declared(&mut client, channel, "queue");
     let publish = BasicPublish {

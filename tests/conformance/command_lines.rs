@@ -103,7 +103,8 @@ fn list_exchanges_shows_the_effective_policy_definition() {
     let mut client = Login::default().connect();
     let channel = client.channel();
     let exchange = case.declared_exchange(&mut client, channel, "listed", "direct");
-    let (policy, definition) = (case.prefix(), r#"{"alternate-exchange":"other"}"#);
+    let policy = case.prefix();
+    let definition = r#"{"alternate-exchange":"other"}"#;
     ctl(&format!(
         "set_policy {policy} '^{exchange}$' '{definition}'"
     ));

@@ -41,8 +41,10 @@ fn many_publishes_are_all_confirmed_and_enqueued() {
     const COUNT: usize = 5000;
     let case = Case::new();
     for kind in ["classic", "quorum", "transient"] {
-        let (mut publisher, mut consumer) = (Client::connect(0), Client::connect(1));
-        let (channel, receiving) = (publisher.channel(), consumer.channel());
+        let mut publisher = Client::connect(0);
+        let mut consumer = Client::connect(1);
+        let channel = publisher.channel();
+        let receiving = consumer.channel();
         let queue = case.queue(kind);
         publisher.call(
             channel,
@@ -181,8 +183,10 @@ fn a_message_to_several_queues_is_confirmed_once_all_have_it() {
 #[test]
 fn publishes_to_a_queue_being_deleted_are_answered() {
     let case = Case::new();
-    let (mut client, mut deleter) = (Client::connect(0), Client::connect(1));
-    let (channel, deleting) = (client.channel(), deleter.channel());
+    let mut client = Client::connect(0);
+    let mut deleter = Client::connect(1);
+    let channel = client.channel();
+    let deleting = deleter.channel();
     client.confirm(channel);
     for round in 0..5 {
         let queue = case.declared(&mut client, channel, &format!("deleted{round}"));

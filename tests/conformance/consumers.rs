@@ -38,7 +38,8 @@ fn fill_numbered(client: &mut Client, queue: &str, count: usize) {
 #[test]
 fn consume_ok_comes_before_the_first_delivery_and_messages_in_order() {
     let case = Case::new();
-    let (mut publisher, mut consumer) = (Client::connect(0), Client::connect(1));
+    let mut publisher = Client::connect(0);
+    let mut consumer = Client::connect(1);
     let declaring = publisher.channel();
     let queue = case.declared(&mut publisher, declaring, "ordered");
     fill_numbered(&mut publisher, &queue, 50);
@@ -91,7 +92,8 @@ fn an_empty_consumer_tag_is_replaced_by_a_generated_one() {
 fn consumer_tags_must_be_unique_in_a_channel() {
     let case = Case::new();
     let mut client = Client::connect(0);
-    let (channel, other) = (client.channel(), client.channel());
+    let channel = client.channel();
+    let other = client.channel();
     let queue = case.declared(&mut client, channel, "queue");
     client.call(channel, &consume(&queue, "tag"));
     client.call(other, &consume(&queue, "tag"));
@@ -105,8 +107,10 @@ fn consumer_tags_must_be_unique_in_a_channel() {
 #[test]
 fn consumers_take_turns() {
     let case = Case::new();
-    let (mut first, mut second) = (Client::connect(0), Client::connect(1));
-    let (one, two) = (first.channel(), second.channel());
+    let mut first = Client::connect(0);
+    let mut second = Client::connect(1);
+    let one = first.channel();
+    let two = second.channel();
     let queue = case.declared(&mut first, one, "turns");
     first.call(one, &prefetch(10));
     second.call(two, &prefetch(10));
@@ -133,7 +137,8 @@ fn consumers_take_turns() {
 fn prefetch_limits_unacked_deliveries() {
     let case = Case::new();
     let mut client = Client::connect(0);
-    let (channel, counting) = (client.channel(), client.channel());
+    let channel = client.channel();
+    let counting = client.channel();
     let queue = case.declared(&mut client, channel, "bounded");
     fill_numbered(&mut client, &queue, 10);
     client.call(channel, &prefetch(3));
@@ -186,12 +191,11 @@ fn prefetch_limits_unacked_deliveries() {
 fn prefetch_is_per_consumer_and_fixed_when_it_starts() {
     let case = Case::new();
     let mut client = Client::connect(0);
-    let (channel, counting) = (client.channel(), client.channel());
-    let (first, second, third) = (
-        case.declared(&mut client, channel, "first"),
-        case.declared(&mut client, channel, "second"),
-        case.declared(&mut client, channel, "third"),
-    );
+    let channel = client.channel();
+    let counting = client.channel();
+    let first = case.declared(&mut client, channel, "first");
+    let second = case.declared(&mut client, channel, "second");
+    let third = case.declared(&mut client, channel, "third");
     for queue in [&first, &second, &third] {
         fill_numbered(&mut client, queue, 5);
     }
@@ -289,7 +293,8 @@ fn cancel_stops_deliveries_and_does_not_requeue() {
 #[test]
 fn an_exclusive_consumer_excludes_other_consumers() {
     let case = Case::new();
-    let (mut client, mut other) = (Client::connect(0), Client::connect(1));
+    let mut client = Client::connect(0);
+    let mut other = Client::connect(1);
     let channel = client.channel();
     for quorum_type in if differs("exclusive-consumer") {
         vec![false]
@@ -335,8 +340,10 @@ fn an_exclusive_consumer_excludes_other_consumers() {
 #[test]
 fn deleting_a_queue_cancels_its_consumers() {
     let case = Case::new();
-    let (mut client, mut other) = (Client::connect(0), Client::connect(1));
-    let (channel, deleting) = (client.channel(), other.channel());
+    let mut client = Client::connect(0);
+    let mut other = Client::connect(1);
+    let channel = client.channel();
+    let deleting = other.channel();
     let queue = case.declared(&mut client, channel, "deleted");
     client.call(channel, &consume(&queue, "mine"));
     other.call(deleting, &delete(&queue));
@@ -404,8 +411,10 @@ fn no_local_is_accepted_and_without_effect() {
 #[test]
 fn messages_go_to_consumers_below_their_prefetch_limit() {
     let case = Case::new();
-    let (mut idle, mut busy) = (Client::connect(0), Client::connect(1));
-    let (free, full) = (idle.channel(), busy.channel());
+    let mut idle = Client::connect(0);
+    let mut busy = Client::connect(1);
+    let free = idle.channel();
+    let full = busy.channel();
     let queue = case.declared(&mut idle, free, "fair");
     busy.call(full, &prefetch(1));
     busy.call(full, &consume(&queue, ""));
@@ -436,7 +445,8 @@ fn messages_go_to_consumers_below_their_prefetch_limit() {
 fn a_consumer_of_higher_priority_comes_first() {
     let case = Case::new();
     let mut client = Client::connect(0);
-    let (low, high) = (client.channel(), client.channel());
+    let low = client.channel();
+    let high = client.channel();
     let queue = case.declared(&mut client, low, "priorities");
     let with = |tag: &str, priority: i32| BasicConsume {
         arguments: Table::from([("x-priority", Value::I32(priority))]),
@@ -462,8 +472,10 @@ fn a_consumer_of_higher_priority_comes_first() {
 #[test]
 fn unacked_messages_of_a_lost_connection_go_to_other_consumers() {
     let case = Case::new();
-    let (mut lost, mut other) = (Client::connect(0), Client::connect(1));
-    let (first, second) = (lost.channel(), other.channel());
+    let mut lost = Client::connect(0);
+    let mut other = Client::connect(1);
+    let first = lost.channel();
+    let second = other.channel();
     let queue = case.declared(&mut lost, first, "lost");
     lost.call(first, &consume(&queue, ""));
     fill_numbered(&mut other, &queue, 3);
@@ -488,7 +500,8 @@ fn unacked_messages_of_a_lost_connection_go_to_other_consumers() {
 #[test]
 fn a_global_prefetch_bounds_all_consumers_of_the_channel_together() {
     let case = Case::new();
-    let (mut client, mut other) = (Client::connect(1), Client::connect(0));
+    let mut client = Client::connect(1);
+    let mut other = Client::connect(0);
     let setup = other.channel();
     let kinds: &[&str] = if differs("global-prefetch") {
         &["classic"]
@@ -553,8 +566,10 @@ fn a_global_prefetch_bounds_all_consumers_of_the_channel_together() {
 #[test]
 fn messages_waiting_for_global_prefetch_go_to_others_when_their_consumer_ends() {
     let case = Case::new();
-    let (mut client, mut other) = (Client::connect(1), Client::connect(0));
-    let (channel, setup) = (client.channel(), other.channel());
+    let mut client = Client::connect(1);
+    let mut other = Client::connect(0);
+    let channel = client.channel();
+    let setup = other.channel();
     let queues = ["one", "two"].map(|label| case.declared(&mut other, setup, label));
     let global = BasicQos {
         global: true,

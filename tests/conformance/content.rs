@@ -13,8 +13,10 @@ fn pattern(length: usize) -> Vec<u8> {
 #[test]
 fn bodies_of_every_size_around_the_frame_limit_arrive_whole() {
     let case = Case::new();
-    let (mut publisher, mut consumer) = (Client::connect(0), Client::connect(1));
-    let (channel, receiving) = (publisher.channel(), consumer.channel());
+    let mut publisher = Client::connect(0);
+    let mut consumer = Client::connect(1);
+    let channel = publisher.channel();
+    let receiving = consumer.channel();
     let queue = case.declared(&mut publisher, channel, "sizes");
     publisher.confirm(channel);
     consumer.call(receiving, &consume(&queue, ""));
@@ -151,8 +153,10 @@ fn every_property() -> Properties {
 #[test]
 fn every_property_and_every_table_type_arrives_as_sent() {
     let case = Case::new();
-    let (mut publisher, mut consumer) = (Client::connect(0), Client::connect(2));
-    let (channel, receiving) = (publisher.channel(), consumer.channel());
+    let mut publisher = Client::connect(0);
+    let mut consumer = Client::connect(2);
+    let channel = publisher.channel();
+    let receiving = consumer.channel();
     let queue = case.declared(&mut publisher, channel, "properties");
     consumer.call(receiving, &consume(&queue, ""));
     let full = every_property();

@@ -355,7 +355,8 @@ fn a_repeated_death_is_counted_and_comes_first_in_x_death() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
-    let (work, wait) = (case.queue("work"), case.queue("wait"));
+    let work = case.queue("work");
+    let wait = case.queue("wait");
     client.call(
         channel,
         &with(&work, "classic", dead_letters_to("", Some(&wait))),
@@ -422,7 +423,8 @@ fn a_dead_letter_cycle_without_a_rejection_ends() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
-    let (one, two) = (case.queue("one"), case.queue("two"));
+    let one = case.queue("one");
+    let two = case.queue("two");
     for (queue, other) in [(&one, &two), (&two, &one)] {
         let mut arguments = dead_letters_to("", Some(other));
         arguments.0.extend(Table::from([("x-message-ttl", 20)]).0);
@@ -510,7 +512,8 @@ fn many_dead_letters_keep_their_order() {
     const COUNT: usize = 3_000;
     let case = Case::new();
     let mut client = Client::connect(0);
-    let (channel, consuming) = (client.channel(), client.channel());
+    let channel = client.channel();
+    let consuming = client.channel();
     for (strategy, overflow) in [
         ("at-most-once", "drop-head"),
         ("at-least-once", "reject-publish"),
@@ -589,10 +592,8 @@ fn a_burst_overflows_into_the_dead_letter_queue_without_a_loss() {
         durable(&case.queue("durable")),
         exclusive(&case.queue("transient")),
     ] {
-        let (queue, dead) = (
-            declare.queue.clone(),
-            case.declared(&mut client, channel, "dead"),
-        );
+        let queue = declare.queue.clone();
+        let dead = case.declared(&mut client, channel, "dead");
         let mut arguments = dead_letters_to("", Some(&dead));
         arguments.0.push(("x-max-length".into(), Value::I32(10)));
         client.call(
@@ -622,7 +623,8 @@ fn dead_letters_outlive_a_queue_that_ends_with_its_worker() {
         ..durable(&case.queue("auto-delete"))
     };
     for declare in [auto_delete, exclusive(&case.queue("exclusive"))] {
-        let (mut worker, queue) = (Client::connect(1), declare.queue.clone());
+        let mut worker = Client::connect(1);
+        let queue = declare.queue.clone();
         let own = worker.channel();
         worker.call(
             own,
@@ -656,7 +658,8 @@ fn a_corrected_policy_or_binding_frees_dead_letters_that_wait() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
-    let (queue, full) = (case.queue("source"), case.queue("full"));
+    let queue = case.queue("source");
+    let full = case.queue("full");
     let dlx = case.declared_exchange(&mut client, channel, "dlx", "fanout");
     let limit = vec![
         ("x-max-length", Value::I32(1)),
@@ -728,7 +731,8 @@ fn the_routing_key_of_dead_letters_has_255_bytes_at_most() {
     let channel = client.channel();
     let exchange = case.declared_exchange(&mut client, channel, "graves", "fanout");
     let dead = case.bound(&mut client, channel, "dead", &exchange, "");
-    let (longest, too_long) = ("k".repeat(255), "k".repeat(256));
+    let longest = "k".repeat(255);
+    let too_long = "k".repeat(256);
     let mut arguments = dead_letters_to(&exchange, Some(&longest));
     arguments.0.push(("x-message-ttl".into(), Value::I32(0)));
     let queue = case.queue("longest");
@@ -744,7 +748,8 @@ fn the_routing_key_of_dead_letters_has_255_bytes_at_most() {
         return client.close();
     }
     for kind in ["classic", "quorum"] {
-        let (channel, queue) = (client.channel(), case.queue(kind));
+        let channel = client.channel();
+        let queue = case.queue(kind);
         let declare = with(&queue, kind, dead_letters_to(&exchange, Some(&too_long)));
         let text = format!(
             "PRECONDITION_FAILED - invalid arg 'x-dead-letter-routing-key' for queue '{queue}' in \

@@ -71,7 +71,8 @@ fn definitions_of_one_vhost_can_be_imported_into_another() {
         return;
     }
     let case = Case::new();
-    let (from, to) = (Space::new(&case, "from"), Space::new(&case, "to"));
+    let from = Space::new(&case, "from");
+    let to = Space::new(&case, "to");
     let mut client = from.connect(0);
     let channel = client.channel();
     client.call(

@@ -323,10 +323,8 @@ fn a_full_queue_holds_up_no_other_queue_of_the_exchange() {
     let Some((mut client, channel, name)) = begin(&case, "direct") else {
         return;
     };
-    let (full, healthy) = (
-        case.queue("full"),
-        case.bound(&mut client, channel, "healthy", &name, "healthy"),
-    );
+    let full = case.queue("full");
+    let healthy = case.bound(&mut client, channel, "healthy", &name, "healthy");
     let limit = Table::from([
         ("x-max-length", Value::I32(1)),
         ("x-overflow", "reject-publish".into()),

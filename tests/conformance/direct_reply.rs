@@ -82,8 +82,10 @@ impl Asked {
     #[track_caller]
     fn new() -> Self {
         let case = Case::new();
-        let (mut requester, mut replier) = (Client::connect(0), Client::connect(1));
-        let (channel, replying) = (requester.channel(), replier.channel());
+        let mut requester = Client::connect(0);
+        let mut replier = Client::connect(1);
+        let channel = requester.channel();
+        let replying = replier.channel();
         let queue = case.declared(&mut requester, channel, "requests");
         requester.call(channel, &replies("t"));
         let name = reply_to(&requested(
@@ -113,7 +115,8 @@ fn a_reply_comes_back_from_every_node_to_every_node() {
         for answering in 0..nodes {
             let mut requester = Client::connect(asking);
             let mut replier = Client::connect(answering);
-            let (channel, replying) = (requester.channel(), replier.channel());
+            let channel = requester.channel();
+            let replying = replier.channel();
             let queue = case.declared(
                 &mut requester,
                 channel,
@@ -264,8 +267,10 @@ fn a_request_needs_a_consumer_of_replies() {
 fn reply_queue_names_can_be_declared_while_their_consumer_exists() {
     let case = Case::new();
     for answering in [0, 1] {
-        let (mut requester, mut replier) = (Client::connect(0), Client::connect(answering));
-        let (channel, replying) = (requester.channel(), replier.channel());
+        let mut requester = Client::connect(0);
+        let mut replier = Client::connect(answering);
+        let channel = requester.channel();
+        let replying = replier.channel();
         let queue = case.declared(&mut requester, channel, &format!("requests-{answering}"));
         requester.call(channel, &replies("t"));
         let name = reply_to(&requested(
@@ -302,8 +307,10 @@ fn a_reply_queue_name_ends_with_its_channel_or_connection() {
     let case = Case::new();
     for answering in [0, 1] {
         for closes_connection in [false, true] {
-            let (mut requester, mut replier) = (Client::connect(0), Client::connect(answering));
-            let (channel, replying) = (requester.channel(), replier.channel());
+            let mut requester = Client::connect(0);
+            let mut replier = Client::connect(answering);
+            let channel = requester.channel();
+            let replying = replier.channel();
             let queue = case.declared(
                 &mut requester,
                 channel,

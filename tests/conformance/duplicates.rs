@@ -119,7 +119,8 @@ fn with_a_time_a_repeat_is_dropped_after_the_first_has_left_but_its_dead_letter_
     let Some((mut client, channel, _)) = begin(&case, "classic") else {
         return;
     };
-    let (queue, mut arguments) = (case.queue("timed"), for_an_hour());
+    let queue = case.queue("timed");
+    let mut arguments = for_an_hour();
     arguments
         .0
         .push(("x-dead-letter-exchange".into(), "".into()));
@@ -241,7 +242,8 @@ fn an_invalid_time_or_size_is_refused() {
         closed.code == 406 && closed.text.ends_with("it needs x-message-deduplication"),
         "{closed:?}"
     );
-    let (channel, arguments) = (client.channel(), Table::from([("x-cache-size", "many")]));
+    let channel = client.channel();
+    let arguments = Table::from([("x-cache-size", "many")]);
     let closed = client.refused(
         channel,
         &ExchangeDeclare {

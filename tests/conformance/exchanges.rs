@@ -240,10 +240,8 @@ fn deleting_also_removes_the_bindings() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
-    let (first, second) = (
-        case.declared_exchange(&mut client, channel, "first", "fanout"),
-        case.declared_exchange(&mut client, channel, "second", "fanout"),
-    );
+    let first = case.declared_exchange(&mut client, channel, "first", "fanout");
+    let second = case.declared_exchange(&mut client, channel, "second", "fanout");
     let queue = case.bound(&mut client, channel, "queue", &second, "");
     client.call(channel, &e2e(&second, &first, ""));
     client.call(channel, &delete_exchange(&second));
@@ -336,10 +334,8 @@ fn an_internal_exchange_takes_messages_from_exchanges_only() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
-    let (inner, outer) = (
-        case.exchange("inner"),
-        case.declared_exchange(&mut client, channel, "outer", "fanout"),
-    );
+    let inner = case.exchange("inner");
+    let outer = case.declared_exchange(&mut client, channel, "outer", "fanout");
     client.call(
         channel,
         &ExchangeDeclare {
@@ -367,15 +363,16 @@ fn an_internal_exchange_takes_messages_from_exchanges_only() {
 #[test]
 fn a_declaration_is_visible_on_all_nodes_at_once() {
     let case = Case::new();
-    let (mut one, mut two, mut three) =
-        (Client::connect(0), Client::connect(1), Client::connect(2));
-    let (first, second, third) = (one.channel(), two.channel(), three.channel());
+    let mut one = Client::connect(0);
+    let mut two = Client::connect(1);
+    let mut three = Client::connect(2);
+    let first = one.channel();
+    let second = two.channel();
+    let third = three.channel();
     two.confirm(second);
     for round in 0..20 {
-        let (name, queue) = (
-            case.exchange(&format!("x{round}")),
-            case.queue(&format!("q{round}")),
-        );
+        let name = case.exchange(&format!("x{round}"));
+        let queue = case.queue(&format!("q{round}"));
         one.call(first, &exchange(&name, "direct"));
         one.call(first, &durable(&queue));
         one.call(first, &bind(&queue, &name, "key"));

@@ -91,7 +91,8 @@ fn the_shorter_of_queue_ttl_and_message_ttl_applies() {
 fn a_message_with_ttl_zero_only_reaches_a_waiting_consumer() {
     let case = Case::new();
     let mut client = Client::connect(0);
-    let (channel, consuming) = (client.channel(), client.channel());
+    let channel = client.channel();
+    let consuming = client.channel();
     let queue = case.declared(&mut client, channel, "now");
     put(&mut client, channel, &queue, &expiring("0"), "nobody");
     assert_eq!(counts(&mut client, channel, &queue).0, 0);

@@ -312,7 +312,8 @@ fn frames_may_arrive_in_any_pieces() {
 fn content_of_two_channels_may_be_interleaved() {
     let case = Case::new();
     let mut client = Client::connect(0);
-    let (first, second) = (client.channel(), client.channel());
+    let first = client.channel();
+    let second = client.channel();
     let queue = case.declared(&mut client, first, "interleaved");
     let publish = BasicPublish {
         routing_key: queue.clone(),

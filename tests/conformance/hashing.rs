@@ -70,7 +70,8 @@ fn a_consistent_hash_follows_the_routing_key_and_the_weights() {
     let mut found = Vec::new();
     for _ in 0..2 {
         for key in 0..400 {
-            let (key, properties) = (key.to_string(), Properties::persistent());
+            let key = key.to_string();
+            let properties = Properties::persistent();
             if found.is_empty() {
                 client.publish(channel, &name, &key, &properties, key.as_bytes());
             } else {

@@ -134,10 +134,8 @@ fn a_bound_exchange_gets_the_history_too() {
     };
     publish(&mut client, channel, &name, &["1", "2"]);
     let behind = case.declared_exchange(&mut client, channel, "behind", "direct");
-    let (wanted, other) = (
-        case.bound(&mut client, channel, "wanted", &behind, "k"),
-        case.bound(&mut client, channel, "other", &behind, "other"),
-    );
+    let wanted = case.bound(&mut client, channel, "wanted", &behind, "k");
+    let other = case.bound(&mut client, channel, "other", &behind, "other");
     let to_exchange = ExchangeBind {
         destination: behind,
         source: name.clone(),

@@ -152,10 +152,8 @@ fn has(found: &Value, expected: &Value) -> bool {
 fn check(line: &str) -> Result<(), String> {
     let (request, expected) = line.split_once(" => ").expect("a line has an answer");
     let mut parts = request.splitn(3, ' ');
-    let (method, path) = (
-        parts.next().unwrap_or_default(),
-        parts.next().unwrap_or_default(),
-    );
+    let method = parts.next().unwrap_or_default();
+    let path = parts.next().unwrap_or_default();
     let response = ask(method, path, parts.next().unwrap_or_default());
     let (status, expected) = expected.split_once(' ').unwrap_or((expected, ""));
     if response.status.to_string() != status {

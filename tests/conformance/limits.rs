@@ -63,7 +63,8 @@ fn max_length_bytes_counts_body_sizes() {
 fn unacked_messages_do_not_count_towards_the_length_limit() {
     let case = Case::new();
     let mut client = Client::connect(0);
-    let (channel, consuming) = (client.channel(), client.channel());
+    let channel = client.channel();
+    let consuming = client.channel();
     let queue = case.queue("held");
     client.call(
         channel,
@@ -85,10 +86,8 @@ fn a_full_queue_with_reject_publish_nacks() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
-    let (full, roomy) = (
-        case.queue("full"),
-        case.declared(&mut client, channel, "roomy"),
-    );
+    let full = case.queue("full");
+    let roomy = case.declared(&mut client, channel, "roomy");
     let mut arguments = Table::from([("x-overflow", "reject-publish")]);
     arguments.0.extend(Table::from([("x-max-length", 2)]).0);
     client.call(channel, &with(&full, "classic", arguments));
@@ -142,10 +141,8 @@ fn reject_publish_dlx_dead_letters_the_rejected_message() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
-    let (queue, dead) = (
-        case.queue("dlx"),
-        case.declared(&mut client, channel, "dead"),
-    );
+    let queue = case.queue("dlx");
+    let dead = case.declared(&mut client, channel, "dead");
     let mut arguments = Table::from([
         ("x-overflow", "reject-publish-dlx"),
         ("x-dead-letter-exchange", ""),

@@ -49,7 +49,8 @@ fn a_message_waits_for_its_predecessor_whatever_the_key_is() {
         }),
     ];
     for ((by, properties), kind) in keyed.into_iter().zip(["classic", "quorum", "exclusive"]) {
-        let (queue, arguments) = (case.queue(kind), Table::from([(BY, by)]));
+        let queue = case.queue(kind);
+        let arguments = Table::from([(BY, by)]);
         match kind {
             "exclusive" => client.call(
                 channel,

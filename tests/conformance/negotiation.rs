@@ -521,7 +521,8 @@ fn an_unknown_vhost_is_refused_with_530() {
 #[test]
 fn deleting_a_user_or_its_vhost_closes_its_connections_with_320() {
     let case = Case::new();
-    let (user, vhost) = (case.queue("user"), case.queue("vhost"));
+    let user = case.queue("user");
+    let vhost = case.queue("vhost");
     ctl(&format!("add_vhost {vhost}"));
     let login = || {
         ctl(&format!("add_user {user} secret"));
@@ -654,12 +655,12 @@ fn a_secret_can_be_updated() {
 #[test]
 fn close_ok_comes_after_the_connections_resources_are_released() {
     let case = Case::new();
-    let (mut client, mut other) = (Client::connect(0), Client::connect(1));
-    let (channel, watching) = (client.channel(), other.channel());
-    let (work, own) = (
-        case.declared(&mut client, channel, "work"),
-        case.queue("own"),
-    );
+    let mut client = Client::connect(0);
+    let mut other = Client::connect(1);
+    let channel = client.channel();
+    let watching = other.channel();
+    let work = case.declared(&mut client, channel, "work");
+    let own = case.queue("own");
     client.call(channel, &exclusive(&own));
     client.call(channel, &bind(&own, "amq.direct", &own));
     fill(&mut other, &work, &["one", "two"]);

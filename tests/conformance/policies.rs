@@ -50,8 +50,10 @@ const BODIES: [&str; 5] = ["1", "2", "3", "4", "5"];
 #[test]
 fn a_lower_length_limit_drops_the_oldest_messages_at_once() {
     let case = Case::new();
-    let (mut near, mut far) = (Client::connect(0), Client::connect(1));
-    let (channel, other) = (near.channel(), far.channel());
+    let mut near = Client::connect(0);
+    let mut far = Client::connect(1);
+    let channel = near.channel();
+    let other = far.channel();
     let queues = ["classic", "quorum"].map(|kind| {
         let queue = case.queue(kind);
         near.call(channel, &with(&queue, kind, Table::default()));
@@ -84,8 +86,10 @@ fn a_lower_length_limit_drops_the_oldest_messages_at_once() {
 #[test]
 fn policies_apply_to_unreplicated_queues_too() {
     let case = Case::new();
-    let (mut near, mut far) = (Client::connect(0), Client::connect(2));
-    let (channel, other) = (near.channel(), far.channel());
+    let mut near = Client::connect(0);
+    let mut far = Client::connect(2);
+    let channel = near.channel();
+    let other = far.channel();
     let queue = case.queue("transient");
     let declare = QueueDeclare {
         queue: queue.clone(),
@@ -112,8 +116,10 @@ fn policies_apply_to_unreplicated_queues_too() {
 #[test]
 fn messages_dropped_by_a_lower_limit_are_dead_lettered() {
     let case = Case::new();
-    let (mut near, mut far) = (Client::connect(0), Client::connect(1));
-    let (channel, other) = (near.channel(), far.channel());
+    let mut near = Client::connect(0);
+    let mut far = Client::connect(1);
+    let channel = near.channel();
+    let other = far.channel();
     let dead = Case::new();
     let graves = dead.declared(&mut near, channel, "graves");
     let queue = case.declared(&mut near, channel, "queue");
@@ -161,7 +167,8 @@ fn a_policy_sets_an_alternate_exchange() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let mut far = Client::connect(1);
-    let (channel, other) = (client.channel(), far.channel());
+    let channel = client.channel();
+    let other = far.channel();
     let elsewhere = Case::new();
     let spare = elsewhere.declared_exchange(&mut client, channel, "spare", "fanout");
     let caught = elsewhere.bound(&mut client, channel, "caught", &spare, "");
@@ -246,7 +253,8 @@ fn a_policys_ttl_applies_to_new_messages() {
 fn a_policy_sets_a_delivery_limit() {
     let case = Case::new();
     let mut client = Client::connect(1);
-    let (channel, consuming) = (client.channel(), client.channel());
+    let channel = client.channel();
+    let consuming = client.channel();
     let queue = case.queue("limit");
     client.call(channel, &with(&queue, "quorum", Table::default()));
     let policy = Policy::with(
@@ -372,8 +380,10 @@ fn listings_say_which_policies_apply() {
 #[test]
 fn a_policys_delayed_retry_applies_to_later_requeues() {
     let case = Case::new();
-    let (mut near, mut far) = (Client::connect(0), Client::connect(1));
-    let (channel, other) = (near.channel(), far.channel());
+    let mut near = Client::connect(0);
+    let mut far = Client::connect(1);
+    let channel = near.channel();
+    let other = far.channel();
     let queue = case.queue("retried");
     // No delivery limit, because the message is rejected repeatedly until the policy takes effect.
     near.call(

@@ -173,7 +173,8 @@ fn an_equivalent_redeclaration_succeeds_and_any_other_is_406() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
-    let (plain, typed) = (case.queue("plain"), case.queue("typed"));
+    let plain = case.queue("plain");
+    let typed = case.queue("typed");
     client.call(channel, &durable(&plain));
     client.call(channel, &durable(&plain));
     client.call(channel, &with(&typed, "x-message-ttl", Value::I32(100_000)));
@@ -305,7 +306,8 @@ fn a_passive_declare_only_asks_whether_the_queue_is_there() {
 fn only_its_connection_may_use_an_exclusive_queue() {
     let case = Case::new();
     let mut owner = Client::connect(0);
-    let (channel, second_channel) = (owner.channel(), owner.channel());
+    let channel = owner.channel();
+    let second_channel = owner.channel();
     let queue = case.queue("own");
     owner.call(channel, &exclusive(&queue));
     owner.call(second_channel, &exclusive(&queue));
@@ -383,10 +385,8 @@ fn the_exclusive_flag_of_a_queue_cannot_change() {
     let case = Case::new();
     let mut client = Client::connect(0);
     let channel = client.channel();
-    let (own, shared) = (
-        case.queue("own"),
-        case.declared(&mut client, channel, "shared"),
-    );
+    let own = case.queue("own");
+    let shared = case.declared(&mut client, channel, "shared");
     client.call(channel, &exclusive(&own));
     let flipped = QueueDeclare {
         exclusive: false,
@@ -446,7 +446,8 @@ fn an_exclusive_queue_is_deleted_however_its_connection_ends() {
 #[test]
 fn an_auto_delete_queue_is_deleted_with_its_last_consumer() {
     let case = Case::new();
-    let (mut client, mut watcher) = (Client::connect(0), Client::connect(1));
+    let mut client = Client::connect(0);
+    let mut watcher = Client::connect(1);
     let channel = client.channel();
     let gone = |watcher: &mut Client, queue: &str| {
         watcher.until("the queue to go", |watcher| {
@@ -642,7 +643,8 @@ fn purge_removes_only_ready_messages() {
 #[test]
 fn get_takes_one_message_and_tells_how_many_are_left() {
     let case = Case::new();
-    let (mut publisher, mut client) = (Client::connect(0), Client::connect(1));
+    let mut publisher = Client::connect(0);
+    let mut client = Client::connect(1);
     let declaring = publisher.channel();
     let queue = case.declared(&mut publisher, declaring, "got");
     fill(&mut publisher, &queue, &["one", "two", "three"]);
@@ -685,8 +687,10 @@ fn get_takes_one_message_and_tells_how_many_are_left() {
 #[test]
 fn a_read_of_a_queue_sees_earlier_publishes_of_other_connections() {
     let case = Case::new();
-    let (mut publisher, mut client) = (Client::connect(0), Client::connect(0));
-    let (publishing, channel) = (publisher.channel(), client.channel());
+    let mut publisher = Client::connect(0);
+    let mut client = Client::connect(0);
+    let publishing = publisher.channel();
+    let channel = client.channel();
     for declare in [
         durable(&case.queue("classic")),
         quorum(&case.queue("quorum")),

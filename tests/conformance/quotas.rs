@@ -93,8 +93,10 @@ fn max_queues_limits_a_vhost() {
     ctl(&format!(
         r#"set_vhost_limits -p {name} '{{"max-queues":2}}'"#
     ));
-    let (mut one, mut two) = (tenant.login(0).connect(), tenant.login(1).connect());
-    let (channel, other) = (one.channel(), two.channel());
+    let mut one = tenant.login(0).connect();
+    let mut two = tenant.login(1).connect();
+    let channel = one.channel();
+    let other = two.channel();
     one.call(channel, &durable("first"));
     two.call(other, &durable("second"));
     let text = |queue: &str| {
@@ -135,7 +137,8 @@ fn max_connections_limits_a_user() {
     first.close();
     tenant.connect_again(1).close();
     ctl(&format!("clear_user_limits {name} max-connections"));
-    let (one, two) = (tenant.login(0).connect(), tenant.login(0).connect());
+    let one = tenant.login(0).connect();
+    let two = tenant.login(0).connect();
     one.close();
     two.close();
 }
@@ -146,7 +149,8 @@ fn max_channels_limits_a_user() {
     let tenant = Tenant::new(&case);
     let name = &tenant.name;
     ctl(&format!(r#"set_user_limits {name} '{{"max-channels":2}}'"#));
-    let (mut one, mut two) = (tenant.login(0).connect(), tenant.login(1).connect());
+    let mut one = tenant.login(0).connect();
+    let mut two = tenant.login(1).connect();
     let (channel, _) = (one.channel(), two.channel());
     let refused = two.refused(2, &ChannelOpen::default());
     let text = format!(

@@ -17,7 +17,8 @@ enum Back {
 
 impl Back {
     fn send(self, client: &mut Client, channel: u16, delivery: &Delivery) {
-        let (delivery_tag, requeue) = (delivery.tag, true);
+        let delivery_tag = delivery.tag;
+        let requeue = true;
         match self {
             Self::Nack => client.send(
                 channel,

@@ -261,7 +261,9 @@ fn every_operation_checks_its_permissions() {
     let user = User::new(&case);
     let name = &user.name;
     let mut client = user.login(1, "secret").connect();
-    let (queue, source, target) = (case.queue("q1"), case.exchange("x1"), case.exchange("x2"));
+    let queue = case.queue("q1");
+    let source = case.exchange("x1");
+    let target = case.exchange("x2");
     let but = |access: &str, kind: &str, of: &str| Asked::but(access, kind, of, name);
 
     asks(
@@ -278,7 +280,8 @@ fn every_operation_checks_its_permissions() {
             &crate::case::exchange(exchange, "direct"),
         );
     }
-    let (letters, alternate) = (case.queue("d1"), case.exchange("a2"));
+    let letters = case.queue("d1");
+    let alternate = case.exchange("a2");
     let with_letters = QueueDeclare {
         arguments: Table::from([("x-dead-letter-exchange", source.as_str())]),
         ..durable(&letters)
@@ -467,10 +470,8 @@ fn operators_close_connections() {
     let pid = row.split('\t').next().expect("a pid");
     ctl(&format!("close_connection '{pid}' 'enough of it'"));
     forced(client, "enough of it");
-    let (one, two) = (
-        user.login(0, "secret").connect(),
-        user.login(2, "secret").connect(),
-    );
+    let one = user.login(0, "secret").connect();
+    let two = user.login(2, "secret").connect();
     ctl(&format!("close_all_user_connections {name} 'all of them'"));
     forced(one, "all of them");
     forced(two, "all of them");
@@ -481,7 +482,8 @@ fn operators_close_connections() {
         vhost: vhost.clone(),
         ..user.login(1, "secret")
     };
-    let (inside, mut outside) = (login.connect(), user.login(1, "secret").connect());
+    let inside = login.connect();
+    let mut outside = user.login(1, "secret").connect();
     ctl(&format!(
         "close_all_connections -p {vhost} 'vhost is tidied'"
     ));

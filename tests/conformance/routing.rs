@@ -28,10 +28,8 @@ fn the_default_exchange_routes_to_the_queue_of_that_name() {
     let mut client = Client::connect(0);
     let channel = client.channel();
     client.confirm(channel);
-    let (one, two) = (
-        case.declared(&mut client, channel, "one"),
-        case.declared(&mut client, channel, "two"),
-    );
+    let one = case.declared(&mut client, channel, "one");
+    let two = case.declared(&mut client, channel, "two");
     publish(&mut client, channel, "", &two, &Properties::default());
     assert_eq!(
         (
@@ -207,7 +205,8 @@ fn headers_are_matched_as_the_binding_asks() {
                 .collect(),
         )
     };
-    let (red, five) = (Value::from("red"), Value::I32(5));
+    let red = Value::from("red");
+    let five = Value::I32(5);
     let binding = |mode: Option<&str>, pairs: Pairs| -> Table {
         let mut arguments = table(&pairs);
         if let Some(mode) = mode {
@@ -406,7 +405,8 @@ fn an_unroutable_message_goes_to_the_alternate_exchange() {
     let mut client = Client::connect(0);
     let channel = client.channel();
     client.confirm(channel);
-    let (main, middle) = (case.exchange("main"), case.exchange("middle"));
+    let main = case.exchange("main");
+    let middle = case.exchange("middle");
     let last = case.declared_exchange(&mut client, channel, "last", "fanout");
     let with_alternate = |name: &str, alternate: &str| ExchangeDeclare {
         arguments: Table::from([("alternate-exchange", alternate)]),
@@ -508,7 +508,8 @@ fn copies(header: &str, keys: &[&str]) -> Properties {
 fn a_routing_key_has_255_bytes_at_most_wherever_it_comes_from() {
     let case = Case::new();
     let mut client = Client::connect(0);
-    let (longest, too_long) = ("k".repeat(255), "k".repeat(256));
+    let longest = "k".repeat(255);
+    let too_long = "k".repeat(256);
     for header in ["CC", "BCC"] {
         let channel = client.channel();
         client.confirm(channel);
@@ -545,7 +546,8 @@ fn a_routing_key_has_255_bytes_at_most_wherever_it_comes_from() {
 #[test]
 fn a_message_that_takes_too_long_to_route_is_refused_and_holds_up_nobody() {
     let case = Case::new();
-    let (mut client, mut other) = (Client::connect(0), Client::connect(0));
+    let mut client = Client::connect(0);
+    let mut other = Client::connect(0);
     let channel = client.channel();
     let exchange = case.declared_exchange(&mut client, channel, "slow", "topic");
     let queue = case.declared(&mut client, channel, "slow");
@@ -553,7 +555,9 @@ fn a_message_that_takes_too_long_to_route_is_refused_and_holds_up_nobody() {
     // last word.
     for at in 0..100 {
         let mut words = vec!["a"; 110];
-        (words[0], words[at + 1], words[109]) = ("#", "*", "b");
+        words[0] = "#";
+        words[at + 1] = "*";
+        words[109] = "b";
         client.call(channel, &bind(&queue, &exchange, &words.join(".")));
     }
     client.confirm(channel);

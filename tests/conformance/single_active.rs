@@ -14,8 +14,10 @@ fn single() -> Table {
 fn the_next_consumer_is_served_when_the_active_one_ends() {
     let case = Case::new();
     for kind in ["classic", "quorum"] {
-        let (mut first, mut second) = (Client::connect(0), Client::connect(1));
-        let (active, waiting) = (first.channel(), second.channel());
+        let mut first = Client::connect(0);
+        let mut second = Client::connect(1);
+        let active = first.channel();
+        let waiting = second.channel();
         let queue = case.queue(kind);
         first.call(active, &with(&queue, kind, single()));
         first.call(active, &consume(&queue, "active"));
@@ -44,8 +46,10 @@ fn the_next_consumer_is_served_when_the_active_one_ends() {
 #[test]
 fn the_next_consumer_gets_the_unacked_messages_of_a_closed_connection() {
     let case = Case::new();
-    let (mut first, mut second) = (Client::connect(0), Client::connect(1));
-    let (active, waiting) = (first.channel(), second.channel());
+    let mut first = Client::connect(0);
+    let mut second = Client::connect(1);
+    let active = first.channel();
+    let waiting = second.channel();
     let queue = case.queue("handed-over");
     first.call(active, &with(&queue, "quorum", single()));
     first.call(active, &consume(&queue, ""));
@@ -66,7 +70,8 @@ fn the_next_consumer_gets_the_unacked_messages_of_a_closed_connection() {
 fn a_higher_priority_takes_over_from_an_idle_consumer() {
     let case = Case::new();
     let mut client = Client::connect(0);
-    let (low, high) = (client.channel(), client.channel());
+    let low = client.channel();
+    let high = client.channel();
     let queue = case.queue("priority");
     client.call(low, &with(&queue, "quorum", single()));
     client.call(low, &prefetch(1));

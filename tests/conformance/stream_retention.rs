@@ -115,7 +115,8 @@ fn a_policy_bounds_a_stream_whatever_its_arguments_say() {
     of("wide", 100_000_000);
     of("narrow", 5_000);
     let channel = client.channel();
-    let (wide, narrow) = (case.queue("wide"), case.queue("narrow"));
+    let wide = case.queue("wide");
+    let narrow = case.queue("narrow");
     for (queue, size) in [(&wide, 5_000), (&narrow, 100_000_000)] {
         let arguments = Table::from([
             ("x-max-length-bytes", Value::from(size)),

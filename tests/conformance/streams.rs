@@ -391,7 +391,8 @@ fn reader_arguments_are_checked() {
 #[test]
 fn a_reader_starts_at_the_requested_offset() {
     let case = Case::new();
-    let (mut near, mut far) = (Client::connect(0), Client::connect(1));
+    let mut near = Client::connect(0);
+    let mut far = Client::connect(1);
     let queue = filled(&case, &mut near, "positions", 10);
     let now_s = SystemTime::now()
         .duration_since(UNIX_EPOCH)
@@ -451,7 +452,8 @@ fn a_reader_that_begins_ahead_waits_for_its_offset() {
 #[test]
 fn reading_does_not_remove_messages() {
     let case = Case::new();
-    let (mut near, mut far) = (Client::connect(0), Client::connect(2));
+    let mut near = Client::connect(0);
+    let mut far = Client::connect(2);
     let queue = filled(&case, &mut near, "stays", 20);
     for client in [&mut near, &mut far] {
         for _ in 0..2 {
@@ -647,7 +649,8 @@ fn a_stream_adds_only_the_offset_to_a_message() {
 #[test]
 fn a_reader_gets_the_messages_that_match_its_filter() {
     let case = Case::new();
-    let (mut near, mut far) = (Client::connect(0), Client::connect(1));
+    let mut near = Client::connect(0);
+    let mut far = Client::connect(1);
     let queue = filled(&case, &mut near, "filtered", 0);
     let channel = near.channel();
     near.confirm(channel);
@@ -807,7 +810,8 @@ fn list_queues_shows_a_streams_messages_and_readers() {
 fn a_long_stream_can_be_read_from_any_offset() {
     const MESSAGES: usize = 20_000;
     let case = Case::new();
-    let (mut near, mut far) = (Client::connect(0), Client::connect(1));
+    let mut near = Client::connect(0);
+    let mut far = Client::connect(1);
     let queue = filled(&case, &mut near, "deep", 0);
     let channel = near.channel();
     near.confirm(channel);

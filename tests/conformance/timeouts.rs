@@ -13,7 +13,8 @@ fn a_consumer_timeout_requeues_the_message_and_cancels_the_consumer() {
     }
     let case = Case::new();
     let mut client = Client::connect(0);
-    let (slow, other) = (client.channel(), client.channel());
+    let slow = client.channel();
+    let other = client.channel();
     let queue = case.queue("queue");
     client.call(
         slow,

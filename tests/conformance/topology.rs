@@ -14,7 +14,8 @@ fn queue_leaders_are_on_the_nodes_that_the_suite_asks_for() {
         .iter_mut()
         .enumerate()
         .map(|(node, client)| {
-            let (channel, queue) = (client.channel(), case.queue(&format!("from-{node}")));
+            let channel = client.channel();
+            let queue = case.queue(&format!("from-{node}"));
             client.call(channel, &quorum(&queue));
             let rows = ctl("-q list_queues name leader");
             let row = rows

@@ -54,7 +54,8 @@ fn publishes_take_effect_at_commit_and_not_before() {
     let case = Case::new();
     for kind in ["classic", "quorum"] {
         let mut client = Client::connect(0);
-        let (channel, looking) = (transactional(&mut client), client.channel());
+        let channel = transactional(&mut client);
+        let looking = client.channel();
         let queue = case.queue(kind);
         client.call(channel, &with(&queue, kind, Table::default()));
         client.publish(channel, "", &queue, &Properties::persistent(), b"one");
@@ -80,7 +81,8 @@ fn publishes_take_effect_at_commit_and_not_before() {
 fn settlements_take_effect_at_commit() {
     let case = Case::new();
     let mut client = Client::connect(0);
-    let (channel, looking) = (transactional(&mut client), client.channel());
+    let channel = transactional(&mut client);
+    let looking = client.channel();
     let queue = case.declared(&mut client, looking, "settled");
     fill(&mut client, &queue, &["1", "2", "3", "4"]);
     client.call(channel, &prefetch(4));
@@ -129,7 +131,8 @@ fn settlements_take_effect_at_commit() {
 fn a_rollback_leaves_deliveries_unacked() {
     let case = Case::new();
     let mut client = Client::connect(0);
-    let (channel, looking) = (transactional(&mut client), client.channel());
+    let channel = transactional(&mut client);
+    let looking = client.channel();
     let queue = case.declared(&mut client, looking, "rolled back");
     fill(&mut client, &queue, &["1", "2", "3"]);
     for _ in 0..3 {
@@ -163,7 +166,8 @@ fn a_rollback_leaves_deliveries_unacked() {
 fn a_message_is_settled_once_in_a_transaction() {
     let case = Case::new();
     let mut client = Client::connect(0);
-    let (channel, looking) = (transactional(&mut client), client.channel());
+    let channel = transactional(&mut client);
+    let looking = client.channel();
     let queue = case.declared(&mut client, looking, "twice");
     fill(&mut client, &queue, &["1"]);
     client.get(channel, &queue, false).expect("there is one");
@@ -181,7 +185,8 @@ fn a_message_is_settled_once_in_a_transaction() {
 fn a_channel_that_closes_commits_nothing() {
     let case = Case::new();
     let mut client = Client::connect(0);
-    let (channel, looking) = (transactional(&mut client), client.channel());
+    let channel = transactional(&mut client);
+    let looking = client.channel();
     let queue = case.declared(&mut client, looking, "closed");
     fill(&mut client, &queue, &["old"]);
     client.get(channel, &queue, false).expect("there is one");
@@ -203,7 +208,8 @@ fn a_channel_that_closes_commits_nothing() {
 fn messages_are_routed_at_publish_and_returned_at_commit() {
     let case = Case::new();
     let mut client = Client::connect(0);
-    let (channel, looking) = (transactional(&mut client), client.channel());
+    let channel = transactional(&mut client);
+    let looking = client.channel();
     let queue = case.queue("late");
     let mandatory = BasicPublish {
         routing_key: queue.clone(),
@@ -241,7 +247,8 @@ fn messages_are_routed_at_publish_and_returned_at_commit() {
 fn a_queue_that_is_deleted_before_the_commit_fails_it() {
     let case = Case::new();
     let mut client = Client::connect(0);
-    let (channel, looking) = (transactional(&mut client), client.channel());
+    let channel = transactional(&mut client);
+    let looking = client.channel();
     let queue = case.declared(&mut client, looking, "deleted");
     client.publish(channel, "", &queue, &Properties::persistent(), b"");
     client.call(channel, &prefetch(0));
@@ -259,11 +266,10 @@ fn a_queue_that_is_deleted_before_the_commit_fails_it() {
 fn a_message_that_its_queue_refuses_fails_the_commit() {
     let case = Case::new();
     let mut client = Client::connect(0);
-    let (channel, looking) = (transactional(&mut client), client.channel());
-    let (full, other) = (
-        case.queue("full"),
-        case.declared(&mut client, looking, "other"),
-    );
+    let channel = transactional(&mut client);
+    let looking = client.channel();
+    let full = case.queue("full");
+    let other = case.declared(&mut client, looking, "other");
     let arguments = Table(vec![
         ("x-max-length".into(), Value::I32(1)),
         ("x-overflow".into(), "reject-publish".into()),

@@ -11,10 +11,8 @@ fn a_node_that_has_joined_comes_back_at_another_address() {
     cluster.join(NODES);
     cluster.await_healthy();
     cluster.kill(NODES);
-    let (old, new) = (
-        cluster.cluster_address(NODES),
-        cluster.cluster_address(NODES + 1),
-    );
+    let old = cluster.cluster_address(NODES);
+    let new = cluster.cluster_address(NODES + 1);
     let text = std::fs::read_to_string(cluster.file(NODES)).expect("the file was written");
     std::fs::write(cluster.file(NODES), text.replace(&old, &new)).expect("the file can be written");
     cluster.start_node(NODES);

@@ -43,10 +43,8 @@ fn accepted_messages_and_modified_annotations_survive_kills() {
         links.map(|link| client.post(link, &[of!(header: durable = true), bare(number)]))
     };
     let mut ids = Vec::from(post(&mut client, 0));
-    let (link, note) = (
-        client.receiver(QUORUM),
-        map! { symbol("x-opt-note") => "seen" },
-    );
+    let link = client.receiver(QUORUM);
+    let note = map! { symbol("x-opt-note") => "seen" };
     let first = client.take(link);
     client.settle(&first, of!(modified: message_annotations = &note));
     for number in 1..100 {
@@ -80,7 +78,8 @@ fn a_link_keeps_its_credit_and_deliveries_when_the_leader_dies_and_a_drain_is_an
     let mut client = Client::connect(&cluster.login(0));
     let links = QUEUES.map(|(queue, _)| {
         cluster.lead(0, queue, 1);
-        let (address, link) = (format!("/queues/{queue}"), receiver(&mut client, queue));
+        let address = format!("/queues/{queue}");
+        let link = receiver(&mut client, queue);
         client.grant(link, 4);
         client.fill(&address, &["1", "2"]);
         let held = [client.receive(link), client.receive(link)];
@@ -89,11 +88,10 @@ fn a_link_keeps_its_credit_and_deliveries_when_the_leader_dies_and_a_drain_is_an
         (address, link, idle, held)
     });
     // A transient queue is lost with its node.
-    let (mut old, mut unlucky) = (
-        cluster.login(1).connect(),
-        Client::connect(&cluster.login(0)),
-    );
-    let (channel, queue) = (old.channel(), "transient".into());
+    let mut old = cluster.login(1).connect();
+    let mut unlucky = Client::connect(&cluster.login(0));
+    let channel = old.channel();
+    let queue = "transient".into();
     old.call(
         channel,
         &QueueDeclare {
@@ -101,10 +99,8 @@ fn a_link_keeps_its_credit_and_deliveries_when_the_leader_dies_and_a_drain_is_an
             ..Default::default()
         },
     );
-    let (lost, anonymous) = (
-        unlucky.receiver("/queues/transient"),
-        unlucky.sender(Value::Null),
-    );
+    let lost = unlucky.receiver("/queues/transient");
+    let anonymous = unlucky.sender(Value::Null);
     // The leader dies with the drains unanswered.
     cluster.freeze(1);
     let id = unlucky.post(
@@ -180,7 +176,8 @@ fn a_link_to_an_unavailable_queue_stops_no_other_link() {
     cluster.kill(2);
     let message = data([0; 20_000]).bytes();
     let stalled = [(QUORUM, false), ("/queues/other", true)].map(|(address, settled)| {
-        let ((link, _), mut sent) = (client.attach(to(address)), 0);
+        let (link, _) = client.attach(to(address));
+        let mut sent = 0;
         // The outcome on the healthy link follows all credit that the earlier transfers have
         // caused.
         client.publish(healthy, &[data("")]);

@@ -73,7 +73,8 @@ fn addresses_of_version_1_declare_bind_and_route() {
         ("/exchange/amq.direct", "/exchange/amq.direct/", ""),
         ("/topic/a.#", "/topic/a.b", ""),
     ] {
-        let (receiver, sender) = (client.receiver(source), client.sender(target));
+        let receiver = client.receiver(source);
+        let sender = client.sender(target);
         client.publish(sender, &about(subject));
         let delivery = client.take(receiver);
         delivery.properties["subject"].has(subject);

@@ -152,11 +152,13 @@ fn a_backup_under_load_restores_all_that_was_confirmed_into_a_cluster_of_another
     declare_delayed_exchange(&mut publisher, "later", "due");
     holder.call(1, &prefetch(100));
     holder.call(1, &consume("held", ""));
-    let (confirmed, is_over) = (AtomicU64::new(0), AtomicBool::new(false));
+    let confirmed = AtomicU64::new(0);
+    let is_over = AtomicBool::new(false);
     let (before, made) = std::thread::scope(|scope| {
         scope.spawn(|| {
             for number in (1..).take_while(|_| !is_over.load(Ordering::Relaxed)) {
-                let (body, wait_ms) = (number.to_string(), 1 + number * 7 % 500);
+                let body = number.to_string();
+                let wait_ms = 1 + number * 7 % 500;
                 for (exchange, key, properties) in [
                     ("", "once", expiring(wait_ms)),
                     ("", "safe", expiring(wait_ms)),
@@ -218,7 +220,8 @@ fn a_backup_under_load_restores_all_that_was_confirmed_into_a_cluster_of_another
 
 /// The offsets and bodies of a stream's messages from `start` on, up to the body `last`.
 fn read_stream(client: &mut Client, start: Value) -> Vec<(Option<Value>, String)> {
-    let (channel, mut messages) = (read(client, "log", Some(start)), Vec::new());
+    let channel = read(client, "log", Some(start));
+    let mut messages = Vec::new();
     loop {
         let delivery = client.delivery(channel);
         messages.push((header(&delivery, "x-stream-offset"), delivery.text()));
@@ -231,11 +234,10 @@ fn read_stream(client: &mut Client, start: Value) -> Vec<(Option<Value>, String)
 #[test]
 fn messages_come_back_as_they_were_and_bad_input_changes_nothing() {
     let cluster = cluster_of_one();
-    let (file, bad) = (
-        cluster.path(ALONE).join("backup"),
-        cluster.path(ALONE).join("bad"),
-    );
-    let (file, bad) = (text(&file), text(&bad));
+    let file = cluster.path(ALONE).join("backup");
+    let bad = cluster.path(ALONE).join("bad");
+    let file = text(&file);
+    let bad = text(&bad);
     let refused = |arguments: &[&str], why| assert_refused(&cluster, ALONE, arguments, why);
     let mut client = connect(&cluster, ALONE);
     let retention = Table::from([
@@ -266,7 +268,8 @@ fn messages_come_back_as_they_were_and_bad_input_changes_nothing() {
     client.publish(1, "amq.topic", "order.new", &urgent, b"urgent");
     client.confirmed(1);
     let (first, _) = client.get(1, "orders", false).expect("there are messages");
-    let (delivery_tag, requeue) = (first.tag, true);
+    let delivery_tag = first.tag;
+    let requeue = true;
     client.send(
         1,
         &BasicReject {
@@ -282,10 +285,8 @@ fn messages_come_back_as_they_were_and_bad_input_changes_nothing() {
         fill(&mut client, "log", &[&format!("{number:01000}")]);
     }
     // A node's clock counts whole milliseconds, and can be a few off this one.
-    let (now, margin) = (
-        || UNIX_EPOCH.elapsed().expect("it is after 1970"),
-        Duration::from_millis(5),
-    );
+    let now = || UNIX_EPOCH.elapsed().expect("it is after 1970");
+    let margin = Duration::from_millis(5);
     let second = (now() + margin).as_secs() + 1;
     await_some("time passes", PATIENCE, || {
         (now() - margin >= Duration::from_secs(second))
@@ -455,10 +456,8 @@ fn a_restored_shovel_moves_nothing_until_it_is_restarted() {
 #[test]
 fn a_restore_keeps_the_types_of_queues_and_arguments_and_says_what_it_leaves_as_it_is() {
     let cluster = cluster_of_one();
-    let (file, link) = (
-        cluster.path(ALONE).join("backup"),
-        cluster.path(ALONE).join("link"),
-    );
+    let file = cluster.path(ALONE).join("backup");
+    let link = cluster.path(ALONE).join("link");
     let run = |arguments: &[&str]| ctl(&cluster, ALONE, arguments);
     let mut client = connect(&cluster, ALONE);
     client.call(1, &durable("plain"));
@@ -540,7 +539,8 @@ fn a_slow_backup_keeps_what_is_settled_meanwhile_and_outlives_leaders_and_its_no
     client.call(1, &with("large", "quorum", Table::default()));
     // That is more than all buffers between a leader and the tool hold. The last is larger than a
     // call to a node may be.
-    let (body, last) = ("x".repeat(1 << 20), "y".repeat(5 << 20));
+    let body = "x".repeat(1 << 20);
+    let last = "y".repeat(5 << 20);
     let bodies: Vec<&str> = [&*body; 12].into_iter().chain([&*last]).collect();
     fill(&mut client, "large", &bodies);
     cluster.lead(0, "large", 1);

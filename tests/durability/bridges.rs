@@ -50,7 +50,8 @@ fn set(cluster: &Cluster, component: &str, name: &str, value: &Json) {
 fn federate(down: &Cluster, up: &Cluster, exchange: &str, max_hops: u32) {
     let upstream = json!({"uri": uris(up), "max-hops": max_hops, "reconnect-delay": 1, "prefetch-count": PREFETCH});
     set(down, "federation-upstream", "up", &upstream);
-    let (pattern, definition) = (format!("^{exchange}$"), r#"{"federation-upstream":"up"}"#);
+    let pattern = format!("^{exchange}$");
+    let definition = r#"{"federation-upstream":"up"}"#;
     let policy = [
         "set_policy",
         "--apply-to",
@@ -235,7 +236,8 @@ fn a_shovel_between_local_durable_queues_goes_on_at_once_and_repeats_nothing() {
 #[test]
 fn a_shovel_that_moves_a_queue_once_also_moves_what_a_silent_node_had_prefetched() {
     let mut cluster = Cluster::start();
-    let ((mut first, _), (mut client, channel)) = (connect(&cluster, 1), connect(&cluster, 0));
+    let (mut first, _) = connect(&cluster, 1);
+    let (mut client, channel) = connect(&cluster, 0);
     first.call(1, &quorum("source"));
     drop(first);
     client.call(channel, &durable("target"));
@@ -308,7 +310,8 @@ fn shovels_from_an_exchange_or_a_stream_or_with_a_count_go_on_through_a_rolling_
     );
     for (queue, _, mut shovel) in shovels.clone() {
         client.call(channel, &durable(queue));
-        (shovel["dest-uri"], shovel["dest-queue"]) = ("amqp://".into(), queue.into());
+        shovel["dest-uri"] = "amqp://".into();
+        shovel["dest-queue"] = queue.into();
         set(&cluster, "shovel", queue, &shovel);
     }
     let await_rows = |cluster: &Cluster, command: &str, text: &str, count: usize| {
@@ -378,7 +381,8 @@ fn a_shovel_misses_nothing_of_a_source_that_is_declared_again_or_that_it_was_not
         one.prepare_single();
         one.start_node(0);
     }
-    let ((mut client, channel), (mut publisher, _)) = (connect(&cluster, 0), connect(&far, 0));
+    let (mut client, channel) = connect(&cluster, 0);
+    let (mut publisher, _) = connect(&far, 0);
     let bounded = Table::from([("x-max-length-bytes", 1 << 30)]);
     for queue in [
         with("stream", "stream", bounded),
@@ -433,11 +437,9 @@ fn a_shovel_misses_nothing_of_a_source_that_is_declared_again_or_that_it_was_not
     ];
     for (queue, mut shovel) in shovels.clone() {
         client.call(channel, &durable(queue));
-        (
-            shovel["dest-uri"],
-            shovel["dest-queue"],
-            shovel["src-prefetch-count"],
-        ) = ("amqp://".into(), queue.into(), 5.into());
+        shovel["dest-uri"] = "amqp://".into();
+        shovel["dest-queue"] = queue.into();
+        shovel["src-prefetch-count"] = 5.into();
         set(&cluster, "shovel", queue, &shovel);
     }
     let await_all = |cluster: &Cluster, text: &str| {

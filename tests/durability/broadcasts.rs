@@ -33,7 +33,8 @@ fn a_broadcast_does_not_cross_a_peer_link_for_each_queue() {
     // The publisher's node forwards its batches on the first route, and the queues' leader appends
     // on the second.
     let _proxies = [(1, 0), (0, 2)].map(|(from, to)| {
-        let (spare, target) = (cluster.tls_address(to), cluster.cluster_address(to));
+        let spare = cluster.tls_address(to);
+        let target = cluster.cluster_address(to);
         let text = std::fs::read_to_string(cluster.file(from)).expect("the file was written");
         std::fs::write(cluster.file(from), text.replace(&target, &spare))
             .expect("the file can be written");

@@ -71,7 +71,8 @@ fn consumer_dies(what: &str, kind: &str, at: impl Fn(usize) -> usize) {
         .find(|other| *other != node && *other != leader)
         .expect("three nodes");
     let mut publisher = publisher(&cluster, other);
-    let (held, count) = (HELD as u64, 2 * HELD as u64);
+    let held = HELD as u64;
+    let count = 2 * HELD as u64;
     publish_these(&mut publisher, 0..count);
 
     let mut dying = open(&cluster, node);
@@ -186,7 +187,8 @@ fn a_quick_worker_gets_each_job_once_and_in_order_while_leaders_are_killed() {
             }
             let got = deliveries(&mut worker, 1);
             assert_eq!((numbers(&got), got[0].redelivered), (vec![job], false));
-            let (tag, multiple) = (got[0].tag, false);
+            let tag = got[0].tag;
+            let multiple = false;
             worker
                 .ack(Tags { tag, multiple })
                 .expect("the worker's node lives");
@@ -211,7 +213,8 @@ fn leader_changes(
         .declare(QUEUE, kind, PATIENCE)
         .expect("a whole cluster declares");
     let leader = cluster.leader(0, QUEUE);
-    let (at, other) = ((leader + 1) % NODES, (leader + 2) % NODES);
+    let at = (leader + 1) % NODES;
+    let other = (leader + 2) % NODES;
     let mut publisher = publisher(&cluster, other);
     let mut consumer = open(&cluster, at);
     consumer
@@ -331,7 +334,8 @@ fn unacked_messages_of_a_consumer_on_an_unreachable_node_are_redelivered_after_t
         .call(&declare, PATIENCE)
         .expect("a whole cluster declares");
     let leader = cluster.leader(0, QUEUE);
-    let (node, other) = ((leader + 1) % NODES, (leader + 2) % NODES);
+    let node = (leader + 1) % NODES;
+    let other = (leader + 2) % NODES;
     let mut publisher = publisher(&cluster, other);
     let held = HELD as u64;
     publish_these(&mut publisher, 0..held);

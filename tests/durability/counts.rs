@@ -46,7 +46,8 @@ pub(crate) fn metrics_address(cluster: &Cluster, node: usize) -> String {
 }
 
 pub(crate) fn spawn(cluster: &mut Cluster, node: usize) {
-    let (api, metrics) = (cluster.tls_address(node), metrics_address(cluster, node));
+    let api = cluster.tls_address(node);
+    let metrics = metrics_address(cluster, node);
     cluster.spawn_with(
         node,
         &[

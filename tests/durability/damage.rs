@@ -321,7 +321,8 @@ fn a_node_recovers_from_emptied_identity_files_and_from_a_requested_rebuild() {
 fn a_node_that_is_restored_from_an_old_copy_catches_up() {
     let mut cluster = Cluster::start();
     publish(&cluster, 0, 0..50);
-    let (data, old) = (cluster.data(2), cluster.path(2).join("old"));
+    let data = cluster.data(2);
+    let old = cluster.path(2).join("old");
     cluster.kill(2);
     copy(&data, &old);
     cluster.start_node(2);

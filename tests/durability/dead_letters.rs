@@ -154,7 +154,8 @@ fn a_node_that_stops_in_order_hands_on_the_dead_letters_of_its_transient_queues(
     const COUNT: u32 = 40_000;
     let mut cluster = Cluster::start();
     let [mut stays, mut goes] = [0, 1].map(|node| cluster.login(node).connect());
-    let (channel, other) = (stays.channel(), goes.channel());
+    let channel = stays.channel();
+    let other = goes.channel();
     stays.call(channel, &quorum(TARGET));
     let arguments = Table::from([
         ("x-dead-letter-exchange", ""),
@@ -183,7 +184,8 @@ fn a_node_that_stops_in_order_hands_on_the_dead_letters_of_its_transient_queues(
 fn a_node_that_stops_without_a_majority_hands_them_on_to_its_own_queues() {
     let mut cluster = Cluster::start_with(&[("WARREN_AMQP_PUBLISH_TIMEOUT_MS", "1000")]);
     let mut client = cluster.login(1).connect();
-    let (channel, probe) = (client.channel(), client.channel());
+    let channel = client.channel();
+    let probe = client.channel();
     client.call(
         channel,
         &with(

@@ -367,10 +367,8 @@ fn interceptors_annotate_messages_in_both_protocols() {
         );
         let mut cluster = node_with(&[("rabbitmq.conf", &conf)]);
         cluster.start_node(0);
-        let (mut old, mut new) = (
-            cluster.login(0).connect(),
-            amqp10::Client::connect(&cluster.login(0)),
-        );
+        let mut old = cluster.login(0).connect();
+        let mut new = amqp10::Client::connect(&cluster.login(0));
         let channel = old.channel();
         old.call(channel, &durable("q"));
         old.confirm(channel);

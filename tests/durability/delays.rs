@@ -96,7 +96,8 @@ fn each_delayed_message_arrives_once_and_on_time_across_leader_changes() {
         let mut numbers = text
             .split(' ')
             .map(|word| word.parse::<u64>().expect("numbers were published"));
-        let (number, due_ms) = (numbers.next().expect("two"), numbers.next().expect("two"));
+        let number = numbers.next().expect("two");
+        let due_ms = numbers.next().expect("two");
         let early = Duration::from_millis(due_ms).saturating_sub(began.elapsed());
         assert!(
             early <= Duration::from_millis(ROUNDING_MS),

@@ -24,10 +24,8 @@ fn start() -> Cluster {
 /// The sum of the series whose names begin with `name`, on these nodes.
 fn metric(cluster: &Cluster, nodes: &[usize], name: &str) -> u64 {
     let of_node = |node: &usize| {
-        let (mut socket, mut text) = (
-            TcpStream::connect(metrics_address(cluster, *node)).expect("it listens"),
-            String::new(),
-        );
+        let mut socket = TcpStream::connect(metrics_address(cluster, *node)).expect("it listens");
+        let mut text = String::new();
         socket
             .write_all(b"GET /metrics HTTP/1.0\r\nhost: a\r\n\r\n")
             .expect("the node reads");
@@ -98,10 +96,8 @@ fn wipe(cluster: &mut Cluster, node: usize) {
 fn failures_and_listings_wake_no_queue_and_an_empty_disk_gets_them_all() {
     let mut cluster = start();
     let mut client = cluster.login(0).connect();
-    let (channel, names) = (
-        client.channel(),
-        Vec::from_iter((0..QUEUES).map(|at| format!("idle-{at}"))),
-    );
+    let channel = client.channel();
+    let names = Vec::from_iter((0..QUEUES).map(|at| format!("idle-{at}")));
     for name in &names {
         client.call(channel, &durable(name));
         client.call(

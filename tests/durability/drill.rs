@@ -150,7 +150,8 @@ fn the_check_fails_when_a_message_is_lost() {
     let Ok(Some(Event::Delivered(delivery))) = thief.next(PATIENCE) else {
         panic!("a second consumer gets a share of the messages")
     };
-    let (tag, multiple) = (delivery.tag, false);
+    let tag = delivery.tag;
+    let multiple = false;
     thief.ack(Tags { tag, multiple }).expect("the node lives");
     thief.close(PATIENCE).expect("the node lives");
 

@@ -248,7 +248,8 @@ fn each_action_is_published_once_with_its_user() {
         binding.deleted destination_name=own\nqueue.deleted name=own by=rmq-internal",
     );
     // An exchange that goes with its last binding, and one that takes its binding along.
-    let (client, channel) = (&mut events.client, events.channel);
+    let client = &mut events.client;
+    let channel = events.channel;
     client.call(
         channel,
         &ExchangeDeclare {

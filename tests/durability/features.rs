@@ -141,7 +141,8 @@ fn pending_ttls_timeouts_and_delays_survive_the_leaders_death() {
 
     world.fill(&held, &[("held", plain())]);
     world.fill(&resting, &[("resting", plain())]);
-    let (holding, giving) = (world.client.channel(), world.client.channel());
+    let holding = world.client.channel();
+    let giving = world.client.channel();
     let began = Instant::now();
     world.fill(&expiring, &[("expiring", plain())]);
     world.client.call(holding, &consume(&held, "late"));
@@ -253,11 +254,9 @@ fn an_open_transaction_is_committed_whole_or_not_at_all() {
     let mut world = World::new();
     let queues = [world.queue("one", &[]), world.queue("two", &[])];
     world.fill(&queues[0], &[("settled", plain()), ("kept", plain())]);
-    let (committed, dropped, abandoned) = (
-        world.client.channel(),
-        world.client.channel(),
-        world.client.channel(),
-    );
+    let committed = world.client.channel();
+    let dropped = world.client.channel();
+    let abandoned = world.client.channel();
     for channel in [committed, dropped, abandoned] {
         world.client.call(channel, &TxSelect::default());
         for queue in &queues {
@@ -306,7 +305,8 @@ fn single_active_consumer_and_direct_replies_survive_the_leaders_death() {
     let mut dying = world.cluster.login(VICTIM).connect();
     let theirs = dying.channel();
     dying.call(theirs, &consume(&single, "active"));
-    let (second, third) = (world.client.channel(), world.client.channel());
+    let second = world.client.channel();
+    let third = world.client.channel();
     world.client.call(second, &consume(&single, "second"));
     world.client.call(third, &consume(&single, "third"));
     world.fill(&single, &[("one", plain()), ("two", plain())]);

@@ -386,7 +386,8 @@ impl Service {
 
 #[test]
 fn a_services_user_signs_in_for_as_long_as_the_service_agrees() {
-    let (mut cluster, service) = (Cluster::prepare(&[]), Arc::new(Service::default()));
+    let mut cluster = Cluster::prepare(&[]);
+    let service = Arc::new(Service::default());
     let api = start_single(&mut cluster, &Arc::clone(&service).start());
     let sign_in = |who: &str| bearer_of(&api.ok(who, "POST warren/session", &Value::Null));
     let [first, second, local] = [
@@ -407,7 +408,8 @@ fn a_services_user_signs_in_for_as_long_as_the_service_agrees() {
 
     // Eight requests take all permits for expensive responses.
     thread::scope(|scope| {
-        let (_stall, api) = (service.stall.write(), &api);
+        let _stall = service.stall.write();
+        let api = &api;
         for who in (0..8).map(|user| basic(&user.to_string(), "outside")) {
             scope.spawn(move || {
                 assert_eq!(
@@ -443,7 +445,8 @@ fn a_services_user_signs_in_for_as_long_as_the_service_agrees() {
 /// The parameters are those that RabbitMQ 4.3 sends.
 #[test]
 fn a_service_is_told_the_virtual_host_and_the_client_id_of_a_login() {
-    let (mut cluster, service) = (Cluster::prepare(&[]), Arc::new(Service::default()));
+    let mut cluster = Cluster::prepare(&[]);
+    let service = Arc::new(Service::default());
     let cached =
         "\nauth_cache.cache_ttl = 60000\nauth_backends.2 = cache\nauth_cache.cached_backend = http";
     let api = start_single(&mut cluster, &(Arc::clone(&service).start() + cached));
@@ -482,10 +485,8 @@ fn a_service_is_told_the_virtual_host_and_the_client_id_of_a_login() {
 
 #[test]
 fn an_outage_of_a_service_pauses_its_subscribers_after_the_grace_and_a_no_ends_them() {
-    let (mut cluster, service) = (
-        Cluster::prepare(&[("WARREN_AUTH_OUTAGE_GRACE_MS", "0")]),
-        Arc::new(Service::default()),
-    );
+    let mut cluster = Cluster::prepare(&[("WARREN_AUTH_OUTAGE_GRACE_MS", "0")]);
+    let service = Arc::new(Service::default());
     start_single(&mut cluster, &Arc::clone(&service).start());
     let will = Some(mqtt::message("wills", 1, "will"));
     let connect = mqtt::Connect {

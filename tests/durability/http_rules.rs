@@ -23,10 +23,8 @@ const TENANT: &str = "authorization: Basic YTpi";
 
 pub(crate) fn ask(address: &str, request: &str, header: &str, body: &str) -> String {
     let connect = || TcpStream::connect(address).map_err(|error| error.to_string());
-    let (mut stream, mut answer) = (
-        await_some("HTTP is served", PATIENCE, connect),
-        String::new(),
-    );
+    let mut stream = await_some("HTTP is served", PATIENCE, connect);
+    let mut answer = String::new();
     let len = body.len();
     let text = format!(
         "{request} HTTP/1.1\r\nconnection: close\r\ncontent-length: {len}\r\n{header}\r\n\r\n{body}"
@@ -42,11 +40,9 @@ pub(crate) fn ask(address: &str, request: &str, header: &str, body: &str) -> Str
 fn restrictions_hold_or_stop_the_node() {
     let mut cluster = Cluster::prepare(&[]);
     cluster.prepare_single();
-    let (dir, api, metrics) = (
-        cluster.path(0),
-        cluster.tls_address(0),
-        cluster.tls_address(1),
-    );
+    let dir = cluster.path(0);
+    let api = cluster.tls_address(0);
+    let metrics = cluster.tls_address(1);
     fs::write(dir.join("rabbitmq.conf"), CONF).expect("the directory can be written");
     cluster.configure(
         0,

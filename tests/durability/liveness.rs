@@ -67,7 +67,8 @@ fn all_nodes_serve(cluster: &Cluster, queue: &str) {
 fn two_nodes_serve_each_other_again_after_a_proxy_between_them_has_restarted() {
     let mut cluster = Cluster::prepare(&[]);
     let routes = [(0, 2), (2, 0)].map(|(from, to)| {
-        let (spare, target) = (cluster.tls_address(to), cluster.cluster_address(to));
+        let spare = cluster.tls_address(to);
+        let target = cluster.cluster_address(to);
         let text = fs::read_to_string(cluster.file(from)).expect("the file was written");
         fs::write(cluster.file(from), text.replace(&target, &spare))
             .expect("the file can be written");

@@ -261,10 +261,8 @@ fn bad_input_changes_nothing_and_an_aborted_migration_goes_on_relaying() {
     new.prepare_single();
     let authority = Authority::new(new.path(0).join("tls"));
     authority.issue("server", "localhost");
-    let (listen, [certificate, key]) = (
-        new.tls_address(0),
-        ["server.pem", "server.key"].map(|name| authority.file(name)),
-    );
+    let listen = new.tls_address(0);
+    let [certificate, key] = ["server.pem", "server.key"].map(|name| authority.file(name));
     new.configure(
         0,
         "tls",
@@ -313,7 +311,8 @@ fn bad_input_changes_nothing_and_an_aborted_migration_goes_on_relaying() {
     let mut relayed = login(&new, 0, "app")
         .attempt_over(socket)
         .expect("it is relayed");
-    let (channel, large) = (relayed.channel(), "x".repeat(5 << 20));
+    let channel = relayed.channel();
+    let large = "x".repeat(5 << 20);
     assert_eq!(relayed.tune.channel_max, 77);
     relayed.call(channel, &durable("q"));
     fill(&mut relayed, "q", &[&large]);

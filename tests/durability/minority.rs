@@ -283,7 +283,8 @@ fn a_queue_does_not_expire_while_the_whole_cluster_is_frozen() {
 fn a_node_alone_confirms_no_route_and_delivers_nothing_that_it_nacks() {
     let mut cluster = Cluster::start_with(&[("WARREN_AMQP_PUBLISH_TIMEOUT_MS", "1000")]);
     let mut client = cluster.login(0).connect();
-    let (channel, unconfirmed) = (client.channel(), client.channel());
+    let channel = client.channel();
+    let unconfirmed = client.channel();
     client.call(channel, &exclusive("local"));
     client.call(
         channel,
@@ -319,8 +320,10 @@ fn a_node_alone_confirms_no_route_and_delivers_nothing_that_it_nacks() {
 #[test]
 fn a_node_that_was_frozen_routes_by_the_bindings_that_it_has_missed() {
     let mut cluster = Cluster::start();
-    let (mut publisher, mut subscriber) = (cluster.login(2).connect(), cluster.login(0).connect());
-    let (out, channel) = (publisher.channel(), subscriber.channel());
+    let mut publisher = cluster.login(2).connect();
+    let mut subscriber = cluster.login(0).connect();
+    let out = publisher.channel();
+    let channel = subscriber.channel();
     publisher.confirm(out);
     cluster.freeze(2);
     subscriber.call(
@@ -365,7 +368,9 @@ fn a_binding_that_exists_is_answered_no_earlier_than_the_request_that_has_made_i
     let mut cluster = Cluster::start();
     let [mut publisher, mut first, mut second] =
         [2, 0, 0].map(|node| cluster.login(node).connect());
-    let (out, channel, other) = (publisher.channel(), first.channel(), second.channel());
+    let out = publisher.channel();
+    let channel = first.channel();
+    let other = second.channel();
     publisher.confirm(out);
     first.call(
         channel,

@@ -340,7 +340,8 @@ fn a_fleet_changes_the_metadata_less_often_than_it_has_devices() {
     // A node has at most 256 exact bindings. The second fleet finds a wide one. Filters change in
     // batches.
     let fleets = [1..400, 0..125].map(|expected| {
-        let (before, uri) = (entries(), format!("mqtt://{}", cluster.mqtt_address(ALONE)));
+        let before = entries();
+        let uri = format!("mqtt://{}", cluster.mqtt_address(ALONE));
         let mut fleet = Running::start(own(warren()).args([
             "perf",
             "--fleet",

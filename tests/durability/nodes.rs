@@ -193,7 +193,8 @@ fn nodes_that_cannot_join_or_be_forgotten_are_refused_with_the_reason() {
     let failed = cluster.refused(NEW, &[("WARREN_CLUSTER_NAME", "hares")]);
     assert!(failed.log.contains("belongs to"), "{}", failed.log);
     // The joining node's seed list names a node that does not exist.
-    let (own, other) = (cluster.cluster_address(NEW), cluster.cluster_address(0));
+    let own = cluster.cluster_address(NEW);
+    let other = cluster.cluster_address(0);
     let seeds = format!("warren1={other},stranger=127.0.0.1:1,warren4={own}");
     let failed = cluster.refused(NEW, &[("WARREN_CLUSTER_SEEDS", &seeds)]);
     assert!(

@@ -104,7 +104,8 @@ fn every_kind_of_key_verifies_its_own_signatures_only() {
     cluster.start_node(0);
 
     for key in &keys {
-        let (good, other) = (token(key), key.sign(&claims("bob", EVERYTHING)));
+        let good = token(key);
+        let other = key.sign(&claims("bob", EVERYTHING));
         assert!(
             enters(&cluster, &good),
             "{} with {}: {}",
@@ -135,10 +136,8 @@ fn every_kind_of_key_verifies_its_own_signatures_only() {
 #[test]
 fn forged_and_foreign_tokens_are_refused() {
     let [key, own, cipher] = ["k", "k", "cipher"].map(|id| Key::new(id, "ES256"));
-    let (published, unlisted) = (
-        Key::new("published", "HS256"),
-        Key::new("unlisted", "EdDSA"),
-    );
+    let published = Key::new("published", "HS256");
+    let unlisted = Key::new("unlisted", "EdDSA");
     let (mut cluster, provider) = prepare(&[]);
     let mut for_encryption = cipher.jwk();
     for_encryption["use"] = "enc".into();
@@ -155,11 +154,9 @@ fn forged_and_foreign_tokens_are_refused() {
     cluster.start_node(0);
 
     let mut good = claims("guest", EVERYTHING);
-    (good["iss"], good["star"], good["slash"]) = (
-        provider.issuer.clone().into(),
-        "*".into(),
-        "amq.topic/*".into(),
-    );
+    good["iss"] = provider.issuer.clone().into();
+    good["star"] = "*".into();
+    good["slash"] = "amq.topic/*".into();
     let with = |name: &str, value: Value| {
         let mut changed = good.clone();
         changed[name] = value;
@@ -271,23 +268,19 @@ fn a_rotation_is_followed_through_a_flood_of_unknown_keys() {
     provider.publish(&[&new, &Key::new("old", "ES256")]);
     thread::scope(|scope| {
         for nth in 0..50 {
-            let (cluster, token) = (
-                &cluster,
-                token(&Key {
-                    id: nth.to_string(),
-                    ..new.clone()
-                }),
-            );
+            let cluster = &cluster;
+            let token = token(&Key {
+                id: nth.to_string(),
+                ..new.clone()
+            });
             scope.spawn(move || assert!(!enters(cluster, &token)));
         }
         assert!(enters(&cluster, &token(&new)), "{}", cluster.tail(0));
     });
     assert!(!enters(&cluster, &token(&old)));
     assert_eq!(provider.requests("/keys").len(), 2);
-    let (mut stream, mut page) = (
-        TcpStream::connect(metrics).expect("metrics are served"),
-        String::new(),
-    );
+    let mut stream = TcpStream::connect(metrics).expect("metrics are served");
+    let mut page = String::new();
     stream
         .write_all(b"GET /metrics HTTP/1.0\r\n\r\n")
         .and_then(|()| stream.read_to_string(&mut page))
@@ -326,7 +319,8 @@ fn known_keys_do_not_wait_for_a_provider_that_hangs() {
 fn a_provider_that_misbehaves_lets_nobody_in() {
     let key = Key::new("k", "ES256");
     let (mut cluster, provider) = prepare(&[&key]);
-    let (set, issuer) = (json!({"keys": [key.jwk()]}), &provider.issuer);
+    let set = json!({"keys": [key.jwk()]});
+    let issuer = &provider.issuer;
     provider.answer_raw(
         "/short",
         &format!("HTTP/1.1 200 OK\r\ncontent-length: 999999999999\r\n\r\n{set}"),

@@ -130,7 +130,8 @@ fn replicas_leave_a_crowded_zone_and_a_dead_node_as_soon_as_there_is_room() {
 #[test]
 fn a_node_that_the_others_refuse_lets_its_clients_go_and_says_why() {
     let mut cluster = counts::start();
-    let (mut worker, mut device) = (open(&cluster, 0), connect(&cluster, 0, &clean("device")));
+    let mut worker = open(&cluster, 0);
+    let mut device = connect(&cluster, 0, &clean("device"));
     cluster.kill_all(&[1, 2]);
     let end = worker.next(PATIENCE).expect_err("the connection ends");
     assert!(

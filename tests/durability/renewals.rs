@@ -55,24 +55,20 @@ fn a_token_expires_unless_its_own_user_renews_it() {
     // They have 40 KB, as with many groups.
     let token = |user, scopes, lifetime_s: u64| {
         let mut claims = claims(user, scopes);
-        (claims["exp"], claims["groups"]) =
-            ((now_s() + lifetime_s).into(), "g".repeat(30_000).into());
+        claims["exp"] = (now_s() + lifetime_s).into();
+        claims["groups"] = "g".repeat(30_000).into();
         key.sign(&claims)
     };
     let login = |token: &str| Login {
         response: plain("", token),
         ..cluster.login(0)
     };
-    let (short, long) = (
-        login(&token("guest", EVERYTHING, 8)),
-        token("guest", EVERYTHING, 600),
-    );
-    let (mut idle, mut idle10, mut renewed, mut renewed10) = (
-        short.connect(),
-        Client::connect(&short),
-        short.connect(),
-        Client::connect(&short),
-    );
+    let short = login(&token("guest", EVERYTHING, 8));
+    let long = token("guest", EVERYTHING, 600);
+    let mut idle = short.connect();
+    let mut idle10 = Client::connect(&short);
+    let mut renewed = short.connect();
+    let mut renewed10 = Client::connect(&short);
     renewed.call(0, &update_secret(&long));
     put_token(&mut renewed10, 5, &long);
     idle.closed(0)
@@ -81,10 +77,8 @@ fn a_token_expires_unless_its_own_user_renews_it() {
         .expect(of!(close))
         .has_error("unauthorized-access", "credential expired");
 
-    let (channel, lesser) = (
-        renewed.channel(),
-        token("guest", "rabbitmq.read:*/other", 600),
-    );
+    let channel = renewed.channel();
+    let lesser = token("guest", "rabbitmq.read:*/other", 600);
     renewed.call(channel, &durable("q"));
     renewed.call(channel, &consume("q", "c"));
     renewed10.receiver("/queues/q");

@@ -58,7 +58,8 @@ fn rot(cluster: &Cluster, node: usize, number: u64) {
 
 /// The same for a range of the message's body.
 fn rot_within(cluster: &Cluster, node: usize, number: u64, range: Range<usize>) {
-    let (label, mut damaged) = (label(number), 0);
+    let label = label(number);
+    let mut damaged = 0;
     for file in fs::read_dir(cluster.data(node).join("log"))
         .expect("the store is a directory")
         .flatten()
@@ -232,10 +233,8 @@ fn a_node_that_catches_up_gets_each_broadcast_once() {
     cluster.start_node(2);
     cluster.await_healthy();
     cluster.lead(0, QUEUE, 2);
-    let (sent, stored) = (
-        written(&mut cluster, 0) + written(&mut cluster, 1) - before,
-        written(&mut cluster, 2),
-    );
+    let sent = written(&mut cluster, 0) + written(&mut cluster, 1) - before;
+    let stored = written(&mut cluster, 2);
     assert!(
         sent < 3 * BYTES && (BYTES..2 * BYTES).contains(&stored),
         "{sent} sent and {stored} written for {BYTES}"
@@ -398,10 +397,8 @@ fn a_queue_whose_only_store_is_truncated_warns_and_goes_on() {
         .expect("the store is a directory")
         .flatten()
     {
-        let (bytes, cut) = (
-            fs::read(file.path()).expect("the store can be read"),
-            label(COUNT / 2),
-        );
+        let bytes = fs::read(file.path()).expect("the store can be read");
+        let cut = label(COUNT / 2);
         if let Some(at) = bytes
             .windows(cut.len())
             .position(|bytes| bytes == cut.as_bytes())
@@ -465,10 +462,8 @@ fn a_store_that_was_set_aside_is_put_back() {
     let blob = files
         .flatten()
         .find(|file| file.file_name() == "bodies-000002.blob");
-    let (blob, mislaid) = (
-        blob.expect("the messages are in the first blob file"),
-        cluster.path(0).join("mislaid"),
-    );
+    let blob = blob.expect("the messages are in the first blob file");
+    let mislaid = cluster.path(0).join("mislaid");
     fs::rename(blob.path(), &mislaid).expect("the store can be written");
     follow_guide(&cluster, 0, "# the store may be old");
     start(&mut cluster);

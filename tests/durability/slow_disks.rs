@@ -199,11 +199,9 @@ fn the_only_worker_goes_on_while_a_backlog_a_stream_and_dead_letters_wait_for_th
         ],
     );
     cluster.await_healthy();
-    let (mut client, mut worker, mut reader) = (
-        connect(&cluster, 0),
-        connect(&cluster, 0),
-        connect(&cluster, 0),
-    );
+    let mut client = connect(&cluster, 0);
+    let mut worker = connect(&cluster, 0);
+    let mut reader = connect(&cluster, 0);
     // This shows that all replicas have applied their logs.
     publish(&mut client, COUNT);
     until_ready(&mut client, 1, "dead", 1);

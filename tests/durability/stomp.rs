@@ -72,10 +72,8 @@ fn play(cluster: &Cluster, vhost: &str, dialogue: &str) {
         cluster,
         &format!("set_permissions -p {vhost} guest .* .* .*"),
     );
-    let (mut clients, mut variables) = (
-        BTreeMap::new(),
-        BTreeMap::from([("$V".to_owned(), vhost.to_owned())]),
-    );
+    let mut clients = BTreeMap::new();
+    let mut variables = BTreeMap::from([("$V".to_owned(), vhost.to_owned())]);
     for line in dialogue.lines() {
         println!("{line}");
         let line = variables
@@ -98,7 +96,8 @@ fn play(cluster: &Cluster, vhost: &str, dialogue: &str) {
             ] => (usize::from(name - b'a'), verb),
             _ => continue,
         };
-        let (address, frame) = (cluster.stomp_address(node), line[2..].trim_start());
+        let address = cluster.stomp_address(node);
+        let frame = line[2..].trim_start();
         let command = frame.split(' ').next().unwrap_or_default();
         let client = clients.entry(node).or_insert_with(|| match command {
             "CONNECT" | "STOMP" => Client::dial(&address),

@@ -59,7 +59,8 @@ fn a_long_stream_has_each_message_once_although_its_leader_is_killed() {
         .map_or(1_000_000, |count| count.parse().expect("a number"));
     let mut cluster = start();
     cluster.lead(0, STREAM, 0);
-    let (mut publisher, mut confirmed) = (producer(&cluster, 0), 0);
+    let mut publisher = producer(&cluster, 0);
+    let mut confirmed = 0;
     for first in (0..count).step_by(WINDOW as usize) {
         let end = count.min(first + WINDOW);
         publisher.send(first..end);
@@ -209,7 +210,8 @@ fn a_groups_next_member_goes_on_where_the_last_one_has_stopped() {
         &cluster,
         "add_super_stream orders --binding-keys north,south",
     );
-    let (partition, mut publisher) = ("orders-south", connect(&cluster, 0));
+    let partition = "orders-south";
+    let mut publisher = connect(&cluster, 0);
     let routed = publisher.call(key::ROUTE, Code::Ok, |request| {
         request.str("south").str("orders")
     });
@@ -277,7 +279,8 @@ fn a_groups_next_member_goes_on_where_the_last_one_has_stopped() {
 #[test]
 fn amqp_clients_and_backups_see_the_same_stream() {
     let cluster = start();
-    let (mut publisher, mut amqp) = (producer(&cluster, 1), cluster.login(2).connect());
+    let mut publisher = producer(&cluster, 1);
+    let mut amqp = cluster.login(2).connect();
     fill(&mut amqp, STREAM, &["0", "1"]);
     publisher.publish(2..4);
     let entries = [b"4", b"5", b"6"].map(|body| client::entry(body));
@@ -309,7 +312,8 @@ fn amqp_clients_and_backups_see_the_same_stream() {
     producer(&cluster, 2).publish(8..12);
     assert_eq!(reader(&cluster, 0, FIRST).read(0..12), 12);
 
-    let (channel, mut from_five) = (amqp.channel(), consume(STREAM, "reader"));
+    let channel = amqp.channel();
+    let mut from_five = consume(STREAM, "reader");
     from_five.arguments = Table::from([("x-stream-offset", 5)]);
     amqp.call(channel, &prefetch(100));
     amqp.call(channel, &from_five);
@@ -366,7 +370,8 @@ fn a_stream_forgets_only_the_names_beyond_its_bound() {
 #[test]
 fn alarms_drains_and_permissions_hold_as_for_other_clients() {
     let cluster = start();
-    let (mut publisher, mut sent) = (producer(&cluster, 1), 0);
+    let mut publisher = producer(&cluster, 1);
+    let mut sent = 0;
     ctl(&cluster, "set_disk_free_limit 1000000GB");
     await_some("the publisher is blocked", PATIENCE, || {
         publisher.send(sent..sent + 1);

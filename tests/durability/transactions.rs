@@ -66,7 +66,8 @@ fn a_commit_is_atomic_and_applied_once_across_leader_changes() {
     let wanted = Arc::new(AtomicBool::new(true));
     let commits = Arc::new(AtomicU64::new(0));
     let publisher = {
-        let (wanted, commits) = (wanted.clone(), commits.clone());
+        let wanted = wanted.clone();
+        let commits = commits.clone();
         std::thread::spawn(move || publish(connection, &wanted, &commits))
     };
     let progress = || {

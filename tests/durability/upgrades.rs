@@ -39,7 +39,8 @@ impl Release {
 
     fn spawn(self, cluster: &mut Cluster, node: usize) {
         cluster.program = self.program();
-        let (stomp, stream) = (cluster.stomp_address(node), cluster.stream_address(node));
+        let stomp = cluster.stomp_address(node);
+        let stream = cluster.stream_address(node);
         let newer = [
             NEXT_VERSION,
             ("WARREN_STOMP_LISTEN", &stomp),
@@ -71,10 +72,8 @@ fn has_switched(cluster: &Cluster, node: usize) -> bool {
 /// refusal.
 pub(crate) fn declare_ordered(cluster: &Cluster, node: usize, queue: &str) -> Result<(), String> {
     let mut client = cluster.login(node).connect();
-    let (channel, arguments) = (
-        client.channel(),
-        Table::from([("x-message-group-by", "routing-key")]),
-    );
+    let channel = client.channel();
+    let arguments = Table::from([("x-message-group-by", "routing-key")]);
     client
         .try_call(channel, &with(queue, "quorum", arguments))
         .map(drop)

@@ -73,7 +73,8 @@ impl Machine {
     fn put(&self, name: &str, text: &str) {
         // A process that another test forks while this one has the file open would keep it from
         // being executed.
-        let (file, draft) = (self.path("bin").join(name), self.path("draft"));
+        let file = self.path("bin").join(name);
+        let draft = self.path("draft");
         fs::write(&draft, format!("#!/bin/sh\n{text}\n")).expect("the directory is ours");
         let copied = Command::new("cp")
             .arg("--remove-destination")

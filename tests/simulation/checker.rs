@@ -367,8 +367,8 @@ impl Checker {
             ));
             return None;
         };
-        let (connection, may_be_early) =
-            (message.connection, message.is_classic && !message.confirmed);
+        let connection = message.connection;
+        let may_be_early = message.is_classic && !message.confirmed;
         if bytes != body(id, message.len) {
             self.fail(format!("the body of {id:?} is not what was published"));
         }
@@ -430,10 +430,8 @@ impl Checker {
         if group.passed.contains(&id) {
             return Err(format!("{id:?} comes again after its successor has left"));
         }
-        let (before, is_answered) = (
-            group.latest.replace(id),
-            std::mem::take(&mut group.is_answered),
-        );
+        let before = group.latest.replace(id);
+        let is_answered = std::mem::take(&mut group.is_answered);
         let Some(before) = before.filter(|before| *before != id) else {
             return Ok(());
         };
@@ -598,7 +596,8 @@ impl Checker {
 
     /// Checks a queue replica after a step.
     pub(crate) fn queue(&mut self, node: u64, replica: &QueueReplica) {
-        let (group, core) = (replica.queue().group, replica.core());
+        let group = replica.queue().group;
+        let core = replica.core();
         let destroyed = self
             .destroyed
             .as_ref()
@@ -618,7 +617,8 @@ impl Checker {
             // before.
             self.states.retain(|(of, ..), _| *of != group);
         }
-        let (status, epoch) = (core.status(), core.recovery_epoch());
+        let status = core.status();
+        let epoch = core.recovery_epoch();
         if status.applied > 0 {
             self.running.insert((node, group));
         } else if status.term == 0 && self.removed.contains(&(node, group)) {
@@ -734,7 +734,8 @@ impl Checker {
     /// Checks that replicas at the same applied index are equal, and that the state survives a
     /// snapshot round trip.
     pub(crate) fn compare<M: Machine>(&mut self, group: GroupId, node: u64, core: &GroupCore<M>) {
-        let (index, digest) = (core.status().applied, digest(core.machine()));
+        let index = core.status().applied;
+        let digest = digest(core.machine());
         let key = (group, core.recovery_epoch(), index);
         let (first, known) = *self.states.entry(key).or_insert((node, digest));
         if known != digest {

@@ -402,7 +402,8 @@ impl Client {
             self.position = self.position.max(offset.unwrap_or(0));
         }
         if redelivered || offset != Some(self.position) {
-            let (id, wanted) = (self.id, self.position);
+            let id = self.id;
+            let wanted = self.position;
             return checker.fail(format!(
                 "reader {id} gets offset {offset:?}, not {wanted}: {redelivered}"
             ));
@@ -887,7 +888,8 @@ impl Client {
     fn publish(&mut self, options: &Options, random: &mut Random, checker: &mut Checker) {
         let owed =
             (0..options.queues.len()).find(|queue| checker.owed.contains(&(self.id, *queue)));
-        let (first, mut unsent) = (self.next_tag, Vec::new());
+        let first = self.next_tag;
+        let mut unsent = Vec::new();
         for _ in 0..random.from(1, options.burst) {
             let is_held = self.speaks == Speaks::Amqp10 && !self.may_transfer();
             let is_done = match self.draining {
@@ -1012,7 +1014,8 @@ impl Client {
                 return;
             };
 
-            let (mix, drawn) = (options.mix, random.below(100));
+            let mix = options.mix;
+            let drawn = random.below(100);
             if drawn < mix.requeue + mix.reject && !matches!(self.purpose, Purpose::Letters(_)) {
                 checker.requeued(self.id, id);
             }

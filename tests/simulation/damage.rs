@@ -324,7 +324,8 @@ impl World {
                 .iter()
                 .find(|other| **other > id)
                 .unwrap_or(&self.members[0]);
-            let (next, up_us) = (*next, *self.faults.pick(&[5_000, 50_000, 300_000]));
+            let next = *next;
+            let up_us = *self.faults.pick(&[5_000, 50_000, 300_000]);
             self.after(up_us, Event::NoRoom(next));
         }
         self.copy_store(id, false, &copies.unwrap_or_default());
@@ -344,8 +345,8 @@ impl World {
                 .as_ref()
                 .and_then(|it| it.replica(group))
                 .map(|replica| {
-                    let (status, may_have_lost_log) =
-                        (replica.core().status(), replica.core().may_have_lost_log());
+                    let status = replica.core().status();
+                    let may_have_lost_log = replica.core().may_have_lost_log();
                     Replica {
                         may_have_lost_log,
                         is_repairing: status.is_repairing,
@@ -401,10 +402,12 @@ impl World {
         let is_old = node.store.has_forgotten.load(Ordering::Relaxed) && !has_forgotten;
         let (store, copied) = node.store.salvaged(has_forgotten, given_up);
         store.has_forgotten.store(is_old, Ordering::Relaxed);
-        (node.store, node.was_member) = (store, true);
+        node.store = store;
+        node.was_member = true;
         if !copied.has_all_replicas {
             node.incarnation += 1;
-            (node.data_dir_id, node.recovery) = (node.incarnation, None);
+            node.data_dir_id = node.incarnation;
+            node.recovery = None;
         }
         // If the damage was found during the start, there was no process to crash.
         if !std::mem::replace(&mut node.starting, true) {

@@ -326,11 +326,13 @@ impl World {
         };
         let (least_ms, most_ms) = &mut devices.skews_ms;
         for node in self.nodes.values() {
-            (*least_ms, *most_ms) = (node.skew_ms.min(*least_ms), node.skew_ms.max(*most_ms));
+            *least_ms = node.skew_ms.min(*least_ms);
+            *most_ms = node.skew_ms.max(*most_ms);
         }
         let shared = &mut devices.shared;
         // Clocks count whole milliseconds.
-        (shared.now_us, shared.slack_us) = (self.now_us, 1_000 * (most_ms.abs_diff(*least_ms) + 2));
+        shared.now_us = self.now_us;
+        shared.slack_us = 1_000 * (most_ms.abs_diff(*least_ms) + 2);
         shared.healed_us = shared
             .healed_us
             .or_else(|| self.healed.then_some(self.now_us));
@@ -562,7 +564,8 @@ impl World {
         let id = device
             .only_node
             .unwrap_or_else(|| *shared.random.pick(&self.members));
-        let (key, now_us) = (self.next_session + 1, self.now_us);
+        let key = self.next_session + 1;
+        let now_us = self.now_us;
         if !self.is_assembled() || self.nodes[&id].frozen_until_us > now_us {
             return;
         }

@@ -174,7 +174,8 @@ impl Store {
             return None;
         }
         entries.drain(..random.below(entries.len() as u64 - 1) as usize);
-        let (index, hole) = (entries[0].index, entries[0].index..entries[0].index + 1);
+        let index = entries[0].index;
+        let hole = entries[0].index..entries[0].index + 1;
         entries[0].data = Bytes::new();
         let write = match self.mutation {
             Some(Mutation::FillsHoles) => Write::Append {
@@ -391,10 +392,8 @@ impl LogStore for Store {
         }
 
         // No client would notice a leak, and a repair would hide a loss.
-        let (references, stored) = (
-            self.memory.references(),
-            BTreeSet::from_iter(self.memory.bodies()),
-        );
+        let references = self.memory.references();
+        let stored = BTreeSet::from_iter(self.memory.bodies());
         let held = BTreeSet::from_iter(references.iter().map(|(_, body)| *body));
         let is_staged = |(group, generation, _)| {
             !self

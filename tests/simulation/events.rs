@@ -125,8 +125,9 @@ impl World {
 
     fn announce(&mut self, node: &mut Node) {
         let (name, address, zone) = Default::default();
-        let (process, sessions_from, version) =
-            (node.process, node.last_session + 1, version::LATEST);
+        let process = node.process;
+        let sessions_from = node.last_session + 1;
+        let version = version::LATEST;
         self.apply(&Change::NodeUp {
             process,
             name,
@@ -200,7 +201,8 @@ impl World {
             open: Vec::new(),
             events: events.clone(),
         });
-        (node.changes, node.events) = (round.changes.into(), round.events.into());
+        node.changes = round.changes.into();
+        node.events = round.events.into();
         if self.bug == Some(Bug::IgnoresBeingGivenUp) && node.events.len() < events.len() {
             node.events = events.into();
         }
@@ -247,7 +249,8 @@ fn simulate(seed: u64, bug: Option<Bug>) -> Result<usize, String> {
     });
     nodes.iter_mut().for_each(|node| world.announce(node));
     for step in 0..STEPS {
-        let (is_faulty, at) = (step < FAULTY_STEPS, random.below(3) as usize);
+        let is_faulty = step < FAULTY_STEPS;
+        let at = random.below(3) as usize;
         let is_connected = |node: &Node| node.is_running && !node.is_cut_off;
         let leads = nodes.iter().position(is_connected) == Some(at);
         let node = &mut nodes[at];

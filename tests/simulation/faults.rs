@@ -201,7 +201,8 @@ impl World {
         self.crash(id, false);
         copy.has_forgotten.store(true, Ordering::Relaxed);
         if let Some(node) = self.nodes.get_mut(&id) {
-            (node.store, node.down_until_us) = (copy, self.now_us + RESTORE_US);
+            node.store = copy;
+            node.down_until_us = self.now_us + RESTORE_US;
         }
         self.checker.forget_removals(id);
         self.summary.old_copies += 1;

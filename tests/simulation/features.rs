@@ -341,7 +341,8 @@ fn declare_bound(
     auto_delete: bool,
     arguments: Table,
 ) -> Vec<Method> {
-    let (queue, no_wait) = (short(name), false);
+    let queue = short(name);
+    let no_wait = false;
     let bind = |exchange| Method::QueueBind {
         queue: short(name),
         exchange: short(exchange),

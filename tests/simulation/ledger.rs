@@ -169,7 +169,8 @@ impl Ledger {
         queue: usize,
         is_audit: bool,
     ) -> Result<bool, String> {
-        let (seen_ms, clock_error_ms) = (self.now_ms, self.clock_error_ms);
+        let seen_ms = self.now_ms;
+        let clock_error_ms = self.clock_error_ms;
         let death = death.and_then(|(from, reason)| {
             Some((from, REASONS.into_iter().find(|known| *known == reason)?))
         });
@@ -247,7 +248,8 @@ impl Ledger {
         if stats.ended && !known.stats.ended {
             self.histories[known.queue].ended_ms = self.now_ms;
         }
-        (known.applied, known.stats) = (applied, stats);
+        known.applied = applied;
+        known.stats = stats;
     }
 
     /// Records a node's metadata after a step.
@@ -388,7 +390,8 @@ impl Ledger {
                 });
             }
         }
-        let (mut coverage, mut duplicates) = (Coverage::default(), BTreeSet::new());
+        let mut coverage = Coverage::default();
+        let mut duplicates = BTreeSet::new();
         let mut gone: BTreeMap<usize, BTreeMap<BTreeSet<Exit>, Vec<MessageId>>> = BTreeMap::new();
         for (id, message) in self
             .messages
@@ -487,11 +490,9 @@ impl Ledger {
 
     /// The ways in which a message may have left its last queue, or not have entered it.
     fn exits(&self, id: MessageId, stay: &Stay) -> BTreeSet<Exit> {
-        let (message, plan, history) = (
-            &self.messages[&id],
-            &self.plans[stay.queue],
-            &self.histories[stay.queue],
-        );
+        let message = &self.messages[&id];
+        let plan = &self.plans[stay.queue];
+        let history = &self.histories[stay.queue];
         let drops = |settings: &Settings| {
             !matches!(settings.dead_letters, DeadLetters::To(_))
                 && REASONS

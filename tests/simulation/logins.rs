@@ -147,7 +147,8 @@ impl Backends {
         } else {
             0
         };
-        let (backend, subject) = (BackendKind::Http, String::new());
+        let backend = BackendKind::Http;
+        let subject = String::new();
         let rights = match self.is_remote {
             true => Rights::Remote(Remote {
                 backend,

@@ -133,15 +133,13 @@ impl World {
     /// Returns whether the change was made.
     fn apply(&mut self, change: &Change) -> bool {
         self.index += 1;
-        let (meta, mut effects) = (
-            Meta {
-                index: self.index,
-                term: 1,
-                time_ms: 1,
-                version: version::LATEST,
-            },
-            Vec::new(),
-        );
+        let meta = Meta {
+            index: self.index,
+            term: 1,
+            time_ms: 1,
+            version: version::LATEST,
+        };
+        let mut effects = Vec::new();
         self.metadata.apply(
             &meta,
             &change.encode(Request {
@@ -173,7 +171,8 @@ impl World {
 
     fn run_source(&mut self) {
         self.connected.extend(self.permitted.iter().cloned());
-        let (at, now_ms) = (self.random.below(QUEUES as u64) as usize, self.now_ms);
+        let at = self.random.below(QUEUES as u64) as usize;
+        let now_ms = self.now_ms;
         if at == FED || !self.connected.is_empty() {
             self.publish(at);
         }
@@ -205,7 +204,8 @@ impl World {
     }
 
     fn run_copier(&mut self, node: usize) {
-        let (fails, is_early) = (self.is_faulty(100), self.bug == Some(Bug::ConfirmsEarly));
+        let fails = self.is_faulty(100);
+        let is_early = self.bug == Some(Bug::ConfirmsEarly);
         let Some(copier) = self.copiers[node]
             .as_mut()
             .filter(|copier| !copier.has_failed)
@@ -213,7 +213,8 @@ impl World {
             return;
         };
         for (at, (held, copying)) in &mut copier.queues {
-            let (queue, stored) = (&mut self.queues[*at], copying.confirmed.count as usize);
+            let queue = &mut self.queues[*at];
+            let stored = copying.confirmed.count as usize;
             if self.random.chance(5_000) {
                 queue.here.extend(
                     held[stored..]
@@ -297,14 +298,11 @@ impl World {
                 .filter(|copier| !copier.has_failed)
         };
         let queue = |(at, queue): (usize, &Queue)| {
-            let (is_down, held) = (queue.down_until_ms > self.now_ms, || {
-                running().filter_map(|copier| copier.queues.get(&at))
-            });
+            let is_down = queue.down_until_ms > self.now_ms;
+            let held = || running().filter_map(|copier| copier.queues.get(&at));
             let has_client = !queue.unacked.0.is_empty() && self.bug != Some(Bug::HidesConsumers);
-            let (ready, hidden) = (
-                queue.ready.len(),
-                queue.unacked.0.len() + held().map(|(held, _)| held.len()).sum::<usize>(),
-            );
+            let ready = queue.ready.len();
+            let hidden = queue.unacked.0.len() + held().map(|(held, _)| held.len()).sum::<usize>();
             let surveyed = QueueSurvey {
                 take: Take {
                     queue: at.to_string(),
@@ -455,7 +453,8 @@ impl World {
     }
 
     fn run_node(&mut self, at: usize, node: &mut Node, leads: bool) {
-        let (record, now_ms) = (self.record(), self.now_ms);
+        let record = self.record();
+        let now_ms = self.now_ms;
         if self.is_faulty(if node.steps.is_empty() { 20 } else { 800 }) {
             node.frozen_until_ms = now_ms + self.random.below(30_000);
         } else if self.is_faulty(if record.stage == Stage::Releasing {
@@ -491,10 +490,8 @@ impl World {
             node.steps
                 .push_back(node.driver.on_deadline(&record, now_ms));
         } else if Driver::is_needed(record.stage) {
-            (node.steps, node.revision) = (
-                node.driver.decide(&record, &self.survey(at), now_ms).into(),
-                record.revision,
-            );
+            node.steps = node.driver.decide(&record, &self.survey(at), now_ms).into();
+            node.revision = record.revision;
         }
         self.run_copier(at);
     }
@@ -560,11 +557,10 @@ impl World {
 /// Returns the last stage.
 fn simulate(seed: u64, bug: Option<Bug>) -> Result<Stage, String> {
     let mut random = Random::new(seed, 0);
-    let (is_calm, gives_up) = (random.chance(1_000), random.chance(3_000));
-    let (queues, permitted) = (
-        (0..QUEUES).map(|_| Queue::default()).collect(),
-        USERS.map(str::to_owned).into(),
-    );
+    let is_calm = random.chance(1_000);
+    let gives_up = random.chance(3_000);
+    let queues = (0..QUEUES).map(|_| Queue::default()).collect();
+    let permitted = USERS.map(str::to_owned).into();
     let (now_ms, metadata, index, copiers, connected, confirmed) = Default::default();
     let mut world = World {
         bug,
@@ -581,7 +577,8 @@ fn simulate(seed: u64, bug: Option<Bug>) -> Result<Stage, String> {
     };
     (0..world.random.below(500) as usize).for_each(|number| world.publish(number % QUEUES));
     assert!(world.apply(&Migration::default().store(&VHOST.into())));
-    let (mut nodes, mut leader) = (<[Node; 2]>::default(), 0);
+    let mut nodes = <[Node; 2]>::default();
+    let mut leader = 0;
     for now_ms in (0..END_MS).step_by(TICK_MS as usize) {
         world.now_ms = now_ms;
         let record = world.record();
@@ -612,10 +609,8 @@ fn simulate(seed: u64, bug: Option<Bug>) -> Result<Stage, String> {
         }
     }
     let here = Vec::from_iter(world.queues.iter().flat_map(|queue| &queue.here));
-    let (moved, left) = (
-        BTreeSet::from_iter(&here).len() as u64,
-        (0..QUEUES).flat_map(|at| world.at_source(at)).count() as u64,
-    );
+    let moved = BTreeSet::from_iter(&here).len() as u64;
+    let left = (0..QUEUES).flat_map(|at| world.at_source(at)).count() as u64;
     match world.record().stage {
         Stage::Aborted if left == world.confirmed => Ok(Stage::Aborted),
         Stage::Done

@@ -916,7 +916,8 @@ impl NodeProcess {
             replies: self.directory.replies().clone(),
             ..Neighbours::default()
         };
-        let (view, rng) = (self.view.clone(), StdRng::seed_from_u64(key));
+        let view = self.view.clone();
+        let rng = StdRng::seed_from_u64(key);
         let core = start(session::Session::new(
             Arc::new(limits),
             &neighbours,

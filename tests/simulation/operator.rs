@@ -508,10 +508,8 @@ impl World {
         let Some(here) = here.filter(|_| 2 * heard <= queue.replicas().len()) else {
             return;
         };
-        let (last_index, known_epoch) = (
-            here.core().status().last_index,
-            here.core().recovery_epoch(),
-        );
+        let last_index = here.core().status().last_index;
+        let known_epoch = here.core().recovery_epoch();
         let holds_more = |node: &&NodeId| {
             let other = self.nodes[node]
                 .process

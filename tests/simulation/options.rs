@@ -370,8 +370,8 @@ impl Options {
             !is_changing && !options.shrinks && !options.loses_node && options.faults.moves == 0;
         if is_static && mutation.is_none() {
             let random = &mut Random::new(seed, 20);
-            (options.faults.old_copies, options.faults.holes) =
-                (some(random, 60, 60), some(random, 40, 20));
+            options.faults.old_copies = some(random, 60, 60);
+            options.faults.holes = some(random, 40, 20);
         }
 
         let is_drawn = |stream| Random::new(seed, stream).below(4) == 0;
@@ -403,15 +403,20 @@ impl Options {
             options.batch_bytes_max = 8 << 10;
         }
         if mutation.map_or_else(|| is_drawn(21), Mutation::needs_workers) {
-            (options.workers, options.getters, options.messages) = (true, 1, 500);
-            (options.prefetch, options.disk_us) = (vec![1, 1, 3], (5_000, 30_000));
+            options.workers = true;
+            options.getters = 1;
+            options.messages = 500;
+            options.prefetch = vec![1, 1, 3];
+            options.disk_us = (5_000, 30_000);
             (options.window, options.body_max) = (500, options.body_max.min(300));
             if mutation.map_or_else(
                 || is_drawn(64) || is_drawn(65),
                 |mutation| mutation == Mutation::HidesResend,
             ) {
                 // The workers keep up, so classic queues deliver what is not committed.
-                (options.window, options.burst, options.prefetch) = (4, 2, vec![1, 3, 10]);
+                options.window = 4;
+                options.burst = 2;
+                options.prefetch = vec![1, 3, 10];
             }
         }
         if mutation.map_or_else(|| is_drawn(60), |mutation| mutation == Mutation::BlamesData)
@@ -427,12 +432,10 @@ impl Options {
         };
         if is_static && mutation.map_or_else(|| is_drawn(61) || is_drawn(62), needs_damage) {
             let faults = &mut options.faults;
-            (
-                faults.lost_disks,
-                faults.old_copies,
-                faults.holes,
-                options.rots_everywhere,
-            ) = (0, 0, 0, true);
+            faults.lost_disks = 0;
+            faults.old_copies = 0;
+            faults.holes = 0;
+            options.rots_everywhere = true;
             (faults.rots, faults.restores) = if is_drawn(63) { (0, 30) } else { (200, 0) };
         }
         match mutation {
@@ -440,23 +443,19 @@ impl Options {
             Some(Mutation::FillsHoles) if is_static => options.faults.holes = 60,
             // These mutations have no effect without the matching fault.
             Some(Mutation::HidesLoss) => {
-                (
-                    options.nodes,
-                    options.recovers,
-                    options.shrinks,
-                    options.faults.lost_disks,
-                ) = (3, false, false, 200);
+                options.nodes = 3;
+                options.recovers = false;
+                options.shrinks = false;
+                options.faults.lost_disks = 200;
             }
             Some(Mutation::FoundsAnew) => {
                 (options.founds_alone, options.faults.lost_disks) = (true, 100)
             }
 
             Some(Mutation::DropsLiveEntry) => {
-                (
-                    options.consumers,
-                    options.snapshot_log_bytes,
-                    options.faults.moves,
-                ) = (0, 400, 60);
+                options.consumers = 0;
+                options.snapshot_log_bytes = 400;
+                options.faults.moves = 60;
             }
             Some(Mutation::ForgetsLeased) => options.mix.requeue = 0,
 
@@ -471,13 +470,13 @@ impl Options {
                     deleted: false,
                     letters,
                 });
-                (options.consumers, options.messages, options.prefetch) = (0, 500, vec![1]);
-                (
-                    options.publishers,
-                    options.window,
-                    options.burst,
-                    options.stream,
-                ) = (1, 10, 2, false);
+                options.consumers = 0;
+                options.messages = 500;
+                options.prefetch = vec![1];
+                options.publishers = 1;
+                options.window = 10;
+                options.burst = 2;
+                options.stream = false;
             }
             Some(Mutation::SkipsCorrupt) => options.faults.rots = 200,
             _ => {}
@@ -489,11 +488,14 @@ impl Options {
                 .queues
                 .iter_mut()
                 .for_each(|queue| queue.letters = None);
-            (options.disconnected_timeouts, options.stream) = (false, false);
+            options.disconnected_timeouts = false;
+            options.stream = false;
         }
         if options.stream_protocol {
             // A forced recovery would excuse lost sequences and offsets.
-            (options.stream, options.recovers, options.shrinks) = (true, false, false);
+            options.stream = true;
+            options.recovers = false;
+            options.shrinks = false;
         }
         if options.devices {
             options.make_room_for_devices(&mut Random::new(seed, 1884));
@@ -516,12 +518,10 @@ impl Options {
     /// Leaves most of the run's work to the devices.
     fn make_room_for_devices(&mut self, random: &mut Random) {
         self.queues.truncate(1);
-        (
-            self.publishers,
-            self.consumers,
-            self.messages,
-            self.faulty_ms,
-        ) = (1, 1, 30, self.faulty_ms.min(20_000));
+        self.publishers = 1;
+        self.consumers = 1;
+        self.messages = 30;
+        self.faulty_ms = self.faulty_ms.min(20_000);
         (
             self.getters,
             self.stream,
@@ -533,7 +533,8 @@ impl Options {
         self.link = self.link.max(64);
         if random.below(3) > 0 {
             // Delays and expiry can only be checked as closely as the clocks agree.
-            (self.skew_ms, self.faults.clock_jumps) = (self.skew_ms.min(5), 0);
+            self.skew_ms = self.skew_ms.min(5);
+            self.faults.clock_jumps = 0;
         }
     }
 }

@@ -561,7 +561,8 @@ impl World {
         let Some(link) = self.links.get_mut(&(from, to)) else {
             return;
         };
-        (link.blocked, link.refuses) = (false, false);
+        link.blocked = false;
+        link.refuses = false;
         for _ in 0..link.flying.len() {
             self.after(10, Event::Arrive(from, to));
         }

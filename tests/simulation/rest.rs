@@ -347,8 +347,8 @@ impl World {
                 // The snapshot that would free the log also has the de-duplication keys.
                 let remembers = machine.base().config.settings.key_cache.is_some();
                 if bytes > IDLE_LOG_BYTES_MAX + u64::from(remembers) * 2 * machine.log_bytes() {
-                    let (counted, status) =
-                        (replica.core().uncompacted_bytes(), replica.core().status());
+                    let counted = replica.core().uncompacted_bytes();
+                    let status = replica.core().status();
                     kept += &format!(
                         "node {id} keeps {bytes} bytes of log for the empty group {group}, and \
                          counts {counted}: {status:?}; "

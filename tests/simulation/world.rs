@@ -368,14 +368,14 @@ impl World {
         self.summary.simulated_ms = self.now_ms();
         self.summary.confirmed = self.checker.confirmed;
         self.summary.delivered = self.checker.delivered;
-        (self.summary.transfers, self.summary.drains) =
-            (self.checker.transfers, self.checker.drains);
+        self.summary.transfers = self.checker.transfers;
+        self.summary.drains = self.checker.drains;
         self.summary.receipts = self.checker.receipts;
-        (self.summary.chunked, self.summary.stepped_down) =
-            (self.checker.chunked, self.checker.stepped_down);
+        self.summary.chunked = self.checker.chunked;
+        self.summary.stepped_down = self.checker.stepped_down;
         self.summary.reads = self.checker.answered_reads;
-        (self.summary.letters, self.summary.successors) =
-            (self.checker.letters, self.checker.successors);
+        self.summary.letters = self.checker.letters;
+        self.summary.successors = self.checker.successors;
         Ok(self.summary)
     }
 
@@ -452,11 +452,13 @@ impl World {
             | Event::Open(node, process, _)
             | Event::Snapshot(node, process, ..)
             | Event::FromClient(node, process, ..) => {
-                let (node, process) = (*node, *process);
+                let node = *node;
+                let process = *process;
                 self.present(node, process, event)
             }
             Event::Ended(ended) => {
-                let (node, process) = (ended.node, ended.process);
+                let node = ended.node;
+                let process = ended.process;
                 self.present(node, process, event)
             }
             _ => Some(event),
@@ -654,7 +656,8 @@ impl World {
         };
         let (letter, more) = process.boxes.take(target);
         if more {
-            let (number, delay) = (process.number, self.pace.from(1, 30));
+            let number = process.number;
+            let delay = self.pace.from(1, 30);
             self.after(delay, Event::Wake(id, number, target));
         }
         let Some(letter) = letter.map(|letter| Mutation::spoil_local_read(self.mutation, letter))

@@ -807,7 +807,8 @@ impl Client {
                     .get_mut(&channel)
                     .expect("a header follows its method");
                 assert!(missing.is_none(), "a second content header");
-                let (class, weight) = (u16::take(&mut reader), u16::take(&mut reader));
+                let class = u16::take(&mut reader);
+                let weight = u16::take(&mut reader);
                 assert_eq!(
                     (class, weight),
                     (Some(60), Some(0)),

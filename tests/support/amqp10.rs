@@ -256,7 +256,8 @@ impl Client {
                 let frame = self.read().expect("the broker keeps the connection");
                 self.inbox.push(frame);
             }
-            let (channel, found) = (self.inbox[at].channel, &self.inbox[at].performative);
+            let channel = self.inbox[at].channel;
+            let found = &self.inbox[at].performative;
             if channel == self.channel || found.name() == "close" {
                 if wanted(found) {
                     return at;
@@ -359,7 +360,8 @@ impl Client {
     /// Sends a flow with the state of the session, and the delivery count of the link that it
     /// names.
     pub fn flow(&mut self, flow: Value) {
-        let (window, session) = (self.window, self.session());
+        let window = self.window;
+        let session = self.session();
         let count = flow["handle"]
             .uint()
             .and_then(|link| session.delivery_counts.get(link as usize));
@@ -403,7 +405,8 @@ impl Client {
             let settled = self.expect(of!(disposition: role = true, settled = true));
             let first = settled["first"].uint().expect("it is mandatory");
             for step in 0..=settled["last"].uint().unwrap_or(first).wrapping_sub(first) {
-                let (id, session) = (first.wrapping_add(step), self.session());
+                let id = first.wrapping_add(step);
+                let session = self.session();
                 assert!(
                     id.wrapping_sub(FIRST) < session.deliveries_sent,
                     "{settled:?}"
@@ -507,7 +510,8 @@ impl Client {
 impl Delivery {
     fn of(frames: &[Frame]) -> Self {
         let payload = Vec::from_iter(frames.iter().map(|frame| &frame.payload[..])).concat();
-        let (mut rest, mut bare) = (&payload[..], &payload[..]);
+        let mut rest = &payload[..];
+        let mut bare = &payload[..];
         let mut sections = [const { Value::Null }; 9];
         let mut last = None;
         while !rest.is_empty() {

@@ -31,7 +31,8 @@ pub fn ctl() -> String {
     let Some(cluster) = own_cluster() else {
         return given("CTL");
     };
-    let (program, directory) = (warren().display(), cluster.directory.display());
+    let program = warren().display();
+    let directory = cluster.directory.display();
     format!("'{program}' ctl --config '{directory}/node1/warren.toml'")
 }
 

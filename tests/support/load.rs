@@ -131,7 +131,8 @@ impl Load {
             delivered: AtomicU64::new(0),
             notes: Mutex::default(),
         });
-        let (mut publishers, mut consumers) = (Vec::new(), Vec::new());
+        let mut publishers = Vec::new();
+        let mut consumers = Vec::new();
         for number in 0..count {
             let queue = queues[number % queues.len()].to_owned();
             let publisher = Publisher {
@@ -582,13 +583,15 @@ fn take(
     receipts: &mut Vec<Receipt>,
 ) -> Result<(), End> {
     connection.consume(queue, PREFETCH, CALL)?;
-    let (mut unacked, mut last) = (0, 0);
+    let mut unacked = 0;
+    let mut last = 0;
     while shared.consuming.load(Ordering::Relaxed) {
         match connection.next(TICK)? {
             Some(Event::Delivered(delivery)) => {
                 receipts.push(receipt(queue, &delivery));
                 shared.delivered.fetch_add(1, Ordering::Relaxed);
-                (unacked, last) = (unacked + 1, delivery.tag);
+                unacked = unacked + 1;
+                last = delivery.tag;
                 if unacked < ACK_EVERY {
                     continue;
                 }

@@ -245,7 +245,8 @@ impl Client {
     /// PUBREC.
     #[track_caller]
     pub fn try_publish(&mut self, message: Publish) -> Code {
-        let (qos, id) = (message.qos, self.post(message));
+        let qos = message.qos;
+        let id = self.post(message);
         if qos == Qos::AtMostOnce {
             return Code::SUCCESS;
         }

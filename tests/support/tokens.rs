@@ -146,10 +146,8 @@ impl Key {
         if family != "ES" {
             return Ok(signature);
         }
-        let (pair, len) = (
-            EcdsaSig::from_der(&signature)?,
-            self.private.bits().cast_signed() / 8,
-        );
+        let pair = EcdsaSig::from_der(&signature)?;
+        let len = self.private.bits().cast_signed() / 8;
         Ok([pair.r().to_vec_padded(len)?, pair.s().to_vec_padded(len)?].concat())
     }
 }
@@ -196,10 +194,12 @@ impl Provider {
         });
         provider.answer(DISCOVERY, &document);
         provider.publish(keys);
-        let (tls, state) = (tls.build(), Arc::clone(&provider.state));
+        let tls = tls.build();
+        let state = Arc::clone(&provider.state);
         thread::spawn(move || {
             for socket in listener.incoming().flatten() {
-                let (tls, state) = (tls.clone(), Arc::clone(&state));
+                let tls = tls.clone();
+                let state = Arc::clone(&state);
                 thread::spawn(move || serve(&tls, socket, &state));
             }
         });
@@ -246,7 +246,8 @@ impl Provider {
 }
 
 fn serve(tls: &SslAcceptor, socket: TcpStream, state: &Mutex<State>) -> Option<u64> {
-    let (mut stream, mut request) = (BufReader::new(tls.accept(socket).ok()?), String::new());
+    let mut stream = BufReader::new(tls.accept(socket).ok()?);
+    let mut request = String::new();
     while stream.read_line(&mut request).ok()? > 2 {}
     let len = request.lines().find_map(|line| {
         line.to_lowercase()

@@ -342,7 +342,9 @@ impl PlainCredentials {
     /// be empty.
     fn plain(response: &Bytes) -> Option<Self> {
         let mut parts = response.splitn(3, |byte| *byte == 0);
-        let (authzid, user, password) = (parts.next()?, parts.next()?, parts.next()?);
+        let authzid = parts.next()?;
+        let user = parts.next()?;
+        let password = parts.next()?;
         if !authzid.is_empty() || password.contains(&0) {
             return None;
         }

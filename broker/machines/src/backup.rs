@@ -353,7 +353,8 @@ impl Backup {
         }
         queue.leader = Some(answer.node);
         if queue.snapshot != answer.snapshot {
-            (queue.snapshot, queue.applied) = (answer.snapshot, answer.applied);
+            queue.snapshot = answer.snapshot;
+            queue.applied = answer.applied;
             return Ok(Some(Outcome::Progress));
         }
         if !answer.has_part {

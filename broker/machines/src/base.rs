@@ -355,7 +355,8 @@ impl Base {
     pub fn open_entry(&mut self, meta: &Meta) -> bool {
         self.live_entries.open(meta.index);
         let has_new_leader = self.term > 0 && self.term != meta.term;
-        (self.now_ms, self.term) = (meta.time_ms, meta.term);
+        self.now_ms = meta.time_ms;
+        self.term = meta.term;
         self.require_version(meta.version);
         if !self.recent_keys.is_empty() {
             self.recent_keys.expire(meta.time_ms);

@@ -580,7 +580,8 @@ impl QueueClient {
     /// one, they could overflow the same mailbox each time.
     #[inline]
     pub fn next_send(&mut self) -> Option<Bytes> {
-        let (first, mut joined) = (self.next_batch()?, Vec::new());
+        let first = self.next_batch()?;
+        let mut joined = Vec::new();
         let mut len = first.len();
         while self
             .unapplied
@@ -640,7 +641,9 @@ impl QueueClient {
     }
 
     fn send_again(&mut self, now_ms: u64) {
-        (self.sent, self.sent_bytes, self.rewound_ms) = (0, 0, now_ms);
+        self.sent = 0;
+        self.sent_bytes = 0;
+        self.rewound_ms = now_ms;
     }
 
     /// Whether [`QueueClient::tick`] must be called regularly.

@@ -527,7 +527,8 @@ impl Rules for QueueMachine {
             .iter_mut()
             .for_each(|receiver| receiver.unacked = 0);
         (self.attribute_index, self.next_timeout_ms) = Default::default();
-        (self.unacked, self.unacked_bytes) = (BlockMap::new(), 0);
+        self.unacked = BlockMap::new();
+        self.unacked_bytes = 0;
         count as u64
     }
 
@@ -542,7 +543,8 @@ impl Rules for QueueMachine {
         if !attach.is_mover {
             self.record_use();
         }
-        (attach.is_suspended, attach.from) = (self.receivers[slot].unfenced_term > 0, None);
+        attach.is_suspended = self.receivers[slot].unfenced_term > 0;
+        attach.from = None;
         self.receivers[slot].is_receiver = true;
     }
 

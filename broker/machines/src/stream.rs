@@ -201,7 +201,8 @@ impl Rules for StreamMachine {
         out: &mut Vec<Effect>,
     ) -> Option<bool> {
         let StreamRequest { kind, names_bytes } = StreamRequest::decode(request).ok()?;
-        let (slot, request) = (slot?, kind?);
+        let slot = slot?;
+        let request = kind?;
         self.base.require_version(version::STREAM_PROTOCOL);
         self.perform(slot, &request, names_bytes, out);
         self.answer(slot, seq, &request, out);
@@ -393,11 +394,9 @@ impl Rules for StreamMachine {
     fn close_backup(&self, snapshot: &mut AnyMachine) {
         let snapshot = snapshot.expect_mut::<Self>();
         snapshot.base.require_version(self.base.stamp().version);
-        (snapshot.stream, snapshot.sequences, snapshot.offsets) = (
-            self.stream.clone(),
-            self.sequences.clone(),
-            self.offsets.clone(),
-        );
+        snapshot.stream = self.stream.clone();
+        snapshot.sequences = self.sequences.clone();
+        snapshot.offsets = self.offsets.clone();
     }
 
     fn read_backup(&self) -> Box<dyn BackupReader> {

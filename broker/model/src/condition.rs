@@ -134,11 +134,9 @@ pub(crate) trait Evaluation<'a, F: 'a> {
                 .order(&self.value(&of[0])?, &self.value(&of[1])?)
                 .is_some_and(holds),
             Expression::Between(of) => {
-                let (value, from, to) = (
-                    self.value(&of[0])?,
-                    self.value(&of[1])?,
-                    self.value(&of[2])?,
-                );
+                let value = self.value(&of[0])?;
+                let from = self.value(&of[1])?;
+                let to = self.value(&of[2])?;
                 [from, value, to]
                     .is_sorted_by(|low, high| self.order(low, high).is_some_and(Ordering::is_le))
             }
@@ -206,7 +204,8 @@ impl Operator {
             }
             _ => None,
         };
-        let (left, right) = (one.as_float()?, other.as_float()?);
+        let left = one.as_float()?;
+        let right = other.as_float()?;
         match self {
             Self::Add => exact(i128::checked_add).or(Some(Scalar::Float(left + right))),
             Self::Subtract => exact(i128::checked_sub).or(Some(Scalar::Float(left - right))),

@@ -114,7 +114,9 @@ pub(crate) fn parse_selector(text: &[u8]) -> Result<Term, String> {
 
 /// The code without its comments, which begin with a `%` outside of quotes. All lines stay.
 pub fn without_comments(code: &str) -> String {
-    let (mut quote, mut is_escaped, mut is_comment) = (None, false, false);
+    let mut quote = None;
+    let mut is_escaped = false;
+    let mut is_comment = false;
     let is_code = |c: &char| {
         match (*c, quote) {
             ('\n', None) => is_comment = false,
@@ -293,7 +295,8 @@ impl<'a> Reader<'a> {
 
     /// The text up to the closing quote, which is consumed. A backslash escapes the next character.
     fn quoted(&mut self, quote: u8) -> Result<Vec<u8>, String> {
-        let (mut text, mut bytes) = (Vec::new(), self.rest.iter());
+        let mut text = Vec::new();
+        let mut bytes = self.rest.iter();
         while let Some(&byte) = bytes.next() {
             match byte {
                 b'\\' => text.extend(bytes.next().map(|&escaped| match escaped {

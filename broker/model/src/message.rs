@@ -53,7 +53,8 @@ impl<'a> Message<'a> {
     #[inline]
     pub fn read(payload: &'a [u8]) -> record::Result<Self> {
         let mut stored = Stored::decode(payload)?;
-        (stored.origin, stored.is_repeat) = (stored.origin.filter(Origin::is_dead_letter), false);
+        stored.origin = stored.origin.filter(Origin::is_dead_letter);
+        stored.is_repeat = false;
         let mut annotations = match stored.annotations {
             [] => Annotations::default(),
             encoded => {

@@ -124,7 +124,8 @@ impl Pattern {
 
 impl Limited {
     fn compile(&self, tier: usize) -> Result<Regex, pcre2::Error> {
-        let (steps, text) = (STEP_LIMITS[tier], &self.text);
+        let steps = STEP_LIMITS[tier];
+        let text = &self.text;
         Regex::new(&format!(
             "(*LIMIT_MATCH={steps})(*LIMIT_HEAP={HEAP_KIB_MAX}){text}"
         ))

@@ -176,7 +176,8 @@ pub fn open_replicas(config: &Config) -> anyhow::Result<Option<OfflineStore>> {
 /// Must precede all else that looks at the directory: what a newer release has written there would
 /// be taken for damage.
 pub(super) fn check_format(dir: &Path) -> anyhow::Result<()> {
-    let (file, supported) = (dir.join(FORMAT), cluster_port::versions().supported());
+    let file = dir.join(FORMAT);
+    let supported = cluster_port::versions().supported();
     // Without the file, the versions of the log's entries still protect them, and [`record`] writes
     // it again.
     if !file.exists() || is_garbled(&file)? {

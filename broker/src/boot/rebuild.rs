@@ -85,7 +85,9 @@ pub(super) async fn replace_if_marked(
     tls: Option<&Credentials>,
 ) -> anyhow::Result<()> {
     let dir = &config.node.data_dir;
-    let (damage, outdated, order) = (dir.join(DAMAGE), dir.join(OUTDATED), dir.join(REBUILD));
+    let damage = dir.join(DAMAGE);
+    let outdated = dir.join(OUTDATED);
+    let order = dir.join(REBUILD);
     let is_garbled = |name| data_dir::is_garbled(&dir.join(name));
     if is_garbled(INCARNATION)? {
         tracing::warn!("the file {INCARNATION} is damaged; the clock takes its place");
@@ -100,7 +102,8 @@ pub(super) async fn replace_if_marked(
     if !damage.exists() && !outdated.exists() && !order.exists() {
         return Ok(());
     }
-    let (log, new_log) = (dir.join(LOG), dir.join(NEW_LOG));
+    let log = dir.join(LOG);
+    let new_log = dir.join(NEW_LOG);
     let source = source(dir)?;
     if source != log {
         fs::create_dir_all(&log).with_context(|| format!("{} cannot be made", log.display()))?;
@@ -399,7 +402,8 @@ impl Keeper {
         while self.may_need(&place).await? {
             sleep(POLL).await;
         }
-        let (kept_for, catalog) = (place.join(KEPT_FOR), self.view.catalog());
+        let kept_for = place.join(KEPT_FOR);
+        let catalog = self.view.catalog();
         let has_given_up = |group| {
             self.store
                 .state(group)
@@ -446,7 +450,8 @@ impl Keeper {
 
     /// Whether each replica that this node should have is stored, with a state that passes `test`.
     async fn do_all_replicas(&self, test: fn(ReplicaState) -> bool) -> anyhow::Result<bool> {
-        let (store, catalog) = (self.store.clone(), self.view.catalog());
+        let store = self.store.clone();
+        let catalog = self.view.catalog();
         let here = catalog
             .all_queues()
             .filter(|queue| queue.replicas().contains(&self.node));
@@ -480,7 +485,8 @@ impl Keeper {
 
     /// Returns whether every record was intact.
     async fn read_store(&self, pause: Duration) -> anyhow::Result<Result<bool, log::Error>> {
-        let (mut pass, mut is_intact) = (None, true);
+        let mut pass = None;
+        let mut is_intact = true;
         loop {
             sleep(pause).await;
             let store = self.store.clone();

@@ -67,8 +67,8 @@ impl Node {
             listen_for_clients(certificates, &services, admin)?;
             admin.mark_started();
             if let Some(actions_rx) = actions_rx.take() {
-                let (listeners, sessions) =
-                    (&certificates.listeners, InternalSessions::new(&service));
+                let listeners = &certificates.listeners;
+                let sessions = InternalSessions::new(&service);
                 warren_management::start(
                     config,
                     listeners,
@@ -83,11 +83,9 @@ impl Node {
                     config.bridge.tls.clone(),
                 );
                 admin.start_migrations(&management.handle(), Arc::clone(&service.shared));
-                let (publisher, shared, protocol) = (
-                    admin.clone(),
-                    Arc::clone(&service.shared),
-                    config.events.protocol,
-                );
+                let publisher = admin.clone();
+                let shared = Arc::clone(&service.shared);
+                let protocol = config.events.protocol;
                 management.spawn_fn(move || {
                     drop(actix::spawn(publisher.publish_events(shared, protocol)))
                 });
@@ -252,10 +250,8 @@ fn own_services(config: &Config, amqp: &Service) -> Services {
 /// protocols, which together leave some open files to AMQP.
 fn own_service(config: &Config, ports: &Ports, amqp: &Service, sockets: &Arc<()>) -> Service {
     let mut limits = Limits::clone(&amqp.shared.limits);
-    let (wanted, files) = (
-        (ports.limits)(config, &mut limits),
-        Sockets::of_process().clients,
-    );
+    let wanted = (ports.limits)(config, &mut limits);
+    let files = Sockets::of_process().clients;
     let connections_max = if wanted == 0 {
         files - KEPT_FOR_AMQP.min(files / 4)
     } else {
@@ -304,10 +300,8 @@ fn listen_for_clients(
         else {
             continue;
         };
-        let (web, title) = (
-            if kind.websocket.is_some() { "Web " } else { "" },
-            kind.purpose.split(' ').next().unwrap_or_default(),
-        );
+        let web = if kind.websocket.is_some() { "Web " } else { "" };
+        let title = kind.purpose.split(' ').next().unwrap_or_default();
         let mut service = service.clone();
         let max = kind
             .websocket

@@ -97,7 +97,8 @@ fn listen(
     };
     let (calls_tx, calls_rx) = mpsc::channel(CALLS_MAX);
     let listen = config.cluster.listen.resolve()?;
-    let (inbox, calls) = (Arc::new(NullInbox), Arc::new(CallQueue(calls_tx)));
+    let inbox = Arc::new(NullInbox);
+    let calls = Arc::new(CallQueue(calls_tx));
     Ok((
         GrpcTransport::start(identity, listen, Vec::new(), options, inbox, calls)?,
         calls_rx,

@@ -18,7 +18,8 @@ use super::rebuild::NEW_LOG;
 /// [`log::Error::Unusable`] if the store of a cluster of one has vanished, and no operator has
 /// accepted that.
 pub(super) fn check(dir: &Path) -> anyhow::Result<bool> {
-    let (log, order) = (dir.join(LOG), dir.join(REBUILD));
+    let log = dir.join(LOG);
+    let order = dir.join(REBUILD);
     // If the file cannot be read, the operator decides.
     let size = stored_number(&dir.join(CLUSTER_SIZE)).unwrap_or(1);
     // The store is also missing while a rebuild replaces it.

@@ -159,13 +159,11 @@ mod tests {
 
     #[test]
     fn memory_limits_are_looked_for_in_both_versions_of_control_groups() {
-        let (one, two) = (
-            [
-                "memory/a/memory.limit_in_bytes",
-                "memory/memory.limit_in_bytes",
-            ],
-            ["b/memory.max", "memory.max"],
-        );
+        let one = [
+            "memory/a/memory.limit_in_bytes",
+            "memory/memory.limit_in_bytes",
+        ];
+        let two = ["b/memory.max", "memory.max"];
         for (groups, files) in [
             (
                 "9:memory:/a\n3:cpu,cpuacct:/c\n1:name=systemd:/c\n",

@@ -69,7 +69,8 @@ impl<M: Machine> GroupCore<M> {
     /// replica that was away briefly needs only the log, or less for a member that is further
     /// behind.
     fn compaction_point(&self) -> u64 {
-        let (raft, state) = (&self.raw.raft, &self.raw.store().state);
+        let raft = &self.raw.raft;
+        let state = &self.raw.store().state;
         let snapshot_cost = self.snapshot_cost();
         let needed_after = |(peer, progress): (&NodeId, &Progress)| {
             let is_away = self.unreachable.contains(peer);
@@ -209,7 +210,8 @@ impl<M: Machine> GroupCore<M> {
     ) {
         let group = self.group;
         let state = &mut self.raw.mut_store().state;
-        let (generation, compacted) = (state.generation, state.compacted_index);
+        let generation = state.generation;
+        let compacted = state.compacted_index;
         state.freed.clear();
         self.freed.retain(|index| *index <= compacted);
         assert!(
@@ -271,7 +273,8 @@ impl<M: Machine> GroupCore<M> {
             snapshot_index: old_index,
             ..
         } = self.raw.store().state;
-        let (group, snapshot_index) = (self.group, self.applied);
+        let group = self.group;
+        let snapshot_index = self.applied;
         self.compact_to(compacted, writes);
         let chunks = if snapshot_index > 0 {
             self.machine.snapshot()

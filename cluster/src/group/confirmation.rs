@@ -64,7 +64,8 @@ impl<M: Machine> GroupCore<M> {
     }
 
     fn push_confirmation(&mut self, kind: MessageType, to: NodeId, round: u64) {
-        let (from, term) = (self.node, self.raw.raft.term);
+        let from = self.node;
+        let term = self.raw.raft.term;
         self.confirmations.unsent.push(Message {
             msg_type: kind as i32,
             from,

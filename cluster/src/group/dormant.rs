@@ -203,7 +203,8 @@ impl<M: Machine> GroupCore<M> {
     /// Whether the replica could fall dormant: nothing is in flight or damaged, and its whole log
     /// is applied.
     pub fn is_settled(&self) -> bool {
-        let (raft, log) = (&self.raw.raft, &self.raw.raft.raft_log);
+        let raft = &self.raw.raft;
+        let log = &self.raw.raft.raft_log;
         [log.committed, log.persisted, log.applied, self.applied]
             .iter()
             .all(|index| *index == log.last_index())
@@ -233,7 +234,8 @@ impl<M: Machine> GroupCore<M> {
 
     fn take_apart(self, is_new: bool) -> (DormantGroup, M) {
         assert!(self.is_settled(), "only a settled replica falls dormant");
-        let (raft, leads) = (&self.raw.raft, self.role == Role::Leader);
+        let raft = &self.raw.raft;
+        let leads = self.role == Role::Leader;
         let matched = |member: &NodeId| {
             raft.prs()
                 .get(*member)
@@ -294,7 +296,8 @@ impl<M: Machine> GroupCore<M> {
         options: Options,
         out: &mut Vec<Effect<M::Effect>>,
     ) -> Result<Self, Error> {
-        let (rest, last_index) = (dormant.rest(), dormant.last_index);
+        let rest = dormant.rest();
+        let last_index = dormant.last_index;
         if rest.is_new {
             let writes = vec![Write::State {
                 group,
@@ -310,16 +313,19 @@ impl<M: Machine> GroupCore<M> {
         view.reads_total = rest.reads;
         let mut core = Self::new(node, group, view, last_index, machine, options)?;
         if core.members != *dormant.members || !core.learners.is_empty() {
-            (core.members, core.learners) = (dormant.members.to_vec(), Vec::new());
+            core.members = dormant.members.to_vec();
+            core.learners = Vec::new();
             core.set_members(&ConfState {
                 voters: core.members.clone(),
                 ..ConfState::default()
             });
         }
-        (core.last_change_index, core.held_by_all) = (rest.last_change_index, rest.held_by_all);
-        (core.last_time_ms, core.version) = (rest.last_time_ms, rest.version as u16);
-        (core.log_bytes_since_snapshot, core.snapshot_bytes) =
-            (rest.log_bytes_since_snapshot, rest.snapshot_bytes);
+        core.last_change_index = rest.last_change_index;
+        core.held_by_all = rest.held_by_all;
+        core.last_time_ms = rest.last_time_ms;
+        core.version = rest.version as u16;
+        core.log_bytes_since_snapshot = rest.log_bytes_since_snapshot;
+        core.snapshot_bytes = rest.snapshot_bytes;
         (core.confirmations.round, core.peers.nonce) = (rest.round, core.peers.nonce + rest.nonce);
         core.unreachable = core
             .members
@@ -357,13 +363,13 @@ impl<M: Machine> GroupCore<M> {
                 .expect("each member has a progress");
             progress.matched = *matched;
             if dormant.is_level(*member) {
-                (progress.matched, progress.committed_index) =
-                    (dormant.last_index, dormant.last_index);
+                progress.matched = dormant.last_index;
+                progress.committed_index = dormant.last_index;
                 progress.become_replicate();
             }
         }
-        (self.role, self.reported_role) =
-            (Role::Leader, Some((Role::Leader, dormant.term, self.node)));
+        self.role = Role::Leader;
+        self.reported_role = Some((Role::Leader, dormant.term, self.node));
         self.active_ticks = 0;
         for member in dormant
             .members
@@ -415,7 +421,8 @@ impl<M: Machine> GroupCore<M> {
         options: Options,
         is_idle: impl FnOnce(&mut Self) -> bool,
     ) -> Option<(DormantGroup, M)> {
-        let (stored, mut effects) = (store.state(group).ok()?, Vec::new());
+        let stored = store.state(group).ok()?;
+        let mut effects = Vec::new();
         // The index of a deep backlog takes long to restore, and its actor's start can wait for
         // that.
         if stored

@@ -134,7 +134,8 @@ pub fn recovery_writes(
 ) -> Vec<Write> {
     let mut state = recovered_state(state, voters, placement_epoch);
     if state.is_salvaged && voters.len() == 1 {
-        (state.may_have_lost_log, state.is_salvaged) = (false, false);
+        state.may_have_lost_log = false;
+        state.is_salvaged = false;
     }
     vec![Write::State { group, state }]
 }

@@ -116,7 +116,8 @@ impl<M: Machine> GroupCore<M> {
             && self.members.is_empty()
             && self.log_loss.initial_voters.is_empty()
         {
-            (self.log_loss.initial_voters, self.log_loss.report_due) = (nodes.to_vec(), true);
+            self.log_loss.initial_voters = nodes.to_vec();
+            self.log_loss.report_due = true;
         }
     }
 
@@ -630,7 +631,8 @@ impl<M: Machine> GroupCore<M> {
     pub(super) fn clear_log_loss(&mut self) {
         if self.log_loss.exit.is_none() {
             let state = &mut self.raw.mut_store().state;
-            (state.may_have_lost_log, state.is_salvaged) = (false, false);
+            state.may_have_lost_log = false;
+            state.is_salvaged = false;
             self.log_loss.exit = Some(LogLossExit::Due);
         }
     }

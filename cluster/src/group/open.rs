@@ -107,10 +107,8 @@ impl<M: Machine> GroupCore<M> {
         let repair = Repair::at_open(&state, restored.is_none());
         let applied = restored.map_or(0, |_| state.snapshot_index);
         let (snapshot_bytes, stamp) = restored.unwrap_or_default();
-        let (last_index, freed) = (
-            LogView::find_last_index(&*store, group, &state)?,
-            state.freed.clone(),
-        );
+        let last_index = LogView::find_last_index(&*store, group, &state)?;
+        let freed = state.freed.clone();
         let view = LogView::new(store, group, state, last_index, &options);
         let core = Self::new(node, group, view, applied, machine, options)?;
         Ok(Self {
@@ -132,7 +130,8 @@ impl<M: Machine> GroupCore<M> {
         machine: M,
         options: Options,
     ) -> Result<Self, Error> {
-        let (members, learners) = (view.state.voters.clone(), view.state.learners.clone());
+        let members = view.state.voters.clone();
+        let learners = view.state.learners.clone();
         let term_start = view.state.terms.last().map_or(0, |start| start.index);
         let appends_in_term = view.stored_last().saturating_sub(term_start);
         let raw = raw_node(node, group, view, applied, &options)?;
@@ -213,7 +212,9 @@ impl<M: Machine> GroupCore<M> {
         self.raw = raw_node(self.node, self.group, view, self.applied, &self.options)?;
         self.messages_after_write.clear();
         self.writes_in_flight.clear();
-        (self.reported_role, self.leader_expiry_ticks, self.reclaim) = (None, None, None);
+        self.reported_role = None;
+        self.leader_expiry_ticks = None;
+        self.reclaim = None;
         self.last_change_index = self.applied;
         self.restart_election_timer();
         Ok(())

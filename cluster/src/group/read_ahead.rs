@@ -86,7 +86,8 @@ impl ReadAhead {
             .rev()
             .find_map(|part| Some((part.position(index)?, part)))
         {
-            let (entry, len) = (part.entries[at].clone(), part.entries.len());
+            let entry = part.entries[at].clone();
+            let len = part.entries.len();
             if (at > 0 || len == 1) && std::mem::take(&mut part.continues) {
                 let next = part.entries[len - 1].index + 1;
                 self.want_entries(next, 2 * len);
@@ -150,8 +151,8 @@ impl ReadAhead {
                 } else {
                     0
                 };
-                let (indexes, bytes_max) =
-                    (first..end, bytes_min.max(cache_bytes_max() / READ_PART));
+                let indexes = first..end;
+                let bytes_max = bytes_min.max(cache_bytes_max() / READ_PART);
                 self.running = Some(Read {
                     group,
                     generation,
@@ -172,7 +173,8 @@ impl ReadAhead {
         let (first, Some(result)) = (read.indexes.start, read.result.get().cloned()) else {
             return 0;
         };
-        let (error, entries) = (result.as_ref().err().cloned(), result.unwrap_or_default());
+        let error = result.as_ref().err().cloned();
+        let entries = result.unwrap_or_default();
         self.running = None;
         self.failed = entries
             .first()
@@ -266,7 +268,9 @@ mod tests {
         indexes: impl Iterator<Item = u64>,
         cache: usize,
     ) -> (usize, usize) {
-        let (mut ahead, mut waits, mut entries) = (ReadAhead::default(), 0, 0);
+        let mut ahead = ReadAhead::default();
+        let mut waits = 0;
+        let mut entries = 0;
         for index in indexes {
             if !ahead.has(index) {
                 waits += 1;
@@ -281,7 +285,8 @@ mod tests {
 
     #[test]
     fn a_sequential_reader_waits_once_and_a_scattered_one_wastes_little() {
-        let (whole, sparse) = (store(1..END), (1..END).step_by(5));
+        let whole = store(1..END);
+        let sparse = (1..END).step_by(5);
         assert_eq!(cost(&whole, 1..END, CACHE), (1, 1_000));
         assert_eq!(cost(&store(sparse.clone()), sparse, CACHE), (1, 200));
         assert_eq!(

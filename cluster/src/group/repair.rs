@@ -100,10 +100,8 @@ impl Reservation {
     /// Takes those of `bodies` that no other repair has. Returns whether there was any, or `bodies`
     /// is empty.
     fn take(&mut self, bodies: Vec<BodyKey>) -> bool {
-        let (mut asked, before) = (
-            self.0.asked.lock().unwrap_or_else(PoisonError::into_inner),
-            self.1.len(),
-        );
+        let mut asked = self.0.asked.lock().unwrap_or_else(PoisonError::into_inner);
+        let before = self.1.len();
         self.1
             .extend(bodies.iter().filter(|body| asked.insert(**body)));
         bodies.is_empty() || self.1.len() > before
@@ -163,14 +161,12 @@ impl Repair {
 
     fn download_from(&mut self, from: NodeId) {
         if self.download.is_none() {
-            (self.download, self.has_asked) = (
-                Some(Download {
-                    from,
-                    offer: 0,
-                    chunks: Vec::new(),
-                }),
-                false,
-            );
+            self.download = Some(Download {
+                from,
+                offer: 0,
+                chunks: Vec::new(),
+            });
+            self.has_asked = false;
         }
     }
 }
@@ -333,12 +329,10 @@ impl<M: Machine> GroupCore<M> {
             };
         if has_advanced {
             repair.wanted.clear();
-            (
-                repair.is_writing,
-                repair.has_asked,
-                repair.ticks,
-                repair.download,
-            ) = (true, false, 0, None);
+            repair.is_writing = true;
+            repair.has_asked = false;
+            repair.ticks = 0;
+            repair.download = None;
             self.write_repaired(writes, out);
         } else if !std::mem::replace(&mut repair.has_asked, true) {
             // The last reservation has lasted until now, when the bodies that it brought are
@@ -364,7 +358,8 @@ impl<M: Machine> GroupCore<M> {
                 ..RepairRequest::default()
             };
             if let Some(download) = &repair.download {
-                (request.snapshot_from, request.offer) = (download.from, download.offer);
+                request.snapshot_from = download.from;
+                request.offer = download.offer;
                 request.chunk = download.chunks.len() as u32;
             }
             self.ask_peers(request, out);
@@ -376,7 +371,8 @@ impl<M: Machine> GroupCore<M> {
     /// The shared bodies of the entry at `index` that the store lacks; none if the rest of the
     /// entry cannot be read either.
     fn lacking_bodies(&self, index: u64) -> Vec<BodyKey> {
-        let (store, generation) = (self.raw.store().store(), self.raw.store().state.generation);
+        let store = self.raw.store().store();
+        let generation = self.raw.store().state.generation;
         let references = store
             .stripped_entry(self.group, generation, index)
             .ok()
@@ -396,7 +392,8 @@ impl<M: Machine> GroupCore<M> {
 
     /// Reads an entry, without its shared bodies if another repair has just read all of them.
     fn read_unverified(&self, index: u64) -> Result<Option<LogEntry>, log::Error> {
-        let (store, generation) = (self.raw.store().store(), self.raw.store().state.generation);
+        let store = self.raw.store().store();
+        let generation = self.raw.store().state.generation;
         let Some(stripped) = store.stripped_entry(self.group, generation, index)? else {
             return Ok(None);
         };
@@ -411,7 +408,8 @@ impl<M: Machine> GroupCore<M> {
         if keys().all(|key| store.has_body(&key) && verified().contains(&key)) {
             return Ok(Some(stripped.entry));
         }
-        let (whole, mut verified) = (store.entry(self.group, generation, index)?, verified());
+        let whole = store.entry(self.group, generation, index)?;
+        let mut verified = verified();
         if verified.len() >= VERIFIED_MAX {
             verified.clear();
         }
@@ -427,13 +425,15 @@ impl<M: Machine> GroupCore<M> {
         out: &mut Vec<Effect<M::Effect>>,
     ) -> Result<(), Error> {
         let state = &self.raw.store().state;
-        let (start, compacted) = (state.unverified_start, state.compacted_index);
+        let start = state.unverified_start;
+        let compacted = state.compacted_index;
         let live = self.machine.live();
         let compacted_live = live
             .iter()
             .map(|range| range.start..range.end.min(compacted + 1));
         let needed = compacted_live.chain(std::iter::once(compacted + 1..u64::MAX));
-        let (mut next, mut bytes) = (start, 0);
+        let mut next = start;
+        let mut bytes = 0;
         for index in needed.flat_map(|range| range.start.max(start)..range.end) {
             next = index;
             let view = self.raw.store();
@@ -462,7 +462,8 @@ impl<M: Machine> GroupCore<M> {
         let state = &mut self.raw.mut_store().state;
         state.unverified_start = repair.wanted.keys().next().copied().unwrap_or(next);
         if state.unverified_start >= state.unverified_end {
-            (state.unverified_start, state.unverified_end) = (0, 0);
+            state.unverified_start = 0;
+            state.unverified_end = 0;
         }
         Ok(())
     }
@@ -503,7 +504,8 @@ impl<M: Machine> GroupCore<M> {
         if repair.wanted.is_empty() {
             self.verify(repair, out)?;
         }
-        let (group, generation) = (self.group, self.raw.store().state.generation);
+        let group = self.group;
+        let generation = self.raw.store().state.generation;
         let mut has_advanced = repair.wanted.is_empty();
         let mut is_blocked = false;
         // Damage that was reported since the last step can lie before the wanted entries.
@@ -689,7 +691,8 @@ impl<M: Machine> GroupCore<M> {
     /// Goes on without an entry that is applied.
     fn give_up(&mut self, index: u64, writes: &mut Vec<Write>) {
         self.note_loss(index, writes);
-        let (generation, entry) = (self.raw.store().state.generation, index..index + 1);
+        let generation = self.raw.store().state.generation;
+        let entry = index..index + 1;
         writes.push(Write::Remove {
             group: self.group,
             generation,
@@ -712,7 +715,8 @@ impl<M: Machine> GroupCore<M> {
     /// Whether the answers prove that this log's entry at `index` is not committed: a later leader
     /// has replaced it, or nobody can read it and too few voters ever had it.
     fn is_uncommitted(&self, index: u64) -> bool {
-        let (view, term) = (self.raw.store(), self.term_at(index));
+        let view = self.raw.store();
+        let term = self.term_at(index);
         let is_without = |log: &LogSummary| {
             log.applied < index && (log.last_index < index || terms::at(&log.terms, index) != term)
         };
@@ -778,10 +782,8 @@ impl<M: Machine> GroupCore<M> {
         writes: &mut Vec<Write>,
         out: &mut Vec<Effect<M::Effect>>,
     ) -> Result<bool, Error> {
-        let (state, last_index) = (
-            self.raw.store().state.clone(),
-            self.raw.store().stored_last(),
-        );
+        let state = self.raw.store().state.clone();
+        let last_index = self.raw.store().stored_last();
         let own = ((self.term_at(last_index), last_index), self.node);
         let defers = |log: &LogSummary, peer| !log.lacks_machine || (end_of(log), peer) < own;
         if let Some(peer) = self.peers.find(|_, log| self.is_usable(log)) {
@@ -862,7 +864,8 @@ impl<M: Machine> GroupCore<M> {
             return Ok(false);
         };
         if chunk.number == 0 && chunk.offer != download.offer {
-            (download.offer, download.chunks) = (chunk.offer, Vec::new());
+            download.offer = chunk.offer;
+            download.chunks = Vec::new();
         }
         if (chunk.offer, chunk.number as usize) != (download.offer, download.chunks.len()) {
             return Ok(false);
@@ -898,11 +901,10 @@ impl<M: Machine> GroupCore<M> {
         writes: &mut Vec<Write>,
         out: &mut Vec<Effect<M::Effect>>,
     ) -> Result<(), Error> {
-        let (old, old_last) = (
-            self.raw.store().state.clone(),
-            self.raw.store().stored_last(),
-        );
-        let (index, term) = (log.applied, terms::at(&log.terms, log.applied));
+        let old = self.raw.store().state.clone();
+        let old_last = self.raw.store().stored_last();
+        let index = log.applied;
+        let term = terms::at(&log.terms, log.applied);
         assert!(
             index >= self.applied,
             "a repair never undoes applied entries"
@@ -920,20 +922,19 @@ impl<M: Machine> GroupCore<M> {
         state.terms = theirs
             .chain(old.terms.into_iter().filter(|start| start.index > joint))
             .collect();
-        (
-            state.compacted_index,
-            state.compacted_term,
-            state.retained_bytes,
-        ) = (index, term, 0);
+        state.compacted_index = index;
+        state.compacted_term = term;
+        state.retained_bytes = 0;
         if state.term < term {
-            (state.term, state.vote) = (term, raft::INVALID_ID);
+            state.term = term;
+            state.vote = raft::INVALID_ID;
         }
         let stamp = self.machine.stamp();
-        (self.last_time_ms, self.version) = (
-            self.last_time_ms.max(stamp.time_ms),
-            self.version.max(stamp.version),
-        );
-        (self.applied, self.members, self.learners) = (index, log.voters, log.learners);
+        self.last_time_ms = self.last_time_ms.max(stamp.time_ms);
+        self.version = self.version.max(stamp.version);
+        self.applied = index;
+        self.members = log.voters;
+        self.learners = log.learners;
         self.freed.clear();
         self.store_snapshot(0, writes);
         self.truncate_after(if keeps_tail { old_last } else { index }, writes)?;

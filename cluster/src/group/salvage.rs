@@ -197,7 +197,8 @@ impl Copy<'_> {
         stripped: Stripped,
         writes: &mut Vec<Write>,
     ) -> Result<(), Error> {
-        let (index, mut lacking) = (stripped.entry.index, stripped.references.clone());
+        let index = stripped.entry.index;
+        let mut lacking = stripped.references.clone();
         lacking.retain(|reference| {
             !self.to.has_body(&reference.key) && !self.damaged.contains(&reference.key)
         });
@@ -220,7 +221,8 @@ impl Copy<'_> {
             .iter()
             .filter_map(|body| Some((body, remains.as_ref()?)))
         {
-            let (key, Range { start, end }) = (reference.key, reference.range());
+            let key = reference.key;
+            let Range { start, end } = reference.range();
             let within = holes.iter().map(|hole| {
                 hole.start.clamp(start, end) - start..hole.end.clamp(start, end) - start
             });
@@ -244,7 +246,8 @@ impl Copy<'_> {
         mut state: ReplicaState,
         has_forgotten: bool,
     ) -> Result<(), Error> {
-        let (generation, snapshot_index) = (state.generation, state.snapshot_index);
+        let generation = state.generation;
+        let snapshot_index = state.snapshot_index;
         for number in 0..state.snapshot_chunks {
             let chunk =
                 self.readable(
@@ -271,10 +274,8 @@ impl Copy<'_> {
         let mut has_misfits = false;
         // The only replica of a group never replaces an entry, and no peer compares its terms.
         let mut is_alone = state.voters.len() == 1 && state.learners.is_empty();
-        let (mut next, mut knows_end) = (
-            state.terms.first().map_or(1, |start| start.index),
-            stored_last.is_some(),
-        );
+        let mut next = state.terms.first().map_or(1, |start| start.index);
+        let mut knows_end = stored_last.is_some();
         let mut part_bytes = PART_BYTES;
         while next <= last + if knows_end { 0 } else { UNREADABLE_MAX } {
             let part = self.readable(self.from.stripped_entries(
@@ -385,7 +386,8 @@ impl Copy<'_> {
             last = last_fitting;
         }
         if last > 0 {
-            (state.unverified_start, state.unverified_end) = (1, last + 1);
+            state.unverified_start = 1;
+            state.unverified_end = last + 1;
         }
         if has_forgotten || !knows_end {
             (state.may_have_lost_log, state.is_salvaged) = (true, !state.removed);

@@ -457,7 +457,8 @@ impl<M: Machine> GroupShell<M> {
                 } => {
                     let events = self.io.events.clone();
                     let group = self.group;
-                    let (store, generation) = (self.io.store.clone(), state.generation);
+                    let store = self.io.store.clone();
+                    let generation = state.generation;
                     let chunks = Box::new(parts(store.clone(), group, *state, live));
                     let bodies =
                         Box::new(move |wanted: &[_]| bodies(&*store, group, generation, wanted));

@@ -361,7 +361,8 @@ impl SnapshotSink for Staging {
     }
 
     fn entries(&mut self, entries: Vec<transport::LogEntry>) -> Result<(), BoxError> {
-        let (mut writes, mut held) = (Vec::with_capacity(entries.len()), Vec::new());
+        let mut writes = Vec::with_capacity(entries.len());
+        let mut held = Vec::new();
         for entry in entries {
             if entry.index <= std::mem::replace(&mut self.last_entry_index, entry.index) {
                 return Err("its entries do not ascend".into());
@@ -392,7 +393,8 @@ impl SnapshotSink for Staging {
     fn wanted(&mut self) -> Vec<BodyPosition> {
         let mut asked = lock(&self.transfers.asked);
         loop {
-            let (mut bytes, mut of_others) = (0, Vec::new());
+            let mut bytes = 0;
+            let mut of_others = Vec::new();
             while bytes < WANTED_BYTES
                 && let Some(next @ (_, reference)) = self.lacking.pop_front()
             {
@@ -425,7 +427,8 @@ impl SnapshotSink for Staging {
         if bodies.len() != self.asked.len() {
             return Err("it has not sent the wanted bodies".into());
         }
-        let (group, generation) = (self.group, self.generation);
+        let group = self.group;
+        let generation = self.generation;
         let writes = self
             .asked
             .iter()

@@ -470,7 +470,8 @@ impl LogView {
         indexes: Range<u64>,
         bytes_max: usize,
     ) -> Result<Vec<LogEntry>, crate::log::Error> {
-        let (mut entries, mut bytes) = (Vec::new(), 0);
+        let mut entries = Vec::new();
+        let mut bytes = 0;
         for index in indexes {
             let Poll::Ready(entry) = self.poll_entry(index)? else {
                 self.read_ahead.borrow_mut().extend_for_append(index);

@@ -522,12 +522,14 @@ proptest! {
                 }
                 2 => {
                     // The failure detector briefly reports a peer as down by mistake.
-                    let (node, peer) = (NODES[world.pick(3)], NODES[world.pick(3)]);
+                    let node = NODES[world.pick(3)];
+                    let peer = NODES[world.pick(3)];
                     world.event(node, Event::PeerDown(peer));
                     world.event(node, Event::PeerUp(peer));
                 }
                 3 => {
-                    let (node, to) = (NODES[world.pick(3)], NODES[world.pick(3)]);
+                    let node = NODES[world.pick(3)];
+                    let to = NODES[world.pick(3)];
                     world.event(node, Event::TransferLeader(to));
                 }
                 4..12 => {

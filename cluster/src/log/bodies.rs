@@ -124,7 +124,8 @@ impl Holders {
         find: Option<FindBodies>,
         has_body: impl Fn(&BodyKey) -> bool,
     ) -> Plan {
-        let (mut plan, mut supplied) = (Plan::default(), BTreeSet::new());
+        let mut plan = Plan::default();
+        let mut supplied = BTreeSet::new();
         let mut supply = |key: BodyKey, (data, holes), is_held: bool, changes: &mut Vec<Change>| {
             if supplied.insert(key) && !(is_held && has_body(&key)) {
                 changes.extend(is_held.then_some(Change::DeleteBody(key)));
@@ -312,7 +313,8 @@ impl Stripped {
                 holes: Vec::new(),
             }));
         }
-        let (mut rest, mut holes) = (&entry.data[..], Vec::new());
+        let mut rest = &entry.data[..];
+        let mut holes = Vec::new();
         let mut data = Vec::with_capacity(rest.len() + shared_len(&references));
         for reference in references {
             let body = reference.range();

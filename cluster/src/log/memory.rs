@@ -511,7 +511,8 @@ impl LogStore for MemoryStore {
         generation: u32,
         index: u64,
     ) -> Result<Option<Stripped>, Error> {
-        let (now, key) = (&self.lock().now, (group, generation, index));
+        let now = &self.lock().now;
+        let key = (group, generation, index);
         if now.holes.contains_key(&key) {
             Err(Error::Corrupt { group, index })
         } else {
@@ -526,7 +527,8 @@ impl LogStore for MemoryStore {
         range: Range<u64>,
         bytes_max: usize,
     ) -> Result<Vec<Stripped>, Error> {
-        let (now, mut bytes) = (self.lock(), 0);
+        let now = self.lock();
+        let mut bytes = 0;
         let stored = now
             .now
             .entries

@@ -51,7 +51,8 @@ impl Read {
                 // Whoever needs a damaged entry gets the error from a read that begins with it.
                 let Ok(found) = entry(index) else { break };
                 if let Some(found) = found {
-                    (last, bytes) = (index, bytes + found.data.len());
+                    last = index;
+                    bytes = bytes + found.data.len();
                     entries.push(found);
                 }
             }
@@ -85,8 +86,9 @@ impl Reader {
         let (reads_tx, reads_rx) = mpsc::channel::<(Read, Instant)>();
         let reads_rx = Arc::new(Mutex::new(reads_rx));
         for _ in 0..threads {
-            let (store, reads_rx, listener) =
-                (Arc::downgrade(&store), reads_rx.clone(), listener.clone());
+            let store = Arc::downgrade(&store);
+            let reads_rx = reads_rx.clone();
+            let listener = listener.clone();
             let next = move || {
                 reads_rx
                     .lock()

@@ -30,7 +30,9 @@ pub struct Remains {
 /// The outline of an entry, for which the bytes of its bodies do not matter. Without `find`, all
 /// its data is one body.
 pub fn outline(group: GroupId, entry: &LogEntry, find: Option<FindBodies>) -> Vec<u8> {
-    let (mut outline, mut done, len) = (Vec::new(), 0, entry.data.len());
+    let mut outline = Vec::new();
+    let mut done = 0;
+    let len = entry.data.len();
     let mut add = |body: Range<usize>, _| {
         encode_varint((body.start - done) as u64, &mut outline);
         outline.extend_from_slice(&entry.data[done..body.start]);
@@ -54,7 +56,9 @@ impl Remains {
     /// Puts the entry's [`outline`] back, and shrinks each hole to the bodies in it. `None` if the
     /// outline does not fit.
     pub fn restore(mut self, mut outline: &[u8]) -> Option<Self> {
-        let (mut data, mut bodies, mut done) = (self.entry.data.to_vec(), Vec::new(), 0_usize);
+        let mut data = self.entry.data.to_vec();
+        let mut bodies = Vec::new();
+        let mut done = 0_usize;
         while !outline.is_empty() {
             let len = decode_varint(&mut outline).ok()? as usize;
             data.get_mut(done..)?
@@ -69,7 +73,8 @@ impl Remains {
             let hit = &hit[..hit.partition_point(|body| body.start < hole.end)];
             Some(hit.first()?.start.max(hole.start)..hit.last()?.end.min(hole.end))
         });
-        (self.holes, self.entry.data) = (shrunk.collect(), data.into());
+        self.holes = shrunk.collect();
+        self.entry.data = data.into();
         (done == self.entry.data.len()).then_some(self)
     }
 
@@ -77,7 +82,8 @@ impl Remains {
     pub fn merge(mut self, other: Self) -> Self {
         let len = self.entry.data.len();
         if other.entry.data.len() == len {
-            let (mut data, mut holes) = (self.entry.data.to_vec(), Vec::new());
+            let mut data = self.entry.data.to_vec();
+            let mut holes = Vec::new();
             for hole in self
                 .holes
                 .iter()
@@ -90,7 +96,8 @@ impl Remains {
                     .map(|theirs| hole.start.max(theirs.start)..hole.end.min(theirs.end));
                 holes.extend(overlaps.filter(|overlap| !overlap.is_empty()));
             }
-            (self.entry.data, self.holes) = (data.into(), holes);
+            self.entry.data = data.into();
+            self.holes = holes;
         }
         self
     }

@@ -70,7 +70,8 @@ pub(crate) fn find_bodies(
     entry: &LogEntry,
     found: &mut dyn FnMut(Range<usize>, Option<BodyName>),
 ) {
-    let (len, name) = (entry.data.len(), Some([0; size_of::<BodyName>()]));
+    let len = entry.data.len();
+    let name = Some([0; size_of::<BodyName>()]);
     match entry.kind {
         HOLDER_KIND => (1..len)
             .step_by(BODY_LEN + 2)

@@ -243,7 +243,9 @@ fn write_all(shared: &Shared, store: &dyn LogStore) -> Result<(), Error> {
         // Asking the store takes a lock, and is of no use while no group could be held back.
         let is_congested =
             may_be_held_back && started - admitted_all < HOLD_BACK_MAX && store.is_congested();
-        let (mut writes, mut done, mut sync) = (Vec::new(), Vec::new(), false);
+        let mut writes = Vec::new();
+        let mut done = Vec::new();
+        let mut sync = false;
         for request in next_batch(shared, size.bytes_max(), is_congested) {
             writes.extend(request.writes);
             done.extend(request.done);

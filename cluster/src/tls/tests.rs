@@ -73,10 +73,8 @@ fn errors_name_the_invalid_file() {
     std::fs::File::create(authority.dir.join("huge"))
         .and_then(|file| file.set_len(FILE_LEN_MAX + 1))
         .expect("written");
-    let (crl_check, crl_paths) = (
-        warren_proto::tls::CrlCheck::BestEffort,
-        vec![authority.dir.join("empty")],
-    );
+    let crl_check = warren_proto::tls::CrlCheck::BestEffort;
+    let crl_paths = vec![authority.dir.join("empty")];
     for (settings, expected) in [
         (
             Settings {

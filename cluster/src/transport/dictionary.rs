@@ -117,7 +117,8 @@ mod tests {
             batches in prop::collection::vec(prop::option::weighted(0.99, any::<[u8; 2]>()), 0..200),
             keys in 1..400_u64,
         ) {
-            let (mut sender, mut receiver) = (Dictionary::default(), Dictionary::default());
+            let mut sender = Dictionary::default();
+            let mut receiver = Dictionary::default();
             for bytes in batches {
                 let piece = |byte| shared(byte, if byte % 8 == 0 { 1 } else { BATCH_LEN / 2 });
                 let sent: Vec<_> = bytes.into_iter().flatten().map(piece).collect();

@@ -23,7 +23,8 @@ pub(super) struct InlineExecutor(pub(super) Handle);
 
 impl hyper::rt::Executor<BoxFuture<'static, ()>> for InlineExecutor {
     fn execute(&self, future: BoxFuture<'static, ()>) {
-        let (future, runtime) = (Mutex::new(Some(future)), self.0.clone());
+        let future = Mutex::new(Some(future));
+        let runtime = self.0.clone();
         let owner = Owner(Arc::new(Task {
             future,
             runtime,
@@ -51,7 +52,8 @@ impl Task {
             .as_mut()
             .filter(|_| self.is_due.swap(false, Ordering::SeqCst))
         {
-            let (_context, waker) = (self.runtime.enter(), Waker::from(self.clone()));
+            let _context = self.runtime.enter();
+            let waker = Waker::from(self.clone());
             // As in the runtime, a panic ends only its task.
             let polled = catch_unwind(AssertUnwindSafe(|| {
                 running.as_mut().poll(&mut Context::from_waker(&waker))

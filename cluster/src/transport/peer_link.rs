@@ -63,14 +63,16 @@ async fn keep_open(shared: &Arc<Shared>, link: &Arc<PeerLink>) {
                 shared.step(Event::Ended { node, incarnation })
             }
             Err(HandshakeError::Failed(failure)) if failure.is_refusal() => {
-                let (name, text) = (&link.peer.name, failure.text);
+                let name = &link.peer.name;
+                let text = failure.text;
                 shared.log_refusal(format!(
                     "node {:?} was refused by {name:?}: {text}",
                     shared.identity.name
                 ));
             }
             Err(HandshakeError::Failed(failure)) if failure.is_tls_error() => {
-                let (name, text) = (&link.peer.name, failure.text);
+                let name = &link.peer.name;
+                let text = failure.text;
                 shared.log_refusal(format!(
                     "node {:?} has no TLS connection to {name:?}: {text}",
                     shared.identity.name
@@ -105,11 +107,10 @@ async fn open(shared: &Arc<Shared>, link: &Arc<PeerLink>) -> Result<Opened, Hand
     let limit = Duration::from_millis(shared.options.handshake_ms);
     let opening = async {
         // A socket belongs to the runtime that opens it.
-        let (endpoint, owned) = (
-            link.endpoint()?
-                .executor(InlineExecutor(shared.senders.clone())),
-            Arc::clone(shared),
-        );
+        let endpoint = link
+            .endpoint()?
+            .executor(InlineExecutor(shared.senders.clone()));
+        let owned = Arc::clone(shared);
         let connected = shared
             .senders
             .spawn(async move { timeout(limit, owned.connect(endpoint)).await });
@@ -166,7 +167,8 @@ async fn hold(shared: &Arc<Shared>, link: &PeerLink, opened: Opened) {
         mut responses,
         token_tx,
     } = opened;
-    let (node, incarnation) = (proven.node, proven.incarnation);
+    let node = proven.node;
+    let incarnation = proven.incarnation;
     shared.step(Event::Opened { node, incarnation });
     let token = link.queue.open();
     let _gone = token_tx.send((token.clone(), proven.introduction));
@@ -272,7 +274,8 @@ pub(super) async fn serve(
     else {
         return;
     };
-    let (node, incarnation) = (proven.node, proven.incarnation);
+    let node = proven.node;
+    let incarnation = proven.incarnation;
     let Some(link) = shared.peer_link(node) else {
         return;
     };
@@ -289,7 +292,8 @@ pub(super) async fn serve(
         shared.inbox().peer_link_reset(node);
     }
     link.reconnect_now.notify_one();
-    let (mut dictionary, mut reassembler) = (Dictionary::default(), Reassembler::default());
+    let mut dictionary = Dictionary::default();
+    let mut reassembler = Reassembler::default();
     let reason = loop {
         let request = tokio::select! {
             biased;

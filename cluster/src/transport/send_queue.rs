@@ -281,7 +281,9 @@ impl Queue {
             state.stream = Some(stream.clone());
             return Poll::Pending;
         }
-        (state.stream, state.idle_ticks, state.must_ping) = (None, 0, false);
+        state.stream = None;
+        state.idle_ticks = 0;
+        state.must_ping = false;
         let envelopes = state.take_batch();
         let writable = state.refusing
             && state.bytes < self.bytes_max / 2
@@ -319,7 +321,8 @@ impl State {
     }
 
     fn push(&mut self, envelope: Envelope, shared: Vec<Range<usize>>) {
-        let (flow, len) = (Flow::of(envelope.port, envelope.to), envelope.payload.len());
+        let flow = Flow::of(envelope.port, envelope.to);
+        let len = envelope.payload.len();
         self.bytes += len + OVERHEAD;
         let may_overtake = len <= EXPRESS_LEN_MAX && self.may_overtake_bulk(flow);
         let express_bytes = match envelope.port {
@@ -367,7 +370,9 @@ impl State {
             let Some((front, shared)) = self.bulk.front() else {
                 break;
             };
-            let (port, to, len) = (front.port, front.to, front.payload.len());
+            let port = front.port;
+            let to = front.to;
+            let len = front.payload.len();
             let (end, is_shared) = match shared.get(shared.partition_point(|part| part.end <= from))
             {
                 Some(part) if part.contains(&from) => (part.end, true),

@@ -222,7 +222,8 @@ fn feed(
         if part.encoded_len() > PAYLOAD_LEN_MAX {
             return Err(SnapshotError::Source("a part is too long".into()));
         }
-        let (mut encoded, mut is_open) = (Bytes::from(part.encode_to_vec()), true);
+        let mut encoded = Bytes::from(part.encode_to_vec());
+        let mut is_open = true;
         while is_open && !encoded.is_empty() {
             let data = encoded.split_to(encoded.len().min(FRAGMENT_LEN));
             is_open = push(snapshot_request::Kind::Fragment(wire::Fragment {
@@ -402,7 +403,8 @@ fn drain(
     responses: &Responses,
 ) -> Result<bool, BoxError> {
     let mut sink = inbox.snapshot_begin(from, offer)?;
-    let (mut seen, mut has_ended) = (SnapshotEnd::default(), false);
+    let mut seen = SnapshotEnd::default();
+    let mut has_ended = false;
     while let Some(step) = steps.blocking_recv() {
         match step {
             Step::Part(encoded) => match (wire::SnapshotPart::decode(encoded)?.kind, has_ended) {

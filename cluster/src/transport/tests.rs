@@ -222,7 +222,8 @@ fn patient() -> Options {
 
 /// Two connected nodes, n1 and n2, both with incarnation 1.
 fn pair(options: Options) -> [(Handle, Arc<Recorder>, SocketAddr); 2] {
-    let (at1, at2) = (free(), free());
+    let at1 = free();
+    let at2 = free();
     let (h1, r1) = start(
         identity(1, 1, "s"),
         at1,
@@ -304,7 +305,8 @@ fn envelopes_arrive_in_order_both_ways() {
 
 #[test]
 fn what_is_sent_before_the_peer_link_opens_arrives() {
-    let (at1, at2) = (free(), free());
+    let at1 = free();
+    let at2 = free();
     let (h1, _r1) = start(identity(1, 1, "s"), at1, vec![peer(2, at2)], patient());
     for to in 0..100 {
         h1.transport().send(2, envelope(to, 10)).expect("little");
@@ -349,7 +351,9 @@ fn a_restarted_peer_is_a_new_incarnation() {
 
 #[test]
 fn a_stale_incarnation_is_refused() {
-    let (at1, at2, at3) = (free(), free(), free());
+    let at1 = free();
+    let at2 = free();
+    let at3 = free();
     let (h1, r1) = start(identity(1, 1, "s"), at1, vec![peer(2, at2)], patient());
     let (_new, _) = start(identity(2, 9, "s"), at2, vec![peer(1, at1)], patient());
     r1.wait_for(&up(2, 9));
@@ -503,7 +507,8 @@ fn a_killed_process_is_dead_without_having_been_silent() {
     if Process::run_if_child() {
         return;
     }
-    let (at1, at2) = (free(), free());
+    let at1 = free();
+    let at2 = free();
     let (_h1, r1) = start(identity(1, 1, "s"), at1, vec![peer(2, at2)], patient());
     let mut process = Process::start(at2, at1);
     r1.wait_for(&Seen::Writable(2));
@@ -515,7 +520,8 @@ fn a_killed_process_is_dead_without_having_been_silent() {
 
 #[test]
 fn a_suspended_process_is_unreachable_until_it_resumes() {
-    let (at1, at2) = (free(), free());
+    let at1 = free();
+    let at2 = free();
     let options = Options {
         unreachable_after_ms: 400,
         ..Options::default()
@@ -586,7 +592,8 @@ fn adding_and_removing_a_peer_leaves_other_peer_links_open() {
 
 #[test]
 fn an_unauthenticated_node_cannot_report_a_removal() {
-    let (at1, at2) = (free(), free());
+    let at1 = free();
+    let at2 = free();
     let (h1, _r1) = start(identity(1, 1, "other"), at1, vec![peer(2, at2)], patient());
     h1.transport().set_forgotten(BTreeMap::from([(2, 1)]));
     let (h2, r2) = start(identity(2, 1, "s"), at2, vec![peer(1, at1)], patient());

@@ -60,7 +60,8 @@ impl Batch<'_, '_> {
         plan.changes
             .iter()
             .try_for_each(|change| self.change(change))?;
-        let (uses_file, mut references) = (uses_file(writes, &plan), plan.references.iter());
+        let uses_file = uses_file(writes, &plan);
+        let mut references = plan.references.iter();
         for write in writes {
             match write {
                 Write::Append {
@@ -127,7 +128,8 @@ impl Batch<'_, '_> {
                     generation,
                     remains,
                 } => {
-                    let (entry, header) = (&remains.entry, keys::entry_header(&remains.entry, &[]));
+                    let entry = &remains.entry;
+                    let header = keys::entry_header(&remains.entry, &[]);
                     let spare =
                         [header.clone(), outline(*group, entry, store.find_bodies)].concat();
                     let holes = Vec::from_iter(
@@ -144,7 +146,8 @@ impl Batch<'_, '_> {
                 Write::State { group, state } => {
                     // No other node can tell how this one has voted, so the state goes into two
                     // files.
-                    let (key, state) = (keys::state(*group), state.encode_to_vec());
+                    let key = keys::state(*group);
+                    let state = state.encode_to_vec();
                     self.commit.batch.put_cf(
                         store.replicas(),
                         key,
@@ -338,7 +341,8 @@ impl Batch<'_, '_> {
 
 /// Whether the long entries of these writes go to a blob file.
 fn uses_file(writes: &[Write], plan: &Plan) -> bool {
-    let (mut references, mut lens) = (plan.references.iter(), Vec::new());
+    let mut references = plan.references.iter();
+    let mut lens = Vec::new();
     for write in writes {
         match write {
             Write::Append { entries, .. } => {

@@ -127,7 +127,8 @@ impl Disk {
 
 /// What the failure of a write to the store in `path` means.
 pub(super) fn write_error(path: &Path, error: io::Error) -> Error {
-    let (path, reason) = (path.to_path_buf(), error.to_string());
+    let path = path.to_path_buf();
+    let reason = error.to_string();
     match error.downcast::<rocksdb::Error>() {
         _ if reason.contains("No space left") => Error::NoSpace { path, reason },
         // After a compaction has met a wrong checksum, RocksDB refuses all writes with that error.
@@ -160,7 +161,8 @@ impl Commit<'_> {
     /// Stores a record's place: under its key for readers, and in a list that a start reads without
     /// the small entries.
     pub(super) fn put_place(&mut self, key: Key, place: Place) {
-        let (db, encoded) = (&self.disk.db, key.encode());
+        let db = &self.disk.db;
+        let encoded = key.encode();
         for (family, key) in [
             (replicas(db), keys::place(&encoded)),
             (entries(db), encoded),
@@ -188,7 +190,8 @@ impl Commit<'_> {
     /// Takes the records from `first` to `last` off the list of places. The caller deletes their
     /// keys.
     pub(super) fn release(&mut self, first: &Key, last: &Key) {
-        let (family, mut count) = (replicas(&self.disk.db), 0);
+        let family = replicas(&self.disk.db);
+        let mut count = 0;
         while let removed @ [_, ..] =
             &{ self.disk.places().remove(first, last, RECORDS_PER_LOCK) }[..]
         {

@@ -116,7 +116,8 @@ impl Files {
 
     /// Opens the writer's next file, which exists and is empty.
     pub(super) fn open_next(&self, number: u32) -> io::Result<Arc<File>> {
-        let (path, mut options) = (self.path(number), File::options());
+        let path = self.path(number);
+        let mut options = File::options();
         let named = |error: io::Error| {
             io::Error::new(
                 error.kind(),
@@ -146,7 +147,8 @@ impl Files {
             None if may_wait => File::open(self.path(place.file))?.into(),
             None => return Err(io::ErrorKind::WouldBlock.into()),
         };
-        let (mut value, offset) = (vec![0; place.len as usize], u64::from(place.offset));
+        let mut value = vec![0; place.len as usize];
+        let offset = u64::from(place.offset);
         if !may_wait {
             let len = read_cached(&file, &mut value, offset)?;
             return if len == value.len() {
@@ -163,7 +165,8 @@ impl Files {
 
     /// Reads a value page by page. What the device cannot read is zeros.
     pub(super) fn read_pages(&self, place: Place) -> Vec<u8> {
-        let (mut value, end) = (Vec::new(), place.offset + place.len);
+        let mut value = Vec::new();
+        let end = place.offset + place.len;
         while let offset = place.offset + value.len() as u32
             && offset < end
         {
@@ -248,10 +251,8 @@ impl<W: Write> Appender<W> {
 
     /// Appends a record whose whole value consists of `pieces`.
     pub(super) fn append_value(&mut self, key: &[u8], pieces: &[&[u8]]) -> io::Result<Place> {
-        let (offset, len) = (
-            self.len as usize + HEADER_LEN + key.len(),
-            keys::total_len(pieces),
-        );
+        let offset = self.len as usize + HEADER_LEN + key.len();
+        let len = keys::total_len(pieces);
         self.len = u32::try_from(offset + len).map_err(|_| io::ErrorKind::FileTooLarge)?;
         for piece in [&[key.len() as u8][..], &(len as u32).to_le_bytes(), key]
             .iter()
@@ -338,8 +339,10 @@ pub(super) fn inspect(key: &[u8], value: &Bytes) -> Option<Inspected> {
 /// Each checksum also depends on the key and on the block's number, so it fails for a block in the
 /// wrong place.
 fn block_crcs(key: &[u8], pieces: &[&[u8]]) -> Vec<u8> {
-    let (seed, len) = (crc32fast::hash(key), keys::total_len(pieces));
-    let (mut crcs, mut done) = (Vec::with_capacity(len.div_ceil(BLOCK_LEN) * CRC_LEN), 0);
+    let seed = crc32fast::hash(key);
+    let len = keys::total_len(pieces);
+    let mut crcs = Vec::with_capacity(len.div_ceil(BLOCK_LEN) * CRC_LEN);
+    let mut done = 0;
     let mut crc = crc32fast::Hasher::new_with_initial(seed);
     for mut piece in pieces.iter().copied() {
         while let Some(part @ [_, ..]) =

@@ -260,11 +260,9 @@ pub(crate) fn entry_header(entry: &LogEntry, references: &[Reference]) -> Vec<u8
 pub(crate) fn split_entry(index: u64, payload: &Bytes) -> Option<Stripped> {
     let mut rest = &payload[..];
     let mut header = rest.split_off(..ENTRY_HEADER_LEN)?;
-    let (term, kind, count) = (
-        header.get_u64_le(),
-        header.get_u8(),
-        header.get_u32_le() as usize,
-    );
+    let term = header.get_u64_le();
+    let kind = header.get_u8();
+    let count = header.get_u32_le() as usize;
     let references = rest
         .split_off(..count.checked_mul(REFERENCE_LEN)?)?
         .chunks(REFERENCE_LEN);

@@ -80,7 +80,8 @@ pub(crate) fn correct(record: &mut [u8], mismatch: u32) -> Option<()> {
             .map(effect)
             .collect::<Vec<u32>>()
     };
-    let (heads, tails) = (effects(head), effects(tail));
+    let heads = effects(head);
+    let tails = effects(tail);
     // Each place that is tried could fit by chance, so parts that are far apart must be single
     // bytes.
     let places = |tail: usize| {

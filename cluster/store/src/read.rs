@@ -166,10 +166,8 @@ impl RocksStore {
 
     /// `None` if the body is missing or corrupt.
     pub(super) fn read_body(&self, key: &BodyKey, mode: Mode<'_>) -> Result<Option<Bytes>, Error> {
-        let (encoded, value) = (
-            keys::body(key),
-            self.value(self.entries(), &keys::body(key), mode)?,
-        );
+        let encoded = keys::body(key);
+        let value = self.value(self.entries(), &keys::body(key), mode)?;
         let body = value.map_or(Ok(None), |value| self.resolve(&encoded, &value, mode));
         if !matches!(body, Ok(Some(_))) && !matches!(mode, Mode::FromMemory) {
             self.disk.places().note_damage(Key::Body(Box::new(*key)));
@@ -233,7 +231,9 @@ impl RocksStore {
         let bound = |index| keys::entry(group, generation, index).to_vec();
         self.twice(|mode| {
             let mut rows = self.rows(self.entries(), bound(range.start)..bound(range.end), mode);
-            let (mut found, mut bytes, mut next) = (Vec::new(), 0, range.start);
+            let mut found = Vec::new();
+            let mut bytes = 0;
+            let mut next = range.start;
             rows.seek_to_first();
             while let Some((key, value)) = rows.item() {
                 let fits = |len: usize| found.is_empty() || bytes + len <= bytes_max;
@@ -245,7 +245,8 @@ impl RocksStore {
                 if !fits(len(&stripped)) {
                     break;
                 }
-                (bytes, next) = (bytes + len(&stripped), stripped.entry.index + 1);
+                bytes = bytes + len(&stripped);
+                next = stripped.entry.index + 1;
                 found.push(finish(stripped, mode)?);
                 rows.next();
             }

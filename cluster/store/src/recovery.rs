@@ -222,7 +222,8 @@ impl Recovery {
         }
 
         if let Some(position) = self.writes.cut {
-            let (kept, last) = (self.writes.kept.number, last.number);
+            let kept = self.writes.kept.number;
+            let last = last.number;
             tracing::warn!(
                 kept,
                 last,

@@ -453,21 +453,20 @@ fn zeros_are_a_torn_tail_unless_a_later_write_says_that_they_were_synced() {
 
 #[test]
 fn the_ring_has_what_the_write_ahead_log_has_not_synced_and_does_not_grow() -> Result<(), Error> {
-    let (directory, sizes) = (
-        Directory::new(),
-        Sizes {
-            file: 400_000,
-            ..Sizes::MAX
-        },
-    );
+    let directory = Directory::new();
+    let sizes = Sizes {
+        file: 400_000,
+        ..Sizes::MAX
+    };
     let store = directory.open_with(sizes)?;
     let len = |name: &str| {
         std::fs::metadata(directory.0.join(name))
             .expect("it exists")
             .len() as usize
     };
-    let (log, mut synced_len, mut laps) =
-        (logs(&directory).pop().expect("a store has a log"), 0, 0);
+    let log = logs(&directory).pop().expect("a store has a log");
+    let mut synced_len = 0;
+    let mut laps = 0;
     for index in 1..=150 {
         let ring = std::fs::read(directory.0.join(journal::RING)).expect("it exists");
         let entry_len = if index % 7 == 0 { 5_000 } else { 1_000 };
@@ -475,7 +474,8 @@ fn the_ring_has_what_the_write_ahead_log_has_not_synced_and_does_not_grow() -> R
         if entry_len == 1_000
             && std::fs::read(directory.0.join(journal::RING)).is_ok_and(|now| now == ring)
         {
-            (synced_len, laps) = (len(&log), laps + 1);
+            synced_len = len(&log);
+            laps = laps + 1;
         }
         if laps > 0 && index % 5 == 0 {
             let copy = killed(&directory);
@@ -636,7 +636,8 @@ fn damage_among_the_journaled_records_hides_no_later_write() -> Result<(), Error
 #[test]
 fn a_run_of_damage_anywhere_in_a_record_costs_only_the_bodies_in_its_blocks() -> Result<(), Error> {
     const RUN_LEN: usize = 2_048;
-    let (original, whole) = (Directory::new(), entry(1, 1, 12_000));
+    let original = Directory::new();
+    let whole = entry(1, 1, 12_000);
     original
         .open()?
         .write(&[append_one(1, whole.clone())], true)?;
@@ -648,7 +649,8 @@ fn a_run_of_damage_anywhere_in_a_record_costs_only_the_bodies_in_its_blocks() ->
         .expect("a place");
     let path = store.disk.files.path(file);
     let intact = std::fs::read(&path).expect("a readable file");
-    let (start, end) = (offset as usize, (offset + len) as usize);
+    let start = offset as usize;
+    let end = (offset + len) as usize;
     for run_end in (start + 1..end + RUN_LEN).step_by(97) {
         let mut bytes = intact.clone();
         bytes[run_end.saturating_sub(RUN_LEN).max(start)..run_end.min(end)].fill(0xa5);
@@ -686,7 +688,8 @@ fn the_remains_of_two_damaged_copies_make_a_whole_entry() -> Result<(), Error> {
                 true,
             )?;
             damage(&directory, ".blob", change);
-            let (remains, rebuilt) = (directory.open()?.remains(1, 1, 1)?, Directory::new());
+            let remains = directory.open()?.remains(1, 1, 1)?;
+            let rebuilt = Directory::new();
             let new = rebuilt.open()?;
             warren_cluster::group::salvage::copy(
                 &directory.open_damaged(),
@@ -747,7 +750,8 @@ fn the_remains_of_two_damaged_copies_make_a_whole_entry() -> Result<(), Error> {
 fn a_copy_of_a_store_shares_its_blob_files() -> Result<(), Error> {
     use std::os::unix::fs::MetadataExt as _;
 
-    let (old, directory) = (Directory::new(), Directory::new());
+    let old = Directory::new();
+    let directory = Directory::new();
     let entries = [
         entry(1, 1, 50_000),
         suite::holder(2, 1, &[1, 2]),
@@ -766,7 +770,8 @@ fn a_copy_of_a_store_shares_its_blob_files() -> Result<(), Error> {
         true,
     )?;
     old.open()?;
-    let (left, new) = (Arc::new(old.open_damaged()), directory.open()?);
+    let left = Arc::new(old.open_damaged());
+    let new = directory.open()?;
     new.share_files_of(&left);
     warren_cluster::group::salvage::copy(&*left, &new, false, &|_, _| true)?;
     let links = |file: &u32| {
@@ -984,9 +989,11 @@ fn a_flipped_bit_in_any_file_and_a_lost_manifest_cost_no_entry() {
             ("MANIFEST", cut),
             ("MANIFEST", |bytes| bytes[9] ^= 1),
         ] {
-            let (copy, new) = (killed(&directory), Directory::new());
+            let copy = killed(&directory);
+            let new = Directory::new();
             damage(&copy, part, change);
-            let (left, new) = (copy.open_damaged(), new.open().expect("a new store"));
+            let left = copy.open_damaged();
+            let new = new.open().expect("a new store");
             warren_cluster::group::salvage::copy(&left, &new, left.has_forgotten(), &|_, _| true)
                 .expect("a working disk");
             assert!(

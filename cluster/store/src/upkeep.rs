@@ -189,12 +189,12 @@ impl Drop for Upkeep {
 }
 
 fn run(shared: &Shared) {
-    let (mut collector, mut is_quiet, mut rest) = (Collector::default(), false, None);
-    let (mut period_end, mut next_sweep, mut live) = (
-        Instant::now() + QUIET_PERIOD,
-        Instant::now() + PERIOD,
-        0_u64,
-    );
+    let mut collector = Collector::default();
+    let mut is_quiet = false;
+    let mut rest = None;
+    let mut period_end = Instant::now() + QUIET_PERIOD;
+    let mut next_sweep = Instant::now() + PERIOD;
+    let mut live = 0_u64;
     let until = |time: Instant| time.saturating_duration_since(Instant::now());
     while shared.wait(rest.unwrap_or(DELETION_PERIOD), false)
         && (rest.is_some() || shared.wait(until(period_end), true))

@@ -20,13 +20,12 @@ pub(super) struct Span {
 impl<'a> Batch<'a> {
     /// The batch's commands, up to the first that is cut short.
     pub(super) fn spans(self) -> impl Iterator<Item = Span> + use<'a> {
-        let (mut rest, end) = (self.encoded, self.offset + self.encoded.len());
+        let mut rest = self.encoded;
+        let end = self.offset + self.encoded.len();
         std::iter::from_fn(move || {
             let start = end - rest.len();
-            let (kind, mut payload) = (
-                take_u8(&mut rest, "command kind").ok()?,
-                take_long(&mut rest, "command").ok()?,
-            );
+            let kind = take_u8(&mut rest, "command kind").ok()?;
+            let mut payload = take_long(&mut rest, "command").ok()?;
             let broadcast = (kind == KIND_BROADCAST)
                 .then(|| take_u64(&mut payload, "broadcast").ok())
                 .flatten();
@@ -69,7 +68,8 @@ pub fn for_intact_commands(
             nth,
         ) in batch.spans().zip(0..u64::from(batch.count))
         {
-            let (first_seq, offset) = (batch.first_seq.wrapping_add(nth), command.start);
+            let first_seq = batch.first_seq.wrapping_add(nth);
+            let offset = command.start;
             let mut take = |encoded: &[u8]| {
                 take(Batch {
                     first_seq,

@@ -201,7 +201,8 @@ fn a_short_batch_does_not_keep_a_large_buffer() {
 #[test]
 fn a_broadcast_is_read_as_a_publish() {
     let body = [Bytes::from(vec![7; 1_024])];
-    let (message, mut batch) = (message(&body), BatchWriter::new(SessionId::SYSTEM, 1));
+    let message = message(&body);
+    let mut batch = BatchWriter::new(SessionId::SYSTEM, 1);
     assert_eq!(
         [1, 2, 5].map(|queues| message.is_worth_sharing(queues)),
         [false, false, true]

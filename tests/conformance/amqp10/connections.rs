@@ -51,7 +51,8 @@ fn every_offered_mechanism_logs_in() {
 #[test]
 fn open_and_begin_have_what_client_libraries_read() {
     let mut client = Client::connect_with(&Login::default(), of!(open: hostname = "example.org"));
-    let (open, properties) = (&client.open, &client.open["properties"]);
+    let open = &client.open;
+    let properties = &client.open["properties"];
     open.has(
         of!(open: max_frame_size = 131_072u32, channel_max = 63u16, idle_time_out = 30_000u32,
         offered_capabilities = Array(vec![symbol("LINK_PAIR_V1_0"), symbol("ANONYMOUS-RELAY")])),
@@ -91,7 +92,8 @@ fn a_descriptor_has_three_forms_and_a_frame_may_be_extended_and_arrive_in_pieces
 #[test]
 fn a_client_may_send_everything_without_waiting() {
     let (mut stage, _) = begin();
-    let (queue, mut socket) = (stage.queue("quorum"), Socket::dial(0));
+    let queue = stage.queue("quorum");
+    let mut socket = Socket::dial(0);
     let transfer = of!(transfer: handle = 0u32, delivery_id = 0u32, delivery_tag = binary("t"), settled = true);
     let frames = [
         of!(open: container_id = "hasty"),
@@ -126,7 +128,8 @@ fn a_bad_login_or_open_is_refused() {
     ctl(&format!(
         r#"set_user_limits {limited} '{{"max-connections":0}}'"#
     ));
-    let (guest, tenant) = (&Login::default(), &account.login(0));
+    let guest = &Login::default();
+    let tenant = &account.login(0);
     let limited_login = &login("PLAIN", plain(&limited, "secret"));
     let opens = [
         (guest, of!(open: hostname = "vhost:missing"), "missing"),
@@ -147,7 +150,8 @@ fn a_bad_login_or_open_is_refused() {
     std::thread::scope(|scope| {
         for (mechanism, code) in [("PLAIN", Some(1)), ("UNKNOWN", None)] {
             scope.spawn(move || {
-                let (began, mut client) = (Instant::now(), Client::start(Socket::dial(0)));
+                let began = Instant::now();
+                let mut client = Client::start(Socket::dial(0));
                 assert_eq!(client.log_in(&login(mechanism, plain(user, "wrong"))), code);
                 assert!(!differs("amqp10-refused-login") || began.elapsed() >= PAUSE);
                 assert_eq!(client.rest(), []);
@@ -309,7 +313,8 @@ fn the_brokers_window_counts_frames_and_opens_again_at_half() {
 #[test]
 fn transfers_wait_for_the_clients_window_and_no_flow_of_their_link_overtakes_them() {
     let (mut stage, mut publisher) = begin();
-    let (queue, long) = (stage.queue("quorum"), "x".repeat(3_000));
+    let queue = stage.queue("quorum");
+    let long = "x".repeat(3_000);
     publisher.fill(&queue, &["short", &long, "last"]);
     let mut client = Client::connect_with(&Login::default(), of!(open: max_frame_size = 512u32));
     client.window = 3;

@@ -52,7 +52,8 @@ fn the_delivery_count_wraps() {
 #[test]
 fn a_drain_takes_a_whole_backlog() {
     let (mut stage, mut client) = begin();
-    let (queue, body) = (stage.queue("quorum"), "x".repeat(10_000));
+    let queue = stage.queue("quorum");
+    let body = "x".repeat(10_000);
     crate::case::fill(&mut stage.old, name(&queue), &[body.as_str(); 600]);
     let link = client.receiver(&queue);
     assert_eq!(client.drain(link, 1_000).len(), 600);
@@ -63,7 +64,8 @@ fn a_delivery_has_the_publishers_header_and_annotations() {
     for kind in KINDS {
         let (mut stage, mut client) = begin();
         let queue = stage.queue(kind);
-        let (sender, link) = (client.sender(&queue), client.receiver(&queue));
+        let sender = client.sender(&queue);
+        let link = client.receiver(&queue);
         let header = of!(header: durable = true, priority = 7u8, ttl = 600_000u32);
         let given =
             annotations(map! { symbol("x-mine") => Uuid(7), symbol("x-exchange") => "forged" });
@@ -105,7 +107,8 @@ fn a_settled_link_that_ends_does_not_return_what_its_client_has_yet_to_read() {
     for last in [of!(detach: handle = 0u32, closed = true), of!(end)] {
         let (mut stage, mut client) = begin();
         // More than a socket takes, and less than makes the broker stop reading.
-        let (queue, body) = (stage.queue("classic"), "x".repeat(100_000));
+        let queue = stage.queue("classic");
+        let body = "x".repeat(100_000);
         crate::case::fill(&mut stage.old, name(&queue), &[body.as_str(); 41]);
         let (link, _) = client.attach(from(&queue).with(of!(attach: snd_settle_mode = 1u8)));
         client.flow(of!(flow: handle = link, link_credit = 41u32));
@@ -153,8 +156,10 @@ fn only_failed_deliveries_count_against_the_delivery_limit() {
     let (mut stage, mut client) = begin();
     let (queue, dead) = stage.mortal("quorum", Table::from([("x-delivery-limit", 1)]));
     client.fill(&queue, &["job"]);
-    let (link, dead) = (client.receiver(&queue), client.receiver(&dead));
-    let (mut got, failed) = (client.take(link), of!(modified: delivery_failed = true));
+    let link = client.receiver(&queue);
+    let dead = client.receiver(&dead);
+    let mut got = client.take(link);
+    let failed = of!(modified: delivery_failed = true);
     let outcomes = [
         (of!(released), 0),
         (of!(modified), 0),
@@ -179,11 +184,9 @@ fn a_rejected_or_undeliverable_message_is_dead_lettered() {
     for kind in KINDS {
         let (mut stage, mut client) = begin();
         let (queue, dead) = stage.mortal(kind, Table::default());
-        let (sender, link, dead) = (
-            client.sender(&queue),
-            client.receiver(&queue),
-            client.receiver(&dead),
-        );
+        let sender = client.sender(&queue);
+        let link = client.receiver(&queue);
+        let dead = client.receiver(&dead);
         for (outcome, failures) in [
             (of!(rejected), 1),
             (of!(modified: undeliverable_here = true), 0),
@@ -228,7 +231,8 @@ fn a_rejected_or_undeliverable_message_is_dead_lettered() {
 #[test]
 fn modified_annotations_stay_with_the_message_and_route_its_dead_letter() {
     let (mut stage, mut client) = begin();
-    let (exchange, dead) = (stage.exchange("headers"), stage.queue("classic"));
+    let exchange = stage.exchange("headers");
+    let dead = stage.queue("classic");
     let mut binding = bind(name(&dead), name(&exchange), "");
     binding.arguments = Table::from([("x-match", "all-with-x"), ("x-opt-b", "last")]);
     stage.old.call(1, &binding);
@@ -237,12 +241,11 @@ fn modified_annotations_stay_with_the_message_and_route_its_dead_letter() {
         "quorum",
         Table::from([("x-dead-letter-exchange", name(&exchange))]),
     );
-    let (sender, link, dead) = (
-        client.sender(&queue),
-        client.receiver(&queue),
-        client.receiver(&dead),
-    );
-    let (a, b) = (&symbol("x-opt-a"), &symbol("x-opt-b"));
+    let sender = client.sender(&queue);
+    let link = client.receiver(&queue);
+    let dead = client.receiver(&dead);
+    let a = &symbol("x-opt-a");
+    let b = &symbol("x-opt-b");
     client.publish(sender, &[annotations(map! { a => 0 }), data("")]);
     let got = client.take(link);
     client.settle(
@@ -267,7 +270,8 @@ fn a_modified_message_rests_until_its_delivery_time() {
     let queue = stage.queue("quorum");
     client.fill(&queue, &["much later", "soon"]);
     let link = client.receiver(&queue);
-    let (both, due) = (client.drain(link, 2), now_ms() + 300);
+    let both = client.drain(link, 2);
+    let due = now_ms() + 300;
     for (got, time) in both.iter().zip([due + 3_600_000, due]) {
         let time = map! { symbol("x-opt-delivery-time") => Timestamp(time) };
         client.settle(got, of!(modified: message_annotations = time));

@@ -29,7 +29,8 @@ fn bare_messages() -> [Vec<u8>; 3] {
 /// Publishes each bare message after the section `first`, and expects it unchanged in `queue`.
 #[track_caller]
 fn passes(client: &mut Client, target: &str, first: &Value, queue: &str) {
-    let (sender, link) = (client.sender(target), client.receiver(queue));
+    let sender = client.sender(target);
+    let link = client.receiver(queue);
     for bare in bare_messages() {
         client.publish(sender, &[first.clone(), Raw(bare.clone())]);
         assert_eq!(client.take(link).bare, bare);
@@ -55,7 +56,8 @@ fn the_bare_message_passes_delays_and_histories_byte_for_byte() {
         return;
     }
     let (mut stage, mut client) = begin();
-    let (delayed, queue) = (stage.case.exchange("delayed"), stage.queue("quorum"));
+    let delayed = stage.case.exchange("delayed");
+    let queue = stage.queue("quorum");
     let arguments = Table::from([("x-delayed-type", "fanout")]);
     stage.old.call(
         1,
@@ -65,7 +67,8 @@ fn the_bare_message_passes_delays_and_histories_byte_for_byte() {
         },
     );
     stage.old.call(1, &bind(name(&queue), &delayed, ""));
-    let (began, delay) = (now_ms(), annotations(map! { symbol("x-delay") => 100 }));
+    let began = now_ms();
+    let delay = annotations(map! { symbol("x-delay") => 100 });
     passes(
         &mut client,
         &format!("/exchanges/{delayed}"),
@@ -74,7 +77,8 @@ fn the_bare_message_passes_delays_and_histories_byte_for_byte() {
     );
     assert!(now_ms() - began >= 295);
 
-    let (history, late) = (stage.exchange("x-recent-history"), stage.queue("classic"));
+    let history = stage.exchange("x-recent-history");
+    let late = stage.queue("classic");
     stage.old.call(1, &bind(name(&queue), name(&history), ""));
     passes(&mut client, &history, &of!(header), &queue);
     stage.old.call(1, &bind(name(&late), name(&history), ""));
@@ -129,7 +133,8 @@ impl Bridge {
 
 #[test]
 fn properties_convert_in_both_directions() {
-    let (mut bridge, (user, _)) = (Bridge::new(), amqp::credentials());
+    let mut bridge = Bridge::new();
+    let (user, _) = amqp::credentials();
     let headers = [
         ("CC", Old::Array(vec!["cc".into()])),
         ("plain", 1.into()),
@@ -186,7 +191,8 @@ fn properties_convert_in_both_directions() {
 
 #[test]
 fn what_does_not_fit_a_short_string_becomes_a_header_or_is_left_out() {
-    let (mut bridge, long) = (Bridge::new(), "x".repeat(256));
+    let mut bridge = Bridge::new();
+    let long = "x".repeat(256);
     let (got, _) = bridge.down(&[
         of!(properties: message_id = 42u64, reply_to = "elsewhere"),
         data(""),
@@ -359,7 +365,8 @@ fn replies(client: &mut Client) -> (u32, String) {
 
 #[test]
 fn a_direct_reply_needs_credit_and_arrives_byte_for_byte() {
-    let (mut requester, mut responder) = (connect(0), connect(1));
+    let mut requester = connect(0);
+    let mut responder = connect(1);
     let (link, address) = replies(&mut requester);
     let sender = responder.sender(&address);
     for bare in bare_messages() {
@@ -381,9 +388,11 @@ fn a_direct_reply_needs_credit_and_arrives_byte_for_byte() {
 
 #[test]
 fn requests_and_direct_replies_cross_protocols() {
-    let ((mut stage, _), mut client) = (begin(), connect(1));
+    let (mut stage, _) = begin();
+    let mut client = connect(1);
     let queue = stage.queue("classic");
-    let ((link, address), anonymous) = (replies(&mut client), client.sender(Null));
+    let (link, address) = replies(&mut client);
+    let anonymous = client.sender(Null);
     client.grant(link, 1);
     let request = of!(properties: message_id = Uuid(UUID), to = &queue, reply_to = address);
     client.publish(anonymous, &[request, data("ping")]);

@@ -42,7 +42,8 @@ fn addresses_are_percent_encoded_in_targets_and_in_messages() {
         .bound(&mut stage.old, 1, "a/ü b", name(&exchange), "k/+");
     stage.old.call(1, &bind(&plain, name(&exchange), ""));
     let queue = format!("/queues/{}.a%2F%c3%BC%20b", stage.case.prefix());
-    let (anonymous, receiver) = (client.sender(Null), client.receiver(&queue));
+    let anonymous = client.sender(Null);
+    let receiver = client.receiver(&queue);
     for (address, exchange, key) in [
         (&format!("{exchange}/k%2F%2B"), name(&exchange), "k/+"),
         (&format!("{exchange}/"), name(&exchange), ""),
@@ -82,7 +83,8 @@ fn a_bad_address_is_refused() {
 #[test]
 fn what_is_missing_locked_or_internal_is_refused() {
     let (Stage { mut old, case }, mut client) = begin();
-    let (locked, inner) = (case.queue("locked"), case.exchange("inner"));
+    let locked = case.queue("locked");
+    let inner = case.exchange("inner");
     old.call(1, &exclusive(&locked));
     old.call(
         1,
@@ -266,9 +268,11 @@ fn a_missing_permission_ends_the_session() {
 #[test]
 fn deleting_a_queue_detaches_its_links() {
     for kind in ["classic", "quorum", "stream"] {
-        let ((mut stage, mut consumer), mut publisher) = (begin(), connect(0));
+        let (mut stage, mut consumer) = begin();
+        let mut publisher = connect(0);
         let queue = stage.queue(kind);
-        let (receiver, sender) = (consumer.receiver(&queue), publisher.sender(&queue));
+        let receiver = consumer.receiver(&queue);
+        let sender = publisher.sender(&queue);
         publisher.publish(sender, &[data("")]);
         let held = consumer.take(receiver);
         stage.old.call(1, &delete(name(&queue)));
@@ -294,10 +298,8 @@ fn a_dynamic_queue_is_exclusive_and_ends_with_its_link() {
     ] {
         let (mut stage, mut client) = begin();
         let (link, answer) = client.attach(attach);
-        let (queue, properties) = (
-            answer[terminus]["address"].text(),
-            &answer[terminus]["dynamic_node_properties"],
-        );
+        let queue = answer[terminus]["address"].text();
+        let properties = &answer[terminus]["dynamic_node_properties"];
         assert!(queue.starts_with("/queues/amq.dyn-"), "{queue}");
         assert_eq!(
             queue.contains("tests-link"),

@@ -17,14 +17,16 @@ impl<'a> Management<'a> {
         let paired = of!(attach: name = "pair", snd_settle_mode = 1u8, rcv_settle_mode = 0u8,
             source = of!(source: address = "/management"), target = of!(target: address = "/management"),
             properties = map! { symbol("paired") => true });
-        let (mut halves, turn) = ([to(Null), from(Null)], usize::from(client.channel % 2));
+        let mut halves = [to(Null), from(Null)];
+        let turn = usize::from(client.channel % 2);
         halves.rotate_left(turn);
         let links = halves.map(|half| {
             let (link, answer) = client.attach(half.with(paired.clone()));
             answer.has(&paired);
             link
         });
-        let (sender, receiver) = (links[turn], links[1 - turn]);
+        let sender = links[turn];
+        let receiver = links[1 - turn];
         client.expect(of!(flow: handle = sender, link_credit = given(8)));
         Self {
             client,
@@ -77,10 +79,8 @@ fn a_queue_is_declared_inspected_purged_and_deleted() {
     for kind in KINDS {
         let (stage, mut client) = begin();
         let mut node = Management::attach(&mut client);
-        let (plain, queue) = (
-            stage.case.queue("a/b"),
-            format!("/queues/{}.a%2Fb", stage.case.prefix()),
-        );
+        let plain = stage.case.queue("a/b");
+        let queue = format!("/queues/{}.a%2Fb", stage.case.prefix());
         let [put, get, delete] = ["PUT", "GET", "DELETE"].map(|method| format!("{method} {queue}"));
         let arguments = map! { "x-queue-type" => kind, "x-max-length" => 9i64 };
         for status in [201, 200] {
@@ -140,11 +140,9 @@ fn only_a_queue_that_a_client_has_declared_has_its_type_as_an_argument() {
 fn exchanges_and_bindings_are_declared_listed_and_deleted() {
     let (mut stage, mut client) = begin();
     let mut node = Management::attach(&mut client);
-    let (source, next, queue) = (
-        stage.case.exchange("source"),
-        stage.exchange("fanout"),
-        stage.queue("classic"),
-    );
+    let source = stage.case.exchange("source");
+    let next = stage.exchange("fanout");
+    let queue = stage.queue("classic");
     stage.old.call(1, &bind(name(&queue), name(&next), ""));
     let put = format!("PUT /exchanges/{source}");
     node.ask(&put, map! {}, 204);
@@ -224,7 +222,8 @@ fn a_request_does_not_overtake_a_large_message_for_many_queues() {
 fn a_refusal_has_a_status_and_a_text() {
     let (mut stage, mut client) = begin();
     let mut node = Management::attach(&mut client);
-    let (locked, stream) = (stage.case.queue("locked"), stage.queue("stream"));
+    let locked = stage.case.queue("locked");
+    let stream = stage.queue("stream");
     stage.old.call(1, &exclusive(&locked));
     let unknown = || map! { "unknown" => 1 };
     let negative = map! { "arguments" => map! { "x-message-ttl" => -1 } };

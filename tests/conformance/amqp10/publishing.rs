@@ -13,7 +13,8 @@ fn each_delivery_gets_its_own_outcome_while_links_interleave() {
             ("x-max-length".into(), 1.into()),
             ("x-overflow".into(), "reject-publish".into()),
         ]);
-        let (queue, full) = (stage.queue(kind), stage.queue_with("full", kind, limit));
+        let queue = stage.queue(kind);
+        let full = stage.queue_with("full", kind, limit);
         let links =
             [&queue, &stage.exchange("fanout"), &full].map(|address| client.sender(address));
         assert!((0..9).any(|_| client.try_publish(links[2], &[data("")]).name() == "rejected"));
@@ -72,15 +73,11 @@ fn a_known_outcome_is_sent_before_the_end() {
 fn a_message_may_span_frames_and_be_aborted() {
     let (mut stage, mut client) = begin();
     let queue = stage.queue("quorum");
-    let (link, other, receiver) = (
-        client.sender(&queue),
-        client.sender(&queue),
-        client.receiver(&queue),
-    );
-    let (bytes, more) = (
-        data("0123456789".repeat(30_000)).bytes(),
-        of!(transfer: handle = link, more = true),
-    );
+    let link = client.sender(&queue);
+    let other = client.sender(&queue);
+    let receiver = client.receiver(&queue);
+    let bytes = data("0123456789".repeat(30_000)).bytes();
+    let more = of!(transfer: handle = link, more = true);
     let id = client.deliver(more.clone(), &bytes[..2]);
     client.publish(other, &[data("between")]);
     for part in bytes[2..].chunks(100_000) {
@@ -100,7 +97,9 @@ fn a_message_may_span_frames_and_be_aborted() {
 
 #[test]
 fn a_transfer_that_contradicts_its_delivery_or_link_detaches_the_link() {
-    let (mut client, exchange, body) = (connect(0), "/exchanges/amq.direct", data("").bytes());
+    let mut client = connect(0);
+    let exchange = "/exchanges/amq.direct";
+    let body = data("").bytes();
     for (second, is_refused) in [
         (of!(transfer: delivery_id = 77u32), true),
         (
@@ -176,7 +175,8 @@ fn a_malformed_message_detaches_the_link() {
 
 #[test]
 fn the_user_id_must_be_the_login() {
-    let (mut client, (user, _)) = (connect(0), amqp::credentials());
+    let mut client = connect(0);
+    let (user, _) = amqp::credentials();
     let link = client.sender("/exchanges/amq.direct");
     let by = |user: &str| [of!(properties: user_id = binary(user)), data("")];
     client.try_publish(link, &by(&user)).has(of!(released));
@@ -193,14 +193,13 @@ fn the_user_id_must_be_the_login() {
 #[test]
 fn x_cc_adds_routing_keys() {
     let (mut stage, mut client) = begin();
-    let (exchange, queue) = (stage.exchange("direct"), stage.queue("classic"));
+    let exchange = stage.exchange("direct");
+    let queue = stage.queue("classic");
     stage
         .old
         .call(1, &bind(name(&queue), name(&exchange), "second"));
-    let (link, receiver) = (
-        client.sender(format!("{exchange}/first")),
-        client.receiver(&queue),
-    );
+    let link = client.sender(format!("{exchange}/first"));
+    let receiver = client.receiver(&queue);
     let keys = List(vec!["second".into(), "third".into()]);
     client.publish(
         link,
@@ -224,7 +223,8 @@ fn x_cc_adds_routing_keys() {
 #[test]
 fn a_headers_exchange_matches_application_properties_and_annotations() {
     let (mut stage, mut client) = begin();
-    let (exchange, queue) = (stage.exchange("headers"), stage.queue("classic"));
+    let exchange = stage.exchange("headers");
+    let queue = stage.queue("classic");
     for mode in ["all", "all-with-x"] {
         let arguments = Table::from([("x-match", mode), ("mode", mode), ("x-colour", "red")]);
         stage.old.call(
@@ -292,7 +292,8 @@ fn the_anonymous_terminus_rejects_a_bad_address_and_lives_on() {
 fn a_message_for_a_deleted_exchange_is_released_before_the_link_is_detached() {
     let (mut stage, mut client) = begin();
     let address = stage.exchange("fanout");
-    let (link, exchange) = (client.sender(&address), name(&address).into());
+    let link = client.sender(&address);
+    let exchange = name(&address).into();
     stage.old.call(
         1,
         &ExchangeDelete {

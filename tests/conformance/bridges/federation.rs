@@ -68,7 +68,8 @@ fn link_binding(key: &str) -> Json {
 
 #[test]
 fn an_exchange_link_has_rabbitmqs_names_and_headers_and_follows_the_bindings() {
-    let (mut up, mut down) = (Vhost::new(), Vhost::new());
+    let mut up = Vhost::new();
+    let mut down = Vhost::new();
     down.call(&exchange("fed", "topic"));
     down.bound("first", "fed", "early.*");
     down.upstream(
@@ -84,7 +85,8 @@ fn an_exchange_link_has_rabbitmqs_names_and_headers_and_follows_the_bindings() {
     let link = down.await_row(LINKS, &link);
     // Here the upstream has the downstream's cluster name.
     assert!(link["warning"].is_string(), "{link}");
-    let (queue, cluster) = (down.upstream_queue("fed"), down.cluster_name());
+    let queue = down.upstream_queue("fed");
+    let cluster = down.cluster_name();
     let arguments = json!({"x-internal-purpose": "federation", "x-queue-type": "quorum", "x-message-ttl": 60_000});
     up.await_row(
         "queues",
@@ -148,7 +150,8 @@ fn an_exchange_link_has_rabbitmqs_names_and_headers_and_follows_the_bindings() {
 
 #[test]
 fn editing_an_upstream_or_restarting_its_link_keeps_the_waiting_messages() {
-    let (mut up, mut down) = (Vhost::new(), Vhost::new());
+    let mut up = Vhost::new();
+    let mut down = Vhost::new();
     down.call(&exchange("fed", "direct"));
     down.bound("q", "fed", "key");
     down.bound("q", "fed", "stale");
@@ -198,7 +201,9 @@ fn editing_an_upstream_or_restarting_its_link_keeps_the_waiting_messages() {
 
 #[test]
 fn sets_and_patterns_choose_upstreams_and_a_removed_link_cleans_up_unless_told_not_to() {
-    let (mut one, two, mut down) = (Vhost::new(), Vhost::new(), Vhost::new());
+    let mut one = Vhost::new();
+    let two = Vhost::new();
+    let mut down = Vhost::new();
     down.call(&exchange("fed", "fanout"));
     down.call(&ExchangeDeclare {
         internal: true,
@@ -277,7 +282,8 @@ fn messages_and_bindings_travel_as_far_as_max_hops() {
 
 #[test]
 fn a_queue_link_pulls_only_for_a_waiting_consumer_and_says_where_a_message_was() {
-    let (mut up, mut down) = (Vhost::new(), Vhost::new());
+    let mut up = Vhost::new();
+    let mut down = Vhost::new();
     up.bound("fed", "amq.direct", "key");
     let copies = Value::Array(vec!["elsewhere".into()]);
     up.publish(
@@ -340,7 +346,8 @@ fn a_queue_link_pulls_only_for_a_waiting_consumer_and_says_where_a_message_was()
 
 #[test]
 fn queues_that_federate_each_other_move_messages_only_to_where_the_consumer_is() {
-    let (mut one, mut two) = (Vhost::new(), Vhost::new());
+    let mut one = Vhost::new();
+    let mut two = Vhost::new();
     one.call(&quorum("fed"));
     for (down, up) in [(&one, &two), (&two, &one)] {
         down.upstream("u", &up.local(), json!({"prefetch-count": 5}));
@@ -365,7 +372,8 @@ fn queues_that_federate_each_other_move_messages_only_to_where_the_consumer_is()
 
 #[test]
 fn a_full_subscriber_holds_up_no_other_and_gets_its_messages_later() {
-    let (mut up, mut down) = (Vhost::new(), Vhost::new());
+    let mut up = Vhost::new();
+    let mut down = Vhost::new();
     down.call(&exchange("fed", "fanout"));
     down.bound("healthy", "fed", "");
     let limit = Table::from([
@@ -391,7 +399,8 @@ fn a_full_subscriber_holds_up_no_other_and_gets_its_messages_later() {
 
 #[test]
 fn a_queue_link_leaves_at_the_upstream_what_its_consumers_cannot_take() {
-    let (mut up, mut down) = (Vhost::new(), Vhost::new());
+    let mut up = Vhost::new();
+    let mut down = Vhost::new();
     up.filled("fed", 20);
     down.call(&durable("fed"));
     down.upstream("u", &up.remote(), json!({}));
@@ -410,7 +419,8 @@ fn a_queue_link_leaves_at_the_upstream_what_its_consumers_cannot_take() {
 
 #[test]
 fn a_moved_message_is_dead_lettered_with_the_key_that_it_had_at_its_source() {
-    let (mut up, mut down) = (Vhost::new(), Vhost::new());
+    let mut up = Vhost::new();
+    let mut down = Vhost::new();
     down.upstream("u", &up.remote(), json!({}));
     // If that key leads nowhere, the one that consumers see is used.
     for (queue, key, bound) in [
@@ -449,7 +459,8 @@ fn a_moved_message_is_dead_lettered_with_the_key_that_it_had_at_its_source() {
 
 #[test]
 fn a_link_goes_on_with_its_queue_when_the_upstream_gets_other_queue_arguments() {
-    let (mut up, mut down) = (Vhost::new(), Vhost::new());
+    let mut up = Vhost::new();
+    let mut down = Vhost::new();
     down.call(&exchange("fed", "fanout"));
     down.bound("q", "fed", "");
     down.upstream("u", &up.remote(), json!({}));

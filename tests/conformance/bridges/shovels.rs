@@ -53,7 +53,8 @@ impl Vhost {
 
 #[test]
 fn each_ack_mode_moves_a_backlog_in_order_between_local_and_remote_queues() {
-    let (mut from, mut to) = (Vhost::new(), Vhost::new());
+    let mut from = Vhost::new();
+    let mut to = Vhost::new();
     let mut names = Vec::new();
     for (kind, ends) in all_ends(&from, &to) {
         for mode in ["on-confirm", "on-publish", "no-ack"] {
@@ -84,7 +85,8 @@ fn each_ack_mode_moves_a_backlog_in_order_between_local_and_remote_queues() {
 
 #[test]
 fn an_exchange_can_be_either_end_and_a_message_keeps_what_the_destination_does_not_replace() {
-    let (mut from, mut to) = (Vhost::new(), Vhost::new());
+    let mut from = Vhost::new();
+    let mut to = Vhost::new();
     let cases = [
         ("kept", json!({}), ("amq.topic", "kept.1")),
         (
@@ -129,7 +131,8 @@ fn an_exchange_can_be_either_end_and_a_message_keeps_what_the_destination_does_n
 
 #[test]
 fn properties_and_bodies_pass_byte_for_byte_also_if_they_are_not_text() {
-    let (mut from, mut to) = (Vhost::new(), Vhost::new());
+    let mut from = Vhost::new();
+    let mut to = Vhost::new();
     let mut properties = Properties {
         correlation_id: Some("????".into()),
         user_id: Some("guest".into()),
@@ -172,7 +175,8 @@ fn properties_and_bodies_pass_byte_for_byte_also_if_they_are_not_text() {
 
 #[test]
 fn forward_headers_and_publish_properties_are_added_on_request() {
-    let (mut from, mut to) = (Vhost::new(), Vhost::new());
+    let mut from = Vhost::new();
+    let mut to = Vhost::new();
     from.call(&durable("a"));
     let earlier = Table::from([("shovel-name", "earlier")]);
     let properties = Properties {
@@ -223,7 +227,8 @@ fn forward_headers_and_publish_properties_are_added_on_request() {
 
 #[test]
 fn the_protocol_local_keeps_exchange_and_key_and_has_its_own_headers() {
-    let (mut from, mut to) = (Vhost::new(), Vhost::new());
+    let mut from = Vhost::new();
+    let mut to = Vhost::new();
     from.bound("q", "amq.direct", "key");
     from.publish("amq.direct", "key", &Properties::persistent(), "one");
     let keys = json!({
@@ -255,7 +260,8 @@ fn the_protocol_local_keeps_exchange_and_key_and_has_its_own_headers() {
 
 #[test]
 fn delete_after_moves_exactly_so_many_and_deletes_the_shovel() {
-    let (mut from, mut to) = (Vhost::new(), Vhost::new());
+    let mut from = Vhost::new();
+    let mut to = Vhost::new();
     let mut cases = Vec::new();
     for (kind, ends) in all_ends(&from, &to) {
         for (limit, waiting, moved) in [
@@ -281,7 +287,8 @@ fn delete_after_moves_exactly_so_many_and_deletes_the_shovel() {
 
 #[test]
 fn missing_queues_are_declared_with_their_arguments_unless_they_are_predeclared() {
-    let (mut from, mut to) = (Vhost::new(), Vhost::new());
+    let mut from = Vhost::new();
+    let mut to = Vhost::new();
     let keys = json!({
         "src-queue-args": {"x-queue-type": "quorum"}, "dest-queue-args": {"x-max-length": 5},
         "src-consumer-name": "tag", "src-consumer-args": {"x-priority": 2},
@@ -315,7 +322,8 @@ fn missing_queues_are_declared_with_their_arguments_unless_they_are_predeclared(
 
 #[test]
 fn a_failing_destination_does_not_use_up_delivery_limits() {
-    let (mut from, mut to) = (Vhost::new(), Vhost::new());
+    let mut from = Vhost::new();
+    let mut to = Vhost::new();
     let user = to.name.clone();
     add_user(&user, "");
     permit(&to.name, &user, [".*"; 3]);
@@ -364,7 +372,8 @@ fn a_failing_destination_does_not_use_up_delivery_limits() {
 
 #[test]
 fn a_deleted_or_full_destination_queue_loses_nothing() {
-    let (mut from, mut to) = (Vhost::new(), Vhost::new());
+    let mut from = Vhost::new();
+    let mut to = Vhost::new();
     let all = all_ends(&from, &to);
     let limit = json!({"dest-queue-args": {"x-max-length": 6, "x-overflow": "reject-publish"}});
     for (name, ends) in &all {
@@ -396,7 +405,8 @@ fn a_deleted_or_full_destination_queue_loses_nothing() {
 
 #[test]
 fn what_an_exchange_cannot_route_is_dropped_and_counted() {
-    let (mut from, to) = (Vhost::new(), Vhost::new());
+    let mut from = Vhost::new();
+    let to = Vhost::new();
     for (name, ends) in all_ends(&from, &to) {
         from.filled(name, 5);
         let keys = json!({"src-queue": name, "dest-exchange": "amq.direct"});
@@ -413,7 +423,8 @@ fn what_an_exchange_cannot_route_is_dropped_and_counted() {
 
 #[test]
 fn a_message_that_the_source_redelivers_is_marked() {
-    let (mut from, mut to) = (Vhost::new(), Vhost::new());
+    let mut from = Vhost::new();
+    let mut to = Vhost::new();
     for (name, ends) in all_ends(&from, &to) {
         from.filled(name, 2);
         from.client
@@ -438,7 +449,8 @@ fn a_message_that_the_source_redelivers_is_marked() {
 
 #[test]
 fn the_status_has_the_peers_words_and_no_password() {
-    let (mut from, mut to) = (Vhost::new(), Vhost::new());
+    let mut from = Vhost::new();
+    let mut to = Vhost::new();
     let stranger = format!("{}?heartbeat=5", to.remote_as("stranger:hunter2@"));
     from.shovel(
         "refused",
@@ -495,7 +507,8 @@ fn the_status_has_the_peers_words_and_no_password() {
 
 #[test]
 fn a_shovel_is_restarted_changed_and_deleted() {
-    let (mut from, mut to) = (Vhost::new(), Vhost::new());
+    let mut from = Vhost::new();
+    let mut to = Vhost::new();
     let path = format!("/shovels/vhost/{}/s", from.name);
     let restart = format!("{path}/restart");
     from.filled("q", 1);
@@ -544,7 +557,8 @@ fn a_shovel_is_restarted_changed_and_deleted() {
 
 #[test]
 fn a_message_that_cannot_be_published_does_not_repeat_those_before_it() {
-    let (mut from, mut to) = (Vhost::new(), Vhost::new());
+    let mut from = Vhost::new();
+    let mut to = Vhost::new();
     from.filled("q", 10);
     from.call(&exchange("only.here", "fanout"));
     from.bound("q", "only.here", "");
@@ -562,7 +576,8 @@ fn a_message_that_cannot_be_published_does_not_repeat_those_before_it() {
 
 #[test]
 fn a_shovel_whose_key_is_changed_still_moves_what_it_has_collected() {
-    let (mut from, mut to) = (Vhost::new(), Vhost::new());
+    let mut from = Vhost::new();
+    let mut to = Vhost::new();
     for key in ["old", "new"] {
         let keys = json!({"src-exchange": "amq.direct", "src-exchange-key": key, "dest-queue": "q", "dest-predeclared": true});
         from.shovel("s", &to, keys);
@@ -576,7 +591,8 @@ fn a_shovel_whose_key_is_changed_still_moves_what_it_has_collected() {
 
 #[test]
 fn a_subscriber_that_stays_full_blocks_the_shovel_and_misses_nothing() {
-    let (mut from, mut to) = (Vhost::new(), Vhost::new());
+    let mut from = Vhost::new();
+    let mut to = Vhost::new();
     let limit = Table::from([
         ("x-max-length", Value::I64(4)),
         ("x-overflow", "reject-publish".into()),
@@ -613,7 +629,8 @@ fn a_subscriber_that_stays_full_blocks_the_shovel_and_misses_nothing() {
 
 #[test]
 fn what_is_published_while_a_shovel_is_down_waits_in_each_kind_of_source() {
-    let (mut from, mut to) = (Vhost::new(), Vhost::new());
+    let mut from = Vhost::new();
+    let mut to = Vhost::new();
     add_user(&from.name, "");
     permit(&from.name, &from.name, ["^amq"; 3]);
     let limited = from.remote_as(&format!("{}:secret@", from.name));

@@ -239,10 +239,8 @@ fn channels_count_by_exchange_and_queue() {
         ),
         ("queue_messages_published", route),
     ] {
-        let (start, end) = (
-            format!("rabbitmq_{name}_total{{channel="),
-            format!(",{labels}}}"),
-        );
+        let start = format!("rabbitmq_{name}_total{{channel=");
+        let end = format!(",{labels}}}");
         await_some(&format!("{name} has {labels}"), PATIENCE, || {
             let mut all = nodes()
                 .into_iter()

@@ -86,7 +86,8 @@ fn a_replayed_message_is_unchanged() {
         assert_eq!(count, (deaths > 0).then_some(Value::I64(deaths)));
         headers.0.retain(|(name, _)| !name.contains("death"));
         assert_eq!(properties, published);
-        let (delivery_tag, requeue) = (got.tag, false);
+        let delivery_tag = got.tag;
+        let requeue = false;
         client.send(
             1,
             &BasicReject {
@@ -120,10 +121,8 @@ fn a_replay_keeps_the_bare_message_of_amqp_1_0() {
         }
         .login(0),
     );
-    let (sender, link) = (
-        client.sender("/queues/orders"),
-        client.receiver("/queues/orders"),
-    );
+    let sender = client.sender("/queues/orders");
+    let link = client.receiver("/queues/orders");
     let bare = [of!(properties: subject = "kept"), amqp10::amqp_value(7)];
     client.publish(sender, &bare);
     let got = client.take(link);
@@ -300,10 +299,8 @@ fn policies_are_bounded_in_size_and_work() {
             .contains("the definition has")
     );
 
-    let (backtracks, name) = (
-        "(*LIMIT_MATCH=10000000)(?:a|a){1,20}[b-z]",
-        "a".repeat(250) + "1b",
-    );
+    let backtracks = "(*LIMIT_MATCH=10000000)(?:a|a){1,20}[b-z]";
+    let name = "a".repeat(250) + "1b";
     client.call(1, &durable(&name));
     assert!(put("p", backtracks, small()).contains("steps; simplify"));
     assert_eq!(
@@ -375,7 +372,8 @@ fn every_connection_is_listed_and_only_an_administrator_closes_it() {
         return;
     }
     let account = Account::new(&case);
-    let (vhost, mut login) = (&account.name, account.login(1));
+    let vhost = &account.name;
+    let mut login = account.login(1);
     let _plain = login.connect();
     login.properties = (0..100).fold(Table::default(), |inner, _| {
         Table::from([("a", Value::Table(inner))])

@@ -213,7 +213,8 @@ fn bad_input_ends_the_connection_with_its_code() {
 #[test]
 fn silence_ends_a_connection_after_one_and_a_half_keep_alives() {
     let stage = Stage::new();
-    let (mut patient, began) = (stage.connect(0, clean("never")), Instant::now());
+    let mut patient = stage.connect(0, clean("never"));
+    let began = Instant::now();
     let mut silent = stage.connect(
         0,
         Connect {

@@ -27,8 +27,8 @@ fn amqp_consumers_get_converted_messages() {
     for (connect, qos) in [(clean("c"), 0), (clean("c"), 1), (persistent("c"), 2)] {
         let mut publisher = stage.connect(1, connect);
         publisher.publish(having(message("a/b", qos, "body"), |sent| {
-            (sent.forwarded, sent.message_expiry_s) =
-                (forwarded(&SINGLE, &[("x-b", "1"), ("a", "2")]), Some(60));
+            sent.forwarded = forwarded(&SINGLE, &[("x-b", "1"), ("a", "2")]);
+            sent.message_expiry_s = Some(60);
         }));
         let (got, _) = old.until("a message", |old| old.get(1, "old", true));
         assert_eq!(
@@ -68,8 +68,8 @@ fn subscribers_get_converted_messages_of_amqp() {
     let mut clients = sessions().map(|connect| stage.subscriber(2, connect, "a/+", 2));
     let mut check = |qos, message_expiry_s| {
         let expected = having(message("a/b", qos, "body"), |sent| {
-            (sent.forwarded, sent.message_expiry_s) =
-                (forwarded(&SINGLE, &[("n", "7")]), message_expiry_s);
+            sent.forwarded = forwarded(&SINGLE, &[("n", "7")]);
+            sent.message_expiry_s = message_expiry_s;
         });
         clients.iter_mut().for_each(|client| {
             assert_eq!(
@@ -94,7 +94,8 @@ fn subscribers_get_converted_messages_of_amqp() {
     };
     old.publish(1, "amq.topic", "a.b", &properties, b"body");
     check(0, None);
-    (properties.delivery_mode, properties.expiration) = (Some(2), Some("60000".to_owned()));
+    properties.delivery_mode = Some(2);
+    properties.expiration = Some("60000".to_owned());
     old.publish(1, "amq.topic", "a.b", &properties, b"body");
     check(2, Some(60));
 
@@ -132,8 +133,9 @@ fn a_message_that_matches_none_of_many_filters_is_unroutable() {
         });
     }
     hub.call(Packet::Unsubscribe(2, vec!["lamp1000/+/set".to_owned()]));
-    let (mut service, mut device, properties) =
-        (stage.amqp(), stage.publisher(), wire::Properties::default());
+    let mut service = stage.amqp();
+    let mut device = stage.publisher();
+    let properties = wire::Properties::default();
     service.confirm(1);
     let keys = [
         "lamp1199.a.set",
@@ -142,7 +144,8 @@ fn a_message_that_matches_none_of_many_filters_is_unroutable() {
         "invoices.created",
     ];
     for key in keys {
-        let (exchange, routing_key) = ("amq.topic".to_owned(), key.to_owned());
+        let exchange = "amq.topic".to_owned();
+        let routing_key = key.to_owned();
         let publish = amqp::method::BasicPublish {
             exchange,
             routing_key,

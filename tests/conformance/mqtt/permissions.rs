@@ -5,7 +5,8 @@ use super::*;
 #[test]
 fn publishing_needs_write_and_subscribing_needs_the_queue_and_the_exchange() {
     let stage = Stage::new();
-    let (queue, exchange) = ("^mqtt-subscription-", "^amq.topic$");
+    let queue = "^mqtt-subscription-";
+    let exchange = "^amq.topic$";
     let both = format!("'{queue}|{exchange}'");
     for (rights, may_publish, may_subscribe) in [
         (format!("{queue} {queue} {both}"), false, true),
@@ -137,8 +138,10 @@ fn resuming_a_session_needs_the_permissions_for_its_subscriptions() {
 
 #[test]
 fn another_users_session_is_only_taken_with_the_permissions_for_its_queue() {
-    let (stage, other) = (Stage::new(), Stage::new());
-    let (vhost, user) = (&stage.account.name, &other.account.name);
+    let stage = Stage::new();
+    let other = Stage::new();
+    let vhost = &stage.account.name;
+    let user = &other.account.name;
     let intruder = Connect {
         user: Some(format!("{vhost}:{user}")),
         ..stage.login(clean("device"))
@@ -184,7 +187,8 @@ fn the_default_exchange_does_not_reach_an_inbox() {
         .split_whitespace()
         .find(|name| name.starts_with("amq.mqtt.inbox."))
         .expect("it is on the route");
-    let (mut intruder, properties) = (stage.amqp(), amqp::wire::Properties::persistent());
+    let mut intruder = stage.amqp();
+    let properties = amqp::wire::Properties::persistent();
     intruder.confirm(1);
     intruder.publish(1, "", inbox, &properties, b"forged");
     intruder.publish(1, "amq.topic", "t", &properties, b"routed");
@@ -194,8 +198,10 @@ fn the_default_exchange_does_not_reach_an_inbox() {
 
 #[test]
 fn a_subscription_ends_with_its_permission_before_another_message_arrives() {
-    let (stage, other) = (Stage::new(), Stage::new());
-    let (vhost, user) = (&stage.account.name, &other.account.name);
+    let stage = Stage::new();
+    let other = Stage::new();
+    let vhost = &stage.account.name;
+    let user = &other.account.name;
     stage.ctl(&format!("set_permissions -p NAME {user} '.*' '.*' '.*'"));
     let mut publisher = Client::connect(
         &address(1),
@@ -270,8 +276,10 @@ fn a_deleted_users_will_is_not_published_even_after_a_delay() {
 
 #[test]
 fn a_user_without_permissions_keeps_nobody_from_a_client_id() {
-    let (stage, other) = (Stage::new(), Stage::new());
-    let (vhost, user) = (&stage.account.name, &other.account.name);
+    let stage = Stage::new();
+    let other = Stage::new();
+    let vhost = &stage.account.name;
+    let user = &other.account.name;
     stage.ctl("set_permissions -p NAME NAME '^$' '.*' '^$'");
     stage.ctl(&format!("set_permissions -p NAME {user} '^$' '^$' '^$'"));
     let squatter = Connect {

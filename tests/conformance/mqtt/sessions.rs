@@ -241,7 +241,8 @@ fn an_absent_session_shows_its_limit_and_drops_its_oldest_messages_until_a_polic
     stage.subscriber(0, persistent("c"), "t", 1).disconnect();
     let columns = "connected messages_ready max_length messages_dropped";
     stage.await_session("c", columns, Some("false 0 100000 0"));
-    let (mut old, properties) = (stage.amqp(), amqp::wire::Properties::persistent());
+    let mut old = stage.amqp();
+    let properties = amqp::wire::Properties::persistent();
     old.confirm(1);
     (0..LIMIT + 2).for_each(|number| {
         old.publish(
@@ -264,7 +265,8 @@ fn an_absent_session_shows_its_limit_and_drops_its_oldest_messages_until_a_polic
 #[test]
 fn queues_from_rabbitmq_are_a_session_whose_bindings_become_subscriptions() {
     let stage = Stage::new();
-    let (mut old, queue) = (stage.amqp(), "mqtt-subscription-cqos1");
+    let mut old = stage.amqp();
+    let queue = "mqtt-subscription-cqos1";
     old.call(1, &durable(queue));
     (0..40).for_each(|nth| _ = old.call(1, &bind(queue, "amq.topic", &format!("t.{nth}"))));
     let mut publisher = stage.publisher();

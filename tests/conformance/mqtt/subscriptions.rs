@@ -174,7 +174,8 @@ fn refused_and_oversized_messages_become_dead_letters() {
     });
     let mut publisher = stage.publisher();
     // The packet has 8 bytes besides its payload.
-    let (large, fitting) = ("13 characters", "12 character");
+    let large = "13 characters";
+    let fitting = "12 character";
     [large, fitting]
         .into_iter()
         .for_each(|payload| publisher.publish(message("t", 1, payload)));
@@ -299,7 +300,8 @@ fn dead_letters_for_other_devices_arrive_once_and_do_not_go_round() {
 #[test]
 fn each_of_many_filters_with_wildcards_matches_only_its_own_topics() {
     let stage = Stage::new();
-    let (mut client, mut publisher) = (stage.connect(0, clean("c")), stage.publisher());
+    let mut client = stage.connect(0, clean("c"));
+    let mut publisher = stage.publisher();
     (0..40).for_each(|nth| client.subscribe(&format!("t/+/{nth}"), 1));
     assert_eq!(
         client.call(Packet::Unsubscribe(1, vec!["t/+/38".to_owned()])),

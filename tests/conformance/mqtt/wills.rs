@@ -48,7 +48,8 @@ fn a_will_has_its_own_qos_retain_flag_and_properties() {
     let stage = Stage::new();
     let mut heir = stage.subscriber(0, persistent("heir"), "will", 2);
     let will = having(message("will", 2, "x"), |will| {
-        (will.forwarded, will.message_expiry_s) = (forwarded(&[], &[("a", "b")]), Some(1_000));
+        will.forwarded = forwarded(&[], &[("a", "b")]);
+        will.message_expiry_s = Some(1_000);
     });
     drop(stage.connect(
         1,

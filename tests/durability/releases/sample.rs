@@ -131,7 +131,8 @@ impl Sample {
     /// snapshots.
     pub(crate) fn compacted(cluster: &Cluster, vhost: &str) -> Self {
         declare(cluster, vhost);
-        let (mut client, garbage) = (connect(cluster, 0, vhost), vec![b' '; GARBAGE_LEN]);
+        let mut client = connect(cluster, 0, vhost);
+        let garbage = vec![b' '; GARBAGE_LEN];
         let queues = [
             "orders", "ranked", "held", "retried", "unique", "stuck", "log",
         ];
@@ -431,10 +432,8 @@ pub(crate) fn end_queue(cluster: &Cluster, vhost: &str) {
 #[track_caller]
 pub(crate) fn check_definitions(cluster: &Cluster, node: usize, exported: &str) {
     let parse = |text: &str| serde_json::from_str::<Json>(text).expect("an export is JSON");
-    let (old, new) = (
-        parse(exported),
-        parse(&ctl(cluster, node, &["export_definitions"])),
-    );
+    let old = parse(exported);
+    let new = parse(&ctl(cluster, node, &["export_definitions"]));
     let sections = old.as_object().expect("an export is an object").iter();
     for (section, entries) in
         sections.filter_map(|(name, entries)| Some((name, entries.as_array()?)))

@@ -211,10 +211,8 @@ impl Client {
             checker.drains += 1;
         }
         link.limit_max = link.limit;
-        let (asked, left) = (
-            self.links.asked.take(),
-            link.limit.saturating_sub(link.delivery_count),
-        );
+        let asked = self.links.asked.take();
+        let left = link.limit.saturating_sub(link.delivery_count);
         if (Some(flow.drain), count, credit) != (asked, link.delivery_count, left) {
             checker.fail(format!(
                 "client {} with {link:?} and drain {asked:?} gets {flow:?}",

@@ -120,7 +120,8 @@ impl Client {
             }
             (Method::QueuePurgeOk { .. }, _) => {
                 let history = &mut checker.ledger.histories[self.features.managed];
-                (history.open_purges, history.purged_ms) = (history.open_purges - 1, now_ms);
+                history.open_purges = history.open_purges - 1;
+                history.purged_ms = now_ms;
             }
             (Method::QueueDeleteOk { message_count }, _) => {
                 if *message_count > 0
@@ -263,7 +264,8 @@ impl Client {
             checker.check_delivery(self.id, stay_id(id, deaths), redelivered, true, false);
             return Ok(());
         }
-        let (plan, message) = (&options.features[queue], checker.ledger.message(id));
+        let plan = &options.features[queue];
+        let message = checker.ledger.message(id);
         let is_direct = deaths == 0 && message.delay_ms.is_none();
         if let Some((group, has_priorities)) =
             plan.order_of(id).filter(|_| is_direct && !redelivered)
@@ -354,8 +356,10 @@ impl Client {
 
     fn manage(&mut self, options: &Options, random: &mut Random, checker: &mut Checker) {
         let at = random.below(options.features.len() as u64) as usize;
-        let (plan, history) = (&options.features[at], &mut checker.ledger.histories[at]);
-        let (queue, no_wait) = (short(&queue_name(at)), false);
+        let plan = &options.features[at];
+        let history = &mut checker.ledger.histories[at];
+        let queue = short(&queue_name(at));
+        let no_wait = false;
         let methods = match (random.below(3), plan.deletion) {
             (0, _) if plan.is_purged => {
                 history.open_purges += 1;
@@ -363,10 +367,8 @@ impl Client {
             }
             (1, Some(deletion)) => {
                 history.has_deletion = true;
-                let (if_unused, if_empty) = (
-                    deletion == Deletion::IfUnused,
-                    deletion == Deletion::IfEmpty,
-                );
+                let if_unused = deletion == Deletion::IfUnused;
+                let if_empty = deletion == Deletion::IfEmpty;
                 let again = if random.below(3) > 0 {
                     plan.declare(at)
                 } else {
@@ -402,7 +404,8 @@ impl Client {
                 *random.pick(&[1, 1, 2, 3, 5, 10, 40]),
             ),
         };
-        let (published_ms, connection) = (checker.ledger.now_ms, self.connections);
+        let published_ms = checker.ledger.now_ms;
+        let connection = self.connections;
         let delay_ms = sometimes(random, 5, &[1, 200, 1_500]).filter(|_| !self.draining);
         // A delayed message keeps its TTL, and would expire in the audit queue too.
         let ttl_ms = sometimes(random, 5, &[0, 50, 1_000]).filter(|_| delay_ms.is_none());
@@ -414,10 +417,8 @@ impl Client {
                 publisher: self.id,
                 number: self.published,
             };
-            let (len, priority) = (
-                random.from(0, options.body_max) as usize,
-                *random.pick(&[1, 1, 1, 5, 9]),
-            );
+            let len = random.from(0, options.body_max) as usize;
+            let priority = *random.pick(&[1, 1, 1, 5, 9]);
             let has_key = random.below(8) == 0;
             let message = Message {
                 published_ms,
@@ -432,10 +433,8 @@ impl Client {
             };
             checker.say(|| format!("published {id:?}: {message:?}"));
             checker.ledger.messages.insert(id, message);
-            let (exchange, routing_key) = (
-                short(delay_ms.map_or("", |_| DELAYED)),
-                short(&queue_name(queue)),
-            );
+            let exchange = short(delay_ms.map_or("", |_| DELAYED));
+            let routing_key = short(&queue_name(queue));
             self.put(
                 1,
                 &Method::BasicPublish {
@@ -515,7 +514,8 @@ impl Client {
         for _ in 0..count {
             let (delivery_tag, (id, deaths)) =
                 self.features.held.pop_first().expect("they were counted");
-            let (stay, mix) = (checker.ledger.stay(id, deaths), options.mix);
+            let stay = checker.ledger.stay(id, deaths);
+            let mix = options.mix;
             let drawn = if self.draining {
                 100
             } else {

@@ -74,7 +74,8 @@ impl Client {
         {
             match (frame.command(), self.purpose) {
                 ("CONNECTED", Purpose::Consume(queue)) => {
-                    (self.stomp.renewals, self.stomp.renewed) = (1, 1);
+                    self.stomp.renewals = 1;
+                    self.stomp.renewed = 1;
                     self.subscribe(queue, "client-individual", options, random);
                     self.subscribe(queue, "client", options, random);
                     self.enter(Phase::Running, now_ms);
@@ -158,10 +159,8 @@ impl Client {
         options: &Options,
         random: &mut Random,
     ) {
-        let (is_transaction, all) = (
-            random.below(4) == 0,
-            format!("{first}-{}", self.next_tag - 1),
-        );
+        let is_transaction = random.below(4) == 0;
+        let all = format!("{first}-{}", self.next_tag - 1);
         let is_hasty = self.mutation == Some(Mutation::AnswersCommitAtOnce);
         let bound = |command, has_receipt: bool| {
             let head = Head::new(command).with("transaction", "t");

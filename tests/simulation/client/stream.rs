@@ -209,7 +209,8 @@ impl Client {
         } else {
             &[]
         };
-        (self.stream.credit, self.stream.is_subscribed) = (*random.pick(&[1, 2, 10]), true);
+        self.stream.credit = *random.pick(&[1, 2, 10]);
+        self.stream.is_subscribed = true;
         client::subscribe(
             &mut self.out,
             0,
@@ -234,10 +235,8 @@ impl Client {
             }
             Some(Query::Earlier(offset)) if found >= Some(offset) => {}
             Some(Query::Start(correlation)) => {
-                (self.position, self.stream.is_active) = (
-                    found.map_or(0, |stored| stored + 1),
-                    self.stream.is_subscribed,
-                );
+                self.position = found.map_or(0, |stored| stored + 1);
+                self.stream.is_active = self.stream.is_subscribed;
                 client::updated(&mut self.out, correlation, At::Offset(self.position));
             }
             query => {
@@ -258,7 +257,8 @@ impl Client {
             return self.query_offset(GROUP, Query::Start(correlation));
         }
         checker.stepped_down += 1;
-        (self.stream.is_active, self.stream.stepping_down) = (false, Some(correlation));
+        self.stream.is_active = false;
+        self.stream.stepping_down = Some(correlation);
         if self.mutation == Some(Mutation::SkipsStepDown) {
             client::updated(&mut self.out, correlation, At::Next(true));
         }
@@ -276,7 +276,8 @@ impl Client {
         if self.purpose == Purpose::Member && !self.stream.is_active {
             return Err("a member that is not active gets a chunk".to_owned());
         }
-        let (end, mut messages) = (chunk.first + u64::from(chunk.messages), Vec::new());
+        let end = chunk.first + u64::from(chunk.messages);
+        let mut messages = Vec::new();
         while chunk.next(|offset, message| messages.push((offset, message.to_vec()))) {}
         if chunk.first != end || end <= self.position {
             return Err(format!(
@@ -320,7 +321,8 @@ impl Client {
             self.lasting.failed.remove(id);
             let entry = self.lasting.entries.iter_mut().find(|(own, ..)| own == id);
             if let Some((_, messages, is_confirmed @ false)) = entry {
-                (*is_confirmed, self.lasting.has_progressed) = (true, self.draining);
+                *is_confirmed = true;
+                self.lasting.has_progressed = self.draining;
                 messages.iter().for_each(|(id, _)| checker.confirmed(*id));
             }
         }
@@ -449,26 +451,23 @@ impl Client {
         } {
             let messages = (0..*random.pick(&[1, 1, 2, SUB_ENTRY_MAX])).map(|_| {
                 self.published += 1;
-                let (id, len) = (
-                    MessageId {
-                        queue: 0,
-                        publisher: self.id,
-                        number: self.published,
-                    },
-                    random.below(options.body_max.min(2_000) + 1),
-                );
+                let id = MessageId {
+                    queue: 0,
+                    publisher: self.id,
+                    number: self.published,
+                };
+                let len = random.below(options.body_max.min(2_000) + 1);
                 // No queue gets it, so none may miss it.
                 checker.published(id, self.connections, len as usize, false);
                 checker.settled(id);
                 (id, len as usize)
             });
-            let (messages, next) = (
-                messages.collect(),
-                self.lasting
-                    .entries
-                    .back()
-                    .map_or(0, |(id, ..)| id + random.from(1, 2)),
-            );
+            let messages = messages.collect();
+            let next = self
+                .lasting
+                .entries
+                .back()
+                .map_or(0, |(id, ..)| id + random.from(1, 2));
             self.lasting.entries.push_back((next, messages, false));
         }
         match is_done {

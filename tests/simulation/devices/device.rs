@@ -199,7 +199,8 @@ impl Device {
         let now_us = shared.now_us;
         let connection = shared.connection(key);
         connection.may_end(now_us);
-        let (is_accepted, is_open) = (connection.accepted_us.is_some(), connection.is_open);
+        let is_accepted = connection.accepted_us.is_some();
+        let is_open = connection.is_open;
         if self.is_lasting && connection.is_subscribed {
             // A topic ends with its QoS.
             self.owed.extend(
@@ -229,7 +230,8 @@ impl Device {
             // Nothing disturbs the old session now: it has to expire, and its will has to be
             // published.
             self.forget_session(shared);
-            (self.client_id, self.accepted) = (format!("{}-{key}", self.name), None);
+            self.client_id = format!("{}-{key}", self.name);
+            self.accepted = None;
         }
     }
 
@@ -348,7 +350,8 @@ impl Device {
 
     /// Checks Session Present, and sends again what is not complete.
     fn resume(&mut self, key: u64, is_present: bool, shared: &mut Shared) -> Result<(), String> {
-        let (now_us, connections) = (shared.now_us, &shared.connections);
+        let now_us = shared.now_us;
+        let connections = &shared.connections;
         let last = self.accepted.replace(key).map(|last| &connections[&last]);
         let lasts = |last: &Connection| {
             let expiry_us = 1_000_000 * u64::from(last.least_expiry_s);
@@ -462,10 +465,8 @@ impl Device {
         let at = self
             .subscription
             .ok_or_else(|| format!("{publish:?} arrives without a subscription"))?;
-        let (message, subscription) = (
-            &shared.promises.messages[number],
-            &mut shared.promises.subscriptions[at],
-        );
+        let message = &shared.promises.messages[number];
+        let subscription = &mut shared.promises.subscriptions[at];
         if message.retain {
             let newest = subscription
                 .retained
@@ -571,11 +572,9 @@ impl Device {
 
     /// Sends DISCONNECT. The broker closes the socket.
     pub(super) fn disconnect(&self, key: u64, shared: &mut Shared) {
-        let (now_us, keeps_will, ends_session) = (
-            shared.now_us,
-            shared.random.below(3) == 0,
-            shared.random.below(3) == 0,
-        );
+        let now_us = shared.now_us;
+        let keeps_will = shared.random.below(3) == 0;
+        let ends_session = shared.random.below(3) == 0;
         let connection = shared.connection(key);
         let is_v5 = connection.version == Version::V5;
         let session_expiry_s = (is_v5 && ends_session && self.role == Role::Visitor).then_some(0);
@@ -611,7 +610,8 @@ impl Device {
         let filter = self
             .subscription
             .map(|at| filter_of(&shared.promises.subscriptions[at]));
-        let (drawn, everything) = (shared.random.below(6), format!("{}/+/+", shared.root));
+        let drawn = shared.random.below(6);
+        let everything = format!("{}/+/+", shared.root);
         let connection = shared.connection(key);
         while let Some(packet) = connection.read()? {
             match packet {
@@ -693,7 +693,8 @@ pub(super) fn describe(packet: &Packet) -> String {
                 .will
                 .as_ref()
                 .map(|will| (number_in(&will.payload), will.properties.will_delay_s));
-            let (version, expiry_s) = (it.version, it.properties.session_expiry_s);
+            let version = it.version;
+            let expiry_s = it.properties.session_expiry_s;
             format!(
                 "CONNECT {version:?}, clean start: {}, expiry: {expiry_s:?}, will: {will:?}",
                 it.clean_start
@@ -719,7 +720,8 @@ impl Shared {
         retained: u64,
         will_of: Option<u64>,
     ) -> (usize, Publish) {
-        let (number, retain) = (self.promises.messages.len(), self.random.chance(retained));
+        let number = self.promises.messages.len();
+        let retain = self.random.chance(retained);
         let payload = format!("{number:<0$}", *self.random.pick(&[0, 0, 0, 100, 1_000])).into();
         self.promises.messages.push(Message {
             topic: topic.clone(),

@@ -98,7 +98,8 @@ impl Promises {
         publish: &Publish,
         key: u64,
     ) -> Result<(), String> {
-        let (subscription, message) = (&mut self.subscriptions[at], &self.messages[number]);
+        let subscription = &mut self.subscriptions[at];
+        let message = &self.messages[number];
         // Before its SUBACK, the connection may not know a subscription's QoS.
         let is_granted = subscription
             .granted_us

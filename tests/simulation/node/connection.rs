@@ -53,7 +53,8 @@ impl Session {
     }
 
     pub(super) fn perform(&mut self) {
-        let (client, directory) = (self.metadata.clone(), self.directory.clone());
+        let client = self.metadata.clone();
+        let directory = self.directory.clone();
         let mut effects = self.core.session_mut().take_effects();
         if let Some(backends) = &mut self.backends {
             effects = effects

@@ -49,8 +49,9 @@ impl NodeProcess {
             std::env::temp_dir(),
             NodeMemory::new(Pool::BUDGET_MAX),
         ));
-        let (group, directory, metadata) =
-            (queue.group, self.directory.clone(), self.client.clone());
+        let group = queue.group;
+        let directory = self.directory.clone();
+        let metadata = self.client.clone();
         let kind = Kinds(warren_mqtt::MACHINES.into())
             .of(&queue)
             .expect("the node has all machines");

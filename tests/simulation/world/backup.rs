@@ -135,7 +135,8 @@ impl World {
 
     /// Returns the tool unless it has ended.
     fn run_tool(&mut self, mut tool: Tool, backups: &mut Backups) -> Option<Tool> {
-        let (now_ms, random) = (self.now_ms(), &mut backups.random);
+        let now_ms = self.now_ms();
+        let random = &mut backups.random;
         if now_ms >= tool.renewed_ms + RENEW_MS && self.mutation != Some(Mutation::NeverRenews) {
             tool.renewed_ms = now_ms;
             self.send_step(&tool.core.ask_all(Step::Renew), random);
@@ -390,12 +391,11 @@ impl World {
     }
 
     fn check_file(&self, file: &File) -> Result<(), String> {
-        let (mut queued, mut streamed) = (BTreeSet::new(), BTreeSet::new());
+        let mut queued = BTreeSet::new();
+        let mut streamed = BTreeSet::new();
         for (group, count) in &file.counts {
-            let (queue, messages) = (
-                &file.names[group],
-                file.messages.get(group).map_or(&[][..], Vec::as_slice),
-            );
+            let queue = &file.names[group];
+            let messages = file.messages.get(group).map_or(&[][..], Vec::as_slice);
             let found = Part {
                 messages: messages.to_vec(),
                 ..Part::default()

@@ -175,7 +175,8 @@ impl Bridging<'_> {
             self.declare(name, arguments, auto_delete)?;
         }
         for name in [TARGET, AWAY] {
-            let (source, destination) = (EXCHANGE.into(), Destination::Queue(name.into()));
+            let source = EXCHANGE.into();
+            let destination = Destination::Queue(name.into());
             let bind = Bind {
                 vhost: "/".into(),
                 source,
@@ -194,14 +195,11 @@ impl Bridging<'_> {
         self.fill_source(&Vec::from_iter(0..len))?;
 
         let uri = |is_remote| if is_remote { "amqp://far" } else { "amqp://" };
-        let (from, to) = (
-            uri(self.setup.is_source_remote),
-            uri(self.setup.is_destination_remote),
-        );
-        let (mut component, mut value) = (
-            SHOVEL,
-            json!({"src-uri": from, "src-queue": SOURCE, "dest-uri": to, "dest-queue": TARGET}),
-        );
+        let from = uri(self.setup.is_source_remote);
+        let to = uri(self.setup.is_destination_remote);
+        let mut component = SHOVEL;
+        let mut value =
+            json!({"src-uri": from, "src-queue": SOURCE, "dest-uri": to, "dest-queue": TARGET});
         match kind {
             Kind::Shovel | Kind::Overflow | Kind::Stream => {}
             Kind::Count => value["src-delete-after"] = COUNT.into(),
@@ -228,7 +226,8 @@ impl Bridging<'_> {
         if matches!(kind, Kind::Overflow | Kind::FederatedQueue) {
             self.readers.entry(TARGET).or_default();
         }
-        let (component, value) = (component.to_owned(), value.to_string());
+        let component = component.to_owned();
+        let value = value.to_string();
         let parameter = Parameter {
             vhost: "/".into(),
             component,
@@ -516,10 +515,8 @@ impl Bridging<'_> {
         {
             end.take_if(|end| end.is_over());
             let end = end.get_or_insert_with(|| {
-                let (mut end, prefetch) = (
-                    End::open(self.world, node, false, 0),
-                    self.setup.reader_prefetch,
-                );
+                let mut end = End::open(self.world, node, false, 0);
+                let prefetch = self.setup.reader_prefetch;
                 end.send(Command::Consume(Consumer {
                     queue: (*queue).into(),
                     prefetch,

@@ -82,16 +82,12 @@ pub(super) fn run(
         .expect("it has taken messages")
         .group;
     world.gather_clients(group)?;
-    let (before, first_index) = (
-        world.counts,
-        world.leading(group).1.core().status().last_index,
-    );
+    let before = world.counts;
+    let first_index = world.leading(group).1.core().status().last_index;
     world.publish_slowly(MESSAGES)?;
     let entries = world.leading(group).1.core().status().last_index - first_index;
-    let (envelopes, writes) = (
-        world.counts.envelopes - before.envelopes,
-        world.counts.writes - before.writes,
-    );
+    let envelopes = world.counts.envelopes - before.envelopes;
+    let writes = world.counts.writes - before.writes;
     let counts = [
         entries,
         envelopes / ENVELOPES_PER_ENTRY,

@@ -41,7 +41,8 @@ pub(super) fn run(
     world.wait_until("the nodes are ready", |world| {
         world.ready_nodes().len() == 3
     })?;
-    let (mut groups, mut envelopes) = (Vec::new(), Vec::new());
+    let mut groups = Vec::new();
+    let mut envelopes = Vec::new();
     for count in QUEUES {
         for at in groups.len() as u64..count {
             groups.push(world.declare_idle(at)?);
@@ -132,7 +133,8 @@ impl World {
         self.change(1, Change::NoOp)?;
         self.pass(1_000)?;
         let id = self.metadata_leader().expect("a change was answered");
-        let (envelopes, wake_ups) = (self.envelopes, self.wake_ups_of(groups));
+        let envelopes = self.envelopes;
+        let wake_ups = self.wake_ups_of(groups);
         self.stop(id);
         self.pass(3_000)?;
         let envelopes = self.envelopes - envelopes;

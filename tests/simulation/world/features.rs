@@ -32,7 +32,9 @@ pub(super) fn draw_options(seed: u64, random: &mut Random) -> Options {
     (options.stream, options.amqp10, options.subscribers) = Default::default();
     // A forced recovery would excuse every message.
     (options.recovers, options.shrinks, options.foreign_seed) = Default::default();
-    (options.joins, options.forgets, options.faulty_ms) = (false, false, u32::MAX.into());
+    options.joins = false;
+    options.forgets = false;
+    options.faulty_ms = u32::MAX.into();
     options.body_max = options.body_max.min(300);
     options.mix = Mix {
         requeue: random.below(20),
@@ -122,13 +124,16 @@ impl World {
         for role in workers.chain([Role::Audit, Role::Publish, Role::Publish]) {
             self.seat(Purpose::Feature(role), false);
         }
-        (self.calm_until_us, self.options.faults) = (0, faults);
+        self.calm_until_us = 0;
+        self.options.faults = faults;
         Ok(())
     }
 
     /// The change that gives a queue the settings with that index.
     fn policy(&self, queue: usize, settings: usize) -> Change {
-        let (vhost, name, operator) = ("/".into(), queue_name(queue), false);
+        let vhost = "/".into();
+        let name = queue_name(queue);
+        let operator = false;
         let definition = self.options.features[queue].settings[settings].definition();
         if definition.is_empty() {
             return Change::ClearPolicy {
@@ -157,10 +162,8 @@ impl World {
         let until_ms = self.now_ms() + random.from(3_000, 12_000);
         while self.now_ms() < until_ms {
             self.pass(*random.pick(&[2, 20, 300, 1_000]))?;
-            let (node, queue) = (
-                *random.pick(&self.members),
-                random.below(self.options.features.len() as u64) as usize,
-            );
+            let node = *random.pick(&self.members);
+            let queue = random.below(self.options.features.len() as u64) as usize;
             let choices = self.options.features[queue].settings.len() as u64;
             if choices > 1 {
                 let settings = random.below(choices) as usize;

@@ -87,7 +87,8 @@ impl World {
     /// Runs without clients for `SECONDS` seconds. A node whose metadata panic stays down. Returns
     /// the entries at which that has happened.
     fn run_until_broken(&mut self) -> BTreeSet<u64> {
-        let (mut entries, until_us) = (BTreeSet::new(), self.now_us + SECONDS * 1_000_000);
+        let mut entries = BTreeSet::new();
+        let until_us = self.now_us + SECONDS * 1_000_000;
         while self.now_us < until_us && !self.agenda.is_empty() {
             let event = self.next_event();
             let node = match event {
@@ -136,7 +137,8 @@ fn gets_past_broken_metadata(seed: u64, left_out: usize) -> Option<bool> {
         return None;
     }
     // The last node to stop has no majority, and closes its clients' connections.
-    (world.options.is_ordinary, world.options.faulty_ms) = (false, u32::MAX.into());
+    world.options.is_ordinary = false;
+    world.options.faulty_ms = u32::MAX.into();
     world.add_vhost(POISON);
     let mut entries = world.run_until_broken();
     assert_eq!(
@@ -168,7 +170,8 @@ fn an_operator_can_skip_an_entry_that_breaks_the_metadata() {
         let run = |seed| Some((seed, gets_past_broken_metadata(seed, left_out)?));
         (1..=seeds).filter_map(run).collect()
     };
-    let (right, wrong) = (outcomes(SEEDS / 2, 0), outcomes(3, 1));
+    let right = outcomes(SEEDS / 2, 0);
+    let wrong = outcomes(3, 1);
     assert!(
         !right.is_empty() && right.iter().all(|(_, works)| *works),
         "{right:?}"

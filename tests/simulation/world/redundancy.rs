@@ -29,22 +29,16 @@ pub(super) fn grow(
     mutation: Option<Mutation>,
     verbose: bool,
 ) -> Result<Summary, Violation> {
-    (
-        options.nodes,
-        options.zones,
-        options.founds_alone,
-        options.down_after_ticks,
-    ) = (6, 3, true, 600);
-    (
-        options.consumers,
-        options.window,
-        options.burst,
-        options.body_max,
-    ) = (1, 2, 1, 100);
-    (
-        options.reconciler.is_enabled,
-        options.reconciler.replace_after_ms,
-    ) = (true, REPLACE_AFTER_MS);
+    options.nodes = 6;
+    options.zones = 3;
+    options.founds_alone = true;
+    options.down_after_ticks = 600;
+    options.consumers = 1;
+    options.window = 2;
+    options.burst = 1;
+    options.body_max = 100;
+    options.reconciler.is_enabled = true;
+    options.reconciler.replace_after_ms = REPLACE_AFTER_MS;
     // All groups tick at the same instant, so a peer link needs room for a heartbeat of each.
     options.link = options.link.max(64);
     let mut world = World::with_options(options.clone(), seed, mutation, verbose);
@@ -115,7 +109,8 @@ impl World {
             .all_queues()
             .filter(|queue| !queue.is_transient() && !queue.is_lost())
         {
-            let (replicas, size) = (queue.replicas(), queue.wish().size.unwrap_or(3) as usize);
+            let replicas = queue.replicas();
+            let size = queue.wish().size.unwrap_or(3) as usize;
             let is_crowded = replicas.len() == 3 && zones(replicas) < zones(&self.members);
             if replicas.len() < size.min(self.members.len())
                 || is_crowded
@@ -151,13 +146,11 @@ impl World {
             };
             self.change(1, Change::DeclareQueue(declare))?;
         }
-        let (group, wish) = (
-            self.pair().group,
-            Wish {
-                size: Some(2),
-                ..Wish::default()
-            },
-        );
+        let group = self.pair().group;
+        let wish = Wish {
+            size: Some(2),
+            ..Wish::default()
+        };
         self.change(
             1,
             Change::PlaceQueue {
@@ -274,7 +267,8 @@ impl World {
             .for_each(|id| self.kill_and_hold(id));
         let away_ms = *self.faults.pick(&[1_000, REPLACE_AFTER_MS + 2_000]);
         self.pass(away_ms)?;
-        let (confirmed, delivered) = (self.checker.confirmed, self.checker.delivered);
+        let confirmed = self.checker.confirmed;
+        let delivered = self.checker.delivered;
         self.wait_until("the queue works without a zone", |world| {
             world.checker.confirmed > confirmed + 10 && world.checker.delivered > delivered + 10
         })?;
@@ -337,23 +331,21 @@ impl World {
                 .iter()
                 .all(|seat| world.is_attached(seat.server))
         })?;
-        let (cut, fault) = (self.faults.from(1, nodes), self.faults.below(5));
-        let (group, other) = (
-            self.latest_catalog()
-                .all_queues()
-                .next()
-                .expect("it was declared")
-                .group,
-            cut % nodes + 1,
-        );
+        let cut = self.faults.from(1, nodes);
+        let fault = self.faults.below(5);
+        let group = self
+            .latest_catalog()
+            .all_queues()
+            .next()
+            .expect("it was declared")
+            .group;
+        let other = cut % nodes + 1;
         self.change(cut, Change::pin_queue(group, self.members.clone(), cut))?;
         self.pass(2_000)?;
         let sessions = Vec::from_iter(self.seats.iter().map(|seat| seat.server));
         let for_ms = *self.faults.pick(&[300, 900, 3_000, 12_000]);
-        let (links, others) = (
-            |id| [(cut, id), (id, cut)],
-            (1..=nodes).filter(|id| *id != cut),
-        );
+        let links = |id| [(cut, id), (id, cut)];
+        let others = (1..=nodes).filter(|id| *id != cut);
         match fault {
             0 => self.reject_for(others.flat_map(links).collect(), 1_000 * for_ms),
             1 => self.block_for(others.flat_map(links).collect(), 1_000 * for_ms),
@@ -361,7 +353,8 @@ impl World {
             3 => self.reject_for(links(other).into(), 1_000 * for_ms),
             _ => self.block_for(links(other).into(), 1_000 * for_ms),
         }
-        let (end_ms, mut given_up_ms) = (self.now_ms() + for_ms, None);
+        let end_ms = self.now_ms() + for_ms;
+        let mut given_up_ms = None;
         while self.now_ms() < end_ms {
             self.pass(50)?;
             if self

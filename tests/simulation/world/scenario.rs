@@ -168,12 +168,10 @@ impl Scenario {
             letters: None,
             ..drawn.queues[0]
         }];
-        (
-            options.nodes,
-            options.faults,
-            options.panics,
-            options.faulty_ms,
-        ) = (3, Faults::default(), 0, u32::MAX.into());
+        options.nodes = 3;
+        options.faults = Faults::default();
+        options.panics = 0;
+        options.faulty_ms = u32::MAX.into();
         (
             options.joins,
             options.founds_alone,
@@ -193,17 +191,16 @@ impl Scenario {
             options.amqp10,
             options.subscribers,
         ) = Default::default();
-        (
-            options.publishers,
-            options.messages,
-            options.window,
-            options.burst,
-        ) = (1, u64::MAX, 20, 4);
-        (options.body_max, options.snapshot_log_bytes) =
-            (2_000, drawn.snapshot_log_bytes.min(10_000));
+        options.publishers = 1;
+        options.messages = u64::MAX;
+        options.window = 20;
+        options.burst = 4;
+        options.body_max = 2_000;
+        options.snapshot_log_bytes = drawn.snapshot_log_bytes.min(10_000);
         // An AMQP 1.0 consumer needs a limit other than 0.
         options.prefetch.push(10);
-        (options.reconciler.is_enabled, options.affinity) = (false, None);
+        options.reconciler.is_enabled = false;
+        options.affinity = None;
         match self {
             Self::Growth => return super::redundancy::grow(options, seed, mutation, verbose),
             Self::Dormancy => {
@@ -279,7 +276,8 @@ impl Scenario {
             world.checker.confirmed >= 50 && world.is_whole()
         })?;
         let groups = Vec::from_iter(world.catalog_of(1).all_queues().map(|queue| queue.group));
-        let (group, id) = (*world.faults.pick(&groups), world.faults.from(1, 3));
+        let group = *world.faults.pick(&groups);
+        let id = world.faults.from(1, 3);
         match self {
             Self::Absence => world.return_under_load(group, id, &drawn),
 
@@ -298,7 +296,8 @@ impl World {
         id: NodeId,
         drawn: &Options,
     ) -> Result<(), Violation> {
-        let (generation, other) = (self.stored(id, group).generation, id % 3 + 1);
+        let generation = self.stored(id, group).generation;
+        let other = id % 3 + 1;
         let restarts = self.faults.below(2) == 0;
         self.nodes.get_mut(&id).expect("a node").held = true;
         let killed = self.faults.below(2) == 0;
@@ -398,10 +397,8 @@ impl World {
         };
         // The whole entry rots, or the same bytes of each copy. Or its headers do, and another byte
         // of a message in each.
-        let (mut lost, how) = (
-            Vec::from_iter(publishes(payload)),
-            self.faults.below(holders.len().min(2) as u64 + 1),
-        );
+        let mut lost = Vec::from_iter(publishes(payload));
+        let how = self.faults.below(holders.len().min(2) as u64 + 1);
         let (at, len) = *self.faults.pick(&lost);
         let end = ENTRY_HEADER_LEN + (at + len) as usize;
         let run = end.saturating_sub(*self.faults.pick(&[1, 1, 100, 2_000, usize::MAX]))
@@ -427,10 +424,8 @@ impl World {
         for id in holders {
             let state = self.stored(id, group);
             is_in_snapshot |= entry.index <= state.snapshot_index;
-            let (store, key) = (
-                self.nodes[&id].store.memory(),
-                (group, state.generation, entry.index),
-            );
+            let store = self.nodes[&id].store.memory();
+            let key = (group, state.generation, entry.index);
             match how {
                 0 => store.corrupt(Record::Entry(group, state.generation, entry.index)),
                 1 => store.corrupt_range(key, run.clone()),
@@ -528,7 +523,8 @@ impl World {
                 "declarations have waited for the disk of node {sick}"
             )));
         }
-        let (catalog, lagging) = (client.view().catalog(), client.view().lagging_peers());
+        let catalog = client.view().catalog();
+        let lagging = client.view().lagging_peers();
         declare.placement = place_replicas(
             &catalog,
             healthy,
@@ -550,7 +546,8 @@ impl World {
                 .as_ref()
                 .map(|it| it.metadata.core().status().applied)
         };
-        let (answered, at) = (applied(self, healthy), self.seats.len());
+        let answered = applied(self, healthy);
+        let at = self.seats.len();
         self.seat(Purpose::Publish, drawn.amqp10);
         self.seats[at].only_node = Some(sick);
         let is_closed = |world: &Self| {
@@ -637,8 +634,8 @@ impl World {
         }
         join(self, Purpose::Subscribe(1), other)?;
         self.seats[0].client.draining = false;
-        (self.options.messages, self.options.faulty_ms) =
-            (10, end_us.max(self.now_us) / 1_000 + 1_000);
+        self.options.messages = 10;
+        self.options.faulty_ms = end_us.max(self.now_us) / 1_000 + 1_000;
         self.at(1_000 * self.options.faulty_ms, Event::Heal);
         self.run()
     }
@@ -734,10 +731,12 @@ impl World {
     /// Adds the seed's consumers, lets them meet the fault, and ends like any other run.
     pub(super) fn drain(&mut self, drawn: &Options) -> Result<(), Violation> {
         let options = &mut self.options;
-        (options.consumers, options.getters, options.amqp10) =
-            (drawn.consumers, drawn.getters, drawn.amqp10);
-        (options.publishers, options.messages, options.faulty_ms) =
-            (0, 100, self.now_us / 1_000 + 2_000);
+        options.consumers = drawn.consumers;
+        options.getters = drawn.getters;
+        options.amqp10 = drawn.amqp10;
+        options.publishers = 0;
+        options.messages = 100;
+        options.faulty_ms = self.now_us / 1_000 + 2_000;
         self.seat_clients();
         self.at(1_000 * self.options.faulty_ms, Event::Heal);
         self.run().map(drop)

@@ -219,11 +219,9 @@ impl Socket {
 
     fn take_frame(buffer: &mut BytesMut) -> Option<Frame> {
         let mut reader = Reader::new(buffer);
-        let (kind, channel, payload) = (
-            u8::take(&mut reader)?,
-            u16::take(&mut reader)?,
-            Vec::<u8>::take(&mut reader)?,
-        );
+        let kind = u8::take(&mut reader)?;
+        let channel = u16::take(&mut reader)?;
+        let payload = Vec::<u8>::take(&mut reader)?;
         let end = u8::take(&mut reader)?;
         assert_eq!(end, FRAME_END, "the broker's frame does not end in 0xCE");
         buffer.advance(payload.len() + 8);

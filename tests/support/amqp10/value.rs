@@ -317,7 +317,8 @@ impl Value {
     fn take_as(code: u8, input: &mut &[u8]) -> Self {
         match code {
             0x00 => {
-                let (descriptor, value) = (Self::take(input), Self::take(input));
+                let descriptor = Self::take(input);
+                let value = Self::take(input);
                 let Some((name, _, fields)) =
                     composites().find(|known| descriptor == known.1.into())
                 else {
@@ -382,7 +383,8 @@ impl Value {
                 Self::map(entries.collect())
             }
             0xe0 => {
-                let (count, [code]) = (number(inner), array(inner));
+                let count = number(inner);
+                let [code] = array(inner);
                 Self::Array((0..count).map(|_| Self::take_as(code, inner)).collect())
             }
             _ => panic!("unknown constructor {code:#x}"),

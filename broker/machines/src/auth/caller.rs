@@ -84,7 +84,8 @@ mod tests {
 
     #[test]
     fn a_stored_owner_has_its_realm_and_no_password() {
-        let (backend, local) = (BackendKind::Ldap, Principal::local("ann".into()));
+        let backend = BackendKind::Ldap;
+        let local = Principal::local("ann".into());
         let with = |password, expires_ms| {
             let remote = Remote {
                 backend,

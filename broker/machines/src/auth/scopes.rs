@@ -177,7 +177,8 @@ impl Pattern {
             .ok_or("it is too long")?;
         let mut literals = Vec::new();
         for mut rest in text.split('*') {
-            let (mut texts, mut current) = (Vec::new(), String::new());
+            let mut texts = Vec::new();
+            let mut current = String::new();
             while let Some((before, after)) = rest.split_once('{') {
                 let name;
                 (name, rest) = after.split_once('}').ok_or("it has a { without a }")?;
@@ -272,7 +273,8 @@ mod tests {
     #[test]
     fn a_scope_allows_what_it_names() {
         use Question::{Exchange, Queue, Topic};
-        let (stars, long) = (format!("read:*/{}b*", "*a".repeat(120)), "a".repeat(255));
+        let stars = format!("read:*/{}b*", "*a".repeat(120));
+        let long = "a".repeat(255);
         let enter = Question::Vhost([127, 0, 0, 1].into());
         for (scope, vhost, question, is_allowed) in [
             ("read:%2F/q", "/", enter, true),
@@ -334,10 +336,8 @@ mod tests {
 
     #[test]
     fn a_malformed_scope_allows_nothing() {
-        let (long, grown) = (
-            format!("read:*/{}", "*".repeat(766)),
-            format!("read:*/{}", "{sub}".repeat(100)),
-        );
+        let long = format!("read:*/{}", "*".repeat(766));
+        let grown = format!("read:*/{}", "{sub}".repeat(100));
         let short = "read read:* Read:*/* read://* read:*/*/*/* read:*/%zz read:*/%ff read:*/*{sub read:*/{no}* read:*/{empty}* read:*/x/a.{star}";
         for scope in short.split(' ').chain([&*long, &grown]) {
             assert!(Scope::parse(scope, &claim).is_err(), "{scope}");

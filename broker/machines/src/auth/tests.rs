@@ -73,7 +73,8 @@ fn hashes_are_known_by_their_length() {
 
 #[test]
 fn hashes_are_imported_as_rabbitmq_reads_them() {
-    let (sha256, md5) = (Some(Algorithm::Sha256), Some(Algorithm::Md5));
+    let sha256 = Some(Algorithm::Sha256);
+    let md5 = Some(Algorithm::Md5);
     let of_sha256 = "AQIDBDB9kM21iEUzN1lZ+6VReCsdNqS0sERdAQTcY6Xs3PMz";
     let of_md5 = "AQIDBDgk9ci8Lfh6CKE9Y0AUfmU=";
     for (algorithm, text, expected) in [

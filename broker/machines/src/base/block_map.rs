@@ -68,10 +68,8 @@ impl<T: Copy + Default> BlockMap<T> {
     /// The numbers that have records, in ascending ranges that may touch.
     pub(crate) fn ranges(&self) -> impl Iterator<Item = std::ops::Range<u64>> {
         self.blocks.iter().flat_map(|(key, block)| {
-            let (starts, ends) = (
-                block.present & !(block.present << 1),
-                block.present & !(block.present >> 1),
-            );
+            let starts = block.present & !(block.present << 1);
+            let ends = block.present & !(block.present >> 1);
             let number = move |slot| key * BLOCK_LEN + u64::from(slot);
             ones(starts)
                 .zip(ones(ends))

@@ -156,9 +156,12 @@ fn attach(
     {
         return ReplyKind::AttachRefused(queue::AttachRefused { exclusive: true });
     }
-    (attach.more_waits_sent, attach.is_suspended) = (false, false);
+    attach.more_waits_sent = false;
+    attach.is_suspended = false;
     machine.admit(slot, &mut attach);
-    let (base, number, reply) = (machine.base_mut(), attach.consumer, attached(&attach));
+    let base = machine.base_mut();
+    let number = attach.consumer;
+    let reply = attached(&attach);
     let consumer = base.consumers.attach(slot, attach);
     base.sessions[slot].consumers.insert(number, consumer);
     if !rivals.is_empty() {
@@ -212,7 +215,8 @@ pub(crate) fn cancel_consumers<M: Rules>(
 ) {
     machine.dismiss(slots);
     let base = machine.base_mut();
-    let (attached, may_end) = (base.consumers.len(), base.may_auto_delete());
+    let attached = base.consumers.len();
+    let may_end = base.may_auto_delete();
     let are_removed = base.consumers.cancel(slots);
     settle(machine, are_removed);
     let left = machine.base().consumers.len();
@@ -247,11 +251,10 @@ fn delete(
     out: &mut Vec<Effect>,
 ) {
     machine.catch_up();
-    let (base, count) = (machine.base(), message_count(machine));
-    let (in_use, not_empty) = (
-        delete.if_unused && base.consumers.len() > 0,
-        delete.if_empty && count > 0,
-    );
+    let base = machine.base();
+    let count = message_count(machine);
+    let in_use = delete.if_unused && base.consumers.len() > 0;
+    let not_empty = delete.if_empty && count > 0;
     if in_use || not_empty {
         return base.reply(
             slot,
@@ -271,7 +274,8 @@ pub(crate) fn end(machine: &mut impl Rules, out: &mut Vec<Effect>) {
     if std::mem::replace(&mut machine.base_mut().ended, true) {
         return;
     }
-    let (count, base) = (machine.clear(), machine.base_mut());
+    let count = machine.clear();
+    let base = machine.base_mut();
     let kept = &Vec::from_iter(base.dead_letters(0).map(|(_, letter)| letter.log_ref.index));
     base.exits()
         .remove(Leaving::AllBut { count, kept }, Exit::Deleted);

@@ -56,5 +56,6 @@ pub(crate) fn apply(machine: &mut impl Rules, configure: &Configure) {
     if config.settings.grouping.is_some() {
         base.require_version(version::MESSAGE_GROUPS);
     }
-    (base.config, base.config_version) = (config, configure.version);
+    base.config = config;
+    base.config_version = configure.version;
 }

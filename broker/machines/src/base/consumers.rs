@@ -53,8 +53,13 @@ pub(crate) struct Consumer {
 
 impl Consumer {
     pub(crate) fn new(session: u32, attach: Attach) -> Self {
-        let (order, last_id, written, unsettled) = (0, 0, 0, 0);
-        let (cancelled, is_standby, in_rotation) = (false, false, false);
+        let order = 0;
+        let last_id = 0;
+        let written = 0;
+        let unsettled = 0;
+        let cancelled = false;
+        let is_standby = false;
+        let in_rotation = false;
         Self {
             session,
             attach,
@@ -252,7 +257,8 @@ impl Consumers {
         let next = match self.active {
             None => best,
             Some(active) => {
-                let (current, other) = (&self.all[active], &self.all[best]);
+                let current = &self.all[active];
+                let other = &self.all[best];
                 let is_preempted = preempts && other.rank() > current.rank();
                 // A suspended consumer may hold early deliveries for which it has sent no receipt
                 // yet.
@@ -382,15 +388,18 @@ impl Consumers {
     /// Replaces a consumer's credit. An earlier grant is no longer answered.
     pub(crate) fn grant(&mut self, slot: u32, grant: &Grant) {
         let consumer = &mut self.all[slot];
-        let (is_link, attach) = (consumer.is_link(), &mut consumer.attach);
+        let is_link = consumer.is_link();
+        let attach = &mut consumer.attach;
         if consumer.cancelled {
             return;
         }
         // A grant that only changes the allowance must not bring back what a finished drain has
         // dropped.
         if grant.echo == 0 || grant.echo != attach.echo {
-            (attach.upto, attach.echo) = (is_link.then_some(grant.upto), grant.echo);
-            (attach.drain, attach.is_echo_due) = (is_link && grant.drain, grant.echo > 0);
+            attach.upto = is_link.then_some(grant.upto);
+            attach.echo = grant.echo;
+            attach.drain = is_link && grant.drain;
+            attach.is_echo_due = grant.echo > 0;
             match attach.is_echo_due {
                 true => self.echoes_due.insert(consumer.order, slot),
                 false => self.echoes_due.remove(&consumer.order),

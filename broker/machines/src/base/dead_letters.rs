@@ -120,7 +120,8 @@ impl Base {
 
     /// Makes a dead letter of a message that is counted in its entry. Returns its number.
     pub fn send_on(&mut self, log_ref: LogRef, reason: Reason, route: Route) -> u64 {
-        let (number, time_ms) = (self.dead_letters.next(), self.now_ms);
+        let number = self.dead_letters.next();
+        let time_ms = self.now_ms;
         self.dead_letters.push(
             DeadLetter {
                 log_ref,

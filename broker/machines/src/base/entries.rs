@@ -48,7 +48,9 @@ fn apply_session_batch(
     batch: &Batch<'_>,
     out: &mut Vec<Effect>,
 ) {
-    let (base, session, count) = (machine.base_mut(), batch.session, u64::from(batch.count));
+    let base = machine.base_mut();
+    let session = batch.session;
+    let count = u64::from(batch.count);
     // `end` is the sequence number after the last command of the batch.
     let Some(end) = batch
         .first_seq
@@ -61,7 +63,8 @@ fn apply_session_batch(
     let Some(slot) = base.admit_batch(batch, out) else {
         return;
     };
-    let (last_seq, is_salvage) = (base.sessions[slot].last_seq, base.salvage_since.is_some());
+    let last_seq = base.sessions[slot].last_seq;
+    let is_salvage = base.salvage_since.is_some();
     let mut commands = batch.commands();
     let mut is_valid = true;
     for seq in batch.first_seq..end {

@@ -157,7 +157,8 @@ pub trait MessageMachine: Rules {
     }
 
     fn balance(&self) -> Balance {
-        let (base, contents) = (self.base(), self.contents());
+        let base = self.base();
+        let contents = self.contents();
         Balance {
             taken_in: base.totals.published.saturating_add(base.totals.diverted),
             waiting: contents.ready + contents.delayed,

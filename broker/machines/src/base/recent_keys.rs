@@ -164,7 +164,8 @@ impl RecentKeys {
 impl Base {
     /// The keys of a message: that from an exchange, and that for the queue's own arguments.
     fn deduplication_keys(&self, message: &Arrival<'_>) -> [Option<DeduplicationKey>; 2] {
-        let (stored, own) = (&message.stored, self.config.settings.key_cache.as_ref());
+        let stored = &message.stored;
+        let own = self.config.settings.key_cache.as_ref();
         // No exchange has a key for what a queue passes on.
         let is_passed_on = stored.origin.is_some_and(|origin| origin.is_dead_letter());
         let annotations = if is_passed_on {

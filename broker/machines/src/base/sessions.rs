@@ -69,7 +69,8 @@ fn end_sessions(machine: &mut impl Rules, slots: &[u32], out: &mut Vec<Effect>) 
     let consumers = slots
         .iter()
         .flat_map(|slot| machine.base().sessions[*slot].consumers.values().copied());
-    let (consumers, mut holders) = (Vec::from_iter(consumers), slots.to_vec());
+    let consumers = Vec::from_iter(consumers);
+    let mut holders = slots.to_vec();
     holders.sort_unstable();
     cancel_consumers(machine, &consumers, out, |machine, _| {
         machine.release(Holder::Sessions(&holders), Outcome::Reject);
@@ -85,7 +86,8 @@ fn end_sessions(machine: &mut impl Rules, slots: &[u32], out: &mut Vec<Effect>) 
 /// these deliveries do not count as failed. The sessions themselves stay, because they may come
 /// back. They then learn that their consumers ended, and their late settlements have no effect.
 pub(crate) fn disconnect(machine: &mut impl Rules, mut slots: Vec<u32>, out: &mut Vec<Effect>) {
-    let (base, mut consumers) = (machine.base_mut(), Vec::new());
+    let base = machine.base_mut();
+    let mut consumers = Vec::new();
     if base.ended {
         return;
     }
@@ -122,7 +124,8 @@ pub(crate) fn resync(
     request: &queue::Resync,
     out: &mut Vec<Effect>,
 ) {
-    let (base, session) = (machine.base(), request.session());
+    let base = machine.base();
+    let session = request.session();
     let slot = base.session_slots.get(&session).copied();
     slot.into_iter().for_each(|slot| machine.remind(slot, out));
     if slot.is_none() && base.has_ended_with_node(session) {

@@ -189,7 +189,8 @@ fn read_state(machine: &mut impl Rules, input: &mut Reader<'_>) -> Result<(), Er
     machine.read_state(input)?;
     machine.base_mut().read_rotation(input)?;
     machine.check_restored()?;
-    let (base, contents) = (machine.base(), machine.contents());
+    let base = machine.base();
+    let contents = machine.contents();
     let left = contents.ready + contents.unacked + contents.delayed + base.consumers.len() as u64;
     ensure(!base.ended || left == 0, "deleted queue")?;
     let entries = machine.entries().chain(
@@ -332,8 +333,9 @@ impl Base {
                 session,
                 Attach::decode(attach).map_err(|_| Error::Invalid("consumer"))?,
             );
-            (consumer.cancelled, consumer.last_id, consumer.written) =
-                (cancelled, last_id, written);
+            consumer.cancelled = cancelled;
+            consumer.last_id = last_id;
+            consumer.written = written;
             ensure(self.restore_consumer(consumer), "consumer")?;
         }
         Ok(())

@@ -98,9 +98,11 @@ impl QueueClient {
         credit.grant.allowance = allowance;
         if !credit.is_link {
             credit.grants += 1;
-            (credit.grant.echo, credit.answer_after) = (credit.grants, None);
+            credit.grant.echo = credit.grants;
+            credit.answer_after = None;
         }
-        let (grant, is_answered) = (credit.grant, !credit.is_link);
+        let grant = credit.grant;
+        let is_answered = !credit.is_link;
         // A stream never delivers a message again, and its consumers share no limit.
         if !self.is_stream {
             self.unanswered_allowances
@@ -167,7 +169,8 @@ impl QueueClient {
         self.write_settlements(now_ms);
         let seq = self.push_command(now_ms, 0, |batch| batch.push(&Command::Grant(grant)));
         if let Some(credit) = self.credit(grant.consumer) {
-            (credit.written_seq, credit.written_upto) = (seq, grant.upto);
+            credit.written_seq = seq;
+            credit.written_upto = grant.upto;
         }
     }
 
@@ -203,7 +206,8 @@ impl QueueClient {
         if let Some(credit) = self.credit(active.consumer)
             && leader >= credit.active_leader
         {
-            (credit.is_active, credit.active_leader) = (Some(active.is_active), leader);
+            credit.is_active = Some(active.is_active);
+            credit.active_leader = leader;
             self.unreported.insert(active.consumer);
         }
     }

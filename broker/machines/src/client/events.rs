@@ -28,7 +28,8 @@ impl QueueClient {
     pub fn apply(&mut self, events: &Events, now_ms: u64, out: &mut Vec<QueueNotice>) {
         if events.applied > self.applied {
             self.applied = events.applied.min(self.next_seq - 1);
-            (self.progress_ms, self.repeats) = (now_ms, 0);
+            self.progress_ms = now_ms;
+            self.repeats = 0;
             self.forgotten_since_ms = None;
         } else if events.refused.is_empty()
             && events.replies.is_empty()
@@ -214,7 +215,8 @@ impl QueueClient {
                 return Accepted::Drop;
             }
             consumer_state.next += 1;
-            (self.delivered_ms, self.has_new_delivery) = (now_ms, true);
+            self.delivered_ms = now_ms;
+            self.has_new_delivery = true;
             if delivery.is_early {
                 self.add_receipt(delivery, false, now_ms);
                 self.end_drain_early(delivery);
@@ -228,7 +230,8 @@ impl QueueClient {
         {
             Some((_, next)) if delivery.delivery_id >= *next => {
                 *next = delivery.delivery_id + 1;
-                (self.delivered_ms, self.has_new_delivery) = (now_ms, true);
+                self.delivered_ms = now_ms;
+                self.has_new_delivery = true;
                 Accepted::Return
             }
             _ => Accepted::Drop,
@@ -265,7 +268,9 @@ impl QueueClient {
             && range.seq <= self.applied
         {
             let covered = (self.applied - range.seq + 1).min(u64::from(range.len)) as u32;
-            let (seq, tag, channel) = (range.seq, range.tag, range.channel);
+            let seq = range.seq;
+            let tag = range.tag;
+            let channel = range.channel;
             if covered == range.len {
                 self.unconfirmed.pop_front();
             } else {

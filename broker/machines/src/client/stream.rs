@@ -114,7 +114,8 @@ impl StreamReader {
     }
 
     pub(super) fn set_link_credit(&mut self, grant: queue::Grant) {
-        (self.link, self.has_news) = (Some(grant), true);
+        self.link = Some(grant);
+        self.has_news = true;
         self.granted = self.granted.min(grant.upto);
         // Only the leader knows whether credit is drained, and how many messages are left.
         if grant.echo > 0 {

@@ -60,7 +60,8 @@ fn sent(client: &mut QueueClient) -> Vec<Bytes> {
 #[test]
 fn a_session_sends_no_more_than_its_credit() {
     static BODY: [u8; BATCH_BYTES_MAX - 100] = [0; _];
-    let (mut client, credit) = (client(), 2 * BATCH_BYTES_MAX as u32);
+    let mut client = client();
+    let credit = 2 * BATCH_BYTES_MAX as u32;
     receive(
         &mut client,
         &Events {
@@ -831,7 +832,8 @@ fn a_lower_grant_precedes_the_settlements_after_it() {
 
 #[test]
 fn a_drain_never_times_out_and_its_answer_follows_skipped_deliveries() {
-    let (mut client, mut notices) = (client_with_link(), Vec::new());
+    let mut client = client_with_link();
+    let mut notices = Vec::new();
     client.grant(1, 5, true, false, 0);
     client.seal(0);
     client.tick(600_000, 30_000, &mut notices);

@@ -126,7 +126,8 @@ fn perform(edit: Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
 
 /// Each of the changes has an id of its own.
 fn perform_all(edit: Edit<'_>, changes: Vec<Change>) -> Result<(), Refusal> {
-    let (mut catalog, mut out) = (edit.catalog.clone(), Vec::new());
+    let mut catalog = edit.catalog.clone();
+    let mut out = Vec::new();
     for (mut change, id) in changes.into_iter().zip(edit.id..) {
         let declares = matches!(
             change,
@@ -484,7 +485,9 @@ fn make(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
         } => nodes::force_queue_recovery(&mut edit, group, &survivors, known_epoch)?,
         Change::SessionEnded { session } => edit.remove_exclusive(session),
         Change::SetPolicy(set) => {
-            let (vhost, operator, name) = (set.vhost.clone(), set.operator, set.name.clone());
+            let vhost = set.vhost.clone();
+            let operator = set.operator;
+            let name = set.name.clone();
             let policy = Policy::new(set);
             edit.catalog.space(&vhost)?.check_policy(&policy)?;
             edit.put_policy(&vhost, operator, &name, Some(policy));
@@ -553,16 +556,15 @@ fn make(mut edit: Edit<'_>, change: Change) -> Result<Outcome, Refusal> {
 }
 
 fn add_vhost(edit: &mut Edit<'_>, mut describe: DescribeVhost) {
-    let (name, defaults) = (
-        describe.name.clone(),
-        std::mem::take(&mut describe.defaults),
-    );
+    let name = describe.name.clone();
+    let defaults = std::mem::take(&mut describe.defaults);
     edit.add_vhost(Vhost {
         limits: defaults.limits,
         ..vhost(describe)
     });
     for set in defaults.policies {
-        let (operator, policy) = (set.operator, set.name.clone());
+        let operator = set.operator;
+        let policy = set.name.clone();
         edit.report(Change::SetPolicy(set.clone()));
         edit.put_policy(&name, operator, &policy, Some(Policy::new(set)));
     }
@@ -577,7 +579,8 @@ fn add_vhost(edit: &mut Edit<'_>, mut describe: DescribeVhost) {
             name.clone(),
             Permission::new(&configure, &write, &read),
         );
-        let (user, vhost) = (user_name, name.clone());
+        let user = user_name;
+        let vhost = name.clone();
         edit.report(Change::SetPermissions(SetPermissions {
             user,
             vhost,
@@ -638,7 +641,8 @@ fn bootstrap(mut edit: Edit<'_>, bootstrap: Bootstrap) {
     edit.catalog.cluster_id = bootstrap.cluster_id;
     edit.catalog.token_key = bootstrap.token_key;
     if edit.catalog.vhost(&bootstrap.vhost).is_none() {
-        let (name, defaults) = (bootstrap.vhost.clone(), bootstrap.defaults);
+        let name = bootstrap.vhost.clone();
+        let defaults = bootstrap.defaults;
         add_vhost(
             &mut edit,
             DescribeVhost {

@@ -428,7 +428,8 @@ fn check_argument(
         }
         value => value.cloned(),
     };
-    let (current, received) = (or_default(current.get(key)), or_default(received.get(key)));
+    let current = or_default(current.get(key));
+    let received = or_default(received.get(key));
     let (received, current) = match (received, current) {
         (None, None) => return Ok(()),
         // The queue may come from RabbitMQ 3, and its import has left this argument out.

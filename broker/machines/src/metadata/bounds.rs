@@ -122,13 +122,15 @@ impl VhostContents {
     ) -> Result<(), Refusal> {
         let names = self.queues.len() + self.exchanges.len();
         let max = (VHOST_STEPS / names.max(1)).clamp(NAME_STEPS_MIN, NAME_STEPS_MAX);
-        let (mut steps, mut costliest) = (0, (0, ""));
+        let mut steps = 0;
+        let mut costliest = (0, "");
         for policy in policies {
             let own = policy.steps(name, max).unwrap_or(max + 1);
             steps += own;
             costliest = costliest.max((own, policy.set.name.as_str()));
             if steps > max {
-                let (name, policy) = (name.to_owned(), costliest.1.to_owned());
+                let name = name.to_owned();
+                let policy = costliest.1.to_owned();
                 return Err(Refusal::TooMuchMatching { name, policy, max });
             }
         }

@@ -64,7 +64,8 @@ impl Edit<'_> {
         let name = vhost.name.clone();
         let mut space = VhostContents::new(Arc::new(vhost));
         for (id, (exchange, kind, internal)) in (self.id..).zip(PREDECLARED) {
-            let (vhost, name) = (name.clone(), exchange.into());
+            let vhost = name.clone();
+            let name = exchange.into();
             let declare = DeclareExchange {
                 vhost,
                 name,
@@ -322,11 +323,9 @@ impl Edit<'_> {
     /// Adds an exchange. The caller has checked that an exchange with a hidden queue has a
     /// placement.
     pub(super) fn add_exchange(&mut self, kind: exchange::Kind, declare: DeclareExchange) {
-        let (vhost, name, delays) = (
-            declare.vhost.clone(),
-            declare.name.clone(),
-            declare.delays.clone(),
-        );
+        let vhost = declare.vhost.clone();
+        let name = declare.name.clone();
+        let delays = declare.delays.clone();
         let Some(space) = self.catalog.vhosts.get_mut(&*vhost) else {
             return;
         };

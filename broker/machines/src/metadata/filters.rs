@@ -47,7 +47,8 @@ pub struct Filters {
 impl Filters {
     pub(super) fn apply(&mut self, change: ChangeFilters) {
         if change.number >= self.number {
-            (self.number, self.exchange) = (change.number, change.exchange);
+            self.number = change.number;
+            self.exchange = change.exchange;
             self.keys.extend(change.added);
             change
                 .removed
@@ -100,7 +101,8 @@ impl Filters {
         } else if below.next().is_none() {
             return false;
         }
-        let (len, (word, rest)) = (prefix.len(), rest.map(patterns::first_word).unzip());
+        let len = prefix.len();
+        let (word, rest) = rest.map(patterns::first_word).unzip();
         let literal = word.filter(|word| !matches!(*word, "*" | "#"));
         [Some("#"), literal, word.map(|_| "*")]
             .into_iter()
@@ -128,7 +130,8 @@ mod tests {
             added: vec!["a".into()],
             ..ChangeFilters::default()
         };
-        let (mut filters, mut restored) = (Filters::default(), Filters::default());
+        let mut filters = Filters::default();
+        let mut restored = Filters::default();
         filters.apply(add.clone());
         filters.apply(ChangeFilters {
             number: 2,
@@ -150,7 +153,8 @@ mod tests {
                 .map(|number| format!("d.{number}.*").into())
                 .collect()
         };
-        let (mut filters, mut restored) = (Filters::default(), Filters::default());
+        let mut filters = Filters::default();
+        let mut restored = Filters::default();
         filters.apply(ChangeFilters {
             added: keys(1),
             removed: keys(3),

@@ -476,7 +476,8 @@ impl Exchange {
         let alternate = super::arguments::alternate_exchange(&arguments);
         let key_cache = kind.key_cache(&arguments).map(Box::new);
         let routes = Arc::new(ArcSwap::from_pointee(Matcher::new(kind, &arguments)));
-        let (arguments, policies) = (PackedTable::from(&arguments), EffectivePolicies::default());
+        let arguments = PackedTable::from(&arguments);
+        let policies = EffectivePolicies::default();
         Self {
             id,
             vhost,

@@ -177,7 +177,8 @@ impl Reconciler {
     }
 
     fn classify(&self, catalog: &Catalog, facts: &Facts<'_>) -> Nodes {
-        let (mut nodes, mut is_calm) = (Nodes::default(), true);
+        let mut nodes = Nodes::default();
+        let mut is_calm = true;
         for (node, known) in catalog
             .nodes()
             .filter(|(_, known)| known.process.incarnation > 0)
@@ -212,7 +213,8 @@ impl Reconciler {
         now_ms: u64,
     ) -> Vec<(Change, Option<Reason>)> {
         // Each move is planned on a catalog that has the moves before it.
-        let (mut catalog, mut changes) = (catalog.clone(), Vec::new());
+        let mut catalog = catalog.clone();
+        let mut changes = Vec::new();
         while self.started.len() < self.rules.moves_max {
             let free = catalog
                 .layouts()
@@ -244,11 +246,9 @@ impl Reconciler {
                     added,
                 },
             );
-            let (group, wish, expected) = (
-                queue.group,
-                queue.wish().clone(),
-                Some(Box::new(queue.placement.clone())),
-            );
+            let group = queue.group;
+            let wish = queue.wish().clone();
+            let expected = Some(Box::new(queue.placement.clone()));
             let change = Change::PlaceQueue {
                 group,
                 replicas,
@@ -378,7 +378,8 @@ impl Nodes {
     /// A move that gives a new node a replica or the leader. It narrows a difference of two or
     /// more, so that none is undone.
     fn share(&self, catalog: &Catalog, queue: &Queue) -> Option<Step> {
-        let (replicas, leader) = (queue.wanted(), queue.preferred_leader());
+        let replicas = queue.wanted();
+        let leader = queue.preferred_leader();
         // While a single replica moves, its queue depends on two nodes.
         if queue.is_pinned() || replicas.len() == 1 || !self.are_up(replicas) {
             return None;

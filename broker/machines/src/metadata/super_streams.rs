@@ -82,11 +82,9 @@ impl SuperStream {
                 "the cluster would have more than {queues_max} queues"
             )));
         }
-        let (name, kind, arguments) = (
-            self.name.as_str().into(),
-            "direct".into(),
-            table("x-super-stream", true),
-        );
+        let name = self.name.as_str().into();
+        let kind = "direct".into();
+        let arguments = table("x-super-stream", true);
         let exchange = DeclareExchange {
             vhost: vhost.clone(),
             name,
@@ -95,10 +93,8 @@ impl SuperStream {
             arguments,
             ..Default::default()
         };
-        let (mut changes, mut placer) = (
-            vec![Change::DeclareExchange(exchange)],
-            BulkPlacer::new(catalog.clone(), lagging),
-        );
+        let mut changes = vec![Change::DeclareExchange(exchange)];
+        let mut placer = BulkPlacer::new(catalog.clone(), lagging);
         for ((name, key), order) in self.partitions.iter().zip(0_i64..) {
             if catalog.queue(vhost, name).is_some() {
                 return exists(Resource::queue(vhost, name));

@@ -403,7 +403,9 @@ fn users_vhosts_and_permissions_are_added_and_deleted() {
         ..DescribeVhost::default()
     });
     let permissions = |user: &str, vhost: &str| {
-        let (configure, write, read) = ("a".into(), "b".into(), "c".into());
+        let configure = "a".into();
+        let write = "b".into();
+        let read = "c".into();
         Change::SetPermissions(SetPermissions {
             user: user.into(),
             vhost: vhost.into(),
@@ -462,7 +464,8 @@ fn users_vhosts_and_permissions_are_added_and_deleted() {
 fn revoked_tokens_stay_revoked_in_bounded_space() {
     let mut node = Node::bootstrapped();
     for token in (1..=1_000).chain([1]) {
-        let (user, token) = ("guest".into(), 2 * token);
+        let user = "guest".into();
+        let token = 2 * token;
         node.apply(&Change::RevokeToken { user, token });
         node.apply(&Change::RevokeExternalToken { bucket: 7, token });
     }

@@ -601,7 +601,8 @@ impl Catalog {
                 .get(&next)
                 .copied()
                 .or_else(|| cache?.key(exchange.id, arrival.headers?));
-            let (known_exchanges, known_groups) = (visited.len(), groups.len());
+            let known_exchanges = visited.len();
+            let known_groups = groups.len();
             next += 1;
             found.clear();
             exchange.with_routes(|matcher| {

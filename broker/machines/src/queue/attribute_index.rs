@@ -51,7 +51,8 @@ impl AttributeIndex {
     /// A copy that only answers for single messages. It shares their attributes with this index.
     pub(super) fn lookup_copy(&self) -> Self {
         let mut copy = Self::default();
-        (copy.all, copy.modified) = (self.all.clone(), self.modified.clone());
+        copy.all = self.all.clone();
+        copy.modified = self.modified.clone();
         copy.modified_bytes = self.modified_bytes;
         copy
     }
@@ -180,7 +181,8 @@ impl AttributeIndex {
         if self.all.is_empty() && self.modified.is_empty() && self.message_groups.is_none() {
             return;
         }
-        let (before, unacked) = (take(self), Vec::from_iter(unacked));
+        let before = take(self);
+        let unacked = Vec::from_iter(unacked);
         self.message_groups = before
             .message_groups
             .as_ref()

@@ -75,7 +75,8 @@ impl QueueMachine {
 
     /// The ready messages of a snapshot, with the delayed ones at their original positions.
     pub(super) fn saved_messages(&self) -> impl Iterator<Item = Saved> + use<> {
-        let (mut messages, delayed) = (self.ready.clone(), self.delayed.clone());
+        let mut messages = self.ready.clone();
+        let delayed = self.delayed.clone();
         let attributes = self.attribute_index.lookup_copy();
         delayed
             .iter()

@@ -228,7 +228,8 @@ impl MessageGroups {
             .filter(|(slot, group)| group.ready > 0 && self.rank(*slot).is_none());
         let held_up = BTreeMap::from_iter(held_up.map(|(slot, group)| (group.first, slot)));
         let order = Vec::from_iter(self.eligible().chain(held_up.into_values()));
-        (self.settings, self.rings) = (settings, BTreeMap::new());
+        self.settings = settings;
+        self.rings = BTreeMap::new();
         order.into_iter().for_each(|slot| self.join_ring(slot));
     }
 
@@ -307,7 +308,8 @@ impl MessageGroups {
             self.later.insert((slot, seq.max(group.first)));
         }
         if group.ready == 0 || seq < group.first {
-            (group.first, group.priority) = (seq, priority);
+            group.first = seq;
+            group.priority = priority;
         }
         group.ready += 1;
         self.ready_len += 1;
@@ -338,10 +340,8 @@ impl MessageGroups {
 
     /// The numbers of a message group's ready members, ascending.
     fn ready_of(&self, slot: u32) -> impl Iterator<Item = u64> {
-        let (group, later) = (
-            &self.groups[slot],
-            self.later.range((slot, 0)..=(slot, u64::MAX)),
-        );
+        let group = &self.groups[slot];
+        let later = self.later.range((slot, 0)..=(slot, u64::MAX));
         (group.ready > 0)
             .then_some(group.first)
             .into_iter()
@@ -419,13 +419,12 @@ impl MessageGroups {
     /// Writes the members, each message group after its first member, and then the turns. A message
     /// group is named by its position among the others, which is its slot once it is restored.
     pub(super) fn write(&self, out: &mut Writer) {
-        let (mut positions, mut written) = (vec![None; self.groups.end()], 0..u32::MAX);
+        let mut positions = vec![None; self.groups.end()];
+        let mut written = 0..u32::MAX;
         out.put(self.keying);
         out.list(self.members.iter().map(|(seq, member)| {
-            let (group, position) = (
-                &self.groups[member.slot],
-                &mut positions[member.slot as usize],
-            );
+            let group = &self.groups[member.slot];
+            let position = &mut positions[member.slot as usize];
             let new = position.is_none().then_some((&group.key, group.keying));
             *position = position.or_else(|| written.next());
             (
@@ -451,7 +450,8 @@ impl MessageGroups {
             keying: input.take()?,
             ..Self::new(settings)
         };
-        let (mut last_seq, mut last_keying) = (0, 0);
+        let mut last_seq = 0;
+        let mut last_keying = 0;
         while let Some((seq, arrived_s, priority, slot, new)) =
             input.item::<(_, _, _, _, Option<(&str, _)>)>()?
         {
@@ -475,7 +475,8 @@ impl MessageGroups {
                 },
                 is_ready(seq).ok_or(Error::Invalid(PART))?,
             );
-            (last_seq, last_keying) = (seq, keying);
+            last_seq = seq;
+            last_keying = keying;
         }
         let mut is_missing = Vec::from_iter(
             groups
@@ -668,7 +669,8 @@ impl QueueMachine {
             } else {
                 u64::MAX
             };
-            let (ready, unsettled) = (ready.into(), unsettled.into());
+            let ready = ready.into();
+            let unsettled = unsettled.into();
             (
                 slot,
                 ListedMessageGroup {

@@ -130,14 +130,16 @@ impl Preview {
         self.machine.base.live_entries.close();
         self.machine.base.backup_changes.clear();
         self.machine.take_freed(&mut Vec::new());
-        (self.index, self.entry_len) = (meta.index, 0);
+        self.index = meta.index;
+        self.entry_len = 0;
         self.machine.open_entry(meta, batches, &mut self.effects);
         self.add(batches);
     }
 
     /// Adds batches to the current entry.
     pub fn add(&mut self, batches: &Bytes) {
-        let (index, placed) = (self.index, record::batches(batches).at(self.entry_len));
+        let index = self.index;
+        let placed = record::batches(batches).at(self.entry_len);
         let speculates = self.machine.lease.speculates && self.machine.allows_speculation();
         for batch in placed.clone().flatten() {
             if speculates
@@ -151,7 +153,8 @@ impl Preview {
         }
         self.entry_len += batches.len();
         apply_batches(&mut self.machine, index, placed, &mut self.effects);
-        let (taken, ready) = (self.machine.taken_total(), self.machine.backlog());
+        let taken = self.machine.taken_total();
+        let ready = self.machine.backlog();
         let mut effects = std::mem::take(&mut self.effects);
         for effect in effects.drain(..) {
             let Some(at) = effect.log_ref() else { continue };

@@ -481,17 +481,20 @@ impl Ready {
         mut next_chunk: impl FnMut() -> Option<&'a [u8]>,
     ) -> Option<()> {
         let level = self.level_mut(self.priority_byte(priority))?;
-        let (mut last_index, mut bytes) = (0, 0);
+        let mut last_index = 0;
+        let mut bytes = 0;
         while level.next_seq < next_seq {
             let (span, size) =
                 level
                     .dense
                     .restore(level.next_seq, next_chunk()?, &mut last_index)?;
-            (level.next_seq, bytes) = (level.next_seq + span as u64, bytes + size);
+            level.next_seq = level.next_seq + span as u64;
+            bytes = bytes + size;
         }
         let len = (level.next_seq == next_seq && !level.dense.is_mostly_tombstones())
             .then(|| level.dense.len())?;
-        (self.len, self.bytes) = (self.len + len, self.bytes + bytes);
+        self.len = self.len + len;
+        self.bytes = self.bytes + bytes;
         Some(())
     }
 }

@@ -94,14 +94,12 @@ fn a_snapshot_of_a_newer_build_reports_its_version() {
 /// not taken.
 #[test]
 fn what_follows_an_unknown_command_is_refused_in_later_answers_too() {
-    let (mut machine, session) = (
-        QueueMachine::new(Config::default()),
-        SessionId {
-            node: 1,
-            incarnation: 1,
-            id: 1,
-        },
-    );
+    let mut machine = QueueMachine::new(Config::default());
+    let session = SessionId {
+        node: 1,
+        incarnation: 1,
+        id: 1,
+    };
     let mut answers = Vec::new();
     for (index, first_seq, commands) in [
         (1, 1, &[Command::Tick, Command::Purge][..]),

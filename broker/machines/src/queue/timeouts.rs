@@ -21,7 +21,8 @@ impl QueueMachine {
     pub(super) fn time_out(&mut self, out: &mut Vec<Effect>) {
         let now_ms = self.base.now_ms;
         let mut next = u64::MAX;
-        let (mut overdue, mut timed_out) = (Vec::new(), Vec::new());
+        let mut overdue = Vec::new();
+        let mut timed_out = Vec::new();
         for (seq, unacked) in self
             .unacked
             .iter()

@@ -50,7 +50,8 @@ impl StreamReader {
                 sequences: Vec::new(),
                 offsets,
             });
-        let (stream, offset) = (snapshot.stream.clone(), snapshot.stream.first());
+        let stream = snapshot.stream.clone();
+        let offset = snapshot.stream.first();
         let index = stream.entry_before(offset).map(|(index, _)| index);
         Self {
             stream,
@@ -71,11 +72,9 @@ impl StreamReader {
 impl BackupReader for StreamReader {
     fn seek(&mut self, to: Position) -> bool {
         if (to.messages, to.index) > (self.part.position.messages, self.part.position.index) {
-            (self.index, self.offset, self.part) = (
-                Some(to.index),
-                self.stream.first() + to.messages,
-                OpenPart::at(to),
-            );
+            self.index = Some(to.index);
+            self.offset = self.stream.first() + to.messages;
+            self.part = OpenPart::at(to);
         }
         self.part.position == to
     }
@@ -120,10 +119,8 @@ impl BackupReader for StreamReader {
                 .into_iter()
                 .filter(|span| span.len > 0)
             {
-                let (time_ms, messages) = (
-                    times.at(span.start),
-                    Some(span.messages).filter(|messages| *messages != 1),
-                );
+                let time_ms = times.at(span.start);
+                let messages = Some(span.messages).filter(|messages| *messages != 1);
                 let mut state = Restore {
                     offset: self.offset,
                     time_ms,

@@ -254,7 +254,8 @@ impl Stream {
         self.current.messages += u64::from(messages);
         self.current.bytes += u64::from(log_ref.len);
         self.current.restored_ms = None;
-        (self.next, self.last_rest) = (self.next + u64::from(messages), messages - 1);
+        self.next = self.next + u64::from(messages);
+        self.last_rest = messages - 1;
         if duplicates > 0 {
             self.duplicates
                 .insert((log_ref.index, log_ref.offset), duplicates);
@@ -271,7 +272,8 @@ impl Stream {
         time_ms: u64,
     ) -> bool {
         if self.next == 0 && offset < u64::MAX / 4 {
-            (self.next, self.segment_start) = (offset, offset);
+            self.next = offset;
+            self.segment_start = offset;
         }
         let is_next = offset == self.next;
         if is_next {
@@ -312,7 +314,8 @@ impl Stream {
         let starts_segment =
             self.segment_bytes >= config.settings.segment_bytes.unwrap_or(SEGMENT_BYTES);
         if starts_segment {
-            (self.segment_start, self.segment_bytes) = (first_offset, 0);
+            self.segment_start = first_offset;
+            self.segment_bytes = 0;
         }
         self.segment_bytes += bytes;
         self.bytes += bytes;
@@ -535,7 +538,8 @@ impl Stream {
             .filter_map(|index| self.chunk_of_index(*index))
             .collect();
         let count = |at: usize| {
-            let (chunk, mut messages) = (self.chunks[at], self.chunk_len(at));
+            let chunk = self.chunks[at];
+            let mut messages = self.chunk_len(at);
             for index in chunk
                 .indexes()
                 .filter(|index| lost.binary_search(index).is_err() && !self.is_lost(*index))
@@ -599,7 +603,8 @@ impl Stream {
                 .last()
                 .is_none_or(|range| at - range.first >= u64::from(range.len))
         };
-        let (holes, mut next) = (self.holes.get(&index).map_or(&[][..], Vec::as_slice), 0);
+        let holes = self.holes.get(&index).map_or(&[][..], Vec::as_slice);
+        let mut next = 0;
         let accepted = counted_publishes(payload)
             .zip(0..)
             .filter(|(_, at)| is_accepted(*at));

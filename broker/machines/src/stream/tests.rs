@@ -291,7 +291,8 @@ impl World {
             time_ms: self.time_ms,
             ..meta(self.index)
         };
-        let (mut effects, mut again) = (Vec::new(), Vec::new());
+        let mut effects = Vec::new();
+        let mut again = Vec::new();
         self.machine.apply(&meta, payload, &mut effects);
         self.restored.apply(&meta, payload, &mut again);
         assert_eq!(effects, again);
@@ -455,7 +456,8 @@ impl World {
                 |due_ms| due_ms <= self.messages[segment as usize - 1].time_ms + age_ms
             ));
         }
-        let (mut freed, mut again) = (Vec::new(), Vec::new());
+        let mut freed = Vec::new();
+        let mut again = Vec::new();
         self.machine.take_freed(&mut freed);
         self.restored.take_freed(&mut again);
         assert_eq!(freed, again);

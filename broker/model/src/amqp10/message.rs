@@ -45,7 +45,8 @@ impl<'a> Incoming<'a> {
         let sections = Sections::read(payload)
             .map_err(|error| Malformed::Decode(format!("failed to parse message: {error}")))?;
         let body_at = payload.len() - sections.body.0.len();
-        let (properties, header) = (payload.slice(..body_at), sections.header());
+        let properties = payload.slice(..body_at);
+        let header = sections.header();
         let routing_keys = sections
             .annotations
             .get("x-cc")
@@ -65,11 +66,9 @@ impl<'a> Incoming<'a> {
             bcc: Vec::new(),
             properties: properties.clone(),
         });
-        let (persistent, priority, ttl_ms) = (
-            header.durable,
-            header.priority,
-            header.ttl_ms.map(u64::from),
-        );
+        let persistent = header.durable;
+        let priority = header.priority;
+        let ttl_ms = header.ttl_ms.map(u64::from);
         let attributes = MessageAttributes {
             persistent,
             priority,

@@ -110,7 +110,9 @@ impl<'a> Sections<'a> {
     /// Reads and checks a message from a client.
     pub fn read(payload: &'a [u8]) -> Result<Self, Error> {
         let mut sections = Self::default();
-        let (mut rest, mut last, mut values) = (payload, 0, 0);
+        let mut rest = payload;
+        let mut last = 0;
+        let mut values = 0;
         let mut count = 0;
         while !rest.is_empty() {
             count += 1;
@@ -127,7 +129,8 @@ impl<'a> Sections<'a> {
                 return Err(Error::Invalid("order of sections"));
             }
             if code < DATA {
-                let (contents, end) = (contents(code, section)?, payload.len() - rest.len());
+                let contents = contents(code, section)?;
+                let end = payload.len() - rest.len();
                 if end > HEAD_LEN_MAX {
                     return Err(Error::Invalid("size: more than 1 MiB precedes the body"));
                 }

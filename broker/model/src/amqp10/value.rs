@@ -566,7 +566,8 @@ impl<'a> Writer<'a> {
         self.out.put_u64(0);
         let mut inner = Writer::new(self.out);
         fill(&mut inner);
-        let (count, size) = (inner.count, (self.out.len() - start - 4) as u64);
+        let count = inner.count;
+        let size = (self.out.len() - start - 4) as u64;
         self.out[start..start + 8].copy_from_slice(&(size << 32 | u64::from(count)).to_be_bytes());
     }
 }

@@ -59,7 +59,8 @@ impl Like {
                         .count(),
             ),
         };
-        let (mut in_pattern, mut in_text) = (0, 0);
+        let mut in_pattern = 0;
+        let mut in_text = 0;
         // The positions after the latest `%` and after the bytes that it has matched. Backtracking
         // to an earlier `%` cannot find a match that extending the latest one does not find.
         let mut backtrack: Option<(usize, usize)> = None;

@@ -71,7 +71,8 @@ pub(super) fn fractions(seed: u64) -> impl Iterator<Item = f64> {
     const BITS_21: u64 = (1 << 21) - 1;
     let [high, middle, low] =
         [2_097_131, 2_097_133, 2_097_143].map(|prime| (((seed & BITS_21) + 1) * prime) & BITS_21);
-    let (mut word, mut state) = (high << 43 | middle << 22 | low << 1 | 1, [0; 16]);
+    let mut word = high << 43 | middle << 22 | low << 1 | 1;
+    let mut state = [0; 16];
     for slot in state.iter_mut().rev() {
         word ^= word >> 12;
         word ^= word << 25;
@@ -79,7 +80,8 @@ pub(super) fn fractions(seed: u64) -> impl Iterator<Item = f64> {
         *slot = word.wrapping_mul(2_685_821_657_736_338_717);
     }
     (0..16).cycle().map(move |at| {
-        let (this, next) = (state[at], &mut state[(at + 1) % 16]);
+        let this = state[at];
+        let next = &mut state[(at + 1) % 16];
         *next ^= *next << 31;
         *next ^= (*next >> 11) ^ this ^ (this >> 30);
         (next.wrapping_mul(1_181_783_497_276_652_981) >> 11) as f64 / (1_u64 << 53) as f64

@@ -230,7 +230,8 @@ mod tests {
             let mut moved = 0;
             for key in 0..500_u64 {
                 let hash = erlang_hash::of_binary(&key.to_le_bytes()).into();
-                let (before, after) = (jump(hash, len), jump(hash, len + 1));
+                let before = jump(hash, len);
+                let after = jump(hash, len + 1);
                 assert!(before < len);
                 if before != after {
                     assert_eq!(after, len, "hashes only move to the new number");

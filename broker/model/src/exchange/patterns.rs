@@ -20,10 +20,8 @@ const BYTES_PER_STEP: usize = 16;
 /// Whether the routing key matches the pattern.
 #[inline]
 pub fn matches(pattern: &str, key: &str) -> bool {
-    let (mut wanted, mut words) = (
-        pattern.as_bytes().split(|c| *c == b'.'),
-        key.as_bytes().split(|c| *c == b'.'),
-    );
+    let mut wanted = pattern.as_bytes().split(|c| *c == b'.');
+    let mut words = key.as_bytes().split(|c| *c == b'.');
     loop {
         match (wanted.next(), words.next()) {
             (Some(b"#"), _) => return wanted.next().is_none(),

@@ -39,7 +39,8 @@ fn matchers_route_as_the_table_says() {
                 String::new()
             }
             ["bind", target, word, ref fields @ ..] => {
-                let (key, arguments) = (key(word), table(fields.iter().copied()));
+                let key = key(word);
+                let arguments = table(fields.iter().copied());
                 if let Err(error) = validate_binding(kind, &key, &arguments) {
                     return error.0;
                 }
@@ -429,7 +430,9 @@ fn an_expensive_search_is_stopped() {
     let mut matcher = Matcher::new(Kind::Topic, &Table::new());
     for at in 0..100 {
         let mut words = vec!["a"; 110];
-        (words[0], words[at + 1], words[109]) = ("#", "*", "b");
+        words[0] = "#";
+        words[at + 1] = "*";
+        words[109] = "b";
         matcher.bind(
             &words.join("."),
             &Table::new(),
@@ -439,7 +442,8 @@ fn an_expensive_search_is_stopped() {
     }
     matcher.bind("#", &Table::new(), &queue(1_000), Rank::default());
     let work = |keys: &[&str]| {
-        let (arrival, mut out) = (RoutingInput::by_key(keys), Vec::new());
+        let arrival = RoutingInput::by_key(keys);
+        let mut out = Vec::new();
         matcher.matches(&arrival, &mut out);
         (arrival.work.is_too_much(), arrival.work.steps(), out.len())
     };

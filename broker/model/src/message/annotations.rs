@@ -129,7 +129,8 @@ pub fn deaths_in(headers: &Table) -> Vec<Death> {
     let field = |table: &Table, name| table.get(name)?.as_str().map(str::to_owned);
     let [_, first_queue, first_reason] = FIRST_DEATH.map(|name| field(headers, name));
     let death = |table: &Table| {
-        let (queue, reason) = (field(table, "queue"), field(table, "reason"));
+        let queue = field(table, "queue");
+        let reason = field(table, "reason");
         let keys = table
             .get("routing-keys")
             .and_then(Value::as_array)

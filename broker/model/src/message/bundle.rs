@@ -112,7 +112,8 @@ fn decoder(compression: u8, data: &[u8]) -> Option<Box<dyn Read + '_>> {
 }
 
 fn read_message(plain: &mut impl Read) -> Option<Bytes> {
-    let (mut len, mut message) = ([0; 4], Vec::new());
+    let mut len = [0; 4];
+    let mut message = Vec::new();
     plain.read_exact(&mut len).ok()?;
     let len = u32::from_be_bytes(len);
     (plain.take(len.into()).read_to_end(&mut message).ok()? == len as usize).then(|| message.into())
@@ -121,7 +122,8 @@ fn read_message(plain: &mut impl Read) -> Option<Bytes> {
 /// The entries of a bundle.
 #[inline]
 pub fn entries<'a>(bundle: &Stored<'a>) -> impl Iterator<Item = Entry<'a>> + use<'a> {
-    let (mut rest, mut values) = (bundle.body, bundle.properties);
+    let mut rest = bundle.body;
+    let mut values = bundle.properties;
     std::iter::from_fn(move || {
         let len = values
             .split_off(..2)
@@ -181,17 +183,16 @@ impl Builder {
 
 /// The publish payload of a bundle without the entries that have its first `messages`.
 pub fn without_first(payload: &[u8], mut messages: u32) -> Bytes {
-    let (bundle, mut rest) = (
-        Stored::decode(payload).unwrap_or_default(),
-        Builder::default(),
-    );
+    let bundle = Stored::decode(payload).unwrap_or_default();
+    let mut rest = Builder::default();
     for entry in entries(&bundle) {
         match messages.checked_sub(entry.messages) {
             Some(left) if rest.messages == 0 => messages = left,
             _ => rest.push(&entry),
         }
     }
-    let ((head, body), mut out) = (rest.finish(), BytesMut::new());
+    let (head, body) = rest.finish();
+    let mut out = BytesMut::new();
     Publish {
         properties: &head.properties,
         ..bundle.with_body(&[body])
@@ -307,10 +308,8 @@ impl Unpacker {
                         };
                     (at, entry.unpack(head))
                 });
-                let (message, len) = (
-                    messages.get((nth - before) as usize).cloned(),
-                    messages.len(),
-                );
+                let message = messages.get((nth - before) as usize).cloned();
+                let len = messages.len();
                 self.unpacked
                     .take_if(|_| (nth - before) as usize + 1 >= len);
                 message

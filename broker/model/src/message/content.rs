@@ -38,7 +38,8 @@ impl<'a> Content<'a> {
             sent_ms,
             ..Message::read(payload)?
         };
-        let (exchange, routing_key) = (message.stored.exchange, message.stored.routing_key);
+        let exchange = message.stored.exchange;
+        let routing_key = message.stored.routing_key;
         Ok(Self {
             exchange,
             routing_key,

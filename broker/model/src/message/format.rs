@@ -87,10 +87,8 @@ impl Head {
     /// Copies what is needed after routing, so that it does not keep the socket's read buffer in
     /// memory.
     pub fn detach(&self) -> Self {
-        let (properties, mut attributes) = (
-            Bytes::copy_from_slice(&self.properties),
-            self.attributes.clone(),
-        );
+        let properties = Bytes::copy_from_slice(&self.properties);
+        let mut attributes = self.attributes.clone();
         if let Some(copies) = &mut attributes.copies {
             copies.properties = Bytes::copy_from_slice(&copies.properties);
         }
@@ -211,11 +209,9 @@ pub(super) fn unbundled(bundle: &Stored<'_>, message: &Bytes) -> Bytes {
             ),
         };
     let header = sections.unwrap_or_default().header();
-    let (persistent, priority, ttl_ms) = (
-        header.durable,
-        header.priority,
-        header.ttl_ms.map(u64::from),
-    );
+    let persistent = header.durable;
+    let priority = header.priority;
+    let ttl_ms = header.ttl_ms.map(u64::from);
     let single = Publish {
         format,
         persistent,

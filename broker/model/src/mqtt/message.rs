@@ -50,7 +50,8 @@ impl Incoming<'_> {
             reply,
             forwarded,
         };
-        let (persistent, ttl_ms) = (qos != Qos::AtMostOnce, expiry.map(Expiry::ttl_ms));
+        let persistent = qos != Qos::AtMostOnce;
+        let ttl_ms = expiry.map(Expiry::ttl_ms);
         Head::of_envelope(
             envelope.encode(),
             MessageAttributes {
@@ -120,10 +121,8 @@ impl Outgoing {
         let forwarded = match format::own_sections(stored) {
             Some(sections) => convert::from_sections(&sections, stored.exchange, topics),
             None => {
-                let (properties, published) = (
-                    content.decoded_properties(),
-                    content.message.published(content.payload),
-                );
+                let properties = content.decoded_properties();
+                let published = content.message.published(content.payload);
                 convert::from_properties(&properties.unwrap_or_default(), &published, topics)
             }
         };

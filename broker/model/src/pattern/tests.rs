@@ -84,7 +84,8 @@ fn a_hostile_name_costs_bounded_time_and_is_refused() {
 
 #[test]
 fn the_bounds_are_wide_enough_for_the_longest_names() {
-    let (dashes, words) = ("a-".repeat(127), "abc.".repeat(63));
+    let dashes = "a-".repeat(127);
+    let words = "abc.".repeat(63);
     for (pattern, name) in [
         ("^((?!secret).)*$", &dashes),
         ("^(?:(a)|(-))*$", &dashes),

@@ -325,10 +325,8 @@ impl Directory {
     /// before, returns the incarnation up to which all have ended.
     pub fn peer_is(&self, node: NodeId, state: PeerState) -> Option<u64> {
         let mut nodes = self.ended.write().unwrap_or_else(PoisonError::into_inner);
-        let (ended, replaced) = (
-            nodes.entry(node).or_default(),
-            state.incarnation().saturating_sub(1),
-        );
+        let ended = nodes.entry(node).or_default();
+        let replaced = state.incarnation().saturating_sub(1);
         ended.is_down = !state.is_up();
         let before = std::mem::replace(&mut ended.replaced, replaced);
         // `leader_is` takes this lock while it holds that of the groups.

@@ -202,7 +202,8 @@ impl Events {
 
     /// Adds an event to the backlog, or drops it.
     pub fn push(&self, event: Event) {
-        let (size, mut backlogs) = (event.size(), self.backlogs());
+        let size = event.size();
+        let mut backlogs = self.backlogs();
         let backlog = &mut backlogs[usize::from(event.is_urgent())];
         if backlog.bytes + size > self.settings.backlog_bytes_max {
             if let Some(Transition::Opened(..)) = event.transition {

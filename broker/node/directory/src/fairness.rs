@@ -181,7 +181,8 @@ mod tests {
                 }
                 .start()
             };
-            let (busy, quiet) = (start('b'), start('q'));
+            let busy = start('b');
+            let quiet = start('q');
             let mut handled: Vec<_> = times_ms
                 .map(|(began_ms, ended_ms)| busy.send(Work { began_ms, ended_ms }))
                 .into();

@@ -47,9 +47,12 @@ impl Sockets {
     fn within(limit: u64) -> Self {
         let files = limit.saturating_sub(RESERVED).max(FOR_CLIENTS_MIN);
         let files = usize::try_from(files).unwrap_or(usize::MAX);
-        let (refused, lingering) = ((files / 32).min(64), (files / 16).min(16_384));
-        let (http_anonymous, http) = ((files / 10).min(512), (files / 10).min(1_024));
-        let (internal, bridges) = ((files / 24).min(256), 2 * (files / 24).min(4_096));
+        let refused = (files / 32).min(64);
+        let lingering = (files / 16).min(16_384);
+        let http_anonymous = (files / 10).min(512);
+        let http = (files / 10).min(1_024);
+        let internal = (files / 24).min(256);
+        let bridges = 2 * (files / 24).min(4_096);
         Self {
             clients: files - refused - lingering - http_anonymous - http - bridges,
             refused,

@@ -184,7 +184,8 @@ impl MetadataClient {
     /// has made it.
     pub fn put_in_force(&self) -> oneshot::Receiver<Outcome> {
         let (answer, outcome) = oneshot::channel();
-        let (request, answer) = (self.request(), Some(answer));
+        let request = self.request();
+        let answer = Some(answer);
         // The mailbox bound can be ignored: each channel waits for its answer.
         self.actor.force_send(Submit {
             request,

@@ -81,7 +81,8 @@ async fn ask(
     let task = actix::spawn(async move {
         let (events_tx, mut events_rx) = mpsc::unbounded_channel();
         let session = directory.open_session(events_tx);
-        let (mut leader, mut resend) = (directory.watch(group, session), interval(RESEND_INTERVAL));
+        let mut leader = directory.watch(group, session);
+        let mut resend = interval(RESEND_INTERVAL);
         let batches: Vec<_> = batches
             .into_iter()
             .map(|batch| batch.with_session(session).finish())

@@ -280,7 +280,8 @@ impl ConnectionActor {
             self.ticket
                 .take_if(|_| is_late || !self.core.is_connecting());
         }
-        let (phase, is_over) = (session.phase(), session.is_over());
+        let phase = session.phase();
+        let is_over = session.is_over();
         if is_over {
             if let Phase::Closed { by_client } = phase
                 && (by_client || session.has_logged_in())
@@ -460,7 +461,8 @@ impl ConnectionActor {
         let socket = Rc::clone(&socket.stream);
         let writable = async move { socket.writable().await.is_ok() }.into_actor(self);
         context.spawn(writable.map(|is_writable, actor, context| {
-            (actor.awaits_writable, actor.is_output_over) = (false, !is_writable);
+            actor.awaits_writable = false;
+            actor.is_output_over = !is_writable;
             actor.contained(context, Self::begin);
         }));
     }

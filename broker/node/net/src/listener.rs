@@ -273,7 +273,8 @@ impl Accepting {
             let text = format!("connection refused: node connection limit ({max}) is reached");
             Refusal::new(Reason::ClientLimit, text)
         });
-        let (port, connected_at_ms) = (Arc::clone(&self.port), clock::wall_ms());
+        let port = Arc::clone(&self.port);
+        let connected_at_ms = clock::wall_ms();
         let endpoints = Endpoints {
             peer,
             local,

@@ -288,10 +288,8 @@ impl Inbox for NodeInbox {
         if replaced.is_some() || matches!(state, PeerState::Dead { .. }) {
             self.alarms.forget(node);
         }
-        let (running, event) = (
-            self.directory.running(),
-            if up { Event::PeerUp } else { Event::PeerDown },
-        );
+        let running = self.directory.running();
+        let event = if up { Event::PeerUp } else { Event::PeerDown };
         running.tell_change(Some(node), || Inbound::Group(event(node)));
         if let Some(incarnation) = replaced {
             running.tell(|| Inbound::IncarnationEnded { node, incarnation });

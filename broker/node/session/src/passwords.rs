@@ -203,15 +203,14 @@ impl Passwords {
             let salted = Sha256::new_with_prefix(self.salt);
             parts.iter().fold(salted, add).finalize().into()
         };
-        let (user, source) = (attempt.user.as_bytes(), source_of(attempt.peer).to_string());
+        let user = attempt.user.as_bytes();
+        let source = source_of(attempt.peer).to_string();
         let hash = attempt
             .hash
             .as_ref()
             .map_or(&[][..], |hash| hash.as_bytes());
-        let (line, password) = (
-            of(&[source.as_bytes(), user]),
-            of(&[user, hash, &attempt.password]),
-        );
+        let line = of(&[source.as_bytes(), user]);
+        let password = of(&[user, hash, &attempt.password]);
         Digests {
             line,
             password,
@@ -281,7 +280,8 @@ impl Passwords {
             if self.state().accept(&attempt, &digests) {
                 return true;
             }
-            let (began, password) = (Instant::now(), attempt.password);
+            let began = Instant::now();
+            let password = attempt.password;
             let Ok(is_right) = tokio::task::spawn_blocking(move || hash.verify(&password)).await
             else {
                 return false;
@@ -377,10 +377,8 @@ mod tests {
         wrong: impl Iterator<Item = u32>,
     ) {
         for number in wrong {
-            let (passwords, attempt) = (
-                passwords.clone(),
-                attempt(Some(hash), &number.to_le_bytes()),
-            );
+            let passwords = passwords.clone();
+            let attempt = attempt(Some(hash), &number.to_le_bytes());
             tokio::spawn(async move { passwords.check(attempt).await });
         }
         tokio::spawn(async {}).await.expect("tasks run in order");
@@ -412,7 +410,8 @@ mod tests {
 
     #[test]
     fn every_user_has_room_for_a_password() {
-        let (passwords, users) = (Passwords::default(), 2 * REMEMBERED_MAX);
+        let passwords = Passwords::default();
+        let users = 2 * REMEMBERED_MAX;
         passwords.expect_users(users);
         for number in 0..users {
             let mut digest = Digest::default();

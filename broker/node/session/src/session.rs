@@ -351,8 +351,8 @@ impl Session {
     /// Begins a turn. The metadata are read anew in it.
     fn begin_turn(&mut self, now_ms: u64) {
         self.now_ms = now_ms;
-        (self.io.has_lease, self.io.has_given_up) =
-            (self.view.lease().is_held(), self.view.has_given_up());
+        self.io.has_lease = self.view.lease().is_held();
+        self.io.has_given_up = self.view.has_given_up();
         self.io.reached = self.view.served();
         self.catalog = None;
         self.permissions.is_current = false;

@@ -79,7 +79,8 @@ fn codec(criterion: &mut Criterion) {
         group.bench_function(format!("encode deliveries of {size} B"), |bencher| {
             bencher.iter(|| {
                 for tag in 0..COUNT as u64 {
-                    let (body, properties) = (body.clone(), [0x10, 0, 2]);
+                    let body = body.clone();
+                    let properties = [0x10, 0, 2];
                     output::put_deliver(
                         &mut out,
                         1,
@@ -127,7 +128,8 @@ fn queues(criterion: &mut Criterion) {
     group.throughput(Throughput::Elements(COUNT as u64));
     group.bench_function("apply publishes, deliver and settle them", |bencher| {
         let mut machine = QueueMachine::new(Config::default());
-        let (mut index, mut seq) = (0, 1);
+        let mut index = 0;
+        let mut seq = 1;
         let mut effects = Vec::new();
         let mut freed = Vec::new();
         let mut apply = |machine: &mut QueueMachine, batch: &Bytes| {
@@ -248,7 +250,8 @@ fn connections(criterion: &mut Criterion) {
     group.throughput(Throughput::Elements(COUNT as u64));
     for size in SIZES {
         let mut broker = Broker::new();
-        let (publisher, consumer) = (broker.channel(), broker.channel());
+        let publisher = broker.channel();
+        let consumer = broker.channel();
         broker.send(publisher, 1, &declare("queue"));
         broker.send(consumer, 1, &consume("queue", "tag", true));
         assert_eq!(broker.stats("queue").consumers, 1);

@@ -121,10 +121,8 @@ pub(crate) struct Channel {
 impl Channel {
     /// Handles channel.open.
     pub(crate) fn open(client: &mut Client, number: u16) -> Result<Self, Fault> {
-        let (id, prefetch) = (
-            client.session.open_channel(number, false)?,
-            client.session.limits().default_prefetch,
-        );
+        let id = client.session.open_channel(number, false)?;
+        let prefetch = client.session.limits().default_prefetch;
         Ok(Self {
             id,
             prefetch,

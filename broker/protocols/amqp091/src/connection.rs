@@ -225,11 +225,9 @@ impl Connection {
     fn drop_channels(&mut self) {
         self.channels.clear();
         self.pending_close = None;
-        (
-            self.held_bytes,
-            self.client.unfinished_bytes,
-            self.client.undecided,
-        ) = (0, 0, None);
+        self.held_bytes = 0;
+        self.client.unfinished_bytes = 0;
+        self.client.undecided = None;
     }
 
     fn on_frame(&mut self, frame: Frame) {

@@ -364,7 +364,8 @@ impl Channel {
                 Role::Outgoing(outgoing) => (&mut info.outgoing_links, outgoing.describe()),
                 Role::Detached => continue,
             };
-            let (name, address) = (link.name.clone(), link.address.clone());
+            let name = link.name.clone();
+            let address = link.address.clone();
             links.push(LinkInfo {
                 name,
                 address,

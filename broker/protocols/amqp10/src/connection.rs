@@ -323,10 +323,8 @@ impl Connection {
     }
 
     fn on_open(&mut self, open: &Open<'_>) -> Result<(), Fault> {
-        let (frame_max, idle_ms) = (
-            open.max_frame_size.unwrap_or(u32::MAX),
-            open.idle_time_out.unwrap_or(0),
-        );
+        let frame_max = open.max_frame_size.unwrap_or(u32::MAX);
+        let idle_ms = open.idle_time_out.unwrap_or(0);
         if frame_max < frame::SIZE_MIN {
             let text = format!(
                 "max-frame-size ({frame_max} bytes) < minimum ({} bytes)",

@@ -140,14 +140,13 @@ impl Call {
                     &["durable", "auto_delete", "internal"],
                     &["type"],
                 )?;
-                (self.asked, arguments) = (Asked::Exchange(name.clone()), fields.arguments());
+                self.asked = Asked::Exchange(name.clone());
+                arguments = fields.arguments();
                 let [durable, auto_delete, internal] =
                     fields.flags(["durable", "auto_delete", "internal"]);
-                let (name, kind, arguments) = (
-                    one_line(&name)?,
-                    fields.text("type").unwrap_or("direct"),
-                    &arguments,
-                );
+                let name = one_line(&name)?;
+                let kind = fields.text("type").unwrap_or("direct");
+                let arguments = &arguments;
                 Request::DeclareExchange(NewExchange {
                     name,
                     kind,
@@ -174,7 +173,8 @@ impl Call {
                 ];
                 let fields = Fields::of(body, "binding field", &[], &keys)?;
                 let (source, destination, key) = ends(keys.map(|key| fields.text(key)))?;
-                (self.asked, arguments) = (Asked::Bind, fields.arguments());
+                self.asked = Asked::Bind;
+                arguments = fields.arguments();
                 Request::Bind {
                     source,
                     destination,
@@ -198,11 +198,9 @@ impl Call {
                     return Ok(false);
                 };
                 (arguments, binding) = found;
-                let (source, destination, key) = (
-                    &*binding.source,
-                    binding.destination.clone(),
-                    &*binding.routing_key,
-                );
+                let source = &*binding.source;
+                let destination = binding.destination.clone();
+                let key = &*binding.routing_key;
                 Request::Bind {
                     source,
                     destination,
@@ -491,7 +489,8 @@ fn find_bindings(
     let (source, destination, key) = ends(names.each_ref().map(Option::as_deref))?;
     check_exchange_name(source)?;
     session.check(Need::Binding(source, &destination, key))?;
-    let (catalog, mut steps) = (session.catalog(), 0);
+    let catalog = session.catalog();
+    let mut steps = 0;
     let all = catalog
         .bindings_to(session.vhost(), &destination)
         .inspect(|_| steps += 1);
@@ -526,7 +525,8 @@ fn digest(arguments: &Table) -> String {
 }
 
 fn put_binding(map: &mut Writer<'_>, binding: &Binding) {
-    let (kind, arguments) = (binding.destination.kind(), binding.arguments.unpack());
+    let kind = binding.destination.kind();
+    let arguments = binding.arguments.unpack();
     let names = [
         &*binding.source,
         binding.destination.name(),
@@ -539,7 +539,8 @@ fn put_binding(map: &mut Writer<'_>, binding: &Binding) {
         map.string_key(key).put(name);
     }
     convert::put_table(map.string_key("arguments"), &arguments);
-    let ([source, destination, key], digest) = (names.map(address::encode), digest(&arguments));
+    let [source, destination, key] = names.map(address::encode);
+    let digest = digest(&arguments);
     let location = format!(
         "/bindings/src={source};dst{}={destination};key={key};args={digest}",
         &kind[..1]

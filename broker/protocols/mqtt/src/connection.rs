@@ -285,7 +285,8 @@ impl Connection {
 
     /// Takes the next packet from the input, if it is complete and may be handled now.
     fn next_packet(&mut self, input: &mut BytesMut) -> Result<Option<Packet>, Fault> {
-        let (packet_kind, settings) = (input[0] >> 4, self.settings());
+        let packet_kind = input[0] >> 4;
+        let settings = self.settings();
         let size_max = match (self.state, packet_kind) {
             (State::New, kind::CONNECT) => settings.connect_size_max,
             (State::New, _) => return Err(protocol_error("the first packet is not CONNECT")),
@@ -454,8 +455,9 @@ impl Connection {
 
     /// Ends the connection, and tells the client why as far as its version can.
     fn fail(&mut self, fault: &Fault) {
-        let (peer, client_id, code) =
-            (self.session.endpoints().peer, &self.client.id, fault.code.0);
+        let peer = self.session.endpoints().peer;
+        let client_id = &self.client.id;
+        let code = fault.code.0;
         match fault.code {
             Code::TAKEN_OVER
             | Code::SHUTTING_DOWN
@@ -492,7 +494,8 @@ impl Connection {
     }
 
     fn close(&mut self) {
-        (self.state, self.job) = (State::Ended, None);
+        self.state = State::Ended;
+        self.job = None;
         self.session.end(End::AfterOutput);
     }
 }

@@ -168,7 +168,8 @@ impl Inbox {
         else {
             return;
         };
-        let (position, mut copies) = (self.messages.len() as u32, 0);
+        let position = self.messages.len() as u32;
+        let mut copies = 0;
         let mut visits = 0;
         let steps = patterns::matching(&self.subscriptions, key, |_, subscribers| {
             visits += subscribers.sessions.len();
@@ -201,11 +202,9 @@ impl Inbox {
         }
         self.bytes = 0;
         self.rounds.fetch_add(1, Ordering::AcqRel);
-        let (rounds, directory, group) = (
-            Arc::clone(&self.rounds),
-            Arc::clone(&self.directory),
-            self.queue.group,
-        );
+        let rounds = Arc::clone(&self.rounds);
+        let directory = Arc::clone(&self.directory);
+        let group = self.queue.group;
         let round = Round::new(group, std::mem::take(&mut self.messages), move || {
             if rounds.fetch_sub(1, Ordering::AcqRel) >= ROUNDS_MAX {
                 directory.deliver_always(group, Inbound::PeerLinkWritable(directory.node()));

@@ -40,7 +40,8 @@ pub(crate) static METRICS: LazyLock<Metrics> = LazyLock::new(|| {
 /// The totals of the stores that this node leads. Memory is not summed: each store has its own
 /// limit.
 pub(crate) async fn of_stores(admin: &Admin) -> Vec<VhostMetric> {
-    let (catalog, query) = (admin.catalog(), StoreQuery::default());
+    let catalog = admin.catalog();
+    let query = StoreQuery::default();
     let asked = catalog
         .vhosts()
         .filter_map(|vhost| catalog.store(&vhost.name, STORE))

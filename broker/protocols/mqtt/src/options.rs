@@ -118,7 +118,8 @@ impl Mqtt {
     /// What the protocol needs to know. Each account of a store gets a quarter of
     /// `limits.client_memory_max`.
     pub(crate) fn settings(&self, limits: &Limits) -> Settings {
-        let (san_type, san_index) = (self.cert_client_id_san_type, self.cert_client_id_san_index);
+        let san_type = self.cert_client_id_san_type;
+        let san_index = self.cert_client_id_san_index;
         let cert_client_id = self.cert_client_id_from.map(|from| CertName {
             from,
             san_type,

@@ -61,10 +61,8 @@ async fn delete_retained(api: Rc<Api>, call: Call) -> Handled {
 }
 
 async fn check_topic(api: &Api, call: &Call, access: Access) -> Result<(), Response> {
-    let (exchange, key) = (
-        settings(&api.admin).exchange.as_str(),
-        routing_key(&api.admin, call.name("topic"))?,
-    );
+    let exchange = settings(&api.admin).exchange.as_str();
+    let key = routing_key(&api.admin, call.name("topic"))?;
     let questions = [
         Question::Exchange(access, exchange),
         Question::Topic(access, exchange, &key),

@@ -729,7 +729,8 @@ impl Messages {
             return;
         };
         self.change_owned(store, session, |messages, _, client| {
-            (client.owner, client.left_ms) = (None, messages.base.now_ms);
+            client.owner = None;
+            client.left_ms = messages.base.now_ms;
             client
                 .backlog
                 .iter_mut()

@@ -91,7 +91,8 @@ async fn list_connections(admin: &Admin, title: &str) -> Rows {
             "none"
         });
         let mut row = admin.connection_row(connection);
-        (row["user_property"], row["ssl_login_name"]) = (user_property, login_name);
+        row["user_property"] = user_property;
+        row["ssl_login_name"] = login_name;
         (row["conn_name"], row["connection_state"]) = (row["name"].clone(), row["state"].clone());
         row.to_string()
     };
@@ -100,7 +101,8 @@ async fn list_connections(admin: &Admin, title: &str) -> Rows {
 
 /// The group id of the request's store; `None` if the virtual host has had no MQTT client.
 fn store_of(admin: &Admin, request: &Request) -> Result<Option<u64>, Failure> {
-    let (catalog, vhost) = (admin.catalog(), request.name("vhost"));
+    let catalog = admin.catalog();
+    let vhost = request.name("vhost");
     catalog
         .vhost(vhost)
         .ok_or_else(|| Failure::invalid(format!("Virtual host '{vhost}' does not exist")))?;
@@ -116,11 +118,9 @@ async fn store_page(
     let Some(group) = store_of(admin, request)? else {
         return Ok(StorePage::default());
     };
-    let (prefix, from, count) = (
-        prefix.into(),
-        request.name("from").into(),
-        request.parse("count")?,
-    );
+    let prefix = prefix.into();
+    let from = request.name("from").into();
+    let count = request.parse("count")?;
     let query = StoreQuery {
         is_for_retained,
         prefix,
@@ -152,7 +152,8 @@ async fn list_mqtt_sessions(admin: &Admin, request: &Request) -> Rows {
     let items = page.sessions.iter().map(|client| {
         let known = client.owner.and_then(|owner| live.remove(&owner));
         let (count, shown) = known.unwrap_or_else(|| stored_subscriptions(admin, client));
-        let ((messages, bytes, unacknowledged), [messages_max, bytes_max]) = (client.lengths, client.limits);
+        let (messages, bytes, unacknowledged) = client.lengths;
+        let [messages_max, bytes_max] = client.limits;
         json!({
             "client_id": client.client_id,
             "connected": client.owner.is_some(),
@@ -224,10 +225,8 @@ pub(crate) fn routing_key(admin: &Admin, topic: &str) -> Result<String, Failure>
 /// The row is a [`MessageRow`](warren_admin_api::MessageRow).
 async fn get_retained_message(admin: &Admin, request: &Request) -> Rows {
     let topic = request.name("topic");
-    let (group, key) = (
-        store_of(admin, request)?.ok_or_else(|| no_retained(topic))?,
-        routing_key(admin, topic)?,
-    );
+    let group = store_of(admin, request)?.ok_or_else(|| no_retained(topic))?;
+    let key = routing_key(admin, topic)?;
     let found: Option<Value> = admin
         .perform_everywhere(
             &Request::new("mqtt_retained_here")
@@ -283,7 +282,8 @@ async fn page_here(admin: &Admin, request: &Request) -> Rows {
 
 /// The retained message with a routing key, or null, if this node leads the store.
 async fn retained_here(admin: &Admin, request: &Request) -> Rows {
-    let (group, key) = (request.parse("group")?, request.name("key"));
+    let group = request.parse("group")?;
+    let key = request.name("key");
     for _ in 0..ATTEMPTS_MAX {
         let query = StoreQuery {
             is_for_retained: true,

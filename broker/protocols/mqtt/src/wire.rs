@@ -112,8 +112,12 @@ impl PagePart {
 
 /// A session passes these numbers on as they are.
 fn delivery(session: SessionId, [seq, delivery_id, get_seq]: [u64; 3], log_ref: LogRef) -> Effect {
-    let (consumer, redelivered, is_early, acquired, failed, modified) =
-        (COPIES, false, false, 0, 0, None);
+    let consumer = COPIES;
+    let redelivered = false;
+    let is_early = false;
+    let acquired = 0;
+    let failed = 0;
+    let modified = None;
     Effect::Deliver {
         session,
         consumer,

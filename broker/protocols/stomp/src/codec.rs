@@ -91,7 +91,8 @@ impl Frame {
     }
 
     fn parse_as(head: &str, has_escapes: bool) -> Result<Self, Error> {
-        let (mut lines, mut text) = (head.lines(), String::with_capacity(head.len()));
+        let mut lines = head.lines();
+        let mut text = String::with_capacity(head.len());
         text.push_str(lines.next().unwrap_or_default());
         let mut frame = Self {
             command_len: text.len(),
@@ -107,7 +108,8 @@ impl Frame {
             let mut append = |part| {
                 append(&mut frame.text, part, has_escapes).ok_or(Error::UnknownEscape(number))
             };
-            let (name, value) = (append(name)?, append(value)?);
+            let name = append(name)?;
+            let value = append(value)?;
             if frame.header(&frame.text[name.clone()]).is_none() {
                 frame.headers.push([name, value]);
             }

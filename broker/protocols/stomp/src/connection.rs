@@ -401,7 +401,8 @@ impl Connection {
                     .iter()
                     .for_each(|receipt| self.send_receipt(receipt)),
                 Ok(awaits) => {
-                    (self.awaits, self.tasks_bytes) = (awaits, self.tasks_bytes + task.bytes);
+                    self.awaits = awaits;
+                    self.tasks_bytes = self.tasks_bytes + task.bytes;
                     self.tasks.push_front(task);
                 }
                 Err(fault) => self.fail(&fault, task.receipt.as_deref()),
@@ -547,7 +548,9 @@ impl Connection {
         if !fault.closes && self.session.requests_max() > 0 {
             return;
         }
-        let (peer, error, reason) = (self.session.endpoints().peer, &*fault.message, &fault.text);
+        let peer = self.session.endpoints().peer;
+        let error = &*fault.message;
+        let reason = &fault.text;
         match error {
             "connection_forced" | subscribe::CANCELLED => {
                 tracing::info!(%peer, ?reason, "a STOMP connection is closed")

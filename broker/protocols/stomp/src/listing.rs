@@ -63,7 +63,8 @@ async fn list(admin: &Admin) -> Rows {
         });
         let is_certified = connection.auth_mechanism == "EXTERNAL";
         let mut row = admin.connection_row(connection);
-        (row["session_id"], row["version"]) = (session_id.into(), version.into());
+        row["session_id"] = session_id.into();
+        row["version"] = version.into();
         (row["conn_name"], row["connection_state"]) = (row["name"].clone(), row["state"].clone());
         row["auth_login"] = row["user"].clone();
         row["ssl_login_name"] = if is_certified {

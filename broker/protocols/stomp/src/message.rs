@@ -22,7 +22,8 @@ const RESERVED: [&str; 7] = [
 
 /// The properties of a SEND.
 pub(crate) fn properties(frame: &Frame) -> Result<Properties, Fault> {
-    let (mut properties, mut headers) = (Properties::default(), Vec::new());
+    let mut properties = Properties::default();
+    let mut headers = Vec::new();
     for (name, value) in frame.headers() {
         let short = || {
             ShortStr::new(value)

@@ -86,7 +86,8 @@ impl Section for Stomp {
     }
 
     fn listeners(&self, config: &Config) -> Vec<Listener> {
-        let (serves, web) = (Serves::Protocol(SECTION), &self.websocket);
+        let serves = Serves::Protocol(SECTION);
+        let web = &self.websocket;
         let web_names = &["http/web-stomp", "web-stomp", "web_stomp", "webstomp"];
         let web_tls_names = &[
             "https/web-stomp",

@@ -61,11 +61,9 @@ impl Shape {
             }
         }
         let given = |name| flag(name, frame.header(name));
-        let (durable, exclusive, auto_delete) = (
-            given("durable")?,
-            given("exclusive")?,
-            given("auto-delete")?,
-        );
+        let durable = given("durable")?;
+        let exclusive = given("exclusive")?;
+        let auto_delete = given("auto-delete")?;
         let is_asked = durable.or(exclusive).or(auto_delete).is_some() || !arguments.is_empty();
         let is_replicated = matches!(frame.header("x-queue-type"), Some("quorum" | "stream"));
         // In a SEND it is meant for the message. RabbitMQ makes an exclusive queue for `false`,

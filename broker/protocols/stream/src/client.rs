@@ -57,7 +57,8 @@ impl Incoming {
         };
         let frame = input.split_to(4 + len).freeze();
         let fields = &mut Reader(&frame[4..]);
-        let (key, version) = (fields.u16()?, fields.u16()?);
+        let key = fields.u16()?;
+        let version = fields.u16()?;
         Ok(Some(match key {
             key::TUNE => Self::Tune,
             key::HEARTBEAT => Self::Heartbeat,
@@ -66,7 +67,8 @@ impl Incoming {
                 fields.str()?.to_owned(),
             ),
             key::PUBLISH_CONFIRM | key::PUBLISH_ERROR => {
-                let (publisher, count) = (fields.u8()?, fields.u32()?);
+                let publisher = fields.u8()?;
+                let count = fields.u32()?;
                 let outcome = |_| {
                     Ok((
                         fields.u64()?,
@@ -95,7 +97,8 @@ impl Incoming {
                 .u16()
                 .and_then(|code| Ok(Self::CreditRefused(fields.u8()?, code)))?,
             _ => {
-                let (key, _correlation) = (key & !key::RESPONSE, fields.u32()?);
+                let key = key & !key::RESPONSE;
+                let _correlation = fields.u32()?;
                 let code = if key == key::METADATA {
                     Code::Ok as u16
                 } else {
@@ -113,10 +116,14 @@ impl Chunk {
         if version > 1 {
             fields.u64()?;
         }
-        let (_type_and_entries, messages, time_ms, _epoch) =
-            (fields.u32()?, fields.u32()?, fields.u64()?, fields.u64()?);
-        let (first, crc, len, _trailer) =
-            (fields.u64()?, fields.u32()?, fields.u32()?, fields.u64()?);
+        let _type_and_entries = fields.u32()?;
+        let messages = fields.u32()?;
+        let time_ms = fields.u64()?;
+        let _epoch = fields.u64()?;
+        let first = fields.u64()?;
+        let crc = fields.u32()?;
+        let len = fields.u32()?;
+        let _trailer = fields.u64()?;
         let entries = fields
             .0
             .get(..len as usize)
@@ -250,7 +257,8 @@ pub fn body(message: &[u8]) -> Option<&[u8]> {
 
 /// A sub-entry with these entries, without compression.
 pub fn sub_entry(entries: &[Vec<u8>]) -> Vec<u8> {
-    let (data, count) = (entries.concat(), entries.len() as u16);
+    let data = entries.concat();
+    let count = entries.len() as u16;
     let len = (data.len() as u32).to_be_bytes();
     [&[0x80][..], &count.to_be_bytes(), &len, &len, &data].concat()
 }

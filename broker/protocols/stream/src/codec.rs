@@ -248,7 +248,9 @@ impl<'a> Frame<'a> {
             },
             (key::HEARTBEAT, false) => Self::Heartbeat,
             (key::CONSUMER_UPDATE, true) => {
-                let (correlation, _code, start) = (fields.u32()?, fields.u16()?, fields.start()?);
+                let correlation = fields.u32()?;
+                let _code = fields.u16()?;
+                let start = fields.start()?;
                 // Some clients send an offset whatever its type is.
                 fields.0 = &[];
                 Self::Updated { correlation, start }
@@ -337,8 +339,9 @@ impl<'a> Request<'a> {
             },
             key::STATS => Self::Stats(fields.str()?),
             key::RESOLVE_OFFSET => {
-                let (stream, start, _properties) =
-                    (fields.str()?, start(fields)?, optional_map(fields)?);
+                let stream = fields.str()?;
+                let start = start(fields)?;
+                let _properties = optional_map(fields)?;
                 Self::ResolveOffset(stream, start)
             }
             _ => return Ok(None),
@@ -519,7 +522,8 @@ impl<'a> Writer<'a> {
         items: impl IntoIterator<Item = T>,
         mut put: impl FnMut(&mut Self, T) -> &mut Self,
     ) -> &mut Self {
-        let (at, mut len) = (self.out.len(), 0);
+        let at = self.out.len();
+        let mut len = 0;
         self.u32(0);
         for item in items {
             put(self, item);

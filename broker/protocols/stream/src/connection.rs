@@ -173,7 +173,8 @@ impl Protocol for Connection {
                 break;
             }
             input.advance(4 + len);
-            (frames, self.is_announced) = (frames + 1, false);
+            frames = frames + 1;
+            self.is_announced = false;
         }
         self.flush();
         self.input_len = input.len();
@@ -330,10 +331,8 @@ impl Connection {
             }
             input.clear();
         }
-        let (len, message_max) = (
-            u64::from(input.get(..4)?.get_u32()),
-            self.session.limits().message_size_max,
-        );
+        let len = u64::from(input.get(..4)?.get_u32());
+        let message_max = self.session.limits().message_size_max;
         let max = match (self.session.phase(), self.frame_max) {
             (Phase::Running, 0) => message_max + FRAME_OVERHEAD_MAX,
             (Phase::Running, frame_max) => frame_max.into(),
@@ -483,8 +482,8 @@ impl Connection {
     fn leave_stream(&mut self, group: u64) {
         self.flush();
         self.confirm();
-        let (of_publishers, of_subscriptions) =
-            (self.end_publishers(group), self.end_subscriptions(group));
+        let of_publishers = self.end_publishers(group);
+        let of_subscriptions = self.end_subscriptions(group);
         if let Some(stream) = of_publishers.or(of_subscriptions) {
             self.send(key::METADATA_UPDATE)
                 .u16(Code::NotAvailable as u16)
@@ -546,7 +545,8 @@ impl Connection {
     /// Closes the socket without a word, as RabbitMQ does. Clients take a Close frame as final, and
     /// would not connect again.
     fn hang_up(&mut self, refusal: &Refusal) {
-        let (peer, reason) = (self.session.endpoints().peer, &refusal.text);
+        let peer = self.session.endpoints().peer;
+        let reason = &refusal.text;
         match refusal.reason {
             Reason::Forced => tracing::info!(%peer, ?reason, "a stream connection is closed"),
             _ => tracing::warn!(%peer, ?reason, "a stream connection has failed"),

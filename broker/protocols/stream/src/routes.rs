@@ -36,10 +36,8 @@ pub(crate) const ROUTES: &[Route] = routes! {
 /// The clients that the user may see, and of these only the one that the path names.
 async fn selected(api: &Api, call: &Call) -> Result<Vec<Client>, Response> {
     api.check_path(call)?;
-    let (mut all, name) = (
-        clients(visible(api, call, false).await?),
-        call.name("connection"),
-    );
+    let mut all = clients(visible(api, call, false).await?);
+    let name = call.name("connection");
     all.retain(|(connection, _)| name.is_empty() || connection.name == name);
     if all.is_empty() && !name.is_empty() {
         Err(Response::not_found())

@@ -92,7 +92,8 @@ fn required<'a>(request: &'a Request, key: &str) -> Result<&'a str, Failure> {
 }
 
 fn stream_of(admin: &Admin, request: &Request) -> Result<Arc<Queue>, Failure> {
-    let (vhost, name) = (known_vhost(admin, request)?, required(request, "stream")?);
+    let vhost = known_vhost(admin, request)?;
+    let name = required(request, "stream")?;
     let stream = admin
         .catalog()
         .queue(vhost, name)
@@ -110,8 +111,8 @@ async fn list_connections(admin: &Admin) -> Rows {
     let row = |(connection, listed): Client| {
         let mut row = admin.connection_row(connection);
         (row["conn_name"], row["connection_state"]) = (row["name"].clone(), row["state"].clone());
-        (row["heartbeat"], row["subscriptions"]) =
-            (row["timeout"].clone(), listed.subscriptions.len().into());
+        row["heartbeat"] = row["timeout"].clone();
+        row["subscriptions"] = listed.subscriptions.len().into();
         row.to_string()
     };
     Ok(map_in_turns(clients(admin.reachable_connections(false).await), row).await)
@@ -172,10 +173,8 @@ fn with_columns(
 ) -> Rows {
     let rows = rows.into_iter().map(|(at, mut row)| {
         let connection = &clients[at].0;
-        (row["connection_pid"], row["node"]) = (
-            admin.pid(connection.session).into(),
-            connection.node.as_str().into(),
-        );
+        row["connection_pid"] = admin.pid(connection.session).into();
+        row["node"] = connection.node.as_str().into();
         counts
             .iter()
             .for_each(|count| row[format!("messages_{count}")] = row[count].take());
@@ -238,7 +237,8 @@ async fn query_one<T: DeserializeOwned + Send + 'static>(
 }
 
 async fn query_here(admin: &Admin, request: &Request) -> Rows {
-    let (query, mut rows) = (request.parse::<Query>("query")?, Vec::new());
+    let query = request.parse::<Query>("query")?;
+    let mut rows = Vec::new();
     for stream in request.parse::<Vec<u64>>("streams")? {
         rows.extend(
             admin
@@ -251,7 +251,8 @@ async fn query_here(admin: &Admin, request: &Request) -> Rows {
 }
 
 async fn list_groups(admin: &Admin, request: &Request) -> Rows {
-    let (clients, catalog) = (clients_in(admin, request).await?, admin.catalog());
+    let clients = clients_in(admin, request).await?;
+    let catalog = admin.catalog();
     let members = clients
         .iter()
         .flat_map(|(_, listed)| &listed.subscriptions)
@@ -262,7 +263,8 @@ async fn list_groups(admin: &Admin, request: &Request) -> Rows {
     for (stream, groups) in query::<Groups>(admin, streams.collect(), &Query::Groups).await {
         let stream = catalog.queue_by_group(stream).map(|queue| &queue.name);
         rows.extend(groups.into_iter().map(|(name, group)| {
-            let (partition, members) = (group.partition.map_or(-1, i64::from), group.members.len());
+            let partition = group.partition.map_or(-1, i64::from);
+            let members = group.members.len();
             json!({"stream": stream, "reference": name, "partition_index": partition, "consumers": members}).to_string()
         }));
     }
@@ -270,7 +272,8 @@ async fn list_groups(admin: &Admin, request: &Request) -> Rows {
 }
 
 fn no_group(request: &Request) -> Failure {
-    let (stream, name) = (request.name("stream"), request.name("reference"));
+    let stream = request.name("stream");
+    let name = request.name("reference");
     Failure::new(
         Cause::NotFound,
         format!("stream '{stream}' has no consumer group '{name}'"),
@@ -278,7 +281,8 @@ fn no_group(request: &Request) -> Failure {
 }
 
 async fn list_members(admin: &Admin, request: &Request) -> Rows {
-    let (stream, name) = (stream_of(admin, request)?, required(request, "reference")?);
+    let stream = stream_of(admin, request)?;
+    let name = required(request, "reference")?;
     let group = query_one::<Groups>(admin, &stream, &Query::Groups)
         .await?
         .remove(name)
@@ -306,7 +310,8 @@ async fn list_members(admin: &Admin, request: &Request) -> Rows {
 
 /// A row of the type `dropped` says how many names of a type the stream has forgotten.
 async fn list_tracking(admin: &Admin, request: &Request) -> Rows {
-    let (stream, mut rows) = (stream_of(admin, request)?, Vec::new());
+    let stream = stream_of(admin, request)?;
+    let mut rows = Vec::new();
     let row = |kind: &str, name: &str, value: u64| {
         json!({"type": kind, "name": name, "tracking_value": value}).to_string()
     };
@@ -439,11 +444,9 @@ pub(crate) fn field(key: &str) -> String {
 
 async fn add_super_stream(admin: &Admin, request: &Request) -> Rows {
     check_version(admin)?;
-    let (vhost, name, keys) = (
-        known_vhost(admin, request)?,
-        request.name("name"),
-        partition_keys(admin, request)?,
-    );
+    let vhost = known_vhost(admin, request)?;
+    let name = request.name("name");
+    let keys = partition_keys(admin, request)?;
     let given = BTreeMap::from_iter(KEYS.into_iter().filter_map(|(key, is_number)| {
         let text = request.optional(&field(key))?;
         let number = if is_number {
@@ -481,7 +484,8 @@ async fn add_super_stream(admin: &Admin, request: &Request) -> Rows {
 /// Converts a duration of ISO 8601 with days, hours, minutes and seconds, such as `P1DT30M`, to an
 /// age such as `88200s`.
 fn iso_duration(text: &str) -> Option<String> {
-    let (mut rest, mut seconds) = (text.strip_prefix('P')?, 0_u64);
+    let mut rest = text.strip_prefix('P')?;
+    let mut seconds = 0_u64;
     for (unit, length) in [('D', 86_400), ('T', 0), ('H', 3_600), ('M', 60), ('S', 1)] {
         let Some((number, after)) = rest.split_once(unit) else {
             // Without a T, an M would mean months.

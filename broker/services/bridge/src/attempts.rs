@@ -31,7 +31,8 @@ impl Run {
         self.report.enter(State::Starting, "");
         let attempts = async {
             self.attempts().await;
-            let (last, mut recorded) = (self.memory.borrow().checkpoint, self.recorded.subscribe());
+            let last = self.memory.borrow().checkpoint;
+            let mut recorded = self.recorded.subscribe();
             tokio::select! {
                 _ = recorded.wait_for(|recorded| *recorded == last) => {}
                 () = async { self.stopped().await; sleep(CLOSE_TIMEOUT).await } => {}
@@ -65,10 +66,8 @@ impl Run {
 
     /// Returns once the bridge is stopped, or has done its work.
     async fn attempts(&self) {
-        let (bridge, name) = (
-            &self.assignment.bridge,
-            self.assignment.bridge.connection_name(),
-        );
+        let bridge = &self.assignment.bridge;
+        let name = self.assignment.bridge.connection_name();
         let dial = Dial::of(&self.context, bridge, &name);
         let mut lease = Lease::of(&self.context.shared, bridge);
         loop {

@@ -32,9 +32,11 @@ pub(crate) struct Context {
 
 impl Context {
     pub(crate) fn new(shared: Arc<Shared>, is_predeclared: bool, tls: Settings) -> Self {
-        let (sockets, sockets_max) = (RefCell::default(), Sockets::of_process().bridges);
-        let (wake, decided, routing_version) =
-            (Notify::new(), Notify::new(), watch::Sender::new(0));
+        let sockets = RefCell::default();
+        let sockets_max = Sockets::of_process().bridges;
+        let wake = Notify::new();
+        let decided = Notify::new();
+        let routing_version = watch::Sender::new(0);
         Self {
             shared,
             sockets,
@@ -84,7 +86,8 @@ impl Context {
         task: impl Future + 'static,
         after: impl FnOnce() + 'static,
     ) {
-        let (context, task) = (Rc::clone(self), Box::pin(task));
+        let context = Rc::clone(self);
+        let task = Box::pin(task);
         actix_rt::spawn(async move {
             if let Err(panic) = contain_future(task).await {
                 tracing::error!(%panic, "a bridge's task has crashed");

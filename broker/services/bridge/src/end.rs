@@ -63,7 +63,8 @@ impl<'a> Dial<'a> {
             let place = format!("{role} {}", uri.shown);
             match self.open_side(uri).await {
                 Ok(side) => {
-                    let (uri, context) = (uri.clone(), Rc::clone(self.context));
+                    let uri = uri.clone();
+                    let context = Rc::clone(self.context);
                     return Ok(End {
                         side,
                         place,
@@ -111,10 +112,8 @@ impl<'a> Dial<'a> {
     async fn log_in(self, uri: &Uri, tenant: Option<Tenant<'_>>) -> Result<Principal> {
         let check = |user: &str| tenant.map_or(Ok(()), |tenant| tenant.check_local_login(user));
         check(&uri.user)?;
-        let (shared, password) = (
-            &self.context.shared,
-            Some(Password(uri.password.clone().into_bytes())),
-        );
+        let shared = &self.context.shared;
+        let password = Some(Password(uri.password.clone().into_bytes()));
         let credentials = Credentials {
             peer: LOOPBACK,
             user: uri.user.clone(),
@@ -305,10 +304,8 @@ impl Port for End {
         match &mut self.side {
             Side::Local { client, local } => {
                 // Consumers get the properties in one frame. Headers grow with each hop.
-                let (len, max) = (
-                    message.properties.len(),
-                    self.context.shared.limits.frame_max,
-                );
+                let len = message.properties.len();
+                let max = self.context.shared.limits.frame_max;
                 if message.sections.is_none() && len > max as usize {
                     let text = format!(
                         "a message's properties have {len} bytes, more than frame_max ({max})"
@@ -431,10 +428,8 @@ async fn call_session(client: &mut Client, method: &Method) -> Result<(ShortStr,
             arguments,
             ..
         } => {
-            let (destination, is_bound) = (
-                Destination::Exchange(destination.as_str().into()),
-                matches!(method, Method::ExchangeBind { .. }),
-            );
+            let destination = Destination::Exchange(destination.as_str().into());
+            let is_bound = matches!(method, Method::ExchangeBind { .. });
             Request::Bind {
                 source,
                 destination,

@@ -71,7 +71,9 @@ struct ExchangeLink<'a> {
 
 impl<'a> ExchangeLink<'a> {
     fn new(dial: Dial<'a>, link: &'a Link, upstream: &End) -> Result<Self> {
-        let (cluster, vhost, local) = (dial.context.cluster_name(), dial.vhost, &link.local);
+        let cluster = dial.context.cluster_name();
+        let vhost = dial.vhost;
+        let local = &link.local;
         let suffix = match (upstream.uri.vhost == vhost, link.remote == *local) {
             (true, true) => String::new(),
             (true, false) => format!(":{local}"),
@@ -182,7 +184,8 @@ impl<'a> ExchangeLink<'a> {
     }
 
     fn queue_arguments(&self) -> Table {
-        let (upstream, mut arguments) = (&self.link.upstream, Table::new());
+        let upstream = &self.link.upstream;
+        let mut arguments = Table::new();
         arguments.insert(PURPOSE, "federation");
         arguments.insert("x-queue-type", upstream.queue_type);
         for (name, ms) in [
@@ -328,7 +331,8 @@ impl<'a> ExchangeLink<'a> {
             .collect();
         let method = |&(binding, is_added): &(&Binding, bool), no_wait| {
             let (routing_key, arguments) = binding.clone();
-            let (destination, source) = (self.inner(self.letter), self.link.remote.clone());
+            let destination = self.inner(self.letter);
+            let source = self.link.remote.clone();
             match is_added {
                 true => Method::ExchangeBind {
                     destination,
@@ -361,7 +365,8 @@ impl<'a> ExchangeLink<'a> {
             self.replace_inner(&mut upstream).await?;
         }
         let mut routing_version = self.dial.context.routing_version.subscribe();
-        let (mut control, mut used_at) = (None, Instant::now());
+        let mut control = None;
+        let mut used_at = Instant::now();
         loop {
             control.take_if(|_| used_at.elapsed() >= CONTROL_IDLE);
             let wanted = self.wanted_bindings();
@@ -405,10 +410,8 @@ pub(crate) async fn attempt_exchange(run: &Run, dial: Dial<'_>, link: &Link) -> 
     let (connected, bindings, is_outdated) = run
         .unless_stopped(ExchangeLink::connect(dial, link, &run.report))
         .await?;
-    let (upstream_uri, upstream_cluster) = (
-        bindings.upstream_uri.clone(),
-        bindings.upstream_cluster.clone(),
-    );
+    let upstream_uri = bindings.upstream_uri.clone();
+    let upstream_cluster = bindings.upstream_cluster.clone();
     // The upstream's exchange may be a fanout, which lets everything through.
     let filter = HopFilter::of(&bindings.inner_arguments());
     let edit = |message: &mut Message| {
@@ -488,8 +491,11 @@ async fn connect_queue(dial: Dial<'_>, link: &Link) -> Result<Connected> {
 }
 
 fn edit_for_queue(link: &Link, message: &mut Message, uri: &str) -> Result<bool> {
-    let (local, remote, is_repeat) = (&link.local, &link.remote, message.is_repeat);
-    let (exchange, routing_key) = (message.exchange.clone(), message.routing_key.clone());
+    let local = &link.local;
+    let remote = &link.remote;
+    let is_repeat = message.is_repeat;
+    let exchange = message.exchange.clone();
+    let routing_key = message.routing_key.clone();
     message.readdress(remote, local)?;
     // An earlier link may have replaced the address. After a death, its headers may be outdated.
     if message.note.is_none() && message.may_have(ORIGINAL_KEY) && !message.may_have("x-death") {
@@ -537,10 +543,8 @@ fn edit_for_queue(link: &Link, message: &mut Message, uri: &str) -> Result<bool>
 }
 
 fn plan(link: &Link, queue: &ShortStr, arguments: Table) -> Plan {
-    let (tag, prefetch) = (
-        link.upstream.consumer_tag.clone(),
-        link.upstream.flow.prefetch,
-    );
+    let tag = link.upstream.consumer_tag.clone();
+    let prefetch = link.upstream.flow.prefetch;
     let consumer = Consumer {
         queue: queue.clone(),
         tag,

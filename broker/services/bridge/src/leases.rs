@@ -176,7 +176,9 @@ impl Leases {
         if !Arc::ptr_eq(&self.catalog, &facts.catalog) {
             self.read(facts);
         }
-        let (own, now_ms, mut effects) = (self.own, facts.now_ms, Vec::new());
+        let own = self.own;
+        let now_ms = facts.now_ms;
+        let mut effects = Vec::new();
         let nodes = facts
             .reachable
             .iter()
@@ -264,23 +266,21 @@ impl Leases {
         let defined = definition::bridges(&self.catalog)
             .into_iter()
             .map(|bridge| (number_of(&bridge.key), bridge));
-        let (mut defined, leases) = (
-            BTreeMap::from_iter(defined),
-            BTreeMap::from_iter(self.catalog.bridge_leases()),
-        );
+        let mut defined = BTreeMap::from_iter(defined);
+        let leases = BTreeMap::from_iter(self.catalog.bridge_leases());
         for number in defined.keys().chain(leases.keys()) {
             self.entries.entry(*number).or_default();
         }
         self.entries.retain(|number, entry| {
-            let (bridge, lease) = (
-                defined.remove(number),
-                leases.get(number).copied().unwrap_or_default(),
-            );
+            let bridge = defined.remove(number);
+            let lease = leases.get(number).copied().unwrap_or_default();
             if lease != entry.lease {
                 if entry.lease.holder == Some(self.own) && entry.submitted.is_none() {
                     entry.deposed_ms = Some(facts.now_ms);
                 }
-                (entry.lease, entry.submitted, entry.wanted_since_ms) = (lease, None, None);
+                entry.lease = lease;
+                entry.submitted = None;
+                entry.wanted_since_ms = None;
             }
             entry.group = bridge
                 .as_ref()

@@ -64,7 +64,9 @@ pub fn shovel(
         };
         value["src-consumer-args"] = json!({"x-stream-offset": offset});
     }
-    let (vhost, component, name) = (vhost.clone(), SHOVEL.to_owned(), shovel_name(queue));
+    let vhost = vhost.clone();
+    let component = SHOVEL.to_owned();
+    let name = shovel_name(queue);
     Parameter {
         vhost,
         component,

@@ -118,7 +118,8 @@ impl Check<'_> {
         vhost: &str,
         question: &Question,
     ) -> Result<(), String> {
-        let (user, trace) = (&principal.name, Trace::default());
+        let user = &principal.name;
+        let trace = Trace::default();
         let answer = self
             .logins
             .ask(
@@ -168,7 +169,8 @@ impl<'a> Lease<'a> {
         let (Some(owner), limits) = (&self.owner, &self.shared.limits) else {
             return Ok(());
         };
-        let (view, trace) = (self.shared.metadata.view(), &Trace::default());
+        let view = self.shared.metadata.view();
+        let trace = &Trace::default();
         let reason = match limits
             .logins
             .ask(view, owner, self.vhost, Question::Vhost(LOOPBACK), trace)

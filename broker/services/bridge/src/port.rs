@@ -310,8 +310,8 @@ impl Message {
     pub(crate) fn edit_headers<T>(&mut self, edit: impl FnOnce(&mut Table) -> T) -> Result<T> {
         let mut headers = self.headers()?;
         let result = edit(&mut headers);
-        (self.properties, self.sections) =
-            (with_headers(&self.properties, Some(&headers), true)?, None);
+        self.properties = with_headers(&self.properties, Some(&headers), true)?;
+        self.sections = None;
         Ok(result)
     }
 
@@ -321,10 +321,8 @@ impl Message {
         replacements: &Bytes,
         keep_user_id: bool,
     ) -> Result<()> {
-        (self.properties, self.sections) = (
-            with_replaced(&self.properties, replacements, keep_user_id)?,
-            None,
-        );
+        self.properties = with_replaced(&self.properties, replacements, keep_user_id)?;
+        self.sections = None;
         Ok(())
     }
 }

@@ -393,7 +393,8 @@ impl Pump {
                     self.is_counted |= self.last_tag == 0
                         && source.view().is_none()
                         && delivery_count(&message) > 0;
-                    (self.last_tag, self.is_idle) = (message.tag, false);
+                    self.last_tag = message.tag;
+                    self.is_idle = false;
                     let verdict = match &mut self.cursor {
                         Some(cursor) => cursor.examine(&message).map_err(Error::of_delivery)?,
                         None => Verdict::Forward(None),
@@ -545,7 +546,8 @@ impl Pump {
 
     /// Acknowledges the messages that are done, but for the last `kept`.
     fn acknowledge(&mut self, source: &mut impl Port, kept: u64) {
-        let (oldest, mut through) = (self.sender.oldest().map(|(oldest, _)| oldest), None);
+        let oldest = self.sender.oldest().map(|(oldest, _)| oldest);
+        let mut through = None;
         while self.unacked.len() as u64 > kept
             && let Some((tag, _)) = self.unacked.pop_first()
         {
@@ -638,7 +640,8 @@ impl Pump {
             .sender
             .oldest()
             .map_or(0, |(_, taken_ms)| now_ms - taken_ms);
-        (status.backlog, status.remaining) = (self.backlog.map(|(ready, _)| ready), self.remaining);
+        status.backlog = self.backlog.map(|(ready, _)| ready);
+        status.remaining = self.remaining;
     }
 }
 

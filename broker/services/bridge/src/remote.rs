@@ -383,7 +383,8 @@ impl Inbox {
                 Err(error @ ChannelClosed(..))
                     if self.awaited.is_some() && self.failure.is_none() =>
                 {
-                    (self.awaited, self.reply) = (None, Some(Err(Error::of_client(error))));
+                    self.awaited = None;
+                    self.reply = Some(Err(Error::of_client(error)));
                 }
                 Err(error @ (Cancelled(_) | ChannelClosed(..) | ConnectionClosed(..))) => {
                     self.fail(error)
@@ -421,7 +422,9 @@ impl Inbox {
     }
 
     fn close(&mut self) {
-        (self.events, self.event_bytes, self.is_closing) = (VecDeque::new(), 0, true);
+        self.events = VecDeque::new();
+        self.event_bytes = 0;
+        self.is_closing = true;
     }
 }
 

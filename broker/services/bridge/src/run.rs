@@ -49,7 +49,8 @@ impl Run {
         assignment: Assignment,
         stop: watch::Receiver<Option<Stop>>,
     ) -> Self {
-        let (checkpoint, report) = (assignment.checkpoint(), Report::default());
+        let checkpoint = assignment.checkpoint();
+        let report = Report::default();
         report.status().key.clone_from(&assignment.bridge.key);
         report.status().remaining = checkpoint.remaining;
         let memory = watch::Sender::new(Memory {
@@ -110,10 +111,13 @@ impl Run {
             Job::Shovel(shovel) => shovel.lifetime_s.unwrap_or(u64::MAX).saturating_mul(1_000),
             Job::Link(_) => u64::MAX,
         };
-        let (mut pump, began) = (Pump::new(plan, *self.memory.borrow()), Instant::now());
-        let (mut stop, mut recorded, mut beside) =
-            (self.stop.clone(), self.recorded.subscribe(), pin!(beside));
-        let (mut failure, mut is_expired) = (None, false);
+        let mut pump = Pump::new(plan, *self.memory.borrow());
+        let began = Instant::now();
+        let mut stop = self.stop.clone();
+        let mut recorded = self.recorded.subscribe();
+        let mut beside = pin!(beside);
+        let mut failure = None;
+        let mut is_expired = false;
         while *stop.borrow() != Some(Stop::Fenced) {
             let now_ms = began.elapsed().as_millis() as u64;
             is_expired = lifetime_ms <= now_ms;

@@ -47,20 +47,16 @@ pub(crate) async fn attempt(run: &Run, dial: Dial<'_>, shovel: &Shovel) -> Resul
             open_destination(dial, &shovel.destination).await?;
         }
     };
-    let (queue, is_local) = (
-        connected.plan.consumer.queue.clone(),
-        connected.source.is_local(),
-    );
+    let queue = connected.plan.consumer.queue.clone();
+    let is_local = connected.source.is_local();
     let stay_bound = async {
         let Some((_, exchange, key)) = shovel.subscription().filter(|_| is_local) else {
             return pending().await;
         };
         let mut routing = dial.context.routing_version.subscribe();
         loop {
-            let (catalog, destination) = (
-                dial.context.catalog(),
-                Destination::Queue(queue.as_str().into()),
-            );
+            let catalog = dial.context.catalog();
+            let destination = Destination::Queue(queue.as_str().into());
             if !catalog
                 .bindings_to(&vhost, &destination)
                 .any(|binding| *binding.source == *exchange)
@@ -276,10 +272,8 @@ async fn examine(source: &mut End, queue: &ShortStr, mut arguments: Table) -> Re
             _ => break,
         };
         let quoted_after = |start: &str| refusal.split_once(start)?.1.split('\'').nth(1);
-        let (name, current) = (
-            quoted_after("inequivalent arg ").unwrap_or_default(),
-            quoted_after("but current is "),
-        );
+        let name = quoted_after("inequivalent arg ").unwrap_or_default();
+        let current = quoted_after("but current is ");
         match (name, current) {
             ("auto_delete", _) => return Ok(Nature::AutoDelete),
             ("durable", _) => is_durable = false,
@@ -299,10 +293,8 @@ async fn examine(source: &mut End, queue: &ShortStr, mut arguments: Table) -> Re
 
 /// See [`StreamStart::source`].
 fn source_number(shovel: &Shovel) -> u64 {
-    let (places, stream) = (
-        Vec::from_iter(shovel.source.uris.iter().map(|uri| &uri.shown)),
-        shovel.source.queue.as_deref(),
-    );
+    let places = Vec::from_iter(shovel.source.uris.iter().map(|uri| &uri.shown));
+    let stream = shovel.source.queue.as_deref();
     number_of(
         &serde_json::json!([places, stream, *shovel.consumer_arguments.to_bytes()]).to_string(),
     )
@@ -492,10 +484,8 @@ async fn subscribe(
         // The stored name changes the bridge's definition, which restarts it.
         return pending().await;
     };
-    let (exchange, routing_key) = (
-        exchange.unwrap_or_default(),
-        routing_key.unwrap_or_default(),
-    );
+    let exchange = exchange.unwrap_or_default();
+    let routing_key = routing_key.unwrap_or_default();
     source
         .call(queue_binding(&queue, &exchange, routing_key.clone()))
         .await?;
@@ -505,7 +495,8 @@ async fn subscribe(
             "if exchange '{exchange}' is deleted and declared again, the shovel misses up to \
              {seconds} s of its messages"
         );
-        let (queue, arguments) = (queue.clone(), Table::new());
+        let queue = queue.clone();
+        let arguments = Table::new();
         source.repeat(
             Method::QueueBind {
                 queue,
@@ -523,7 +514,8 @@ async fn subscribe(
 /// `trace` says where a message comes from: one entry of `x-shovelled`, or for the protocol
 /// `local`, headers.
 fn edit(shovel: &Shovel, trace: &Table, message: &mut Message) -> Result<bool> {
-    let (from, to) = (&shovel.source, &shovel.destination);
+    let from = &shovel.source;
+    let to = &shovel.destination;
     let is_local = to.protocol == "local";
     message.queue.clone_from(&to.queue);
     if let Some(queue) = &to.queue {

@@ -63,7 +63,8 @@ impl Report {
         } else if status.reason == reason {
             return false;
         }
-        (status.state, status.reason) = (state, reason.to_owned());
+        status.state = state;
+        status.reason = reason.to_owned();
         true
     }
 }

@@ -106,9 +106,11 @@ impl Bridges {
             node: directory.node(),
             incarnation: directory.incarnation(),
         });
-        let (mut stops, ended) = (BTreeMap::new(), Rc::new(RefCell::new(Vec::new())));
+        let mut stops = BTreeMap::new();
+        let ended = Rc::new(RefCell::new(Vec::new()));
         loop {
-            let (began, now_ms) = (Instant::now(), clock::own_ms());
+            let began = Instant::now();
+            let now_ms = clock::own_ms();
             for number in ended.take() {
                 leases.on_ended(number);
                 stops.remove(&number);
@@ -130,11 +132,9 @@ impl Bridges {
                 match effect {
                     Effect::Submit(change) => context.spawn(metadata.ask(*change), || {}),
                     Effect::Start(assignment) => {
-                        let (number, (stop, stop_rx), ended) = (
-                            assignment.holder.bridge,
-                            watch::channel(None),
-                            Rc::clone(&ended),
-                        );
+                        let number = assignment.holder.bridge;
+                        let (stop, stop_rx) = watch::channel(None);
+                        let ended = Rc::clone(&ended);
                         let run = Run::new(Rc::clone(&context), *assignment, stop_rx);
                         stops.insert(number, stop);
                         self.board().reports.insert(number, run.report.clone());
@@ -146,10 +146,8 @@ impl Bridges {
                         }
                     }
                     Effect::CleanUp(number, bridge, successor) => {
-                        let (clean_up, ended) = (
-                            attempts::clean_up(Rc::clone(&context), *bridge, successor),
-                            Rc::clone(&ended),
-                        );
+                        let clean_up = attempts::clean_up(Rc::clone(&context), *bridge, successor);
+                        let ended = Rc::clone(&ended);
                         context.spawn(clean_up, move || ended.borrow_mut().push(number));
                     }
                 }

@@ -93,10 +93,8 @@ fn gate(kind: BackendKind, config: &Config) -> anyhow::Result<Option<Arc<Gate>>>
         }
 
         BackendKind::Ldap => {
-            let (timeout_ms, in_flight_max) = (
-                ldap::Ldap::check_ms_max(&config.ldap),
-                config.ldap.pool_size / 2,
-            );
+            let timeout_ms = ldap::Ldap::check_ms_max(&config.ldap);
+            let in_flight_max = config.ldap.pool_size / 2;
             gate(
                 Arc::new(ldap::Ldap::new(config)?),
                 timeout_ms,

@@ -112,7 +112,8 @@ impl Tokens {
             }
             _ => NO_TOKEN,
         })?;
-        let (name, allowed) = (format!("{:?}", header.alg), &self.settings.algorithms);
+        let name = format!("{:?}", header.alg);
+        let allowed = &self.settings.algorithms;
         trace.note(|| match &header.kid {
             Some(id) => format!("the token names the algorithm {name} and the key {id:?}"),
             None => format!(

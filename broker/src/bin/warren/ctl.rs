@@ -244,7 +244,9 @@ async fn follow_log(invocation: &Invocation) -> Result<(), Failure> {
         .request()
         .parse("duration")
         .map_or(Duration::MAX, Duration::from_secs);
-    let (began, mut node, mut position) = (Instant::now(), None, u64::MAX);
+    let began = Instant::now();
+    let mut node = None;
+    let mut position = u64::MAX;
     let mut answer = timeout(
         invocation.timeout,
         ask(invocation, &mut node, &mut invocation.banner()),

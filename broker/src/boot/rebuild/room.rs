@@ -79,7 +79,8 @@ pub(super) async fn copy_within(
                 has_given_up: false,
             });
         }
-        let (mut may_ask, mut why) = (may_give_up, "it is to be put back as a whole".to_owned());
+        let mut may_ask = may_give_up;
+        let mut why = "it is to be put back as a whole".to_owned();
         for poll in (0_u64..).take_while(|_| free() < room.saturating_add(ROOM_BYTES)) {
             if may_ask && poll % REFUSED_POLLS == 0 {
                 let copies = verified_copies(config, tls).await;

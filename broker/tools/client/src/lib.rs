@@ -162,10 +162,8 @@ impl Connection {
         else {
             return Err(Error::Unexpected(reply.name()));
         };
-        (self.server_properties, self.offered) = (
-            server_properties,
-            String::from_utf8_lossy(&mechanisms).into(),
-        );
+        self.server_properties = server_properties;
+        self.offered = String::from_utf8_lossy(&mechanisms).into();
         Ok(())
     }
 
@@ -317,8 +315,9 @@ impl Connection {
                         }));
                     }
                     Some((_, tag, redelivered)) if self.expected == Expected::Method => {
-                        (message.tag, message.redelivered, self.expected) =
-                            (tag, redelivered, Expected::Header);
+                        message.tag = tag;
+                        message.redelivered = redelivered;
+                        self.expected = Expected::Header;
                         if self.kept_bytes_max.is_some() {
                             let unreadable = |error| Error::Delivery(consumer_tag(payload), error);
                             message.method = Some(
@@ -342,8 +341,8 @@ impl Connection {
                         missing: message.size,
                     };
                     if self.kept_bytes_max.is_some() {
-                        (message.properties, message.body) =
-                            (Bytes::copy_from_slice(rest), Vec::new());
+                        message.properties = Bytes::copy_from_slice(rest);
+                        message.body = Vec::new();
                     }
                 }
                 (Kind::Body, Expected::Body { missing }) if payload.len() as u64 <= missing => {
@@ -396,7 +395,8 @@ impl Connection {
             }
             Method::BasicCancel { consumer_tag, .. } => return Err(Error::Cancelled(consumer_tag)),
             Method::BasicReturn { .. } if self.expected == Expected::Method => {
-                (self.message.method, self.expected) = (Some(method), Expected::Header);
+                self.message.method = Some(method);
+                self.expected = Expected::Header;
                 return Ok(None);
             }
             Method::ConnectionBlocked { ref reason } => self.blocked = Some(reason.clone()),

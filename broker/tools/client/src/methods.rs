@@ -71,11 +71,9 @@ pub fn flagged_declaration(
     arguments: Option<&Table>,
     (durable, auto_delete): (bool, bool),
 ) -> Method {
-    let (queue, passive, arguments) = (
-        queue.clone(),
-        arguments.is_none(),
-        arguments.cloned().unwrap_or_default(),
-    );
+    let queue = queue.clone();
+    let passive = arguments.is_none();
+    let arguments = arguments.cloned().unwrap_or_default();
     Method::QueueDeclare {
         queue,
         passive,
@@ -88,7 +86,8 @@ pub fn flagged_declaration(
 }
 
 pub fn queue_binding(queue: &ShortStr, exchange: &ShortStr, routing_key: ShortStr) -> Method {
-    let (queue, exchange) = (queue.clone(), exchange.clone());
+    let queue = queue.clone();
+    let exchange = exchange.clone();
     Method::QueueBind {
         queue,
         exchange,
@@ -112,7 +111,9 @@ pub type Declared = (&'static str, (bool, bool, bool), Table);
 
 /// Without `declared`, the declaration is passive.
 pub fn exchange_declaration(exchange: &ShortStr, declared: Option<Declared>) -> Method {
-    let (exchange, passive, no_wait) = (exchange.clone(), declared.is_none(), false);
+    let exchange = exchange.clone();
+    let passive = declared.is_none();
+    let no_wait = false;
     let (kind, (durable, auto_delete, internal), arguments) = declared.unwrap_or_default();
     Method::ExchangeDeclare {
         exchange,

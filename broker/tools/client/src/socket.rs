@@ -153,7 +153,8 @@ impl Socket {
 
     fn poll_write(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.writing.is_empty() {
-            (self.writing, self.written) = (std::mem::take(&mut self.output), 0);
+            self.writing = std::mem::take(&mut self.output);
+            self.written = 0;
         }
         let len = ready!(Pin::new(&mut self.stream).poll_write(cx, &self.writing[self.written..]))?;
         self.written += len;

@@ -43,7 +43,9 @@ fn events(connection: &mut Connection, frames: &[u8]) -> Result<Vec<Event>> {
 }
 
 fn delivery() -> Method {
-    let (consumer_tag, exchange, routing_key) = ("tag".into(), "x".into(), "key".into());
+    let consumer_tag = "tag".into();
+    let exchange = "x".into();
+    let routing_key = "key".into();
     Method::BasicDeliver {
         consumer_tag,
         delivery_tag: 5,
@@ -155,7 +157,8 @@ fn a_close_is_answered_once() {
 
 #[tokio::test]
 async fn a_server_is_only_silent_while_its_client_reads() {
-    let ((own, mut server), period) = (duplex(2), Duration::from_millis(5));
+    let (own, mut server) = duplex(2);
+    let period = Duration::from_millis(5);
     let mut socket = Socket::new(Box::new(own), "h:1".to_owned());
     socket.start_heartbeats(b"beat", period, Some(2 * period));
     for expected in [b"be", b"at"].repeat(5) {

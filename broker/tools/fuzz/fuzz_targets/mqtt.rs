@@ -66,7 +66,9 @@ fn deliver(publish: &Publish) {
         properties,
     }
     .head("e", Mapping::Plain);
-    let (format, body, mut stored) = (head.format, &[payload.clone()][..], BytesMut::new());
+    let format = head.format;
+    let body = &[payload.clone()][..];
+    let mut stored = BytesMut::new();
     record::Publish {
         format,
         properties: &head.properties,

@@ -22,7 +22,8 @@ fuzz_target!(|data: &[u8]| {
     let (cut, cut_error) = decode(data, 1 + data.len() % 7);
     assert!(frames.iter().map(contents).eq(cut.iter().map(contents)) && error == cut_error);
     for mut frame in frames {
-        let (mut head, mut encoded) = (Head::new("MESSAGE"), BytesMut::new());
+        let mut head = Head::new("MESSAGE");
+        let mut encoded = BytesMut::new();
         contents(&frame)
             .0
             .into_iter()
@@ -52,7 +53,9 @@ fn contents(frame: &Frame) -> (Vec<(&str, &str)>, &Bytes) {
 }
 
 fn decode(data: &[u8], step: usize) -> (Vec<Frame>, Option<Error>) {
-    let (mut decoder, mut input, mut frames) = (Decoder::default(), BytesMut::new(), Vec::new());
+    let mut decoder = Decoder::default();
+    let mut input = BytesMut::new();
+    let mut frames = Vec::new();
     for part in data.chunks(step) {
         input.extend_from_slice(part);
         while let Some(frame) = decoder.decode(&mut input, SIZE_MAX).transpose() {

@@ -31,9 +31,11 @@ fuzz_target!(|data: &[u8]| {
             .map(|(_, entry)| entry)
             .filter(|entry| entry.check(PLAIN_BYTES_MAX).is_ok()),
     );
-    let (mut builder, mut payload) = (Builder::default(), BytesMut::new());
+    let mut builder = Builder::default();
+    let mut payload = BytesMut::new();
     entries.iter().for_each(|entry| builder.push(entry));
-    let (messages, (head, body)) = (builder.messages, builder.finish());
+    let messages = builder.messages;
+    let (head, body) = builder.finish();
     Publish {
         format: head.format,
         properties: &head.properties,

@@ -17,7 +17,8 @@ const CONTROL_LEN_MAX: usize = 131;
 fuzz_target!(|data: &[u8]| {
     for takes_text in [false, true] {
         let read = |step| {
-            let (mut reader, mut input) = (frame::Reader::default(), BytesMut::new());
+            let mut reader = frame::Reader::default();
+            let mut input = BytesMut::new();
             let result = data
                 .chunks(step)
                 .try_for_each(|part| reader.read(part, takes_text, &mut input));

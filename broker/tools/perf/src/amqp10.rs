@@ -143,10 +143,8 @@ fn next_body(socket: &mut Socket) -> Result<Option<&[u8]>, Error> {
     while let Some(&head @ [s0, s1, s2, s3, offset, ..]) =
         socket.unparsed().first_chunk::<HEAD_LEN>()
     {
-        let (size, offset) = (
-            u32::from_be_bytes([s0, s1, s2, s3]),
-            usize::from(offset) * 4,
-        );
+        let size = u32::from_be_bytes([s0, s1, s2, s3]);
+        let offset = usize::from(offset) * 4;
         if size <= FRAME_MAX && (HEAD_LEN..size as usize).contains(&offset) {
             return Ok(socket.take(size as usize).map(|frame| &frame[offset..]));
         }

@@ -153,7 +153,8 @@ async fn perform(shared: &Arc<Shared>, out: &mut impl Write) -> Result<(), Error
         SignalKind::terminate(),
         SignalKind::hangup(),
     ] {
-        let (mut signal, shared) = (signal(kind)?, shared.clone());
+        let mut signal = signal(kind)?;
+        let shared = shared.clone();
         tokio::spawn(async move {
             while signal.recv().await.is_some() {
                 let mut state = shared.state();
@@ -206,7 +207,8 @@ async fn declare(options: &Options) -> Result<(), Error> {
 /// left out.
 async fn work(shared: &Shared, out: &mut impl Write) -> Result<(), Error> {
     let options = &shared.options;
-    let (began, length) = (Instant::now(), Duration::from_secs_f64(options.seconds));
+    let began = Instant::now();
+    let length = Duration::from_secs_f64(options.seconds);
     let (faults, _) = options.fault.as_chunks::<3>();
     let width = faults
         .iter()
@@ -268,7 +270,8 @@ fn pauses(watches: &[Watch]) -> String {
 /// Stops the publishers, waits for the consumers, and prints the account. A confirmed message
 /// counts as lost if it has not arrived when nothing has been delivered for `--stall` seconds.
 async fn finish(shared: &Shared, out: &mut impl Write) -> Result<(), Error> {
-    let (options, stall) = (&shared.options, shared.options.stall());
+    let options = &shared.options;
+    let stall = shared.options.stall();
     shared.state().is_ending = true;
     let is_confirmed = |state: &State| state.watches.iter().all(|watch| !watch.awaits_confirms);
     let is_confirmed = shared.until(stall, is_confirmed).await;

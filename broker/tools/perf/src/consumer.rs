@@ -110,10 +110,8 @@ impl Receiver {
 impl Consumer {
     /// Connects consumer number `index`. Its first request leaves in [`Consumer::run`].
     pub(super) async fn open(options: &Options, index: u32) -> Result<Self, Error> {
-        let (uri, queues) = (
-            options.uri_of(options.publishers + index),
-            options.queues_of(index, options.consumers),
-        );
+        let uri = options.uri_of(options.publishers + index);
+        let queues = options.queues_of(index, options.consumers);
         let (mut connection, receiver) = if options.protocol != Protocol::Amqp091 {
             Receiver::open(uri, options, &queues).await?
         } else {
@@ -207,7 +205,8 @@ impl Consumer {
         {
             totals.consumed.add(1, now);
             totals.redelivered.add(redelivered.into(), now);
-            (self.tag, self.unacked) = (tag, self.unacked + 1);
+            self.tag = tag;
+            self.unacked = self.unacked + 1;
             match &self.role {
                 Role::Service(reply) => {
                     _ = reply.put(&mut self.connection.socket.output, self.stamp, tag)

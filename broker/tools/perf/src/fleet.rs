@@ -79,10 +79,8 @@ pub fn run(options: Options, size: u32, out: &mut impl Write) -> Result<(), Erro
             addresses,
             state,
         });
-        let (mut interrupt, mut terminate) = (
-            signal(SignalKind::interrupt())?,
-            signal(SignalKind::terminate())?,
-        );
+        let mut interrupt = signal(SignalKind::interrupt())?;
+        let mut terminate = signal(SignalKind::terminate())?;
         (0..size).for_each(|number| drop(tokio::spawn(fleet.clone().device(number))));
         tokio::select! {
             watched = fleet.watch(out) => return watched,
@@ -117,7 +115,8 @@ impl Fleet {
                     reached,
                     ..
                 } = &mut *self.state();
-                (*broadcast, *reached) = (format!("{} {wave}", std::process::id()), 0);
+                *broadcast = format!("{} {wave}", std::process::id());
+                *reached = 0;
                 (
                     began.take(),
                     std::mem::take(arrivals),
@@ -136,7 +135,8 @@ impl Fleet {
                 .unwrap_or_default();
             writeln!(out, ", after {} failed attempts{error}", grouped(failures))?;
 
-            let (_publisher, sent) = (self.broadcast().await?, Instant::now());
+            let _publisher = self.broadcast().await?;
+            let sent = Instant::now();
             // A device that loses its connection may miss the broadcast. The next wave has another
             // one.
             self.until_all(|state| {
@@ -148,7 +148,8 @@ impl Fleet {
             })
             .await?;
             if self.state().reached >= self.size {
-                let (all, seconds) = (grouped(self.size.into()), sent.elapsed().as_secs_f64());
+                let all = grouped(self.size.into());
+                let seconds = sent.elapsed().as_secs_f64();
                 writeln!(
                     out,
                     "wave {wave}: a broadcast reached all {all} devices in {seconds:.2} s"
@@ -170,13 +171,17 @@ impl Fleet {
     /// Waits until `count` is that of all devices. Fails if it reaches no new high for `--stall`
     /// seconds.
     async fn until_all(&self, count: impl Fn(&State) -> u32) -> Result<(), Error> {
-        let (mut lowest, mut highest, mut moved) = (u32::MAX, 0, Instant::now());
+        let mut lowest = u32::MAX;
+        let mut highest = 0;
+        let mut moved = Instant::now();
         loop {
             let count = count(&self.state());
             if count >= self.size {
                 return Ok(());
             } else if count < lowest || count > highest {
-                (lowest, highest, moved) = (lowest.min(count), count, Instant::now());
+                lowest = lowest.min(count);
+                highest = count;
+                moved = Instant::now();
             } else if moved.elapsed() > self.options.stall() {
                 return Err(Error::Stalled {
                     seconds: self.options.stall,
@@ -216,7 +221,8 @@ impl Fleet {
     async fn broadcast(&self) -> Result<Socket, Error> {
         let mut client = self.client(self.size);
         let connection = at_any_node(&self.options, async |uri| client.open(uri).await).await?;
-        let (mut socket, payload) = (connection.socket, self.state().broadcast.clone().into());
+        let mut socket = connection.socket;
+        let payload = self.state().broadcast.clone().into();
         let publish = Publish {
             topic: self.common_topic(),
             qos: Qos::AtLeastOnce,
@@ -239,7 +245,8 @@ impl Fleet {
     }
 
     async fn open(&self, client: &mut Client, number: u32, node: usize) -> Result<Socket, Error> {
-        let (address, uri) = (self.addresses[node], &self.options.uri[node]);
+        let address = self.addresses[node];
+        let uri = &self.options.uri[node];
         let socket = if address.is_ipv4() {
             TcpSocket::new_v4()
         } else {
@@ -266,8 +273,10 @@ impl Fleet {
     }
 
     async fn device(self: Arc<Self>, number: u32) {
-        let (mut client, nodes) = (self.client(number), self.addresses.len());
-        let (mut node, mut retry) = (number as usize % nodes, RETRY_MIN);
+        let mut client = self.client(number);
+        let nodes = self.addresses.len();
+        let mut node = number as usize % nodes;
+        let mut retry = RETRY_MIN;
         // Devices that fail together try again at different times, and at different nodes.
         let jitter = (f64::from(number) * std::f64::consts::LN_2).fract();
         for step in number as usize / nodes.. {
@@ -323,7 +332,8 @@ impl Fleet {
                 let state = &mut *self.state();
                 // A second copy must not stand in for the copy of another device.
                 if payload == state.broadcast.as_bytes() && payload != last {
-                    (state.reached, last) = (state.reached + 1, payload.to_vec());
+                    state.reached = state.reached + 1;
+                    last = payload.to_vec();
                 }
             })?;
             socket.turn().await?;

@@ -126,8 +126,8 @@ impl Client {
                 code: code.0,
             });
         }
-        (self.is_present, self.server_receive_max) =
-            (is_present, properties.receive_max.unwrap_or(u16::MAX));
+        self.is_present = is_present;
+        self.server_receive_max = properties.receive_max.unwrap_or(u16::MAX);
         if !is_present {
             self.unreleased.clear();
         }
@@ -212,10 +212,12 @@ impl Client {
             && let Some(packet) = socket.take(len)
         {
             let short = || unexpected("a packet that is too short");
-            let (first, (_, body)) = (packet[0], split_varint(&packet[1..]).ok_or_else(short)?);
+            let first = packet[0];
+            let (_, body) = split_varint(&packet[1..]).ok_or_else(short)?;
             match first >> 4 {
                 kind::PUBLISH => {
-                    let (qos, is_dup) = (first >> 1 & 3, first & 8 != 0);
+                    let qos = first >> 1 & 3;
+                    let is_dup = first & 8 != 0;
                     let (id, payload) = split_publish(body, qos, version).ok_or_else(short)?;
                     if qos < 2 || self.unreleased.insert(id) {
                         on_message(payload, is_dup && qos < 2);
@@ -300,7 +302,9 @@ pub(super) fn topic(options: &Options, queue: u32) -> String {
 
 /// A PUBLISH whose copies get their packet ids from [`set_id`].
 pub(super) fn template(options: &Options, queue: u32) -> Template {
-    let (mut packet, qos, payload) = (BytesMut::new(), options.qos(), filler(options.size).into());
+    let mut packet = BytesMut::new();
+    let qos = options.qos();
+    let payload = filler(options.size).into();
     let publish = Publish {
         topic: topic(options, queue),
         qos,
@@ -326,7 +330,8 @@ pub(super) fn id_of(number: u64) -> u16 {
 }
 
 pub(super) fn put_ack(socket: &mut Socket, ack: u8, id: u16) {
-    let ([high, low], flags) = (id.to_be_bytes(), if ack == kind::PUBREL { 2 } else { 0 });
+    let [high, low] = id.to_be_bytes();
+    let flags = if ack == kind::PUBREL { 2 } else { 0 };
     socket
         .output
         .extend_from_slice(&[ack << 4 | flags, 2, high, low]);

@@ -247,13 +247,11 @@ impl Options {
         }
         if self.calls {
             // The service and the caller are consumers that answer each delivery.
-            (
-                self.publishers,
-                self.consumers,
-                self.queues,
-                self.confirm,
-                self.ack_every,
-            ) = (0, 2, 2, 0, 1);
+            self.publishers = 0;
+            self.consumers = 2;
+            self.queues = 2;
+            self.confirm = 0;
+            self.ack_every = 1;
         }
         if self.publish_only {
             self.consumers = 0;

@@ -140,7 +140,8 @@ impl Publisher {
         meter: Meter,
         arrivals: &Arrivals,
     ) -> Result<Self, Error> {
-        let (uri, keys) = (options.uri_of(index), routing_keys(options, index));
+        let uri = options.uri_of(index);
+        let keys = routing_keys(options, index);
         let (connection, templates, sender) = if options.is_mqtt() {
             let (connection, templates, sender) =
                 mqtt::sender::Sender::open(options, index, arrivals.clone()).await?;
@@ -199,7 +200,8 @@ impl Publisher {
             if left == 0 && self.unconfirmed() == 0 && self.connection.socket.is_flushed() {
                 return self.sender.close(&mut self.connection).await;
             }
-            let (now, room) = (now_ns(), left.min(self.room()));
+            let now = now_ns();
+            let room = left.min(self.room());
             let due = pace.as_mut().map_or(room, |pace| room.min(pace.due(now)));
             let batch = if due > 0 && self.connection.socket.is_flushed() {
                 self.write(due, now)
@@ -245,7 +247,8 @@ impl Publisher {
 
     /// Appends a batch of at most `due` messages, and returns their number.
     fn write(&mut self, due: u64, now: u64) -> u64 {
-        let (out, mut batch) = (&mut self.connection.socket.output, 0);
+        let out = &mut self.connection.socket.output;
+        let mut batch = 0;
         let frame_at = matches!(self.sender, Sender::Stream(_)).then(|| out.len());
         frame_at
             .into_iter()
@@ -276,14 +279,12 @@ impl Publisher {
         if self.connection.socket.unparsed().is_empty() {
             return Ok(());
         }
-        let (
-            now,
-            MetricGroup {
-                totals,
-                confirm_latencies,
-                ..
-            },
-        ) = (now_ns(), &mut *self.meter.lock());
+        let now = now_ns();
+        let MetricGroup {
+            totals,
+            confirm_latencies,
+            ..
+        } = &mut *self.meter.lock();
         self.sender
             .read(&mut self.connection, |tag, multiple, is_ack| {
                 let window = self

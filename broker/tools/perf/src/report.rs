@@ -141,7 +141,8 @@ impl fmt::Display for Report {
             ("consumed", &self.consumed),
         ] {
             if rate.count > 0 {
-                let (per_s, count) = (grouped(rate.per_s.round() as u64), grouped(rate.count));
+                let per_s = grouped(rate.per_s.round() as u64);
+                let count = grouped(rate.count);
                 writeln!(
                     f,
                     "{name:<12} {per_s:>12}/s   {count} in {:.2} s",

@@ -88,8 +88,10 @@ impl<'a> Benchmark<'a> {
     /// `control` has declared the queues. MQTT needs none.
     async fn perform(&mut self, mut control: Option<&mut Connection>) -> Result<Report, Error> {
         let options = self.options;
-        let (mut from, mut to) = (self.begin(), None);
-        let (mut publishers, mut stop_publishers) = (Vec::new(), Vec::new());
+        let mut from = self.begin();
+        let mut to = None;
+        let mut publishers = Vec::new();
+        let mut stop_publishers = Vec::new();
         for index in 0..options.publishers {
             publishers.push(Publisher::open(options, index, self.meter(), &self.arrivals).await?);
         }
@@ -189,9 +191,12 @@ impl<'a> Benchmark<'a> {
     /// Returns the senders of the consumers' stop signals, when the server has accepted all
     /// consumers.
     async fn start_consumers(&mut self) -> Result<Vec<oneshot::Sender<()>>, Error> {
-        let (options, mut stops, mut ready) = (self.options, Vec::new(), Vec::new());
+        let options = self.options;
+        let mut stops = Vec::new();
+        let mut ready = Vec::new();
         for index in 0..options.consumers {
-            let ((stop_tx, stop), (ready_tx, ready_rx)) = (oneshot::channel(), oneshot::channel());
+            let (stop_tx, stop) = oneshot::channel();
+            let (ready_tx, ready_rx) = oneshot::channel();
             // A call counts once, when its reply arrives.
             let meter = if options.calls && index == 0 {
                 Meter::default()
@@ -252,11 +257,9 @@ impl<'a> Benchmark<'a> {
     /// Lets the tasks run until all requested messages are published and consumed, or the queues
     /// are empty.
     async fn until_done(&mut self, mut control: Option<&mut Connection>) -> Result<(), Error> {
-        let (options, consumers, began) = (
-            self.options,
-            self.options.consumers as usize,
-            Instant::now(),
-        );
+        let options = self.options;
+        let consumers = self.options.consumers as usize;
+        let began = Instant::now();
         let due = options.messages.unwrap_or(0) * options.copies() + self.waiting;
         loop {
             let totals = Totals::of(&self.meters);
@@ -322,7 +325,8 @@ impl<'a> Benchmark<'a> {
 
     /// The latencies of confirms and of deliveries.
     fn latencies(&self) -> [Option<Summary>; 2] {
-        let (mut confirm, mut deliver) = (Latencies::default(), Latencies::default());
+        let mut confirm = Latencies::default();
+        let mut deliver = Latencies::default();
         for metrics in self.meters.iter().map(Meter::lock) {
             confirm.add(&metrics.confirm_latencies);
             deliver.add(&metrics.deliver_latencies);
@@ -332,7 +336,8 @@ impl<'a> Benchmark<'a> {
 
     /// Without `to`, the measurement was open-ended, and ends now.
     fn report(&self, from: &Reading, to: Option<Reading>, server: String) -> Report {
-        let (is_open_ended, to) = (to.is_none(), to.unwrap_or_else(|| self.reading()));
+        let is_open_ended = to.is_none();
+        let to = to.unwrap_or_else(|| self.reading());
         let span = Span {
             from_ns: from.ns,
             to_ns: to.ns,

@@ -31,7 +31,9 @@ fn put(socket: &mut Socket, head: Head) {
 }
 
 fn template(options: &Options, key: &str) -> Template {
-    let (mut head, mut frame, key) = (Head::new("SEND"), BytesMut::new(), key.replace('/', "%2F"));
+    let mut head = Head::new("SEND");
+    let mut frame = BytesMut::new();
+    let key = key.replace('/', "%2F");
     if options.confirm > 0 {
         head.add("receipt", "0".repeat(16));
     }
@@ -62,15 +64,13 @@ impl Client {
         )
         .await?;
         // The clients of a check give a silent node up.
-        let (
-            Uri {
-                user,
-                password,
-                vhost,
-                ..
-            },
-            beats,
-        ) = (uri, if options.check { "0,1000" } else { "0,0" });
+        let Uri {
+            user,
+            password,
+            vhost,
+            ..
+        } = uri;
+        let beats = if options.check { "0,1000" } else { "0,0" };
         let login = format!("login:{user}\npasscode:{password}\nhost:{vhost}");
         connection.socket.output.extend(
             format!("CONNECT\naccept-version:1.2\nheart-beat:{beats}\n{login}\n\n\0").bytes(),

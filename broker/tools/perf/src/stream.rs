@@ -29,7 +29,8 @@ pub(super) struct Client {
 
 impl Client {
     async fn open(uri: &Uri, options: &Options) -> Result<(Connection, Self), Error> {
-        let (mut connection, mut client) = (connect(uri, options.stall()).await?, Self::default());
+        let mut connection = connect(uri, options.stall()).await?;
+        let mut client = Self::default();
         let mut frames = BytesMut::new();
         client::log_in(&mut frames, &uri.user, &uri.password);
         // RabbitMQ takes them only one by one.

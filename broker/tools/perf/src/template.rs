@@ -59,7 +59,8 @@ pub(super) struct Template {
 
 impl Template {
     pub(super) fn new(options: &Options, routing_key: ShortStr, frame_max: u32) -> Self {
-        let (mut bytes, exchange) = (BytesMut::new(), options.exchange_name());
+        let mut bytes = BytesMut::new();
+        let exchange = options.exchange_name();
         let publish = Method::BasicPublish {
             exchange,
             routing_key,

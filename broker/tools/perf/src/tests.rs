@@ -216,7 +216,8 @@ proptest! {
     #[test]
     fn pace_keeps_its_rate(rate in 1.0..100_000.0f64, steps in prop::collection::vec(1..50_000_000u64, 1..100)) {
         let mut pace = Pace::new(rate, 0);
-        let (mut now, mut sent) = (0, 0);
+        let mut now = 0;
+        let mut sent = 0;
         for step in steps {
             now += step;
             let due = pace.due(now);
@@ -309,7 +310,8 @@ fn rates_are_over_the_span_or_up_to_the_last() {
         is_open_ended: false,
     };
     let rate = |span: &Span| span.rate(|totals| totals.consumed);
-    let (count, seconds) = (100, 4.0);
+    let count = 100;
+    let seconds = 4.0;
     assert_eq!(
         rate(&span),
         Rate {

@@ -191,7 +191,8 @@ impl<M: Machine> GroupCore<M> {
     }
 
     fn answer(&mut self, request: &RepairRequest) -> Result<RepairAnswer, Error> {
-        let (mut answer, mut bytes) = (RepairAnswer::default(), 0);
+        let mut answer = RepairAnswer::default();
+        let mut bytes = 0;
         for wanted in &request.entries {
             if bytes >= STEP_BYTES {
                 break;

@@ -22,7 +22,8 @@ proptest! {
             clock = clock.at(next, SAME);
             prop_assert!(clock.time_ms() >= next);
             if next >= now {
-                let (passed, shown) = (next - now, clock.time_ms() - before);
+                let passed = next - now;
+                let shown = clock.time_ms() - before;
                 prop_assert!(shown <= passed && shown + 1 >= passed - passed / 100, "{shown} of {passed}");
             } else {
                 prop_assert_eq!(clock.time_ms(), before);

@@ -52,7 +52,8 @@ impl Single {
 
 #[test]
 fn entries_freed_by_a_snapshot_are_removed_after_a_restart_too() {
-    let (mut ends, mut left) = (0, 0);
+    let mut ends = 0;
+    let mut left = 0;
     for gap in 5..25 {
         let store = Arc::new(MemoryStore::new());
         let mut alone = Single::open(&store, &Versions::default());

@@ -257,7 +257,8 @@ fn an_abandoned_replica_rejoins_without_its_old_promises() {
     let mut writes = before.core.take().expect("it is open").retire();
     for write in &mut writes {
         if let Write::State { state, .. } = write {
-            (state.promised_term, state.promised_index) = (u64::MAX, u64::MAX);
+            state.promised_term = u64::MAX;
+            state.promised_index = u64::MAX;
         }
     }
     before.store.write(&writes, true).expect("a healthy store");
@@ -353,7 +354,8 @@ fn a_survivor_does_not_repeat_the_recovery_after_disk_loss() {
     world.crash(1);
     world.replicas.get_mut(&1).expect("a known node").store = Arc::new(MemoryStore::new());
     world.event(4, Event::PeerDown(1));
-    (world.may_have_lost_log, world.recovery_epoch) = (true, 0);
+    world.may_have_lost_log = true;
+    world.recovery_epoch = 0;
     world.open(1);
     force_recovery_on(&mut world, &[1]);
     for _ in 0..5 {

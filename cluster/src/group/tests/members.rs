@@ -433,12 +433,14 @@ proptest! {
                 }
                 2 => {
                     // The failure detector briefly reports a peer as down by mistake.
-                    let (node, peer) = (world.any(), world.any());
+                    let node = world.any();
+                    let peer = world.any();
                     world.event(node, Event::PeerDown(peer));
                     world.event(node, Event::PeerUp(peer));
                 }
                 3 => {
-                    let (node, to) = (world.any(), world.any());
+                    let node = world.any();
+                    let to = world.any();
                     world.event(node, Event::TransferLeader(to));
                 }
                 4 if world.pick(6) == 0 => world.place(&mut told),

@@ -47,7 +47,8 @@ impl Backlog {
     /// Removes the requests of the next batch, about `bytes_max` bytes at most. Only for a
     /// congested store can there be none although some wait.
     pub fn take(&mut self, bytes_max: usize, is_congested: bool) -> Vec<Request> {
-        let (mut batch, all_fit) = (Vec::new(), self.bytes <= bytes_max);
+        let mut batch = Vec::new();
+        let all_fit = self.bytes <= bytes_max;
         let mut take = |request, bytes| {
             self.bytes -= bytes;
             batch.push(request);

@@ -124,7 +124,8 @@ fn refusals_name_the_other_end() {
 
 #[test]
 fn a_caller_that_cannot_prove_itself_is_refused() {
-    let (n1, n2) = (identity("n1", 1, "other"), identity("n2", 2, "s"));
+    let n1 = identity("n1", 1, "other");
+    let n2 = identity("n2", 2, "s");
     let from = Caller::node(&n1, Purpose::PeerLink, "n2", 2);
     let ours = from.ours.clone();
     let (at, answer) =
@@ -194,7 +195,8 @@ fn a_node_without_the_agreed_version_is_refused() {
     };
     assert!(both(&old, &n2).is_ok() && both(&n2, &old).is_ok());
     versions.agree(version::NEXT);
-    let (first, next) = (version::FIRST.into(), version::NEXT.into());
+    let first = version::FIRST.into();
+    let next = version::NEXT.into();
     assert_eq!(
         both(&old, &n2),
         Err(Refusal::TooOld("n1".to_owned(), first, next))
@@ -216,11 +218,9 @@ fn a_node_without_the_agreed_version_is_refused() {
 
 #[test]
 fn a_callee_in_the_middle_is_refused() {
-    let (n1, n2, n3) = (
-        identity("n1", 1, "s"),
-        identity("n2", 2, "s"),
-        identity("n3", 3, "s"),
-    );
+    let n1 = identity("n1", 1, "s");
+    let n2 = identity("n2", 2, "s");
+    let n3 = identity("n3", 3, "s");
     let secret = || Err(Refusal::Secret("n2".to_owned()));
     // The attacker answers by itself, and has to guess the secret.
     let mallory = identity("n2", 2, "guess");

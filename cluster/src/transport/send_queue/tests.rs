@@ -214,12 +214,12 @@ fn a_short_envelope_overtakes_other_flows_but_not_its_own() {
         let sent = envelope(to, len);
         queue.push(Envelope { port, ..sent }).expect("room");
     };
-    let (long_append, heartbeat) = ((Port::RAFT, 4, 2 * BATCH_LEN + 1), (Port::RAFT, 4, 10));
-    let (short_append, confirm) = ((Port::RAFT, 2, 10), (Port::SESSION, 1, 10));
-    let (long_batch, deletion) = (
-        (Port::QUEUE, 3, EXPRESS_LEN_MAX + 1),
-        (Port::RAFT, warren_proto::METADATA_GROUP, 10),
-    );
+    let long_append = (Port::RAFT, 4, 2 * BATCH_LEN + 1);
+    let heartbeat = (Port::RAFT, 4, 10);
+    let short_append = (Port::RAFT, 2, 10);
+    let confirm = (Port::SESSION, 1, 10);
+    let long_batch = (Port::QUEUE, 3, EXPRESS_LEN_MAX + 1);
+    let deletion = (Port::RAFT, warren_proto::METADATA_GROUP, 10);
     push(long_append);
     assert_eq!(arriving(), []);
     for envelope in [heartbeat, confirm, long_batch, deletion, short_append] {
@@ -341,13 +341,16 @@ proptest! {
     ) {
         // A payload is a margin of `to` bytes and the body, twice.
         let queue = Queue::new(64 << 20, 65_536, |envelope| {
-            let (margin, half) = (envelope.to as usize, envelope.payload.len() / 2);
+            let margin = envelope.to as usize;
+            let half = envelope.payload.len() / 2;
             vec![margin..half, half + margin..2 * half]
         });
         let token = queue.open();
         let body = &(0..251).collect::<Vec<u8>>().repeat(len / 251 + 1)[..len];
-        let (mut sender, mut receiver) = (Dictionary::default(), Dictionary::default());
-        let (mut reassembler, mut carried) = (Reassembler::default(), 0);
+        let mut sender = Dictionary::default();
+        let mut receiver = Dictionary::default();
+        let mut reassembler = Reassembler::default();
+        let mut carried = 0;
         for &margin in &margins {
             let payload = [&vec![0; margin], body].concat().repeat(2).into();
             let sent = Envelope { port: Port::QUEUE, to: margin as u64, payload };

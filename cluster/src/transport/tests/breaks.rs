@@ -62,7 +62,8 @@ fn clone(stream: &TcpStream) -> TcpStream {
 
 #[test]
 fn a_broken_peer_link_reports_losses_and_preserves_order() {
-    let (at1, at2) = (free(), free());
+    let at1 = free();
+    let at2 = free();
     let proxy = Proxy::start(at2);
     let (h1, r1) = start(
         identity(1, 1, "s"),

@@ -22,7 +22,8 @@ fn check_refused(
     at: (SocketAddr, SocketAddr),
     text: [&str; 2],
 ) {
-    let (first_node, second_node) = (known.1.node, known.0.node);
+    let first_node = known.1.node;
+    let second_node = known.0.node;
     let (h1, r1) = start(first, at.0, vec![known.0], patient());
     let (h2, r2) = start(second, at.1, vec![known.1], patient());
     h1.transport()
@@ -42,7 +43,8 @@ fn check_refused(
 
 #[test]
 fn a_wrong_secret_is_refused_at_both_ends() {
-    let (at1, at2) = (free(), free());
+    let at1 = free();
+    let at2 = free();
     check_refused(
         identity(1, 1, "s"),
         identity(2, 1, "other"),
@@ -53,7 +55,8 @@ fn a_wrong_secret_is_refused_at_both_ends() {
             "node \"n2\" refuses a peer: \"n1\" has another",
         ],
     );
-    let (at1, at2) = (free(), free());
+    let at1 = free();
+    let at2 = free();
     check_refused(
         identity(1, 1, "s"),
         identity(2, 1, "other"),
@@ -68,7 +71,8 @@ fn a_wrong_secret_is_refused_at_both_ends() {
 
 #[test]
 fn a_foreign_cluster_is_refused() {
-    let (at1, at2) = (free(), free());
+    let at1 = free();
+    let at2 = free();
     let foreign = Identity {
         cluster: "warren".to_owned(),
         ..identity(2, 1, "s")
@@ -87,7 +91,8 @@ fn a_foreign_cluster_is_refused() {
 
 #[test]
 fn an_unknown_node_is_refused() {
-    let (at1, at2) = (free(), free());
+    let at1 = free();
+    let at2 = free();
     check_refused(
         identity(1, 1, "s"),
         identity(3, 1, "s"),
@@ -102,7 +107,8 @@ fn an_unknown_node_is_refused() {
 
 #[test]
 fn another_node_with_this_nodes_id_is_refused() {
-    let (at1, at2) = (free(), free());
+    let at1 = free();
+    let at2 = free();
     let double = Identity {
         name: "n7".to_owned(),
         ..identity(1, 1, "s")
@@ -259,7 +265,9 @@ fn a_stranger_is_cut_off_when_it_sends_much_or_waits_long() {
 
 #[test]
 fn a_stopped_nodes_process_tells_peers_and_answers_operators() {
-    let (at1, at2, at3) = (free(), free(), free());
+    let at1 = free();
+    let at2 = free();
+    let at3 = free();
     let stopped = Options {
         is_stopped: true,
         ..patient()
@@ -331,7 +339,10 @@ fn a_node_that_learns_its_cluster_ends_its_peer_link_to_another_cluster() {
         cluster_id: id.to_owned(),
         ..Default::default()
     };
-    let (at1, at2, empty, foreign) = (free(), free(), identity(1, 1, "s"), identity(2, 1, "s"));
+    let at1 = free();
+    let at2 = free();
+    let empty = identity(1, 1, "s");
+    let foreign = identity(2, 1, "s");
     let membership = empty.membership.clone();
     foreign.membership.set(view("theirs"));
     let (h1, r1) = start(empty, at1, vec![peer(2, at2)], patient());

@@ -215,7 +215,8 @@ fn a_snapshot_to_an_unknown_or_absent_peer_fails() {
 
 #[test]
 fn a_snapshot_without_the_secret_is_refused() {
-    let (at1, at2) = (free(), free());
+    let at1 = free();
+    let at2 = free();
     let (h1, _) = start(identity(1, 1, "s"), at1, vec![peer(2, at2)], patient());
     let (_h2, r2) = start(identity(2, 1, "other"), at2, vec![peer(1, at1)], patient());
     assert!(matches!(

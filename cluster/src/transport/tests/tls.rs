@@ -68,7 +68,8 @@ fn envelopes_pass_between_nodes_of_one_authority() {
 
 /// Checks that two nodes do not connect if at least one does not trust the other.
 fn check_apart(first: Options, second: Options, text: &str) {
-    let (at1, at2) = (free(), free());
+    let at1 = free();
+    let at2 = free();
     let (h1, r1) = start(identity(1, 1, "s"), at1, vec![peer(2, at2)], first);
     let (h2, r2) = start(identity(2, 1, "s"), at2, vec![peer(1, at1)], second);
     wait_refusal(&h1, text);
@@ -81,7 +82,8 @@ fn check_apart(first: Options, second: Options, text: &str) {
 
 #[test]
 fn certificates_of_another_authority_are_not_trusted() {
-    let (ours, theirs) = (Authority::new("ours"), Authority::new("theirs"));
+    let ours = Authority::new("ours");
+    let theirs = Authority::new("theirs");
     check_apart(
         secured(ours.issue("n1")),
         secured(theirs.issue("n2")),
@@ -128,7 +130,8 @@ fn certificates_are_rotated_by_restart_or_reload() {
     let files = authority.issue("n1");
     let options = secured(files);
     let credentials = options.tls.clone().expect("given");
-    let (at1, at2) = (free(), free());
+    let at1 = free();
+    let at2 = free();
     let (h1, r1) = start(identity(1, 1, "s"), at1, vec![peer(2, at2)], options);
     let (h2, r2) = start(
         identity(2, 1, "s"),

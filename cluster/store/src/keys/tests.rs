@@ -135,7 +135,8 @@ proptest::proptest! {
     ) {
         let written = (0..len).map(|at| (at % 251) as u8).collect::<Vec<_>>();
         let written = encode_record(b"key", &written.chunks(len / 3 + 1).collect::<Vec<_>>());
-        let (mut value, stripe_len) = (written.clone(), parity::stripe_len(len));
+        let mut value = written.clone();
+        let stripe_len = parity::stripe_len(len);
         let places: Vec<_> = places.iter().map(|place| CRC_LEN + place % (value.len() - CRC_LEN)).collect();
         for place in &places {
             value[*place..].iter_mut().take(run_len).for_each(|byte| *byte ^= bits);

@@ -108,12 +108,10 @@ fn random_write(random: &mut Random, group: GroupId, number: u64, last: &mut u64
             remove(group, 1, start..start + random.below(12) as u64)
         }
         _ => {
-            let (stored_last, first) = (
-                *last,
-                (*last + 1)
-                    .saturating_sub(random.below(8) as u64 / 6)
-                    .max(1),
-            );
+            let stored_last = *last;
+            let first = (*last + 1)
+                .saturating_sub(random.below(8) as u64 / 6)
+                .max(1);
             *last = first + random.below(2) as u64;
             let entries = (first..=*last).map(|index| match random.below(6) {
                 0 => suite::holder(
@@ -149,7 +147,8 @@ fn exercise(
         + 1;
     let store = &recorder.0.store;
     for number in (first..).take(REQUESTS) {
-        let (at, sync) = (random.below(GROUPS.len()), random.below(3) == 0);
+        let at = random.below(GROUPS.len());
+        let sync = random.below(3) == 0;
         let group = GROUPS[at];
         let writes = vec![
             random_write(random, group, number, &mut lasts[at]),
@@ -203,7 +202,8 @@ fn compare(
     reported: &BTreeMap<GroupId, u64>,
 ) -> Result<(), String> {
     let text = |error: Error| error.to_string();
-    let (found, mut written) = (numbers(store).map_err(text)?, written.into_iter());
+    let found = numbers(store).map_err(text)?;
+    let mut written = written.into_iter();
     while numbers(model).map_err(text)? != found {
         model
             .write(
@@ -232,9 +232,12 @@ fn compare(
 }
 
 fn run(seed: u64, bug: Option<Bug>) -> Result<(), String> {
-    let (mut random, model) = (Random(seed), MemoryStore::new().sharing(suite::find_bodies));
-    let (mut directory, mut killed_on) = (Directory::new(), None::<Arc<Mutex<Device>>>);
-    let (mut written, mut reported) = (Vec::new(), BTreeMap::new());
+    let mut random = Random(seed);
+    let model = MemoryStore::new().sharing(suite::find_bodies);
+    let mut directory = Directory::new();
+    let mut killed_on = None::<Arc<Mutex<Device>>>;
+    let mut written = Vec::new();
+    let mut reported = BTreeMap::new();
     for round in 0..ROUNDS {
         let faults = [
             Fault::PowerCut,
@@ -244,11 +247,10 @@ fn run(seed: u64, bug: Option<Bug>) -> Result<(), String> {
             Fault::Full,
             Fault::FailingReads,
         ];
-        let (fault, calls_max) = (
-            faults[random.below(faults.len())],
-            [60, 900, 900][random.below(3)],
-        );
-        let (when, earlier) = ((fault, 1 + random.below(calls_max)), killed_on.take());
+        let fault = faults[random.below(faults.len())];
+        let calls_max = [60, 900, 900][random.below(3)];
+        let when = (fault, 1 + random.below(calls_max));
+        let earlier = killed_on.take();
         let attached = Device::attach(
             &directory,
             earlier.as_deref().map(lock).as_deref(),
@@ -267,8 +269,8 @@ fn run(seed: u64, bug: Option<Bug>) -> Result<(), String> {
                     .map_err(|error| fail(error.to_string()))?;
                 compare(&recovered, &model, std::mem::take(&mut written), &reported)
                     .map_err(fail)?;
-                let (device, (no_writes, no_reports, count)) =
-                    (attached.0.clone(), Default::default());
+                let device = attached.0.clone();
+                let (no_writes, no_reports, count) = Default::default();
                 let recorder = Recorder {
                     store,
                     device,
@@ -279,10 +281,8 @@ fn run(seed: u64, bug: Option<Bug>) -> Result<(), String> {
                 let recorder = Arc::new(Wrapped(recorder));
                 exercise(recorder.clone(), &model, &mut random).map_err(fail)?;
                 lock(&attached.0).crash();
-                (written, reported) = (
-                    lock(&recorder.0.written).clone(),
-                    lock(&recorder.0.reported).clone(),
-                );
+                written = lock(&recorder.0.written).clone();
+                reported = lock(&recorder.0.reported).clone();
             }
             Err(error) if error.is_damage() || matches!(fault, Fault::PowerCut | Fault::Kill) => {
                 return Err(fail(error.to_string()));

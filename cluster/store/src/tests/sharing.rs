@@ -126,8 +126,10 @@ fn a_damaged_body_is_damage_of_its_holders_until_any_holder_is_written() -> Resu
 
 #[test]
 fn a_stripped_entry_keeps_the_bodies_that_are_there_and_gets_the_others() -> Result<(), Error> {
-    let (sender, directory) = (Directory::new(), flushed()?);
-    let (sender, store) = (sender.open()?, directory.open()?);
+    let sender = Directory::new();
+    let directory = flushed()?;
+    let sender = sender.open()?;
+    let store = directory.open()?;
     sender.write(&[hold(3, &[7, 8])], false)?;
     let stripped = sender.stripped_entry(3, 1, 1)?.expect("it is stored");
     let [had, lacked] = [0, 1].map(|nth| stripped.references[nth].key);
@@ -172,7 +174,8 @@ fn parity_corrects_a_body() -> Result<(), Error> {
 #[test]
 fn a_body_is_salvaged_from_a_file_that_rocksdb_cannot_use_and_stays_shared() -> Result<(), Error> {
     for part in [".sst", "MANIFEST"] {
-        let (directory, new) = (flushed()?, Directory::new());
+        let directory = flushed()?;
+        let new = Directory::new();
         // The table with the identity also has the states.
         damage(&directory, part, |bytes| {
             match bytes.windows(7).any(|name| name == b"rabbits") {
@@ -194,7 +197,8 @@ fn a_body_is_salvaged_from_a_file_that_rocksdb_cannot_use_and_stays_shared() -> 
 #[test]
 fn an_entry_that_is_replaced_during_every_read_is_not_corrupt() -> Result<(), Error> {
     let directory = flushed()?;
-    let (store, filler) = (directory.open()?, AtomicU32::new(1));
+    let store = directory.open()?;
+    let filler = AtomicU32::new(1);
     store.write(&[hold(1, &[0])], false)?;
     let read = store.twice(|mode| {
         let stripped = store.read_stripped((1, 1, 1), mode)?.expect("it is stored");

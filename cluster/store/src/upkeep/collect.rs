@@ -115,10 +115,8 @@ impl Collector {
         if chosen.is_empty() {
             return Ok(false);
         }
-        let (records, number) = (
-            records_in(disk, &chosen),
-            disk.between_commits(|journal| Ok(journal.take_odd_number()))?,
-        );
+        let records = records_in(disk, &chosen);
+        let number = disk.between_commits(|journal| Ok(journal.take_odd_number()))?;
         match copy(disk, number, &records) {
             Ok((places, len)) => disk.commit(false, |commit| {
                 records
@@ -207,7 +205,8 @@ fn choose(
     candidates.sort_unstable_by_key(|(file, usage, len)| {
         (!is_due(usage, *len), (usage.live << 16) / len, *file)
     });
-    let (mut chosen, mut bytes) = (BTreeSet::new(), 0);
+    let mut chosen = BTreeSet::new();
+    let mut bytes = 0;
     for (file, usage, len) in candidates {
         if bytes + usage.live > file_len && !chosen.is_empty()
             || chosen.is_empty() && !is_due(&usage, len)
@@ -225,7 +224,8 @@ fn choose(
 
 /// The records of these files, in the order of their places.
 fn records_in(disk: &Disk, files: &BTreeSet<u32>) -> Vec<(Place, Key)> {
-    let (mut records, mut start) = (Vec::new(), Some(Bound::Unbounded));
+    let mut records = Vec::new();
+    let mut start = Some(Bound::Unbounded);
     while let Some(from) = start.take() {
         let places = disk.places();
         let part = places
@@ -259,12 +259,11 @@ fn copy(
     );
     let mut places = Vec::with_capacity(records.len());
     for (place, key) in records {
-        let (key, value) = (
-            key.encode(),
-            disk.files
-                .read(*place, true)
-                .map_err(|error| (Some(place.file), error))?,
-        );
+        let key = key.encode();
+        let value = disk
+            .files
+            .read(*place, true)
+            .map_err(|error| (Some(place.file), error))?;
         let corrected = keys::decode_record(&key, &value)
             .is_none()
             .then(|| keys::corrected(&key, &value));

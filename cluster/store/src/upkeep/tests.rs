@@ -16,7 +16,8 @@ const BYTES: u64 = 20 * MIB;
 
 /// Appends entries of [`BYTES`] together to all groups in turns. Returns the last index.
 fn fill(store: &RocksStore, len: usize) -> u64 {
-    let (data, last) = (Bytes::from(vec![7; len]), BYTES / GROUPS / len as u64);
+    let data = Bytes::from(vec![7; len]);
+    let last = BYTES / GROUPS / len as u64;
     for index in 1..=last {
         let append = |group| {
             append_one(
@@ -70,7 +71,8 @@ fn space_comes_back_in_proportion_to_what_has_gone() {
     for len in LENS {
         let directory = Directory::new();
         let store = directory.open_with(SIZES).expect("a new store");
-        let (last, full) = (fill(&store, len), stored(&store));
+        let last = fill(&store, len);
+        let full = stored(&store);
         assert!(full >= BYTES);
         for (groups, left) in [(0..3, 7), (3..6, 4), (6..9, 1)] {
             store

@@ -74,7 +74,8 @@ fn properties(number: usize) -> BasicProperties {
 }
 
 async fn work(publisher: &Connection, consumer: &Connection) -> Outcome {
-    let (sending, receiving) = (open_channel(publisher).await?, open_channel(consumer).await?);
+    let sending = open_channel(publisher).await?;
+    let receiving = open_channel(consumer).await?;
     let queue = name("lapin.work");
     let declared = sending.queue_declare(queue.clone(), durable(), FieldTable::default()).await?;
     assert_eq!((declared.message_count(), declared.consumer_count()), (0, 0));
@@ -119,8 +120,10 @@ async fn work(publisher: &Connection, consumer: &Connection) -> Outcome {
 }
 
 async fn routing(publisher: &Connection, consumer: &Connection) -> Outcome {
-    let (sending, receiving) = (open_channel(publisher).await?, open_channel(consumer).await?);
-    let (topic, fanout) = (name("lapin.topic"), name("lapin.fanout"));
+    let sending = open_channel(publisher).await?;
+    let receiving = open_channel(consumer).await?;
+    let topic = name("lapin.topic");
+    let fanout = name("lapin.fanout");
     for (exchange, kind) in [(&topic, ExchangeKind::Topic), (&fanout, ExchangeKind::Fanout)] {
         let options = ExchangeDeclareOptions::default();
         receiving.exchange_declare(exchange.clone(), kind, options, FieldTable::default()).await?;
@@ -149,7 +152,8 @@ async fn routing(publisher: &Connection, consumer: &Connection) -> Outcome {
 }
 
 async fn rpc(publisher: &Connection, consumer: &Connection) -> Outcome {
-    let (server, client) = (open_channel(publisher).await?, open_channel(consumer).await?);
+    let server = open_channel(publisher).await?;
+    let client = open_channel(consumer).await?;
     let mut transient = QueueDeclareOptions::default();
     transient.auto_delete = true;
     let requests = server.queue_declare(name("lapin.rpc"), transient, FieldTable::default()).await?.name().clone();
@@ -172,7 +176,8 @@ async fn rpc(publisher: &Connection, consumer: &Connection) -> Outcome {
         let request = BasicProperties::default()
             .with_correlation_id(number.to_string().into())
             .with_reply_to(replies.clone());
-        let (body, options) = (number.to_string(), BasicPublishOptions::default());
+        let body = number.to_string();
+        let options = BasicPublishOptions::default();
         client.basic_publish("".into(), requests.clone(), options, body.as_bytes(), request).await?.await?;
         let answer = next(&mut answers).await?;
         assert_eq!(answer.data, (2 * number).to_string().into_bytes());
@@ -204,7 +209,8 @@ async fn refusals(connection: &Connection) -> Outcome {
 
 #[tokio::main]
 async fn main() -> Outcome {
-    let (publisher, consumer) = (connect(0).await?, connect(1).await?);
+    let publisher = connect(0).await?;
+    let consumer = connect(1).await?;
     work(&publisher, &consumer).await?;
     routing(&publisher, &consumer).await?;
     rpc(&publisher, &consumer).await?;

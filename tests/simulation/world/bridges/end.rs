@@ -103,7 +103,8 @@ impl End {
         if self.is_over() || node.frozen_until_us > world.now_us {
             return;
         }
-        let (key, before) = (self.key, (self.sent.len(), self.events.len()));
+        let key = self.key;
+        let before = (self.sent.len(), self.events.len());
         let act = |state: &mut State| {
             self.local.failure = self
                 .exchange(state)

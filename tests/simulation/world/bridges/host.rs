@@ -106,7 +106,8 @@ impl Host {
     }
 
     fn decide(&mut self, world: &World) {
-        let (node, process) = (self.own.node, process(world, self.own.node));
+        let node = self.own.node;
+        let process = process(world, self.own.node);
         let mut reachable = process.directory.reachable();
         let is_retiring = self.is_retiring || reachable.len() < 2;
         reachable.retain(|other| *other == node || world.mutation != Some(Mutation::SkipsHandover));
@@ -131,13 +132,11 @@ impl Host {
                         Some(Mutation::ForgetsLatestLandmark) => recorded.landmarks.latest = None,
                         _ => {}
                     }
-                    let (assignment, memory) = (
-                        *assignment,
-                        Memory {
-                            checkpoint: recorded,
-                            ..Memory::default()
-                        },
-                    );
+                    let assignment = *assignment;
+                    let memory = Memory {
+                        checkpoint: recorded,
+                        ..Memory::default()
+                    };
                     self.run = Some(Run {
                         assignment,
                         stop: None,
@@ -194,7 +193,8 @@ impl Run {
             if source.is_closed {
                 pump.on_closed();
             }
-            (self.memory, self.wake_ms) = (pump.memory, now_ms + RECONNECT_MS);
+            self.memory = pump.memory;
+            self.wake_ms = now_ms + RECONNECT_MS;
             shared
                 .orphans
                 .extend([source, destination].map(|end| std::mem::take(end).break_after(0)));
@@ -221,10 +221,8 @@ impl Run {
                 is_stopping: self.stop.is_some(),
             };
             let edit = |message: &mut Message| {
-                (message.exchange, message.queue) = (
-                    EXCHANGE.into(),
-                    (setup.kind != Kind::Fanout).then(|| TARGET.into()),
-                );
+                message.exchange = EXCHANGE.into();
+                message.queue = (setup.kind != Kind::Fanout).then(|| TARGET.into());
                 Ok(true)
             };
             let next = match self.stop {

@@ -273,10 +273,8 @@ fn valid_arguments_are_parsed_into_settings() {
 /// Checks the error for redeclaring `q` with the arguments `received` while it has `current`.
 #[track_caller]
 fn check_again(kind: Kind, current: &[&str], received: &[&str], expected: &str) {
-    let (current, received) = (
-        table(current.iter().copied()),
-        table(received.iter().copied()),
-    );
+    let current = table(current.iter().copied());
+    let received = table(received.iter().copied());
     let resource = || Resource::queue("/", "q");
     let refused = check_queue_arguments((kind, version::LATEST), &current, &received, resource)
         .err()

@@ -113,7 +113,8 @@ fn a_recent_history_exchange_stores_the_messages_that_it_routes() {
     )))));
     node.apply(&Change::DeclareQueue(declare("q")));
     node.apply(&Change::Bind(bind("news", to_queue("q"), "any")));
-    let (none, not_stored) = (Table::new(), table(["x-recent-history-no-store=true"]));
+    let none = Table::new();
+    let not_stored = table(["x-recent-history-no-store=true"]);
     for node in [&node, &node.restored()] {
         let catalog = node.catalog();
         assert_eq!(routed(catalog, "news", 1, 0, &none), ["(news)", "q"]);

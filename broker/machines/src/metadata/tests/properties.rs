@@ -200,7 +200,9 @@ fn any_change() -> impl Strategy<Value = Change> {
         1 => user().prop_map(|name| Change::DeleteUser { name }),
         1 => (user(), 0..4_u64).prop_map(|(user, token)| Change::RevokeToken { user, token }),
         1 => (user(), vhost()).prop_map(|(user, vhost)| {
-            let (configure, write, read) = ("a".into(), "(".into(), String::new());
+            let configure = "a".into();
+            let write = "(".into();
+            let read = String::new();
             Change::SetPermissions(SetPermissions { user, vhost, configure, write, read })
         }),
         1 => (user(), vhost()).prop_map(|(user, vhost)| Change::ClearPermissions { user, vhost }),
@@ -213,7 +215,8 @@ fn any_change() -> impl Strategy<Value = Change> {
             Change::SetUserLimits { user, limits: [("max-channels".to_owned(), max)].into_iter().collect() }
         }),
         1 => (user(), vhost(), name(EXCHANGES)).prop_map(|(user, vhost, exchange)| {
-            let (write, read) = ("{username}".into(), "(".into());
+            let write = "{username}".into();
+            let read = "(".into();
             Change::SetTopicPermission(SetTopicPermission { user, vhost, exchange: exchange.into(), write, read })
         }),
         1 => (user(), vhost(), prop::option::of(name(EXCHANGES))).prop_map(|(user, vhost, exchange)| {

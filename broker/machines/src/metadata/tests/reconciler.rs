@@ -22,7 +22,8 @@ struct Cluster {
 impl Cluster {
     /// Node `n` is in the zone that the `n`th letter names, or in none for a dot.
     fn founded(zones: &str, rules: Rules) -> Self {
-        let (node, reconciler) = (Node::bootstrapped(), Reconciler::new(rules));
+        let node = Node::bootstrapped();
+        let reconciler = Reconciler::new(rules);
         let mut cluster = Self {
             node,
             reconciler,
@@ -57,7 +58,8 @@ impl Cluster {
                 .max()
                 .expect("a founder")
                 + 1;
-            let (name, address) = (format!("n{node}"), format!("n{node}:1"));
+            let name = format!("n{node}");
+            let address = format!("n{node}:1");
             self.node.apply(&Change::JoinNode {
                 node,
                 name,
@@ -159,7 +161,8 @@ impl Cluster {
 
     /// Returns the number of moves until the reconciler wants no more.
     fn settle(&mut self) -> usize {
-        let (mut count, mut wait_ms) = (0, RULES.delay_ms);
+        let mut count = 0;
+        let mut wait_ms = RULES.delay_ms;
         loop {
             let moves = self.act_after(std::mem::replace(&mut wait_ms, 1)).len();
             self.finish_moves();

@@ -2,7 +2,8 @@ use super::*;
 
 #[test]
 fn a_super_stream_is_made_and_deleted_as_a_whole_or_not_at_all() {
-    let (mut node, vhost) = (Node::bootstrapped(), "/".into());
+    let mut node = Node::bootstrapped();
+    let vhost = "/".into();
     let declaration = |node: &Node, name: &str, partitions: &[&str]| {
         let partitions = partitions
             .iter()

@@ -20,10 +20,8 @@ fn arguments_that_the_first_release_ignores_take_effect_at_the_switch() {
             ..declare(name)
         })
     };
-    let (valid, invalid) = (
-        with("valid", "x-message-group-by=user-id"),
-        with("invalid", "x-message-group-by=nonsense"),
-    );
+    let valid = with("valid", "x-message-group-by=user-id");
+    let invalid = with("invalid", "x-message-group-by=nonsense");
     let refusal = valid
         .check_version(version::FIRST)
         .expect_err("a new node does not propose it");
@@ -153,14 +151,12 @@ fn a_version_can_be_raised_once_every_node_supports_it() {
 fn changes_that_older_nodes_do_not_know_are_refused_until_the_switch_is_in_the_log() {
     let mut node = of_the_first_release();
     let payload = Change::All(vec![Change::DeclareQueue(declare("q"))]).encode(Request::default());
-    let (mut effects, old) = (
-        Vec::new(),
-        Meta {
-            index: 100,
-            version: version::FIRST,
-            ..Meta::default()
-        },
-    );
+    let mut effects = Vec::new();
+    let old = Meta {
+        index: 100,
+        version: version::FIRST,
+        ..Meta::default()
+    };
     node.machine.apply(&old, &payload, &mut effects);
     assert!(
         matches!(

@@ -264,10 +264,13 @@ impl DenseQueue {
         last_index: &mut u64,
     ) -> Option<(usize, u64)> {
         let room = CHUNK_LEN - (seq % CHUNK_LEN as u64) as usize;
-        let (mut span, mut len, mut size) = (0, 0, 0);
+        let mut span = 0;
+        let mut len = 0;
+        let mut size = 0;
         for run in runs::unpack(bytes) {
             span = Some(span + run.count as usize).filter(|span| *span <= room)?;
-            (len, size) = (len + run.messages().0 as usize, size + run.messages().1);
+            len = len + run.messages().0 as usize;
+            size = size + run.messages().1;
             for (index, _) in run.entries() {
                 (std::mem::replace(last_index, index) <= index).then_some(())?;
             }
@@ -280,7 +283,8 @@ impl DenseQueue {
             .next_back()
             .into_iter()
             .for_each(Chunk::unpack);
-        (self.len, self.span) = (self.len + len, self.span + span);
+        self.len = self.len + len;
+        self.span = self.span + span;
         (self.first()[0] != TOMBSTONE).then_some((span, size))
     }
 }
@@ -292,7 +296,8 @@ mod tests {
     use super::*;
 
     fn restored(queue: &DenseQueue, mut seq: u64) -> DenseQueue {
-        let (mut copy, mut last_index) = (DenseQueue::new(), 0);
+        let mut copy = DenseQueue::new();
+        let mut last_index = 0;
         for chunk in queue.packed() {
             seq += copy
                 .restore(seq, &chunk, &mut last_index)
@@ -307,7 +312,9 @@ mod tests {
 
         #[test]
         fn a_deep_queue_behaves_as_a_list(steps in prop::collection::vec((0..5_u8, 1..12_000_usize, 1..300_u64), 1..12)) {
-            let (mut queue, mut list, mut seq) = (DenseQueue::new(), VecDeque::new(), 1_u64);
+            let mut queue = DenseQueue::new();
+            let mut list = VecDeque::new();
+            let mut seq = 1_u64;
             for (kind, count, stride) in steps {
                 match kind {
                     0 | 1 => for _ in 0..count {

@@ -112,7 +112,9 @@ impl Run {
 
 /// Equal positions give equal bytes.
 pub(super) fn pack(positions: &[LogRef]) -> Vec<u8> {
-    let (mut out, mut last, mut last_step) = (Vec::new(), TOMBSTONE, None::<Step>);
+    let mut out = Vec::new();
+    let mut last = TOMBSTONE;
+    let mut last_step = None::<Step>;
     // The token that counts, and its count so far.
     let mut open = (REPEAT, 0);
     let close = |(kind, count): (u64, u64), out: &mut Vec<u8>| {
@@ -152,13 +154,15 @@ pub(super) fn pack(positions: &[LogRef]) -> Vec<u8> {
 
 /// The runs that [`pack`] has written. They end at the first bytes that are no token.
 pub(super) fn unpack(mut bytes: &[u8]) -> impl Iterator<Item = Run> {
-    let (mut last, mut step) = (TOMBSTONE, Step::default());
+    let mut last = TOMBSTONE;
+    let mut step = Step::default();
     std::iter::from_fn(move || {
         if bytes.is_empty() {
             return None;
         }
         let token = decode_varint(&mut bytes).ok()?;
-        let (kind, number) = (token & 3, u32::try_from(token >> 2).ok()?);
+        let kind = token & 3;
+        let number = u32::try_from(token >> 2).ok()?;
         match kind {
             REMOVED => {
                 return Some(Run {
@@ -169,10 +173,8 @@ pub(super) fn unpack(mut bytes: &[u8]) -> impl Iterator<Item = Run> {
             }
             LENGTH => step.len = number,
             STEP => {
-                let (growth, gap) = (
-                    decode_varint(&mut bytes).ok()?,
-                    decode_varint(&mut bytes).ok()?,
-                );
+                let growth = decode_varint(&mut bytes).ok()?;
+                let gap = decode_varint(&mut bytes).ok()?;
                 step = Step {
                     growth,
                     gap: gap.try_into().ok()?,
@@ -201,7 +203,8 @@ mod tests {
     proptest! {
         #[test]
         fn positions_are_unpacked_as_they_were(steps in prop::collection::vec((0..6_u64, 0..3_u32, 0..3_u32, 1..9_u32), 0..60)) {
-            let (mut last, mut positions) = (LogRef { index: 7, offset: 0, len: 0 }, Vec::new());
+            let mut last = LogRef { index: 7, offset: 0, len: 0 };
+            let mut positions = Vec::new();
             for (kind, gap, len, times) in steps {
                 for _ in 0..times {
                     last = Step { growth: kind.saturating_sub(3), gap: gap * 1_000, len: len * 70_000 }.from(last, 1);

@@ -150,7 +150,8 @@ impl World {
     }
 
     fn step(&mut self, who: usize, step: &Step) {
-        let (client, now_ms) = (&mut self.clients[who], self.meta.time_ms);
+        let client = &mut self.clients[who];
+        let now_ms = self.meta.time_ms;
         self.next_id += 1;
         match *step {
             Step::Publish(priority, ttl_ms) => {
@@ -250,7 +251,8 @@ impl World {
         while let Some(batch) = self.clients[who].core.next_send() {
             self.propose(&batch);
         }
-        let (mut effects, mut early) = (Vec::new(), Vec::new());
+        let mut effects = Vec::new();
+        let mut early = Vec::new();
         let sent = self.clients[who].core.send_reads(|bytes| {
             let (session, read) = peek_read(&bytes).ok_or("no read")?;
             let stats = self
@@ -412,7 +414,8 @@ impl World {
     }
 
     fn receive(&mut self, who: usize) {
-        let (client, now_ms) = (&mut self.clients[who], self.meta.time_ms);
+        let client = &mut self.clients[who];
+        let now_ms = self.meta.time_ms;
         let is_late = client.inbox.is_empty() && self.next_id.is_multiple_of(2);
         let Some(events) = (if is_late {
             &mut client.late
@@ -424,7 +427,8 @@ impl World {
         };
         client.core.apply(&events, now_ms, &mut Vec::new());
         for delivery in &events.deliveries {
-            let (seq, consumer) = (delivery.seq, delivery.consumer);
+            let seq = delivery.seq;
+            let consumer = delivery.consumer;
             match self.clients[who].core.accept(&events, delivery, now_ms) {
                 Accepted::Drop => {}
                 Accepted::Return => drop(self.clients[who].core.settle(
@@ -576,7 +580,8 @@ fn a_client_keeps_what_it_got_early_when_the_leader_fails() {
     let [lost, repeated] = [0, 0].map(std::cell::Cell::new);
     let steps = proptest::collection::vec((0..SESSIONS, step()), 1..600);
     proptest!(|(mut config in config(), steps in steps, keeps_up: bool)| {
-        (config.auto_delete, config.settings.expires_ms) = (false, None);
+        config.auto_delete = false;
+        config.settings.expires_ms = None;
         // Consumers that keep up are there for speculation, which message groups rule out.
         config.settings.grouping.take_if(|_| keeps_up);
         let mut world = World::new(config);
@@ -727,7 +732,8 @@ fn a_lost_publish_that_nobody_has_got_is_not_marked() {
 #[test]
 fn a_message_that_the_next_leader_refuses_was_not_delivered() {
     let mut config = Config::default();
-    (config.settings.len_max, config.settings.overflow) = (Some(0), Overflow::RejectPublish);
+    config.settings.len_max = Some(0);
+    config.settings.overflow = Overflow::RejectPublish;
     let mut world = with_idle_consumer(config);
     world.step(0, &Step::Receive);
     world.fail(0, true);

@@ -14,10 +14,8 @@ const SESSION: SessionId = SessionId {
 
 /// Applies one batch, and returns the numbers of the delivered messages.
 fn apply(machine: &mut QueueMachine, index: u64, fill: impl FnOnce(&mut BatchWriter)) -> Vec<u64> {
-    let (mut batch, mut effects) = (
-        BatchWriter::new(SESSION, machine.base.last_seq(SESSION) + 1),
-        Vec::new(),
-    );
+    let mut batch = BatchWriter::new(SESSION, machine.base.last_seq(SESSION) + 1);
+    let mut effects = Vec::new();
     fill(&mut batch);
     machine.apply(
         &Meta {
@@ -42,7 +40,8 @@ fn apply(machine: &mut QueueMachine, index: u64, fill: impl FnOnce(&mut BatchWri
 
 /// Its entries all have the first version, as if its leader had not heard of the switch yet.
 fn grouped(concurrency: u32) -> QueueMachine {
-    let (mut machine, mut config) = (QueueMachine::new(Config::default()), Config::default());
+    let mut machine = QueueMachine::new(Config::default());
+    let mut config = Config::default();
     config.settings.grouping = Some(Box::new(Grouping {
         by: GroupBy::RoutingKey,
         concurrency,

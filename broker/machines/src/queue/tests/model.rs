@@ -746,8 +746,9 @@ impl Model {
             let Some(next) = candidates.min_by_key(turn) else {
                 return;
             };
-            let (session, number, delivery) =
-                (next.session, next.attach.consumer, next.last_id + 1);
+            let session = next.session;
+            let number = next.attach.consumer;
+            let delivery = next.last_id + 1;
             if self.next_ready().is_none() {
                 return;
             }

@@ -59,7 +59,8 @@ impl Queue {
         let mut batch = BatchWriter::new(SESSION, self.next_seq);
         fill(&mut batch);
         self.next_seq = batch.next_seq();
-        let (entry, mut effects) = (batch.finish(), Vec::new());
+        let entry = batch.finish();
+        let mut effects = Vec::new();
         self.log.push(entry.clone());
         self.machine
             .apply(&meta(self.log.len() as u64), &entry, &mut effects);

@@ -420,7 +420,8 @@ impl World {
             return;
         }
         let entry = std::mem::take(&mut self.entry);
-        let (mut effects, mut again) = (Vec::new(), Vec::new());
+        let mut effects = Vec::new();
+        let mut again = Vec::new();
         self.machine.apply(&self.meta(), &entry, &mut effects);
         self.restored.apply(&self.meta(), &entry, &mut again);
         assert_eq!(effects, self.model.take_effects());
@@ -467,7 +468,8 @@ impl World {
     /// Checks that the machine's deadline is no later than the model's. The deadline must not be in
     /// the past either (0 means at once), or the leader would keep proposing useless ticks.
     fn check_deadline(&self) {
-        let (deadline, due) = (self.machine.next_deadline(), self.model.next_due());
+        let deadline = self.machine.next_deadline();
+        let due = self.model.next_due();
         assert_eq!(deadline, self.restored.next_deadline());
         if let Some(due) = due {
             assert!(
@@ -490,7 +492,8 @@ impl World {
         assert!(
             (0..=self.index + 1).all(|index| self.machine.is_live(index) == live.contains(&index))
         );
-        let (mut freed, mut again) = (Vec::new(), Vec::new());
+        let mut freed = Vec::new();
+        let mut again = Vec::new();
         self.machine.take_freed(&mut freed);
         self.restored.take_freed(&mut again);
         assert_eq!(freed, again);
@@ -571,7 +574,8 @@ proptest! {
             let at = at % entry.len();
             entry[at] ^= with;
         }
-        let (mut effects, mut again) = (Vec::new(), Vec::new());
+        let mut effects = Vec::new();
+        let mut again = Vec::new();
         world.machine.apply(&world.meta(), &entry, &mut effects);
         world.restored.apply(&world.meta(), &entry, &mut again);
         check(&world.machine);

@@ -390,7 +390,9 @@ impl World {
             writeln!(text, "freed {freed:?}").expect("a string grows");
         }
         let stats = self.machine.stats();
-        let (ready, unacked, consumers) = (stats.ready, stats.unacked, stats.consumers);
+        let ready = stats.ready;
+        let unacked = stats.unacked;
+        let consumers = stats.consumers;
         let ended = if stats.ended { ", ended" } else { "" };
         let dead_letters = match stats.dead_letters {
             0 => String::new(),
@@ -477,7 +479,8 @@ fn push(batch: &mut BatchWriter, command: &str) {
         "purge" => batch.push(&Command::Purge),
         "stat" => batch.push(&Command::Stat),
         "delete" => {
-            let (if_unused, if_empty) = (flag("if-unused"), flag("if-empty"));
+            let if_unused = flag("if-unused");
+            let if_empty = flag("if-empty");
             batch.push(&Command::Delete(queue::Delete {
                 if_unused,
                 if_empty,

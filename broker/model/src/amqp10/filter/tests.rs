@@ -73,7 +73,8 @@ fn evaluate(filters: &[u8], given: &[(&str, &str)]) -> (bool, usize) {
     let priority = entries("priority")
         .next()
         .map(|text| text.parse().expect("a number"));
-    let (sections, mut cost) = (Sections::read(&message).expect("it is valid"), 0);
+    let sections = Sections::read(&message).expect("it is valid");
+    let mut cost = 0;
     let is_match = Expressions::parse(filters)
         .expect("it is valid")
         .matches(&sections, priority, NOW_MS, &mut cost);
@@ -100,7 +101,8 @@ fn cases() {
         .lines()
         .filter(|line| !line.is_empty() && !line.starts_with('#'));
     let lines: Vec<_> = lines.map(|line| line.replace('␊', "\n")).collect();
-    let (mut given, mut wrong) = (Vec::new(), Vec::new());
+    let mut given = Vec::new();
+    let mut wrong = Vec::new();
     for line in &lines {
         let (expected, rest) = line.split_at(8);
         let (kind, text) = rest.split_once(' ').unwrap_or((rest, ""));

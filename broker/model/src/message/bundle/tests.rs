@@ -54,7 +54,8 @@ fn payload(entries: &[(Vec<u8>, &str)]) -> Bytes {
             ..entry
         });
     }
-    let ((head, body), mut out) = (builder.finish(), BytesMut::new());
+    let (head, body) = builder.finish();
+    let mut out = BytesMut::new();
     Publish {
         format: head.format,
         routing_key: b"s",

@@ -43,11 +43,9 @@ fn store(head: &Head, body: Bytes, annotations: &Annotations) -> Bytes {
         },
         ..
     } = head.clone();
-    let (annotations, properties, body) = (
-        &annotations.encode_to_vec()[..],
-        &properties[..],
-        &[body][..],
-    );
+    let annotations = &annotations.encode_to_vec()[..];
+    let properties = &properties[..];
+    let body = &[body][..];
     Publish {
         format,
         persistent,
@@ -332,8 +330,9 @@ fn simple_headers_of_amqp_091_become_user_properties() {
         ("x-reply-to-topic", text("r.#")),
         ("x-correlation-id", text("id")),
     ]);
-    let (content_type, expiration, reply_to) =
-        (Some("a/b".into()), Some("1500".into()), Some("lost".into()));
+    let content_type = Some("a/b".into());
+    let expiration = Some("1500".into());
+    let reply_to = Some("lost".into());
     let got = from_091(&types::Properties {
         content_type,
         headers,

@@ -93,7 +93,8 @@ impl Reserve {
         let Some(step) = step(self.file.exists(), self.bytes, free) else {
             return;
         };
-        let (file, bytes) = (self.file.clone(), self.bytes);
+        let file = self.file.clone();
+        let bytes = self.bytes;
         // On a busy disk, creating or deleting the file can block for a while.
         let done = tokio::task::spawn_blocking(move || match step {
             Step::Delete => delete(&file),

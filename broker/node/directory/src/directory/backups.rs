@@ -83,7 +83,8 @@ mod tests {
 
     #[test]
     fn a_lease_ends_only_after_a_grace_without_changes() {
-        let (leases, thawed_ms) = (BackupLeases::default(), 10 * IDLE_TIMEOUT_MS);
+        let leases = BackupLeases::default();
+        let thawed_ms = 10 * IDLE_TIMEOUT_MS;
         assert_eq!(leases.check(1, 0, 0), Some(IDLE_TIMEOUT_MS - GRACE_MS));
         assert_eq!(leases.check(1, 0, thawed_ms), Some(thawed_ms + GRACE_MS));
         assert_eq!(leases.check(1, 0, thawed_ms + GRACE_MS), None);
@@ -95,7 +96,8 @@ mod tests {
 
     #[test]
     fn the_oldest_leases_are_forgotten() {
-        let (leases, count) = (BackupLeases::default(), 2 * LEASES_MAX as u64);
+        let leases = BackupLeases::default();
+        let count = 2 * LEASES_MAX as u64;
         (0..count).for_each(|id| _ = leases.check(id, 0, id));
         assert!(
             leases

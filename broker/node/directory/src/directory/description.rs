@@ -83,7 +83,8 @@ pub struct Replica {
 impl Replica {
     /// Adds what the replica knows of its Raft group.
     pub fn in_group<M: Machine>(self, shell: &GroupShell<M>) -> Self {
-        let (core, status) = (shell.core(), shell.status());
+        let core = shell.core();
+        let status = shell.status();
         let may_take_over = |voter: &u64| status.role == Role::Leader && core.has_caught_up(*voter);
         Self {
             voters: core.members().to_vec(),

@@ -108,9 +108,11 @@ impl PendingEnds {
     fn retry(&self) -> (Vec<PendingEnd>, Vec<PendingEnd>) {
         let mut ends = self.lock();
         let mut room = BTreeMap::from_iter(ends.waiting.keys().map(|session| (*session, WINDOW)));
-        let (mut due, mut next) = (Vec::new(), Vec::new());
+        let mut due = Vec::new();
+        let mut next = Vec::new();
         for (end, Sent { retries, age }) in &mut ends.sent {
-            (*retries, *age) = (retries.wrapping_add(1), age.saturating_add(1));
+            *retries = retries.wrapping_add(1);
+            *age = age.saturating_add(1);
             due.extend(
                 (retries.is_power_of_two() || retries.is_multiple_of(RETRIES_PAUSE_MAX))
                     .then_some(*end),
@@ -264,15 +266,13 @@ mod tests {
 
     #[test]
     fn the_window_passes_queues_that_are_down_and_does_not_grow() {
-        let (ends, session, window) = (
-            PendingEnds::default(),
-            SessionId {
-                node: 1,
-                incarnation: 1,
-                id: 1,
-            },
-            WINDOW as u64,
-        );
+        let ends = PendingEnds::default();
+        let session = SessionId {
+            node: 1,
+            incarnation: 1,
+            id: 1,
+        };
+        let window = WINDOW as u64;
         (0..window).for_each(|group| ends.insert(group, session));
         ends.lock()
             .waiting

@@ -126,7 +126,8 @@ fn a_leader_that_is_elected_again_is_announced_again() {
             *self.0.lock().expect("one thread") += 1;
         }
     }
-    let (directory, count) = (alone(), Arc::new(Mutex::new(0)));
+    let directory = alone();
+    let count = Arc::new(Mutex::new(0));
     directory.watch(7, directory.open_session(Counted(count.clone())));
     for (term, leader) in [(1, Some(2)), (1, Some(2)), (2, None), (2, Some(2))] {
         directory.leader_is(7, (0, term), leader);

@@ -53,7 +53,8 @@ impl Changes {
     /// Reports the events of the changes that have led from the catalog `before` to the published
     /// one.
     pub fn report(&mut self, events: &Events, before: &Catalog) {
-        let (after, mut searched) = (&*events.view.catalog(), Searched::default());
+        let after = &*events.view.catalog();
+        let mut searched = Searched::default();
         for (author, effects) in std::mem::take(&mut self.answered) {
             let author = match &author {
                 Author::User(name) => Some(name.as_str()),
@@ -367,12 +368,11 @@ impl Reporter<'_> {
             return;
         }
         for queue in self.after.queues(vhost) {
-            let (old, new) = (
-                self.before
-                    .queue_by_group(queue.group)
-                    .map(|known| &known.policies),
-                &queue.policies,
-            );
+            let old = self
+                .before
+                .queue_by_group(queue.group)
+                .map(|known| &known.policies);
+            let new = &queue.policies;
             if old.is_none_or(|old| old.is_same(new)) {
                 continue;
             }

@@ -9,7 +9,8 @@ use warren_proto::version;
 use super::*;
 
 fn events(is_enabled: bool, changes: &[Change]) -> Events {
-    let (mut machine, view) = (MetadataMachine::new(), View::new());
+    let mut machine = MetadataMachine::new();
+    let view = View::new();
     let bootstrap = r#"{"Bootstrap":{"version":2,"cluster_id":"c","token_key":"k","vhost":"v","permissions":null,
         "user":{"name":"u","password":null,"tags":[]},"defaults":{"limits":{},"policies":[],"users":[]}}}"#;
     let bootstrap: Change = serde_json::from_str(bootstrap).expect("a change");
@@ -55,7 +56,8 @@ fn events(is_enabled: bool, changes: &[Change]) -> Events {
 
 #[test]
 fn an_event_that_can_reach_no_queue_is_not_even_made() {
-    let (vhost, kind) = ("v".into(), "headers".to_owned());
+    let vhost = "v".into();
+    let kind = "headers".to_owned();
     let changes = [
         Change::DeclareEventExchange { vhost: "v".into() },
         Change::DeclareExchange(DeclareExchange {
@@ -89,9 +91,8 @@ fn an_event_that_can_reach_no_queue_is_not_even_made() {
 
 #[test]
 fn a_full_backlog_drops_events_but_no_alarm_and_shows_the_gap() {
-    let (events, large) = (events(true, &[]), || {
-        fields(json!({"name": "x".repeat(4_000)}))
-    });
+    let events = events(true, &[]);
+    let large = || fields(json!({"name": "x".repeat(4_000)}));
     let transition = Some(Transition::Opened(SessionId::SYSTEM, Box::default()));
     (0..3).for_each(|_| events.push(Event::new("queue.created", 0, large())));
     assert!(!events.take_gap());

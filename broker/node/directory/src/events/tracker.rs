@@ -116,8 +116,8 @@ impl Tracker {
             added: added.into(),
             removed: removed.into(),
         };
-        let (mut added, mut removed) =
-            (added.chunks(CHANGE_LEN_MAX), removed.chunks(CHANGE_LEN_MAX));
+        let mut added = added.chunks(CHANGE_LEN_MAX);
+        let mut removed = removed.chunks(CHANGE_LEN_MAX);
         let changes = std::iter::from_fn(|| match (added.next(), removed.next()) {
             (None, None) => None,
             (added, removed) => Some(track(

@@ -167,11 +167,13 @@ impl Clients {
         of_protocol.tally.add(&report.tally);
         of_protocol.gauges.replace(&connection.gauges, &gauges);
         all.gauges.replace(&connection.gauges, &gauges);
-        (connection.protocol, connection.is_brief) = (report.protocol, is_brief);
+        connection.protocol = report.protocol;
+        connection.is_brief = is_brief;
         connection.gauges = gauges;
         connection.vhost = report.vhost;
         if report.logins != Logins::default() {
-            let (address, user) = (connection.address.clone(), report.user.to_string());
+            let address = connection.address.clone();
+            let user = report.user.to_string();
             self.count_logins(
                 LoginSource {
                     protocol: report.protocol.to_owned(),

@@ -112,7 +112,9 @@ impl<T: MetricGroup> TimeSeries<T> {
             self.changes = (0..T::NAMES.len())
                 .map(|index| change(self.sampled.at(index), self.now.at(index)))
                 .collect();
-            (self.sampled, self.last, self.rings) = (self.now, tick, Vec::new());
+            self.sampled = self.now;
+            self.last = tick;
+            self.rings = Vec::new();
         } else {
             self.rings = Vec::new();
         }
@@ -141,7 +143,8 @@ impl<T: MetricGroup> TimeSeries<T> {
                 slots[(slot % level.len as u64) as usize] += change;
             }
         }
-        (self.sampled, self.changes) = (self.now, Box::default());
+        self.sampled = self.now;
+        self.changes = Box::default();
     }
 
     /// How much the statistic at `index` has changed between the time `tick` and the last sample.

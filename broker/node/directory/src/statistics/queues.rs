@@ -194,7 +194,8 @@ impl Queues {
             state.queue = queue.clone();
             state.messages.now = report.messages;
             state.lengths.now = report.lengths;
-            (state.last, state.is_dormant) = (report, false);
+            state.last = report;
+            state.is_dormant = false;
             state.is_chosen |= report.leads();
         });
     }
@@ -204,16 +205,15 @@ impl Queues {
         let Some(state) = self.queues.get_mut(&group) else {
             return;
         };
-        let (old, standing) = (state.share(), state.standing());
+        let old = state.share();
+        let standing = state.standing();
         change(state);
         self.sampled.insert(group);
         if state.standing() != standing {
             self.changed.entry(group).or_insert(standing);
         }
-        let (new, vhost) = (
-            state.share(),
-            self.vhosts.entry(state.queue.vhost.clone()).or_default(),
-        );
+        let new = state.share();
+        let vhost = self.vhosts.entry(state.queue.vhost.clone()).or_default();
         for (lengths, gauges) in [
             (&mut self.lengths, &mut self.gauges),
             (&mut vhost.0, &mut vhost.1),
@@ -253,7 +253,8 @@ impl Queues {
 impl Statistics {
     /// What has changed since the last call.
     pub fn take_queue_changes(&self) -> QueueChanges {
-        let (mut queues, mut changes) = (self.queues(), QueueChanges::default());
+        let mut queues = self.queues();
+        let mut changes = QueueChanges::default();
         for (group, before) in std::mem::take(&mut queues.changed) {
             let now = queues
                 .queues

@@ -185,7 +185,8 @@ impl Statistics {
         }
         for (name, (lengths, gauges)) in &self.queues().vhosts {
             let row = rows.entry(name.clone()).or_default();
-            (row.lengths, row.queues) = (lengths.read(clock, spans.lengths), *gauges);
+            row.lengths = lengths.read(clock, spans.lengths);
+            row.queues = *gauges;
         }
         rows
     }
@@ -207,7 +208,8 @@ impl Statistics {
         } else {
             groups
         };
-        let (clock, spans) = (self.clock(), spans.for_rows(groups.len()));
+        let clock = self.clock();
+        let spans = spans.for_rows(groups.len());
         self.read_queues(groups, |state| {
             let changed = state.messages.changed().max(state.lengths.changed()) * clock.interval_ms;
             let idle_since_ms = changed.max(state.since_ms);
@@ -291,7 +293,8 @@ impl Statistics {
         name: Option<&str>,
         spans: Spans,
     ) -> ExchangeMetrics {
-        let (clock, clients) = (self.clock(), self.clients());
+        let clock = self.clock();
+        let clients = self.clients();
         let in_vhost = clients
             .exchanges
             .iter()
@@ -322,7 +325,8 @@ impl Statistics {
         number: u16,
         spans: Spans,
     ) -> Option<(Reading<Messages>, Option<u64>)> {
-        let (clock, clients) = (self.clock(), self.clients());
+        let clock = self.clock();
+        let clients = self.clients();
         let channel = clients.connections.get(&session)?.channels.get(&number)?;
         let is_idle = channel.changed_ms + clock.interval_ms < clock.tick * clock.interval_ms;
         Some((

@@ -277,7 +277,8 @@ impl ChannelTally {
         (messages, bytes): (u32, usize),
         confirm: u64,
     ) {
-        let (targets, size) = (Arc::from([stream]), bytes / messages.max(1) as usize);
+        let targets = Arc::from([stream]);
+        let size = bytes / messages.max(1) as usize;
         self.publish(
             session,
             "",
@@ -286,10 +287,8 @@ impl ChannelTally {
             RoutingOutcome::Routed(1),
             Some(confirm),
         );
-        let (deltas, more) = (
-            self.deltas.get_or_insert_default(),
-            u64::from(messages.saturating_sub(1)),
-        );
+        let deltas = self.deltas.get_or_insert_default();
+        let more = u64::from(messages.saturating_sub(1));
         deltas.exchange(session, "").publish += more;
         *deltas.targets(session, &targets) += more;
         deltas.copies += more;
@@ -351,7 +350,8 @@ impl ChannelTally {
         let deltas = self.deltas.get_or_insert_default();
         if (deltas.queue, deltas.kind) != (group, kind) {
             deltas.flush_queue(session);
-            (deltas.queue, deltas.kind) = (group, kind);
+            deltas.queue = group;
+            deltas.kind = kind;
         }
         &mut deltas.of_queue
     }
@@ -399,10 +399,8 @@ impl Deltas {
     }
 
     fn flush_exchange(&mut self, session: &mut SessionTally) {
-        let (counted, publish_out) = (
-            std::mem::take(&mut self.of_exchange),
-            std::mem::take(&mut self.copies),
-        );
+        let counted = std::mem::take(&mut self.of_exchange);
+        let publish_out = std::mem::take(&mut self.copies);
         if counted == Messages::default() {
             return;
         }
@@ -479,7 +477,8 @@ mod tests {
 
     #[test]
     fn confirms_count_for_the_exchange_that_was_published_to() {
-        let (mut session, mut channel) = (SessionTally::default(), ChannelTally::default());
+        let mut session = SessionTally::default();
+        let mut channel = ChannelTally::default();
         for (number, exchange) in [(1, "a"), (2, "b"), (3, "b"), (4, "a"), (5, "c")] {
             channel.publish(
                 &mut session,
@@ -521,7 +520,8 @@ mod tests {
 
     #[test]
     fn counts_of_a_closed_channel_are_kept() {
-        let (mut session, mut channel) = (SessionTally::default(), ChannelTally::default());
+        let mut session = SessionTally::default();
+        let mut channel = ChannelTally::default();
         channel.publish(
             &mut session,
             "",
@@ -553,7 +553,8 @@ mod tests {
 
     #[test]
     fn combinations_are_counted_separately_up_to_the_quota() {
-        let (mut session, mut channel) = (SessionTally::default(), ChannelTally::default());
+        let mut session = SessionTally::default();
+        let mut channel = ChannelTally::default();
         let targets: Arc<[GroupId]> = Arc::new([1, 2]);
         for (number, exchange) in [(1, "a"), (2, "b"), (3, "a")] {
             channel.publish(

@@ -181,7 +181,8 @@ fn queue(group: u64, vhost: &str) -> Arc<Queue> {
 fn a_queue_is_counted_only_by_its_leader() {
     let view = View::new();
     let statistics = Arc::new(Statistics::default());
-    let (one, two) = (queue(1, "v"), queue(2, "w"));
+    let one = queue(1, "v");
+    let two = queue(2, "w");
     let of = |ready, publish| QueueReport {
         messages: Messages {
             publish,
@@ -211,10 +212,8 @@ fn a_queue_is_counted_only_by_its_leader() {
         }),
         ..QueueReport::default()
     };
-    let (mut first, mut second) = (
-        Reporter::new(statistics.clone()),
-        Reporter::new(statistics.clone()),
-    );
+    let mut first = Reporter::new(statistics.clone());
+    let mut second = Reporter::new(statistics.clone());
     first.note(&one, 1, || of(5, 1_000));
     second.note(&two, 1, || of(7, 7));
     // This report is throttled.

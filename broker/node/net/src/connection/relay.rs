@@ -110,10 +110,8 @@ impl ConnectionActor {
             return;
         }
         self.relay = State::Dialing;
-        let (password, counted) = (
-            session.password(),
-            self.port.service.connections.count_socket(),
-        );
+        let password = session.password();
+        let counted = self.port.service.connections.count_socket();
         let dialed = self.port.service.relay.dial(self.core.describe(), password);
         context.spawn(dialed.into_actor(self).map(|dialed, actor, context| {
             actor.relay = State::None;

@@ -174,7 +174,8 @@ mod tests {
                 let (endless, socket) = pair().await;
                 endless.writable().await.expect("a new socket");
                 endless.try_write(b"more").expect("room for it");
-                let (counter, gate) = (turns.clone(), Rc::new(Gate::default()));
+                let counter = turns.clone();
+                let gate = Rc::new(Gate::default());
                 gate.set_busy(true);
                 spawn_local(async move {
                     let mut ready = Readiness::new(socket, gate);

@@ -138,11 +138,13 @@ impl Layer for WebSocket {
                 }
             }
             let mut slices = [IoSlice::new(&self.unsent); SLICES + 1];
-            let (mut count, mut left) = (usize::from(!self.unsent.is_empty()), self.unwritten_len);
+            let mut count = usize::from(!self.unsent.is_empty());
+            let mut left = self.unwritten_len;
             for slice in output.iter().take(SLICES) {
                 let len = slice.len().min(left);
                 slices[count] = IoSlice::new(&slice[..len]);
-                (count, left) = (count + usize::from(len > 0), left - len);
+                count = count + usize::from(len > 0);
+                left = left - len;
             }
             let written = below.write(&slices[..count])?;
             let own = written.min(self.unsent.len());
@@ -212,8 +214,9 @@ impl WebSocket {
                 response,
                 credentials,
             })) => {
-                (self.settings, self.request, self.unsent) =
-                    (None, Vec::new(), response.as_str().into());
+                self.settings = None;
+                self.request = Vec::new();
+                self.unsent = response.as_str().into();
                 self.upgrade = self.has_messages.then(|| {
                     Box::new(Upgrade {
                         framing,
@@ -227,7 +230,8 @@ impl WebSocket {
                 self.unsent = format!("HTTP/1.1 {status}\r\n{headers}\r\n\r\n")
                     .as_str()
                     .into();
-                (self.end, self.fault) = (Some(PROTOCOL_ERROR), Some(reason));
+                self.end = Some(PROTOCOL_ERROR);
+                self.fault = Some(reason);
             }
         }
     }

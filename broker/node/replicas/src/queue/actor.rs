@@ -85,7 +85,9 @@ impl QueueActor {
     pub fn start(arbiter: &ArbiterHandle, mut replica: SupervisedReplica) -> MailboxRef<Inbound> {
         let (capacity, turn) = super::allowance(replica.queue());
         let (sender, receiver) = channel::channel(capacity);
-        let (address, state, bypass) = (Addr::new(sender), Mutex::default(), Mutex::default());
+        let address = Addr::new(sender);
+        let state = Mutex::default();
+        let bypass = Mutex::default();
         let mailbox = Arc::new_cyclic(|own| Shared {
             own: own.clone(),
             address,
@@ -322,10 +324,8 @@ impl Handler<Inbound> for QueueActor {
     type Result = ();
 
     fn handle(&mut self, message: Inbound, ctx: &mut Self::Context) {
-        let (ends, shared) = (
-            matches!(message, Inbound::Stop { .. } | Inbound::Retire(_)),
-            self.shared.clone(),
-        );
+        let ends = matches!(message, Inbound::Stop { .. } | Inbound::Retire(_));
+        let shared = self.shared.clone();
         self.run(ctx, |state, now| {
             lock(&shared.bypass).posted -= 1;
             let handled = state.replica.handle(message, now);

@@ -59,13 +59,11 @@ mod tests {
     #[test]
     fn only_a_busy_period_without_other_nodes_counts() {
         let moves = |step_ms: usize, node_at: fn(u64) -> NodeId| {
-            let (mut streak, affinity) = (
-                Streak::default(),
-                Affinity {
-                    period_ms: 100,
-                    batches_min: 50,
-                },
-            );
+            let mut streak = Streak::default();
+            let affinity = Affinity {
+                period_ms: 100,
+                batches_min: 50,
+            };
             Vec::from_iter(
                 (0..250)
                     .step_by(step_ms)

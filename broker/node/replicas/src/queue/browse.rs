@@ -19,7 +19,8 @@ pub(super) fn listed(log: &mut dyn StreamLog, from: BrowseFrom) -> BrowsedPart {
     let from = from.start(log.machine().numbers());
     // Fetches one extra message to find out whether there is a next part.
     let found = log.machine().list(from, MESSAGES_MAX + 1);
-    let (mut part, mut bytes) = (BrowsedPart::default(), 0);
+    let mut part = BrowsedPart::default();
+    let mut bytes = 0;
     let mut entry = None;
     for (number, log_ref, state, deliveries) in found {
         if part.messages.len() == MESSAGES_MAX
@@ -60,11 +61,9 @@ pub(super) fn listed(log: &mut dyn StreamLog, from: BrowseFrom) -> BrowsedPart {
 
 /// The same for a stream.
 pub(super) fn stream(log: &mut dyn StreamLog, from: BrowseFrom) -> BrowsedPart {
-    let (mut part, mut bytes, from) = (
-        BrowsedPart::default(),
-        0,
-        from.start(log.machine().numbers()),
-    );
+    let mut part = BrowsedPart::default();
+    let mut bytes = 0;
+    let from = from.start(log.machine().numbers());
     let stream = log.stream();
     let Some((mut index, mut offset)) = stream.entry_before(from) else {
         return part;
@@ -96,7 +95,8 @@ pub(super) fn stream(log: &mut dyn StreamLog, from: BrowseFrom) -> BrowsedPart {
                     return part;
                 }
                 bytes += payload.len() + cost;
-                let (state, time_ms) = (MessageState::Ready, times.at(span.start));
+                let state = MessageState::Ready;
+                let time_ms = times.at(span.start);
                 part.messages.push(BrowsedMessage {
                     number,
                     state,

@@ -191,7 +191,8 @@ mod tests {
 
     #[test]
     fn a_copy_is_ignored_until_the_first_is_applied() {
-        let (mut credit, first) = (Credit::default(), batch(1, 1, 10));
+        let mut credit = Credit::default();
+        let first = batch(1, 1, 10);
         assert!(credit.accept(&first, |_| 0) && !credit.accept(&first, |_| 0));
         credit.proposed(std::slice::from_ref(&first), 7);
         credit.applied(6);
@@ -202,16 +203,16 @@ mod tests {
 
     #[test]
     fn copies_of_the_batches_behind_a_gap_are_accepted() {
-        let (mut credit, [second, third]) =
-            (Credit::default(), [2, 3].map(|seq| batch(1, seq, 10)));
+        let mut credit = Credit::default();
+        let [second, third] = [2, 3].map(|seq| batch(1, seq, 10));
         assert!(credit.accept(&third, |_| 0) && credit.accept(&second, |_| 0));
         assert!(!credit.accept(&second, |_| 0) && credit.accept(&third, |_| 0));
     }
 
     #[test]
     fn a_copy_of_an_applied_batch_fills_no_gap() {
-        let (mut credit, [second, third]) =
-            (Credit::default(), [2, 3].map(|seq| batch(1, seq, 10)));
+        let mut credit = Credit::default();
+        let [second, third] = [2, 3].map(|seq| batch(1, seq, 10));
         assert!(credit.accept(&third, |_| 2) && credit.accept(&second, |_| 2));
         assert!(!credit.accept(&third, |_| 2));
     }

@@ -238,15 +238,15 @@ impl DeadLetterPublisher {
             }));
         }
         let session = self.session.as_mut()?;
-        let (has_lease, progress) = (
-            self.view.lease().is_held(),
-            (self.view.required(), self.view.reached()),
-        );
+        let has_lease = self.view.lease().is_held();
+        let progress = (self.view.required(), self.view.reached());
         // Outdated bindings are better than none for dead letters that would end with their node.
         let is_last_chance = self.queue.is_transient()
             && self.directory.is_stopping()
             && self.view.lease().lost_for_ms() >= Lease::LENGTH_MS_MAX;
-        let (queue, catalog, warnings) = (&*self.queue, self.view.catalog(), &mut self.warnings);
+        let queue = &*self.queue;
+        let catalog = self.view.catalog();
+        let warnings = &mut self.warnings;
         session.work(&mut Turn {
             queue,
             source,
@@ -262,7 +262,8 @@ impl DeadLetterPublisher {
         done.sort_unstable();
         let mut batch = BatchWriter::new(SessionId::SYSTEM, 0);
         for same in done.chunk_by(|one, other| one.0 == other.0) {
-            let (exit, mut ranges) = (same[0].0, Vec::new());
+            let exit = same[0].0;
+            let mut ranges = Vec::new();
             same.iter()
                 .for_each(|(_, id)| NumberRange::push(&mut ranges, *id));
             batch.push(&Command::RemoveDeadLetters(exit, ranges));
@@ -401,11 +402,10 @@ impl Stranded {
 impl PublisherSession {
     fn work(&mut self, turn: &mut Turn<'_>) {
         let passed_ms = u32::try_from(turn.now_ms.abs_diff(self.steps_ms)).unwrap_or(u32::MAX);
-        (self.steps, self.steps_ms) = (
-            self.steps
-                .saturating_sub(passed_ms.saturating_mul(STEPS_PER_MS)),
-            turn.now_ms,
-        );
+        self.steps = self
+            .steps
+            .saturating_sub(passed_ms.saturating_mul(STEPS_PER_MS));
+        self.steps_ms = turn.now_ms;
         self.are_backlogs_first = !self.are_backlogs_first || self.current.is_some();
         self.waits_for = match self.are_backlogs_first {
             true => self

@@ -34,10 +34,8 @@ pub struct Facts<'a> {
 
 impl<'a> Facts<'a> {
     pub fn new(environment: &'a Environment, now_ms: u64) -> Self {
-        let (directory, catalog) = (
-            &*environment.directory,
-            environment.metadata.view().catalog(),
-        );
+        let directory = &*environment.directory;
+        let catalog = environment.metadata.view().catalog();
         let in_maintenance = catalog
             .nodes()
             .filter(|(_, node)| node.draining)
@@ -143,7 +141,8 @@ impl Dormant {
         deadline_ms: u64,
         changes_seen: u64,
     ) -> Self {
-        let (stats, mut sessions) = (machine.stats(), Vec::from_iter(machine.base().sessions()));
+        let stats = machine.stats();
+        let mut sessions = Vec::from_iter(machine.base().sessions());
         sessions.dedup_by_key(|session| session.node);
         Self {
             sessions: sessions.into(),
@@ -169,7 +168,8 @@ impl Dormant {
 
     /// Catches up with the changes of other nodes. Must precede every other look at the record.
     pub(super) fn refresh(&mut self, queue: &Queue, facts: &Facts<'_>) {
-        let (own, seen) = (facts.directory.node(), self.changes_seen);
+        let own = facts.directory.node();
+        let seen = self.changes_seen;
         self.changes_seen = seen.max(facts.changes.count);
         let is_doubtful = |node| facts.changes.has_changed(node, seen) || !facts.is_up(node);
         for at in 0..self.group.members().len() {
@@ -267,11 +267,9 @@ impl Dormant {
 
     /// Whether the replica has to be woken, and how soon.
     pub(super) fn chore(&self, queue: &Queue, facts: &Facts<'_>) -> Option<Urgency> {
-        let (own, members, is_up_to_date) = (
-            facts.directory.node(),
-            self.group.members(),
-            facts.directory.is_up_to_date(),
-        );
+        let own = facts.directory.node();
+        let members = self.group.members();
+        let is_up_to_date = facts.directory.is_up_to_date();
         let is_in_use = self.has_messages || self.has_consumers;
         let in_turn = if is_in_use {
             Urgency::InUse
@@ -290,10 +288,8 @@ impl Dormant {
             .any(|session| facts.has_ended(*session))
             || (self.has_doubtful_sessions && (self.has_consumers || self.has_unacked));
         // An empty queue gets its new settings with its next command.
-        let (has_new_settings, has_deadline) = (
-            queue.configured > self.config_version,
-            self.deadline_ms < u64::MAX,
-        );
+        let has_new_settings = queue.configured > self.config_version;
+        let has_deadline = self.deadline_ms < u64::MAX;
         let is_moving = queue.moves().is_some() || !is_same_set(members, queue.wanted());
         let can_move = queue
             .wanted()
@@ -423,12 +419,11 @@ impl Dormant {
         in_detail: bool,
         facts: &Facts<'_>,
     ) -> Replica {
-        let (own, machine) = (
-            environment.io.node,
-            Self::unpack(self.machine.clone(), queue, environment),
-        );
+        let own = environment.io.node;
+        let machine = Self::unpack(self.machine.clone(), queue, environment);
         let listing = self.wanted_listing(queue, facts);
-        let ((status, reads), voters) = (self.status(own, listing), self.group.members());
+        let (status, reads) = self.status(own, listing);
+        let voters = self.group.members();
         let details = in_detail.then(|| {
             let head = self.head(&machine, queue, environment);
             Details {

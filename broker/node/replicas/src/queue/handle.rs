@@ -279,13 +279,12 @@ impl Handle {
     /// Handles [`Inbound::Stop`] and [`Inbound::Retire`], which need no actor.
     fn end(&self, mut inner: MutexGuard<'_, Inner>, message: Inbound) -> Result<(), Refused> {
         let environment = self.environment.upgrade().ok_or(Refused::Closed)?;
-        let (state, queue) = (
-            std::mem::replace(&mut inner.state, State::Gone),
-            inner.queue.clone(),
-        );
+        let state = std::mem::replace(&mut inner.state, State::Gone);
+        let queue = inner.queue.clone();
         drop(inner);
         environment.options.disk_space.forget(self.group);
-        let (statistics, io) = (environment.directory.statistics(), &environment.io);
+        let statistics = environment.directory.statistics();
+        let io = &environment.io;
         match (state, message) {
             (State::Gone, _) => return Err(Refused::Closed),
             (State::Awake { mailbox, .. }, message) => {
@@ -451,7 +450,8 @@ impl Handle {
         match state {
             State::Dormant(record, _) => {
                 record.refresh(queue, facts);
-                let (record, queue) = (Dormant::clone(record), queue.clone());
+                let record = Dormant::clone(record);
+                let queue = queue.clone();
                 drop(inner);
                 if let Ok(described) =
                     contain(|| record.describe(&queue, environment, in_detail, facts))
@@ -473,7 +473,8 @@ impl Handle {
 
     /// For a simulation's checks: the replica as it would wake. It must not be given any message.
     pub fn peek(&self, now_ms: u64) -> Option<QueueReplica> {
-        let (inner, environment) = (self.lock(), self.environment.upgrade()?);
+        let inner = self.lock();
+        let environment = self.environment.upgrade()?;
         let State::Dormant(record, _) = &inner.state else {
             return None;
         };

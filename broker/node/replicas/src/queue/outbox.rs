@@ -385,7 +385,8 @@ impl Outbox {
     }
 
     fn buffer_of(&mut self, session: SessionId, term: u64) -> &mut Buffer {
-        let (group, recovery_epoch) = (self.group, self.recovery_epoch);
+        let group = self.group;
+        let recovery_epoch = self.recovery_epoch;
         self.buffers.entry(session).or_insert_with(|| Buffer {
             events: Events {
                 group,

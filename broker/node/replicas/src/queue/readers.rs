@@ -322,7 +322,8 @@ impl Driver for Readers {
     }
 
     fn begin_turn(&mut self) {
-        (self.has_slow_turn, self.lines[SLOW].continues) = (true, false);
+        self.has_slow_turn = true;
+        self.lines[SLOW].continues = false;
     }
 
     /// Applies a session's request: sets the position and credit of its readers.
@@ -417,7 +418,8 @@ impl Readers {
                 if asked.grant.is_none() {
                     reader.delivery_max = reader.delivery_max.max(asked.delivery_max);
                 } else if number > reader.request {
-                    (reader.delivery_max, reader.grant) = (asked.delivery_max, asked.grant);
+                    reader.delivery_max = asked.delivery_max;
+                    reader.grant = asked.grant;
                 }
                 reader.request = reader.request.max(number);
                 reader.bytes_max = reader.bytes_max.max(asked.bytes_max);
@@ -633,7 +635,9 @@ impl Readers {
         // Delivers from a decoded entry even if decoding it has used up the budget: it may no
         // longer be cached at the next turn. Likewise, a reader gets as many bytes from a sub-entry
         // as it has cost to decompress that.
-        let (mut sent, mut sent_max, line) = (0, READER_BYTES, reader.line);
+        let mut sent = 0;
+        let mut sent_max = READER_BYTES;
+        let line = reader.line;
         while self.read < budget_end && reader.line == line {
             let stream = log.stream();
             if !reader.may_read(stream.next()) {
@@ -707,7 +711,8 @@ impl Readers {
                 } else {
                     sent += unpacking;
                 }
-                (sent, self.read) = (sent + cost, self.read + cost + unpacking);
+                sent = sent + cost;
+                self.read = self.read + cost + unpacking;
             }
         }
         Poll::Ready(true)
@@ -723,9 +728,11 @@ impl Readers {
         cursor: Cursor,
         deliver: &mut impl FnMut(Effect, Bytes),
     ) -> usize {
-        let (seq, mut cost) = (reader.position, MESSAGE_COST);
+        let seq = reader.position;
+        let mut cost = MESSAGE_COST;
         let span = &decoded.spans_from(seq - cursor.first)[0];
-        let (first, end) = (cursor.first + span.before, cursor.first + span.after());
+        let first = cursor.first + span.before;
+        let end = cursor.first + span.after();
         let found = if span.len == 0 {
             Err(u32::MAX)
         } else if is_bundle(&decoded.payload[span.start as usize..]) {
@@ -751,7 +758,8 @@ impl Readers {
         match found {
             Err(next) => reader.position = end.min(first + u64::from(next)),
             Ok((payload, is_match)) => {
-                (reader.position, cost) = (seq + 1, cost + payload.len());
+                reader.position = seq + 1;
+                cost = cost + payload.len();
                 if is_match {
                     self.delivered += u64::from(reader.mode == Mode::Leader);
                     deliver(reader.delivery(seq..seq + 1, payload.len()), payload);
@@ -854,8 +862,10 @@ impl Reader {
             failed: 0,
             log_ref: LogRef::default(),
         };
-        (self.next, self.bytes) = (self.next + 1, self.bytes + len as u64);
-        (self.from, self.reported) = (offsets.end, offsets.end);
+        self.next = self.next + 1;
+        self.bytes = self.bytes + len as u64;
+        self.from = offsets.end;
+        self.reported = offsets.end;
         effect
     }
 
@@ -879,10 +889,8 @@ impl Reader {
     /// `next` is the stream's next offset.
     fn finish_grant(&mut self, next: u64) -> Option<queue::Granted> {
         let grant = self.grant.as_mut().filter(|grant| grant.echo > 0)?;
-        let (last, ready) = (
-            self.next.saturating_sub(1),
-            next.saturating_sub(self.position),
-        );
+        let last = self.next.saturating_sub(1);
+        let ready = next.saturating_sub(self.position);
         if grant.drain {
             if last < grant.upto && ready > 0 {
                 return None;

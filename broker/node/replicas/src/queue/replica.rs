@@ -154,15 +154,16 @@ impl QueueReplica {
             }
             Inbound::Placed(queue) => {
                 self.queue = queue;
-                let (survivors, recovery_epoch) =
-                    (self.queue.founders().to_vec(), self.queue.recovery_epoch());
+                let survivors = self.queue.founders().to_vec();
+                let recovery_epoch = self.queue.recovery_epoch();
                 self.shell
                     .core_mut()
                     .force_recovery(&survivors, recovery_epoch);
                 self.check_placement(TransferReason::Requested, now_ms);
             }
             Inbound::ReplicaQuery(from) => {
-                let (group, placement_epoch) = (self.group(), self.queue.placement_epoch());
+                let group = self.group();
+                let placement_epoch = self.queue.placement_epoch();
                 self.directory.tell(
                     from,
                     Kind::ReplicaStatus(ReplicaStatus {
@@ -654,7 +655,8 @@ impl QueueReplica {
             self.credit = Credit::default();
             // A follower's readers outlast its terms, and its dormancy.
             if (was, role) != (Role::Follower, Role::Follower) {
-                (self.driver, self.preview) = ((self.new_driver)(), None);
+                self.driver = (self.new_driver)();
+                self.preview = None;
             }
             self.answers.clear();
             self.backups.clear();

@@ -109,8 +109,10 @@ pub(super) fn contents(stats: &Stats) -> (Lengths, QueueGauges) {
 /// memory without the state machine.
 pub fn report(machine: &dyn MessageMachine, replica: QueueReport) -> QueueReport {
     let stats = machine.stats();
-    let (initial, local) = (&machine.base().initial_totals, &machine.base().local_totals);
-    let (totals, settings) = (&stats.totals, &machine.base().config.settings);
+    let initial = &machine.base().initial_totals;
+    let local = &machine.base().local_totals;
+    let totals = &stats.totals;
+    let settings = &machine.base().config.settings;
     let deliver_no_ack = local.delivered_no_ack;
     let delivered = totals.delivered - initial.delivered;
     let deliver = delivered - deliver_no_ack + replica.messages.deliver;

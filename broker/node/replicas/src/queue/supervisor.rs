@@ -188,7 +188,8 @@ impl SupervisedReplica {
     }
 
     fn note_use(&mut self, now_ms: u64) {
-        (self.used_ms, self.idle_check_ms) = (now_ms, now_ms + self.environment.dormancy.idle_ms);
+        self.used_ms = now_ms;
+        self.idle_check_ms = now_ms + self.environment.dormancy.idle_ms;
     }
 
     /// Lets the replica fall dormant if it has been idle for long enough. Must follow

@@ -136,11 +136,9 @@ struct Starter {
 
 impl Start for Starter {
     fn transient(&self, queue: Arc<Queue>, register: &mut dyn FnMut(MailboxRef<Inbound>)) {
-        let (directory, client, pool) = (
-            self.directory.clone(),
-            self.client.clone(),
-            self.transient_pool.clone(),
-        );
+        let directory = self.directory.clone();
+        let client = self.client.clone();
+        let pool = self.transient_pool.clone();
         let kind = self
             .kinds
             .of(&queue)

@@ -124,10 +124,8 @@ impl ExchangeRoutes {
         #[cfg(test)]
         self.panic_if_asked();
         let (Update::Bound(binding) | Update::Unbound(binding)) = update;
-        let (arguments, rank) = (
-            binding.arguments.unpack(),
-            binding.rank(self.exchange.matching()),
-        );
+        let arguments = binding.arguments.unpack();
+        let rank = binding.rank(self.exchange.matching());
         match update {
             Update::Bound(_) => {
                 matcher.bind(&binding.routing_key, &arguments, &binding.target, rank)

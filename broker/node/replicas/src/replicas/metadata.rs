@@ -790,7 +790,8 @@ impl MetadataReplica {
             }
         }
         for (id, node) in catalog.nodes() {
-            let (directory, incarnation) = (&self.setup.directory, node.process.incarnation);
+            let directory = &self.setup.directory;
+            let incarnation = node.process.incarnation;
             if node.live {
                 directory.marked_alive(id, incarnation, node.sessions_from);
             } else {
@@ -982,10 +983,8 @@ impl MetadataReplica {
             // Dropping the reply channel fails the request.
             return;
         }
-        let (answers, author) = (
-            Vec::from_iter(answer),
-            user.map_or(Author::Broker, Author::User),
-        );
+        let answers = Vec::from_iter(answer);
+        let author = user.map_or(Author::Broker, Author::User);
         let mut waiter = Waiter {
             command,
             answers,

@@ -139,7 +139,8 @@ impl Protocol for State {
             }
             Event::Close(refusal) => self.fail(refusal),
             Event::Ended => {
-                (self.channel, self.is_announced) = (None, false);
+                self.channel = None;
+                self.is_announced = false;
                 self.drop_deliveries();
                 self.fail(unavailable("the cluster does not answer in time"));
             }
@@ -278,20 +279,19 @@ impl State {
         };
         let mut address = (outgoing.exchange.as_str(), outgoing.routing_key.as_str());
         if let Some(forwarded) = &outgoing.forwarded {
-            (head.attributes.origin, head.attributes.is_repeat) =
-                (forwarded.origin, forwarded.is_repeat);
+            head.attributes.origin = forwarded.origin;
+            head.attributes.is_repeat = forwarded.is_repeat;
             head.attributes.note.clone_from(&forwarded.note);
             head.user_id = None;
             if let Some(queue) = &forwarded.queue {
-                (address, head.attributes.copies) = (("", queue.as_str()), None);
+                address = ("", queue.as_str());
+                head.attributes.copies = None;
             }
         }
         self.unflushed_bytes += head.properties.len() + body.len();
-        let (exchange, routing_key, body) = (
-            address.0.into(),
-            address.1.into(),
-            std::slice::from_ref(&body).into(),
-        );
+        let exchange = address.0.into();
+        let routing_key = address.1.into();
+        let body = std::slice::from_ref(&body).into();
         let mut message = Message {
             exchange,
             routing_key,
@@ -322,16 +322,15 @@ impl State {
                     targets.groups = others.into();
                 }
                 Queues::Only(group) => {
-                    (targets.groups, targets.requesters, targets.is_unknown) =
-                        ([*group].into(), Vec::new(), false);
+                    targets.groups = [*group].into();
+                    targets.requesters = Vec::new();
+                    targets.is_unknown = false;
                     self.session.drop_deleted(&mut targets);
                 }
             }
         }
-        (message.exchange, message.routing_key) = (
-            outgoing.exchange.as_str().into(),
-            outgoing.routing_key.as_str().into(),
-        );
+        message.exchange = outgoing.exchange.as_str().into();
+        message.routing_key = outgoing.routing_key.as_str().into();
         let is_routed = self.session.send(self.channel()?, &message, &targets, None);
         let is_retry = outgoing
             .forwarded
@@ -403,7 +402,8 @@ impl State {
                 .catalog()
                 .expect_queue(self.session.vhost(), queue)?,
         );
-        (self.consumer, self.is_cancelling) = (Some((id, queue.kind)), false);
+        self.consumer = Some((id, queue.kind));
+        self.is_cancelling = false;
         Ok(queue)
     }
 
@@ -565,7 +565,8 @@ mod tests {
             time_ms: 1,
             version: 1,
         };
-        let (mut metadata, view) = (MetadataMachine::new(), View::new());
+        let mut metadata = MetadataMachine::new();
+        let view = View::new();
         metadata.apply(&meta, &bootstrap.encode(request), &mut Vec::new());
         view.publish(metadata.catalog().clone());
         let id = SessionId {
@@ -579,7 +580,8 @@ mod tests {
             local: address,
             connected_at_ms: 0,
         };
-        let (limits, rng) = (Arc::new(limits.clone()), StdRng::seed_from_u64(0));
+        let limits = Arc::new(limits.clone());
+        let rng = StdRng::seed_from_u64(0);
         let mut state = State::new(
             Session::new(limits, &Neighbours::default(), id, endpoints, view, rng, 1),
             principal,
@@ -627,7 +629,8 @@ mod tests {
 
     #[test]
     fn no_message_follows_one_that_waits_for_the_backend_or_is_refused_by_it() {
-        let (backend, subject) = (BackendKind::Http, String::new());
+        let backend = BackendKind::Http;
+        let subject = String::new();
         let remote = Remote {
             backend,
             subject,
@@ -688,7 +691,8 @@ mod tests {
             in_flight: NodeMemory::new(16 << 20),
             ..Limits::default()
         };
-        let (mut first, mut second) = (open(&limits), open(&limits));
+        let mut first = open(&limits);
+        let mut second = open(&limits);
         for state in [&mut first, &mut second] {
             state.announce(9 << 20);
             assert!(!state.has_room());

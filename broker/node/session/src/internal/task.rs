@@ -79,7 +79,9 @@ impl Handle {
     }
 
     async fn run(self: Rc<Self>, mut events_rx: UnboundedReceiver<SessionEvent>) {
-        let (mut events, mut completed, mut effects) = (Vec::new(), None, FuturesUnordered::new());
+        let mut events = Vec::new();
+        let mut completed = None;
+        let mut effects = FuturesUnordered::new();
         let mut tick_ms: Option<u64> = None;
         loop {
             let turned = self.turn(|state, host| {

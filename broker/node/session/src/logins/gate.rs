@@ -199,7 +199,8 @@ impl<T> Lane<T> {
 
     async fn permit(&self, line: usize, deadline: Instant) -> Result<OwnedSemaphorePermit, Denial> {
         let answered = self.answered.load(Relaxed);
-        let (is_review, line) = (line == REVIEWS_LINE, &self.lines[line]);
+        let is_review = line == REVIEWS_LINE;
+        let line = &self.lines[line];
         let is_behind_itself = line.available_permits() == 0 && !is_review;
         let wait = async {
             let _turn = line.acquire().await?;
@@ -286,11 +287,9 @@ impl Gate {
             trace,
         );
         let line = self.digest(source_of(credentials.peer))[0].into();
-        let (backend, credentials, trace) = (
-            Arc::clone(&self.backend),
-            credentials.clone(),
-            trace.clone(),
-        );
+        let backend = Arc::clone(&self.backend);
+        let credentials = credentials.clone();
+        let trace = trace.clone();
         let call = async move {
             if is_proven {
                 backend.authorize(&credentials, &trace)
@@ -313,11 +312,9 @@ impl Gate {
             false => (None, self.digest(&inquiry.user)[0].into()),
         };
         // A review must not share a call that is refused because its user asks too much.
-        let (key, backend, trace) = (
-            self.key((is_review, &inquiry), trace),
-            Arc::clone(&self.backend),
-            trace.clone(),
-        );
+        let key = self.key((is_review, &inquiry), trace);
+        let backend = Arc::clone(&self.backend);
+        let trace = trace.clone();
         self.answer(
             &self.permissions,
             line,
@@ -377,8 +374,9 @@ impl Gate {
         key: Option<Key>,
         call: BoxFuture<'static, Result<T, Denial>>,
     ) -> BoxFuture<'static, Result<T, Denial>> {
-        let (runtime, timeout, Caching { ttl, refusals, .. }) =
-            (self.runtime.clone(), self.timeout, self.caching);
+        let runtime = self.runtime.clone();
+        let timeout = self.timeout;
+        let Caching { ttl, refusals, .. } = self.caching;
         let deadline = Instant::now() + timeout;
         let late = move |_| {
             Err(Denial::Failed(format!(

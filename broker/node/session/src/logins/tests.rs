@@ -81,7 +81,8 @@ impl Node {
                 tags: vec!["administrator".into()],
             },
         });
-        let (view, server) = (View::new(), Arc::new(Server::default()));
+        let view = View::new();
+        let server = Arc::new(Server::default());
         view.publish(
             Catalog::default()
                 .dry_run([bootstrap].iter())

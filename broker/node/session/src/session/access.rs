@@ -160,10 +160,8 @@ impl Session {
         exchange: &str,
         key: Option<&str>,
     ) -> Result<(), Refusal> {
-        let (catalog, question) = (
-            self.catalog(),
-            Question::Topic(Access::Write, exchange, key.unwrap_or("#")),
-        );
+        let catalog = self.catalog();
+        let question = Question::Topic(Access::Write, exchange, key.unwrap_or("#"));
         // An exchange that does not exist yet may become a topic exchange.
         if catalog
             .exchange(&self.vhost, exchange)
@@ -231,13 +229,15 @@ impl Session {
         let Rights::Local = self.principal.rights else {
             return;
         };
-        let (catalog, known) = (self.catalog(), &mut self.permissions);
+        let catalog = self.catalog();
+        let known = &mut self.permissions;
         let permission = catalog.permission(&self.principal.name, &self.vhost);
         let topics = catalog.topic_permissions(&self.principal.name, &self.vhost);
         if topics.map(Arc::as_ptr) != known.topics.as_ref().map(Arc::as_ptr) {
             let own =
                 || topics?.of_client(&self.principal.name, &self.vhost, known.device.as_ref()?);
-            (known.own_topics, known.topics) = (own().map(Box::new), topics.cloned());
+            known.own_topics = own().map(Box::new);
+            known.topics = topics.cloned();
             known.review.is_outdated = true;
         }
         if permission.map(Arc::as_ptr) != known.permission.as_ref().map(Arc::as_ptr) {
@@ -309,11 +309,9 @@ impl Session {
             self.vhost, self.user
         );
         if let Rights::Remote(remote) = &self.principal.rights {
-            let (peer, backend, why) = (
-                self.endpoints.peer,
-                remote.backend.name(),
-                printable(&format!("{text}: {denial}")),
-            );
+            let peer = self.endpoints.peer;
+            let backend = remote.backend.name();
+            let why = printable(&format!("{text}: {denial}"));
             tracing::warn!(%peer, backend, reason = %why, "a permission was refused");
             match denial {
                 Denial::Refused(_) => {}

@@ -83,7 +83,8 @@ impl Session {
 pub(super) fn report(protocol: &mut dyn Protocol, events: &Events) {
     for activity in std::mem::take(&mut protocol.session_mut().activity) {
         let session = protocol.session();
-        let (user, vhost) = (&session.user, &session.vhost);
+        let user = &session.user;
+        let vhost = &session.vhost;
         let pid = |channel| pid(&session.limits.node_name, session.id, channel);
         let consumer_fields = |consumer: ConsumerFacts| {
             let object = json!({

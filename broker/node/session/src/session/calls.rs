@@ -51,7 +51,8 @@ impl Session {
     /// Tells logins and topic permissions of a client with an id. The client's messages are
     /// delivered only once they are committed.
     pub fn identify_client(&mut self, device: Device) {
-        (self.permissions.device, self.queues.speculates) = (Some(Box::new(device)), false);
+        self.permissions.device = Some(Box::new(device));
+        self.queues.speculates = false;
     }
 
     /// This node's inbox in the virtual host, once [`Request::DeclareInbox`](super::Request) has
@@ -111,7 +112,8 @@ impl Session {
     /// Checks the permissions for a message. Returns the group ids of those of its queues that
     /// refuse messages when they are full, ascending; `None` if it has no route.
     pub fn limited_queues(&mut self, message: &Message<'_>) -> Result<Option<Vec<u64>>, Refusal> {
-        let (targets, catalog) = (self.route(message)?, self.catalog());
+        let targets = self.route(message)?;
+        let catalog = self.catalog();
         let is_limited = |group: &u64| {
             catalog
                 .queue_by_group(*group)
@@ -132,7 +134,8 @@ impl Session {
     /// Calls the queue with this group id. The protocol has [checked](Session::check) the
     /// permissions for that.
     pub fn call(&mut self, channel: ChannelId, group: u64, call: Call<'_>, expect: Expect) {
-        let (mut payload, request) = (BytesMut::new(), &mut Vec::new());
+        let mut payload = BytesMut::new();
+        let request = &mut Vec::new();
         let command = match call {
             Call::Own(encode, message) => {
                 *request = encode(&self.principal);
@@ -205,7 +208,8 @@ impl Session {
         request: &[u8],
         message: &Message<'_>,
     ) {
-        let (groups, mut payload) = (Arc::from([store]), BytesMut::new());
+        let groups = Arc::from([store]);
+        let mut payload = BytesMut::new();
         if self.is_traced {
             let routed = self.route(message).unwrap_or_default();
             self.trace_publish(channel, message, &routed.groups);
@@ -221,7 +225,8 @@ impl Session {
             .as_mut()
             .filter(|_| !message.is_settled)
             .map(|confirms| confirms.publish(1));
-        let (size, routed) = (message.body_len(), RoutingOutcome::Routed(1));
+        let size = message.body_len();
+        let routed = RoutingOutcome::Routed(1);
         ledger.tally.publish(
             &mut self.tally,
             &message.exchange,

@@ -176,11 +176,9 @@ mod tests {
         subject: &[(&str, &str)],
         names: Option<&SubjectAlternativeName>,
     ) -> Result<Certificate, ErrorStack> {
-        let (mut made, mut name, key) = (
-            X509::builder()?,
-            X509Name::builder()?,
-            PKey::generate_ed25519()?,
-        );
+        let mut made = X509::builder()?;
+        let mut name = X509Name::builder()?;
+        let key = PKey::generate_ed25519()?;
         subject
             .iter()
             .try_for_each(|(field, value)| name.append_entry_by_text(field, value))?;

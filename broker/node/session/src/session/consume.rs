@@ -120,12 +120,11 @@ impl Session {
             let text = format!("reached maximum ({max}) of consumers per channel");
             return Err(Refusal::new(Reason::ClientLimit, text));
         }
-        let (id, group) = (
-            self.next_consumer,
-            self.catalog()
-                .queue(&self.vhost, queue)
-                .map(|queue| queue.group),
-        );
+        let id = self.next_consumer;
+        let group = self
+            .catalog()
+            .queue(&self.vhost, queue)
+            .map(|queue| queue.group);
         let progress = self.attach(channel, id, (queue, group), tag, consume)?;
         self.next_consumer = id.wrapping_add(1).max(1);
         self.proceed(channel, Ok(progress));
@@ -457,7 +456,8 @@ fn integer(queue: &Queue, consume: &Consume, key: &str) -> Result<Option<i64>, R
     let Some(value) = consume.arguments.get(key) else {
         return Ok(None);
     };
-    let (resource, kind) = (queue.resource(), value.type_name());
+    let resource = queue.resource();
+    let kind = value.type_name();
     match value.as_i64() {
         None => precondition(format!(
             "invalid arg '{key}' for {resource}: \"expected integer, got {kind}\""

@@ -155,7 +155,9 @@ mod tests {
         let mut one = node.add("v".into(), "u".into());
         let two = node.add("w".into(), "u".into());
         one.set_channels(3);
-        let (vhost, user, channels) = (1, 2, 3);
+        let vhost = 1;
+        let user = 2;
+        let channels = 3;
         assert_eq!(
             node.count("v", "u"),
             LimitUsage {
@@ -166,7 +168,8 @@ mod tests {
         );
         one.set_channels(1);
         drop(two);
-        let (user, channels) = (1, 1);
+        let user = 1;
+        let channels = 1;
         assert_eq!(
             node.count("v", "u"),
             LimitUsage {

@@ -84,7 +84,8 @@ impl Session {
         confirm: Option<(ChannelId, u64)>,
         is_copied: bool,
     ) {
-        let (groups, own_ttl_ms) = (&targets.groups, publish.ttl_ms);
+        let groups = &targets.groups;
+        let own_ttl_ms = publish.ttl_ms;
         if groups.is_empty() {
             return;
         }
@@ -96,7 +97,8 @@ impl Session {
         };
         // A message must not overtake earlier deferred ones.
         if is_large || self.has_deferred_publishes() {
-            let (message, targets) = (OwnedPublish::of(&publish), targets.clone());
+            let message = OwnedPublish::of(&publish);
+            let targets = targets.clone();
             self.deferred.bytes += publish.payload_len();
             self.deferred.messages.push_back(DeferredPublish {
                 message,
@@ -119,15 +121,17 @@ impl Session {
     /// Sends waiting batches to the queues' leaders. Then sends deferred copies of large messages
     /// and requests for exchange histories, up to the session's limit on unapplied bytes.
     pub(super) fn flush(&mut self, sender: &mut impl BatchSender) {
-        let (max, now_ms, unwritten) =
-            (self.limits.unapplied_bytes_max, self.now_ms, self.backlog());
+        let max = self.limits.unapplied_bytes_max;
+        let now_ms = self.now_ms;
+        let unwritten = self.backlog();
         self.queues.flush(unwritten, now_ms, sender);
         self.deferred.copied_bytes = 0;
         while let Some(next) = self.deferred.messages.front_mut()
             && self.queues.unapplied_bytes() < max
         {
             let mut publish = next.message.as_publish();
-            let (own_ttl_ms, len) = (publish.ttl_ms, publish.payload_len());
+            let own_ttl_ms = publish.ttl_ms;
+            let len = publish.payload_len();
             // Send at least one copy, or a message larger than `unapplied_bytes_max` would never be
             // sent.
             let count = ((max - self.queues.unapplied_bytes()) / len).max(1);

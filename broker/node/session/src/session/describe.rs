@@ -181,7 +181,8 @@ impl Session {
             .channels
             .iter_mut()
             .for_each(|channel| self.describe_channel(channel));
-        let (hold, memory) = (self.io.holding.get(), &self.memory);
+        let hold = self.io.holding.get();
+        let memory = &self.memory;
         let state = match self.phase.name() {
             _ if self.is_blocked() => "blocked",
             "running" if hold.is_some() => "flow",
@@ -233,8 +234,8 @@ impl Session {
             return;
         };
         info.gauges = ledger.gauges(info.gauges);
-        (info.confirm, info.transactional) =
-            (ledger.confirms.is_some(), ledger.transaction.is_some());
+        info.confirm = ledger.confirms.is_some();
+        info.transactional = ledger.transaction.is_some();
         for link in info
             .amqp10
             .iter_mut()

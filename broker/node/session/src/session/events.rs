@@ -256,7 +256,8 @@ impl Session {
     /// Decides what becomes of the next delivery that has arrived. If the output has no room, it is
     /// fetched again later.
     fn next_delivery(&mut self) -> Option<Event> {
-        let (bytes, now_ms) = (self.unread_bytes(), self.now_ms);
+        let bytes = self.unread_bytes();
+        let now_ms = self.now_ms;
         let arrived = self.arrived.as_mut()?;
         let Some(mut delivery) = arrived.deliveries.next() else {
             // Some replies, such as the one to a consumer's cancellation, come after the
@@ -269,7 +270,8 @@ impl Session {
             return None;
         };
         delivery.redelivered |= Stored::peek_repeat(&delivery.payload);
-        let (events, group) = (&arrived.events, arrived.events.group);
+        let events = &arrived.events;
+        let group = arrived.events.group;
         if self.queues.skip(
             events,
             &delivery,

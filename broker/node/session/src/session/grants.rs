@@ -167,14 +167,12 @@ impl Grants {
         self.ttl_ms = ttl_ms;
         self.failed_ms = matches!(answer, Err(Denial::Failed(_))).then_some(now_ms);
         encode(question.map(String::as_str), &mut self.key);
-        let (new, bytes) = (
-            Grant {
-                allowed_ms: now_ms,
-                answered_ms: now_ms,
-                is_refreshing: false,
-            },
-            ENTRY_BYTES + self.key.len(),
-        );
+        let new = Grant {
+            allowed_ms: now_ms,
+            answered_ms: now_ms,
+            is_refreshing: false,
+        };
+        let bytes = ENTRY_BYTES + self.key.len();
         match (&answer, self.grants.get_mut(&self.key[..])) {
             (Ok(()), Some(grant)) => *grant = new,
             (Err(Denial::Failed(_)), Some(grant)) => {
@@ -297,11 +295,9 @@ mod tests {
 
     #[test]
     fn a_backend_that_fails_renews_no_grant_beyond_the_grace() {
-        let (question, mut grants, mut asked) = (
-            Question::Exchange(Access::Write, "a"),
-            Grants::default(),
-            Vec::new(),
-        );
+        let question = Question::Exchange(Access::Write, "a");
+        let mut grants = Grants::default();
+        let mut asked = Vec::new();
         let last_allowed_ms = (0..1_000).take_while(|&now_ms| {
             let said = if now_ms == 0 {
                 Ok(())
@@ -321,11 +317,10 @@ mod tests {
 
     #[test]
     fn a_step_that_waits_loses_a_grant_that_a_refresh_revokes() {
-        let (question, other) = (
-            Question::Exchange(Access::Write, "a"),
-            Question::Exchange(Access::Write, "b"),
-        );
-        let (mut grants, mut asked) = (Grants::default(), Vec::new());
+        let question = Question::Exchange(Access::Write, "a");
+        let other = Question::Exchange(Access::Write, "b");
+        let mut grants = Grants::default();
+        let mut asked = Vec::new();
         assert_eq!(grants.decide(question, (0, GRACE_MS), &mut asked), None);
         answer(&mut grants, asked.remove(0), Ok(()), 0);
         grants.end_step();

@@ -89,7 +89,8 @@ impl Host {
             metadata,
             ..
         } = &*self.shared;
-        let (view, rng) = (metadata.view().clone(), StdRng::from_os_rng());
+        let view = metadata.view().clone();
+        let rng = StdRng::from_os_rng();
         Session::new(
             Arc::clone(limits),
             neighbours,
@@ -120,7 +121,8 @@ impl Host {
         session: &Session,
         effect: Effect,
     ) -> Option<LocalBoxFuture<'static, Completion>> {
-        let (shared, directory) = (&self.shared, &self.shared.directory);
+        let shared = &self.shared;
+        let directory = &self.shared.directory;
         let submit = |change, user: &str| {
             let metadata = shared.metadata.on_behalf_of(user);
             async move {
@@ -176,14 +178,13 @@ impl Host {
                 })
             }
             Effect::Ask(asking) => {
-                let ((logins, view), principal, vhost) = (
-                    logins(),
-                    Arc::clone(&session.principal),
-                    session.vhost.clone(),
-                );
+                let (logins, view) = logins();
+                let principal = Arc::clone(&session.principal);
+                let vhost = session.vhost.clone();
                 Box::pin(async move {
                     let question = asking.question.map(String::as_str);
-                    let (trace, is_review) = (&Trace::default(), asking.purpose == Purpose::Review);
+                    let trace = &Trace::default();
+                    let is_review = asking.purpose == Purpose::Review;
                     let patience = if asking.purpose == Purpose::Brief {
                         PATIENCE
                     } else {

@@ -108,7 +108,8 @@ impl Session {
 
     /// Pings a client once whose heartbeat is late: browsers slow down the timers of hidden pages.
     pub(super) fn ping_if_late(&mut self) {
-        let (alive_ms, io) = (self.last_alive_ms(), &mut self.io);
+        let alive_ms = self.last_alive_ms();
+        let io = &mut self.io;
         let is_late = io.heartbeat_ms > 0 && self.now_ms >= alive_ms + io.heartbeat_ms * 5 / 4;
         if let Some(upgrade) = io
             .upgrade
@@ -222,7 +223,9 @@ impl Session {
 
     /// Why the socket of an open connection must not be read.
     pub fn hold(&self) -> Option<Hold> {
-        let (limits, memory, output) = (&self.limits, &self.memory, &self.io.output);
+        let limits = &self.limits;
+        let memory = &self.memory;
+        let output = &self.io.output;
         let holds = [
             (Hold::Alarm, self.is_blocked()),
             (Hold::AuthBackend, self.awaits_backend()),
@@ -357,7 +360,8 @@ impl Session {
     /// queues.
     pub fn on_written(&mut self, written: usize) {
         let io = &mut self.io;
-        (io.sent_ms, io.written_ms) = (self.now_ms, self.now_ms);
+        io.sent_ms = self.now_ms;
+        io.written_ms = self.now_ms;
         io.traffic.send_oct += written as u64;
         io.traffic.send_cnt += 1;
         io.output.advance(written);

@@ -245,10 +245,8 @@ impl Session {
             head,
             chunk.payload.slice(ChunkHead::LEN..),
         );
-        let (group, len) = (
-            consumer.group,
-            u32::try_from(chunk.payload.len()).unwrap_or(u32::MAX),
-        );
+        let group = consumer.group;
+        let len = u32::try_from(chunk.payload.len()).unwrap_or(u32::MAX);
         ledger
             .tally
             .queue(&mut self.tally, group, Kind::Stream)
@@ -355,12 +353,11 @@ impl Session {
         let Some(ledger) = self.ledgers.get(channel) else {
             return;
         };
-        (ledger.confirms, ledger.transaction, ledger.prefetch) =
-            (None, None, SharedPrefetch::default());
-        let (consumers, mut unacked) = (
-            ledger.consumers.clone(),
-            std::mem::take(&mut ledger.unacked),
-        );
+        ledger.confirms = None;
+        ledger.transaction = None;
+        ledger.prefetch = SharedPrefetch::default();
+        let consumers = ledger.consumers.clone();
+        let mut unacked = std::mem::take(&mut ledger.unacked);
         if unacked.len() > 0 {
             // The consumers are stopped first, or the queues would deliver requeued messages to
             // them again.

@@ -151,7 +151,9 @@ impl Session {
             }
             (End::Fault, _) => {}
             (End::ByClient(text), _) => {
-                let (peer, user, vhost) = (self.endpoints.peer, &self.user, &self.vhost);
+                let peer = self.endpoints.peer;
+                let user = &self.user;
+                let vhost = &self.vhost;
                 tracing::info!(%peer, %user, %vhost, reply_text = %text, "connection closed by its client");
                 self.enter_end(Phase::Answering, None);
             }
@@ -182,7 +184,9 @@ impl Session {
     /// The client has closed the socket, or it failed.
     pub fn on_lost(&mut self) {
         if self.phase == Phase::Running {
-            let (peer, user, vhost) = (self.endpoints.peer, &self.user, &self.vhost);
+            let peer = self.endpoints.peer;
+            let user = &self.user;
+            let vhost = &self.vhost;
             tracing::warn!(%peer, %user, %vhost, "connection lost: its client did not close it");
         }
         self.end(End::HangUp);
@@ -279,7 +283,8 @@ impl Session {
 
     /// Handles timeouts and heartbeats, and sends lost batches again.
     pub fn on_tick(&mut self) {
-        let (now_ms, peer) = (self.now_ms, self.endpoints.peer);
+        let now_ms = self.now_ms;
+        let peer = self.endpoints.peer;
         self.notify(|session, out| {
             session
                 .queues
@@ -294,7 +299,8 @@ impl Session {
         if now_ms >= self.last_alive_ms().max(self.io.written_ms) + TICK_MS {
             self.shrink();
         }
-        let (heartbeat_ms, client_ms) = (self.io.heartbeat_ms, self.io.client_heartbeat_ms);
+        let heartbeat_ms = self.io.heartbeat_ms;
+        let client_ms = self.io.client_heartbeat_ms;
         if self
             .deadline_ms
             .is_some_and(|deadline_ms| now_ms >= deadline_ms)

@@ -98,7 +98,8 @@ impl Session {
     /// Closes the connection if it holds too much, and slowing it down would not help.
     pub(super) fn count_memory(&mut self, buffered: Buffered) {
         self.count_unread();
-        let (buffers, declared) = (self.count_buffers(buffered), self.count_declared());
+        let buffers = self.count_buffers(buffered);
+        let declared = self.count_declared();
         if let Err(refusal) = buffers.and(declared)
             && self.phase == Phase::Running
             // The broker's own clients have bounds of their own, and must be able to end in order.
@@ -109,14 +110,16 @@ impl Session {
     }
 
     fn count_buffers(&mut self, buffered: Buffered) -> Result<(), Refusal> {
-        let (memory, unapplied) = (&mut self.memory, self.queues.unapplied_bytes());
+        let memory = &mut self.memory;
+        let unapplied = self.queues.unapplied_bytes();
         if let Some(size) = memory.large_message.take() {
             memory.back_pressure.on_large_message(size, self.now_ms);
         }
         memory
             .back_pressure
             .update(unapplied, buffered.unfinished, self.now_ms);
-        (memory.held, memory.of_protocol) = (buffered.held, buffered.declared);
+        memory.held = buffered.held;
+        memory.of_protocol = buffered.declared;
         // Only further input from the client frees these.
         let needs_input = buffered.unfinished + self.ledgers.transaction_bytes;
         memory
@@ -161,7 +164,8 @@ impl Session {
     /// Updates the count of unread output. If the node needs the memory, disconnects a client that
     /// does not read.
     pub(super) fn count_unread(&mut self) {
-        let (memory, bytes) = (&mut self.memory, self.io.output.len());
+        let memory = &mut self.memory;
+        let bytes = self.io.output.len();
         if memory.unread.bytes() == 0 {
             memory.unread_since_ms = self.now_ms;
         }
@@ -184,7 +188,8 @@ impl Session {
         let is_urgent =
             bytes > 0 && memory.unread.is_node_above(2) && memory.unread.exceeded_limit().is_some();
         if is_urgent || memory.unread.share().is_some_and(|share| stalled >= share) {
-            let (peer, limit) = (self.endpoints.peer, "limits.client_memory_max");
+            let peer = self.endpoints.peer;
+            let limit = "limits.client_memory_max";
             tracing::warn!(%peer, bytes, limit, "connection closed: its client does not read, and the node needs the memory");
             memory.unread.set(0);
             self.end(End::HangUp);

@@ -70,7 +70,8 @@ impl Session {
                 self.check_vhost(vhost)?;
             }
             if self.phase == Phase::Opening {
-                (self.vhost, self.deadline_ms) = (vhost.into(), Some(self.now_ms + WAIT_MS_MAX));
+                self.vhost = vhost.into();
+                self.deadline_ms = Some(self.now_ms + WAIT_MS_MAX);
             }
             self.phase = if stage.is_locked() {
                 Phase::Switching
@@ -97,7 +98,9 @@ impl Session {
             }
             Ok(()) => {
                 tracing::info!(peer = %self.endpoints.peer, user = %self.user, vhost = %self.vhost, "connection relayed");
-                (self.phase, self.deadline_ms, self.login.password) = (Phase::Relayed, None, None);
+                self.phase = Phase::Relayed;
+                self.deadline_ms = None;
+                self.login.password = None;
                 // Only the old broker sees the client's new tokens, so it enforces the expiry.
                 self.login.expires_ms = None;
             }

@@ -192,25 +192,23 @@ impl Session {
         self.login.claimed = Some((user.chars().take(LOGGED_NAME_MAX).collect(), mechanism));
         self.phase = Phase::CheckingLogin;
         let password = password.map(|password| Password(password.into()));
-        let (catalog, credentials) = (
-            self.catalog(),
-            Credentials {
-                peer: self.endpoints.peer.ip(),
-                user,
-                password,
-                is_http: false,
-                vhost: self
-                    .permissions
-                    .device
-                    .as_ref()
-                    .map(|device| device.vhost.clone()),
-                client_id: self
-                    .permissions
-                    .device
-                    .as_ref()
-                    .map(|device| device.client_id.clone()),
-            },
-        );
+        let catalog = self.catalog();
+        let credentials = Credentials {
+            peer: self.endpoints.peer.ip(),
+            user,
+            password,
+            is_http: false,
+            vhost: self
+                .permissions
+                .device
+                .as_ref()
+                .map(|device| device.vhost.clone()),
+            client_id: self
+                .permissions
+                .device
+                .as_ref()
+                .map(|device| device.client_id.clone()),
+        };
         match self.limits.logins.known(&catalog, &credentials) {
             Some(principal) => self.on_login_checked(Ok(Arc::new(principal))),
             None => self.effects.push(Effect::LogIn(Box::new(credentials))),
@@ -234,7 +232,8 @@ impl Session {
 
     /// Decides whether somebody whom the backends have accepted may connect, from here and now.
     fn admit(&mut self, principal: Arc<Principal>, mechanism: Mechanism) {
-        let (catalog, name) = (self.catalog(), &principal.name);
+        let catalog = self.catalog();
+        let name = &principal.name;
         let account = principal.account(&catalog);
         if principal.is_local() && account.is_none() {
             return self.refuse_login(mechanism, name, &format!("user '{name}' - not found"));
@@ -255,10 +254,8 @@ impl Session {
         }
         self.tally.report().logins.succeeded += 1;
         self.note(|| Activity::Login(printable(name), mechanism, None));
-        (self.login.mechanism, self.login.password_epoch) = (
-            mechanism.name(),
-            account.map_or(0, |user| user.password_epoch),
-        );
+        self.login.mechanism = mechanism.name();
+        self.login.password_epoch = account.map_or(0, |user| user.password_epoch);
         self.set_principal(principal);
         self.phase = Phase::Tuning;
         let (channel_max, frame_max) = self.offered_limits();
@@ -275,7 +272,8 @@ impl Session {
         } else {
             printable(&principal.name).into()
         };
-        (self.login.expires_ms, self.principal) = (principal.expires_ms, principal);
+        self.login.expires_ms = principal.expires_ms;
+        self.principal = principal;
         self.permissions.granted.clear();
         self.permissions.grants.forget_grants();
         self.permissions.grants.end_step();
@@ -309,7 +307,8 @@ impl Session {
     /// For a client within the broker, which has checked the user itself: takes the place of the
     /// login and the tuning.
     pub(crate) fn act_for(&mut self, principal: Arc<Principal>) {
-        (self.login.is_internal, self.queues.speculates) = (true, false);
+        self.login.is_internal = true;
+        self.queues.speculates = false;
         self.set_principal(principal);
         self.phase = Phase::Opening;
     }
@@ -318,7 +317,8 @@ impl Session {
     /// never. Panics unless the client has just logged in.
     pub fn tune(&mut self, heartbeat_ms: u64, client_heartbeat_ms: u64) {
         assert_eq!(self.phase, Phase::Tuning);
-        (self.io.heartbeat_ms, self.io.client_heartbeat_ms) = (heartbeat_ms, client_heartbeat_ms);
+        self.io.heartbeat_ms = heartbeat_ms;
+        self.io.client_heartbeat_ms = client_heartbeat_ms;
         self.phase = Phase::Opening;
     }
 
@@ -362,7 +362,8 @@ impl Session {
     pub(super) fn on_opened(&mut self, result: Result<(), Refusal>) {
         self.login.password = None;
         if result.is_ok() {
-            (self.phase, self.deadline_ms) = (Phase::Running, None);
+            self.phase = Phase::Running;
+            self.deadline_ms = None;
             self.permissions.review.renew(self.now_ms);
             self.note(|| Activity::Opened);
             if !self.login.is_internal {
@@ -378,7 +379,8 @@ impl Session {
         let known = catalog
             .vhost(vhost)
             .ok_or_else(|| metadata::Refusal::NoVhost(vhost.into()))?;
-        (self.vhost, self.permissions.is_current) = (known.name.clone(), false);
+        self.vhost = known.name.clone();
+        self.permissions.is_current = false;
         self.allow(Question::Vhost(self.endpoints.peer.ip()))
             .inspect_err(|refusal| {
                 if refusal.reason != Reason::Undecided && self.phase != Phase::Running {
@@ -391,7 +393,8 @@ impl Session {
     /// [request](Session::request). Panics unless the phase is [`Phase::Running`].
     pub fn open_channel(&mut self, number: u16, confirms: bool) -> Result<ChannelId, Refusal> {
         assert_eq!(self.phase, Phase::Running);
-        let (node, max) = (&self.limits.node_name, self.limits.channels_max);
+        let node = &self.limits.node_name;
+        let max = self.limits.channels_max;
         if max > 0 && self.counts.channels() >= max {
             return over_limit(format!(
                 "number of channels opened on node '{node}' has reached the maximum allowed limit \
@@ -446,7 +449,9 @@ impl Session {
 
     /// `count` includes the new connection.
     fn check_connection_limits(&mut self, count: LimitUsage) -> Result<(), Refusal> {
-        let ((of_vhost, of_user), user, vhost) = (self.connections_max(), &self.user, &self.vhost);
+        let (of_vhost, of_user) = self.connections_max();
+        let user = &self.user;
+        let vhost = &self.vhost;
         if let Some(max) = of_vhost.filter(|max| count.vhost > *max) {
             return over_limit(format!(
                 "access to vhost '{vhost}' refused for user '{user}': connection limit ({max}) is \

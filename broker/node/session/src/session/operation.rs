@@ -137,7 +137,8 @@ impl Session {
     }
 
     pub(super) fn queue_found(&self, queue: &Queue, ready: u64, consumers: u64) -> Step {
-        let (name, leader) = (queue.name.clone(), self.queues.leader(queue.group));
+        let name = queue.name.clone();
+        let leader = self.queues.leader(queue.group);
         Ok(Progress::Done(Answer::Queue {
             name,
             ready,

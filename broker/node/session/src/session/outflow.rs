@@ -31,7 +31,8 @@ impl Outflow {
     /// Records that a message of `size` bytes was sent.
     #[inline]
     pub(super) fn sent(&mut self, session: &Session, targets: &Targets, size: usize) {
-        (self.size, self.copies) = (self.size.max(size), self.copies.max(targets.groups.len()));
+        self.size = self.size.max(size);
+        self.copies = self.copies.max(targets.groups.len());
         if *targets.groups != *self.slowest.as_slice() {
             let groups = targets.groups.iter().copied().chain(self.slowest);
             self.slowest = groups.max_by_key(|group| session.queues.unapplied_in(*group));
@@ -40,13 +41,15 @@ impl Outflow {
 
     /// Records that the publisher has got new credit.
     pub fn granted(&mut self) {
-        (self.size, self.copies) = (self.size.div_ceil(2), self.copies.div_ceil(2));
+        self.size = self.size.div_ceil(2);
+        self.copies = self.copies.div_ceil(2);
     }
 
     /// The number of further messages that have room. At least 1 once the queue has applied
     /// everything.
     pub fn room(&self, session: &Session) -> usize {
-        let (queues, limits) = (&session.queues, &session.limits);
+        let queues = &session.queues;
+        let limits = &session.limits;
         let (bytes, commands) = self
             .slowest
             .map_or((0, 0), |group| queues.unapplied_in(group));

@@ -162,7 +162,8 @@ impl SharedPrefetch {
                     .map_or(&mut self.unacked_of_ended, |share| &mut share.unacked) += 1;
             }
         }
-        (self.limit, self.has_changed) = (limit, true);
+        self.limit = limit;
+        self.has_changed = true;
         Vec::new()
     }
 
@@ -202,7 +203,8 @@ impl SharedPrefetch {
     pub(super) fn delivered(&mut self, id: u32) {
         if let Some(share) = self.shares.get_mut(&id) {
             self.delivered_count += 1;
-            (share.unacked, share.last_delivered) = (share.unacked + 1, self.delivered_count);
+            share.unacked = share.unacked + 1;
+            share.last_delivered = self.delivered_count;
         }
     }
 
@@ -220,14 +222,16 @@ impl SharedPrefetch {
     /// Records that the consumer's queue has more messages for it than its allowance permits.
     pub(super) fn on_backlog(&mut self, id: u32) {
         if let Some(share) = self.shares.get_mut(&id) {
-            (share.has_backlog, self.has_changed) = (true, true);
+            share.has_backlog = true;
+            self.has_changed = true;
         }
     }
 
     /// The consumer's queue has applied the latest allowance, or did not answer in time.
     pub(super) fn on_applied(&mut self, id: u32) {
         if let Some(share) = self.shares.get_mut(&id) {
-            (share.replaced, self.has_changed) = (None, true);
+            share.replaced = None;
+            self.has_changed = true;
         }
     }
 
@@ -256,7 +260,8 @@ impl SharedPrefetch {
     /// not use up an allowance, it has no more messages for the consumer.
     fn rebalance(&mut self, is_idle: impl Fn(u64) -> bool) -> Vec<(u32, u32)> {
         self.has_changed = false;
-        let (capacity, count) = (self.capacity(), self.shares.len() as u32);
+        let capacity = self.capacity();
+        let count = self.shares.len() as u32;
         let fair_share = (capacity / count.max(1)).max(1);
         let mut unreserved = self
             .shares
@@ -299,7 +304,8 @@ impl SharedPrefetch {
         for pass in 0..PASSES {
             for plan in &mut plans {
                 let more = plan.demands[pass].saturating_sub(plan.target).min(left);
-                (plan.target, left) = (plan.target + more, left - more);
+                plan.target = plan.target + more;
+                left = left - more;
             }
         }
         let mut changed = Vec::new();

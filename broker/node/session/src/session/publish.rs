@@ -366,7 +366,8 @@ impl Session {
 
     /// Routes a message with one routing key, from the cache if possible.
     fn route_by_key(&mut self, message: &Message<'_>) -> Result<Targets, Refusal> {
-        let (exchange, routing_key) = (&*message.exchange, &*message.routing_key);
+        let exchange = &*message.exchange;
+        let routing_key = &*message.routing_key;
         let cached = self.routes.get(exchange, routing_key);
         // A token's scopes have allowed every cached route, because a new token clears the cache.
         if cached.is_none() || !matches!(self.principal.rights, Rights::Scopes(_)) {
@@ -510,10 +511,8 @@ impl Session {
         );
         // The size of a socket read bounds the bytes that a turn sends to one queue. Copies for
         // several multiply them.
-        let (confirm, is_copied) = (
-            number.or(tag).map(|number| (channel, number)),
-            groups.len() > 1,
-        );
+        let confirm = number.or(tag).map(|number| (channel, number));
+        let is_copied = groups.len() > 1;
         if targets.keys.is_empty() {
             self.send_to_queues(publish, targets, confirm, is_copied);
             return is_routed;

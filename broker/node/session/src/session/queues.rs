@@ -478,7 +478,8 @@ impl Queues {
             && !unwritten.is_half_full()
             && let Some(group) = self.behind.pop_front()
         {
-            let (share, bytes_max) = (Share::of(self.stream_consumers), unwritten.max as u64 / 2);
+            let share = Share::of(self.stream_consumers);
+            let bytes_max = unwritten.max as u64 / 2;
             let client = self.known(group);
             if let Some(request) =
                 client.and_then(|client| client.fetch_skipped(bytes_max, share, now_ms))
@@ -519,16 +520,19 @@ impl Queues {
             }
             entry.client.seal(now_ms);
             let is_admitted = self.window.admits(entry, now_ms);
-            let (client, mut is_down) = (&mut entry.client, false);
+            let client = &mut entry.client;
+            let mut is_down = false;
             while is_admitted && let Some(batch) = client.next_send() {
-                let (len, (_, publishes)) = (batch.len(), record::peek(&batch));
+                let len = batch.len();
+                let (_, publishes) = record::peek(&batch);
                 if let Err(error) = sender.send(group, batch) {
                     client.not_sent(len);
                     self.has_unsent |= error == NotSent::Full;
                     is_down = error == NotSent::NoLeader && sender.is_down(group);
                     break;
                 }
-                (entry.was_sent, entry.leader) = (true, sender.leader_node(group));
+                entry.was_sent = true;
+                entry.leader = sender.leader_node(group);
                 if publishes > 0 {
                     self.publish_counts.increment(group);
                 }
@@ -628,7 +632,8 @@ impl Leaders {
     /// To be called regularly: allows asking other nodes for unknown leaders again.
     pub fn on_tick(&mut self, now_ms: u64) {
         if now_ms >= self.round_ms + ASK_MS {
-            (self.round, self.round_ms) = (self.round + 1, now_ms);
+            self.round = self.round + 1;
+            self.round_ms = now_ms;
         }
     }
 
@@ -695,7 +700,8 @@ impl BatchSender for Leaders {
         // A dormant queue elects a leader only when it is asked for one.
         let (due, pause) = self.missed.entry(group).or_insert((0, 1));
         if *due <= self.round {
-            (*due, *pause) = (self.round + *pause, ASK_PAUSE_MAX.min(2 * *pause));
+            *due = self.round + *pause;
+            *pause = ASK_PAUSE_MAX.min(2 * *pause);
             directory.ask(group, false);
         }
         Err(NotSent::NoLeader)
@@ -719,7 +725,8 @@ impl BatchSender for Leaders {
     }
 
     fn is_down(&self, group: u64) -> bool {
-        let (queue, up) = (self.view.queue_by_group(group), self.directory.reachable());
+        let queue = self.view.queue_by_group(group);
+        let up = self.directory.reachable();
         queue.is_some_and(|queue| {
             2 * queue
                 .replicas()

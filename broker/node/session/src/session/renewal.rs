@@ -50,7 +50,8 @@ impl Session {
     }
 
     pub(super) fn expire(&mut self) {
-        (self.login.expires_ms, self.permissions.review.is_revoked) = (None, true);
+        self.login.expires_ms = None;
+        self.permissions.review.is_revoked = true;
         self.fail(Refusal::new(Reason::Expired, "credential expired"));
     }
 
@@ -72,10 +73,8 @@ impl Session {
     pub fn renew(&mut self, secret: &[u8], checks_password: bool) {
         let pair = backends(&self.principal);
         if checks_password || [pair.authn, pair.authz].contains(&BackendKind::OAuth2) {
-            let (user, password) = (
-                self.principal.name.to_string(),
-                Some(Password(secret.to_vec())),
-            );
+            let user = self.principal.name.to_string();
+            let password = Some(Password(secret.to_vec()));
             let credentials = Credentials {
                 peer: self.endpoints.peer.ip(),
                 user,
@@ -149,7 +148,8 @@ impl Session {
     /// After a renewal the protocol checks its links, and the client can still settle what it has.
     /// A review leaves it nothing.
     pub(super) fn end_unreadable_consumers(&mut self, is_review: bool) {
-        let (catalog, mut checked) = (self.catalog(), BTreeMap::new());
+        let catalog = self.catalog();
+        let mut checked = BTreeMap::new();
         self.add_work(self.consumers.len());
         for (id, group) in self.consumer_queues(None) {
             let Some(queue) = catalog

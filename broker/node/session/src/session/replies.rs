@@ -178,7 +178,8 @@ impl Session {
     }
 
     pub(super) fn find_requester(&mut self, token: &Token) -> Requester {
-        let (own, other) = (self.id, token.session);
+        let own = self.id;
+        let other = token.session;
         if own.node == other.node {
             return if self.replies.contains(token, &self.vhost) {
                 Requester::Here
@@ -202,10 +203,8 @@ impl Session {
     /// Refuses a reply of `len` bytes whose copies are together larger than a message may be. They
     /// are all sent at once, and the header CC can name more than a thousand requesters.
     pub(super) fn check_reply_copies(&self, len: usize, requesters: usize) -> Result<(), Refusal> {
-        let (bytes, max) = (
-            len.saturating_mul(requesters) as u64,
-            self.limits.message_size_max,
-        );
+        let bytes = len.saturating_mul(requesters) as u64;
+        let max = self.limits.message_size_max;
         if requesters > 1 && bytes > max {
             let text = format!(
                 "{requesters} copies of a reply take {bytes} bytes, more than the max size {max}"

@@ -54,7 +54,8 @@ struct Round {
 impl Review {
     /// For a user whose backend has just allowed the virtual host.
     pub(super) fn renew(&mut self, now_ms: u64) {
-        (self.ended_ms, self.renewed_ms) = (now_ms, now_ms);
+        self.ended_ms = now_ms;
+        self.renewed_ms = now_ms;
     }
 
     /// The answer for a check that belongs to a review, which never waits.
@@ -167,10 +168,8 @@ impl Session {
                 self.check_holdings();
             }
         } else {
-            (
-                self.permissions.review.round,
-                self.permissions.review.refused,
-            ) = (Some(Box::default()), None);
+            self.permissions.review.round = Some(Box::default());
+            self.permissions.review.refused = None;
             self.check_holdings();
             self.continue_review();
         }
@@ -250,8 +249,9 @@ impl Session {
                 } else {
                     self.now_ms
                 };
-                (review.has_failed, review.ended_ms, review.round) =
-                    (round.has_failed, self.now_ms, None);
+                review.has_failed = round.has_failed;
+                review.ended_ms = self.now_ms;
+                review.round = None;
             }
         }
     }

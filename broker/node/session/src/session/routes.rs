@@ -51,7 +51,8 @@ impl Routes {
     /// Clears the cache if it is larger than `bytes_max`. Returns its size.
     pub(crate) fn trim(&mut self, bytes_max: usize) -> usize {
         if self.bytes > bytes_max {
-            (self.entries, self.bytes) = (FxHashMap::default(), 0);
+            self.entries = FxHashMap::default();
+            self.bytes = 0;
             self.uncacheable = FxHashMap::default();
         }
         self.bytes

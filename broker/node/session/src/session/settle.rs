@@ -37,7 +37,8 @@ impl Session {
         modification: Option<Modification<'_>>,
     ) -> Result<(), Refusal> {
         if modification.is_some_and(|modification| !Modified::fits(modification.annotations)) {
-            let (entries, bytes) = (Modified::ENTRIES_MAX, Modified::BYTES_MAX);
+            let entries = Modified::ENTRIES_MAX;
+            let bytes = Modified::BYTES_MAX;
             let text = format!(
                 "the annotations of a modified outcome exceed {entries} entries or {bytes} bytes"
             );
@@ -139,8 +140,10 @@ impl Session {
     /// has settled them, with whatever outcome.
     pub(super) fn time_out(&mut self, id: u32, seqs: &[u64]) -> Option<Event> {
         let consumer = self.consumers.get_mut(&id)?;
-        let (channel, queue) = (consumer.channel, self.queues.known(consumer.group)?);
-        let (seqs, mut tags) = (BTreeSet::from_iter(seqs), Vec::new());
+        let channel = consumer.channel;
+        let queue = self.queues.known(consumer.group)?;
+        let seqs = BTreeSet::from_iter(seqs);
+        let mut tags = Vec::new();
         let visited = self
             .ledgers
             .get(channel)?

@@ -56,7 +56,8 @@ impl StreamOptions {
         let at = match arguments.get(OFFSET) {
             None => At::Next(true),
             Some(value) => start(value).ok_or_else(|| {
-                let (resource, kind) = (queue.resource(), value.type_name());
+                let resource = queue.resource();
+                let kind = value.type_name();
                 let value = term::print(value);
                 let term = format!("{{invalid_stream_offset_arg,{{{kind},{value}}}}}");
                 let text = format!("invalid arg '{OFFSET}' for {resource}: {term}");

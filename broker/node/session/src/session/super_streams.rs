@@ -18,7 +18,8 @@ impl Session {
         )? {
             return Retry::DeclareSuperStream(new).wait();
         }
-        let (catalog, limits) = (self.catalog(), &self.limits);
+        let catalog = self.catalog();
+        let limits = &self.limits;
         let nodes = (self.id.node, &limits.members[..], limits.group_size);
         let change = new.declaration(
             &catalog,

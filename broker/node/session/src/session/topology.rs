@@ -186,7 +186,9 @@ impl Session {
                 _ => Ok(()),
             });
         if decided(allowed.and_then(|()| self.check_current()))?.is_none() {
-            let (source, key, arguments) = (source.into(), routing_key.into(), arguments.detach());
+            let source = source.into();
+            let key = routing_key.into();
+            let arguments = arguments.detach();
             return Retry::Bind {
                 source,
                 destination,
@@ -392,8 +394,11 @@ impl Session {
         }
         self.count_declaration(&declare.arguments)?;
         if !declare.is_transient() {
-            let (local, limits, lagging) = (self.id.node, &self.limits, self.view.lagging_peers());
-            let (size, locator) = (limits.group_size, limits.leader_locator);
+            let local = self.id.node;
+            let limits = &self.limits;
+            let lagging = self.view.lagging_peers();
+            let size = limits.group_size;
+            let locator = limits.leader_locator;
             declare.placement = place_replicas(
                 &catalog,
                 local,

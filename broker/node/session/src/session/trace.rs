@@ -87,7 +87,8 @@ impl Session {
             .iter()
             .filter_map(|group| catalog.queue_by_group(*group));
         let names = names.map(|queue| text(&queue.name)).collect();
-        let (exchange, head) = (&*message.exchange, &message.head);
+        let exchange = &*message.exchange;
+        let head = &message.head;
         let copied = head
             .attributes
             .copies
@@ -136,7 +137,8 @@ impl Session {
         };
         let stored = message.stored;
         let name = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        let (exchange, routing_key) = (name(stored.exchange), name(stored.routing_key));
+        let exchange = name(stored.exchange);
+        let routing_key = name(stored.routing_key);
         if exchange == EXCHANGE {
             return;
         }

@@ -110,10 +110,8 @@ impl Session {
                 .copies
                 .as_ref()
                 .map_or(0, Copies::bytes);
-        let (count_max, max) = (
-            self.limits.transaction_messages_max,
-            self.limits.transaction_bytes_max,
-        );
+        let count_max = self.limits.transaction_messages_max;
+        let max = self.limits.transaction_bytes_max;
         let size = self.ledgers.transaction_bytes.saturating_add(cost);
         let transaction = self
             .ledgers
@@ -164,7 +162,8 @@ impl Session {
                     .push_back(Event::Returned(channel, Box::new(message)));
             }
         }
-        let (ledger, mut groups) = (self.ledgers.requesting(channel), BTreeSet::new());
+        let ledger = self.ledgers.requesting(channel);
+        let mut groups = BTreeSet::new();
         for (
             outcome,
             _,

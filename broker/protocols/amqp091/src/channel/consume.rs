@@ -127,7 +127,8 @@ impl Channel {
             }
             (Parcel::Reply(_), _) => return,
         };
-        let (number, frame_max) = (self.id.number, client.frame_max);
+        let number = self.id.number;
+        let frame_max = client.frame_max;
         client
             .session
             .deliver(self.id, parcel, |out, consumer, tag, content| {
@@ -135,11 +136,9 @@ impl Channel {
                     Some(replies) => (replies.tag.as_bytes(), &[][..], replies.name.as_bytes()),
                     None => (consumer.as_bytes(), content.exchange, content.routing_key),
                 };
-                let (again, properties, body) = (
-                    content.attempt.is_redelivered,
-                    content.properties(),
-                    content.body(),
-                );
+                let again = content.attempt.is_redelivered;
+                let properties = content.properties();
+                let body = content.body();
                 if let Some(ready) = ready {
                     self.waiting = None;
                     output::put_get_ok(

@@ -87,7 +87,8 @@ impl Connection {
                 },
             ) => {
                 let tuned = handshake::tune(session.limits(), channel_max, frame_max)?;
-                (self.client.frame_max, self.channel_max) = (tuned.frame_max, tuned.channel_max);
+                self.client.frame_max = tuned.frame_max;
+                self.channel_max = tuned.channel_max;
                 let heartbeat_ms = u64::from(heartbeat) * 1_000;
                 session.tune(heartbeat_ms, heartbeat_ms);
             }

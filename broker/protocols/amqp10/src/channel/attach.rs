@@ -82,7 +82,8 @@ impl Channel {
         attach: &Attach<'_>,
         body: &[u8],
     ) -> Result<(), Fault> {
-        let (handle, max) = (attach.handle, self.handle_max);
+        let handle = attach.handle;
+        let max = self.handle_max;
         if handle > max {
             let text =
                 format!("link handle value ({handle}) exceeds maximum link handle value ({max})");
@@ -208,7 +209,8 @@ impl Channel {
                     );
                 }
             };
-        let (id, session) = (self.id, &mut client.session);
+        let id = self.id;
+        let session = &mut client.session;
         let link = self.attaching(attach);
         if is_dynamic && link.temporary.is_none() && !source::wants_replies(attach) {
             if !has_capability(capabilities, "temporary-queue") {
@@ -295,7 +297,8 @@ impl Channel {
                 if let Some(AnyTarget::Target(target @ Target { dynamic: true, .. })) =
                     &mut reply.target
                 {
-                    (target.address, target.dynamic_node_properties) = (address, node);
+                    target.address = address;
+                    target.dynamic_node_properties = node;
                 }
                 reply.max_message_size = Some(client.session.limits().message_size_max);
                 client.send(self.windows.channel, &reply);
@@ -303,7 +306,8 @@ impl Channel {
             }
             Role::Outgoing(outgoing) => {
                 if let Some(source) = reply.source.as_mut().filter(|source| source.dynamic) {
-                    (source.address, source.dynamic_node_properties) = (address, node);
+                    source.address = address;
+                    source.dynamic_node_properties = node;
                 }
                 reply.max_message_size = attach.max_message_size;
                 source::send_attach(client, self.windows.channel, outgoing, reply);
@@ -323,8 +327,8 @@ impl Channel {
             return Ok(());
         };
         // The queue's deletion must not detach the link a second time.
-        let (was_attached, temporary) =
-            (!matches!(link.role, Role::Detached), link.temporary.take());
+        let was_attached = !matches!(link.role, Role::Detached);
+        let temporary = link.temporary.take();
         self.stop_link(client, handle);
         if !was_attached {
             self.remove_link(client, handle);
@@ -376,13 +380,11 @@ impl Channel {
     ) {
         tracing::debug!(peer = %client.session.endpoints().peer, handle, %fault, "link detached");
         self.stop_link(client, handle);
-        let (closed, error) = (
-            true,
-            Some(Error {
-                info,
-                ..fault.error()
-            }),
-        );
+        let closed = true;
+        let error = Some(Error {
+            info,
+            ..fault.error()
+        });
         client.send(
             self.id.number,
             &Detach {

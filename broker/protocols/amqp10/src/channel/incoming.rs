@@ -216,7 +216,8 @@ impl IncomingLink {
         if let Some(count) = flow.delivery_count
             && let Ok(unused) = u32::try_from(ahead(count, self.delivery_count))
         {
-            (self.delivery_count, self.credit) = (count, self.credit.saturating_sub(unused));
+            self.delivery_count = count;
+            self.credit = self.credit.saturating_sub(unused);
             self.renew_credit(client, windows);
         }
         if flow.echo {
@@ -252,10 +253,8 @@ impl IncomingLink {
         if self.credit == 0 && self.unconfirmed >= CREDIT {
             return Failure::link(TRANSFER_LIMIT_EXCEEDED, "a transfer without link credit");
         }
-        (self.credit, self.delivery_count) = (
-            self.credit.saturating_sub(1),
-            self.delivery_count.wrapping_add(1),
-        );
+        self.credit = self.credit.saturating_sub(1);
+        self.delivery_count = self.delivery_count.wrapping_add(1);
         Ok(Delivery {
             id,
             is_settled: false,
@@ -284,8 +283,10 @@ impl IncomingLink {
             return Ok(None);
         }
         delivery.is_settled |= transfer.settled == Some(true);
-        let (size, limits) = (bytes.len() + payload.len(), client.session.limits());
-        let (size_max, unfinished_max) = (limits.message_size_max, limits.unfinished_bytes_max);
+        let size = bytes.len() + payload.len();
+        let limits = client.session.limits();
+        let size_max = limits.message_size_max;
+        let unfinished_max = limits.unfinished_bytes_max;
         check_size(size, size_max).map_err(Failure::Channel)?;
         if transfer.more {
             if client.buffered.unfinished + size > unfinished_max {
@@ -367,7 +368,8 @@ impl IncomingLink {
                 }
             },
         };
-        let (head, body) = (incoming.head, std::slice::from_ref(&incoming.body).into());
+        let head = incoming.head;
+        let body = std::slice::from_ref(&incoming.body).into();
         let message = Message {
             exchange,
             routing_key,
@@ -616,7 +618,8 @@ impl Channel {
     /// Settles the deliveries that their queues have answered. Accepted ones with consecutive ids
     /// share a disposition.
     pub(super) fn send_outcomes(&mut self, client: &mut Client) {
-        let (channel, unconfirmed) = (self.windows.channel, &mut self.unconfirmed);
+        let channel = self.windows.channel;
+        let unconfirmed = &mut self.unconfirmed;
         let mut confirms = std::mem::take(&mut unconfirmed.confirms);
         client.session.take_confirms(self.id, &mut confirms);
         let mut accepted: Option<(u32, u32)> = None;

@@ -202,7 +202,8 @@ impl OutgoingLink {
             self.grant(&mut client.session, next);
         }
         if self.is_active != self.told_active && self.has_had_flow && self.unsent == 0 {
-            let (drain, available) = (false, None);
+            let drain = false;
+            let available = None;
             self.send_flow(client, windows, OwedFlow { drain, available });
         }
     }
@@ -212,7 +213,8 @@ impl OutgoingLink {
             let left = i64::from(credit) - ahead(self.delivery_count, flow.delivery_count);
             self.credit = left.clamp(0, u32::MAX.into()) as u32;
         }
-        let (drain, consumer) = (flow.drain, self.feed.consumer());
+        let drain = flow.drain;
+        let consumer = self.feed.consumer();
         if let Some(consumer) = consumer {
             session.grant(
                 consumer,
@@ -263,10 +265,8 @@ impl OutgoingLink {
         };
         if id.is_some() {
             check_size(head.len() + rest.len(), self.size_max.unwrap_or(u64::MAX))?;
-            (self.delivery_count, self.credit) = (
-                self.delivery_count.wrapping_add(1),
-                self.credit.saturating_sub(1),
-            );
+            self.delivery_count = self.delivery_count.wrapping_add(1);
+            self.credit = self.credit.saturating_sub(1);
         }
         let room = frame_max as usize - frame::TRANSFER_OVERHEAD;
         while windows.may_send() {
@@ -364,11 +364,10 @@ impl Channel {
         else {
             return Ok(None);
         };
-        let (session, head) = (&mut client.session, &mut client.head);
-        let (is_open, frames) = (
-            self.windows.may_send(),
-            (&mut self.windows, client.frame_max),
-        );
+        let session = &mut client.session;
+        let head = &mut client.head;
+        let is_open = self.windows.may_send();
+        let frames = (&mut self.windows, client.frame_max);
         let rest = match message {
             // A slice would keep all the deliveries that have arrived with this one, and those are
             // not counted.
@@ -560,7 +559,8 @@ impl Channel {
             }
         }
         if !settled {
-            let (is_receiver, settled) = (false, true);
+            let is_receiver = false;
+            let settled = true;
             client.send(
                 self.windows.channel,
                 &Disposition {

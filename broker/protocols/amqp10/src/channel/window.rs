@@ -76,7 +76,8 @@ impl Windows {
     }
 
     pub(super) fn on_flow(&mut self, flow: &Flow<'_>) -> Result<(), Fault> {
-        let (sent, seen) = (self.next_outgoing_id, flow.next_incoming_id.unwrap_or(0));
+        let sent = self.next_outgoing_id;
+        let seen = flow.next_incoming_id.unwrap_or(0);
         let Ok(in_transit) = u32::try_from(ahead(sent, seen)) else {
             let text = format!("next-incoming-id ({seen}) is ahead of next-outgoing-id ({sent})");
             return Err(Fault::new(WINDOW_VIOLATION, text));

@@ -39,8 +39,10 @@ pub fn decode(buffer: &mut BytesMut, size_max: u32) -> Result<Option<Frame>, Fau
     let Some(mut head) = buffer.get(..HEAD_LEN) else {
         return Ok(None);
     };
-    let (size, offset) = (head.get_u32() as usize, usize::from(head.get_u8()) * 4);
-    let (kind, channel) = (head.get_u8(), head.get_u16());
+    let size = head.get_u32() as usize;
+    let offset = usize::from(head.get_u8()) * 4;
+    let kind = head.get_u8();
+    let channel = head.get_u16();
     if size > size_max as usize {
         let text = format!("frame size ({size} bytes) > maximum frame size ({size_max} bytes)");
         return Err(Fault::new(FRAMING_ERROR, text));
@@ -66,7 +68,8 @@ pub fn is_request(input: &[u8]) -> bool {
     let Some(mut head) = input.get(..HEAD_LEN) else {
         return false;
     };
-    let (size, offset) = (head.get_u32() as usize, usize::from(head.get_u8()) * 4);
+    let size = head.get_u32() as usize;
+    let offset = usize::from(head.get_u8()) * 4;
     let performative = input
         .get(offset..size)
         .and_then(|mut body| Performative::decode(&mut body).ok());
@@ -104,7 +107,8 @@ fn put_before<'a, P: Composite<'a>>(
     performative: &P,
     payload_len: usize,
 ) {
-    let (start, [high, low]) = (out.len(), channel.to_be_bytes());
+    let start = out.len();
+    let [high, low] = channel.to_be_bytes();
     let kind = if P::CODE >= 0x40 { SASL } else { AMQP };
     out.put_slice(&[0, 0, 0, 0, 2, kind, high, low]);
     performative.write(&mut Writer::new(out));

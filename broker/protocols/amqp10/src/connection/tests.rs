@@ -27,7 +27,9 @@ impl Peer {
             password: None,
             tags: Vec::new(),
         };
-        let (cluster_id, token_key, defaults) = ("c".into(), "key".into(), Default::default());
+        let cluster_id = "c".into();
+        let token_key = "key".into();
+        let defaults = Default::default();
         let bootstrap = Bootstrap {
             version: 1,
             cluster_id,
@@ -42,7 +44,8 @@ impl Peer {
             incarnation: 1,
             id: 1,
         });
-        let (mut metadata, view) = (MetadataMachine::new(), View::new());
+        let mut metadata = MetadataMachine::new();
+        let view = View::new();
         metadata.apply(
             &Meta {
                 index: 1,
@@ -54,7 +57,8 @@ impl Peer {
             &mut Vec::new(),
         );
         view.publish(metadata.catalog().clone());
-        let (local, rng) = (([127, 0, 0, 1], 0).into(), StdRng::seed_from_u64(0));
+        let local = ([127, 0, 0, 1], 0).into();
+        let rng = StdRng::seed_from_u64(0);
         let endpoints = Endpoints {
             peer: local,
             local,
@@ -138,11 +142,9 @@ impl Peer {
                     .act(|session| session.complete(answer(effect, name)));
             }
         }
-        let (mut slices, mut output, mut heard) = (
-            [std::io::IoSlice::new(&[]); 16],
-            BytesMut::new(),
-            Vec::new(),
-        );
+        let mut slices = [std::io::IoSlice::new(&[]); 16];
+        let mut output = BytesMut::new();
+        let mut heard = Vec::new();
         self.core.session().output().chunks(&mut slices);
         slices
             .iter()
@@ -170,7 +172,8 @@ impl Peer {
 
 fn answer(effect: Effect, refused: &str) -> Completion {
     let Effect::Ask(asking) = effect else {
-        let (backend, subject) = (BackendKind::Http, String::new());
+        let backend = BackendKind::Http;
+        let subject = String::new();
         let rights = Rights::Remote(Remote {
             backend,
             subject,

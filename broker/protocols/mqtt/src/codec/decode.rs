@@ -62,7 +62,8 @@ pub(super) fn fixed_header(input: &[u8]) -> Result<Option<(usize, usize)>> {
     let Some((first, rest)) = input.split_first() else {
         return Ok(None);
     };
-    let (kind, flags) = (first >> 4, first & 15);
+    let kind = first >> 4;
+    let flags = first & 15;
     rule(kind != 0, "packet type 0 is reserved")?;
     let is_valid = match kind {
         PUBLISH => flags & 6 != 6 && flags & 14 != 8,
@@ -96,7 +97,8 @@ pub(super) fn version(body: &[u8]) -> Option<Version> {
 
 /// Decodes a complete packet whose fixed header has been checked.
 pub(super) fn packet(packet: BytesMut, header_len: usize, version: Version) -> Result<Packet> {
-    let (kind, flags) = (packet[0] >> 4, packet[0] & 15);
+    let kind = packet[0] >> 4;
+    let flags = packet[0] & 15;
     let mut reader = Reader {
         rest: &packet[header_len..],
         version,
@@ -170,7 +172,8 @@ impl<'a> Reader<'a> {
 
     /// The version, and whether the client is a bridge.
     fn protocol(&mut self) -> Result<(Version, bool)> {
-        let (name, level) = (self.binary()?, self.byte()?);
+        let name = self.binary()?;
+        let level = self.byte()?;
         rule(
             matches!(name, b"MQTT" | b"MQIsdp"),
             "the protocol name is not MQTT",
@@ -216,7 +219,8 @@ impl<'a> Reader<'a> {
         // The will and the password are copied, so that they do not keep the socket's read buffer
         // in memory.
         let will = |reader: &mut Self| -> Result<Publish> {
-            let (properties, topic) = (reader.properties(WILL)?, reader.topic()?.to_owned());
+            let properties = reader.properties(WILL)?;
+            let topic = reader.topic()?.to_owned();
             rule(!topic.is_empty(), "the will's topic is empty")?;
             let payload = Bytes::copy_from_slice(reader.binary()?);
             Ok(Publish {
@@ -263,10 +267,8 @@ impl<'a> Reader<'a> {
 
     /// Reads all but the payload.
     fn publish(&mut self, flags: u8) -> Result<Publish> {
-        let (topic, qos) = (
-            self.topic()?.to_owned(),
-            Qos::of(flags >> 1 & 3).unwrap_or_default(),
-        );
+        let topic = self.topic()?.to_owned();
+        let qos = Qos::of(flags >> 1 & 3).unwrap_or_default();
         let id = if qos == Qos::AtMostOnce {
             0
         } else {
@@ -289,7 +291,8 @@ impl<'a> Reader<'a> {
     }
 
     fn subscription(&mut self) -> Result<(String, Options)> {
-        let (filter, byte) = (self.filter()?, self.byte()?);
+        let filter = self.filter()?;
+        let byte = self.byte()?;
         let reserved = if self.version == Version::V5 {
             0xc0
         } else {
@@ -373,9 +376,11 @@ impl<'a> Reader<'a> {
             rest: self.rest.split_off(..len).ok_or_else(truncated)?,
             version: self.version,
         };
-        let (mut seen, mut forwarded) = (0_u64, Vec::new());
+        let mut seen = 0_u64;
+        let mut forwarded = Vec::new();
         while !reader.rest.is_empty() {
-            let (start, id) = (reader.rest, reader.byte()?);
+            let start = reader.rest;
+            let id = reader.byte()?;
             if !is_property_of(kind, id) {
                 return Err(malformed(format!(
                     "property {id:#04x} does not belong in this packet"

@@ -235,7 +235,8 @@ fn publishes() -> impl Strategy<Value = Publish> {
 fn check_any(mut input: BytesMut, version: Version) {
     peek_version(&input);
     loop {
-        let (len, before) = (peek_len(&input), input.len());
+        let len = peek_len(&input);
+        let before = input.len();
         let Ok(Some(packet)) = Packet::decode(&mut input, version) else {
             return;
         };

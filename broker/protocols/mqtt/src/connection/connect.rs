@@ -48,8 +48,9 @@ pub(super) struct Connecting {
 
 impl Connection {
     pub(super) fn on_connect(&mut self, connect: Connect) -> Result<(), Fault> {
-        let (version, clean_start, asked) =
-            (connect.version, connect.clean_start, &connect.properties);
+        let version = connect.version;
+        let clean_start = connect.clean_start;
+        let asked = &connect.properties;
         let settings = self.settings();
         let expiry_s = if version == Version::V5 || clean_start {
             asked.session_expiry_s.unwrap_or(0)
@@ -172,7 +173,8 @@ impl Connection {
         password: Option<Bytes>,
     ) -> Result<(String, Identity), Fault> {
         let catalog = self.session.catalog();
-        let (limits, endpoints) = (self.session.limits(), self.session.endpoints());
+        let limits = self.session.limits();
+        let endpoints = self.session.endpoints();
         let (named, user) = match user.map(|user| user.rsplit_once(':').ok_or(user)) {
             Some(Ok((vhost, user))) => (Some(vhost.to_owned()), Some(user)),
             Some(Err(user)) => (None, Some(user)),
@@ -321,10 +323,8 @@ impl Connection {
             code: Code::SUCCESS,
             properties,
         });
-        (self.state, self.first_packet_ms) = (
-            State::Connected,
-            Some(self.session.now_ms() + FIRST_PACKET_MS),
-        );
+        self.state = State::Connected;
+        self.first_packet_ms = Some(self.session.now_ms() + FIRST_PACKET_MS);
         if self.client.is_persistent {
             self.resume_backlog(&connected.received);
         }
@@ -364,7 +364,8 @@ impl Connection {
                 if connecting.is_foreign {
                     self.check_queue(&session_queue(&self.client.id, Qos::AtLeastOnce))?;
                 }
-                let (found, settings) = (self.find_queues()?, Arc::clone(&self.settings));
+                let found = self.find_queues()?;
+                let settings = Arc::clone(&self.settings);
                 mqtt::Connect {
                     client_id: (&self.client.id).into(),
                     clean_start: self.client.clean_start,
@@ -389,7 +390,8 @@ impl Connection {
                 }
             }
         };
-        (self.store, connecting.attempt) = (store.group, Some(attempt.clone()));
+        self.store = store.group;
+        connecting.attempt = Some(attempt.clone());
         match self.ask(
             (store.group, Question::Connect(attempt)),
             will.as_ref(),
@@ -435,7 +437,8 @@ impl Connection {
     /// The [imported](super::imported) queues that have the names of this client's. Whoever gets
     /// the client id can read them, or have them deleted.
     fn find_queues(&mut self) -> Result<Vec<Hold>, Stop> {
-        let (catalog, mut found) = (self.session.catalog(), Vec::new());
+        let catalog = self.session.catalog();
+        let mut found = Vec::new();
         for name in
             [Qos::AtMostOnce, Qos::AtLeastOnce].map(|qos| session_queue(&self.client.id, qos))
         {

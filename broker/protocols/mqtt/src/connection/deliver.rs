@@ -324,7 +324,8 @@ impl Connection {
             _ => None,
         };
         let mut publish = Publish::default();
-        let (mut is_matched, mut granted) = (false, None);
+        let mut is_matched = false;
+        let mut granted = None;
         let mut add = |pattern: &str, Subscription { options, id }: Subscription, is_new: bool| {
             is_matched = true;
             let is_echo =
@@ -391,10 +392,8 @@ impl Connection {
             return None;
         }
         topics.topic(key, &mut topic);
-        (
-            publish.properties.message_expiry_s,
-            publish.properties.forwarded,
-        ) = (outgoing.expiry_s, outgoing.forwarded);
+        publish.properties.message_expiry_s = outgoing.expiry_s;
+        publish.properties.forwarded = outgoing.forwarded;
         Some(Publish {
             topic,
             payload: outgoing.payload,
@@ -646,15 +645,10 @@ impl Connection {
     /// Must be called when the session ends. The queues take their messages back when they are told
     /// of that, and the store those that it has sent ahead.
     pub(super) fn end_deliveries(&mut self) {
-        let (
-            Deliveries {
-                waiting, backlog, ..
-            },
-            retained,
-        ) = (
-            std::mem::take(&mut self.deliveries),
-            std::mem::take(&mut self.retained),
-        );
+        let Deliveries {
+            waiting, backlog, ..
+        } = std::mem::take(&mut self.deliveries);
+        let retained = std::mem::take(&mut self.retained);
         self.session.count_untaken(
             0,
             waiting

@@ -49,7 +49,8 @@ fn filter_of(bind: &Bind) -> Filter {
 impl Connection {
     /// The bindings of these queues to MQTT's exchange.
     pub(super) fn bindings<'a>(&mut self, holds: impl IntoIterator<Item = &'a Hold>) -> Vec<Bind> {
-        let (catalog, mut found) = (self.session.catalog(), Vec::new());
+        let catalog = self.session.catalog();
+        let mut found = Vec::new();
         for Hold { queue, .. } in holds {
             let queue = Destination::Queue(queue.as_str().into());
             let bindings = catalog.bindings_to(self.session.vhost(), &queue);

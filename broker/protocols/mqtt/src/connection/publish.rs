@@ -71,7 +71,8 @@ impl Publishes {
         if new.number > self.forwarded.number
             || (new.number == self.forwarded.number && new.left < self.forwarded.left)
         {
-            (self.forwarded, self.last_forward) = (new, self.last_forward.max(new.number));
+            self.forwarded = new;
+            self.last_forward = self.last_forward.max(new.number);
         }
     }
 
@@ -177,7 +178,8 @@ impl Connection {
         let Some(alias) = publish.properties.topic_alias else {
             return Ok(());
         };
-        let (max, aliases) = (self.settings.topic_alias_max, &mut self.publishes.aliases);
+        let max = self.settings.topic_alias_max;
+        let aliases = &mut self.publishes.aliases;
         if !(1..=max).contains(&alias) {
             return Err(Fault::new(
                 Code::INVALID_ALIAS,
@@ -210,7 +212,8 @@ impl Connection {
             payload,
             ..
         } = publish;
-        let (settings, size_max) = (self.settings(), self.session.limits().message_size_max);
+        let settings = self.settings();
+        let size_max = self.session.limits().message_size_max;
         let Some(key) = settings.topics.routing_key(&publish.topic) else {
             return Err(Fault::new(
                 Code::INVALID_TOPIC,
@@ -253,17 +256,16 @@ impl Connection {
     fn is_forwarded(&mut self, publish: &Publish, progress: &Progress) -> Result<bool, Stop> {
         let needs_store =
             publish.retain || (publish.qos == Qos::ExactlyOnce && self.client.is_persistent);
-        let (
-            on_their_way,
-            Publishes {
-                followers,
-                has_direct,
-                is_hurried,
-                ..
-            },
-        ) = (self.publishes.on_their_way(), &mut self.publishes);
+        let on_their_way = self.publishes.on_their_way();
+        let Publishes {
+            followers,
+            has_direct,
+            is_hurried,
+            ..
+        } = &mut self.publishes;
         if !needs_store && on_their_way == 0 {
-            (*followers, *has_direct) = (0, true);
+            *followers = 0;
+            *has_direct = true;
             return Ok(false);
         }
         // The store gets both kinds in one order, and a shared subscription has none.

@@ -154,7 +154,8 @@ impl Connection {
             parts,
             page,
         } = &mut self.retained;
-        let (asked, mut parts) = (std::mem::take(asked), std::mem::take(parts));
+        let asked = std::mem::take(asked);
+        let mut parts = std::mem::take(parts);
         parts.retain(|(part, _)| part.index == found.index);
         if parts.len() != found.count as usize {
             return;

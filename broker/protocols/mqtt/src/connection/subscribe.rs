@@ -331,8 +331,8 @@ impl Connection {
             .for_each(|key| self.subscriptions.remove(key));
         let mut looked_up = Vec::new();
         for filter in &added {
-            let (is_new, subscription) =
-                (self.subscriptions.insert(filter), Subscription::of(filter));
+            let is_new = self.subscriptions.insert(filter);
+            let subscription = Subscription::of(filter);
             let handling = subscription.options.retain_handling;
             if !self.client.is_persistent && (handling == 0 || (handling == 1 && is_new)) {
                 looked_up.push((filter.key.as_str(), subscription));
@@ -435,17 +435,13 @@ impl Connection {
         connected: &mqtt::Connected,
         progress: &mut Progress,
     ) -> Result<(), Refusal> {
-        let (exchange, own) = (
-            self.settings().exchange.clone(),
-            session_queue(&self.client.id, Qos::AtLeastOnce),
-        );
+        let exchange = self.settings().exchange.clone();
+        let own = session_queue(&self.client.id, Qos::AtLeastOnce);
         if !connected.subscriptions.is_empty() {
             self.check_queue(&own)?;
         }
-        let (own, bindings) = (
-            Destination::Queue(own.into()),
-            self.bindings(&connected.holds),
-        );
+        let own = Destination::Queue(own.into());
+        let bindings = self.bindings(&connected.holds);
         let stored = connected
             .subscriptions
             .iter()
@@ -465,17 +461,13 @@ impl Connection {
     /// Refuses if the user has lost the permission for one of its subscriptions. MQTT cannot tell a
     /// client that only that has ended.
     pub(super) fn review_subscriptions(&mut self) -> Result<(), Refusal> {
-        let (exchange, shares) = (
-            self.settings().exchange.clone(),
-            self.subscriptions.sources.iter(),
-        );
+        let exchange = self.settings().exchange.clone();
+        let shares = self.subscriptions.sources.iter();
         let shares = self.bindings(&Vec::from_iter(shares.map(|source| source.hold.clone())));
-        let (
-            Client {
-                id, is_persistent, ..
-            },
-            session,
-        ) = (&self.client, &mut self.session);
+        let Client {
+            id, is_persistent, ..
+        } = &self.client;
+        let session = &mut self.session;
         let own = self.subscriptions.by_key.iter().map(|(key, known)| {
             let qos = if *is_persistent {
                 Qos::AtLeastOnce
@@ -545,7 +537,8 @@ impl Connection {
     ) -> Result<Qos, Stop> {
         // A message with QoS 2 could not go to another member when its own is gone.
         wanted.options.qos = wanted.options.qos.min(Qos::AtLeastOnce);
-        let (options, subscription_id) = (wanted.options.to_byte().into(), wanted.id);
+        let options = wanted.options.to_byte().into();
+        let subscription_id = wanted.id;
         let hold = Hold {
             queue: filter.queue.clone(),
             group: 0,

@@ -194,7 +194,8 @@ impl Bindings {
                 }));
                 return true;
             }
-            (binding.change, binding.check_ms) = (None, now_ms + CHECK_MS);
+            binding.change = None;
+            binding.check_ms = now_ms + CHECK_MS;
             let status = if is_settled {
                 Status::Done
             } else {

@@ -181,10 +181,8 @@ impl Store {
 impl StoreMachine {
     /// The sums of all users.
     pub(super) fn usage(&self) -> Usage {
-        let (own, backlogs) = (
-            self.store.accounts.total,
-            self.messages.charges.accounts.total,
-        );
+        let own = self.store.accounts.total;
+        let backlogs = self.messages.charges.accounts.total;
         Usage(std::array::from_fn(|at| own.0[at] + backlogs.0[at]))
     }
 }

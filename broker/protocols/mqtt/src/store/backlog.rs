@@ -291,7 +291,8 @@ impl Backlog {
     /// Whether a message with a body of this size would have to wait, and exceed a limit.
     pub(super) fn is_full(&self, size: u32, messages: &Messages, limits: &Limits) -> bool {
         let goes_at_once = self.waiting.is_empty() && self.lookups.is_empty() && self.has_credit();
-        let (accounts, user) = (&messages.charges.accounts, self.payer.user);
+        let accounts = &messages.charges.accounts;
+        let user = self.payer.user;
         let has_no_room = || {
             accounts.is_full(user, Account::KeptBacklog, limits)
                 || accounts.of(user, Account::KeptPayloads) >= limits.user_bytes
@@ -304,10 +305,8 @@ impl Backlog {
     /// How much a full account can take from it, as a number of messages or of bytes; 0 only if
     /// that is nothing.
     pub(super) fn weight(&self, account: Account, has_owner: bool) -> u64 {
-        let (len, sent_bytes) = (
-            self.waiting.len() as u64,
-            if has_owner { 0 } else { self.sent_bytes },
-        );
+        let len = self.waiting.len() as u64;
+        let sent_bytes = if has_owner { 0 } else { self.sent_bytes };
         match account {
             _ if self.payer.refuses => 0,
             Account::BacklogPayloads => len + self.size + sent_bytes,
@@ -506,10 +505,8 @@ impl Backlog {
         let lookup = self.lookups.front_mut()?;
         let subscription = self.subscriptions[&lookup.key];
         let mut visited = store.retained_for(&lookup.key, &lookup.from, lookup.before);
-        let (found, next) = (
-            visited.next().and_then(|(_, found)| found),
-            visited.next().map(|(key, _)| key.clone()),
-        );
+        let found = visited.next().and_then(|(_, found)| found);
+        let next = visited.next().map(|(key, _)| key.clone());
         drop(visited);
         match next {
             Some(next) => lookup.from = next,

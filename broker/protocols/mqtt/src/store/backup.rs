@@ -39,7 +39,9 @@ impl StoreMachine {
     }
 
     pub(super) fn records(&self) -> impl Iterator<Item = Record> + use<> {
-        let (mut wills, mut copies, mut sessions) = (BTreeSet::new(), Vec::new(), Vec::new());
+        let mut wills = BTreeSet::new();
+        let mut copies = Vec::new();
+        let mut sessions = Vec::new();
         for (id, client) in self.saved_clients() {
             let queues = client
                 .holds
@@ -168,10 +170,8 @@ impl Messages {
             self.retain(store, user, message, &summary);
         }
         for SavedCopy { client_id, qos } in &saved.copies {
-            let (id, qos) = (
-                ClientId::from(client_id.as_str()),
-                Qos::of(*qos as u8).unwrap_or_default(),
-            );
+            let id = ClientId::from(client_id.as_str());
+            let qos = Qos::of(*qos as u8).unwrap_or_default();
             // The client may have got a message with QoS 0 already.
             let Some(mut client) = (qos > Qos::AtMostOnce).then(|| store.take(&id)).flatten()
             else {

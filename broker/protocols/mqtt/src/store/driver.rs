@@ -59,10 +59,8 @@ impl Upkeep {
     /// Takes the next step that brings the metadata's filters up to date. Returns whether it has
     /// proposed anything.
     fn route(&mut self, replica: &mut QueueReplica, now_ms: u64) -> bool {
-        let (routes, view) = (
-            &replica.machine().expect::<StoreMachine>().store.routes,
-            replica.metadata().view(),
-        );
+        let routes = &replica.machine().expect::<StoreMachine>().store.routes;
+        let view = replica.metadata().view();
         let group = replica.queue().group;
         let request = match self
             .change
@@ -88,7 +86,8 @@ impl Upkeep {
                 Some(Request::Reroute(repair))
             }
         };
-        (self.change, self.pause) = (None, (now_ms + INTERVAL_MS, routes.routed()));
+        self.change = None;
+        self.pause = (now_ms + INTERVAL_MS, routes.routed());
         request
             .map(|request| replica.submit(request.to_system_batch()))
             .is_some()
@@ -196,10 +195,8 @@ impl Driver for Upkeep {
         }
         self.deleted_ms = now_ms;
         let store = &replica.machine().expect::<StoreMachine>().store;
-        let (has_lease, catalog) = (
-            replica.metadata().view().lease().is_held(),
-            replica.metadata().view().catalog(),
-        );
+        let has_lease = replica.metadata().view().lease().is_held();
+        let catalog = replica.metadata().view().catalog();
         let (gone, others): (Vec<u64>, Vec<u64>) = store
             .pending_deletions()
             .take(2 * DELETIONS_MAX)
@@ -214,7 +211,8 @@ impl Driver for Upkeep {
         let deleted =
             (!gone.is_empty()).then_some(Request::QueuesDeleted(Numbers { numbers: gone }));
 
-        let (mut checked, vhost) = (Checked::default(), &replica.queue().vhost);
+        let mut checked = Checked::default();
+        let vhost = &replica.queue().vhost;
         let is_due = |due_ms| self.check_ms(due_ms) <= now_ms && has_lease;
         for (number, _, name) in store
             .announced()

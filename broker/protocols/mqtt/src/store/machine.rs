@@ -88,10 +88,8 @@ impl Rules for StoreMachine {
 
     fn close_entry(&mut self, index: u64, payload: &[u8]) {
         self.count_entry(index, payload.len());
-        let (stored, live) = (
-            self.messages.len() + self.base().dead_letters_len() as usize,
-            self.base().live_entries.len(),
-        );
+        let stored = self.messages.len() + self.base().dead_letters_len() as usize;
+        let live = self.base().live_entries.len();
         assert!(
             live <= stored && (stored == 0 || live > 0),
             "messages, and only they, keep entries in the log"
@@ -135,7 +133,8 @@ impl Rules for StoreMachine {
     /// Gives a message to its subscribers. If one of them refuses it, the others get it all the
     /// same, unless it is from a queue that will send it again.
     fn publish(&mut self, _: u32, message: &Arrival<'_>, _: &mut Vec<Effect>) -> bool {
-        let (Self { messages, store }, (log_ref, summary)) = (self, summarized(message));
+        let Self { messages, store } = self;
+        let (log_ref, summary) = summarized(message);
         let may_refuse =
             messages.base.salvage_since.is_none() && !messages.base.is_repeat(&message.stored);
         let is_refused = may_refuse && store.is_refused(&summary, messages);

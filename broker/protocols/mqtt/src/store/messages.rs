@@ -167,7 +167,10 @@ impl Messages {
         let expires_ms = message
             .ttl_ms
             .map_or(u64::MAX, |ttl_ms| time_ms.saturating_add(ttl_ms.max(1)));
-        let (size, holders, deliveries, is_retained) = (message.size, 1, 0, false);
+        let size = message.size;
+        let holders = 1;
+        let deliveries = 0;
+        let is_retained = false;
         self.last_number += 1;
         self.insert(
             self.last_number,

@@ -119,12 +119,15 @@ impl StoreQuery {
             limits: store.limits,
             ..StorePage::default()
         };
-        let (from, mut rows, mut bytes) = (self.from.as_str().max(&self.prefix), 0, 0);
+        let from = self.from.as_str().max(&self.prefix);
+        let mut rows = 0;
+        let mut bytes = 0;
         let mut takes = |name: &str, more_bytes: usize| {
             let is_wanted = name.starts_with(&self.prefix);
             let has_room = rows < self.count.min(ROWS_MAX) && bytes < BYTES_MAX;
             page.next = (is_wanted && !has_room).then(|| name.to_owned());
-            (rows, bytes) = (rows + 1, bytes + name.len() + more_bytes);
+            rows = rows + 1;
+            bytes = bytes + name.len() + more_bytes;
             is_wanted && has_room
         };
         if self.is_for_retained {

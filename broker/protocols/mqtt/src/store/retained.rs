@@ -159,7 +159,8 @@ impl Messages {
             next_number: self.next_number(),
             ..mqtt::Found::default()
         };
-        let (mut bytes, mut visited) = (0, 0);
+        let mut bytes = 0;
+        let mut visited = 0;
         for (filter, before) in lookup.keys.iter().zip(&lookup.before) {
             let from = if found.done == 0 {
                 lookup.from.as_str()

@@ -109,11 +109,9 @@ fn retained(machine: &StoreMachine) -> Vec<(&str, u64)> {
 fn push_own(batch: &mut BatchWriter, words: &[&str]) {
     let flag = |name| words.contains(&name);
     let key: Option<String> = option(words, "retained");
-    let (retain, key, properties) = (
-        key.is_some(),
-        key.or_else(|| option(words, "key")),
-        &Properties::default(),
-    );
+    let retain = key.is_some();
+    let key = key.or_else(|| option(words, "key"));
+    let properties = &Properties::default();
     let qos = option(words, "qos")
         .and_then(Qos::of)
         .unwrap_or(Qos::ExactlyOnce);
@@ -148,7 +146,8 @@ fn push_own(batch: &mut BatchWriter, words: &[&str]) {
             .flat_map(NumberRange::numbers)
             .collect()
     };
-    let (expiry_s, will_delay_s) = (option(words, "expiry").unwrap_or(0), option(words, "will"));
+    let expiry_s = option(words, "expiry").unwrap_or(0);
+    let will_delay_s = option(words, "will");
     let limit = |name| option(words, name).unwrap_or(u64::MAX);
     let limits = mqtt::Limits {
         sessions: 3,
@@ -291,7 +290,8 @@ fn describe_own(reply: &ReplyKind) -> Option<String> {
 fn summary(machine: &StoreMachine) -> String {
     let store = &machine.store;
     let pending_deletions = Vec::from_iter(store.pending_deletions());
-    let (mut owners, mut clients) = (BTreeSet::new(), Vec::new());
+    let mut owners = BTreeSet::new();
+    let mut clients = Vec::new();
     for (id, client) in store.clients("") {
         assert!(client.owner.is_none_or(
             |owner| owners.insert(owner) && machine.base().sessions().any(|it| it == owner)
@@ -344,7 +344,8 @@ fn summary(machine: &StoreMachine) -> String {
 fn a_sweep_frees_the_old_entries_and_a_salvage_needs_only_its_copies() {
     let mut world = World::new();
     world.perform("new");
-    let (mut machine, mut salvage) = (world.machine.clone(), world.machine.clone());
+    let mut machine = world.machine.clone();
+    let mut salvage = world.machine.clone();
     let mut batch = BatchWriter::new(
         SessionId {
             node: 1,
@@ -375,16 +376,14 @@ fn a_sweep_frees_the_old_entries_and_a_salvage_needs_only_its_copies() {
             request: &Request::Rewrite(original).to_bytes(),
         });
     }
-    let (copies, mut newer) = (
-        copies.finish(),
-        BatchWriter::new(
-            SessionId {
-                node: 1,
-                incarnation: 1,
-                id: 1,
-            },
-            5,
-        ),
+    let copies = copies.finish();
+    let mut newer = BatchWriter::new(
+        SessionId {
+            node: 1,
+            incarnation: 1,
+            id: 1,
+        },
+        5,
     );
     push_own(&mut newer, &["retain", "retained=l"]);
     let newer = newer.finish();
@@ -407,7 +406,8 @@ fn a_sweep_frees_the_old_entries_and_a_salvage_needs_only_its_copies() {
 fn a_damaged_entry_costs_a_store_only_the_messages_in_its_holes() {
     let mut world = World::new();
     world.perform("new");
-    let (mut applied, mut salvage) = (world.machine.clone(), world.machine.clone());
+    let mut applied = world.machine.clone();
+    let mut salvage = world.machine.clone();
     let mut batch = BatchWriter::new(
         SessionId {
             node: 1,
@@ -489,7 +489,8 @@ fn line() -> impl Strategy<Value = String> {
             .to_owned(),
         "disconnect( keep-will)?( expiry=5)?|end-session [xy]|delete-retained k".to_owned(),
     ];
-    let (session, command) = ("[a-f]@[12]\\.1", commands.join("|"));
+    let session = "[a-f]@[12]\\.1";
+    let command = commands.join("|");
     let policy = r#"policy=\{"(max-length|message-ttl)":(1|3000)(,"overflow":"reject-publish-dlx")?(,"dead-letter-exchange":"x")?\}"#;
     let others = format!(
         "configure [1-9] {policy}|down {session}|node-unreachable 2 \
@@ -506,7 +507,8 @@ proptest! {
         script in proptest::collection::vec((line(), proptest::bool::weighted(0.2)), 1..80),
         steps in 1..20,
     ) {
-        let (mut whole, mut restored) = (World::new(), World::new());
+        let mut whole = World::new();
+        let mut restored = World::new();
         let end = ["node-down 1 1", "node-down 2 1", "wait 9000"].into_iter().chain(["tick"; 20]);
         let end = end.map(|line| (line.to_owned(), false));
         for (line, is_snapshot) in [(format!("new expired-max={steps}"), false)].into_iter().chain(script).chain(end) {

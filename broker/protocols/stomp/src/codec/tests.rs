@@ -5,7 +5,9 @@ use super::*;
 /// The frames of an input that arrives in parts of `step` bytes, each as one line, and then its
 /// error.
 fn decode(bytes: &[u8], step: usize, size_max: usize) -> (Vec<String>, Option<Error>) {
-    let (mut decoder, mut input, mut frames) = (Decoder::default(), BytesMut::new(), Vec::new());
+    let mut decoder = Decoder::default();
+    let mut input = BytesMut::new();
+    let mut frames = Vec::new();
     for part in bytes.chunks(step) {
         input.extend_from_slice(part);
         loop {
@@ -111,7 +113,8 @@ proptest! {
 
     #[test]
     fn no_header_can_end_its_frame_or_add_another(name in "[a:\\\\\r\n\0é]{0,5}", value in "[a:\\\\\r\n\0é]{0,9}", body: Vec<u8>) {
-        let (mut out, mut announced) = (BytesMut::new(), 0);
+        let mut out = BytesMut::new();
+        let mut announced = 0;
         Head::new("A").with(&name, &value).put(body.clone().into(), &mut out, |_, len| announced = len);
         prop_assert_eq!(announced, out.len());
         let frame = Decoder::default().decode(&mut out, usize::MAX)?.expect("it is complete");

@@ -68,7 +68,8 @@ fn refused(refusal: Refusal) -> Fault {
 impl Connection {
     /// Begins the login, with a CONNECT or implicitly.
     pub(super) fn connect(&mut self, frame: Option<&mut Frame>) -> Result<(), Fault> {
-        let (is_explicit, mut empty) = (frame.is_some(), Frame::default());
+        let is_explicit = frame.is_some();
+        let mut empty = Frame::default();
         let frame = frame.unwrap_or(&mut empty);
         let accepted = frame.header("accept-version").unwrap_or("1.0");
         let mut known = [Version::V12, Version::V11, Version::V10].into_iter();
@@ -185,10 +186,8 @@ impl Connection {
             }
             Event::Answered(_, result) => {
                 result.map_err(refused)?;
-                (self.state, self.first_frames_ms) = (
-                    State::Connected,
-                    Some(self.session.now_ms() + FIRST_FRAMES_MS),
-                );
+                self.state = State::Connected;
+                self.first_frames_ms = Some(self.session.now_ms() + FIRST_FRAMES_MS);
                 if is_explicit {
                     self.send_connected([agreed(hears_ms), agreed(sends_ms)]);
                 }

@@ -159,10 +159,8 @@ impl Connection {
             outgoing.has_declared = false;
             return self.await_queue(outgoing);
         }
-        let (is_awaited, is_for_queue) = (
-            receipt.is_some() || outgoing.is_in_transaction,
-            exchange.is_empty(),
-        );
+        let is_awaited = receipt.is_some() || outgoing.is_in_transaction;
+        let is_for_queue = exchange.is_empty();
         let unconfirmed = Unconfirmed {
             receipt: receipt.take(),
             is_awaited,

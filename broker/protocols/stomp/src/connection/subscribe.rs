@@ -91,8 +91,8 @@ impl Subscriptions {
     }
 
     pub(super) fn gauges(&self) -> ClientGauges {
-        let (consumers, prefetch_count) =
-            (self.by_tag.len() as u64, self.prefetch.unwrap_or(0).into());
+        let consumers = self.by_tag.len() as u64;
+        let prefetch_count = self.prefetch.unwrap_or(0).into();
         ClientGauges {
             consumers,
             prefetch_count,
@@ -117,7 +117,8 @@ impl Subscriptions {
             && key.0 == tag
             && *first <= last
         {
-            let (key, first) = (key.clone(), std::mem::replace(first, last + 1));
+            let key = key.clone();
+            let first = std::mem::replace(first, last + 1);
             if key.1 == last {
                 self.ended.remove(&key);
             }
@@ -130,14 +131,13 @@ impl Subscriptions {
 impl Subscribe {
     /// For the queue behind a `/temp-queue/`, which is the subscription's id.
     pub(super) fn to_replies(id: &str) -> Box<Self> {
-        let (tag, consume) = (
-            [WITH_ID, id].concat(),
-            Consume {
-                no_ack: true,
-                ..Consume::default()
-            },
-        );
-        let (queue, shape) = (QueueName::default(), Some(Shape::TEMPORARY));
+        let tag = [WITH_ID, id].concat();
+        let consume = Consume {
+            no_ack: true,
+            ..Consume::default()
+        };
+        let queue = QueueName::default();
+        let shape = Some(Shape::TEMPORARY);
         Box::new(Self {
             tag,
             ack: Ack::Auto,
@@ -171,14 +171,12 @@ fn tag_of(frame: &Frame) -> Result<String, Fault> {
 
 impl Connection {
     pub(super) fn subscription(&mut self, frame: &Frame) -> Result<Box<Subscribe>, Fault> {
-        let (
-            Destination {
-                kind,
-                exchange,
-                key,
-            },
-            tag,
-        ) = (self.destination(frame)?, tag_of(frame)?);
+        let Destination {
+            kind,
+            exchange,
+            key,
+        } = self.destination(frame)?;
+        let tag = tag_of(frame)?;
         if self.subscriptions.by_tag.contains_key(&tag) {
             let text = format!("A subscription identified by '{tag}' already exists.");
             return Err(Fault::closing("Duplicated subscription identifier", text));
@@ -199,7 +197,8 @@ impl Connection {
             frame.header("prefetch-count"),
             "a number from 0 to 65535",
         )?;
-        let (arguments, mut shape) = (consumer_arguments(frame)?, Some(Shape::of(frame, kind)?));
+        let arguments = consumer_arguments(frame)?;
+        let mut shape = Some(Shape::of(frame, kind)?);
         let is_durable = shape.as_ref().is_some_and(|shape| shape.durable);
         let queue = match (kind, frame.header("x-queue-name"), frame.header("id")) {
             (Kind::Queue | Kind::ExistingQueue, ..) => {
@@ -273,11 +272,9 @@ impl Connection {
             let consumer =
                 self.session
                     .consume(self.channel, &subscribe.queue, &subscribe.tag, consume)?;
-            let (ack, queue, binding) = (
-                subscribe.ack,
-                subscribe.queue.clone(),
-                subscribe.binding.clone(),
-            );
+            let ack = subscribe.ack;
+            let queue = subscribe.queue.clone();
+            let binding = subscribe.binding.clone();
             let subscription = Subscription {
                 consumer,
                 ack,
@@ -290,10 +287,8 @@ impl Connection {
                 .by_tag
                 .insert(subscribe.tag.clone(), subscription);
         } else if let Some((source, key)) = &subscribe.binding.take() {
-            let (destination, arguments) = (
-                metadata::Destination::Queue(subscribe.queue.clone()),
-                &Table::new(),
-            );
+            let destination = metadata::Destination::Queue(subscribe.queue.clone());
+            let arguments = &Table::new();
             self.session.request(
                 self.channel,
                 Request::Bind {
@@ -311,7 +306,8 @@ impl Connection {
     }
 
     pub(super) fn unsubscription(&self, frame: &Frame) -> Result<Box<Unsubscribe>, Fault> {
-        let (tag, given) = (tag_of(frame)?, |name| flag(name, frame.header(name)));
+        let tag = tag_of(frame)?;
+        let given = |name| flag(name, frame.header(name));
         let Some(subscription) = self.subscriptions.by_tag.get(&tag) else {
             let text = format!("there is no subscription '{:.300}'", &tag[WITH_ID.len()..]);
             return Err(Fault::of_frame("No subscription found", text));

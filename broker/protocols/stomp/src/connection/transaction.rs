@@ -97,10 +97,8 @@ impl Connection {
 
     pub(super) fn hold_back(&mut self, name: &str, task: Task) -> Result<(), Fault> {
         let limits = self.session.limits();
-        let (count_max, bytes_max) = (
-            limits.transaction_messages_max,
-            limits.transaction_bytes_max,
-        );
+        let count_max = limits.transaction_messages_max;
+        let bytes_max = limits.transaction_bytes_max;
         let transaction = self.transactions.grow(name, task.bytes, bytes_max)?;
         match task.action {
             Action::Send(_) if count_max > 0 && transaction.sends.len() >= count_max => {

@@ -146,7 +146,8 @@ impl Connection {
         if is_renewal && user != self.login.1 {
             return self.refuse_login(asked, Code::UserChanged, "a new token is for another user");
         }
-        (self.awaits, self.login) = (Some(Awaits::Login(asked)), (mechanism.to_owned(), user));
+        self.awaits = Some(Awaits::Login(asked));
+        self.login = (mechanism.to_owned(), user);
         if is_renewal {
             self.session.renew(&secret, self.login.1.is_some())
         } else {
@@ -186,7 +187,8 @@ impl Connection {
         match event {
             Event::LoggedIn { .. } => {
                 self.respond_with(asked, Code::Ok);
-                let (frame_max, heartbeat_s) = (self.settings.frame_max, self.settings.heartbeat_s);
+                let frame_max = self.settings.frame_max;
+                let heartbeat_s = self.settings.heartbeat_s;
                 self.send(key::TUNE).u32(frame_max).u32(heartbeat_s.into());
             }
             Event::Opened(result) => match result.and_then(|()| self.session.open_channel(0, true))

@@ -202,10 +202,8 @@ impl Connection {
             }
             return Ok(());
         };
-        let (owner, is_named) = (
-            (id, publisher.number),
-            !publisher.listed.reference.is_empty(),
-        );
+        let owner = (id, publisher.number);
+        let is_named = !publisher.listed.reference.is_empty();
         if self
             .publishers
             .open
@@ -290,14 +288,12 @@ impl Connection {
         else {
             return;
         };
-        let (names_bytes, publishers) = (
-            if stored.is_empty() {
-                0
-            } else {
-                self.names_bytes()
-            },
-            &mut self.publishers,
-        );
+        let names_bytes = if stored.is_empty() {
+            0
+        } else {
+            self.names_bytes()
+        };
+        let publishers = &mut self.publishers;
         let publisher = publishers
             .by_id
             .get_mut(&sent.publisher.0)
@@ -310,11 +306,9 @@ impl Connection {
             names_bytes,
         };
         let (head, body) = entries.finish();
-        let (exchange, routing_key, body) = (
-            "".into(),
-            publisher.stream.name.as_str().into(),
-            vec![body].into(),
-        );
+        let exchange = "".into();
+        let routing_key = publisher.stream.name.as_str().into();
+        let body = vec![body].into();
         let bundle = Message {
             exchange,
             routing_key,
@@ -393,7 +387,8 @@ impl Connection {
         } else {
             (self.frame_max as usize / 16).max(1)
         };
-        let (mut ids, mut count) = (ids.peekable(), 0);
+        let mut ids = ids.peekable();
+        let mut count = 0;
         while ids.peek().is_some() {
             let mut frame = self.send(if code == Code::Ok {
                 key::PUBLISH_CONFIRM

@@ -91,14 +91,12 @@ impl Connection {
             Err(Stop::Later) => return Err(Stop::Later),
             _ if std::mem::replace(&mut self.has_lost_offset, true) => {}
             found => {
-                let (peer, reason) = (
-                    self.session.endpoints().peer,
-                    match found {
-                        Ok(_) => "its name has more than 255 bytes",
-                        Err(Stop::Refused(Code::NoStream)) => "the stream does not exist",
-                        Err(_) => "the user may not read from the stream",
-                    },
-                );
+                let peer = self.session.endpoints().peer;
+                let reason = match found {
+                    Ok(_) => "its name has more than 255 bytes",
+                    Err(Stop::Refused(Code::NoStream)) => "the stream does not exist",
+                    Err(_) => "the user may not read from the stream",
+                };
                 tracing::warn!(%peer, stream = %format_args!("{stream:.255?}"), reason, "an offset is not stored");
             }
         }

@@ -99,10 +99,8 @@ impl Connection {
         if self.subscriptions.contains_key(&id) {
             return Err(Code::SubscriptionInUse.into());
         }
-        let (name, is_single) = (
-            get(given, "name").unwrap_or_default(),
-            get(given, "single-active-consumer") == Some("true"),
-        );
+        let name = get(given, "name").unwrap_or_default();
+        let is_single = get(given, "single-active-consumer") == Some("true");
         if name.len() > NAME_LEN_MAX || (is_single && name.is_empty()) {
             return Err(Code::PreconditionFailed.into());
         }
@@ -342,9 +340,10 @@ impl Connection {
         let version = self.deliver_version;
         self.session
             .deliver_chunk(self.channel, &chunk, |out, head, entries| {
-                (*chunks, listed.credits) = (*chunks + 1, listed.credits.saturating_sub(1));
-                (listed.consumed, listed.offset) =
-                    (listed.consumed + u64::from(head.messages), head.end() - 1);
+                *chunks = *chunks + 1;
+                listed.credits = listed.credits.saturating_sub(1);
+                listed.consumed = listed.consumed + u64::from(head.messages);
+                listed.offset = head.end() - 1;
                 put_deliver(out, (listed.subscription_id, version), head, entries);
             });
     }
@@ -391,7 +390,8 @@ impl Connection {
             (true, _) if is_over || place.taken != number => false,
             (false, false) if place.taken != number => true,
             (false, true) if place.released != number => {
-                let (group, release) = (stream.group, Kind::Release(place.turn));
+                let group = stream.group;
+                let release = Kind::Release(place.turn);
                 place.released = number;
                 return self.call(group, release, Expect::Nothing);
             }
@@ -401,7 +401,8 @@ impl Connection {
             .take()
             .into_iter()
             .for_each(|(reader, _)| self.session.detach(self.channel, reader));
-        (listed.active, place.taken) = (false, if is_active { number } else { place.taken });
+        listed.active = false;
+        place.taken = if is_active { number } else { place.taken };
         let correlation = self.correlation.wrapping_add(1);
         place.update = Some(Update {
             correlation,
@@ -440,10 +441,8 @@ impl Connection {
         {
             return self.follow_turn(id);
         }
-        let (stream, mut options) = (
-            Arc::clone(&subscription.stream),
-            subscription.options.clone(),
-        );
+        let stream = Arc::clone(&subscription.stream);
+        let mut options = subscription.options.clone();
         options.from = start
             .map(|at| StreamFrom {
                 at: Some(at),
@@ -455,8 +454,8 @@ impl Connection {
             self.subscriptions.get_mut(&id),
         ) {
             (Ok(reader), Some(subscription)) => {
-                (subscription.reader, self.awaits) =
-                    (Some((reader, 0)), Some(Awaits::Consumer(None, id)));
+                subscription.reader = Some((reader, 0));
+                self.awaits = Some(Awaits::Consumer(None, id));
             }
             _ => self.leave_stream(stream.group),
         }

@@ -25,7 +25,8 @@ impl Connection {
         name: &str,
         settings: &[(&str, &str)],
     ) -> Result<(), Stop> {
-        let (name, arguments) = (without_line_breaks(name), self.arguments(settings)?);
+        let name = without_line_breaks(name);
+        let arguments = self.arguments(settings)?;
         if name.is_empty() {
             return Err(Code::PreconditionFailed.into());
         }
@@ -166,20 +167,18 @@ impl Connection {
         if checks.contains(&Err(Stop::Later)) {
             return Err(Stop::Later);
         }
-        let (catalog, is_encrypted) = (
-            self.session.catalog(),
-            usize::from(self.session.greeting().is_encrypted),
-        );
-        let (settings, mut brokers) = (Arc::clone(&self.settings), Vec::new());
-        let (own, is_local) = (
-            &settings.advertised[is_encrypted],
-            self.session
-                .endpoints()
-                .peer
-                .ip()
-                .to_canonical()
-                .is_loopback(),
-        );
+        let catalog = self.session.catalog();
+        let is_encrypted = usize::from(self.session.greeting().is_encrypted);
+        let settings = Arc::clone(&self.settings);
+        let mut brokers = Vec::new();
+        let own = &settings.advertised[is_encrypted];
+        let is_local = self
+            .session
+            .endpoints()
+            .peer
+            .ip()
+            .to_canonical()
+            .is_loopback();
         let streams = Vec::from_iter(names.iter().zip(checks).map(|(name, check)| {
             let stream = catalog
                 .queue(self.session.vhost(), name)
@@ -209,10 +208,8 @@ impl Connection {
                 brokers.extend(known.is_none().then_some(address));
                 known.unwrap_or(brokers.len() - 1) as u16
             });
-            let (leader, mut replicas) = (
-                references.next().unwrap_or(NO_BROKER),
-                Vec::from_iter(references),
-            );
+            let leader = references.next().unwrap_or(NO_BROKER);
+            let mut replicas = Vec::from_iter(references);
             replicas.sort_unstable();
             replicas.dedup();
             (name, Code::Ok, leader, replicas)

@@ -127,10 +127,12 @@ impl Copier {
         if !source.is_channel_open {
             source.send(&Method::ChannelOpen {});
         }
-        let ((orders_tx, orders_rx), progress) =
-            (mpsc::unbounded_channel(), Rc::<RefCell<Holding>>::default());
+        let (orders_tx, orders_rx) = mpsc::unbounded_channel();
+        let progress = Rc::<RefCell<Holding>>::default();
         let (queues, positions, gets, waiting, unconfirmed, published) = Default::default();
-        let (id, round, shown) = (id.cast_signed(), Err(Instant::now()), Rc::clone(&progress));
+        let id = id.cast_signed();
+        let round = Err(Instant::now());
+        let shown = Rc::clone(&progress);
         let task = Task {
             source,
             destination,
@@ -252,7 +254,8 @@ impl Task {
             {
                 self.on_event(event)?;
             }
-            let (may_read, next_round) = (self.waiting.is_none(), self.round.err());
+            let may_read = self.waiting.is_none();
+            let next_round = self.round.err();
             let turned = async {
                 match &self.destination {
                     Some((client, _)) => client.turned().await,
@@ -281,7 +284,8 @@ impl Task {
             .or_insert(self.queues.len());
         self.queues
             .resize_with(self.queues.len().max(at + 1), Queue::default);
-        let (queue, name) = (&mut self.queues[at], ShortStr::cut(&take.queue));
+        let queue = &mut self.queues[at];
+        let name = ShortStr::cut(&take.queue);
         if take.is_auto_delete {
             for _ in self.gets.iter().filter(|asked| **asked == at).count() as u64
                 ..take.ready.min(PREFETCH.into())
@@ -293,7 +297,9 @@ impl Task {
                 self.gets.push_back(at);
             }
         }
-        (queue.take, queue.changed_at, queue.quiet) = (take, Some(Instant::now()), Duration::ZERO);
+        queue.take = take;
+        queue.changed_at = Some(Instant::now());
+        queue.quiet = Duration::ZERO;
         if !queue.take.is_auto_delete && queue.consumer.is_none() {
             self.consume(at);
         }
@@ -302,7 +308,8 @@ impl Task {
 
     /// Starts a consumer. What an earlier one holds stays with the channel.
     fn consume(&mut self, at: usize) {
-        let (queue, mut arguments) = (&mut self.queues[at], Table::new());
+        let queue = &mut self.queues[at];
+        let mut arguments = Table::new();
         queue.consumers += 1;
         let tag = ShortStr::cut(&format!("{at}-{}", queue.consumers));
         if let Some((consumer_tag, _)) = queue.consumer.replace((tag.clone(), PREFETCH)) {
@@ -330,7 +337,8 @@ impl Task {
     /// One acknowledgement covers all, because a channel that closes drops the last of many for a
     /// quorum queue. So the other messages are given back first.
     fn acknowledge(&mut self, originals: BTreeMap<String, Copied>) {
-        let (mut last, mut others) = (0, Vec::<&u64>::new());
+        let mut last = 0;
+        let mut others = Vec::<&u64>::new();
         for Queue {
             take,
             held,
@@ -355,10 +363,9 @@ impl Task {
                     "the source has other messages than the ones that were copied"
                 );
             }
-            let (held, spares) = (
-                held.split_at(count as usize),
-                spares.split_at(spares.len().min(spared.partition_point(|at| *at < count))),
-            );
+            let held = held.split_at(count as usize);
+            let spares =
+                spares.split_at(spares.len().min(spared.partition_point(|at| *at < count)));
             last = held
                 .0
                 .iter()
@@ -453,7 +460,8 @@ impl Task {
         };
         let queue = &mut self.queues[at];
         let before = queue.held.last().map_or(0, |(_, mark)| *mark);
-        (queue.changed_at, queue.quiet) = (Some(Instant::now()), Duration::ZERO);
+        queue.changed_at = Some(Instant::now());
+        queue.quiet = Duration::ZERO;
         if maker.and_then(|maker| maker.as_i64()) == Some(self.id) {
             queue.spares.push(message.tag);
         } else if queue.take.is_stream {
@@ -502,10 +510,8 @@ impl Task {
         message.edit_headers(|headers| headers.insert(SPARE, self.id))?;
         // Only its own user may publish a message with a `user_id`.
         message.replace_properties(&Properties::default().to_bytes(), false)?;
-        let (exchange, routing_key) = (
-            ShortStr::empty(),
-            ShortStr::cut(&self.queues[at].take.queue),
-        );
+        let exchange = ShortStr::empty();
+        let routing_key = ShortStr::cut(&self.queues[at].take.queue);
         self.source.send(&Method::BasicPublish {
             exchange,
             routing_key,
@@ -539,7 +545,8 @@ impl Task {
         }
         let keeps_deaths = message.may_have("x-death");
         let note = message.note.get_or_insert_default();
-        (note.is_migrated, note.keeps_deaths) = (true, keeps_deaths);
+        note.is_migrated = true;
+        note.keeps_deaths = keeps_deaths;
         message.queue = Some(ShortStr::cut(&self.queues[at].take.queue));
         let published = client.update(|state| local.publish(state, &message, Queues::All));
         published.map_err(|refusal| Error::of_session(refusal).at(&self.place(at)))?;

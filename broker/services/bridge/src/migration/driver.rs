@@ -177,14 +177,12 @@ impl Driver {
     /// Precedes each survey. Returns when [`Driver::on_deadline`] is due, whether or not the survey
     /// has ended by then.
     pub fn begin(&mut self, record: &Migration, now_ms: u64) -> Option<u64> {
-        let (stage, switch) = (
-            (
-                record.stage,
-                record.switch.began_ms,
-                record.switch.is_released,
-            ),
-            &record.switch,
+        let stage = (
+            record.stage,
+            record.switch.began_ms,
+            record.switch.is_released,
         );
+        let switch = &record.switch;
         if self.stage != stage {
             *self = Self {
                 stage,
@@ -230,8 +228,10 @@ impl Driver {
     }
 
     pub fn on_failure(&mut self, reason: String) {
-        (self.failure, self.quiet_ms, self.has_closed, self.has_taken) =
-            (reason, None, false, false);
+        self.failure = reason;
+        self.quiet_ms = None;
+        self.has_closed = false;
+        self.has_taken = false;
         self.has_failed = true;
     }
 
@@ -297,8 +297,9 @@ impl Driver {
         if has_clients && !std::mem::replace(&mut self.has_closed, true) {
             return vec![Step::Close([&survey.clients[..], &survey.own].concat())];
         }
-        (next.stage, next.switch.driver, next.attempts) =
-            (Stage::Moving, self.id, record.attempts + 1);
+        next.stage = Stage::Moving;
+        next.switch.driver = self.id;
+        next.attempts = record.attempts + 1;
         vec![Step::Copy(next.into())]
     }
 
@@ -306,7 +307,8 @@ impl Driver {
     /// all of it here. The second one finds the dead letters that were between two queues during
     /// the first.
     fn copy(&mut self, record: &Migration, survey: &Survey, now_ms: u64) -> Vec<Step> {
-        let (mut takes, mut late) = (Vec::new(), Vec::new());
+        let mut takes = Vec::new();
+        let mut late = Vec::new();
         for (name, queue) in &survey.queues {
             let Take {
                 ready,
@@ -345,7 +347,8 @@ impl Driver {
             }
             let [before, after] =
                 copying.map_or_else(Default::default, |both| both.map(|copying| *copying));
-            let (count, is_quiet) = (before.confirmed.count, after.quiet_ms >= QUIET_MS);
+            let count = before.confirmed.count;
+            let is_quiet = after.quiet_ms >= QUIET_MS;
             let has_all_found = count >= account.found;
             let is_empty = count == after.received
                 && if is_stream {

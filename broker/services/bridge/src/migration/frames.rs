@@ -130,7 +130,8 @@ impl Frames {
                 self.publishes_blindly |= !self.commits.contains_key(&frame.channel)
             }
             (End::Client, Some(PUBLISH), Some((published, _))) => {
-                (*published, self.unfinished) = (*published + 1, Some((frame.channel, u64::MAX)));
+                *published = *published + 1;
+                self.unfinished = Some((frame.channel, u64::MAX));
             }
             (End::Client, None, _) => {
                 if let Some((channel, missing)) = self
@@ -157,7 +158,8 @@ impl Frames {
     /// Begins to close both ends. The client is told the reason.
     pub(super) fn stop(&mut self, reason: String) {
         if self.phase == Phase::Open {
-            (self.phase, self.reason) = (Phase::Confirming, reason);
+            self.phase = Phase::Confirming;
+            self.reason = reason;
             self.advance_if_confirmed();
         }
     }

@@ -59,7 +59,8 @@ impl Relay for Relays {
             {
                 sleep(RETRY_PAUSE).await;
             }
-            let (source, vhost) = (source?, client.vhost);
+            let source = source?;
+            let vhost = client.vhost;
             let start: relay::Dialed = Box::new(move |socket, input, stop_rx| {
                 let stop = async move {
                     let mut stages = relays.stages_tx.subscribe();
@@ -131,10 +132,12 @@ impl Relays {
             .unwrap_or_default();
         uris.shuffle(&mut rand::rng());
         for mut uri in uris {
-            (uri.user, uri.password) = (client.user.to_string(), password.clone());
+            uri.user = client.user.to_string();
+            uri.password = password.clone();
             // The client must not get in by this node's certificate.
             uri.query.retain(|(key, _)| key != "auth_mechanism");
-            let (heartbeat, channel_max) = (client.timeout_s.into(), client.channel_max.into());
+            let heartbeat = client.timeout_s.into();
+            let channel_max = client.channel_max.into();
             let tuning = [
                 ("heartbeat", heartbeat),
                 ("channel_max", channel_max),
@@ -195,11 +198,15 @@ async fn run(
     } = source.tuning;
     let mut from_source = BytesMut::from(source.socket.unparsed());
     let (mut reader, mut writer) = tokio::io::split(source.socket.stream);
-    let (mut frames, mut stop) = (Frames::default(), pin!(stop));
+    let mut frames = Frames::default();
+    let mut stop = pin!(stop);
     // What is being written. TLS must be given the same bytes until it has taken them.
-    let (mut to_client, mut to_source) = (Output::new(), Bytes::new());
-    let (mut has_client, mut has_source) = (true, true);
-    let (mut phase, mut due) = (Phase::Open, Instant::now());
+    let mut to_client = Output::new();
+    let mut to_source = Bytes::new();
+    let mut has_client = true;
+    let mut has_source = true;
+    let mut phase = Phase::Open;
+    let mut due = Instant::now();
     frames.send(End::Client, &Method::ConnectionOpenOk {});
     loop {
         frames.receive(End::Client, &mut from_client, frame_max);
@@ -212,10 +219,8 @@ async fn run(
         if to_source.is_empty() {
             to_source = for_source.split().freeze();
         }
-        let (reads_source, reads_client) = (
-            for_client.len() < OUTPUT_BYTES_MAX,
-            for_source.len() < OUTPUT_BYTES_MAX,
-        );
+        let reads_source = for_client.len() < OUTPUT_BYTES_MAX;
+        let reads_client = for_source.len() < OUTPUT_BYTES_MAX;
         if std::mem::replace(&mut phase, frames.phase) != phase {
             let is_last = matches!(phase, Phase::ClosingLast(_));
             due = Instant::now()

@@ -103,7 +103,8 @@ impl Local {
 }
 
 fn message_of(received: &Received, queue: Option<&Queue>) -> Message {
-    let (content, delivery) = (received.content(), &received.delivery);
+    let content = received.content();
+    let delivery = &received.delivery;
     let short = |name| ShortStr::try_from(delivery.payload.slice_ref(name)).unwrap_or_default();
     // A stream may be read again on purpose.
     let queue = queue.filter(|queue| queue.kind != Kind::Stream);

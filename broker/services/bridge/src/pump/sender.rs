@@ -77,10 +77,8 @@ struct Lane {
 
 impl Sender {
     pub(super) fn push(&mut self, message: Message, destination: &impl Port, now_ms: u64) {
-        let (bytes, required) = (
-            size_of::<Held>() + message.len(),
-            destination.view().map_or(0, View::required),
-        );
+        let bytes = size_of::<Held>() + message.len();
+        let required = destination.view().map_or(0, View::required);
         self.waiting_bytes += bytes;
         self.waiting.push_back(Held {
             message,
@@ -197,10 +195,8 @@ impl Sender {
             .started
             .get_mut(&flight.tag)
             .expect("a flight keeps its message");
-        let (to_exchange, is_full) = (
-            held.message.queue.is_none(),
-            matches!(cause, Some(NackCause::Full(_))),
-        );
+        let to_exchange = held.message.queue.is_none();
+        let is_full = matches!(cause, Some(NackCause::Full(_)));
         let id = match cause {
             Some(NackCause::Full(group) | NackCause::Unavailable(group)) if to_exchange => {
                 Some(group)
@@ -237,7 +233,8 @@ impl Sender {
             if let Some(lane) = flight.lane.and_then(|id| self.lanes.get_mut(&id)) {
                 lane.flights -= 1;
                 if !flight.is_missed {
-                    (lane.window, lane.pause_ms) = (lane.window + 1, 0);
+                    lane.window = lane.window + 1;
+                    lane.pause_ms = 0;
                 }
             }
             self.close_one(flight.tag);

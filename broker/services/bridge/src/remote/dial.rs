@@ -148,10 +148,8 @@ struct Greeted {
 impl Greeted {
     async fn connect(uri: &Uri, tls: &Settings) -> Result<Self> {
         let socket = TcpStream::connect((uri.host.as_str(), uri.port)).await?;
-        let (own, peer) = (
-            socket.local_addr()?.ip().to_canonical(),
-            socket.peer_addr()?.ip().to_canonical(),
-        );
+        let own = socket.local_addr()?.ip().to_canonical();
+        let peer = socket.peer_addr()?.ip().to_canonical();
         let socket = Socket::new(secure(uri, tls, socket).await?, uri.address());
         let mut connection = Connection::new(socket, FRAME_MAX, Duration::MAX);
         connection.greet().await.map_err(Error::of_handshake)?;

@@ -38,8 +38,8 @@ impl Polling {
                 } else {
                     consumer.prefetch.into()
                 };
-                (self.consumer, self.held) =
-                    (Some((consumer.queue.clone(), prefetch)), BTreeSet::new());
+                self.consumer = Some((consumer.queue.clone(), prefetch));
+                self.held = BTreeSet::new();
             }
             Command::Cancel(_) => self.consumer = None,
             Command::Ack(tag, false) => _ = self.held.remove(&tag),

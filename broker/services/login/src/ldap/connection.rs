@@ -100,7 +100,8 @@ impl Connection {
         &mut self,
         search: Search<'_>,
     ) -> Result<(LdapResult, Vec<SearchEntry>)> {
-        let (mut ldap, filter) = (self.ldap.clone(), search.filter());
+        let mut ldap = self.ldap.clone();
+        let filter = search.filter();
         let attributes = [search.attribute.unwrap_or(NO_ATTRIBUTES).to_owned()];
         self.drive(Box::pin(async {
             // `Ldap::search` would keep the id of each request for as long as the connection lives.
@@ -148,8 +149,8 @@ async fn relay(
     server: impl AsyncRead + AsyncWrite,
     bytes_left: Arc<AtomicUsize>,
 ) -> Result<()> {
-    let ((mut from_library, mut to_library), (from_server, mut to_server)) =
-        (library.split(), tokio::io::split(server));
+    let (mut from_library, mut to_library) = library.split();
+    let (from_server, mut to_server) = tokio::io::split(server);
     let mut from_server = BufReader::new(from_server);
     let answers = async {
         loop {

@@ -109,7 +109,9 @@ pub(super) fn without_domain(name: &str) -> &str {
 pub(super) fn dn_parts(dn: &str) -> Vec<(String, u8)> {
     let digit = |byte: &u8| u8::try_from(char::from(*byte).to_digit(16)?).ok();
     let dn = format!("{dn},");
-    let (mut parts, mut part, mut rest) = (Vec::new(), Vec::new(), dn.as_bytes());
+    let mut parts = Vec::new();
+    let mut part = Vec::new();
+    let mut rest = dn.as_bytes();
     while let Some(&byte) = rest.split_off_first() {
         let is_value = parts.len() % 2 == 1;
         match (

@@ -188,7 +188,8 @@ impl Server {
 
 impl Directory for Lease<'_> {
     fn act_as(&mut self, account: Account) {
-        (self.account, self.is_bound) = (Some(account), false);
+        self.account = Some(account);
+        self.is_bound = false;
     }
 
     async fn bind(&mut self, account: Account) -> Result<(), Denial> {
@@ -228,10 +229,8 @@ impl<'a> Lease<'a> {
                     .map(|(_, connection)| (untried[best], connection));
             }
             let (server, kept) = kept.unzip();
-            let (server, is_new) = (
-                server.unwrap_or_else(|| untried.remove(best)),
-                kept.is_none(),
-            );
+            let server = server.unwrap_or_else(|| untried.remove(best));
+            let is_new = kept.is_none();
             let limit = if untried.is_empty() {
                 self.pool.timeout
             } else {

@@ -48,10 +48,8 @@ impl<'a, D: Directory> Evaluation<'a, D> {
                     self.noted(outcome, || format!("exists '{dn}'"))
                 }
                 Query::InGroup { group, attribute } => {
-                    let (base, having) = (
-                        &self.variables.dn(group)?,
-                        Some((attribute.as_str(), self.member(attribute)?)),
-                    );
+                    let base = &self.variables.dn(group)?;
+                    let having = Some((attribute.as_str(), self.member(attribute)?));
                     let found = self
                         .directory
                         .search(Search {
@@ -110,10 +108,8 @@ impl<'a, D: Directory> Evaluation<'a, D> {
                 }
                 Query::Equals(left, right) => {
                     let is_name = names_user(left) || names_user(right);
-                    let (left, right) = (
-                        self.values(left, false).await?,
-                        self.values(right, false).await?,
-                    );
+                    let left = self.values(left, false).await?;
+                    let right = self.values(right, false).await?;
                     let outcome = any_pair(&left, &right, |left, right| match left == right {
                         // Otherwise `Bob` would pass a query that excludes `bob`.
                         false if is_name && is_same_in_directory(left, right) => {
@@ -124,10 +120,8 @@ impl<'a, D: Directory> Evaluation<'a, D> {
                     self.noted(outcome, || format!("{left:?} equals {right:?}"))
                 }
                 Query::Match(texts, expressions) => {
-                    let (texts, expressions) = (
-                        self.values(texts, false).await?,
-                        self.values(expressions, true).await?,
-                    );
+                    let texts = self.values(texts, false).await?;
+                    let expressions = self.values(expressions, true).await?;
                     self.noted(any_pair(&texts, &expressions, is_match), || {
                         format!("{texts:?} matches {expressions:?}")
                     })
@@ -149,11 +143,10 @@ impl<'a, D: Directory> Evaluation<'a, D> {
 
     /// Searches breadth-first from the user upwards, and visits each group once.
     async fn is_nested_in(&mut self, group: &str, attribute: &str, scope: Scope) -> Outcome {
-        let (base, wanted) = (self.groups_base.unwrap_or_default(), dn_parts(group));
-        let (mut members, mut seen) = (
-            VecDeque::from([self.member(attribute)?.to_owned()]),
-            BTreeSet::new(),
-        );
+        let base = self.groups_base.unwrap_or_default();
+        let wanted = dn_parts(group);
+        let mut members = VecDeque::from([self.member(attribute)?.to_owned()]);
+        let mut seen = BTreeSet::new();
         while let Some(member) = members.pop_front() {
             let search = Search {
                 base,

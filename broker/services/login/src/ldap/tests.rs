@@ -51,7 +51,8 @@ impl Directory for Memory {
     }
 
     async fn bind(&mut self, account: Account) -> Result<(), Denial> {
-        let (name, password) = (account.name.as_str(), account.password.reveal());
+        let name = account.name.as_str();
+        let password = account.password.reveal();
         self.0.push(name.into());
         let named = entries().find(|(dn, values)| {
             dn_parts(dn) == dn_parts(name) || values.contains(&("login", name))
@@ -158,11 +159,9 @@ fn log_in(
 
 #[test]
 fn logins() {
-    let (bare, by_uid, service) = (
-        "user_dn_pattern=${username}",
-        "dn_lookup_attribute=uid",
-        "other_bind=cn=broker,o=x",
-    );
+    let bare = "user_dn_pattern=${username}";
+    let by_uid = "dn_lookup_attribute=uid";
+    let service = "other_bind=cn=broker,o=x";
     let before = &[bare, by_uid, "dn_lookup_bind=anon"][..];
     let after = &[
         "user_bind_pattern=${username}",

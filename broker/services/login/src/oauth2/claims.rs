@@ -49,7 +49,8 @@ pub(super) fn principal(
 }
 
 fn check_parties(settings: &OAuth2, claims: &Value, trace: &Trace) -> Result<(), String> {
-    let (id, audience) = (settings.resource_server_id.as_str(), words(&claims["aud"]));
+    let id = settings.resource_server_id.as_str();
+    let audience = words(&claims["aud"]);
     if settings.verify_aud && !audience.contains(&id) {
         return Err(format!(
             "the token's audience {audience:?} lacks {id:?} (oauth2.resource_server_id)"
@@ -152,7 +153,8 @@ fn rights(
     claims: &Value,
     trace: &Trace,
 ) -> Result<(Scopes, Vec<String>), String> {
-    let (all, prefix) = (scopes(settings, claims, trace), settings.prefix());
+    let all = scopes(settings, claims, trace);
+    let prefix = settings.prefix();
     let (ours, mut others): (Vec<_>, Vec<_>) =
         all.iter().partition(|scope| scope.starts_with(&prefix));
     if ours.len() > SCOPES_MAX {
@@ -172,7 +174,8 @@ fn rights(
             )
         });
     }
-    let (mut permissions, mut tags) = (Vec::new(), Vec::new());
+    let mut permissions = Vec::new();
+    let mut tags = Vec::new();
     for given in ours {
         let text = &given[prefix.len()..];
         if let Some(tag) = text.strip_prefix("tag:").filter(|tag| is_name(tag)) {

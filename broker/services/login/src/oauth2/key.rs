@@ -118,7 +118,9 @@ impl Key {
         };
         let number = |name: &str| anyhow::Ok(BigNum::from_slice(&bytes(name)?)?);
         let point = |curve| {
-            let (group, x, y) = (EcGroup::from_curve_name(curve)?, number("x")?, number("y")?);
+            let group = EcGroup::from_curve_name(curve)?;
+            let x = number("x")?;
+            let y = number("y")?;
             Self::from_public(
                 id,
                 &PKey::from_ec_key(EcKey::from_public_key_affine_coordinates(&group, &x, &y)?)?,
@@ -188,7 +190,8 @@ impl Key {
                 DecodingKey::from_ed_der(&public.raw_public_key()?),
             )),
             Id::EC => {
-                let (key, mut context) = (public.ec_key()?, BigNumContext::new()?);
+                let key = public.ec_key()?;
+                let mut context = BigNumContext::new()?;
                 let algorithm = match key.group().curve_name() {
                     Some(Nid::X9_62_PRIME256V1) => ES256,
                     Some(Nid::SECP384R1) => ES384,

@@ -105,7 +105,8 @@ impl Provider {
             .into_iter()
             .for_each(|result| FETCHES.with_label_values(&[result]).inc_by(0));
         LazyLock::force(&KEYS);
-        let (state, waiting) = (watch::Sender::default(), Semaphore::new(WAITING_KIB_MAX));
+        let state = watch::Sender::default();
+        let waiting = Semaphore::new(WAITING_KIB_MAX);
         Ok(Arc::new(Self {
             settings: settings.clone(),
             client: client(settings)?,
@@ -205,7 +206,8 @@ impl Provider {
             &url.ok_or("the discovery document has no jwks_uri with HTTPS")?,
         )
         .await?;
-        let (mut keys, mut unusable) = (Vec::new(), Vec::new());
+        let mut keys = Vec::new();
+        let mut unusable = Vec::new();
         for jwk in set["keys"]
             .as_array()
             .ok_or("the answer is not a key set")?
@@ -237,7 +239,8 @@ mod tests {
     fn a_login_waits_for_a_fetch_that_can_help_it() {
         let start = Instant::now();
         let at = |second| start + Duration::from_secs(second);
-        let (ok, failed) = (Some(Ok(())), Some(Err(String::new())));
+        let ok = Some(Ok(()));
+        let failed = Some(Err(String::new()));
         assert!(Schedule::default().miss(at(0), at(8)) && Schedule::default().due().is_none());
         // A fetch began in second 100, and a login has 8 s.
         for (outcome, arrived, waits, due) in [

@@ -17,10 +17,8 @@ fn settings() -> OAuth2 {
 #[track_caller]
 fn check(settings: &OAuth2, cases: &[(Value, &str)]) {
     for (changes, expected) in cases {
-        let (mut claims, trace) = (
-            json!({"sub": "ann", "aud": "mq", "exp": 2000}),
-            Trace::recording(),
-        );
+        let mut claims = json!({"sub": "ann", "aud": "mq", "exp": 2000});
+        let trace = Trace::recording();
         let map = claims.as_object_mut().expect("an object");
         map.extend(changes.as_object().cloned().expect("an object"));
         map.retain(|_, value| !value.is_null());

@@ -23,10 +23,8 @@ mod restore;
 /// Carries out the command, and returns its output.
 pub(super) async fn run(invocation: &Invocation) -> Result<String, Failure> {
     let path = invocation.file();
-    let (restores, verifies) = (
-        invocation.is("restore"),
-        invocation.request().is_set("verify"),
-    );
+    let restores = invocation.is("restore");
+    let verifies = invocation.request().is_set("verify");
     let name = match path {
         Some(path) => path.display().to_string(),
         None if restores || verifies => "standard input".to_owned(),

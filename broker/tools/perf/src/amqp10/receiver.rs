@@ -144,7 +144,8 @@ impl Receiver {
 
 /// Accepts the `count` deliveries up to the id `last`.
 pub(crate) fn accept(socket: &mut Socket, last: u32, count: u32) {
-    let (first, state) = (last.wrapping_sub(count - 1), Some(State::ACCEPTED));
+    let first = last.wrapping_sub(count - 1);
+    let state = Some(State::ACCEPTED);
     put(
         socket,
         &Disposition {

@@ -171,7 +171,8 @@ fn head(options: &Options, to: Option<&str>) -> BytesMut {
 
 /// Encodes a message, with `part_len` bytes of its body in each frame.
 fn template(options: &Options, head: &[u8], part_len: usize) -> Template {
-    let (mut frames, mut body) = (BytesMut::new(), Bytes::from(filler(options.size)));
+    let mut frames = BytesMut::new();
+    let mut body = Bytes::from(filler(options.size));
     let first_len = part_len.min(body.len());
     let first = Transfer {
         // A small number would get a shorter encoding.
@@ -212,14 +213,16 @@ mod tests {
     fn the_codec_and_the_receiver_read_templates() {
         for (size, count) in [(16, 1), (400, 1), (401, 2), (1_000, 3)] {
             let options = Options::parse_from(["warren-perf", "--size", &size.to_string()]);
-            let (head, mut out) = (head(&options, Some("/queues/q")), BytesMut::new());
+            let head = head(&options, Some("/queues/q"));
+            let mut out = BytesMut::new();
             template(&options, &head, 400).put(&mut out, 5, 6);
             let mut sender = Sender {
                 messages: 7,
                 ..Sender::default()
             };
             sender.number(&mut out);
-            let (mut frames, mut message) = (BytesMut::from(&out[..]), Vec::new());
+            let mut frames = BytesMut::from(&out[..]);
+            let mut message = Vec::new();
             for number in 1..=count {
                 let body = frame::decode(&mut frames, frame::SIZE_MIN)
                     .expect("it is valid")

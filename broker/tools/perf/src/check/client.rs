@@ -54,11 +54,13 @@ impl Watch {
     }
 
     pub(super) fn on_progress(&mut self) {
-        (self.longest, self.progressed) = (self.longest_pause(), Instant::now());
+        self.longest = self.longest_pause();
+        self.progressed = Instant::now();
     }
 
     pub(super) fn reset(&mut self) {
-        (self.longest, self.error) = (Duration::ZERO, None);
+        self.longest = Duration::ZERO;
+        self.error = None;
     }
 
     /// The longest pause since the last reset, including one that still lasts.
@@ -76,7 +78,8 @@ pub(super) async fn run(shared: Arc<Shared>, index: u32) {
         messages: 0,
         unconfirmed: BTreeSet::new(),
     };
-    let (mut session, mut channel) = (options.is_mqtt().then(|| Session::new(options, index)), 0);
+    let mut session = options.is_mqtt().then(|| Session::new(options, index));
+    let mut channel = 0;
     let queue = index % options.queues;
     // The node that the client uses when all is well. The clients of one queue use different nodes.
     let home = (queue + index / options.queues) as usize % options.uri.len();
@@ -84,14 +87,18 @@ pub(super) async fn run(shared: Arc<Shared>, index: u32) {
     loop {
         let away_since = (node != home).then(|| shared.state().repaired);
         let served = async {
-            let (uri, is_publisher) = (&options.uri[node], index < options.publishers);
-            let (mut template, mut sender, mut receiver) = (None, Sender::Amqp091, None);
+            let uri = &options.uri[node];
+            let is_publisher = index < options.publishers;
+            let mut template = None;
+            let mut sender = Sender::Amqp091;
+            let mut receiver = None;
             let connection = match (&mut session, options.protocol) {
                 (Some(session), _) => session.resume(&shared, uri).await?,
                 (None, Protocol::Amqp10 | Protocol::Stomp) if is_publisher => {
                     let (connection, mut templates, link) =
                         Sender::open(uri, options, &[options.queue_name(queue)]).await?;
-                    (template, sender) = (templates.pop(), link);
+                    template = templates.pop();
+                    sender = link;
                     connection
                 }
                 (None, Protocol::Amqp10 | Protocol::Stomp) => {
@@ -206,10 +213,8 @@ impl Client<'_> {
                 is_ending,
                 ..
             } = &mut *self.shared.state();
-            let (sendings, watch) = (
-                history.sendings.entry(self.index).or_default(),
-                &mut watches[self.index as usize],
-            );
+            let sendings = history.sendings.entry(self.index).or_default();
+            let watch = &mut watches[self.index as usize];
             sender.read(&mut self.connection, |tag, multiple, is_ack| {
                 let _unknown_tag = window.settle(tag, multiple, |attempt| {
                     let sending = &mut sendings[attempt as usize - 1];
@@ -255,7 +260,8 @@ impl Client<'_> {
 
     /// AMQP 0-9-1 has no `link`.
     async fn consume(&mut self, link: &mut Option<Receiver>) -> Result<(), Error> {
-        let (options, filler) = (&self.shared.options, filler(self.shared.options.size));
+        let options = &self.shared.options;
+        let filler = filler(self.shared.options.size);
         // The position of this connection's receipts in the history.
         let position = {
             let receipts = &mut self.shared.state().history.receipts;
@@ -268,15 +274,15 @@ impl Client<'_> {
             self.connection.send(&consume(options, self.queue));
         }
         while self.turn().await? {
-            let (
-                State {
-                    history, watches, ..
-                },
-                mut last,
-            ) = (&mut *self.shared.state(), None);
-            let (receipts, connection) = (&mut history.receipts[position], &mut self.connection);
+            let State {
+                history, watches, ..
+            } = &mut *self.shared.state();
+            let mut last = None;
+            let receipts = &mut history.receipts[position];
+            let connection = &mut self.connection;
             if let Some(link) = link {
-                let (before, mut key) = (receipts.len(), DAMAGED);
+                let before = receipts.len();
+                let mut key = DAMAGED;
                 while let Some((id, redelivered)) = link
                     .next_delivery(&mut connection.socket, |body| {
                         key = receipt(body, &filler, false).key

@@ -192,7 +192,8 @@ pub fn check(history: &History) -> Account {
                     .entry((publisher, lane, number % history.message_groups.max(1)))
                     .or_insert(number);
                 if *seen > number {
-                    let (late, after) = (key, (publisher, *seen));
+                    let late = key;
+                    let after = (publisher, *seen);
                     account.violations.push(Violation::Order {
                         consumer,
                         late,

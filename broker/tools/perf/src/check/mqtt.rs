@@ -75,28 +75,23 @@ impl Session {
         on: &mut Client<'_>,
         pace: &mut Pace,
     ) -> Result<(), Error> {
-        let (options, index) = (&on.shared.options, on.index);
-        let (template, is_once) = (
-            mqtt::template(options, on.queue),
-            options.qos() == Qos::ExactlyOnce,
-        );
+        let options = &on.shared.options;
+        let index = on.index;
+        let template = mqtt::template(options, on.queue);
+        let is_once = options.qos() == Qos::ExactlyOnce;
         let window = options.confirm.min(self.client.server_receive_max.into()) as usize;
         // The messages from this number on have not been sent on this connection.
         let mut next = 0;
         while on.turn().await? {
-            let (
-                State {
-                    history,
-                    watches,
-                    is_ending,
-                    ..
-                },
-                socket,
-            ) = (&mut *on.shared.state(), &mut on.connection.socket);
-            let (sendings, watch) = (
-                history.sendings.entry(index).or_default(),
-                &mut watches[index as usize],
-            );
+            let State {
+                history,
+                watches,
+                is_ending,
+                ..
+            } = &mut *on.shared.state();
+            let socket = &mut on.connection.socket;
+            let sendings = history.sendings.entry(index).or_default();
+            let watch = &mut watches[index as usize];
             while let Some(answer) = self.client.next(socket, |_, _| {})? {
                 let Answer::Ack(ack, id, is_success) = answer else {
                     return Err(unexpected("a packet"));
@@ -133,7 +128,8 @@ impl Session {
                     }
                     None => self.messages,
                 };
-                (next, self.messages) = (message + 1, self.messages.max(message + 1));
+                next = message + 1;
+                self.messages = self.messages.max(message + 1);
                 pace.sent(again.is_none().into());
                 let attempt = again
                     .filter(|_| is_once)

@@ -19,10 +19,8 @@ pub(crate) async fn run(
     ready: oneshot::Sender<()>,
     mut stop: Stop,
 ) -> Result<(), Error> {
-    let (mut client, mut ready) = (
-        Client::new(&options, options.publishers + index),
-        Some(ready),
-    );
+    let mut client = Client::new(&options, options.publishers + index);
+    let mut ready = Some(ready);
     let count = |MetricGroup {
                      totals,
                      deliver_latencies,
@@ -60,7 +58,8 @@ pub(crate) async fn run(
             ready = None;
             while !stop.is_terminated() {
                 {
-                    let (now, metrics) = (now_ns(), &mut *meter.lock());
+                    let now = now_ns();
+                    let metrics = &mut *meter.lock();
                     client.receive(socket, |payload, is_dup| {
                         count(metrics, now, payload, is_dup)
                     })?;

@@ -48,7 +48,9 @@ async fn only_pubrel_frees_the_packet_id_of_a_delivery_with_qos_2() {
         ..Properties::default()
     };
     let publish = |qos, dup, payload: &'static str| {
-        let (topic, properties, payload) = ("t".to_owned(), properties.clone(), payload.into());
+        let topic = "t".to_owned();
+        let properties = properties.clone();
+        let payload = payload.into();
         Packet::Publish(Publish {
             topic,
             qos,
@@ -71,7 +73,8 @@ async fn only_pubrel_frees_the_packet_id_of_a_delivery_with_qos_2() {
     }
     let (own, mut server) = duplex(1024);
     server.write_all(&bytes).await.expect("it has room");
-    let (mut socket, mut got) = (Socket::new(Box::new(own), String::new()), Vec::new());
+    let mut socket = Socket::new(Box::new(own), String::new());
+    let mut got = Vec::new();
     socket.turn().await.expect("it is open");
     let mut client = Client::new(
         &Options::parse_from(["warren-perf", "--protocol", "mqtt5"]),

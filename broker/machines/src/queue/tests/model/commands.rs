@@ -138,10 +138,8 @@ impl Model {
             Command::Delete(delete) => {
                 let (ready, _, consumers) = self.counts();
                 let ready = ready + self.delayed();
-                let (in_use, not_empty) = (
-                    delete.if_unused && consumers > 0,
-                    delete.if_empty && ready > 0,
-                );
+                let in_use = delete.if_unused && consumers > 0;
+                let not_empty = delete.if_empty && ready > 0;
                 if in_use || not_empty {
                     self.reply(
                         session,
@@ -173,8 +171,8 @@ impl Model {
                         && !consumer.cancelled
                 };
                 if let Some(consumer) = self.consumers.iter_mut().find(mine) {
-                    (consumer.attach.allowance, consumer.attach.more_waits_sent) =
-                        (grant.allowance, false);
+                    consumer.attach.allowance = grant.allowance;
+                    consumer.attach.more_waits_sent = false;
                     consumer.attach.is_echo_due =
                         std::mem::replace(&mut consumer.attach.echo, grant.echo) != grant.echo;
                 }

@@ -57,10 +57,8 @@ impl Model {
             Command::Delete(delete) => {
                 let (ready, _, consumers) = self.counts();
                 let ready = ready + self.delayed();
-                let (in_use, not_empty) = (
-                    delete.if_unused && consumers > 0,
-                    delete.if_empty && ready > 0,
-                );
+                let in_use = delete.if_unused && consumers > 0;
+                let not_empty = delete.if_empty && ready > 0;
                 // The refusal of a duplicate delete must still give a reason. If neither reason
                 // applies any more, it reports `in_use` if the request set `if_unused`, and
                 // `not_empty` otherwise.

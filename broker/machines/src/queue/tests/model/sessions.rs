@@ -21,7 +21,10 @@ impl Model {
         }
         self.record_use();
         let attach = attach.clone();
-        let (last_id, written, cancelled, joined_rotation) = (0, 0, false, None);
+        let last_id = 0;
+        let written = 0;
+        let cancelled = false;
+        let joined_rotation = None;
         self.consumers.push(ModelConsumer {
             session,
             attach,

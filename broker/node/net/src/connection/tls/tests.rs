@@ -244,7 +244,9 @@ async fn with_a_layer_on_top_of_tls_writes_still_count_the_bytes_of_the_protocol
         stream: stream.into(),
         layers: vec![Box::new(tls), Box::new(Frames::default())],
     };
-    let (mut input, mut output, mut counted) = (BytesMut::new(), Output::new(), 0);
+    let mut input = BytesMut::new();
+    let mut output = Output::new();
+    let mut counted = 0;
     while input.len() < LEN {
         socket.stream.readable().await.expect("a client");
         let read = socket.read(&mut input, 0, 0).map_err(|error| error.kind());
@@ -271,7 +273,8 @@ async fn with_a_layer_on_top_of_tls_writes_still_count_the_bytes_of_the_protocol
     }
     assert_eq!(counted, LEN);
     // What was counted reaches the client without a further write.
-    let (mut stream, mut rest) = (client.join().expect("no panic"), Vec::new());
+    let mut stream = client.join().expect("no panic");
+    let mut rest = Vec::new();
     socket.close();
     stream.read_to_end(&mut rest).expect("an orderly end");
     assert_eq!(rest, [0], "the upper layer closes first");

@@ -76,7 +76,8 @@ impl Reader {
 
     /// Acts on `held`, which is a data frame's header or a whole control frame.
     fn begin_frame(&mut self, takes_text: bool) -> Result<(), Fault> {
-        let (first, short_len) = (self.held[0], self.held[1] & 0x7f);
+        let first = self.held[0];
+        let short_len = self.held[1] & 0x7f;
         let (long_len, rest) = self.held[2..].split_at_mut(long_len_size(short_len));
         let (mask, payload) = rest
             .split_first_chunk_mut()
@@ -87,8 +88,9 @@ impl Reader {
             (kind @ (TEXT | BINARY | CONTINUATION), is_final)
                 if (kind == CONTINUATION) == self.is_fragmented =>
             {
-                (self.unread_len, self.mask, self.is_fragmented) =
-                    (payload_len(short_len, long_len), *mask, !is_final);
+                self.unread_len = payload_len(short_len, long_len);
+                self.mask = *mask;
+                self.is_fragmented = !is_final;
             }
             (PING, true) => self.ping = Some(payload.to_vec()),
             (PONG, true) => self.has_pong = true,
@@ -155,7 +157,8 @@ pub(super) fn put_header(out: &mut BytesMut, kind: u8, len: usize) {
 /// The length of the first frames of an output that begins with one, until that is `enough`. The
 /// last of them may end beyond the slices.
 pub(super) fn whole_frames_len(output: &[IoSlice<'_>], enough: usize) -> usize {
-    let (mut start, mut end) = (0, 0);
+    let mut start = 0;
+    let mut end = 0;
     for slice in output {
         // A header is appended at once, so it lies in one slice.
         while end < enough

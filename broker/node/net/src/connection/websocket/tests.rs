@@ -33,7 +33,8 @@ fn with_messages() -> WebSocket {
 }
 
 fn frame(first: u8, payload: &[u8]) -> Vec<u8> {
-    let (mask, len) = ([1, 20, 33, 240], payload.len());
+    let mask = [1, 20, 33, 240];
+    let len = payload.len();
     let len = match len {
         ..126 => vec![0x80 | len as u8],
         126..65_536 => [&[0xfe][..], &(len as u16).to_be_bytes()].concat(),
@@ -98,7 +99,8 @@ fn payloads_are_one_stream_however_the_input_is_cut() {
         frame(FINAL | BINARY, b"too late"),
     ];
     for step in [1, 2, 3, 7, 1_000, 100_000] {
-        let (mut layer, mut input) = (new(), BytesMut::new());
+        let mut layer = new();
+        let mut input = BytesMut::new();
         for part in frames.concat().chunks(step) {
             layer.receive(part, &mut input);
             assert!(layer.settings.is_some() || layer.reader.held.capacity() < 14);
@@ -127,7 +129,8 @@ fn a_wrong_frame_ends_the_input_after_what_came_before() {
         (frame(PING, b"a"), PROTOCOL_ERROR),
         (frame(FINAL | PING, &[0; 126]), PROTOCOL_ERROR),
     ] {
-        let (mut layer, mut input) = (new(), BytesMut::new());
+        let mut layer = new();
+        let mut input = BytesMut::new();
         layer.receive(
             &[REQUEST.as_bytes(), &frame(FINAL | BINARY, b"ok"), &wrong].concat(),
             &mut input,
@@ -163,7 +166,9 @@ async fn pongs_wait_for_the_end_of_a_frame_and_do_not_pile_up() {
         }
     };
     send(&mut socket, REQUEST.as_bytes()).await;
-    let (mut output, mut received, mut rounds) = (Output::new(), Vec::new(), 0);
+    let mut output = Output::new();
+    let mut received = Vec::new();
+    let mut rounds = 0;
     output.share(bytes(LEN).into());
     while !output.is_empty() || received.len() < LEN {
         rounds += 1;
@@ -186,7 +191,9 @@ async fn pongs_wait_for_the_end_of_a_frame_and_do_not_pile_up() {
         .position(|window| window == b"\r\n\r\n")
         .expect("a response")
         + 4;
-    let (mut rest, mut payload, mut pongs) = (&received[start..], Vec::new(), 0);
+    let mut rest = &received[start..];
+    let mut payload = Vec::new();
+    let mut pongs = 0;
     while rest != [FINAL | CLOSE, 2, 3, 232] {
         let (header, len) = match rest[1] {
             126 => (4, usize::from(u16::from_be_bytes([rest[2], rest[3]]))),
@@ -223,7 +230,8 @@ fn a_protocol_with_messages_takes_text_and_its_best_subprotocol_or_none() {
             "{offered}"
         );
     }
-    let (mut layer, mut input) = (with_messages(), BytesMut::new());
+    let mut layer = with_messages();
+    let mut input = BytesMut::new();
     let request = REQUEST.replace("Host: a", "Authorization: Basic YTpiOmM=");
     let frames = [
         frame(TEXT, b"a"),
@@ -248,7 +256,8 @@ fn a_protocol_with_messages_takes_text_and_its_best_subprotocol_or_none() {
 
 #[test]
 fn a_write_of_messages_ends_where_a_message_ends() {
-    let (mut output, mut ends) = (Output::new(), Vec::new());
+    let mut output = Output::new();
+    let mut ends = Vec::new();
     for len in [0, 125, 126, 5_000, 65_535, 65_536, 1, 300_000]
         .into_iter()
         .chain([4_096; 200])

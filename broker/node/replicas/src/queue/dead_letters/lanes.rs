@@ -85,7 +85,8 @@ impl Lane {
 
     /// Returns the end of the pause.
     fn pause(&mut self, now_ms: u64) -> u64 {
-        (self.is_paused, self.pause_ms) = (true, (2 * self.pause_ms).clamp(PAUSE_MS.0, PAUSE_MS.1));
+        self.is_paused = true;
+        self.pause_ms = (2 * self.pause_ms).clamp(PAUSE_MS.0, PAUSE_MS.1);
         now_ms + self.pause_ms
     }
 }
@@ -173,7 +174,8 @@ impl Lanes {
                     2 * now_ms.abs_diff(std::mem::replace(&mut lane.since_ms, now_ms));
             }
             if again.is_empty() {
-                (lane.window, lane.pause_ms) = (window_max.min(lane.window + ids.len), 0);
+                lane.window = window_max.min(lane.window + ids.len);
+                lane.pause_ms = 0;
                 return (bytes, None);
             }
             lane.backlog.extend(again);
@@ -265,8 +267,9 @@ impl Lanes {
             window: self.bounds.window,
             ..Lane::default()
         });
-        let (before, result, after) =
-            (lane.next(self.bounds), change(lane), lane.next(self.bounds));
+        let before = lane.next(self.bounds);
+        let result = change(lane);
+        let after = lane.next(self.bounds);
         if before != after {
             before.map(|id| self.due.remove(&(id, group)));
             self.due.extend(after.map(|id| (id, group)));

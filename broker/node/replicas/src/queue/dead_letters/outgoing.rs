@@ -53,20 +53,16 @@ impl<'a> OutgoingMessage<'a> {
         let properties = message.properties().unwrap_or_default();
         let headers = properties.headers.unwrap_or_default();
         let note = bridge_note(&Stored::decode(payload).ok()?).unwrap_or_default();
-        let (mut exchange, mut keys) = (
-            text(message.stored.exchange),
-            Keys::of(&message.stored, &headers),
-        );
+        let mut exchange = text(message.stored.exchange);
+        let mut keys = Keys::of(&message.stored, &headers);
         let mut fallback_keys = None;
         if !note.routing_keys.is_empty() {
             fallback_keys = Some(keys.all).filter(|_| route.routing_key.is_none());
-            (exchange, keys) = (
-                note.exchange,
-                Keys {
-                    all: note.routing_keys.clone(),
-                    visible: note.routing_keys,
-                },
-            );
+            exchange = note.exchange;
+            keys = Keys {
+                all: note.routing_keys.clone(),
+                visible: note.routing_keys,
+            };
         }
         let mut deaths = if note.keeps_deaths {
             annotations::deaths_in(&headers)
@@ -89,7 +85,8 @@ impl<'a> OutgoingMessage<'a> {
         death.count = death.count.saturating_add(1);
         death.is_replayed = false;
         death.is_first |= !deaths.iter().any(|other| other.is_first);
-        (death.last_time_ms, death.last_exchange) = (dead.time_ms, exchange);
+        death.last_time_ms = dead.time_ms;
+        death.last_exchange = exchange;
         deaths.insert(0, death);
         message.annotations.deaths = deaths;
         message.annotations.is_expiration_removed = true;
@@ -209,11 +206,10 @@ impl Revived {
         let (exchange, key);
         if let Some(first) = deaths.iter().find(|death| death.is_first) {
             let mut keys = first.routing_keys.iter().map(String::as_str);
-            (exchange, key) = (
-                ShortStr::cut(&first.exchange),
-                ShortStr::cut(keys.next().unwrap_or_default()),
-            );
-            (stored.exchange, stored.routing_key) = (exchange.as_bytes(), key.as_bytes());
+            exchange = ShortStr::cut(&first.exchange);
+            key = ShortStr::cut(keys.next().unwrap_or_default());
+            stored.exchange = exchange.as_bytes();
+            stored.routing_key = key.as_bytes();
             let known: BTreeSet<&[u8]> = short_strings(stored.bcc).collect();
             for key in keys.filter(|key| !known.contains(key.as_bytes())) {
                 put_short_string(&mut bcc, key.as_bytes());

@@ -115,10 +115,8 @@ impl Routed {
                 Err(Unroutable::TooMuchWork) => Err(NoTarget::Waits),
                 Err(Unroutable::ExchangeFailed) => Err(NoTarget::Unknown),
             };
-            let (steps, delay_ms) = (
-                outgoing.steps().saturating_add(arrival.work.steps()),
-                arrival.delay_ms(),
-            );
+            let steps = outgoing.steps().saturating_add(arrival.work.steps());
+            let delay_ms = arrival.delay_ms();
             outgoing.routing_keys = fallback.unwrap_or(outgoing.routing_keys);
             Some(Self {
                 origin,
@@ -140,7 +138,8 @@ impl Routed {
                 steps,
             })
         };
-        let (routed, present) = (by(own)?, machine.base().config.route());
+        let routed = by(own)?;
+        let present = machine.base().config.route();
         // So an operator can correct a policy that has named the wrong exchange or key.
         if routed.targets == Err(NoTarget::Waits) && present.exchange.is_some() && present != *own {
             let other = by(&present)?;

@@ -250,7 +250,8 @@ impl World {
         let envelopes = std::mem::take(&mut *self.link.0.lock().expect("one thread"));
         let mut has_delivered = false;
         for envelope in envelopes {
-            let (group, meta) = (envelope.to, self.next_meta());
+            let group = envelope.to;
+            let meta = self.next_meta();
             let Some((_, target)) = self
                 .targets
                 .iter_mut()
@@ -303,12 +304,11 @@ impl World {
 
     /// Makes `t0` refuse messages beyond this length.
     fn limit_first(&mut self, len_max: Option<u64>) {
-        let (meta, first) = (
-            self.next_meta(),
-            self.targets.values_mut().next().expect("there are targets"),
-        );
+        let meta = self.next_meta();
+        let first = self.targets.values_mut().next().expect("there are targets");
         let mut config = first.base().config.clone();
-        (config.settings.len_max, config.settings.overflow) = (len_max, Overflow::RejectPublish);
+        config.settings.len_max = len_max;
+        config.settings.overflow = Overflow::RejectPublish;
         first.apply(
             &meta,
             &system(&Command::Configure(config.to_proto(meta.index))),
@@ -438,7 +438,8 @@ fn a_new_leader_sends_a_dead_letter_that_was_lost_with_a_leader_of_its_target() 
 #[test]
 fn targets_that_do_not_answer_hold_up_no_other_target_and_lose_nothing() {
     for (count, body_len) in [(3, LARGE), (WINDOW + 100, 0)] {
-        let (mut world, all) = (World::new(AT_MOST_ONCE, count, 4, body_len), count as u64);
+        let mut world = World::new(AT_MOST_ONCE, count, 4, body_len);
+        let all = count as u64;
         world.down = 3;
         world.run_for(2 * PATIENCE_MS);
         assert_eq!(world.ready(), [0, 0, 0, all, 0, 0]);
@@ -474,10 +475,8 @@ fn a_target_that_takes_longer_than_the_first_patience_gets_everything() {
 
 #[test]
 fn a_full_target_holds_up_no_other_and_is_tried_again_with_one_dead_letter_at_a_time() {
-    let (mut world, all) = (
-        World::new(AT_LEAST_ONCE, WINDOW + 100, 2, 0),
-        WINDOW as u64 + 100,
-    );
+    let mut world = World::new(AT_LEAST_ONCE, WINDOW + 100, 2, 0);
+    let all = WINDOW as u64 + 100;
     world.limit_first(Some(10));
     world.run_for(3_000);
     assert_eq!(world.ready(), [10, all, 0, 0, 0, 0]);
@@ -519,10 +518,8 @@ fn a_late_confirm_for_an_earlier_session_confirms_nothing() {
     let mut world = World::new(AT_MOST_ONCE, 1, 1, 0);
     world.down = 1;
     world.run_after(0);
-    let (earlier, group) = (
-        world.session().id.id,
-        *world.targets.keys().next().expect("there are targets"),
-    );
+    let earlier = world.session().id.id;
+    let group = *world.targets.keys().next().expect("there are targets");
     world.publisher.stop();
     world.run_after(0);
     world.publisher.on_event(

@@ -177,10 +177,8 @@ fn settlements_and_incoming_dead_letters_pass_the_throttle() {
         origin: Some(record::Origin::default()),
         ..Publish::default()
     });
-    let (mut pending, passing) = (
-        PendingBatches::default(),
-        [publish(2, 1), dead_letter.finish(), settle(2, 2)],
-    );
+    let mut pending = PendingBatches::default();
+    let passing = [publish(2, 1), dead_letter.finish(), settle(2, 2)];
     (1..=20)
         .map(|seq| publish(1, seq))
         .chain(passing.clone())

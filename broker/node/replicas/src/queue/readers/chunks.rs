@@ -68,12 +68,11 @@ impl Readers {
                 spans = &[];
             }
         }
-        let (times, mut converted) = (
-            MessageTimes::of(&decoded.payload, decoded.time_ms),
-            BytesMut::new(),
-        );
+        let times = MessageTimes::of(&decoded.payload, decoded.time_ms);
+        let mut converted = BytesMut::new();
         for span in spans.iter().filter(|span| span.len > 0) {
-            let (payload, time_ms) = (span.payload(&decoded.payload), times.at(span.start));
+            let payload = span.payload(&decoded.payload);
+            let time_ms = times.at(span.start);
             let stored = if is_bundle(&payload) {
                 if reader
                     .filter
@@ -92,7 +91,8 @@ impl Readers {
                 }
             };
             self.read += MESSAGE_COST + payload.len() / COPIES_PER_READ;
-            let (mut next, end) = (cursor.first + span.before, cursor.first + span.after());
+            let mut next = cursor.first + span.before;
+            let end = cursor.first + span.after();
             for entry in bundle::entries(&stored) {
                 let offset = next;
                 next += u64::from(entry.messages);

@@ -705,8 +705,9 @@ fn many_readers_at_different_positions_share_one_limit() {
 
 #[test]
 fn the_readers_of_a_session_share_its_turns() {
-    let (mut log, mut readers, mut turns) =
-        (Log::new(Config::default()), Readers::default(), Vec::new());
+    let mut log = Log::new(Config::default());
+    let mut readers = Readers::default();
+    let mut turns = Vec::new();
     for _ in 0..4 {
         log.publish(1, READER_BYTES);
     }
@@ -720,10 +721,8 @@ fn the_readers_of_a_session_share_its_turns() {
             }));
             log.apply(batch.finish());
             let mut request = request(session(id), 0, 1);
-            (
-                request.consumers[0].consumer,
-                request.consumers[0].delivery_max,
-            ) = (consumer, 9);
+            request.consumers[0].consumer = consumer;
+            request.consumers[0].delivery_max = 9;
             readers.on_resync(&request, &log.machine);
         }
     }
@@ -758,7 +757,8 @@ fn a_client_that_does_not_read_gets_only_its_share() {
     for _ in 0..40 {
         world.log.publish(10, 10_000);
     }
-    let (mut bytes, mut messages) = (0, 0);
+    let mut bytes = 0;
+    let mut messages = 0;
     for _ in 0..1_000 {
         world.now_ms += 5;
         let request = world.client.take_credit(share, world.now_ms);
@@ -945,7 +945,8 @@ fn a_late_copy_of_a_request_does_not_undo_later_credit() {
 
 #[test]
 fn expressions_run_only_in_their_turns_and_end_with_their_session() {
-    let (log, readers) = (&mut Log::new(Config::default()), &mut Readers::default());
+    let log = &mut Log::new(Config::default());
+    let readers = &mut Readers::default();
     log.publish(500, 5);
     let costly = attach(log, readers, &format!("{}1 > 0", "1 + ".repeat(90)), &[]);
     assert!(

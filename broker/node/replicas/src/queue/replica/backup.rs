@@ -93,7 +93,8 @@ impl QueueReplica {
             && let Some(reader) = &mut backup.reader
             && reader.seek(from)
         {
-            let (mut log, mut last) = (Log::of(&mut self.shell), 0);
+            let mut log = Log::of(&mut self.shell);
+            let mut last = 0;
             let part = reader.take_part(bytes, &mut |index| {
                 last = index;
                 if log.fetch(index) {

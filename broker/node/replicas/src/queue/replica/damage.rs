@@ -49,7 +49,8 @@ impl QueueReplica {
         let mut lost: Vec<u64> = self.shell.core().lost_entries().filter(is_new).collect();
         lost.extend(machine.base().salvage_since);
         lost.sort_unstable();
-        let (losses, salvage_since) = (machine.base().losses, machine.base().salvage_since);
+        let losses = machine.base().losses;
+        let salvage_since = machine.base().salvage_since;
         let mut log = Log::of(&mut self.shell);
         let holes = |index: &u64| {
             Some((*index, log.entry_with_holes(*index)?.2)).filter(|(_, holes)| !holes.is_empty())
@@ -131,7 +132,8 @@ impl QueueReplica {
         let Some(before) = self.losses_before else {
             return;
         };
-        let (core, machine) = (self.shell.core(), self.shell.core().machine());
+        let core = self.shell.core();
+        let machine = self.shell.core().machine();
         let is_known = |index| match self.partial_entries.get(&index) {
             Some(holes) => !machine.has_messages_in(index, holes),
             None => machine.is_lost(index),

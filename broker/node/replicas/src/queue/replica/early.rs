@@ -129,8 +129,10 @@ impl Driver for EarlyDeliveries {
                 machine.backlog() / KEPT_PERIOD_MESSAGES
             };
             if self.unused_periods > kept_periods {
-                (replica.preview, self.held) = (None, None);
-                (self.delivered, self.unused_periods) = (machine.base().delivered_total(), 0);
+                replica.preview = None;
+                self.held = None;
+                self.delivered = machine.base().delivered_total();
+                self.unused_periods = 0;
             }
         }
         METRICS.early_deliveries.inc_by(

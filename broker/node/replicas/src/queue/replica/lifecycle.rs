@@ -58,7 +58,8 @@ impl QueueReplica {
         kind: MachineKind,
         environment: &Environment,
     ) -> Result<(Self, Beginning), Error> {
-        let (io, group) = (&environment.io, queue.group);
+        let io = &environment.io;
+        let group = queue.group;
         let is_new = !io.is_stored(group)?;
         let (founders, options) = group_options(&queue, environment);
         let may_be_truncated = is_new && options.may_have_lost_log && queue.replicas() == [io.node];
@@ -87,7 +88,8 @@ impl QueueReplica {
             .ok()?
             .new_machine(queue, &environment.directory);
         let (founders, options) = group_options(queue, environment);
-        let (may_have_lost_log, mut deadline_ms) = (options.may_have_lost_log, u64::MAX);
+        let may_have_lost_log = options.may_have_lost_log;
+        let mut deadline_ms = u64::MAX;
         let loaded = environment
             .io
             .load((queue.group, founders), machine, options, |core| {
@@ -167,8 +169,8 @@ impl QueueReplica {
             if let Some(driver) = driver.filter(|driver| leads || driver.is_local()) {
                 replica.driver = driver;
             }
-            (replica.head_timestamp, replica.outbox.stream_deliveries) =
-                (head_timestamp, stream_deliveries);
+            replica.head_timestamp = head_timestamp;
+            replica.outbox.stream_deliveries = stream_deliveries;
         }
         Ok((replica, beginning))
     }
@@ -280,7 +282,8 @@ impl QueueReplica {
 
     /// Sessions notice nothing of this, unless their nodes have changed meanwhile.
     fn resume_leading(&mut self, has_doubtful_sessions: bool, now_ms: u64) {
-        (self.role, self.term) = (Role::Leader, self.shell.status().term);
+        self.role = Role::Leader;
+        self.term = self.shell.status().term;
         self.outbox.resume_leading(self.leader_epoch(self.term));
         if has_doubtful_sessions {
             let mut nodes =
@@ -332,7 +335,8 @@ impl QueueReplica {
             self.unreachable_nodes
                 .waive(|node| base.sessions().all(|session| session.node != node));
         }
-        let (core, queue) = (self.shell.core(), &self.queue);
+        let core = self.shell.core();
+        let queue = &self.queue;
         // What a node's ended sessions were to be told must not keep the queue awake for as long as
         // that node is down.
         let is_needless = |node| {
@@ -365,10 +369,8 @@ impl QueueReplica {
     ) -> (Dormant, Option<Box<Leftovers>>) {
         self.driver.release_memory();
         let deadline_ms = dormant::deadline_ms(self.shell.core_mut(), now_ms);
-        let (driver, stream_deliveries) = (
-            Some(self.driver).filter(|driver| driver.has_state()),
-            self.outbox.stream_deliveries,
-        );
+        let driver = Some(self.driver).filter(|driver| driver.has_state());
+        let stream_deliveries = self.outbox.stream_deliveries;
         let has_any = driver.is_some()
             || stream_deliveries > 0
             || self
@@ -396,7 +398,8 @@ impl QueueReplica {
 
 /// The voters that a new replica begins with, and the options of its group.
 fn group_options<'a>(queue: &'a Queue, environment: &Environment) -> (&'a [NodeId], Options) {
-    let (catalog, io) = (environment.metadata.view().catalog(), &environment.io);
+    let catalog = environment.metadata.view().catalog();
+    let io = &environment.io;
     let may_have_lost_log = may_have_lost_log(&catalog, io, queue.group);
     let options = Options {
         placement_epoch: queue.placement_epoch(),

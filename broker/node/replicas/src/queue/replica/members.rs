@@ -23,7 +23,8 @@ impl QueueReplica {
     /// Notes that `session` has sent something. If only its node keeps the queue busy, makes that
     /// the preferred leader.
     pub(super) fn follow_clients(&mut self, session: SessionId, now_ms: u64) {
-        let (queue, node) = (&self.queue, session.node);
+        let queue = &self.queue;
+        let node = session.node;
         let Some(affinity) = self.affinity.filter(|_| session != SessionId::SYSTEM) else {
             return;
         };
@@ -38,10 +39,8 @@ impl QueueReplica {
         let may_lead = queue.replicas().contains(&node) && !self.drains(node);
         if may_move && may_lead && node != self.io.node && node != queue.preferred_leader() {
             tracing::info!(queue = %queue.name, node = self.directory.name_of(node), "the queue's leader follows its clients");
-            let (replicas, expected) = (
-                queue.wanted().to_vec(),
-                Some(Box::new(queue.placement.clone())),
-            );
+            let replicas = queue.wanted().to_vec();
+            let expected = Some(Box::new(queue.placement.clone()));
             let wish = queue.wish().clone();
             // If it is lost, the next period asks again.
             self.metadata.submit_later(Change::PlaceQueue {
@@ -138,7 +137,8 @@ impl QueueReplica {
 
     /// Whether the group's members are those of the placement that this replica knows.
     fn has_target_members(&self) -> bool {
-        let (core, wanted) = (self.shell.core(), self.queue.wanted());
+        let core = self.shell.core();
+        let wanted = self.queue.wanted();
         core.learners().is_empty()
             && core.members().len() == wanted.len()
             && wanted.iter().all(|node| core.members().contains(node))

@@ -90,7 +90,8 @@ impl QueueReplica {
         while self.has_unproposed() {
             let may_propose = self.may_propose(now_ms);
             self.fill_entry(may_propose, now_ms);
-            let (can_wait, interval_ms) = (self.can_wait(), self.interval_ms());
+            let can_wait = self.can_wait();
+            let interval_ms = self.interval_ms();
             let proposals = &mut self.proposals;
             let is_due = (may_propose && !can_wait)
                 || proposals.is_sealed
@@ -281,7 +282,8 @@ impl QueueReplica {
         let Some((first, others)) = batches.split_first() else {
             return;
         };
-        let (proposals, preview) = (&mut self.proposals, &mut self.preview);
+        let proposals = &mut self.proposals;
+        let preview = &mut self.preview;
         assert!(!proposals.is_sealed, "nothing is added to a sealed entry");
         let mut to_add = &batches[..];
         if !proposals.has_entry() {

@@ -40,7 +40,8 @@ impl Deferred {
             return false;
         }
         if self.batches.is_empty() {
-            (self.since_ms, self.retry_ms) = (now_ms, now_ms + RETRY_MS);
+            self.since_ms = now_ms;
+            self.retry_ms = now_ms + RETRY_MS;
         }
         // A session resends a batch that is not answered for a second. One copy is enough.
         if id_of(bytes).is_none_or(|id| self.ids.insert(id)) {
@@ -103,7 +104,8 @@ mod tests {
 
     /// A batch of the session `id` with this sequence number, and a body of `len` bytes.
     fn batch(id: u64, seq: u64, len: usize) -> Bytes {
-        let (node, incarnation) = (1, 1);
+        let node = 1;
+        let incarnation = 1;
         let mut writer = BatchWriter::new(
             SessionId {
                 node,
@@ -135,7 +137,8 @@ mod tests {
             NodeMemory::new(Pool::BUDGET_MAX),
         ));
         let resume = pool.files.pause();
-        let (entries, mut deferred) = (backlogged(&pool), Deferred::default());
+        let entries = backlogged(&pool);
+        let mut deferred = Deferred::default();
         let other_queue = Entries::new(pool.clone());
         assert!(
             !deferred.defer(&batch(1, 1, LONG), |bytes| other_queue.must_wait(bytes), 0),
@@ -175,7 +178,8 @@ mod tests {
             NodeMemory::new(Pool::BUDGET_MAX),
         ));
         let _resume = pool.files.pause();
-        let (entries, mut deferred) = (backlogged(&pool), Deferred::default());
+        let entries = backlogged(&pool);
+        let mut deferred = Deferred::default();
         assert!((1..3).all(|seq| deferred.defer(
             &batch(1, seq, LONG),
             |bytes| entries.must_wait(bytes),

@@ -347,8 +347,10 @@ impl Paged {
             cached => cached,
         };
         // If the file system cannot tell what is cached, the read has to wait.
-        let (may_wait, cached) = (may_wait || cached.is_err(), cached.unwrap_or(0));
-        let (rest, at) = (&mut bytes[cached..], self.start + cached as u64);
+        let may_wait = may_wait || cached.is_err();
+        let cached = cached.unwrap_or(0);
+        let rest = &mut bytes[cached..];
+        let at = self.start + cached as u64;
         if !may_wait
             && !rest.is_empty()
             && files::prefetch(&self.file, at, rest.len() as u64).is_ok()
@@ -398,11 +400,9 @@ mod tests {
     fn what_is_freed_takes_no_space_where_files_have_holes() {
         let files = PagingFiles::new(std::env::temp_dir());
         let write = |byte: u8| files.write(vec![byte; 100_000].into()).expect("a file");
-        let (first, paged, last) = (
-            write(1),
-            (2..100).map(write).collect::<Vec<_>>(),
-            write(100),
-        );
+        let first = write(1);
+        let paged = (2..100).map(write).collect::<Vec<_>>();
+        let last = write(100);
         let space = || {
             files.settle();
             first.file.metadata().expect("an open file").blocks() * 512
@@ -458,7 +458,9 @@ mod tests {
     fn holes_beside_each_other_become_one() {
         let files = PagingFiles::new(std::env::temp_dir());
         let hole = || Hole::new(files.write(vec![1; 5_000].into()).expect("a file"));
-        let (mut first, second, third) = (hole(), hole(), hole());
+        let mut first = hole();
+        let second = hole();
+        let third = hole();
         let third = first.extend(third).expect_err("the second is between them");
         first.extend(second).expect("it follows");
         first.extend(third).expect("now it follows");

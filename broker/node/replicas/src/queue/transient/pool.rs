@@ -119,7 +119,8 @@ impl Pool {
     }
 
     fn fits(&self, part: &Part, queue_bytes: usize) -> bool {
-        let (used, limit) = (self.budget.used(), self.budget.limit());
+        let used = self.budget.used();
+        let limit = self.budget.limit();
         let (held, held_max) = match part.id {
             // A subscriber that lags must not use half of the budget, which would make all queues
             // small.

@@ -78,10 +78,8 @@ impl MetadataReplica {
             may_defer,
             ..Barrier::default()
         };
-        let (routing_version, (passed, grants)) = (
-            self.setup.client.view().routing_version(),
-            Default::default(),
-        );
+        let routing_version = self.setup.client.view().routing_version();
+        let (passed, grants) = Default::default();
         self.barriers.own.insert(
             request,
             Waiting {
@@ -104,10 +102,8 @@ impl MetadataReplica {
     /// Answers once the published routes are in force on all nodes. All who ask for the same routes
     /// share one barrier.
     pub(super) fn put_in_force(&mut self, answer: oneshot::Sender<Outcome>) {
-        let (answer, routing_version) = (
-            (answer, Outcome::Done, true),
-            self.setup.client.view().routing_version(),
-        );
+        let answer = (answer, Outcome::Done, true);
+        let routing_version = self.setup.client.view().routing_version();
         match self.barriers.own.values_mut().next_back() {
             Some(last) if last.routing_version == routing_version && last.barrier.may_defer => {
                 last.answers.push(answer)
@@ -129,7 +125,8 @@ impl MetadataReplica {
     }
 
     fn send_barrier(&self, waiting: &Waiting) {
-        let (directory, origin) = (&self.setup.directory, self.setup.io.node);
+        let directory = &self.setup.directory;
+        let origin = self.setup.io.node;
         for node in self.awaited(waiting) {
             directory.tell(node, Kind::Barrier(waiting.barrier));
         }
@@ -205,14 +202,11 @@ impl MetadataReplica {
 
     /// Ends a barrier unless it has to wait for a node or a lease.
     fn check_barrier(&mut self, request: u64) {
-        let (waiting, core, now_ms) = (
-            &self.barriers.own[&request],
-            self.shell.core(),
-            self.lease_clock_ms(),
-        );
-        let (catalog, is_left_out) = (core.machine().catalog(), |node: &NodeId| {
-            !waiting.passed.contains(node)
-        });
+        let waiting = &self.barriers.own[&request];
+        let core = self.shell.core();
+        let now_ms = self.lease_clock_ms();
+        let catalog = core.machine().catalog();
+        let is_left_out = |node: &NodeId| !waiting.passed.contains(node);
         let may_be_in_use = |(node, until_ms): (&NodeId, &u64)| match *node {
             _ if *until_ms < now_ms => false,
             OpenGrant::ANY_NODE => catalog
@@ -290,7 +284,8 @@ impl MetadataReplica {
     pub(super) fn answer_barriers(&mut self) {
         let is_sick = self.shell.core().is_sick(self.setup.io.node);
         let defers_all = is_sick && self.cut_off().is_some();
-        let (barriers, published) = (&mut self.barriers, self.published);
+        let barriers = &mut self.barriers;
+        let published = self.published;
         let lags =
             is_sick || barriers.unpublished.len() >= MISSED_TICKS || barriers.required > published;
         if lags {

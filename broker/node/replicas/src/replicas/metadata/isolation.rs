@@ -58,11 +58,9 @@ impl MetadataReplica {
         if !self.joined {
             return;
         }
-        let (own, voters, view) = (
-            self.setup.io.node,
-            self.shell.core().members(),
-            self.setup.client.view(),
-        );
+        let own = self.setup.io.node;
+        let voters = self.shell.core().members();
+        let view = self.setup.client.view();
         let unheard = || {
             voters
                 .iter()

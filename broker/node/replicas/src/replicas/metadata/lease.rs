@@ -103,7 +103,8 @@ impl MetadataReplica {
         if !self.joined {
             return;
         }
-        let (now_ms, length_ms) = (self.lease_clock_ms(), self.leases.length_ms);
+        let now_ms = self.lease_clock_ms();
+        let length_ms = self.leases.length_ms;
         let left_ms = self.update_lease().saturating_sub(now_ms);
         let next_ms = if left_ms < length_ms / 2 {
             2 * length_ms
@@ -137,7 +138,8 @@ impl MetadataReplica {
         if !self.joined {
             return 0;
         }
-        let (own, now_ms) = (self.setup.io.node, self.lease_clock_ms());
+        let own = self.setup.io.node;
+        let now_ms = self.lease_clock_ms();
         let Leases { held, pending, .. } = &mut self.leases;
         pending.retain(|(voter, grant)| {
             if grant.index <= self.published {

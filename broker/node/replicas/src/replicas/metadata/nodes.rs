@@ -26,10 +26,8 @@ impl MetadataReplica {
 
     /// Tells the operator when the last node has been upgraded.
     pub(super) fn suggest_switch(&self) {
-        let (catalog, version) = (
-            self.shell.core().machine().catalog(),
-            self.setup.io.versions.supported(),
-        );
+        let catalog = self.shell.core().machine().catalog();
+        let version = self.setup.io.versions.supported();
         if self.joined && version > catalog.version() && catalog.nodes_behind(version).is_empty() {
             tracing::info!(
                 "all nodes are upgraded. 'warrenctl enable_feature_flag all' enables the new \
@@ -130,7 +128,9 @@ impl MetadataReplica {
 
     /// Runs the reconciler, and submits its changes.
     pub(super) fn reconcile(&mut self) {
-        let (peers, alarms, own) = (&self.peers, &self.setup.alarms, self.setup.io.node);
+        let peers = &self.peers;
+        let alarms = &self.setup.alarms;
+        let own = self.setup.io.node;
         let is_short_of_disk = |node| {
             alarms
                 .nodes()

@@ -43,7 +43,8 @@ impl MetadataReplica {
             self.suspects.clear();
             return self.unreachable_ticks.clear();
         }
-        let (catalog, own) = (self.setup.client.view().catalog(), self.setup.io.node);
+        let catalog = self.setup.client.view().catalog();
+        let own = self.setup.io.node;
         let absent = Vec::from_iter(
             catalog
                 .nodes()
@@ -73,7 +74,8 @@ impl MetadataReplica {
 
     /// Transfers the leadership to a voter that seems to hear the suspect.
     fn leave_to_others(&mut self, suspect: NodeId) {
-        let (core, witnesses) = (self.shell.core(), &self.suspects[&suspect].witnesses);
+        let core = self.shell.core();
+        let witnesses = &self.suspects[&suspect].witnesses;
         let may_lead = |voter: &NodeId| {
             !witnesses.contains(voter) && self.hears(*voter) && core.has_caught_up(*voter)
         };
@@ -151,7 +153,8 @@ impl MetadataReplica {
         if 2 * suspect.witnesses.len() <= self.shell.core().members().len() {
             return;
         }
-        let (process, client) = (suspect.process, &self.setup.client);
+        let process = suspect.process;
+        let client = &self.setup.client;
         self.suspects.remove(&process.node);
         let ticks = self
             .unreachable_ticks

@@ -174,7 +174,8 @@ proptest! {
         let mut confirms = Confirms::default();
         let mut client = Client::default();
         let mut waiting: BTreeMap<u64, u32> = BTreeMap::new();
-        let (mut acked, mut nacked) = (BTreeSet::new(), BTreeSet::new());
+        let mut acked = BTreeSet::new();
+        let mut nacked = BTreeSet::new();
         let mut published = 0;
         for step in steps.into_iter().chain([Step::Drain]) {
             match step {

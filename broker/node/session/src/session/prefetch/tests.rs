@@ -46,7 +46,8 @@ impl Queue {
             None => return,
             Some(None) => self.unsettled -= 1,
             Some(Some(allowance)) => {
-                (self.allowance, self.has_reported) = (allowance, false);
+                self.allowance = allowance;
+                self.has_reported = false;
                 self.deliver();
                 self.events.push_back(Event::Granted);
             }
@@ -212,7 +213,8 @@ fn consumers_take_turns_if_the_limit_is_smaller_than_their_number() {
         assert_eq!(world.held.len(), 1, "after {settled}");
         world.settle(0);
         world.run_until_idle();
-        let (least, most) = (world.done.iter().min(), world.done.iter().max());
+        let least = world.done.iter().min();
+        let most = world.done.iter().max();
         assert!(
             most <= least.map(|least| least + 2).as_ref(),
             "{:?}",

@@ -83,7 +83,8 @@ macro_rules! methods {
             }
 
             fn read(mut reader: Reader<'_>) -> Result<Self, Error> {
-                let (class, method) = (reader.short()?, reader.short()?);
+                let class = reader.short()?;
+                let method = reader.short()?;
                 let decoded = match (class, method) {
                     $(($class, $method) => {
                         $($(<$before>::read(&mut reader)?;)+)?

@@ -100,7 +100,8 @@ impl Fault {
     /// Attributes the fault to the method with this class id and method id.
     #[must_use]
     pub fn of(mut self, (class, method): (u16, u16)) -> Self {
-        (self.class, self.method) = (class, method);
+        self.class = class;
+        self.method = method;
         self
     }
 

@@ -58,7 +58,8 @@ fn read(broker: &mut Broker, at: usize) -> Vec<(Method, Bytes)> {
 /// A client that has received `thousands` times 1,000 messages from the queue `q`, and has
 /// acknowledged none.
 fn with_unacked(broker: &mut Broker, thousands: usize) -> usize {
-    let (at, publisher) = (broker.channel(), broker.channel());
+    let at = broker.channel();
+    let publisher = broker.channel();
     broker.call(at, 1, &declare("q"));
     broker.call(at, 1, &consume("q", "", false));
     broker.clients[at].discards = true;
@@ -84,7 +85,8 @@ fn unsettled_bytes(broker: &Broker, at: usize) -> usize {
 /// Passes input to a client's connection, and returns the processing cost that the session counted
 /// for that turn.
 fn work_of(broker: &mut Broker, at: usize, mut input: BytesMut) -> u32 {
-    let (core, len) = (&mut broker.clients[at].core, input.len());
+    let core = &mut broker.clients[at].core;
+    let len = input.len();
     core.begin(broker.now_ms);
     core.receive(&mut input, len);
     let work = core.client.session.work();
@@ -194,7 +196,8 @@ fn requests_with_large_arguments_go_one_at_a_time() {
 fn the_connection_with_too_many_consumers_is_closed() {
     let mut broker = Broker::new();
     broker.limits.declared = NodeMemory::new(1 << 20);
-    let (greedy, modest) = (broker.channel(), broker.channel());
+    let greedy = broker.channel();
+    let modest = broker.channel();
     broker.call(greedy, 1, &declare("q"));
     let text =
         (0..1_000).find_map(|_| close_text(&broker.call(greedy, 1, &consume("q", "", false))));
@@ -315,7 +318,8 @@ fn only_reachable_exchanges_are_searched_for_uncacheable_routes_and_only_once() 
         );
         work_of(&mut broker, at, input)
     };
-    let (first, second) = (work("amq.fanout"), work("amq.fanout"));
+    let first = work("amq.fanout");
+    let second = work("amq.fanout");
     assert_eq!(first - second, 3, "two bindings and an alternate exchange");
     assert!(second > 1, "the message is routed again");
     work("amq.direct");
@@ -326,7 +330,8 @@ fn only_reachable_exchanges_are_searched_for_uncacheable_routes_and_only_once() 
 fn the_connection_that_declares_most_is_refused_first() {
     let mut broker = Broker::new();
     broker.limits.topology_bytes_max = 1 << 20;
-    let (greedy, modest) = (broker.channel(), broker.channel());
+    let greedy = broker.channel();
+    let modest = broker.channel();
     let refused = (0..1_000).find_map(|count| {
         let text = close_text(&broker.call(greedy, 1, &declare(&count.to_string())))?;
         Some((count, text))
@@ -555,7 +560,8 @@ fn the_firehose_leaves_out_deliveries_while_its_queues_are_far_behind() {
     broker.limits.unapplied_bytes_max = 5 * BODY_LEN;
     broker.limits.unread_bytes_max = 20 * BODY_LEN;
     broker.limits.traces.set("/".into(), true);
-    let (publisher, consumer) = (broker.channel(), broker.channel());
+    let publisher = broker.channel();
+    let consumer = broker.channel();
     broker.call(consumer, 1, &declare("q"));
     broker.call(consumer, 1, &declare("trace"));
     broker.call(

@@ -152,7 +152,8 @@ fn cancel() -> Method {
 #[test]
 fn a_reply_goes_to_the_requesting_channel() {
     let mut broker = Broker::new();
-    let (requester, replier) = (requester(&mut broker), broker.channel());
+    let requester = requester(&mut broker);
+    let replier = broker.channel();
     let name = requested(&mut broker, requester);
     for tag in 2..4 {
         assert_eq!(
@@ -169,7 +170,8 @@ fn a_reply_goes_to_the_requesting_channel() {
 #[test]
 fn replies_are_confirmed() {
     let mut broker = Broker::new();
-    let (requester, replier) = (requester(&mut broker), broker.channel());
+    let requester = requester(&mut broker);
+    let replier = broker.channel();
     let name = requested(&mut broker, requester);
     broker.call(replier, 1, &Method::ConfirmSelect { no_wait: true });
     let ack = |tag| {
@@ -195,7 +197,8 @@ fn replies_are_confirmed() {
 fn the_name_becomes_invalid_with_its_consumer_channel_or_connection() {
     for case in 0..4 {
         let mut broker = Broker::new();
-        let (requester, replier) = (requester(&mut broker), broker.channel());
+        let requester = requester(&mut broker);
+        let replier = broker.channel();
         let name = requested(&mut broker, requester);
         assert_eq!(broker.call(replier, 1, &inspect(&name)), found(&name));
         assert_eq!(
@@ -243,7 +246,8 @@ fn the_name_becomes_invalid_with_its_consumer_channel_or_connection() {
 #[test]
 fn a_reply_to_a_cancelled_consumer_does_not_reach_the_next_one() {
     let mut broker = Broker::new();
-    let (requester, replier) = (requester(&mut broker), broker.channel());
+    let requester = requester(&mut broker);
+    let replier = broker.channel();
     let name = requested(&mut broker, requester);
     publish(&mut broker, replier, &name, false, &Properties::default());
     broker.call(requester, 1, &cancel());
@@ -256,7 +260,8 @@ fn a_reply_to_a_cancelled_consumer_does_not_reach_the_next_one() {
 #[test]
 fn replies_in_a_transaction_are_sent_at_its_commit() {
     let mut broker = Broker::new();
-    let (requester, replier) = (requester(&mut broker), broker.channel());
+    let requester = requester(&mut broker);
+    let replier = broker.channel();
     let name = requested(&mut broker, requester);
     broker.call(replier, 1, &Method::TxSelect {});
     publish(&mut broker, replier, &name, true, &Properties::default());

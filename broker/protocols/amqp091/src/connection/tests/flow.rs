@@ -31,7 +31,8 @@ fn delivered(received: &[Received]) -> Vec<(u64, Bytes)> {
 #[test]
 fn get_sees_what_other_clients_have_published_before() {
     let mut broker = Broker::new();
-    let (at, other) = (broker.channel(), broker.channel());
+    let at = broker.channel();
+    let other = broker.channel();
     broker.call(at, 1, &declare("q"));
     assert_eq!(
         broker.call(at, 1, &get("q", true)),
@@ -191,7 +192,8 @@ fn partly_received_messages_are_bounded_over_all_channels() {
 #[test]
 fn publishers_are_blocked_during_an_alarm() {
     let mut broker = Broker::new();
-    let (at, consumer) = (broker.channel(), broker.channel());
+    let at = broker.channel();
+    let consumer = broker.channel();
     broker.send(at, 1, &declare("q"));
     broker.send(consumer, 1, &consume("q", "t", false));
     broker.set_alarms(ActiveAlarms {
@@ -674,7 +676,9 @@ proptest! {
         broker.send(at, 1, &consume("q", "t", false));
         broker.send(at, 2, &Method::ChannelOpen {});
         broker.clients[at].received.clear();
-        let (mut published, mut bodies, mut acked) = (0_u32, Vec::new(), 0);
+        let mut published = 0_u32;
+        let mut bodies = Vec::new();
+        let mut acked = 0;
         let mut received = Vec::new();
         for step in steps.into_iter().chain([Step::ChangeLeaders]) {
             let mut bytes = BytesMut::new();

@@ -195,12 +195,11 @@ fn table() -> BoxedStrategy<Table> {
 /// Generates methods with names from small fixed lists, so that their queues, exchanges and
 /// consumers may exist.
 fn method() -> BoxedStrategy<Method> {
-    let (flag, queue) = (any::<bool>, || select(&QUEUES[..]).prop_map(short));
+    let flag = any::<bool>;
+    let queue = || select(&QUEUES[..]).prop_map(short);
     let exchange = || select(&EXCHANGES[..]).prop_map(short);
-    let (key, tag) = (
-        || select(&KEYS[..]).prop_map(short),
-        || select(&TAGS[..]).prop_map(short),
-    );
+    let key = || select(&KEYS[..]).prop_map(short);
+    let tag = || select(&TAGS[..]).prop_map(short);
     // Small tags are relative to the last delivery.
     let delivery_tag = || prop_oneof![20 => 0..RELATIVE_TAGS, 1 => any::<u64>()];
     let declare = (queue(), (flag(), flag(), flag(), flag(), flag()), table()).prop_map(
@@ -337,10 +336,8 @@ fn method() -> BoxedStrategy<Method> {
 }
 
 fn step() -> BoxedStrategy<Step> {
-    let (client, channel) = (
-        || 0..CLIENTS,
-        || prop_oneof![1 => Just(0), 12 => 1..=CHANNELS],
-    );
+    let client = || 0..CLIENTS;
+    let channel = || prop_oneof![1 => Just(0), 12 => 1..=CHANNELS];
     let expiration = prop_oneof![
         10 => Just(None),
         5 => Just(Some("50")),

@@ -398,7 +398,8 @@ impl Broker {
             replies: Arc::clone(&self.replies),
             publish_counts: Arc::clone(&self.publish_counts),
         };
-        let (limits, view) = (Arc::new(self.limits.clone()), self.view.clone());
+        let limits = Arc::new(self.limits.clone());
+        let view = self.view.clone();
         let core = Connection::new(Session::new(
             limits,
             &neighbours,
@@ -838,7 +839,8 @@ impl Broker {
 
 /// Somebody with the local user's name, whose backend has to be asked for everything.
 pub(super) fn remote() -> Principal {
-    let (backend, subject) = (BackendKind::Http, String::new());
+    let backend = BackendKind::Http;
+    let subject = String::new();
     let remote = Remote {
         backend,
         subject,

@@ -344,7 +344,8 @@ fn closing_a_channel_requeues_its_messages() {
 #[test]
 fn exclusive_queues_are_deleted_before_close_ok() {
     let mut broker = Broker::new();
-    let (at, other) = (broker.channel(), broker.channel());
+    let at = broker.channel();
+    let other = broker.channel();
     let exclusive = Method::QueueDeclare {
         queue: short(""),
         passive: false,
@@ -429,7 +430,8 @@ fn a_connection_does_not_wait_forever_for_the_outcome_of_a_change() {
 #[test]
 fn a_deleted_queue_cancels_its_consumers() {
     let mut broker = Broker::new();
-    let (at, other) = (broker.channel(), broker.channel());
+    let at = broker.channel();
+    let other = broker.channel();
     broker.send(at, 1, &declare("q"));
     broker.send(at, 1, &consume("q", "t", false));
     broker.clients[at].received.clear();
@@ -482,7 +484,8 @@ fn a_queue_that_is_deleted_during_its_redeclaration_is_created_again() {
 #[test]
 fn consuming_from_a_queue_that_has_just_ended_fails_with_not_found() {
     let mut broker = Broker::new();
-    let (at, other) = (broker.channel(), broker.channel());
+    let at = broker.channel();
+    let other = broker.channel();
     broker.send(at, 1, &declare("q"));
     // The queue's state machine has ended, but the metadata still contain the queue.
     broker.holds_changes = true;
@@ -504,14 +507,16 @@ fn consuming_from_a_queue_that_has_just_ended_fails_with_not_found() {
 #[test]
 fn a_publish_to_a_queue_that_has_just_ended_is_nacked_unless_another_queue_holds_it() {
     let mut broker = Broker::new();
-    let (at, publisher) = (broker.channel(), broker.channel());
+    let at = broker.channel();
+    let publisher = broker.channel();
     for queue in ["q", "other"] {
         broker.send(at, 1, &declare(queue));
         broker.send(at, 1, &bind_to_fanout(queue));
     }
     broker.call(publisher, 1, &Method::ConfirmSelect { no_wait: false });
     // The queue's state machine ends, but the metadata still contain the queue.
-    (broker.holds_changes, broker.keeps_ended_queues) = (true, true);
+    broker.holds_changes = true;
+    broker.keeps_ended_queues = true;
     let delete = Method::QueueDelete {
         queue: short("q"),
         if_unused: false,
@@ -556,7 +561,8 @@ fn a_publish_is_unroutable_after_the_connection_has_ended_its_auto_delete_queue(
     broker.send(at, 1, &request);
     broker.publish(at, 1, "", "q", b"caches the route");
     broker.send(at, 1, &consume("q", "t", false));
-    (broker.holds_changes, broker.keeps_ended_queues) = (true, true);
+    broker.holds_changes = true;
+    broker.keeps_ended_queues = true;
     let cancel = Method::BasicCancel {
         consumer_tag: short("t"),
         no_wait: false,

@@ -17,10 +17,8 @@ use super::harness::{
 
 /// The namesake of the local user, who may do everything.
 fn token(scopes: &str, expires_ms: u64) -> Principal {
-    let (rights, expires_ms) = (
-        Rights::Scopes(Scopes::parse(scopes.split(' '), |_| None)),
-        Some(expires_ms),
-    );
+    let rights = Rights::Scopes(Scopes::parse(scopes.split(' '), |_| None));
+    let expires_ms = Some(expires_ms);
     Principal {
         authn: BackendKind::OAuth2,
         rights,
@@ -69,7 +67,8 @@ fn update_secret() -> Method {
 }
 
 fn with_copies(count: usize) -> BytesMut {
-    let (mut headers, mut bytes) = (Table::new(), BytesMut::new());
+    let mut headers = Table::new();
+    let mut bytes = BytesMut::new();
     headers.insert(
         "BCC",
         Value::Array((0..count).map(|key| key.to_string().into()).collect()),
@@ -272,7 +271,8 @@ fn a_publish_does_not_rely_on_a_grant_that_has_long_been_unused() {
 #[test]
 fn expiry_closes_idle_blocked_and_unopened_connections() {
     let (mut broker, blocked) = start(token("write:*/*", 5_000));
-    let (idle, unopened) = (broker.client(), broker.connect());
+    let idle = broker.client();
+    let unopened = broker.connect();
     broker.bytes(unopened, &frame::PROTOCOL_HEADER);
     broker.send(
         unopened,

@@ -15,7 +15,8 @@ fn global_qos(prefetch_count: u16) -> Method {
 /// A client with a shared prefetch limit and one consumer on each of these queues, which have the
 /// given number of messages. Each consumer tag is the queue's name.
 fn worker(broker: &mut Broker, limit: u16, queues: &[(&str, usize)]) -> usize {
-    let (at, other) = (broker.channel(), broker.channel());
+    let at = broker.channel();
+    let other = broker.channel();
     broker.call(at, 1, &global_qos(limit));
     for (queue, messages) in queues {
         broker.call(other, 1, &declare(queue));

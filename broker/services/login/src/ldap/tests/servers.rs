@@ -58,7 +58,8 @@ async fn serve(connections: Vec<Vec<Vec<u8>>>) -> String {
 
 /// The trace of a login, and its outcome.
 async fn explained(ldap: &Ldap) -> String {
-    let (peer, password) = ([127, 0, 0, 1].into(), Some(Password("hush".into())));
+    let peer = [127, 0, 0, 1].into();
+    let password = Some(Password("hush".into()));
     let trace = Trace::recording();
     let outcome = ldap
         .authenticate(

@@ -50,10 +50,8 @@ impl Job<'_> {
         let mut nodes = Nodes::open(self.invocation, self.invocation.request()).await?;
         let mut attempts = 0;
         loop {
-            let (backup, other) = (
-                RefCell::new(Backup::new(rand::random(), PART_BYTES, WIDTH)),
-                nodes.fork(),
-            );
+            let backup = RefCell::new(Backup::new(rand::random(), PART_BYTES, WIDTH));
+            let other = nodes.fork();
             let copied = tokio::select! {
                 copied = self.copy(&backup, &mut nodes, out) => copied,
                 failure = renew(&backup, other) => Err(failure.into()),
@@ -85,9 +83,11 @@ impl Job<'_> {
             .try_clone()
             .and_then(Writer::new)
             .map_err(|error| self.unwritable(&error))?;
-        let (mut progress, began) = (self.progress("Copying"), Instant::now());
-        let (mut header, mut queues, mut positions) =
-            (Header::default(), BTreeMap::new(), BTreeMap::new());
+        let mut progress = self.progress("Copying");
+        let began = Instant::now();
+        let mut header = Header::default();
+        let mut queues = BTreeMap::new();
+        let mut positions = BTreeMap::new();
         loop {
             let action = backup.borrow_mut().next_action();
             let mut records = Vec::new();
@@ -133,8 +133,8 @@ impl Job<'_> {
                             records.push(part);
                         }
                         Err(error @ (Error::SnapshotLost(group) | Error::Stalled(group))) => {
-                            let (kind, text) =
-                                (Cause::Temporary, format!("{} {error}", queues[&group]));
+                            let kind = Cause::Temporary;
+                            let text = format!("{} {error}", queues[&group]);
                             let is_snapshot_lost = matches!(error, Error::SnapshotLost(_));
                             return Err(Failed {
                                 failure: Failure { kind, text },

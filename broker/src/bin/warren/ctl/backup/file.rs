@@ -85,7 +85,9 @@ impl<R: Read> Reader<R> {
     /// The next record, decoded and as it is stored. Must not be called after the end mark.
     pub(super) fn read(&mut self) -> Result<(Kind, Bytes), Error> {
         let start = self.position;
-        let (len, inverted, checksum) = (self.number()?, self.number()?, self.number()?);
+        let len = self.number()?;
+        let inverted = self.number()?;
+        let checksum = self.number()?;
         if len != !inverted {
             return Err(Error::Damaged(start));
         }

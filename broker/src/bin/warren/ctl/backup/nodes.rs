@@ -97,7 +97,8 @@ impl<'a> Nodes<'a> {
         &mut self,
         item: Bytes,
     ) -> Result<(T, Bytes), Failure> {
-        let (began, patience) = (Instant::now(), Duration::from_millis(PATIENCE_MS));
+        let began = Instant::now();
+        let patience = Duration::from_millis(PATIENCE_MS);
         // A node's own reason says more than that another one is down.
         let mut reason = None;
         loop {
@@ -167,10 +168,8 @@ impl<'a> Nodes<'a> {
             .position(|byte| *byte == b'\n')
             .ok_or_else(not_understood)?;
         let answer = serde_json::from_slice(&data[..end]).map_err(|_| not_understood())?;
-        (self.connection, self.limit) = (
-            Some(connection),
-            ANSWER_TIMEOUT.max(self.limit - self.limit / 8),
-        );
+        self.connection = Some(connection);
+        self.limit = ANSWER_TIMEOUT.max(self.limit - self.limit / 8);
         Ok((answer, data.slice(end + 1..)))
     }
 }

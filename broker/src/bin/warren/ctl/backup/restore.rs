@@ -152,10 +152,8 @@ impl Job<'_> {
                         continue;
                     };
                     let first = target.records;
-                    (target.sent, target.records) = (
-                        target.sent + part.count(),
-                        first + part.messages.len() as u64,
-                    );
+                    target.sent = target.sent + part.count();
+                    target.records = first + part.messages.len() as u64;
                     nodes
                         .call::<()>(encode(Kind::Part(Part {
                             group: target.group,

@@ -29,7 +29,8 @@ impl Log {
             messages: builder.messages,
             ..queue::Append::default()
         };
-        let ((head, body), mut payload) = (builder.finish(), bytes::BytesMut::new());
+        let (head, body) = builder.finish();
+        let mut payload = bytes::BytesMut::new();
         Publish {
             format: head.format,
             body: &[body],
@@ -63,10 +64,8 @@ fn a_reader_gets_an_ordinary_sub_entry_in_one_turn_and_waits_for_the_shell_at_a_
 #[test]
 fn a_large_sub_entry_is_kept_between_turns_only_within_half_of_the_budget() {
     for (limit, is_kept) in [(1 << 20, true), (512 << 10, false), (100 << 10, false)] {
-        let (mut world, budget) = (
-            World::new(Config::default(), At::First(true), &[], 200, 0),
-            NodeMemory::new(limit),
-        );
+        let mut world = World::new(Config::default(), At::First(true), &[], 200, 0);
+        let budget = NodeMemory::new(limit);
         world.readers.budget = Some(budget.clone());
         world.log.append_sub_entries(&[300], 1_000);
         for got in [200, 300] {
@@ -96,8 +95,9 @@ fn chunks_grow_join_entries_and_keep_sub_entries_whole() {
     batch.push(&Command::Attach(attach));
     log.apply(batch.finish());
     let mut chunks_from = |offset| {
-        let (mut readers, mut asked, mut chunks) =
-            (Readers::default(), request(READER, offset, 1), Vec::new());
+        let mut readers = Readers::default();
+        let mut asked = request(READER, offset, 1);
+        let mut chunks = Vec::new();
         asked.consumers[0].delivery_max = 10;
         readers.on_resync(&asked, &log.machine);
         let add = |_, payload: Bytes| {

@@ -20,10 +20,8 @@ fn follow(leader: &Log, indexes: impl std::ops::RangeBounds<u64>, follower: &mut
 
 #[test]
 fn a_follower_delivers_the_backlog_and_the_leader_the_rest() {
-    let (mut world, mut log) = (
-        beside_follower(At::First(true)),
-        Log::new(Config::default()),
-    );
+    let mut world = beside_follower(At::First(true));
+    let mut log = Log::new(Config::default());
     let attached = world.log.index;
     world.log.publish(5, 5);
     follow(&world.log, ..attached, &mut log);
@@ -70,10 +68,8 @@ fn a_reader_leaves_a_follower_that_is_silent() {
 
 #[test]
 fn a_reader_goes_on_at_the_leader_where_the_follower_cannot_read() {
-    let (mut world, mut log) = (
-        beside_follower(At::First(true)),
-        Log::new(Config::default()),
-    );
+    let mut world = beside_follower(At::First(true));
+    let mut log = Log::new(Config::default());
     follow(&world.log, .., &mut log);
     log.entries.remove(&3);
     world.exchange();
@@ -87,10 +83,8 @@ fn a_reader_goes_on_at_the_leader_where_the_follower_cannot_read() {
 
 #[test]
 fn a_follower_forgets_a_request_whose_consumer_it_does_not_come_to_know_in_time() {
-    let (mut world, mut log) = (
-        beside_follower(At::First(true)),
-        Log::new(Config::default()),
-    );
+    let mut world = beside_follower(At::First(true));
+    let mut log = Log::new(Config::default());
     let attached = world.log.index;
     follow(&world.log, ..attached, &mut log);
     world.exchange();

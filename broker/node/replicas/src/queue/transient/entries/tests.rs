@@ -27,13 +27,11 @@ fn writer(id: u64) -> BatchWriter {
 /// A batch with one publish payload of `len` bytes.
 fn batch(number: u64, len: usize, is_broadcast: bool) -> Bytes {
     let body = [vec![number as u8; len - Publish::default().payload_len()].into()];
-    let (mut batch, message) = (
-        writer(1),
-        Publish {
-            body: &body,
-            ..Publish::default()
-        },
-    );
+    let mut batch = writer(1);
+    let message = Publish {
+        body: &body,
+        ..Publish::default()
+    };
     match is_broadcast {
         true => batch.broadcast(number, &message),
         false => batch.publish(&message),
@@ -177,7 +175,8 @@ proptest! {
             }
             entries.push(batch.finish());
         }
-        let ((pool, queues), entries) = (queues(2, budget), &entries);
+        let (pool, queues) = queues(2, budget);
+        let entries = &entries;
         std::thread::scope(|scope| {
             for mut queue in queues {
                 scope.spawn(move || {
@@ -197,7 +196,8 @@ proptest! {
 #[test]
 fn a_message_that_has_left_the_page_cache_is_fetched() {
     let (pool, mut queues) = queues(1, 0);
-    let (queue, entry) = (&mut queues[0], batch(7, 8 << 20, false));
+    let queue = &mut queues[0];
+    let entry = batch(7, 8 << 20, false);
     queue.insert(1, 0, &entry);
     pool.files.evict();
     let at = publishes(&entry)

@@ -100,7 +100,9 @@ proptest! {
         let mut flat = BytesMut::new();
         for (method, properties, body, channel) in &messages {
             let properties = properties.to_bytes();
-            let (channel, body, max) = (*channel, body.clone(), FRAME_MAX);
+            let channel = *channel;
+            let body = body.clone();
+            let max = FRAME_MAX;
             match method {
                 Method::BasicDeliver { consumer_tag, delivery_tag, redelivered, exchange, routing_key } => put_deliver(
                     &mut output, channel, consumer_tag.as_bytes(), *delivery_tag, *redelivered, exchange.as_bytes(),
@@ -154,12 +156,16 @@ proptest! {
         (tag, delivery_tag, redelivered, exchange, routing_key) in deliver_method(), count in any::<u32>(), body in any_body(),
     ) {
         let properties = b"\x10\x00\x02";
-        let (mut output, mut expected) = (Output::new(), BytesMut::new());
-        let (x, k, t) = (exchange.as_bytes(), routing_key.as_bytes(), tag.as_bytes());
+        let mut output = Output::new();
+        let mut expected = BytesMut::new();
+        let x = exchange.as_bytes();
+        let k = routing_key.as_bytes();
+        let t = tag.as_bytes();
         put_deliver(&mut output, 3, t, delivery_tag, redelivered, x, k, properties, body.clone(), FRAME_MAX);
         put_get_ok(&mut output, 4, delivery_tag, redelivered, x, k, count, properties, body.clone(), FRAME_MAX);
         put_return(&mut output, 5, 312, t, x, k, properties, body.clone(), FRAME_MAX);
-        let (reply_text, consumer_tag) = (tag.clone(), tag.clone());
+        let reply_text = tag.clone();
+        let consumer_tag = tag.clone();
         for (channel, method) in [
             (3, Method::BasicDeliver {
                 consumer_tag, delivery_tag, redelivered, exchange: exchange.clone(), routing_key: routing_key.clone(),
@@ -179,7 +185,8 @@ proptest! {
 #[test]
 fn big_bodies_are_shared_and_small_ones_are_coalesced() {
     let mut output = Output::new();
-    let (small, big) = (Bytes::from(vec![1; 100]), Bytes::from(vec![2; SHARE_MIN]));
+    let small = Bytes::from(vec![1; 100]);
+    let big = Bytes::from(vec![2; SHARE_MIN]);
     for body in [&small, &small, &big, &small] {
         put_deliver(
             &mut output,

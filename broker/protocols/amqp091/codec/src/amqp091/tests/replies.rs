@@ -64,7 +64,8 @@ proptest! {
     #[test]
     fn a_long_text_is_cut_between_characters(text in "\\PC{0,300}") {
         let fault = Fault::new(ReplyCode::NotFound, text);
-        let (whole, reply) = (fault.to_string(), fault.reply_text());
+        let whole = fault.to_string();
+        let reply = fault.reply_text();
         if whole.len() <= 255 {
             prop_assert_eq!(reply.as_str(), whole);
         } else {

@@ -590,7 +590,7 @@ fn take(
             Some(Event::Delivered(delivery)) => {
                 receipts.push(receipt(queue, &delivery));
                 shared.delivered.fetch_add(1, Ordering::Relaxed);
-                unacked = unacked + 1;
+                unacked += 1;
                 last = delivery.tag;
                 if unacked < ACK_EVERY {
                     continue;

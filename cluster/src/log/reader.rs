@@ -52,7 +52,7 @@ impl Read {
                 let Ok(found) = entry(index) else { break };
                 if let Some(found) = found {
                     last = index;
-                    bytes = bytes + found.data.len();
+                    bytes += found.data.len();
                     entries.push(found);
                 }
             }

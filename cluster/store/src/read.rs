@@ -245,7 +245,7 @@ impl RocksStore {
                 if !fits(len(&stripped)) {
                     break;
                 }
-                bytes = bytes + len(&stripped);
+                bytes += len(&stripped);
                 next = stripped.entry.index + 1;
                 found.push(finish(stripped, mode)?);
                 rows.next();

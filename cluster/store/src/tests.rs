@@ -475,7 +475,7 @@ fn the_ring_has_what_the_write_ahead_log_has_not_synced_and_does_not_grow() -> R
             && std::fs::read(directory.0.join(journal::RING)).is_ok_and(|now| now == ring)
         {
             synced_len = len(&log);
-            laps = laps + 1;
+            laps += 1;
         }
         if laps > 0 && index % 5 == 0 {
             let copy = killed(&directory);

@@ -120,7 +120,7 @@ impl Client {
             }
             (Method::QueuePurgeOk { .. }, _) => {
                 let history = &mut checker.ledger.histories[self.features.managed];
-                history.open_purges = history.open_purges - 1;
+                history.open_purges -= 1;
                 history.purged_ms = now_ms;
             }
             (Method::QueueDeleteOk { message_count }, _) => {

@@ -488,13 +488,13 @@ impl Ready {
                 level
                     .dense
                     .restore(level.next_seq, next_chunk()?, &mut last_index)?;
-            level.next_seq = level.next_seq + span as u64;
-            bytes = bytes + size;
+            level.next_seq += span as u64;
+            bytes += size;
         }
         let len = (level.next_seq == next_seq && !level.dense.is_mostly_tombstones())
             .then(|| level.dense.len())?;
-        self.len = self.len + len;
-        self.bytes = self.bytes + bytes;
+        self.len += len;
+        self.bytes += bytes;
         Some(())
     }
 }

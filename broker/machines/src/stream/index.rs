@@ -254,7 +254,7 @@ impl Stream {
         self.current.messages += u64::from(messages);
         self.current.bytes += u64::from(log_ref.len);
         self.current.restored_ms = None;
-        self.next = self.next + u64::from(messages);
+        self.next += u64::from(messages);
         self.last_rest = messages - 1;
         if duplicates > 0 {
             self.duplicates

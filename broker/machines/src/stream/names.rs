@@ -49,8 +49,8 @@ impl Names {
             && let Some((_, oldest)) = self.by_age.pop_first()
         {
             self.numbers.remove(&oldest);
-            self.text_bytes = self.text_bytes - oldest.len();
-            self.dropped = self.dropped + 1;
+            self.text_bytes -= oldest.len();
+            self.dropped += 1;
         }
     }
 

@@ -402,7 +402,7 @@ impl Connection {
                     .for_each(|receipt| self.send_receipt(receipt)),
                 Ok(awaits) => {
                     self.awaits = awaits;
-                    self.tasks_bytes = self.tasks_bytes + task.bytes;
+                    self.tasks_bytes += task.bytes;
                     self.tasks.push_front(task);
                 }
                 Err(fault) => self.fail(&fault, task.receipt.as_deref()),

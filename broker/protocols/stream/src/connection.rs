@@ -173,7 +173,7 @@ impl Protocol for Connection {
                 break;
             }
             input.advance(4 + len);
-            frames = frames + 1;
+            frames += 1;
             self.is_announced = false;
         }
         self.flush();

@@ -206,7 +206,7 @@ impl Consumer {
             totals.consumed.add(1, now);
             totals.redelivered.add(redelivered.into(), now);
             self.tag = tag;
-            self.unacked = self.unacked + 1;
+            self.unacked += 1;
             match &self.role {
                 Role::Service(reply) => {
                     _ = reply.put(&mut self.connection.socket.output, self.stamp, tag)

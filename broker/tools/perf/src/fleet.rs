@@ -332,7 +332,7 @@ impl Fleet {
                 let state = &mut *self.state();
                 // A second copy must not stand in for the copy of another device.
                 if payload == state.broadcast.as_bytes() && payload != last {
-                    state.reached = state.reached + 1;
+                    state.reached += 1;
                     last = payload.to_vec();
                 }
             })?;

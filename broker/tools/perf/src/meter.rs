@@ -57,7 +57,7 @@ pub(super) struct Total {
 impl Total {
     pub(super) fn add(&mut self, count: u64, now: u64) {
         if count > 0 {
-            self.count = self.count + count;
+            self.count += count;
             self.last_ns = self.last_ns.max(now);
         }
     }

@@ -269,8 +269,8 @@ impl DenseQueue {
         let mut size = 0;
         for run in runs::unpack(bytes) {
             span = Some(span + run.count as usize).filter(|span| *span <= room)?;
-            len = len + run.messages().0 as usize;
-            size = size + run.messages().1;
+            len += run.messages().0 as usize;
+            size += run.messages().1;
             for (index, _) in run.entries() {
                 (std::mem::replace(last_index, index) <= index).then_some(())?;
             }
@@ -283,8 +283,8 @@ impl DenseQueue {
             .next_back()
             .into_iter()
             .for_each(Chunk::unpack);
-        self.len = self.len + len;
-        self.span = self.span + span;
+        self.len += len;
+        self.span += span;
         (self.first()[0] != TOMBSTONE).then_some((span, size))
     }
 }

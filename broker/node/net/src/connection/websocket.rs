@@ -143,8 +143,8 @@ impl Layer for WebSocket {
             for slice in output.iter().take(SLICES) {
                 let len = slice.len().min(left);
                 slices[count] = IoSlice::new(&slice[..len]);
-                count = count + usize::from(len > 0);
-                left = left - len;
+                count += usize::from(len > 0);
+                left -= len;
             }
             let written = below.write(&slices[..count])?;
             let own = written.min(self.unsent.len());

@@ -711,7 +711,7 @@ impl Readers {
                 } else {
                     sent += unpacking;
                 }
-                sent = sent + cost;
+                sent += cost;
                 self.read = self.read + cost + unpacking;
             }
         }
@@ -759,7 +759,7 @@ impl Readers {
             Err(next) => reader.position = end.min(first + u64::from(next)),
             Ok((payload, is_match)) => {
                 reader.position = seq + 1;
-                cost = cost + payload.len();
+                cost += payload.len();
                 if is_match {
                     self.delivered += u64::from(reader.mode == Mode::Leader);
                     deliver(reader.delivery(seq..seq + 1, payload.len()), payload);
@@ -862,8 +862,8 @@ impl Reader {
             failed: 0,
             log_ref: LogRef::default(),
         };
-        self.next = self.next + 1;
-        self.bytes = self.bytes + len as u64;
+        self.next += 1;
+        self.bytes += len as u64;
         self.from = offsets.end;
         self.reported = offsets.end;
         effect

@@ -203,7 +203,7 @@ impl SharedPrefetch {
     pub(super) fn delivered(&mut self, id: u32) {
         if let Some(share) = self.shares.get_mut(&id) {
             self.delivered_count += 1;
-            share.unacked = share.unacked + 1;
+            share.unacked += 1;
             share.last_delivered = self.delivered_count;
         }
     }
@@ -304,8 +304,8 @@ impl SharedPrefetch {
         for pass in 0..PASSES {
             for plan in &mut plans {
                 let more = plan.demands[pass].saturating_sub(plan.target).min(left);
-                plan.target = plan.target + more;
-                left = left - more;
+                plan.target += more;
+                left -= more;
             }
         }
         let mut changed = Vec::new();

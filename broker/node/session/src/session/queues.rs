@@ -632,7 +632,7 @@ impl Leaders {
     /// To be called regularly: allows asking other nodes for unknown leaders again.
     pub fn on_tick(&mut self, now_ms: u64) {
         if now_ms >= self.round_ms + ASK_MS {
-            self.round = self.round + 1;
+            self.round += 1;
             self.round_ms = now_ms;
         }
     }

@@ -217,7 +217,7 @@ fn logins(entries: &mut Vec<Entry>, out: &mut Translation) -> Result<(), Error> 
     for entry in take_below(entries, "loopback_users") {
         match entry.key.split_once('.') {
             Some((_, user)) => {
-                drop(loopback.insert(user.replace("\\.", "."), entry.value == "true"))
+                loopback.insert(user.replace("\\.", "."), entry.value == "true");
             }
             None if entry.value == "none" => loopback.clear(),
             None => {

@@ -126,7 +126,7 @@ impl StoreQuery {
             let is_wanted = name.starts_with(&self.prefix);
             let has_room = rows < self.count.min(ROWS_MAX) && bytes < BYTES_MAX;
             page.next = (is_wanted && !has_room).then(|| name.to_owned());
-            rows = rows + 1;
+            rows += 1;
             bytes = bytes + name.len() + more_bytes;
             is_wanted && has_room
         };

@@ -340,9 +340,9 @@ impl Connection {
         let version = self.deliver_version;
         self.session
             .deliver_chunk(self.channel, &chunk, |out, head, entries| {
-                *chunks = *chunks + 1;
+                *chunks += 1;
                 listed.credits = listed.credits.saturating_sub(1);
-                listed.consumed = listed.consumed + u64::from(head.messages);
+                listed.consumed += u64::from(head.messages);
                 listed.offset = head.end() - 1;
                 put_deliver(out, (listed.subscription_id, version), head, entries);
             });

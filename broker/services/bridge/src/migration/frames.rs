@@ -130,7 +130,7 @@ impl Frames {
                 self.publishes_blindly |= !self.commits.contains_key(&frame.channel)
             }
             (End::Client, Some(PUBLISH), Some((published, _))) => {
-                *published = *published + 1;
+                *published += 1;
                 self.unfinished = Some((frame.channel, u64::MAX));
             }
             (End::Client, None, _) => {

@@ -233,7 +233,7 @@ impl Sender {
             if let Some(lane) = flight.lane.and_then(|id| self.lanes.get_mut(&id)) {
                 lane.flights -= 1;
                 if !flight.is_missed {
-                    lane.window = lane.window + 1;
+                    lane.window += 1;
                     lane.pause_ms = 0;
                 }
             }

@@ -152,7 +152,7 @@ impl Job<'_> {
                         continue;
                     };
                     let first = target.records;
-                    target.sent = target.sent + part.count();
+                    target.sent += part.count();
                     target.records = first + part.messages.len() as u64;
                     nodes
                         .call::<()>(encode(Kind::Part(Part {

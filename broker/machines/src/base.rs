@@ -49,28 +49,33 @@ use std::ops::Range;
 use bytes::Bytes;
 use warren_proto::machine::{Meta, Stamp};
 use warren_proto::queue::reply::Kind as ReplyKind;
-use warren_proto::record::{Command, NumberRange, SessionId, Stored};
-use warren_proto::{queue, version};
+use warren_proto::record::{Exit, NumberRange, SessionId, Stored};
+use warren_proto::{NodeId, queue, version};
 
 use self::backup::BackupSnapshot;
 pub use self::bounds::Bounds;
 pub use self::browse::{BrowseFrom, BrowsedMessage, BrowsedPart, Listed, MessageState};
 pub use self::clock_lag::ClockLag;
+pub use self::commands::repeat_shared_reply;
 use self::consumers::{ActiveConsumers, Consumers};
 pub use self::consumers::{UNWRITTEN_BYTES_MAX, UNWRITTEN_MAX};
 pub(crate) use self::dead_letters::DeadLetters;
 pub use self::dead_letters::{DeadLetter, Reason, Route};
+pub use self::entries::apply_shared_system_command;
 pub use self::exits::{Balance, Gone, Leaving};
 use self::live_entries::LiveEntries;
-pub use self::loss::Losses;
+pub use self::loss::{Losses, LostData};
 pub use self::machine::{AnyMachine, MessageMachine};
 pub use self::modified::Modified;
 pub use self::parked::Parked;
 pub(crate) use self::received_origins::ReceivedOrigins;
 use self::recent_keys::RecentKeys;
-pub use self::rules::{Arrival, Holder, Rules};
+pub use self::rules::{
+    AllowedCommands, Arrival, DeliveryState, LogEntry, Malformed, NextEntry, Redelivered,
+    RepeatCause, Rules, TakeBack, Verdict,
+};
 use self::slab::Slab;
-pub use self::stats::{Cached, ConsumerRow, Details, LocalTotals, Stats, Totals};
+pub use self::stats::{Cached, ConsumerRow, Details, LocalTotals, Scan, Stats, Totals};
 pub use crate::queue_settings::{Arguments, DelayedRetry, Grouping, Kind, Overflow};
 
 /// How many ended sessions the machine remembers. It ignores batches of these sessions that arrive
@@ -80,8 +85,8 @@ const ENDED_SESSIONS_MAX: usize = 64;
 /// beyond it. A session never gets so far ahead of the replies that it has received.
 pub const REFUSED_WINDOW: u64 = 1 << 16;
 
-/// The consumer number in the deliveries of a protocol's machine, which numbers and repeats them
-/// itself. No session counts so far.
+/// The consumer number in the deliveries of a protocol's machine, which numbers and repeats its
+/// deliveries itself. No session gives this number to a consumer.
 pub const COPIES: u32 = u32::MAX;
 
 /// Approximate overhead of an entry in a BTreeMap, in bytes.
@@ -102,10 +107,12 @@ pub struct Config {
     pub auto_delete: bool,
     /// What the queue's arguments and policies set.
     pub settings: Arguments,
+    /// The internal limits, which only tests change.
     pub bounds: Bounds,
 }
 
 impl Config {
+    /// The priority of a message without the priority property.
     pub(crate) fn default_priority(&self) -> u8 {
         match self.kind {
             Kind::Classic | Kind::Stream => 0,
@@ -113,7 +120,8 @@ impl Config {
         }
     }
 
-    /// The priority level for a message with this priority property.
+    /// Limits a message's priority property to the queue's highest priority. `None` if the message
+    /// has no such property, or the queue has no priorities.
     pub(crate) fn level(&self, priority: Option<u8>) -> Option<u8> {
         let max = match self.kind {
             Kind::Classic => self.settings.priority_max?,
@@ -131,6 +139,7 @@ impl Config {
             || self.settings.has_unique_keys()
     }
 
+    /// Whether all consumers get messages, or a single active one.
     fn active_consumers(&self) -> ActiveConsumers {
         if self.settings.single_active_consumer {
             let preempts = self.kind == Kind::Quorum;
@@ -177,7 +186,7 @@ pub enum Effect {
         upto: u64,
     },
     /// The queue refused these publishes, or could not decode these commands. Sent again with every
-    /// [`Effect::Applied`] until the session has acknowledged it with [`Command::RepliesReceived`].
+    /// [`Effect::Applied`] until the session has acknowledged it with a `RepliesReceived` command.
     Refused {
         /// The session whose commands were refused.
         session: SessionId,
@@ -190,6 +199,7 @@ pub enum Effect {
         session: SessionId,
         /// The command's sequence number; 0 if the reply answers no command.
         seq: u64,
+        /// The content of the reply.
         reply: queue::Reply,
     },
     /// Delivers a message to a session. The fields are those of [`warren_proto::record::Delivery`].
@@ -246,17 +256,21 @@ pub enum Effect {
     },
     /// The queue was deleted, has expired, or was auto-deleted. Only its dead letters are left.
     QueueEnded,
-    /// The machine does not keep this message. Its driver passes it on.
+    /// The machine does not keep the message at this place in the log: its driver passes it on.
     FanOut(LogRef),
-    /// The machine leaves this call to its driver, which has to answer. It may be repeated until
-    /// then.
+    /// The machine leaves a call to its driver, which has to answer it. The effect may be repeated
+    /// until the driver has answered.
     Called {
+        /// The session that has sent the call.
         session: SessionId,
+        /// The call's sequence number.
         seq: u64,
+        /// The call's encoded request.
         request: Bytes,
     },
 }
 
+/// What every machine knows of a session.
 #[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub(crate) struct Session {
     pub(crate) id: SessionId,
@@ -271,7 +285,10 @@ pub(crate) struct Session {
     pub(crate) consumers: BTreeMap<u32, u32>,
 }
 
-/// The state that every machine has. A session or a consumer is named by its *slot* here.
+/// The state that every machine has.
+///
+/// Inside a machine, a session or a consumer is named by its *slot*: a small number that is reused,
+/// and can differ between replicas.
 #[derive(Clone, Debug)]
 pub struct Base {
     /// The settings in force.
@@ -282,18 +299,21 @@ pub struct Base {
     pub config_version: u64,
     /// Whether the queue was deleted. Only its dead letters are left then.
     pub ended: bool,
-    /// Who has deleted it; empty: the broker. It only labels an event, so snapshots leave it out.
+    /// The user who has deleted the queue; empty if the broker has. This only labels an event, so
+    /// snapshots leave it out.
     pub ended_by: Box<str>,
     pub(crate) sessions: Slab<Session>,
+    /// The slot of each session in `sessions`.
     pub(crate) session_slots: BTreeMap<SessionId, u32>,
     pub(crate) consumers: Consumers,
+    /// How many of the machine's messages each log entry holds.
     pub live_entries: LiveEntries,
     /// The most recently ended sessions, oldest first.
     pub(crate) ended_sessions: VecDeque<SessionId>,
     /// For each node, the newest session that ended because the node was down. The node's process
     /// may still run, and send a session's first batch again: it must not be applied a second time,
     /// for that session or an older one.
-    ended_with_node: BTreeMap<u64, SessionId>,
+    ended_with_node: BTreeMap<NodeId, SessionId>,
     pub(crate) dead_letters: DeadLetters,
     pub(crate) received_origins: ReceivedOrigins,
     pub(crate) recent_keys: RecentKeys,
@@ -305,12 +325,15 @@ pub struct Base {
     pub clock_lag: ClockLag,
     /// The highest format version that the machine has seen.
     version: u16,
-    /// The entry with which a salvage began: see `base/loss.rs`.
+    /// During a salvage, the index of the lost log entry that began it: see [`loss`].
     pub salvage_since: Option<u64>,
+    /// What the queue has lost since it was created.
     pub losses: Losses,
+    /// Event counts since the queue was created.
     pub totals: Totals,
     /// `totals` at the time when this replica started.
     pub initial_totals: Totals,
+    /// Event counts since this replica started, which are not replicated.
     pub local_totals: LocalTotals,
     /// The snapshots of the backups in progress, by their ids.
     pub(crate) backups: BTreeMap<u64, BackupSnapshot>,
@@ -349,19 +372,16 @@ impl Base {
         }
     }
 
-    /// Takes an entry's index, term and time. Returns whether the entry is the first of a new
-    /// leader.
+    /// Begins a log entry: adopts its index, term, time and format version.
     #[inline]
-    pub fn open_entry(&mut self, meta: &Meta) -> bool {
+    pub fn open_entry(&mut self, meta: &Meta) {
         self.live_entries.open(meta.index);
-        let has_new_leader = self.term > 0 && self.term != meta.term;
         self.now_ms = meta.time_ms;
         self.term = meta.term;
         self.require_version(meta.version);
         if !self.recent_keys.is_empty() {
             self.recent_keys.expire(meta.time_ms);
         }
-        has_new_leader
     }
 
     /// Notes that the cluster uses at least this format version. A command can show that before the
@@ -370,8 +390,8 @@ impl Base {
         self.version = self.version.max(version);
     }
 
-    /// Whether there is no message, de-duplication key or backup snapshot, any of which can have a
-    /// time without being the next deadline.
+    /// Whether the machine has no message, de-duplication key or backup snapshot. Any of these can
+    /// depend on the time without being the next deadline.
     pub(crate) fn is_timeless(&self) -> bool {
         self.live_entries.len() == 0 && self.recent_keys.is_empty() && self.backups.is_empty()
     }
@@ -385,7 +405,11 @@ impl Base {
         }
     }
 
-    /// The session in this slot.
+    /// The id of the session in this slot.
+    ///
+    /// # Panics
+    ///
+    /// If the slot is vacant.
     #[inline]
     pub fn session(&self, slot: u32) -> SessionId {
         self.sessions[slot].id
@@ -411,78 +435,62 @@ impl Base {
         (!consumer.cancelled).then_some(&consumer.attach)
     }
 
-    pub fn reply(&self, slot: u32, seq: u64, kind: ReplyKind, out: &mut Vec<Effect>) {
-        let session = self.sessions[slot].id;
-        out.push(Effect::Reply {
-            session,
-            seq,
-            reply: queue::Reply { kind: Some(kind) },
-        });
+    /// The slot of the consumer to which the session in `session_slot` has given this number.
+    #[inline]
+    pub(crate) fn consumer_slot(&self, session_slot: u32, number: u32) -> Option<u32> {
+        self.sessions[session_slot].consumers.get(&number).copied()
     }
 
-    /// Whether a message is a repeat of one from another queue.
+    /// Appends the reply to the command `seq` of the session in `slot`.
+    pub fn reply(&self, slot: u32, seq: u64, kind: ReplyKind, out: &mut Vec<Effect>) {
+        out.push(Effect::reply(self.sessions[slot].id, seq, kind));
+    }
+
+    /// Appends a reply that answers no command, for the session in `slot`.
+    pub(crate) fn notify(&self, slot: u32, kind: ReplyKind, out: &mut Vec<Effect>) {
+        out.push(Effect::notice(self.sessions[slot].id, kind));
+    }
+
+    /// Whether the message comes from another queue, and was received from there before. A message
+    /// that an operator moves is never a repeat.
     #[inline]
     pub fn is_repeat(&self, message: &Stored<'_>) -> bool {
-        !message.is_moved
-            && message
-                .origin
-                .is_some_and(|origin| self.received_origins.contains(&origin))
+        match message.origin {
+            Some(origin) if !message.is_moved => self.received_origins.contains(&origin),
+            _ => false,
+        }
     }
 
-    /// Whether a message of the entry at `index` is no such repeat. It counts as received from now
-    /// on.
+    /// Records a message of the log entry at `index` as received, unless it is a repeat (see
+    /// [`Base::is_repeat`]). Returns whether the message is new.
     #[inline]
-    pub fn is_new(&mut self, message: &Stored<'_>, index: u64) -> bool {
-        let is_new = !self.is_repeat(message);
-        self.received_origins.record(
-            message.origin.filter(|_| is_new && !message.is_moved),
-            index,
-        );
-        is_new
+    pub fn record_if_new(&mut self, message: &Stored<'_>, index: u64) -> bool {
+        if self.is_repeat(message) {
+            return false;
+        }
+        if !message.is_moved {
+            self.received_origins.record(message.origin, index);
+        }
+        true
     }
 
-    /// Refuses the publish or the call with this sequence number.
+    /// Counts an arriving message that is dropped because it is a duplicate.
+    pub(crate) fn count_duplicate(&mut self) {
+        self.totals.diverted += 1;
+        self.exits().remove(Leaving::Untracked(1), Exit::Duplicate);
+    }
+
+    /// Remembers that the session's publish or call with this sequence number is refused, and
+    /// forgets refusals that are older than [`REFUSED_WINDOW`].
     pub fn record_refused(&mut self, slot: u32, seq: u64) {
         let refused = &mut self.sessions[slot].refused;
         NumberRange::push(refused, seq);
         refused.retain(|range| range.first + u64::from(range.len) + REFUSED_WINDOW > seq);
     }
-
-    /// Answers a command of a session as a machine does that hands no message over. Returns false
-    /// if a session must not send it.
-    fn answer_without_messages(
-        &self,
-        slot: u32,
-        seq: u64,
-        command: &Command<'_>,
-        out: &mut Vec<Effect>,
-    ) -> bool {
-        match command {
-            Command::Get(_) => self.reply(slot, seq, ReplyKind::GetEmpty(queue::GetEmpty {}), out),
-            Command::Purge => self.reply(
-                slot,
-                seq,
-                ReplyKind::Purged(queue::Purged { count: 0 }),
-                out,
-            ),
-            Command::Room(_) => self.reply(
-                slot,
-                seq,
-                ReplyKind::Room(queue::Room { is_full: false }),
-                out,
-            ),
-            Command::Settle { .. }
-            | Command::Modify(_)
-            | Command::EarlyReceipts(_)
-            | Command::Fenced(_) => {}
-            _ => return false,
-        }
-        true
-    }
 }
 
 /// Merges adjacent and overlapping ranges. `parts` must be ascending.
-pub(crate) fn joined(parts: impl Iterator<Item = Range<u64>>) -> Vec<Range<u64>> {
+pub(crate) fn merge_ranges(parts: impl Iterator<Item = Range<u64>>) -> Vec<Range<u64>> {
     let mut ranges: Vec<Range<u64>> = Vec::new();
     for part in parts {
         match ranges.last_mut() {

@@ -24,6 +24,7 @@
 
 mod attribute_index;
 mod backup;
+mod browse;
 mod commands;
 mod delayed;
 mod disposal;
@@ -39,8 +40,6 @@ mod timeouts;
 use std::collections::BTreeSet;
 use std::ops::{Index, IndexMut, Range};
 
-use bytes::Bytes;
-use warren_proto::machine::Meta;
 use warren_proto::queue::{self, reply::Kind as ReplyKind};
 use warren_proto::record::{Command, Outcome, SessionId};
 
@@ -52,17 +51,21 @@ pub use self::preview::{Early, Preview};
 use self::ready::{Message, Ready};
 use crate::base::backup::BackupReader;
 use crate::base::block_map::BlockMap;
-use crate::base::snapshot::{Error, Positions, Reader, Writer, ensure};
+use crate::base::commands::apply_shared_command;
+use crate::base::snapshot::{Error, Positions, Reader, Writer};
 use crate::base::{
-    AnyMachine, Arguments, Arrival, Base, Cached, Config, Details, Effect, Holder, Listed, LogRef,
-    MessageState, Rules, Stats, TREE_ENTRY,
+    AllowedCommands, AnyMachine, Arrival, Base, Config, DeliveryState, Details, Effect, Listed,
+    LogEntry, LogRef, LostData, Malformed, NextEntry, Redelivered, RepeatCause, Rules, Scan, Stats,
+    TREE_ENTRY, TakeBack, Verdict, apply_shared_system_command, repeat_shared_reply,
 };
 
+/// The size limit for what a leader adds to an entry at once, in a queue without message groups.
+const ENTRY_BYTES_MAX: usize = 1 << 20;
 /// While an unused queue waits for its `x-expires`, its leader writes an entry in each quarter of
 /// that time, but not more often than this. The entries show that the queue could have been used.
 const IDLE_CHECK_MIN_MS: u64 = 5_000;
 /// If such an entry is more than this many milliseconds late, the leader's process was frozen or
-/// its machine suspended.
+/// its host suspended.
 const IDLE_CHECK_LATE_MS: u64 = 2_000;
 
 /// A message that was delivered and is not settled.
@@ -89,13 +92,14 @@ impl Unacked {
     /// Marks a message that was delivered by a basic.get and not to a consumer.
     const GET: u32 = u32::MAX;
 
-    /// Whether it is an orphan: its publish was lost, so it has no place in the log. See
+    /// Whether the message is an orphan: its publish was lost, so it has no place in the log. See
     /// `queue/handover.rs`.
     #[inline]
     const fn is_orphan(&self) -> bool {
         self.log_ref.index == 0
     }
 
+    /// The record for a message that is delivered now, to the session and consumer in these slots.
     #[inline]
     const fn new(message: Message, session: u32, consumer: u32, delivery: u64) -> Self {
         Self {
@@ -110,7 +114,7 @@ impl Unacked {
     }
 }
 
-/// What the queue knows of a session beyond the base.
+/// What a queue knows of a session as a receiver of messages.
 #[derive(Clone, Copy, Debug, Default, serde::Serialize, serde::Deserialize)]
 struct Receiver {
     /// The number of messages that were delivered to the session and are not settled.
@@ -119,11 +123,13 @@ struct Receiver {
     /// Whether the session has started a consumer or sent a basic.get, so that it may be sent early
     /// deliveries.
     is_receiver: bool,
-    /// The term of the handover that the session has not answered; 0 if there is none.
+    /// The term of the handover that the session has not answered with `Fenced` yet; 0 if there is
+    /// none.
     unfenced_term: u64,
 }
 
-/// By the slots of the sessions. A session has the default until something is changed.
+/// The [`Receiver`] of each session, by the session's slot. Indexing never fails: a slot that was
+/// never written has the default.
 #[derive(Clone, Debug, Default)]
 struct Receivers(Vec<Receiver>);
 
@@ -150,12 +156,14 @@ impl IndexMut<u32> for Receivers {
     }
 }
 
-/// The state of one queue.
+/// The state machine of one classic or quorum queue.
 #[derive(Clone, Debug)]
 pub struct QueueMachine {
     base: Base,
     ready: Ready,
+    /// The delivered messages that are not settled, by message number.
     unacked: BlockMap<Unacked>,
+    /// Total size of the unacked messages' publish payloads, in bytes.
     unacked_bytes: u64,
     delayed: DelayedMessages,
     receivers: Receivers,
@@ -178,8 +186,82 @@ pub struct QueueMachine {
     acked_by_sessions: BTreeSet<u64>,
 }
 
+impl QueueMachine {
+    /// Restarts the idle time of `x-expires`, because a client has used the queue.
+    #[inline]
+    fn record_use(&mut self) {
+        if self.base.config.settings.expires_ms.is_some() {
+            self.last_used_ms = self.base.now_ms.max(1);
+        }
+    }
+
+    /// Whether messages are ready, but their message groups hold them all up.
+    #[inline]
+    fn is_held_up(&self) -> bool {
+        !self.ready.is_empty() && !self.has_next()
+    }
+
+    /// Whether so many messages have expired that the leader must remove them in entries of their
+    /// own, before a command that would have to remove them all at once.
+    fn needs_ticks_first(&self, now_ms: u64, reads_messages: &dyn Fn() -> bool) -> bool {
+        if self.handover.is_some() {
+            return false;
+        }
+        let config = &self.base.config;
+        let many = 3 * config.bounds.expired_max;
+        let now_ms = now_ms.max(self.base.now_ms);
+        self.attribute_index.has_more_due(many, now_ms)
+            && (config.depends_on_ready() || reads_messages())
+    }
+
+    /// Asserts what must hold after every entry, as far as that takes constant time. The tests
+    /// recount everything.
+    fn assert_invariants(&self) {
+        // Unacked messages may be orphans, which are in no entry.
+        let stored = self.ready.len() + self.delayed.len() + self.base.dead_letters.len();
+        assert!(
+            stored == 0 || self.base.live_entries.len() > 0,
+            "a message keeps its entry in the log"
+        );
+        assert!(
+            self.base.live_entries.len() <= stored + self.unacked.len(),
+            "each live entry holds a message"
+        );
+        assert!(
+            !self.unacked.is_empty() || self.unacked_bytes == 0,
+            "only unacked messages count as unacked bytes"
+        );
+
+        let members = self
+            .message_groups()
+            .map_or(0, |groups| groups.members_len());
+        assert!(
+            members <= stored + self.unacked.len(),
+            "only messages of the queue are in message groups"
+        );
+
+        if self.ready.is_empty() {
+            assert_eq!(
+                self.ready.bytes(),
+                0,
+                "only ready messages count as ready bytes"
+            );
+            assert_eq!(
+                self.attribute_index.ready_size(),
+                0,
+                "only ready messages count towards a length limit"
+            );
+            assert_eq!(
+                self.attribute_index.next_expiry(),
+                None,
+                "only ready messages expire"
+            );
+        }
+    }
+}
+
 impl Rules for QueueMachine {
-    fn on(base: Base) -> Self {
+    fn from_base(base: Base) -> Self {
         let mut attribute_index = AttributeIndex::default();
         attribute_index.set_grouping(base.config.settings.grouping.as_deref());
         Self {
@@ -210,14 +292,17 @@ impl Rules for QueueMachine {
         &mut self.base
     }
 
-    fn open_entry(&mut self, meta: &Meta, payload: &[u8], out: &mut Vec<Effect>) {
+    fn open_entry(&mut self, entry: &LogEntry<'_>, out: &mut Vec<Effect>) {
+        let meta = entry.meta;
         // Whether the previous entry left expired messages in the queue. Consumers get nothing
         // until all of them are removed.
         let had_expired_left = self.attribute_index.has_due(self.base.now_ms);
         let was_frozen = self
             .next_idle_check()
             .is_some_and(|due_ms| meta.time_ms > due_ms.saturating_add(IDLE_CHECK_LATE_MS));
-        let has_new_leader = self.base.open_entry(meta);
+        let has_new_leader = self.base.term > 0 && self.base.term != meta.term;
+        self.base.open_entry(meta);
+
         if was_frozen || has_new_leader || self.base.salvage_since.is_some() {
             // Restart the `x-expires` idle time, because nobody could use the queue while it had no
             // working leader.
@@ -226,7 +311,8 @@ impl Rules for QueueMachine {
         if has_new_leader {
             self.begin_handover(out);
         }
-        self.expired_left = if self.may_expire_in_steps(payload) {
+
+        self.expired_left = if self.may_expire_in_steps(entry.payload) {
             self.base.config.bounds.expired_max
         } else {
             usize::MAX
@@ -237,146 +323,86 @@ impl Rules for QueueMachine {
         }
     }
 
-    /// Checks what must hold after every entry, as far as that takes constant time. The tests
-    /// recount everything.
     fn close_entry(&mut self, _: u64, _: &[u8]) {
-        // Unacked messages may be orphans, which are in no entry.
-        let stored = self.ready.len() + self.delayed.len() + self.base.dead_letters.len();
-        assert!(
-            stored == 0 || self.base.live_entries.len() > 0,
-            "a message keeps its entry in the log"
-        );
-        assert!(
-            self.base.live_entries.len() <= stored + self.unacked.len(),
-            "each live entry holds a message"
-        );
-        assert!(
-            !self.unacked.is_empty() || self.unacked_bytes == 0,
-            "only unacked messages count as unacked bytes"
-        );
-        let members = self
-            .message_groups()
-            .map_or(0, |groups| groups.members_len());
-        assert!(
-            members <= stored + self.unacked.len(),
-            "only messages of the queue are in message groups"
-        );
-        if self.ready.is_empty() {
-            assert_eq!(
-                self.ready.bytes(),
-                0,
-                "only ready messages count as ready bytes"
-            );
-            assert_eq!(
-                self.attribute_index.ready_size(),
-                0,
-                "only ready messages count towards a length limit"
-            );
-            assert_eq!(
-                self.attribute_index.next_expiry(),
-                None,
-                "only ready messages expire"
-            );
-        }
+        self.assert_invariants();
     }
 
     fn next_deadline(&self) -> Option<u64> {
         if self.base.ended || self.handover.is_some() {
             return None;
         }
+
         // The timer requests only one entry per second for the same deadline. So if expired
         // messages are left, move the deadline forward after each entry, to get the next entry at
         // once.
-        let message = self.attribute_index.next_expiry();
-        let message = message.map(|(due_ms, _)| due_ms.max(self.base.now_ms + 1));
-        let timed_out =
-            (self.next_timeout_ms > 0).then_some(self.next_timeout_ms.max(self.base.now_ms + 1));
-        let delay_ends = self.delayed.first_due();
-        [
-            message,
-            timed_out,
+        let earliest_ms = self.base.now_ms + 1;
+        let next_expiry = self.attribute_index.next_expiry();
+        let expiry_ms = next_expiry.map(|(due_ms, _)| due_ms.max(earliest_ms));
+        let timeout_ms =
+            (self.next_timeout_ms > 0).then_some(self.next_timeout_ms.max(earliest_ms));
+        let deadlines = [
+            expiry_ms,
+            timeout_ms,
             self.next_idle_check(),
-            delay_ends,
+            self.delayed.first_due(),
             self.base.recent_keys.next_end_ms(),
-        ]
-        .into_iter()
-        .flatten()
-        .min()
+        ];
+        deadlines.into_iter().flatten().min()
     }
 
-    /// A handover hides the deadlines.
     fn may_skip_time(&self) -> bool {
+        // During a handover, `next_deadline` hides the deadlines.
         self.handover.is_none() && self.next_deadline().is_none() && self.base.is_timeless()
     }
 
-    fn catch_up(&mut self) {
-        self.expire_all();
-    }
-
-    /// So many messages have expired that a single entry should not remove them all.
-    fn needs_ticks_first(&self, now_ms: u64, reads_messages: &dyn Fn() -> bool) -> bool {
-        let Base {
-            config,
-            now_ms: group_ms,
-            ..
-        } = &self.base;
-        self.handover.is_none()
-            && self
-                .attribute_index
-                .has_more_due(3 * config.bounds.expired_max, now_ms.max(*group_ms))
-            && (config.depends_on_ready() || reads_messages())
-    }
-
-    /// Message groups take a backlog's messages from many entries in turn, and each is read from
-    /// the disk as a whole.
-    fn entry_bytes_max(&self) -> usize {
-        if self.message_groups().is_some() {
-            128 << 10
+    fn next_entry(&self, now_ms: u64, reads_messages: &dyn Fn() -> bool) -> NextEntry {
+        let commands = if self.needs_ticks_first(now_ms, reads_messages) {
+            AllowedCommands::OnlyTick
         } else {
-            1 << 20
+            AllowedCommands::All
+        };
+        // Message groups take a backlog's messages from many entries in turn, and each entry is
+        // read from the disk as a whole. So their entries stay small.
+        let bytes_max = if self.message_groups().is_some() {
+            NextEntry::DEFAULT.bytes_max
+        } else {
+            ENTRY_BYTES_MAX
+        };
+        NextEntry {
+            commands,
+            bytes_max,
         }
     }
 
     #[inline]
-    fn publish(&mut self, _: u32, message: &Arrival<'_>, _: &mut Vec<Effect>) -> bool {
-        self.take_in(message)
+    fn publish(&mut self, _: u32, message: &Arrival<'_>, _: &mut Vec<Effect>) -> Verdict {
+        self.publish_message(message)
     }
 
-    fn restore_message(&mut self, message: &Arrival<'_>, state: &queue::Restore) -> bool {
-        if !self.base.restore_dead_letter(message.log_ref, state) {
-            self.take_back(message, state);
+    fn restore_message(&mut self, message: &Arrival<'_>, state: &queue::Restore) -> Verdict {
+        let was_dead_letter = self.base.restore_dead_letter(message.log_ref, state);
+        if !was_dead_letter {
+            self.add_restored(message, state);
         }
-        true
+        Verdict::Accepted
     }
 
-    /// The request is the key of a message group to purge. The answer has one byte: whether the
-    /// call must be repeated.
+    /// Purges the message group whose key is the request.
     fn call(
         &mut self,
-        (slot, seq): (Option<u32>, u64),
+        slot: Option<u32>,
+        seq: u64,
         request: &[u8],
         _: Option<&Arrival<'_>>,
         out: &mut Vec<Effect>,
-    ) -> Option<bool> {
+    ) -> Result<Verdict, Malformed> {
+        let key = str::from_utf8(request).map_err(|_| Malformed)?;
         // A salvage cannot tell which messages were ready.
         if self.base.salvage_since.is_none() {
-            self.purge_message_group(str::from_utf8(request).ok()?);
+            self.purge_message_group(key);
         }
-        self.answer_call(slot?, seq, request, out).then_some(true)
-    }
-
-    fn answer_call(&self, slot: u32, seq: u64, request: &[u8], out: &mut Vec<Effect>) -> bool {
-        let Ok(key) = str::from_utf8(request) else {
-            return false;
-        };
-        let has_more = self.waiting_with(key).next().is_some();
-        self.base.reply(
-            slot,
-            seq,
-            ReplyKind::Answer(vec![u8::from(has_more)].into()),
-            out,
-        );
-        true
+        self.answer_group_purge(slot.ok_or(Malformed)?, seq, key, out);
+        Ok(Verdict::Accepted)
     }
 
     fn apply_command(
@@ -385,25 +411,36 @@ impl Rules for QueueMachine {
         seq: u64,
         command: Command<'_>,
         out: &mut Vec<Effect>,
-    ) -> bool {
+    ) -> Result<Verdict, Malformed> {
+        let is_deleted = self.base.ended;
         match command {
             Command::Settle { outcome, ranges } => self.settle(slot, outcome, &ranges),
             Command::Modify(modify) => self.modify(slot, &modify),
             Command::EarlyReceipts(receipts) => self.accept_receipts(slot, &receipts.receipts),
-            Command::Fenced(fenced) => self.fenced(slot, fenced.term),
-            Command::Get(get) if get.peek_position > 0 => {
+            Command::Fenced(fenced) => self.accept_fence(slot, fenced.term),
+            Command::Room(size) => self.answer_room(slot, seq, size, out),
+            Command::Get(get) if !is_deleted && get.peek_position > 0 => {
                 self.expire_all();
                 self.peek(slot, seq, get.peek_position, out);
             }
-            Command::Get(get) => self.get(slot, seq, get, out),
-            Command::Purge => {
+            Command::Get(get) if !is_deleted => self.get(slot, seq, get, out),
+            Command::Purge if !is_deleted => {
                 let count = self.purge();
-                self.base
-                    .reply(slot, seq, ReplyKind::Purged(queue::Purged { count }), out);
+                let reply = ReplyKind::Purged(queue::Purged { count });
+                self.base.reply(slot, seq, reply, out);
             }
-            _ => return self.repeat_reply(slot, seq, &command, out),
+            Command::Stat if !is_deleted => {
+                self.record_use();
+                return apply_shared_command(self, slot, seq, command, out);
+            }
+            Command::Delete(_) => {
+                // Expired messages must not count as content of the queue.
+                self.expire_all();
+                return apply_shared_command(self, slot, seq, command, out);
+            }
+            command => return apply_shared_command(self, slot, seq, command, out),
         }
-        true
+        Ok(Verdict::Accepted)
     }
 
     fn repeat_reply(
@@ -412,69 +449,48 @@ impl Rules for QueueMachine {
         seq: u64,
         command: &Command<'_>,
         out: &mut Vec<Effect>,
-    ) -> bool {
+    ) -> Result<(), Malformed> {
+        let is_deleted = self.base.ended;
         match command {
-            Command::Settle { .. }
-            | Command::Modify(_)
-            | Command::EarlyReceipts(_)
-            | Command::Fenced(_) => {}
-            Command::Get(get) if get.peek_position > 0 => {
-                self.peek(slot, seq, get.peek_position, out)
+            Command::Call { request, .. } => {
+                let key = str::from_utf8(request).map_err(|_| Malformed)?;
+                self.answer_group_purge(slot, seq, key, out);
             }
-            Command::Get(_) => {
-                let mut messages = self.unacked.iter().filter(|(_, unacked)| {
-                    unacked.session == slot
-                        && unacked.consumer == Unacked::GET
-                        && unacked.delivery == seq
-                });
-                match messages.next() {
-                    Some((number, unacked)) => {
-                        out.push(self.deliver(number, unacked));
-                        let ready = self.ready.len() as u64;
-                        self.base
-                            .reply(slot, seq, ReplyKind::GetOk(queue::GetOk { ready }), out);
-                    }
-                    None => {
-                        self.base
-                            .reply(slot, seq, ReplyKind::GetAgain(queue::GetAgain {}), out)
-                    }
-                }
+            Command::Room(size) => self.answer_room(slot, seq, *size, out),
+            Command::Get(get) if !is_deleted && get.peek_position > 0 => {
+                self.peek(slot, seq, get.peek_position, out);
             }
-            Command::Purge => self.base.reply(
-                slot,
-                seq,
-                ReplyKind::Purged(queue::Purged { count: 0 }),
-                out,
-            ),
-            Command::Room(size) => {
-                let is_full = self.base.config.settings.refuses_when_full()
-                    && !self.would_deliver(None)
-                    && self.exceeds_limit(*size, None);
-                self.base
-                    .reply(slot, seq, ReplyKind::Room(queue::Room { is_full }), out);
-            }
-            _ => return false,
+            Command::Get(_) if !is_deleted => self.repeat_get(slot, seq, out),
+            command => return repeat_shared_reply(self, slot, seq, command, out),
         }
-        true
+        Ok(())
     }
 
-    fn apply_system(&mut self, command: Command<'_>, out: &mut Vec<Effect>) -> bool {
+    fn apply_system(
+        &mut self,
+        command: Command<'_>,
+        out: &mut Vec<Effect>,
+    ) -> Result<(), Malformed> {
         match command {
             Command::Lease(lease) => self.set_lease(lease),
             Command::EndHandover => self.end_handover(out),
-            _ => return false,
+            command => {
+                if self.base.is_salvage_ended_by(&command) {
+                    self.end_handover(out);
+                    self.mark_ready_as_redelivered();
+                }
+                return apply_shared_system_command(self, command, out);
+            }
         }
-        true
+        Ok(())
     }
 
     /// Delivers ready messages to consumers with credit, then removes expired messages and those
     /// that exceed a limit. Last, it answers grants.
     #[inline]
     fn after_command(&mut self, out: &mut Vec<Effect>) {
-        if self
-            .handover
-            .as_ref()
-            .is_some_and(|handover| handover.awaited.is_empty())
+        if let Some(handover) = &self.handover
+            && handover.awaited.is_empty()
         {
             self.end_handover(out);
         }
@@ -482,34 +498,26 @@ impl Rules for QueueMachine {
         self.expire();
         self.enforce_limits();
         if self.base.consumers.has_credit_reports() {
-            self.base
-                .report_credits(self.backlog(), self.has_next(), out);
+            let backlog = self.ready.len() as u64;
+            self.base.report_credits(backlog, self.has_next(), out);
         }
-    }
-
-    /// With `x-expires`, each use is a change.
-    fn may_be_read(&self) -> bool {
-        self.handover.is_none() && self.base.config.settings.expires_ms.is_none()
     }
 
     fn reconfigure(&mut self, config: &Config) {
-        // What has expired goes where the old settings say.
+        // Messages that have already expired go where the old settings say.
         self.expire_all();
-        self.attribute_index
-            .set_grouping(config.settings.grouping.as_deref());
-        let Arguments {
-            bytes_max,
-            expires_ms,
-            ..
-        } = self.base.config.settings;
-        if bytes_max.is_some() != config.settings.bytes_max.is_some() {
-            self.recount_sizes(bytes_max.is_none());
+
+        let new = &config.settings;
+        self.attribute_index.set_grouping(new.grouping.as_deref());
+        let had_size_limit = self.base.config.settings.bytes_max.is_some();
+        if new.bytes_max.is_some() != had_size_limit {
+            self.recount_sizes(new.bytes_max.is_some());
         }
-        if config.settings.expires_ms != expires_ms {
-            self.last_used_ms = config
-                .settings
-                .expires_ms
-                .map_or(0, |_| self.base.now_ms.max(1));
+        if new.expires_ms != self.base.config.settings.expires_ms {
+            self.last_used_ms = match new.expires_ms {
+                Some(_) => self.base.now_ms.max(1),
+                None => 0,
+            };
         }
     }
 
@@ -519,49 +527,52 @@ impl Rules for QueueMachine {
         self.handover = None;
         self.expire_all();
         self.enforce_limits();
+
         let count = self.ready.len() + self.delayed.len() + self.unacked.len();
         self.delayed.clear();
         self.ready.clear();
-        self.receivers
-            .0
-            .iter_mut()
-            .for_each(|receiver| receiver.unacked = 0);
-        (self.attribute_index, self.next_timeout_ms) = Default::default();
+        for receiver in &mut self.receivers.0 {
+            receiver.unacked = 0;
+        }
+        self.attribute_index = AttributeIndex::default();
+        self.next_timeout_ms = 0;
         self.unacked = BlockMap::new();
         self.unacked_bytes = 0;
         count as u64
     }
 
-    #[inline]
-    fn record_use(&mut self) {
-        if self.base.config.settings.expires_ms.is_some() {
-            self.last_used_ms = self.base.now_ms.max(1);
-        }
-    }
-
-    fn admit(&mut self, slot: u32, attach: &mut queue::Attach) {
+    fn prepare_consumer(&mut self, slot: u32, attach: &mut queue::Attach) {
         if !attach.is_mover {
             self.record_use();
         }
         attach.is_suspended = self.receivers[slot].unfenced_term > 0;
+        // Only a stream has a start position.
         attach.from = None;
         self.receivers[slot].is_receiver = true;
     }
 
-    fn release(&mut self, holder: Holder<'_>, outcome: Outcome) {
-        match holder {
-            Holder::Sessions(slots)
-                if slots.iter().all(|slot| self.receivers[*slot].unacked == 0) => {}
-            Holder::Sessions(slots) => {
-                self.settle_matching(
-                    0,
-                    u64::MAX,
-                    |unacked| slots.binary_search(&unacked.session).is_ok(),
-                    outcome,
-                );
+    fn cancel_consumers(&mut self, consumer_slots: &[u32], take_back: TakeBack<'_>) {
+        let consumers_before = self.base.consumers.len();
+        self.base.consumers.cancel(consumer_slots);
+        if self.base.consumers.len() < consumers_before {
+            self.record_use();
+        }
+
+        // The conditions only save a pass over all unacked messages.
+        match take_back {
+            TakeBack::Nothing => {}
+            TakeBack::FromConsumer(slot) => {
+                if self.base.consumers.contains(slot) {
+                    self.settle_all(|unacked| unacked.consumer == slot, Outcome::Release);
+                }
             }
-            Holder::Consumer(slot) => {
-                self.settle_matching(0, u64::MAX, |unacked| unacked.consumer == slot, outcome)
+            TakeBack::FromSessions { slots, outcome } => {
+                if slots.iter().any(|slot| self.receivers[*slot].unacked > 0) {
+                    self.settle_all(
+                        |unacked| slots.binary_search(&unacked.session).is_ok(),
+                        outcome,
+                    );
+                }
             }
         }
     }
@@ -573,31 +584,32 @@ impl Rules for QueueMachine {
             "a session gives back all its messages before its slot is reused"
         );
         if let Some(handover) = &mut self.handover {
-            handover.is_in_doubt |= handover.awaited.remove(&session);
+            let was_awaited = handover.awaited.remove(&session);
+            if was_awaited {
+                handover.is_in_doubt = true;
+            }
         }
     }
 
     /// Tells a session of the handover that it has not answered, if there is one.
     #[inline]
-    fn remind(&self, slot: u32, out: &mut Vec<Effect>) {
+    fn remind_session(&self, slot: u32, out: &mut Vec<Effect>) {
         let term = self.receivers[slot].unfenced_term;
         if term > 0 {
-            self.base
-                .reply(slot, 0, ReplyKind::Handover(queue::Handover { term }), out);
+            let notice = ReplyKind::Handover(queue::Handover { term });
+            self.base.notify(slot, notice, out);
         }
     }
 
-    fn repeat_notices(&self, out: &mut Vec<Effect>) {
-        for session in self.awaited_sessions().into_iter().flatten() {
-            self.remind(self.base.session_slots[&session], out);
-        }
+    fn repeat_notices(&self, _: RepeatCause, out: &mut Vec<Effect>) {
+        self.announce_handover(out);
     }
 
-    fn redeliver(&self, slot: u32, request: &queue::Resync, out: &mut Vec<Effect>) -> bool {
-        let is_partial = self.repeat_deliveries(slot, request, out);
+    fn redeliver(&self, slot: u32, request: &queue::Resync, out: &mut Vec<Effect>) -> Redelivered {
+        let redelivered = self.repeat_deliveries(slot, request, out);
         self.repeat_lost(slot, request, out);
         self.repeat_overdue(slot, out);
-        is_partial
+        redelivered
     }
 
     #[inline]
@@ -616,114 +628,33 @@ impl Rules for QueueMachine {
     }
 
     #[inline]
-    fn backlog(&self) -> u64 {
-        self.ready.len() as u64
-    }
-
-    fn is_held_up(&self) -> bool {
-        !self.ready.is_empty() && !self.has_next()
-    }
-
-    fn log_refs(&self) -> Box<dyn Iterator<Item = LogRef> + '_> {
-        Box::new(self.stored_messages().map(|(_, log_ref)| log_ref))
-    }
-
-    fn entries(&self) -> Box<dyn Iterator<Item = (u64, u32)> + '_> {
-        let unacked = self.stored_unacked().map(|(_, unacked)| unacked.log_ref);
-        let others = unacked.chain(
-            self.delayed
-                .iter()
-                .map(|(_, delayed)| delayed.message.log_ref),
-        );
-        Box::new(
-            self.ready
-                .entries()
-                .chain(others.map(|log_ref| (log_ref.index, 1))),
-        )
+    fn delivery_state(&self) -> DeliveryState {
+        DeliveryState {
+            backlog: self.ready.len() as u64,
+            is_held_up: self.is_held_up(),
+            // With `x-expires`, even a count changes the queue: it restarts the idle time.
+            allows_reads: self.handover.is_none() && self.base.config.settings.expires_ms.is_none(),
+        }
     }
 
     fn list(&self, from: u64, count: usize) -> Vec<Listed> {
-        let ready = self.ready.messages_from(from).map(|(number, message)| {
-            let Message {
-                log_ref, acquired, ..
-            } = message;
-            (number, log_ref, MessageState::Ready, acquired)
-        });
-        let unacked = self.stored_unacked().filter(|(number, _)| *number >= from);
-        let unacked = unacked.map(|(number, unacked)| {
-            (
-                number,
-                unacked.log_ref,
-                MessageState::Unacked(self.consumer_tag(unacked.consumer)),
-                unacked.acquired,
-            )
-        });
-        let delayed = self.delayed.iter().filter(|(number, _)| *number >= from);
-        let delayed = delayed.map(|(number, delayed)| {
-            let Message {
-                log_ref, acquired, ..
-            } = delayed.message;
-            (
-                number,
-                log_ref,
-                MessageState::Delayed(delayed.until_ms),
-                acquired,
-            )
-        });
-        // Each of the three iterators is sorted, so its first `count` messages are enough.
-        let mut found: Vec<_> = ready
-            .take(count)
-            .chain(unacked.take(count))
-            .chain(delayed.take(count))
-            .collect();
-        found.sort_by_key(|(number, ..)| *number);
-        found.truncate(count);
-        found
+        self.list_messages(from, count)
     }
 
     fn numbers(&self) -> Range<u64> {
         0..self.ready.next_seq()
     }
 
-    fn annotated(&self, number: u64, payload: Bytes) -> Bytes {
-        let modified = self.attribute_index.modified(number);
-        modified
-            .and_then(|modified| modified.annotate(&payload))
-            .unwrap_or(payload)
-    }
-
-    /// The oldest among the first ready message of each priority and the unacked message with the
-    /// lowest number.
-    fn approximate_head(&self) -> Option<LogRef> {
-        let unacked = self
-            .stored_unacked()
-            .next()
-            .map(|(_, unacked)| unacked.log_ref);
-        self.ready
-            .heads()
-            .chain(unacked)
-            .min_by_key(|log_ref| (log_ref.index, log_ref.offset))
-    }
-
-    fn details(&self, cached_from: u64) -> Details {
-        let unacked = || self.stored_unacked().map(|(_, unacked)| unacked.log_ref);
-        let mut cached = Cached::default();
-        for log_ref in self.ready.since(cached_from) {
-            cached.ready += 1;
-            cached.bytes += u64::from(log_ref.len);
-        }
-        for log_ref in unacked().filter(|log_ref| log_ref.index >= cached_from) {
-            cached.unacked += 1;
-            cached.bytes += u64::from(log_ref.len);
-        }
-        let head = self
-            .ready
-            .heads()
-            .chain(unacked())
-            .min_by_key(|log_ref| (log_ref.index, log_ref.offset));
-        Details {
-            head,
-            cached: Some(cached),
+    fn scan_messages(&self, scan: Scan) -> Details {
+        match scan {
+            Scan::Heads => Details {
+                head: self.oldest_message(1),
+                cached: None,
+            },
+            Scan::All { cached_from } => Details {
+                head: self.oldest_message(usize::MAX),
+                cached: Some(self.count_cached(cached_from)),
+            },
         }
     }
 
@@ -738,57 +669,26 @@ impl Rules for QueueMachine {
 
     /// The question is how many message groups to list, and the answer a [`MessageGroupList`].
     fn query(&self, question: &str) -> Option<String> {
-        serde_json::to_string(&self.list_message_groups(question.parse().ok()?)).ok()
+        let count = question.parse().ok()?;
+        serde_json::to_string(&self.list_message_groups(count)).ok()
     }
 
-    fn remove_lost(&mut self, is_lost: &dyn Fn(LogRef) -> bool, out: &mut Vec<Effect>) {
-        self.drop_lost(is_lost, out);
+    fn remove_lost(&mut self, lost: LostData<'_>, out: &mut Vec<Effect>) {
+        self.remove_lost_messages(lost, out);
     }
 
-    fn end_salvage(&mut self, out: &mut Vec<Effect>) {
-        self.end_handover(out);
-        // Delivered messages are not ready, and are marked when their sessions end.
-        for seq in self
-            .ready
-            .messages()
-            .map(|(seq, _)| seq)
-            .collect::<Vec<_>>()
-        {
-            if let Some(mut message) = self.ready.remove(seq) {
-                message.acquired = message.acquired.max(1);
-                self.ready.requeue(seq, message);
-            }
-        }
+    fn has_own_messages_in(&self, index: u64, holes: &[Range<usize>]) -> bool {
+        let lost = LostData::Parts { index, holes };
+        self.stored_messages()
+            .any(|(_, log_ref)| lost.contains(log_ref))
     }
 
     fn write_state(&self, out: &mut Writer, positions: &Positions) {
-        self.write(out, positions);
+        self.write_snapshot(out, positions);
     }
 
     fn read_state(&mut self, input: &mut Reader<'_>) -> Result<(), Error> {
-        self.read_all(input)
-    }
-
-    fn check_restored(&self) -> Result<(), Error> {
-        let Some(handover) = &self.handover else {
-            let is_stuck =
-                self.base.consumers.any_credit() && self.has_next() && !self.has_expired_left();
-            return ensure(!is_stuck, "ready messages");
-        };
-        ensure(
-            handover
-                .awaited
-                .iter()
-                .all(|session| self.base.session_slots.contains_key(session)),
-            "handover",
-        )?;
-        ensure(
-            handover
-                .leased
-                .keys()
-                .all(|seq| self.ready.was_delivered(*seq)),
-            "handover",
-        )
+        self.read_snapshot(input)
     }
 
     fn open_backup(&self, base: Base) -> AnyMachine {

@@ -16,7 +16,8 @@ use warren_proto::record::Origin;
 use warren_proto::version;
 
 use super::{
-    AnyMachine, Arrival, Base, DeadLetter, LogRef, MessageMachine, Modified, Reason, Route, Rules,
+    AnyMachine, Arrival, Base, DeadLetter, LogRef, LostData, MessageMachine, Modified, Reason,
+    Route, Rules, Verdict,
 };
 use crate::backup::{BACKUPS_MAX, BackupState, Position};
 
@@ -150,13 +151,13 @@ impl Base {
     }
 
     /// Releases the snapshots that need a lost entry, which fails their backups.
-    pub(crate) fn release_cuts_with(&mut self, is_lost: impl Fn(u64) -> bool) {
-        let spoiled = self
-            .backups
-            .iter()
-            .filter(|(_, snapshot)| snapshot.queue.held().into_iter().flatten().any(&is_lost));
-        self.backup_changes
-            .extend(spoiled.map(|(backup, _)| release(*backup)));
+    pub(crate) fn release_backups_affected_by(&mut self, lost: LostData<'_>) {
+        for (&backup, snapshot) in &self.backups {
+            let mut indexes = snapshot.queue.held_entries().into_iter().flatten();
+            if indexes.any(|index| lost.affects_entry(index)) {
+                self.backup_changes.push(release(backup));
+            }
+        }
     }
 
     pub(crate) fn is_in_backup(&self, index: u64) -> bool {
@@ -278,22 +279,23 @@ fn release_backup(machine: &mut impl MessageMachine, backup: u64) {
         .backups
         .remove(&backup)
         .into_iter()
-        .flat_map(|snapshot| snapshot.queue.held())
+        .flat_map(|snapshot| snapshot.queue.held_entries())
         .flatten();
     freed.extend(kept.filter(|index| !machine.is_live(*index)));
     machine.base_mut().live_entries.free(freed);
 }
 
-/// Adds a message from a backup, once. Returns false if the machine refuses it.
+/// Passes a message from a backup to the machine, unless the machine has received it before.
 #[cold]
 pub(crate) fn restore_message(
     machine: &mut impl Rules,
     message: &Arrival<'_>,
     state: &Restore,
-) -> bool {
+) -> Verdict {
+    let base = machine.base();
     // A floor would cover an earlier message that was refused, and a resumed restore would then
-    // take that for stored.
-    let floor = if machine.base().stamp().version >= version::EXACT_RESTORES {
+    // take that message for stored. Older format versions still set one.
+    let floor = if base.stamp().version >= version::EXACT_RESTORES {
         0
     } else {
         state.number
@@ -303,24 +305,21 @@ pub(crate) fn restore_message(
         id: state.number,
         floor,
     };
-    if machine.base().received_origins.contains(&origin) {
-        return true;
+    if base.received_origins.contains(&origin) {
+        return Verdict::Accepted;
     }
+
     let state = Restore {
-        expires_ms: machine.base().to_queue_ms(state.expires_ms, state.sent_ms),
-        delayed_until_ms: machine
-            .base()
-            .to_queue_ms(state.delayed_until_ms, state.sent_ms),
+        expires_ms: base.to_queue_ms(state.expires_ms, state.sent_ms),
+        delayed_until_ms: base.to_queue_ms(state.delayed_until_ms, state.sent_ms),
         ..state.clone()
     };
-    if !machine.restore_message(message, &state) {
-        return false;
+    let verdict = machine.restore_message(message, &state);
+    if verdict == Verdict::Accepted {
+        let origins = &mut machine.base_mut().received_origins;
+        origins.record(Some(origin), message.log_ref.index);
     }
-    machine
-        .base_mut()
-        .received_origins
-        .record(Some(origin), message.log_ref.index);
-    true
+    verdict
 }
 
 impl Base {

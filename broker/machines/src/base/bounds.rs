@@ -7,7 +7,7 @@ pub struct Bounds {
     /// follows at once. In between, other queues on the same thread can run. A command that depends
     /// on the ready messages must remove all expired ones at once, so the leader holds commands
     /// back while many have expired: see
-    /// [`Rules::needs_ticks_first`](super::Rules::needs_ticks_first).
+    /// [`Rules::next_entry`](super::Rules::next_entry).
     pub expired_max: usize,
     /// With more dead letters than this, clients' publishes are throttled.
     pub dead_letters_throttled: u32,

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::LogRef;
+use super::{LogRef, Modified};
 
 /// Where browsing starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,6 +33,7 @@ pub enum MessageState {
 pub struct BrowsedMessage {
     /// The message's number in the queue.
     pub number: u64,
+    /// Whether the message is ready, unacked or delayed.
     pub state: MessageState,
     /// How often the message was delivered before.
     pub deliveries: u32,
@@ -47,21 +48,44 @@ pub struct BrowsedMessage {
 /// One page of the queue's messages.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BrowsedPart {
+    /// The messages, ascending by number.
     pub messages: Vec<BrowsedMessage>,
     /// The message number at which the next page begins; `None` if this is the last page.
     pub next: Option<u64>,
 }
 
-/// A message's number, its place, its state, and how often it was delivered before.
-pub type Listed = (u64, LogRef, MessageState, u32);
+/// What a machine knows of a message that an operator browses. The body is in the log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Listed {
+    /// The message's number in the queue.
+    pub number: u64,
+    /// Where the message is in the log.
+    pub log_ref: LogRef,
+    /// Whether the message is ready, unacked or delayed.
+    pub state: MessageState,
+    /// How often the message was delivered before.
+    pub deliveries: u32,
+    /// The annotations that consumers have added to the message.
+    pub modified: Option<Modified>,
+}
+
+impl Listed {
+    /// Adds the consumers' annotations to the message's publish payload from the log.
+    pub fn annotate(&self, payload: Bytes) -> Bytes {
+        match &self.modified {
+            Some(modified) => modified.annotate(&payload).unwrap_or(payload),
+            None => payload,
+        }
+    }
+}
 
 impl BrowseFrom {
-    /// The number of the first message to show, of those with these numbers.
+    /// The number of the first message to show, if the queue's messages have these `numbers`.
     pub fn start(self, numbers: Range<u64>) -> u64 {
-        match self {
+        let requested = match self {
             Self::Number(number) => number,
             Self::End(count) => numbers.end.saturating_sub(count),
-        }
-        .max(numbers.start)
+        };
+        requested.max(numbers.start)
     }
 }

@@ -1,241 +1,280 @@
 //! The commands of sessions that all machines treat alike: starting and cancelling consumers,
-//! counts, deletion.
+//! credit, counts and deletion.
+
+use std::collections::BTreeMap;
 
 use warren_proto::queue::{self, reply::Kind as ReplyKind, stream_from::At};
-use warren_proto::record::{Command, Exit, Outcome, SessionId, Stored};
+use warren_proto::record::{Command, Exit, Stored};
 
+use super::recent_keys::RecentKeys;
 use super::sessions::disconnect;
-use super::{Base, Effect, Holder, Leaving, Rules};
+use super::{Base, Effect, Leaving, Malformed, Rules, TakeBack, Verdict};
 
-/// Applies a command without a message. Returns false if a session must not send it.
-pub(crate) fn apply(
+/// Applies a session's command that the machine does not handle itself.
+///
+/// # Errors
+///
+/// If a session must not send this command.
+pub(crate) fn apply_shared_command(
     machine: &mut impl Rules,
     slot: u32,
     seq: u64,
     command: Command<'_>,
     out: &mut Vec<Effect>,
-) -> bool {
+) -> Result<Verdict, Malformed> {
     let base = machine.base_mut();
     match command {
         Command::Written(report) => {
-            if let Some(consumer) = base.sessions[slot].consumers.get(&report.consumer) {
-                base.consumers.written(*consumer, report.written);
+            if let Some(consumer) = base.consumer_slot(slot, report.consumer) {
+                base.consumers.record_written(consumer, report.written);
             }
         }
         Command::Grant(grant) => {
-            if let Some(consumer) = base.sessions[slot].consumers.get(&grant.consumer) {
-                base.consumers.grant(*consumer, &grant);
+            if let Some(consumer) = base.consumer_slot(slot, grant.consumer) {
+                base.consumers.grant(consumer, &grant);
             }
         }
         Command::RepliesReceived(received) => {
-            base.sessions[slot]
-                .refused
-                .retain(|range| range.first + u64::from(range.len) - 1 > received.upto);
+            let refused = &mut base.sessions[slot].refused;
+            refused.retain(|range| range.first + u64::from(range.len) - 1 > received.upto);
         }
-        // A deleted queue refuses consumers but does not answer basic.get, purge or a request for
-        // counts: the session learns from the metadata that the queue is gone.
-        Command::Get(_) | Command::Purge | Command::Stat if base.ended => {}
         Command::Attach(request) => {
-            let kind = attach(machine, slot, request, out);
-            machine.base().reply(slot, seq, kind, out);
+            let reply = attach_consumer(machine, slot, request, out);
+            machine.base().reply(slot, seq, reply, out);
         }
         Command::Cancel(request) => {
-            let queue_ended = base.ended || base.ends_with(slot, request.consumer);
-            base.reply(
-                slot,
-                seq,
-                ReplyKind::Cancelled(queue::Cancelled { queue_ended }),
-                out,
-            );
-            cancel(machine, slot, &request, out);
-        }
-        Command::Stat => {
-            machine.record_use();
-            machine
-                .base()
-                .reply(slot, seq, ReplyKind::Stats(counts(machine)), out);
+            let queue_ended = base.ended || base.is_auto_deleted_with(slot, request.consumer);
+            let reply = ReplyKind::Cancelled(queue::Cancelled { queue_ended });
+            base.reply(slot, seq, reply, out);
+            cancel_consumer(machine, slot, &request, out);
         }
         Command::Delete(request) => delete(machine, slot, seq, &request, out),
-        command => return machine.apply_command(slot, seq, command, out),
+        // Only a stream that is not deleted takes bundles, and it handles them itself.
+        Command::Append { payload, .. } => {
+            if base.ended && Stored::decode(payload).is_ok() {
+                return Ok(Verdict::Refused);
+            }
+            return Err(Malformed);
+        }
+        command => answer_without_change(machine, slot, seq, &command, out)?,
     }
-    true
+    Ok(Verdict::Accepted)
 }
 
-/// Replies again to a command that was applied before. Returns false if a session must not send
-/// this command, or if it cannot be decoded.
-pub(crate) fn repeat_reply(
+/// Replies again to a session's command that was applied before, and that the machine does not
+/// handle itself.
+///
+/// # Errors
+///
+/// If the command cannot be decoded, or a session must not send it.
+pub fn repeat_shared_reply(
     machine: &impl Rules,
     slot: u32,
     seq: u64,
     command: &Command<'_>,
     out: &mut Vec<Effect>,
-) -> bool {
+) -> Result<(), Malformed> {
     let base = machine.base();
     match command {
         Command::Publish { payload, .. }
         | Command::Restore { payload, .. }
         | Command::Append { payload, .. } => {
-            return Stored::decode(payload).is_ok();
+            Stored::decode(payload).map_err(|_| Malformed)?;
         }
-        Command::Call { request, .. } => return machine.answer_call(slot, seq, request, out),
         Command::Written(_) | Command::Grant(_) | Command::RepliesReceived(_) => {}
-        Command::Get(_) | Command::Purge | Command::Stat if base.ended => {}
         Command::Attach(attach) => {
-            let kind = match base.sessions[slot].consumers.get(&attach.consumer) {
-                Some(known) => ReplyKind::Attached(attached(&base.consumers.get(*known).attach)),
-                // The consumer does not exist: it was refused, or was cancelled after it had
-                // started. Its session still waits if the queue has cancelled it, because its node
-                // was unreachable.
-                None if !base.ended
-                    && attach.holder.is_none()
-                    && base.consumers.admits(attach.exclusive) =>
-                {
-                    ReplyKind::Cancelled(queue::Cancelled::default())
-                }
-                None => ReplyKind::AttachRefused(queue::AttachRefused {
-                    exclusive: !base.ended,
-                }),
-            };
-            base.reply(slot, seq, kind, out);
+            base.reply(slot, seq, repeated_attach_reply(base, slot, attach), out);
         }
-        Command::Cancel(_) => base.reply(
-            slot,
-            seq,
-            ReplyKind::Cancelled(queue::Cancelled {
-                queue_ended: base.ended,
-            }),
-            out,
-        ),
-        Command::Stat => base.reply(slot, seq, ReplyKind::Stats(counts(machine)), out),
+        Command::Cancel(_) => {
+            let queue_ended = base.ended;
+            let reply = ReplyKind::Cancelled(queue::Cancelled { queue_ended });
+            base.reply(slot, seq, reply, out);
+        }
         Command::Delete(delete) => {
-            let kind = if base.ended {
-                ReplyKind::Deleted(queue::Deleted { count: 0 })
-            } else {
-                // The queue still exists, so the deletion was refused. Repeat the refusal even if
-                // the queue has become empty or unused since; the reason is then taken from
-                // `if_empty` and `if_unused`.
-                let not_empty =
-                    delete.if_empty && (message_count(machine) > 0 || !delete.if_unused);
-                let in_use = delete.if_unused && (base.consumers.len() > 0 || !not_empty);
-                ReplyKind::DeleteRefused(queue::DeleteRefused { in_use, not_empty })
-            };
-            base.reply(slot, seq, kind, out);
+            base.reply(slot, seq, repeated_delete_reply(machine, delete), out);
         }
-        command => return machine.repeat_reply(slot, seq, command, out),
+        command => answer_without_change(machine, slot, seq, command, out)?,
     }
-    true
+    Ok(())
 }
 
-fn attach(
+/// Answers a request for counts. Answers the commands that concern individual messages as a machine
+/// does that hands no message over.
+fn answer_without_change(
+    machine: &impl Rules,
+    slot: u32,
+    seq: u64,
+    command: &Command<'_>,
+    out: &mut Vec<Effect>,
+) -> Result<(), Malformed> {
+    let base = machine.base();
+    let reply = match command {
+        // A deleted queue does not answer these: the session learns from the metadata that the
+        // queue is gone.
+        Command::Get(_) | Command::Purge | Command::Stat if base.ended => return Ok(()),
+        Command::Stat => ReplyKind::Stats(counts(machine)),
+        Command::Get(_) => ReplyKind::GetEmpty(queue::GetEmpty {}),
+        Command::Purge => ReplyKind::Purged(queue::Purged { count: 0 }),
+        Command::Room(_) => ReplyKind::Room(queue::Room { is_full: false }),
+        Command::Settle { .. }
+        | Command::Modify(_)
+        | Command::EarlyReceipts(_)
+        | Command::Fenced(_) => return Ok(()),
+        _ => return Err(Malformed),
+    };
+    base.reply(slot, seq, reply, out);
+    Ok(())
+}
+
+/// The reply to a request to start a consumer that was applied before.
+fn repeated_attach_reply(base: &Base, slot: u32, attach: &queue::Attach) -> ReplyKind {
+    if let Some(consumer) = base.consumer_slot(slot, attach.consumer) {
+        return attached_reply(&base.consumers.get(consumer).attach);
+    }
+
+    // The consumer does not exist: it was refused, or was cancelled after it had started. Its
+    // session still waits if the queue has cancelled it, because its node was unreachable.
+    let would_start =
+        !base.ended && attach.holder.is_none() && base.consumers.admits(attach.exclusive);
+    if would_start {
+        ReplyKind::Cancelled(queue::Cancelled::default())
+    } else {
+        let exclusive = !base.ended;
+        ReplyKind::AttachRefused(queue::AttachRefused { exclusive })
+    }
+}
+
+/// The reply to a request to delete the queue that was applied before.
+fn repeated_delete_reply(machine: &impl Rules, delete: &queue::Delete) -> ReplyKind {
+    let base = machine.base();
+    if base.ended {
+        return ReplyKind::Deleted(queue::Deleted { count: 0 });
+    }
+
+    // The queue still exists, so the deletion was refused. Repeat the refusal even if the queue has
+    // become empty or unused since; the reason is then taken from `if_empty` and `if_unused`.
+    let has_messages = machine.contents().waiting() > 0;
+    let not_empty = delete.if_empty && (has_messages || !delete.if_unused);
+    let in_use = delete.if_unused && (base.consumers.len() > 0 || !not_empty);
+    ReplyKind::DeleteRefused(queue::DeleteRefused { in_use, not_empty })
+}
+
+/// Starts a consumer of the session in `slot` if the queue admits it. Returns the reply.
+fn attach_consumer(
     machine: &mut impl Rules,
     slot: u32,
     mut attach: queue::Attach,
     out: &mut Vec<Effect>,
 ) -> ReplyKind {
     let base = machine.base();
-    let known = base.sessions[slot].consumers.get(&attach.consumer);
-    if let Some(known) = known
-        .map(|known| base.consumers.get(*known))
-        .filter(|known| !known.cancelled)
-    {
-        return ReplyKind::Attached(attached(&known.attach));
+    let existing = base.consumer_slot(slot, attach.consumer);
+    if let Some(existing) = existing {
+        let consumer = base.consumers.get(existing);
+        if !consumer.cancelled {
+            return attached_reply(&consumer.attach);
+        }
     }
+
     // Consumer number 0 stands for basic.get. A number stays in use while its cancelled consumer
     // has unsettled deliveries.
-    if base.ended || attach.consumer == 0 || known.is_some() {
+    if base.ended || attach.consumer == 0 || existing.is_some() {
         return ReplyKind::AttachRefused(queue::AttachRefused { exclusive: false });
     }
-    let holder = attach.holder.unwrap_or_default();
-    let mut rivals = attach
-        .holder
-        .map(|_| base.consumers.of_bridge(holder.bridge))
-        .unwrap_or_default();
-    rivals.remove(&slot);
-    if !base.consumers.admits(attach.exclusive)
-        || rivals.values().any(|epoch| *epoch > holder.epoch)
-    {
+
+    // A bridge consumes from one session at a time: the one with the newest epoch.
+    let mut rival_epochs = BTreeMap::new();
+    let mut is_superseded = false;
+    if let Some(holder) = attach.holder {
+        rival_epochs = base.consumers.bridge_epochs(holder.bridge);
+        rival_epochs.remove(&slot);
+        is_superseded = rival_epochs.values().any(|epoch| *epoch > holder.epoch);
+    }
+    if !base.consumers.admits(attach.exclusive) || is_superseded {
         return ReplyKind::AttachRefused(queue::AttachRefused { exclusive: true });
     }
+
+    // These fields are the queue's state, so a session cannot set them.
     attach.more_waits_sent = false;
     attach.is_suspended = false;
-    machine.admit(slot, &mut attach);
+    machine.prepare_consumer(slot, &mut attach);
+
     let base = machine.base_mut();
     let number = attach.consumer;
-    let reply = attached(&attach);
+    let reply = attached_reply(&attach);
     let consumer = base.consumers.attach(slot, attach);
-    base.sessions[slot].consumers.insert(number, consumer);
-    if !rivals.is_empty() {
-        disconnect(machine, rivals.into_keys().collect(), out);
+    let replaced = base.sessions[slot].consumers.insert(number, consumer);
+    assert!(replaced.is_none(), "a consumer number is in use only once");
+
+    if !rival_epochs.is_empty() {
+        disconnect(machine, rival_epochs.into_keys().collect(), out);
     }
-    ReplyKind::Attached(reply)
+    reply
+}
+
+/// The reply that confirms the start of a consumer. For a stream it has the first offset.
+fn attached_reply(attach: &queue::Attach) -> ReplyKind {
+    let offset = match attach.from.and_then(|from| from.at) {
+        Some(At::Offset(offset)) => Some(offset),
+        _ => None,
+    };
+    ReplyKind::Attached(queue::Attached { offset })
 }
 
 impl Base {
-    /// Whether the queue goes if its present consumers end. A bridge's consumer ends whenever the
-    /// bridge moves.
-    fn may_auto_delete(&self) -> bool {
+    /// Whether the queue is deleted if its present consumers end. A bridge's consumer does not
+    /// count, because it ends whenever the bridge moves.
+    pub(crate) fn may_auto_delete(&self) -> bool {
         self.config.auto_delete && self.consumers.has_client()
     }
 
-    /// Whether this is the last consumer of an auto-delete queue.
-    fn ends_with(&self, slot: u32, consumer: u32) -> bool {
-        let known = self.sessions[slot].consumers.get(&consumer);
+    /// Whether the session's consumer with this number is the last one of an auto-delete queue.
+    fn is_auto_deleted_with(&self, slot: u32, number: u32) -> bool {
+        let consumer = self.consumer_slot(slot, number);
         self.may_auto_delete()
             && self.consumers.len() == 1
-            && known.is_some_and(|at| self.consumers.get(*at).is_counted())
+            && consumer.is_some_and(|consumer| self.consumers.get(consumer).is_counted())
     }
 }
 
-fn cancel(machine: &mut impl Rules, slot: u32, cancel: &queue::Cancel, out: &mut Vec<Effect>) {
-    let Some(&consumer) = machine.base().sessions[slot]
-        .consumers
-        .get(&cancel.consumer)
-    else {
+/// Cancels a consumer at the request of its session, if the consumer exists.
+fn cancel_consumer(
+    machine: &mut impl Rules,
+    slot: u32,
+    request: &queue::Cancel,
+    out: &mut Vec<Effect>,
+) {
+    let Some(consumer) = machine.base().consumer_slot(slot, request.consumer) else {
         return;
     };
-    cancel_consumers(machine, &[consumer], out, |machine, is_removed| {
-        if is_removed {
-            machine.base_mut().sessions[slot]
-                .consumers
-                .remove(&cancel.consumer);
-        } else if cancel.requeue {
-            machine.release(Holder::Consumer(consumer), Outcome::Release);
-        }
-    });
-}
+    let take_back = if request.requeue {
+        TakeBack::FromConsumer(consumer)
+    } else {
+        TakeBack::Nothing
+    };
+    let may_auto_delete = machine.base().may_auto_delete();
+    machine.cancel_consumers(&[consumer], take_back);
 
-/// Cancels the consumers in these slots, calls `settle`, and deletes an auto-delete queue that has
-/// lost its last consumer. `settle` is told whether all of them were removed, because they had no
-/// unsettled deliveries.
-pub(crate) fn cancel_consumers<M: Rules>(
-    machine: &mut M,
-    slots: &[u32],
-    out: &mut Vec<Effect>,
-    settle: impl FnOnce(&mut M, bool),
-) {
-    machine.dismiss(slots);
+    // A consumer that still has unsettled deliveries keeps its number.
     let base = machine.base_mut();
-    let attached = base.consumers.len();
-    let may_end = base.may_auto_delete();
-    let are_removed = base.consumers.cancel(slots);
-    settle(machine, are_removed);
-    let left = machine.base().consumers.len();
-    if left < attached {
-        machine.record_use();
-        // A salvage does not know all consumers, and ends the others against their will.
-        if may_end && left == 0 && machine.base().salvage_since.is_none() {
-            end(machine, out);
-        }
+    if !base.consumers.contains(consumer) {
+        base.sessions[slot].consumers.remove(&request.consumer);
+    }
+    if may_auto_delete {
+        end_queue_if_unused(machine, out);
     }
 }
 
-/// The number of messages that are lost when the queue is deleted, excluding those already sent to
-/// clients.
-fn message_count(machine: &impl Rules) -> u64 {
-    let contents = machine.contents();
-    contents.ready + contents.delayed
+/// Deletes the queue if it has no consumers. Call this after cancelling consumers, if
+/// [`Base::may_auto_delete`] was true before.
+pub(crate) fn end_queue_if_unused(machine: &mut impl Rules, out: &mut Vec<Effect>) {
+    let base = machine.base();
+    // A salvage does not know all consumers, and ends the others against their will.
+    if base.consumers.len() == 0 && base.salvage_since.is_none() {
+        end_queue(machine, out);
+    }
 }
 
+/// The numbers of ready messages and of consumers, as a passive declaration reports them.
 pub(crate) fn counts(machine: &(impl Rules + ?Sized)) -> queue::Stats {
     queue::Stats {
         ready: machine.contents().ready,
@@ -243,64 +282,47 @@ pub(crate) fn counts(machine: &(impl Rules + ?Sized)) -> queue::Stats {
     }
 }
 
+/// Deletes the queue at a session's request, unless `if_unused` or `if_empty` forbids that.
 fn delete(
     machine: &mut impl Rules,
     slot: u32,
     seq: u64,
-    delete: &queue::Delete,
+    request: &queue::Delete,
     out: &mut Vec<Effect>,
 ) {
-    machine.catch_up();
     let base = machine.base();
-    let count = message_count(machine);
-    let in_use = delete.if_unused && base.consumers.len() > 0;
-    let not_empty = delete.if_empty && count > 0;
+    let count = machine.contents().waiting();
+    let in_use = request.if_unused && base.consumers.len() > 0;
+    let not_empty = request.if_empty && count > 0;
     if in_use || not_empty {
-        return base.reply(
-            slot,
-            seq,
-            ReplyKind::DeleteRefused(queue::DeleteRefused { in_use, not_empty }),
-            out,
-        );
+        let reply = ReplyKind::DeleteRefused(queue::DeleteRefused { in_use, not_empty });
+        base.reply(slot, seq, reply, out);
+        return;
     }
+
     base.reply(slot, seq, ReplyKind::Deleted(queue::Deleted { count }), out);
-    machine.base_mut().ended_by = delete.user.as_str().into();
-    end(machine, out);
+    machine.base_mut().ended_by = request.user.as_str().into();
+    end_queue(machine, out);
 }
 
 /// Deletes the queue: removes its consumers, and all messages but the dead letters. The sessions
 /// stay with their sequence numbers, so that their commands are still answered.
-pub(crate) fn end(machine: &mut impl Rules, out: &mut Vec<Effect>) {
-    if std::mem::replace(&mut machine.base_mut().ended, true) {
+pub(crate) fn end_queue(machine: &mut impl Rules, out: &mut Vec<Effect>) {
+    if machine.base().ended {
         return;
     }
+    machine.base_mut().ended = true;
+
     let count = machine.clear();
     let base = machine.base_mut();
-    let kept = &Vec::from_iter(base.dead_letters(0).map(|(_, letter)| letter.log_ref.index));
-    base.exits()
-        .remove(Leaving::AllBut { count, kept }, Exit::Deleted);
+    let kept: Vec<u64> = base.dead_letters.entry_indexes().collect();
+    let leaving = Leaving::AllBut { count, kept: &kept };
+    base.exits().remove(leaving, Exit::Deleted);
+
     base.consumers.clear();
-    base.recent_keys = Default::default();
+    base.recent_keys = RecentKeys::default();
     for slot in base.session_slots.values() {
         base.sessions[*slot].consumers.clear();
     }
     out.push(Effect::QueueEnded);
-}
-
-pub(crate) fn more_waits_effect(session: SessionId, consumer: u32) -> Effect {
-    let kind = Some(ReplyKind::MoreWaits(queue::MoreWaits { consumer }));
-    Effect::Reply {
-        session,
-        seq: 0,
-        reply: queue::Reply { kind },
-    }
-}
-
-/// The reply to the command that started this consumer.
-fn attached(attach: &queue::Attach) -> queue::Attached {
-    let offset = match attach.from.and_then(|from| from.at) {
-        Some(At::Offset(offset)) => Some(offset),
-        _ => None,
-    };
-    queue::Attached { offset }
 }

@@ -513,9 +513,13 @@ impl Consumers {
         });
     }
 
-    /// Cancels consumers. Those with unsettled deliveries remain until these are settled. Returns
-    /// whether all could be removed at once.
-    pub(crate) fn cancel(&mut self, slots: &[u32]) -> bool {
+    /// Whether a consumer is in this slot, cancelled or not.
+    pub(crate) fn contains(&self, slot: u32) -> bool {
+        self.all.get(slot).is_some()
+    }
+
+    /// Cancels consumers. Those with unsettled deliveries remain until these are settled.
+    pub(crate) fn cancel(&mut self, slots: &[u32]) {
         let in_rotation = self.in_rotation;
         for &slot in slots {
             let consumer = &mut self.all[slot];
@@ -535,11 +539,9 @@ impl Consumers {
         }
         self.rotations.retain(|rotation| !rotation.slots.is_empty());
         self.choose_active();
-        let mut all_gone = true;
         for &slot in slots {
-            all_gone &= self.remove_if_finished(slot);
+            self.remove_if_finished(slot);
         }
-        all_gone
     }
 
     fn remove_if_finished(&mut self, slot: u32) -> bool {
@@ -598,7 +600,7 @@ impl Consumers {
     }
 
     /// The epochs of a bridge's consumers, by the slots of their sessions.
-    pub(crate) fn of_bridge(&self, bridge: u64) -> BTreeMap<u32, u64> {
+    pub(crate) fn bridge_epochs(&self, bridge: u64) -> BTreeMap<u32, u64> {
         let holders = self
             .all
             .iter()
@@ -692,7 +694,7 @@ impl Consumers {
 
     /// Records that the session has written `written` of the consumer's deliveries to the client's
     /// socket in total.
-    pub(crate) fn written(&mut self, slot: u32, written: u64) {
+    pub(crate) fn record_written(&mut self, slot: u32, written: u64) {
         let consumer = &mut self.all[slot];
         consumer.written = consumer.written.max(written.min(consumer.last_id));
         self.join_rotation(slot);

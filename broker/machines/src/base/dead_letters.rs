@@ -119,7 +119,7 @@ impl Base {
     }
 
     /// Makes a dead letter of a message that is counted in its entry. Returns its number.
-    pub fn send_on(&mut self, log_ref: LogRef, reason: Reason, route: Route) -> u64 {
+    pub fn add_dead_letter(&mut self, log_ref: LogRef, reason: Reason, route: Route) -> u64 {
         let number = self.dead_letters.next();
         let time_ms = self.now_ms;
         self.dead_letters.push(
@@ -250,6 +250,11 @@ impl DeadLetters {
         self.by_number
             .range(first..)
             .map(|(id, dead_letter)| (*id, dead_letter))
+    }
+
+    /// The log index of each dead letter.
+    pub(crate) fn entry_indexes(&self) -> impl Iterator<Item = u64> {
+        self.by_number.values().map(|letter| letter.log_ref.index)
     }
 
     /// Counts the sizes of dead letters from a snapshot. Returns false if one has an impossible

@@ -1,4 +1,4 @@
-//! Converts effects to the events that a session receives.
+//! Builds replies, and converts effects to the events that a session receives.
 
 use bytes::Bytes;
 use warren_proto::queue;
@@ -8,17 +8,33 @@ use warren_proto::record::{Delivery, Events, SessionId};
 use super::{Effect, LogRef};
 
 impl Effect {
-    /// The answer to a read.
-    pub fn answer(session: SessionId, read: &queue::Read, stats: Option<queue::Stats>) -> Self {
-        let kind = Some(ReplyKind::Read(queue::ReadAnswer {
-            number: read.number,
-            stats,
-        }));
+    /// The reply to the command `seq` of a session.
+    #[inline]
+    pub(crate) fn reply(session: SessionId, seq: u64, kind: ReplyKind) -> Self {
         Self::Reply {
             session,
-            seq: 0,
-            reply: queue::Reply { kind },
+            seq,
+            reply: queue::Reply { kind: Some(kind) },
         }
+    }
+
+    /// A reply that answers no command.
+    pub(crate) fn notice(session: SessionId, kind: ReplyKind) -> Self {
+        Self::reply(session, 0, kind)
+    }
+
+    /// The notice that more messages are ready than a consumer's allowance lets through.
+    pub(crate) fn more_waits(session: SessionId, consumer: u32) -> Self {
+        Self::notice(session, ReplyKind::MoreWaits(queue::MoreWaits { consumer }))
+    }
+
+    /// The answer to a session's read. Without `stats`, the session has to send a command instead.
+    pub fn answer(session: SessionId, read: &queue::Read, stats: Option<queue::Stats>) -> Self {
+        let number = read.number;
+        Self::notice(
+            session,
+            ReplyKind::Read(queue::ReadAnswer { number, stats }),
+        )
     }
 
     /// The session that receives the effect; `None` for effects that concern the node or the
@@ -63,7 +79,7 @@ impl Effect {
                 events.replies.push((0, queue::Reply { kind }));
             }
             Self::Gap { expected, .. } => {
-                events.applied = events.applied.max(expected.saturating_sub(1))
+                events.applied = events.applied.max(expected.saturating_sub(1));
             }
             Self::Deliver {
                 consumer,

@@ -1,16 +1,16 @@
-//! Goes on without log entries of which no replica has an intact copy.
+//! Lets a machine go on without log entries of which no replica has an intact copy.
 //!
-//! If the entry was applied, only its messages go: see [`Command::EntriesLost`]. Consumers go on
-//! without them.
+//! If the entry was applied, only its messages are removed: see [`Command::EntriesLost`]. Consumers
+//! go on without them.
 //!
-//! If it was not, nobody knows how many messages it had, and so which messages the numbers in later
-//! settlements mean. The machine then *salvages* the rest of the log: it takes the sessions'
-//! publishes, and ignores their other commands. No further message is lost, but settled ones come
-//! back. The next leader ends the salvage. That ends all sessions, and marks all messages as
-//! redelivered.
+//! If the entry was not applied, nobody knows how many messages it had, and so which messages the
+//! numbers in later settlements mean. The machine then *salvages* the rest of the log: it takes the
+//! sessions' publishes, and ignores their other commands. No further message is lost, but settled
+//! ones come back. The next leader ends the salvage. That ends all sessions, and marks all messages
+//! as redelivered.
 //!
-//! If only parts of an entry are lost, the same goes for the messages in those parts: see
-//! [`Command::PartsLost`].
+//! If only parts of an entry are lost (its *holes*), the same goes for the messages in those parts:
+//! see [`Command::PartsLost`].
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -18,31 +18,91 @@ use std::ops::Range;
 use warren_proto::machine::Meta;
 use warren_proto::record::{Command, Exit, NumberRange, for_intact_commands, is_in_hole};
 
-use super::{Base, Effect, LogRef, MessageMachine, entries, sessions};
+use super::{Base, Effect, LogEntry, LogRef, MessageMachine, Rules, entries, sessions};
+
+/// A log entry makes far fewer than 2 to the power of this many dead letters, on average.
+const DEAD_LETTERS_PER_ENTRY_BITS: u32 = 20;
 
 /// What a queue has lost since it was created.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Losses {
-    /// Log entries of which no whole copy was left.
+    /// The number of log entries of which no whole copy was left.
     pub entries: u64,
-    /// The messages that were removed with them. Those of entries that were not applied are
-    /// unknown.
+    /// The number of messages that were removed with those entries. The messages of entries that
+    /// were never applied are unknown, and not counted.
     pub messages: u64,
     /// Whether an unknown number of entries may have been cut from the end of the log.
     pub may_be_truncated: bool,
 }
 
-impl Base {
-    /// Begins to salvage, because the entry at `index` is lost.
-    pub fn apply_lost(&mut self, index: u64) {
-        self.losses.entries += u64::from(self.salvage_since != Some(index));
-        self.salvage_since.get_or_insert(index);
-        // Targets drop a dead letter whose number they know. Entries make far fewer dead letters
-        // than this on average.
-        self.dead_letters.skip_to(index << 20);
+/// A part of the log that no replica has any more.
+#[derive(Clone, Copy, Debug)]
+pub enum LostData<'a> {
+    /// Whole log entries, as ascending ranges of their indexes.
+    Entries(&'a [NumberRange]),
+    /// Parts of one log entry.
+    Parts {
+        /// The entry's index.
+        index: u64,
+        /// The lost byte ranges of the entry's payload.
+        holes: &'a [Range<usize>],
+    },
+}
+
+impl LostData<'_> {
+    /// Whether all or a part of the log entry at `entry_index` is lost.
+    pub fn affects_entry(&self, entry_index: u64) -> bool {
+        match *self {
+            Self::Entries(ranges) => {
+                let after = ranges.partition_point(|range| range.first <= entry_index);
+                let candidate = ranges[..after].last();
+                candidate.is_some_and(|range| {
+                    entry_index.wrapping_sub(range.first) < u64::from(range.len)
+                })
+            }
+            Self::Parts { index, .. } => index == entry_index,
+        }
+    }
+
+    /// Whether the message at `log_ref` is lost.
+    pub fn contains(&self, log_ref: LogRef) -> bool {
+        match *self {
+            Self::Entries(_) => self.affects_entry(log_ref.index),
+            Self::Parts { index, holes } => {
+                index == log_ref.index && is_in_hole(holes, log_ref.range())
+            }
+        }
     }
 }
 
+impl Base {
+    /// Begins to salvage, because the entry at `index` is lost before it was applied.
+    pub fn apply_lost(&mut self, index: u64) {
+        if self.salvage_since != Some(index) {
+            self.losses.entries += 1;
+        }
+        self.salvage_since.get_or_insert(index);
+
+        // Targets drop a dead letter whose number they know, so skip all numbers that the lost
+        // entry may have used.
+        self.dead_letters
+            .skip_to(index << DEAD_LETTERS_PER_ENTRY_BITS);
+    }
+
+    /// Whether this system command ends a salvage, because it reports the loss that began it.
+    pub(crate) fn is_salvage_ended_by(&self, command: &Command<'_>) -> bool {
+        let Some(first_lost) = self.salvage_since else {
+            return false;
+        };
+        match command {
+            Command::EntriesLost(entries) => LostData::Entries(entries).affects_entry(first_lost),
+            Command::PartsLost(index, _) => *index == first_lost,
+            _ => false,
+        }
+    }
+}
+
+/// Begins to salvage, and applies the commands of an entry that are outside its `holes`.
 pub(crate) fn apply_partial(
     machine: &mut impl MessageMachine,
     meta: &Meta,
@@ -51,15 +111,20 @@ pub(crate) fn apply_partial(
     out: &mut Vec<Effect>,
 ) {
     machine.base_mut().apply_lost(meta.index);
-    machine.mark_holes(meta.index, holes);
-    machine.open_entry(meta, &[], out);
+    let entry = LogEntry {
+        meta,
+        payload: &[],
+        holes: Some(holes),
+    };
+    machine.open_entry(&entry, out);
     for_intact_commands(payload, holes, |batch| {
         entries::apply_batches(machine, meta.index, std::iter::once(Ok(batch)), out);
     });
     entries::close(machine, meta.index, payload);
 }
 
-/// Whether a salvage applies this command of a session. A call must name no message by its number.
+/// Whether a salvage applies this command of a session. Calls are applied, so a call must never
+/// name a message by its number.
 #[inline]
 pub(crate) fn is_salvaged(command: &Command<'_>) -> bool {
     matches!(
@@ -71,83 +136,94 @@ pub(crate) fn is_salvaged(command: &Command<'_>) -> bool {
     )
 }
 
-fn end_salvage(machine: &mut impl MessageMachine, out: &mut Vec<Effect>) {
-    machine.end_salvage(out);
-    let processes = BTreeSet::from_iter(
-        machine
-            .base()
-            .sessions()
-            .map(|session| (session.node, session.incarnation)),
-    );
+/// Whether the queue or a backup snapshot has a message or a dead letter in these byte ranges of
+/// the log entry at `index`. Looks at all messages.
+pub(crate) fn has_messages_in(
+    machine: &(impl Rules + ?Sized),
+    index: u64,
+    holes: &[Range<usize>],
+) -> bool {
+    let base = machine.base();
+    let lost = LostData::Parts { index, holes };
+    let mut letters = base.dead_letters(0);
+    let mut backups = base.backups.values();
+    machine.has_own_messages_in(index, holes)
+        || letters.any(|(_, letter)| lost.contains(letter.log_ref))
+        || backups.any(|snapshot| snapshot.queue.has_messages_in(index, holes))
+}
+
+/// Ends a salvage, and with it all sessions: the salvage has ignored some of their commands.
+fn end_salvage(machine: &mut impl Rules, out: &mut Vec<Effect>) {
+    let sessions = machine.base().sessions();
+    let processes: BTreeSet<_> = sessions
+        .map(|session| (session.node, session.incarnation))
+        .collect();
     for (node, incarnation) in processes {
-        sessions::end_with_node(machine, node, incarnation, out);
+        sessions::end_node_sessions(machine, node, incarnation, out);
         machine.after_command(out);
     }
     machine.base_mut().salvage_since = None;
 }
 
-/// Removes the messages in the lost parts of an entry.
+/// Removes the messages in the lost byte ranges of the log entry at `index`.
 pub(crate) fn remove_parts(
-    machine: &mut impl MessageMachine,
+    machine: &mut impl Rules,
     index: u64,
     holes: &[NumberRange],
     out: &mut Vec<Effect>,
 ) {
-    let bytes = |hole: &NumberRange| {
-        hole.first as usize..hole.first.saturating_add(hole.len.into()) as usize
-    };
-    let holes = Vec::from_iter(holes.iter().map(bytes));
-    let is_new =
-        machine.base().salvage_since != Some(index) && machine.has_messages_in(index, &holes);
-    machine.base_mut().losses.entries += u64::from(is_new);
-    machine.mark_holes(index, &holes);
-    remove_lost(
-        machine,
-        &[NumberRange {
-            first: index,
-            len: 1,
-        }],
-        Some(&holes),
-        out,
-    );
+    let holes: Vec<Range<usize>> = holes
+        .iter()
+        .map(|hole| hole.first as usize..hole.first.saturating_add(hole.len.into()) as usize)
+        .collect();
+
+    // The entry that began a salvage was counted then.
+    if machine.base().salvage_since != Some(index) && has_messages_in(machine, index, &holes) {
+        machine.base_mut().losses.entries += 1;
+    }
+    let holes = &holes;
+    remove_lost(machine, LostData::Parts { index, holes }, out);
 }
 
-/// Removes the messages of lost log entries, or only those in their `holes`. No `entries` means
-/// that nobody knows which are lost.
-pub(crate) fn remove_lost(
-    machine: &mut impl MessageMachine,
+/// Removes the messages of lost log entries. An empty list means that nobody knows which entries
+/// are lost.
+pub(crate) fn remove_entries(
+    machine: &mut impl Rules,
     entries: &[NumberRange],
-    holes: Option<&[Range<usize>]>,
     out: &mut Vec<Effect>,
 ) {
-    let is_named = |index: u64| {
-        let after = entries.partition_point(|range| range.first <= index);
-        entries[..after]
-            .last()
-            .is_some_and(|range| index.wrapping_sub(range.first) < u64::from(range.len))
-    };
-    let is_lost =
-        |at: LogRef| is_named(at.index) && holes.is_none_or(|holes| is_in_hole(holes, at.range()));
-    machine.base_mut().losses.may_be_truncated |= entries.is_empty();
-    if machine.base().salvage_since.is_some_and(is_named) {
+    if entries.is_empty() {
+        machine.base_mut().losses.may_be_truncated = true;
+    }
+    remove_lost(machine, LostData::Entries(entries), out);
+}
+
+/// Removes the lost messages and dead letters, and fails the backups that need them. Ends the
+/// salvage if this loss has begun one.
+fn remove_lost(machine: &mut impl Rules, lost: LostData<'_>, out: &mut Vec<Effect>) {
+    let salvage_since = machine.base().salvage_since;
+    if salvage_since.is_some_and(|index| lost.affects_entry(index)) {
         end_salvage(machine, out);
     }
-    machine.base_mut().release_cuts_with(is_named);
-    for index in machine
-        .held()
-        .into_iter()
-        .flatten()
-        .filter(|index| is_named(*index) && holes.is_none())
-    {
-        machine.base_mut().losses.entries += u64::from(machine.mark_lost(index));
+    machine.base_mut().release_backups_affected_by(lost);
+
+    if let LostData::Entries(_) = lost {
+        for index in machine.held_entries().into_iter().flatten() {
+            if lost.affects_entry(index) && !machine.is_lost(index) {
+                machine.base_mut().losses.entries += 1;
+            }
+        }
     }
-    machine.remove_lost(&is_lost, out);
+    machine.remove_lost(lost, out);
+
     let base = machine.base_mut();
-    let letters = base
+    let letters: Vec<NumberRange> = base
         .dead_letters(0)
-        .filter(|(_, letter)| is_lost(letter.log_ref));
-    let letters = Vec::from_iter(letters.map(|(first, _)| NumberRange { first, len: 1 }));
+        .filter(|(_, letter)| lost.contains(letter.log_ref))
+        .map(|(first, _)| NumberRange { first, len: 1 })
+        .collect();
     base.losses.messages += letters.len() as u64;
-    base.remove_dead_letters(Exit::Lost, &letters);
-    machine.dead_letters_removed(&letters);
+    machine
+        .apply_system(Command::RemoveDeadLetters(Exit::Lost, letters), out)
+        .expect("every machine removes dead letters");
 }

@@ -1,4 +1,4 @@
-//! What a replica or a transient queue does with its machine, whichever that is.
+//! The interface through which a replica or a transient queue uses its machine, whatever its kind.
 
 use std::any::Any;
 use std::mem::size_of;
@@ -7,35 +7,51 @@ use std::ops::Range;
 use bytes::Bytes;
 use warren_proto::machine::{Machine, Meta, RestoreError, Stamp};
 use warren_proto::queue;
-use warren_proto::record::{SessionId, batches, is_in_hole};
+use warren_proto::record::{SessionId, batches};
 
 use super::{
-    Balance, Base, Config, Effect, Rules, Stats, commands, entries, joined, loss, sessions,
-    snapshot,
+    Balance, Base, Config, Details, Effect, LogEntry, LogRef, RepeatCause, Rules, Scan, Stats,
+    commands, entries, loss, merge_ranges, sessions, snapshot,
 };
 
-/// A machine that the node has chosen for a queue.
+/// Messages that their message groups hold up reduce the demand only beyond this number. Until
+/// then, messages with other keys may arrive for the idle consumers.
+const HELD_UP_MAX: u64 = 1_000;
+/// The approximate size of a de-duplication key in a snapshot, in bytes.
+const KEY_SNAPSHOT_BYTES: u64 = 24;
+
+/// A machine of any kind: a queue, a stream or a protocol's store.
 pub type AnyMachine = Box<dyn MessageMachine>;
 
-/// A whole machine. Every implementation of [`Rules`] is one.
+/// A whole machine: its [`Rules`] together with the code that all machines share. Every type that
+/// implements `Rules` and `Clone` implements this trait.
 pub trait MessageMachine: Rules {
-    /// An empty machine.
+    /// Creates an empty machine with the settings from the queue's declaration.
     fn new(config: Config) -> Self
     where
         Self: Sized,
     {
-        Self::on(Base::new(config))
+        Self::from_base(Base::new(config))
     }
 
     /// Restores the state that [`MessageMachine::snapshot`] has encoded. Log entries that
     /// [`MessageMachine::take_freed`] had not returned yet are not part of a snapshot.
+    ///
+    /// # Errors
+    ///
+    /// If the snapshot is damaged, or has a format version that this build cannot read.
     fn restore(config: Config, chunks: &[Bytes]) -> Result<Self, RestoreError>
     where
         Self: Sized;
 
-    /// The same for another machine like this one.
+    /// Restores a snapshot into a new machine of the same kind and declaration as this one.
+    ///
+    /// # Errors
+    ///
+    /// If the snapshot is damaged, or has a format version that this build cannot read.
     fn restored(&self, chunks: &[Bytes]) -> Result<AnyMachine, RestoreError>;
 
+    /// Clones the machine into a box.
     fn boxed(&self) -> AnyMachine;
 
     /// Encodes the whole state, in chunks of at most 1 MiB.
@@ -50,7 +66,8 @@ pub trait MessageMachine: Rules {
     /// so that all replicas do the same.
     fn apply(&mut self, meta: &Meta, payload: &[u8], out: &mut Vec<Effect>);
 
-    /// Begins to salvage with what is intact of an entry whose messages in `holes` are lost.
+    /// Applies the intact parts of a log entry whose byte ranges in `holes` are lost. This begins a
+    /// salvage: see [`loss`].
     fn apply_partial(
         &mut self,
         meta: &Meta,
@@ -59,20 +76,39 @@ pub trait MessageMachine: Rules {
         out: &mut Vec<Effect>,
     );
 
-    /// Answers a read at the group's time `time_ms`. `None` if its command would change the queue,
-    /// or could get another answer.
+    /// Answers a read without a log entry, at the group's time `time_ms`. Returns `None` if the
+    /// read has to become a command, because that would change the queue or could get another
+    /// answer.
     fn read(&self, session: SessionId, read: &queue::Read, time_ms: u64) -> Option<queue::Stats> {
         let base = self.base();
-        let is_settled = !base.ended && base.salvage_since.is_none() && self.may_be_read();
-        let is_current = base.last_seq(session) >= read.after
-            && self
-                .next_deadline()
-                .is_none_or(|due_ms| due_ms > time_ms + 1);
-        (is_settled && is_current && !(read.is_get && self.backlog() > 0))
-            .then(|| commands::counts(self))
+        let state = self.delivery_state();
+        if base.ended || base.salvage_since.is_some() || !state.allows_reads {
+            return None;
+        }
+
+        let lacks_earlier_commands = base.last_seq(session) < read.after;
+        if lacks_earlier_commands {
+            return None;
+        }
+        let deadline = self.next_deadline();
+        let has_due_work = deadline.is_some_and(|due_ms| due_ms <= time_ms + 1);
+        let would_take_message = read.is_get && state.backlog > 0;
+        if has_due_work || would_take_message {
+            return None;
+        }
+        Some(commands::counts(self))
     }
 
-    /// Repeats what a session may have missed: see [`sessions::resync`].
+    /// Repeats what a session may have missed: the unacked deliveries of each named consumer from
+    /// the given delivery number on, in order, and the replies to all its unacked basic.gets. Also
+    /// repeats that more messages are ready than a consumer's allowance lets through, and the
+    /// answers to grants. Ends with a `Resynced` reply if the request has a number.
+    ///
+    /// Each named consumer that does not exist here is reported as timed out. The session ignores
+    /// this for consumers that it has cancelled itself or that are still starting. If the session
+    /// itself is unknown here, this applies to all its consumers: the queue was told that the
+    /// session had ended, or a forced recovery has lost it. A session that was ended with its node
+    /// is told to close instead.
     fn resync(&self, request: &queue::Resync, out: &mut Vec<Effect>) {
         sessions::resync(self, request, out);
     }
@@ -83,19 +119,32 @@ pub trait MessageMachine: Rules {
         if self.base().ended {
             out.push(Effect::QueueEnded);
         }
-        self.greet(out);
+        self.repeat_notices(RepeatCause::NewLeader, out);
     }
 
-    /// How many more messages the consumers could take at once.
+    /// How many messages wait for a consumer with credit.
+    #[inline]
+    fn backlog(&self) -> u64 {
+        self.delivery_state().backlog
+    }
+
+    /// How many messages the consumers could take at once, beyond those that already wait.
     fn demand(&self) -> u64 {
-        // Held-up messages count only beyond this number. Until then, other keys may be found for
-        // idle consumers.
-        const HELD_UP_MAX: u64 = 1_000;
-        let unavailable = if self.is_held_up() { HELD_UP_MAX } else { 0 };
-        self.base()
-            .consumers
-            .demand()
-            .saturating_sub(self.backlog().saturating_sub(unavailable))
+        let state = self.delivery_state();
+        let held_up = if state.is_held_up { HELD_UP_MAX } else { 0 };
+        let available = state.backlog.saturating_sub(held_up);
+        self.base().consumers.demand().saturating_sub(available)
+    }
+
+    /// Where the oldest message is in the log, approximately. Does not iterate over the messages.
+    fn approximate_head(&self) -> Option<LogRef> {
+        self.scan_messages(Scan::Heads).head
+    }
+
+    /// The statistics that need a pass over the messages. `cached_from` is the index of the first
+    /// log entry that is in memory.
+    fn details(&self, cached_from: u64) -> Details {
+        self.scan_messages(Scan::All { cached_from })
     }
 
     /// Whether the log entry at `index` holds a message that is still in the queue, or in a backup
@@ -108,15 +157,12 @@ pub trait MessageMachine: Rules {
     /// The indexes of the log entries that hold a message of the queue or of a backup snapshot,
     /// ascending.
     fn live(&self) -> Vec<Range<u64>> {
-        let mut ranges = self.held();
-        ranges.extend(
-            self.base()
-                .backups
-                .values()
-                .flat_map(|snapshot| snapshot.queue.held()),
-        );
+        let mut ranges = self.held_entries();
+        for snapshot in self.base().backups.values() {
+            ranges.extend(snapshot.queue.held_entries());
+        }
         ranges.sort_by_key(|range| range.start);
-        joined(ranges.into_iter())
+        merge_ranges(ranges.into_iter())
     }
 
     /// Appends the indexes of the log entries whose last message was removed since the previous
@@ -126,23 +172,13 @@ pub trait MessageMachine: Rules {
         self.base_mut().take_freed(out);
     }
 
-    /// Whether the queue or a backup snapshot has a message in these `holes` of the entry at
-    /// `index`. Looks at all messages.
+    /// Whether the queue or a backup snapshot has a message in the byte ranges `holes` of the log
+    /// entry at `index`. Looks at all messages.
     fn has_messages_in(&self, index: u64, holes: &[Range<usize>]) -> bool {
-        let mut letters = self
-            .base()
-            .dead_letters(0)
-            .map(|(_, letter)| letter.log_ref);
-        self.has_own_messages_in(index, holes)
-            || letters.any(|at| at.index == index && is_in_hole(holes, at.range()))
-            || self
-                .base()
-                .backups
-                .values()
-                .any(|snapshot| snapshot.queue.has_messages_in(index, holes))
+        loss::has_messages_in(self, index, holes)
     }
 
-    /// The current counts.
+    /// The current counts of messages, consumers and sessions, and the event totals.
     fn stats(&self) -> Stats {
         let base = self.base();
         Stats {
@@ -156,23 +192,24 @@ pub trait MessageMachine: Rules {
         }
     }
 
+    /// Accounts for all messages that the queue has ever taken in.
     fn balance(&self) -> Balance {
         let base = self.base();
         let contents = self.contents();
         Balance {
             taken_in: base.totals.published.saturating_add(base.totals.diverted),
-            waiting: contents.ready + contents.delayed,
+            waiting: contents.waiting(),
             unsettled: contents.unacked,
             on_its_way: base.dead_letters_len(),
             gone: base.totals.gone,
         }
     }
 
-    /// About the size of the messages in the log, and of a snapshot.
+    /// The approximate size of the messages in the log plus that of a snapshot, in bytes.
     fn log_bytes(&self) -> u64 {
-        const KEY_BYTES: u64 = 24;
-        let keys = self.base().recent_keys.len() as u64 * KEY_BYTES;
-        self.stats().log_bytes() + self.base().dead_letters.bytes() + keys + self.snapshot_bytes()
+        let base = self.base();
+        let key_bytes = base.recent_keys.len() as u64 * KEY_SNAPSHOT_BYTES;
+        self.stats().log_bytes() + base.dead_letters.bytes() + key_bytes + self.snapshot_bytes()
     }
 
     /// Approximate memory use in bytes. Cheap: does not iterate over the messages.
@@ -187,10 +224,8 @@ impl<M: Rules + Clone> MessageMachine for M {
     }
 
     fn restored(&self, chunks: &[Bytes]) -> Result<AnyMachine, RestoreError> {
-        Ok(Box::new(Self::restore(
-            self.base().declared.clone(),
-            chunks,
-        )?))
+        let machine = Self::restore(self.base().declared.clone(), chunks)?;
+        Ok(Box::new(machine))
     }
 
     fn boxed(&self) -> AnyMachine {
@@ -198,7 +233,7 @@ impl<M: Rules + Clone> MessageMachine for M {
     }
 
     fn apply(&mut self, meta: &Meta, payload: &[u8], out: &mut Vec<Effect>) {
-        self.open_entry(meta, payload, out);
+        self.open_entry(&LogEntry::intact(meta, payload), out);
         entries::apply_batches(self, meta.index, batches(payload), out);
         entries::close(self, meta.index, payload);
     }
@@ -215,11 +250,11 @@ impl<M: Rules + Clone> MessageMachine for M {
 }
 
 impl dyn MessageMachine {
-    /// The machine as what it is, for the code that has made it.
+    /// Downcasts the machine to its concrete type, for the code that has created it.
     ///
     /// # Panics
     ///
-    /// If it is no `M`.
+    /// If the machine is not an `M`.
     #[inline]
     pub fn expect<M: Rules>(&self) -> &M {
         (self as &dyn Any)
@@ -227,7 +262,11 @@ impl dyn MessageMachine {
             .expect("a machine is only asked by its own code")
     }
 
-    /// See [`Self::expect`].
+    /// Downcasts the machine to its concrete type, mutably.
+    ///
+    /// # Panics
+    ///
+    /// If the machine is not an `M`.
     pub fn expect_mut<M: Rules>(&mut self) -> &mut M {
         (self as &mut dyn Any)
             .downcast_mut()

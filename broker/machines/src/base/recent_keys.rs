@@ -12,11 +12,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use prost::Message as _;
 use warren_model::message::Message;
 use warren_proto::queue::{Annotations, DeduplicationKey};
-use warren_proto::record::Exit;
 use warren_proto::version;
 
 use super::snapshot::{Error, Reader, Writer, ensure};
-use super::{Arrival, Base, Effect, Leaving, Rules};
+use super::{Arrival, Base, Effect, Rules, Verdict};
 
 /// The most caches of one queue. Each entry looks at all of them. Beyond it, the one whose keys end
 /// first is forgotten.
@@ -190,36 +189,39 @@ impl Base {
     }
 }
 
-/// Gives a published message to the machine, unless it is a repeat. Returns false if the machine
-/// refuses it.
+/// Passes a published message to the machine, unless one of its de-duplication keys was seen
+/// recently. A duplicate is dropped, but confirmed.
 #[inline]
-pub(super) fn publish(
+pub(super) fn publish_unless_duplicate(
     machine: &mut impl Rules,
     slot: u32,
     message: &Arrival<'_>,
     out: &mut Vec<Effect>,
-) -> bool {
+) -> Verdict {
     let base = machine.base_mut();
     if message.stored.annotations.is_empty() && base.config.settings.key_cache.is_none() {
         return machine.publish(slot, message, out);
     }
+
     let keys = base.deduplication_keys(message);
-    if keys
+    let is_duplicate = keys
         .iter()
         .flatten()
-        .any(|key| base.recent_keys.contains(key))
-    {
+        .any(|key| base.recent_keys.contains(key));
+    if is_duplicate {
         base.received_origins
             .record(message.stored.origin, message.log_ref.index);
-        base.totals.diverted += 1;
-        base.exits().remove(Leaving::Untracked(1), Exit::Duplicate);
-        return true;
+        base.count_duplicate();
+        return Verdict::Accepted;
     }
-    let is_accepted = machine.publish(slot, message, out);
-    let base = machine.base_mut();
-    for key in keys.iter().flatten().filter(|_| is_accepted) {
-        base.require_version(version::MESSAGE_GROUPS);
-        base.recent_keys.insert(key, base.now_ms);
+
+    let verdict = machine.publish(slot, message, out);
+    if verdict == Verdict::Accepted {
+        let base = machine.base_mut();
+        for key in keys.iter().flatten() {
+            base.require_version(version::MESSAGE_GROUPS);
+            base.recent_keys.insert(key, base.now_ms);
+        }
     }
-    is_accepted
+    verdict
 }

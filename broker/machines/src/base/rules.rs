@@ -1,65 +1,54 @@
-//! What makes a machine a queue, a stream or a protocol's store.
+//! The trait that makes a machine a queue, a stream or a protocol's store.
+//!
+//! A command that only one machine knows needs no method here: that machine matches it in its
+//! [`Rules::apply_command`] or [`Rules::apply_system`], and leaves all others to the shared code.
 
 use std::any::Any;
 use std::fmt::Debug;
 use std::ops::Range;
 
-use bytes::Bytes;
 use warren_proto::machine::Meta;
 use warren_proto::queue;
-use warren_proto::record::{
-    Command, NumberRange, Outcome, SessionId, Speculation, Stored, is_in_hole,
-};
+use warren_proto::record::{Command, Outcome, SessionId, Speculation, Stored};
 
 use super::backup::BackupReader;
+use super::loss::LostData;
 use super::snapshot::{self, Positions, Reader, Writer};
 use super::{
-    AnyMachine, Base, Config, ConsumerRow, Details, Effect, Listed, LogRef, Stats, joined,
+    AnyMachine, Base, Config, ConsumerRow, Details, Effect, Listed, LogRef, Scan, Stats,
+    apply_shared_system_command, commands, merge_ranges,
 };
 
-/// A message in the entry that is being applied.
-#[derive(Clone, Copy)]
-pub struct Arrival<'a> {
-    pub log_ref: LogRef,
-    /// The publish payload, and its fields.
-    pub payload: &'a [u8],
-    pub stored: Stored<'a>,
-    pub speculation: Option<Speculation>,
-}
-
-/// Who holds unsettled messages.
-#[derive(Clone, Copy)]
-pub enum Holder<'a> {
-    /// The sessions in these slots, ascending.
-    Sessions(&'a [u32]),
-    /// The consumer in this slot.
-    Consumer(u32),
-}
-
-/// The rules of one machine. [`MessageMachine`](super::MessageMachine) calls them, and does all
-/// that they have in common.
+/// The rules of one kind of machine. [`MessageMachine`](super::MessageMachine) calls them, and does
+/// everything that all machines have in common.
 ///
 /// The defaults suit a machine that hands no message over to a consumer, and counts its messages in
-/// [`Base::live_entries`]. What changes the machine must be deterministic.
+/// [`Base::live_entries`]. Every method that changes the machine must be deterministic.
+///
+/// A `slot` is a session's slot in the [`Base`], `seq` is the sequence number of its command, and
+/// the effects for the leader are appended to `out`.
 #[allow(unused_variables, reason = "the defaults ignore what the others need")]
 pub trait Rules: Any + Debug + Send + Sync {
-    /// An empty machine.
-    fn on(base: Base) -> Self
+    /// Creates a machine without messages on this base.
+    fn from_base(base: Base) -> Self
     where
         Self: Sized;
 
+    /// The state that all machines have.
     fn base(&self) -> &Base;
 
+    /// Mutable access to the state that all machines have.
     fn base_mut(&mut self) -> &mut Base;
 
     // Entries and time.
 
-    /// Calls [`Base::open_entry`], and does what is due at the entry's time.
-    fn open_entry(&mut self, meta: &Meta, payload: &[u8], out: &mut Vec<Effect>) {
-        self.base_mut().open_entry(meta);
+    /// Begins to apply a log entry. Must call [`Base::open_entry`], and then do what is due at the
+    /// entry's time.
+    fn open_entry(&mut self, entry: &LogEntry<'_>, out: &mut Vec<Effect>) {
+        self.base_mut().open_entry(entry.meta);
     }
 
-    /// Follows the entry's commands.
+    /// Finishes the log entry at `index`, after all its commands are applied.
     fn close_entry(&mut self, index: u64, payload: &[u8]) {}
 
     /// When the machine next has something to do on its own, in milliseconds since 1970. The leader
@@ -68,109 +57,94 @@ pub trait Rules: Any + Debug + Send + Sync {
         None
     }
 
-    /// Whether the group's time may jump forward without bringing anything about before its real
-    /// time.
+    /// Whether the group's time may jump forward without making anything expire too early.
     fn may_skip_time(&self) -> bool {
         self.next_deadline().is_none() && self.base().is_timeless()
     }
 
-    /// Does what is due, and was left for the next entry.
-    fn catch_up(&mut self) {}
-
-    /// Whether the leader has to write ticks before any command. `reads_messages`: a waiting one
-    /// needs the ready messages.
-    fn needs_ticks_first(&self, now_ms: u64, reads_messages: &dyn Fn() -> bool) -> bool {
-        false
-    }
-
-    /// Whether those ticks hold back only publishes, and what their sessions have sent after them.
-    fn passes_calls_with_ticks(&self) -> bool {
-        false
-    }
-
-    /// The size limit for what a leader adds to an entry at once. It is low if reading or keeping a
-    /// single message takes the whole entry.
-    fn entry_bytes_max(&self) -> usize {
-        128 << 10
+    /// What the leader may put into its next entry at the time `now_ms`. `reads_messages` returns
+    /// whether one of the waiting commands depends on the ready messages.
+    fn next_entry(&self, now_ms: u64, reads_messages: &dyn Fn() -> bool) -> NextEntry {
+        NextEntry::DEFAULT
     }
 
     // Commands.
 
-    /// Takes a session's message in. Returns false to refuse it.
-    fn publish(&mut self, slot: u32, message: &Arrival<'_>, out: &mut Vec<Effect>) -> bool;
+    /// Accepts or refuses a message that a session has published.
+    fn publish(&mut self, slot: u32, message: &Arrival<'_>, out: &mut Vec<Effect>) -> Verdict;
 
-    /// Takes a message from a backup in. Returns false to refuse it.
-    fn restore_message(&mut self, message: &Arrival<'_>, state: &queue::Restore) -> bool {
-        false
+    /// Accepts or refuses a message from a backup.
+    fn restore_message(&mut self, message: &Arrival<'_>, state: &queue::Restore) -> Verdict {
+        Verdict::Refused
     }
 
-    /// Takes a session's bundle in. Returns false if it is malformed, or the machine has no use for
-    /// bundles.
-    fn append(&mut self, bundle: &Arrival<'_>, append: &queue::Append) -> bool {
-        false
-    }
-
-    /// Applies and answers a [`Command::Call`]. `slot` is `None` for one of the leader. Returns
-    /// `None` if the request is malformed, and false to refuse it as a publish is refused.
+    /// Applies and answers a [`Command::Call`]. `slot` is `None` if the leader has sent the call.
+    ///
+    /// # Errors
+    ///
+    /// If the request cannot be decoded, or its sender must not send it.
     fn call(
         &mut self,
-        (slot, seq): (Option<u32>, u64),
+        slot: Option<u32>,
+        seq: u64,
         request: &[u8],
         message: Option<&Arrival<'_>>,
         out: &mut Vec<Effect>,
-    ) -> Option<bool> {
-        None
-    }
+    ) -> Result<Verdict, Malformed>;
 
-    /// Answers a call that was applied before. Returns false if the request is malformed.
-    fn answer_call(&self, slot: u32, seq: u64, request: &[u8], out: &mut Vec<Effect>) -> bool {
-        false
-    }
-
-    /// Applies a session's command that the base does not know. Returns false if a session must not
-    /// send it.
+    /// Applies a session's command other than a publish, a restored message or a call. The default
+    /// knows the commands that all machines share.
+    ///
+    /// # Errors
+    ///
+    /// If a session must not send this command. Nothing has changed then.
     fn apply_command(
         &mut self,
         slot: u32,
         seq: u64,
         command: Command<'_>,
         out: &mut Vec<Effect>,
-    ) -> bool {
-        self.base()
-            .answer_without_messages(slot, seq, &command, out)
+    ) -> Result<Verdict, Malformed>
+    where
+        Self: Sized,
+    {
+        commands::apply_shared_command(self, slot, seq, command, out)
     }
 
-    /// Answers such a command that was applied before.
+    /// Replies again to a session's command that was applied before. A machine answers its calls
+    /// and its own commands, and passes the others to
+    /// [`repeat_shared_reply`](super::repeat_shared_reply).
+    ///
+    /// # Errors
+    ///
+    /// If the command cannot be decoded, or a session must not send it.
     fn repeat_reply(
         &self,
         slot: u32,
         seq: u64,
         command: &Command<'_>,
         out: &mut Vec<Effect>,
-    ) -> bool {
-        self.base().answer_without_messages(slot, seq, command, out)
+    ) -> Result<(), Malformed>;
+
+    /// Applies a command of the leader. A machine handles its own commands, and passes the others
+    /// to [`apply_shared_system_command`].
+    ///
+    /// # Errors
+    ///
+    /// If the machine does not know the command.
+    fn apply_system(&mut self, command: Command<'_>, out: &mut Vec<Effect>) -> Result<(), Malformed>
+    where
+        Self: Sized,
+    {
+        apply_shared_system_command(self, command, out)
     }
 
-    /// Applies a system command that the base does not know. Returns false if the machine does not
-    /// either.
-    fn apply_system(&mut self, command: Command<'_>, out: &mut Vec<Effect>) -> bool {
-        false
-    }
-
-    /// Follows every command.
+    /// Does what the last command has made possible, such as deliveries. Runs after every command.
     fn after_command(&mut self, out: &mut Vec<Effect>) {
         self.base_mut().report_credits(0, false, out);
     }
 
-    /// Follows the removal of the dead letters with these numbers.
-    fn dead_letters_removed(&mut self, numbers: &[NumberRange]) {}
-
-    /// Whether a count that is read without an entry is what a command would find.
-    fn may_be_read(&self) -> bool {
-        true
-    }
-
-    /// Precedes a change of the settings.
+    /// Prepares for the settings in `config`. The base still has the old ones.
     fn reconfigure(&mut self, config: &Config) {}
 
     /// Forgets all messages, because the queue is deleted. Returns their number.
@@ -178,62 +152,41 @@ pub trait Rules: Any + Debug + Send + Sync {
 
     // Sessions and consumers.
 
-    /// Notes that a client has used the queue.
-    fn record_use(&mut self) {}
+    /// Prepares for a new consumer of a session. May change `attach` before the base stores it.
+    fn prepare_consumer(&mut self, slot: u32, attach: &mut queue::Attach) {}
 
-    /// Precedes the start of a consumer of the session in this slot.
-    fn admit(&mut self, slot: u32, attach: &mut queue::Attach) {}
+    /// Cancels the consumers in `consumer_slots`, and takes back the unsettled messages that
+    /// `take_back` names.
+    fn cancel_consumers(&mut self, consumer_slots: &[u32], take_back: TakeBack<'_>) {
+        self.base_mut().consumers.cancel(consumer_slots);
+    }
 
-    /// Precedes the end of the consumers in these slots.
-    fn dismiss(&mut self, consumers: &[u32]) {}
-
-    /// Settles all messages of a holder.
-    fn release(&mut self, holder: Holder<'_>, outcome: Outcome) {}
-
-    /// Follows the end of the session that was in this slot.
+    /// Forgets a session that the base has just removed from `slot`.
     fn session_ended(&mut self, slot: u32, session: SessionId) {}
 
-    /// Adds what a session is told with every answer.
-    fn remind(&self, slot: u32, out: &mut Vec<Effect>) {}
+    /// Appends the notices that a session gets with every answer to a batch or a resync.
+    fn remind_session(&self, slot: u32, out: &mut Vec<Effect>) {}
 
-    /// Repeats the notices that sessions have yet to act on, because a peer link may have lost
-    /// them.
-    fn repeat_notices(&self, out: &mut Vec<Effect>) {}
+    /// Repeats the notices that sessions have yet to act on.
+    fn repeat_notices(&self, cause: RepeatCause, out: &mut Vec<Effect>) {}
 
-    /// Adds what a new leader tells sessions.
-    fn greet(&self, out: &mut Vec<Effect>) {
-        self.repeat_notices(out);
+    /// Repeats the deliveries that a session asks for in a resync.
+    fn redeliver(&self, slot: u32, request: &queue::Resync, out: &mut Vec<Effect>) -> Redelivered {
+        Redelivered::All
     }
 
-    /// Repeats the deliveries that a resync asks for. Returns whether some were left out because of
-    /// its size limit.
-    fn redeliver(&self, slot: u32, request: &queue::Resync, out: &mut Vec<Effect>) -> bool {
-        false
-    }
+    // The machine's messages.
 
-    // What the machine holds.
-
-    /// The counts and sizes of its messages. The base adds the other fields.
+    /// The counts and sizes of the machine's messages. The base fills in the other fields.
     fn contents(&self) -> Stats;
 
-    /// How many messages wait for a consumer with credit.
-    fn backlog(&self) -> u64 {
-        0
-    }
-
-    /// Whether messages are ready, and their message groups hold them all up.
-    fn is_held_up(&self) -> bool {
-        false
-    }
-
-    /// The place of each message that [`Base::live_entries`] counts, other than the dead letters.
-    fn log_refs(&self) -> Box<dyn Iterator<Item = LogRef> + '_> {
-        Box::new(std::iter::empty())
-    }
-
-    /// The log index of each of those, or of several in a row with their number.
-    fn entries(&self) -> Box<dyn Iterator<Item = (u64, u32)> + '_> {
-        Box::new(self.log_refs().map(|log_ref| (log_ref.index, 1)))
+    /// Whether messages wait for consumers, and whether they can be counted without a log entry.
+    fn delivery_state(&self) -> DeliveryState {
+        DeliveryState {
+            backlog: 0,
+            is_held_up: false,
+            allows_reads: true,
+        }
     }
 
     /// Whether the log entry at `index` holds a message that is still in the queue.
@@ -241,40 +194,30 @@ pub trait Rules: Any + Debug + Send + Sync {
         self.base().live_entries.is_live(index)
     }
 
-    /// The indexes of those entries, ascending.
-    fn held(&self) -> Vec<Range<u64>> {
-        joined(self.base().live_entries.live())
+    /// The indexes of the log entries that hold a message of the queue, as ascending ranges.
+    fn held_entries(&self) -> Vec<Range<u64>> {
+        merge_ranges(self.base().live_entries.live())
     }
 
     // For operators.
 
-    /// At most `count` messages from the number `from` on, ascending.
+    /// Lists at most `count` messages from the number `from` on, ascending.
     fn list(&self, from: u64, count: usize) -> Vec<Listed> {
         Vec::new()
     }
 
-    /// False for a consumer that waits until it is the single active one.
+    /// Whether a consumer is active, and does not wait to become the single active one.
     fn is_consumer_active(&self, row: &ConsumerRow<'_>) -> bool {
         !row.is_standby
     }
 
-    /// The numbers that messages may have.
+    /// The range of numbers that the machine's messages may have.
     fn numbers(&self) -> Range<u64> {
         0..0
     }
 
-    /// The publish payload of the message with this number, with what consumers have added to it.
-    fn annotated(&self, number: u64, payload: Bytes) -> Bytes {
-        payload
-    }
-
-    /// Approximately the oldest message, without a pass over the messages.
-    fn approximate_head(&self) -> Option<LogRef> {
-        None
-    }
-
-    /// `cached_from` is the index of the first log entry that is in memory.
-    fn details(&self, cached_from: u64) -> Details {
+    /// Computes the statistics that need a look at individual messages.
+    fn scan_messages(&self, scan: Scan) -> Details {
         Details::default()
     }
 
@@ -282,70 +225,203 @@ pub trait Rules: Any + Debug + Send + Sync {
     /// messages.
     fn own_memory(&self) -> usize;
 
-    /// Answers a question that an operator's verb asks of this kind of machine. Both are JSON.
+    /// Answers an operator's question to this kind of machine. Question and answer are JSON.
+    /// Returns `None` if the machine does not understand the question.
     fn query(&self, question: &str) -> Option<String> {
         None
     }
 
     // Loss: see `loss.rs`.
 
-    /// Removes the lost messages other than dead letters.
-    fn remove_lost(&mut self, is_lost: &dyn Fn(LogRef) -> bool, out: &mut Vec<Effect>) {}
+    /// Removes the messages in a lost part of the log. The base removes the dead letters.
+    fn remove_lost(&mut self, lost: LostData<'_>, out: &mut Vec<Effect>) {}
 
-    /// Precedes the end of a salvage.
-    fn end_salvage(&mut self, out: &mut Vec<Effect>) {}
-
-    /// Whether it has a message in these `holes` of the entry at `index`. Looks at all messages.
+    /// Whether a message other than a dead letter is in these byte ranges of the log entry at
+    /// `index`. May look at all messages.
     fn has_own_messages_in(&self, index: u64, holes: &[Range<usize>]) -> bool {
-        self.log_refs()
-            .any(|at| at.index == index && is_in_hole(holes, at.range()))
+        false
     }
 
-    /// For a machine that does not know its messages' places: records that no replica has these
-    /// parts of an entry.
-    fn mark_holes(&mut self, index: u64, holes: &[Range<usize>]) {}
-
-    /// The same for a whole entry. Returns false if that was known.
-    fn mark_lost(&mut self, index: u64) -> bool {
-        true
-    }
-
-    /// Whether the machine keeps the entry at `index` in its index, and knows that no replica has
-    /// it.
+    /// Whether the machine still lists the log entry at `index`, although it knows that no replica
+    /// has that entry.
     fn is_lost(&self, index: u64) -> bool {
         false
     }
 
     // Snapshots and backups.
 
-    /// Writes all state but the base.
+    /// Writes all state but the base to a snapshot.
     fn write_state(&self, out: &mut Writer, positions: &Positions);
 
-    /// Reads that into an empty machine, whose base has its sessions and consumers.
+    /// Reads what [`Rules::write_state`] has written into an empty machine, whose base already has
+    /// its sessions and consumers. Must then call [`Base::finish_restore`].
+    ///
+    /// # Errors
+    ///
+    /// If the snapshot does not decode, or contradicts itself.
     fn read_state(&mut self, input: &mut Reader<'_>) -> Result<(), snapshot::Error>;
 
-    /// Checks the rules that involve the consumers' credit, which is restored last.
-    fn check_restored(&self) -> Result<(), snapshot::Error> {
-        Ok(())
-    }
-
-    /// About what the state adds to a snapshot, other than for its messages.
+    /// The approximate size of the machine's state in a snapshot, without its messages, in bytes.
     fn snapshot_bytes(&self) -> u64 {
         0
     }
 
-    /// A copy of the messages on this base, for a backup.
+    /// Opens a backup snapshot: returns a machine on `base` with a copy of the messages.
     fn open_backup(&self, base: Base) -> AnyMachine;
 
-    /// Completes such a copy.
+    /// Completes a backup snapshot that [`Rules::open_backup`] has returned.
     fn close_backup(&self, snapshot: &mut AnyMachine) {}
 
-    /// Of such a copy: how many messages it has other than dead letters.
+    /// Called on a backup snapshot: the number of its messages, without the dead letters.
     fn backup_len(&self) -> u64 {
-        let contents = self.contents();
-        contents.ready + contents.delayed
+        self.contents().waiting()
     }
 
-    /// Of such a copy: a reader at its start.
+    /// Called on a backup snapshot: returns a reader at its start.
     fn read_backup(&self) -> Box<dyn BackupReader>;
+}
+
+/// The log entry that a machine begins to apply.
+#[derive(Clone, Copy)]
+pub struct LogEntry<'a> {
+    /// The entry's index, term, time and format version.
+    pub meta: &'a Meta,
+    /// The entry's batches, as far as they are known. Empty for an entry with holes.
+    pub payload: &'a [u8],
+    /// The byte ranges of the entry that no replica has; `None` if the entry is intact.
+    pub holes: Option<&'a [Range<usize>]>,
+}
+
+impl<'a> LogEntry<'a> {
+    /// An entry without holes.
+    #[inline]
+    pub(crate) fn intact(meta: &'a Meta, payload: &'a [u8]) -> Self {
+        Self {
+            meta,
+            payload,
+            holes: None,
+        }
+    }
+}
+
+/// A message in the entry that is being applied.
+#[derive(Clone, Copy)]
+pub struct Arrival<'a> {
+    /// Where the publish payload is in the log.
+    pub log_ref: LogRef,
+    /// The encoded publish payload.
+    pub payload: &'a [u8],
+    /// The decoded fields of `payload`.
+    pub stored: Stored<'a>,
+    /// Set if the publisher allows the message to be delivered before its publish is committed.
+    pub speculation: Option<Speculation>,
+}
+
+impl<'a> Arrival<'a> {
+    /// Decodes the publish payload that begins at the byte `offset` of the log entry at `index`.
+    #[inline]
+    pub(crate) fn decode(
+        index: u64,
+        offset: u32,
+        payload: &'a [u8],
+        speculation: Option<Speculation>,
+    ) -> Result<Self, Malformed> {
+        let len = u32::try_from(payload.len()).map_err(|_| Malformed)?;
+        let stored = Stored::decode(payload).map_err(|_| Malformed)?;
+        Ok(Self {
+            log_ref: LogRef { index, offset, len },
+            payload,
+            stored,
+            speculation,
+        })
+    }
+}
+
+/// A machine's decision on a well-formed command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// The command is confirmed to its session. Its message may still be dropped as a duplicate.
+    Accepted,
+    /// The session is told that the command was refused; a publisher gets a nack.
+    Refused,
+}
+
+/// A command cannot be decoded, or its sender must not send it. The rest of its batch is ignored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("malformed command")]
+pub struct Malformed;
+
+/// What the leader may put into its next log entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct NextEntry {
+    /// Which of the waiting commands may go into the entry.
+    pub commands: AllowedCommands,
+    /// The size limit for what the leader adds to the entry at once, in bytes.
+    pub bytes_max: usize,
+}
+
+impl NextEntry {
+    /// All commands, with a low size limit. That suits a machine that has to read or keep a whole
+    /// entry for a single message.
+    pub const DEFAULT: Self = Self {
+        commands: AllowedCommands::All,
+        bytes_max: 128 << 10,
+    };
+}
+
+/// Which commands a leader may propose. A machine that is behind with its own work catches up in
+/// entries with a [`Command::Tick`], and holds commands back meanwhile.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AllowedCommands {
+    /// The machine is not behind.
+    All,
+    /// A tick and the calls. Publishes wait, and so does what their sessions have sent after them.
+    TickAndCalls,
+    /// Nothing but a tick.
+    OnlyTick,
+}
+
+/// The unsettled messages that a machine takes back when it cancels consumers.
+#[derive(Clone, Copy)]
+pub enum TakeBack<'a> {
+    /// The sessions keep their messages, and can still settle them.
+    Nothing,
+    /// The messages of the consumer in this slot are requeued.
+    FromConsumer(u32),
+    /// All messages of some sessions are settled, also those from a basic.get.
+    FromSessions {
+        /// The slots of the sessions, ascending.
+        slots: &'a [u32],
+        /// How the messages are settled.
+        outcome: Outcome,
+    },
+}
+
+/// Why a leader repeats its notices to sessions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RepeatCause {
+    /// The replica has just become the leader.
+    NewLeader,
+    /// A peer link may have lost notices.
+    PossibleLoss,
+}
+
+/// How many of the requested deliveries a resync has repeated.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Redelivered {
+    /// None was left out.
+    All,
+    /// Some were left out because of the request's size limit.
+    Partial,
+}
+
+/// What a leader has to know about the messages that wait for consumers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DeliveryState {
+    /// How many messages wait for a consumer with credit.
+    pub backlog: u64,
+    /// Whether messages are ready, but their message groups hold them all up.
+    pub is_held_up: bool,
+    /// Whether a count that is read without a log entry is what a command would find.
+    pub allows_reads: bool,
 }

@@ -1,33 +1,42 @@
-//! The end of sessions, and what a session is told again. Late commands of an ended session must
-//! not be taken for those of a new one.
+//! Ends sessions, and repeats what a session has missed.
+//!
+//! The machine remembers ended sessions for a while, so that their late commands are not taken for
+//! those of a new session.
 
+use warren_proto::NodeId;
 use warren_proto::queue::{self, reply::Kind as ReplyKind};
 use warren_proto::record::{Outcome, SessionId};
 
-use super::commands::{cancel_consumers, more_waits_effect};
-use super::{Base, ENDED_SESSIONS_MAX, Effect, Holder, Rules};
+use super::commands::end_queue_if_unused;
+use super::{Base, ENDED_SESSIONS_MAX, Effect, Redelivered, Rules, TakeBack};
 
 impl Base {
-    /// The slots of all sessions of `node` whose incarnation is at most `incarnation`.
-    pub(crate) fn sessions_of(&self, node: u64, incarnation: u64) -> Vec<u32> {
-        let session = |incarnation, id| SessionId {
+    /// The slots of all sessions of `node` whose incarnation is at most `incarnation`, in the order
+    /// of the sessions' ids.
+    pub(crate) fn node_session_slots(&self, node: NodeId, incarnation: u64) -> Vec<u32> {
+        let first = SessionId {
+            node,
+            incarnation: 0,
+            id: 0,
+        };
+        let last = SessionId {
             node,
             incarnation,
-            id,
+            id: u64::MAX,
         };
-        let sessions = self
-            .session_slots
-            .range(session(0, 0)..=session(incarnation, u64::MAX));
+        let sessions = self.session_slots.range(first..=last);
         sessions.map(|(_, slot)| *slot).collect()
     }
 
+    /// Whether this session, or a newer one of its process, was ended because its node was down.
     pub(crate) fn has_ended_with_node(&self, session: SessionId) -> bool {
-        let newest = self.ended_with_node.get(&session.node);
-        newest.is_some_and(|newest| {
-            session.incarnation == newest.incarnation && session.id <= newest.id
-        })
+        let Some(newest) = self.ended_with_node.get(&session.node) else {
+            return false;
+        };
+        session.incarnation == newest.incarnation && session.id <= newest.id
     }
 
+    /// Adds a session to the recently ended ones, and forgets the oldest if there are too many.
     fn remember_ended(&mut self, session: SessionId) {
         if self.ended_sessions.contains(&session) {
             return;
@@ -39,47 +48,61 @@ impl Base {
     }
 }
 
-pub(crate) fn end_one(machine: &mut impl Rules, session: SessionId, out: &mut Vec<Effect>) {
+/// Ends a session whose node has reported its end, and confirms that report.
+pub(crate) fn end_session(machine: &mut impl Rules, session: SessionId, out: &mut Vec<Effect>) {
     machine.base_mut().remember_ended(session);
     out.push(Effect::SessionEnded { session });
-    let ended = Vec::from_iter(machine.base().session_slots.get(&session).copied());
-    end_sessions(machine, &ended, out);
+    let slot = machine.base().session_slots.get(&session).copied();
+    remove_sessions(machine, slot.as_slice(), out);
 }
 
-/// Ends the sessions of a node's processes up to this incarnation.
-pub(crate) fn end_with_node(
+/// Ends the sessions of a node's processes up to this incarnation, and tells them so.
+pub(crate) fn end_node_sessions(
     machine: &mut impl Rules,
-    node: u64,
+    node: NodeId,
     incarnation: u64,
     out: &mut Vec<Effect>,
 ) {
     let base = machine.base_mut();
-    let ended = base.sessions_of(node, incarnation);
-    if let Some(newest) = ended.last().map(|slot| base.session(*slot)) {
-        let before = base.ended_with_node.entry(node).or_insert(newest);
-        *before = newest.max(*before);
+    let slots = base.node_session_slots(node, incarnation);
+    if let Some(&last_slot) = slots.last() {
+        let newest = base.session(last_slot);
+        let remembered = base.ended_with_node.entry(node).or_insert(newest);
+        *remembered = newest.max(*remembered);
     }
-    out.extend(ended.iter().map(|slot| forgotten(base.session(*slot))));
-    end_sessions(machine, &ended, out);
+    for &slot in &slots {
+        out.push(forgotten(base.session(slot)));
+    }
+    remove_sessions(machine, &slots, out);
 }
 
 /// Removes sessions and their consumers, and requeues their unacked messages. Each of these
 /// deliveries counts as failed.
-fn end_sessions(machine: &mut impl Rules, slots: &[u32], out: &mut Vec<Effect>) {
-    let consumers = slots
-        .iter()
-        .flat_map(|slot| machine.base().sessions[*slot].consumers.values().copied());
-    let consumers = Vec::from_iter(consumers);
-    let mut holders = slots.to_vec();
-    holders.sort_unstable();
-    cancel_consumers(machine, &consumers, out, |machine, _| {
-        machine.release(Holder::Sessions(&holders), Outcome::Reject);
-        for &slot in slots {
-            let session = machine.base_mut().sessions.remove(slot).id;
-            machine.base_mut().session_slots.remove(&session);
-            machine.session_ended(slot, session);
-        }
-    });
+fn remove_sessions(machine: &mut impl Rules, slots: &[u32], out: &mut Vec<Effect>) {
+    let base = machine.base();
+    let may_auto_delete = base.may_auto_delete();
+    let mut consumer_slots = Vec::new();
+    for &slot in slots {
+        consumer_slots.extend(base.sessions[slot].consumers.values());
+    }
+    let mut sorted_slots = slots.to_vec();
+    sorted_slots.sort_unstable();
+    let take_back = TakeBack::FromSessions {
+        slots: &sorted_slots,
+        outcome: Outcome::Reject,
+    };
+    machine.cancel_consumers(&consumer_slots, take_back);
+
+    for &slot in slots {
+        let base = machine.base_mut();
+        let session = base.sessions.remove(slot).id;
+        let known_slot = base.session_slots.remove(&session);
+        assert_eq!(known_slot, Some(slot), "a session has exactly one slot");
+        machine.session_ended(slot, session);
+    }
+    if may_auto_delete {
+        end_queue_if_unused(machine, out);
+    }
 }
 
 /// Cancels the consumers of unreachable or fenced sessions and requeues their unacked messages;
@@ -87,38 +110,37 @@ fn end_sessions(machine: &mut impl Rules, slots: &[u32], out: &mut Vec<Effect>) 
 /// back. They then learn that their consumers ended, and their late settlements have no effect.
 pub(crate) fn disconnect(machine: &mut impl Rules, mut slots: Vec<u32>, out: &mut Vec<Effect>) {
     let base = machine.base_mut();
-    let mut consumers = Vec::new();
     if base.ended {
         return;
     }
-    for slot in &slots {
-        let session = &mut base.sessions[*slot];
-        for (consumer, at) in std::mem::take(&mut session.consumers) {
-            if !base.consumers.get(at).cancelled {
+
+    let mut consumer_slots = Vec::new();
+    for &slot in &slots {
+        let session = &mut base.sessions[slot];
+        for (number, consumer_slot) in std::mem::take(&mut session.consumers) {
+            if !base.consumers.get(consumer_slot).cancelled {
                 out.push(Effect::ConsumerTimedOut {
                     session: session.id,
-                    consumer,
+                    consumer: number,
                 });
             }
-            consumers.push(at);
+            consumer_slots.push(consumer_slot);
         }
     }
+
+    let may_auto_delete = base.may_auto_delete();
     slots.sort_unstable();
-    cancel_consumers(machine, &consumers, out, |machine, _| {
-        machine.release(Holder::Sessions(&slots), Outcome::Release)
-    });
+    let take_back = TakeBack::FromSessions {
+        slots: &slots,
+        outcome: Outcome::Release,
+    };
+    machine.cancel_consumers(&consumer_slots, take_back);
+    if may_auto_delete {
+        end_queue_if_unused(machine, out);
+    }
 }
 
-/// Repeats what a session may have missed: the unacked deliveries of each named consumer from the
-/// given delivery number on, in order, and the replies to all its unacked basic.gets. Also repeats
-/// that more messages are ready than a consumer's allowance lets through, and the answers to
-/// grants. Ends with [`ReplyKind::Resynced`] if the request has a number.
-///
-/// Each named consumer that does not exist here is reported as timed out. The session ignores this
-/// for consumers that it has cancelled itself or that are still starting. If the session itself is
-/// unknown here, this applies to all its consumers: the queue was told that the session had ended,
-/// or a forced recovery has lost it. A session that was ended with its node is told to close
-/// instead.
+/// Answers a resync: see [`MessageMachine::resync`](super::MessageMachine::resync).
 pub(crate) fn resync(
     machine: &(impl Rules + ?Sized),
     request: &queue::Resync,
@@ -127,49 +149,58 @@ pub(crate) fn resync(
     let base = machine.base();
     let session = request.session();
     let slot = base.session_slots.get(&session).copied();
-    slot.into_iter().for_each(|slot| machine.remind(slot, out));
+    if let Some(slot) = slot {
+        machine.remind_session(slot, out);
+    }
+
     if slot.is_none() && base.has_ended_with_node(session) {
         out.push(forgotten(session));
     } else {
-        for asked in &request.consumers {
-            let consumer =
-                slot.and_then(|slot| base.sessions[slot].consumers.get(&asked.consumer).copied());
-            if let Some(consumer) = consumer {
-                base.report_active(consumer, out);
-                base.report_granted(consumer, machine.backlog(), out);
-                let consumer = base.consumers.get(consumer);
-                if consumer.attach.more_waits_sent && !consumer.cancelled {
-                    out.push(more_waits_effect(session, asked.consumer));
-                }
-            }
-            if consumer.is_none_or(|consumer| base.consumers.get(consumer).cancelled) && !base.ended
-            {
-                out.push(Effect::ConsumerTimedOut {
-                    session,
-                    consumer: asked.consumer,
-                });
-            }
+        for requested in &request.consumers {
+            repeat_consumer_state(machine, session, slot, requested.consumer, out);
         }
     }
-    let is_partial = slot.is_some_and(|slot| machine.redeliver(slot, request, out));
+
+    let redelivered = match slot {
+        Some(slot) => machine.redeliver(slot, request, out),
+        None => Redelivered::All,
+    };
     if request.number > 0 {
-        let kind = Some(ReplyKind::Resynced(queue::Resynced { is_partial }));
-        out.push(Effect::Reply {
-            session,
-            seq: request.number,
-            reply: queue::Reply { kind },
-        });
+        let is_partial = redelivered == Redelivered::Partial;
+        let reply = ReplyKind::Resynced(queue::Resynced { is_partial });
+        out.push(Effect::reply(session, request.number, reply));
     }
 }
 
-/// Tells a session that the queue has ended it with its node. If the node is alive after all, the
-/// connection closes.
-pub(crate) fn forgotten(session: SessionId) -> Effect {
-    Effect::Reply {
-        session,
-        seq: 0,
-        reply: queue::Reply {
-            kind: Some(ReplyKind::Forgotten(queue::Forgotten {})),
-        },
+/// Tells a session again about the credit of its consumer with this number, or that the consumer
+/// has ended. `slot` is `None` if the session is unknown.
+fn repeat_consumer_state(
+    machine: &(impl Rules + ?Sized),
+    session: SessionId,
+    slot: Option<u32>,
+    number: u32,
+    out: &mut Vec<Effect>,
+) {
+    let base = machine.base();
+    let mut is_running = false;
+    if let Some(consumer_slot) = slot.and_then(|slot| base.consumer_slot(slot, number)) {
+        base.report_active(consumer_slot, out);
+        base.report_granted(consumer_slot, machine.delivery_state().backlog, out);
+
+        let consumer = base.consumers.get(consumer_slot);
+        is_running = !consumer.cancelled;
+        if is_running && consumer.attach.more_waits_sent {
+            out.push(Effect::more_waits(session, number));
+        }
     }
+    if !is_running && !base.ended {
+        let consumer = number;
+        out.push(Effect::ConsumerTimedOut { session, consumer });
+    }
+}
+
+/// The notice that tells a session that the queue has ended it with its node. If the node is alive
+/// after all, the session's connection closes.
+pub(crate) fn forgotten(session: SessionId) -> Effect {
+    Effect::notice(session, ReplyKind::Forgotten(queue::Forgotten {}))
 }

@@ -187,23 +187,34 @@ fn read_state(machine: &mut impl Rules, input: &mut Reader<'_>) -> Result<(), Er
     machine.base_mut().read_header(input)?;
     machine.base_mut().read_sessions(input)?;
     machine.read_state(input)?;
-    machine.base_mut().read_rotation(input)?;
-    machine.check_restored()?;
+
     let base = machine.base();
     let contents = machine.contents();
-    let left = contents.ready + contents.unacked + contents.delayed + base.consumers.len() as u64;
-    ensure(!base.ended || left == 0, "deleted queue")?;
-    let entries = machine.entries().chain(
-        base.dead_letters(0)
-            .map(|(_, letter)| (letter.log_ref.index, 1)),
-    );
-    let live_entries = LiveEntries::count(entries).ok_or(Error::Invalid("entry"))?;
-    let base = machine.base_mut();
-    (base.live_entries, base.initial_totals) = (live_entries, base.totals);
-    Ok(())
+    let left = contents.waiting() + contents.unacked + base.consumers.len() as u64;
+    ensure(!base.ended || left == 0, "deleted queue")
 }
 
 impl Base {
+    /// Reads the part of a snapshot that follows the machine's own state, and counts the live
+    /// entries. `entries` yields log indexes, each with a number of the machine's messages in that
+    /// entry. An index may repeat. The base adds the dead letters itself.
+    ///
+    /// # Errors
+    ///
+    /// If the snapshot does not decode, or contradicts itself.
+    pub fn finish_restore(
+        &mut self,
+        input: &mut Reader<'_>,
+        entries: impl Iterator<Item = (u64, u32)>,
+    ) -> Result<(), Error> {
+        self.read_rotation(input)?;
+        let letters = self.dead_letters.entry_indexes().map(|index| (index, 1));
+        let live_entries = LiveEntries::count(entries.chain(letters));
+        self.live_entries = live_entries.ok_or(Error::Invalid("entry"))?;
+        self.initial_totals = self.totals;
+        Ok(())
+    }
+
     /// Writes what concerns the queue as a whole. The version and the time are those of the last
     /// applied entry.
     fn write_header(&self, out: &mut Writer) {

@@ -1,4 +1,4 @@
-//! Read access to the machine's counters and settings.
+//! The statistics of a machine, as operators see them.
 
 use warren_proto::queue;
 use warren_proto::record::SessionId;
@@ -39,6 +39,12 @@ pub struct Stats {
 }
 
 impl Stats {
+    /// The number of messages that no client holds: the ready and the delayed ones.
+    #[inline]
+    pub(crate) fn waiting(&self) -> u64 {
+        self.ready + self.delayed
+    }
+
     /// The approximate size of the messages in the log, and of their index in a snapshot, in bytes.
     pub fn log_bytes(&self) -> u64 {
         const INDEX_BYTES: u64 = 64;
@@ -52,7 +58,7 @@ impl Stats {
 pub struct Totals {
     /// Messages that the queue has accepted.
     pub published: u64,
-    /// Those of them that a migration has brought.
+    /// Accepted messages that a migration has brought from another broker.
     pub migrated: u64,
     /// Deliveries to consumers.
     pub delivered: u64,
@@ -78,6 +84,7 @@ pub struct Totals {
     /// Messages that were taken in, but not as `published`: duplicates, and those that were dead
     /// letters on arrival.
     pub diverted: u64,
+    /// Messages that have left the queue, by reason.
     pub gone: Gone,
 }
 
@@ -107,8 +114,20 @@ pub struct ConsumerRow<'a> {
     pub unsettled: u64,
     /// Whether the consumer could get a message now.
     pub has_credit: bool,
-    /// Whether the whole queue has a single active consumer, and this is not it.
+    /// Whether the queue has a single active consumer, and this consumer waits to become it.
     pub(crate) is_standby: bool,
+}
+
+/// How many of its messages a machine looks at to compute [`Details`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scan {
+    /// Only the first messages. The result has an approximate head, and nothing else.
+    Heads,
+    /// All messages that can affect the result.
+    All {
+        /// The index of the first log entry that is in memory.
+        cached_from: u64,
+    },
 }
 
 /// Statistics that need a pass over the queue's messages.
@@ -153,7 +172,7 @@ impl Base {
             })
     }
 
-    /// What the base points to, approximately, in bytes.
+    /// The approximate heap memory of the base, in bytes.
     pub(crate) fn memory(&self) -> usize {
         self.live_entries.memory()
             + self.recent_keys.memory()

@@ -17,7 +17,7 @@ impl QueueMachine {
             ready: self.ready.clone(),
             delayed: self.delayed.clone(),
             attribute_index: self.attribute_index.lookup_copy(),
-            ..Self::on(base)
+            ..Self::from_base(base)
         };
         for (seq, unacked) in self.unacked.iter() {
             let acquired = unacked.acquired.saturating_add(1);
@@ -96,7 +96,7 @@ impl QueueMachine {
 
     /// Adds a message from a backup. Length limits do not refuse it, because the queue has accepted
     /// it before.
-    pub(super) fn take_back(&mut self, arrival: &Arrival<'_>, state: &Restore) {
+    pub(super) fn add_restored(&mut self, arrival: &Arrival<'_>, state: &Restore) {
         let &Arrival {
             log_ref,
             payload,

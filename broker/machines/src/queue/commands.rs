@@ -7,7 +7,7 @@ use warren_proto::queue::{self, reply::Kind as ReplyKind};
 use warren_proto::record::Exit;
 
 use super::{QueueMachine, Unacked};
-use crate::base::{Effect, Leaving, Rules as _};
+use crate::base::{Effect, Leaving, Redelivered};
 
 impl QueueMachine {
     pub(super) fn deliver(&self, number: u64, unacked: &Unacked) -> Effect {
@@ -85,6 +85,40 @@ impl QueueMachine {
             .reply(slot, seq, ReplyKind::GetOk(queue::GetOk { ready }), out);
     }
 
+    /// Answers a basic.get that was applied before. If the session no longer holds a message from
+    /// it, the session has to ask again.
+    pub(super) fn repeat_get(&self, slot: u32, seq: u64, out: &mut Vec<Effect>) {
+        let delivered = self.unacked.iter().find(|(_, unacked)| {
+            unacked.session == slot && unacked.consumer == Unacked::GET && unacked.delivery == seq
+        });
+        let reply = match delivered {
+            Some((number, unacked)) => {
+                out.push(self.deliver(number, unacked));
+                let ready = self.ready.len() as u64;
+                ReplyKind::GetOk(queue::GetOk { ready })
+            }
+            None => ReplyKind::GetAgain(queue::GetAgain {}),
+        };
+        self.base.reply(slot, seq, reply, out);
+    }
+
+    /// Tells a session whether the queue would refuse a message of `size` bytes because it is full.
+    pub(super) fn answer_room(&self, slot: u32, seq: u64, size: u32, out: &mut Vec<Effect>) {
+        let is_full = self.base.config.settings.refuses_when_full()
+            && !self.would_deliver(None)
+            && self.exceeds_limit(size, None);
+        let reply = ReplyKind::Room(queue::Room { is_full });
+        self.base.reply(slot, seq, reply, out);
+    }
+
+    /// Answers the call that purges the message group with this key. The answer has one byte: 1 if
+    /// messages are left, so that the call must be repeated.
+    pub(super) fn answer_group_purge(&self, slot: u32, seq: u64, key: &str, out: &mut Vec<Effect>) {
+        let has_more = self.waiting_with(key).next().is_some();
+        let reply = ReplyKind::Answer(vec![u8::from(has_more)].into());
+        self.base.reply(slot, seq, reply, out);
+    }
+
     pub(super) fn purge(&mut self) -> u64 {
         self.expire_all();
         let (leased, promised) = self.take_leased_for_purge();
@@ -140,9 +174,9 @@ impl QueueMachine {
         slot: u32,
         request: &queue::Resync,
         out: &mut Vec<Effect>,
-    ) -> bool {
+    ) -> Redelivered {
         if self.receivers[slot].unacked == 0 {
-            return false;
+            return Redelivered::All;
         }
         // The number of the first delivery to repeat, by the consumer's slot.
         let mut wanted = BTreeMap::from([(Unacked::GET, request.first_get)]);
@@ -183,7 +217,11 @@ impl QueueMachine {
                 );
             }
         }
-        is_partial
+        if is_partial {
+            Redelivered::Partial
+        } else {
+            Redelivered::All
+        }
     }
 
     pub(super) fn consumer_number(&self, unacked: &Unacked) -> u32 {

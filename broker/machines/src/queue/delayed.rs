@@ -3,20 +3,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::queue_settings::DelayedRetry;
-
 use super::disposal::dispose;
 use super::ready::Message;
+use crate::base::LogRef;
+use crate::queue_settings::DelayedRetry;
 
 impl DelayedRetry {
-    /// The delay for a message with this number of failed deliveries; 0 if it is not delayed.
-    /// `has_failed` says whether the last delivery failed.
+    /// The delay in milliseconds for a requeued message with this number of failed deliveries; 0 if
+    /// it is not delayed. `has_failed` says whether the last delivery failed.
     pub(super) fn delay_ms(&self, has_failed: bool, failures: u32) -> u64 {
-        if !(if has_failed {
+        let is_delayed = if has_failed {
             self.failed
         } else {
             self.returned
-        }) {
+        };
+        if !is_delayed {
             return 0;
         }
         let delay_ms = self.min_ms.saturating_mul(u64::from(failures.max(1)));
@@ -41,7 +42,7 @@ pub(super) struct DelayedMessages {
 }
 
 impl DelayedMessages {
-    /// Adds a message. Returns false if it was delayed already.
+    /// Adds the message with the number `seq`. Returns false if it was delayed already.
     pub(super) fn insert(&mut self, seq: u64, delayed: DelayedMessage) -> bool {
         self.due.insert((delayed.until_ms, seq));
         self.by_seq.insert(seq, delayed).is_none()
@@ -87,10 +88,17 @@ impl DelayedMessages {
         self.by_seq.iter().map(|(seq, delayed)| (*seq, delayed))
     }
 
+    /// The number of each message and its place in the log, ascending by number.
+    pub(super) fn log_refs(&self) -> impl Iterator<Item = (u64, LogRef)> {
+        self.iter()
+            .map(|(seq, delayed)| (seq, delayed.message.log_ref))
+    }
+
     pub(super) fn len(&self) -> usize {
         self.by_seq.len()
     }
 
+    /// Removes all messages. If they are many, another thread frees their memory.
     pub(super) fn clear(&mut self) {
         dispose(self.len(), std::mem::take(self));
     }

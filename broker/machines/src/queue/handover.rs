@@ -133,7 +133,14 @@ impl QueueMachine {
         );
         self.base.consumers.suspend_all();
         self.handover = Some(Box::new(handover));
-        self.repeat_notices(out);
+        self.announce_handover(out);
+    }
+
+    /// Tells the sessions that the handover waits for, if there is one, that they have to answer.
+    pub(super) fn announce_handover(&self, out: &mut Vec<Effect>) {
+        for session in self.awaited_sessions().into_iter().flatten() {
+            self.remind_session(self.base.session_slots[&session], out);
+        }
     }
 
     /// Records the deliveries with a receipt that the log does not have. Without a change of
@@ -242,7 +249,7 @@ impl QueueMachine {
     }
 
     /// Handles a session's answer to the handover that began in `term`.
-    pub(super) fn fenced(&mut self, slot: u32, term: u64) {
+    pub(super) fn accept_fence(&mut self, slot: u32, term: u64) {
         if self.receivers[slot].unfenced_term != term {
             return;
         }

@@ -1,94 +1,102 @@
-//! What becomes of a queue's messages whose log entries are lost: see `base/loss.rs`.
+//! Removes a queue's messages whose log entries are lost, and tells the sessions that held them.
+//! `base/loss.rs` explains losses and salvages.
 
 use std::ops::Range;
 
 use warren_proto::queue::{self, reply::Kind as ReplyKind};
 use warren_proto::record::{Exit, Outcome};
 
-use super::QueueMachine;
-use crate::base::{Effect, Leaving, LogRef};
+use super::{QueueMachine, Unacked};
+use crate::base::{Effect, Leaving, LostData};
 
 impl QueueMachine {
-    pub(super) fn drop_lost(&mut self, is_lost: &dyn Fn(LogRef) -> bool, out: &mut Vec<Effect>) {
+    /// Removes the ready, delayed and unacked messages that are in a lost part of the log.
+    pub(super) fn remove_lost_messages(&mut self, lost: LostData<'_>, out: &mut Vec<Effect>) {
         // A session accepts deliveries only without gaps, so it must learn which ones it need not
         // wait for.
-        for (_, unacked) in self
-            .unacked
-            .iter()
-            .filter(|(_, unacked)| is_lost(unacked.log_ref))
-        {
-            match self.consumer_number(unacked) {
-                0 => self.base.reply(
-                    unacked.session,
-                    unacked.delivery,
-                    ReplyKind::GetAgain(queue::GetAgain {}),
-                    out,
-                ),
-                consumer => self.report_lost(
-                    unacked.session,
-                    consumer,
-                    unacked.delivery..unacked.delivery + 1,
-                    out,
-                ),
+        for (_, unacked) in self.unacked.iter() {
+            if lost.contains(unacked.log_ref) {
+                self.report_lost_delivery(unacked, out);
             }
         }
-        self.settle_matching(
-            0,
-            u64::MAX,
-            |unacked| is_lost(unacked.log_ref),
-            Outcome::Release,
-        );
-        let ready = self.ready.messages();
-        let delayed = self
-            .delayed
-            .iter()
-            .map(|(seq, delayed)| (seq, delayed.message.log_ref));
-        let lost: Vec<_> = ready
-            .chain(delayed)
-            .filter(|(_, log_ref)| is_lost(*log_ref))
+        // Requeue the unacked ones, so that they are removed together with the others.
+        self.settle_all(|unacked| lost.contains(unacked.log_ref), Outcome::Release);
+
+        let waiting = self.ready.messages().chain(self.delayed.log_refs());
+        let lost_messages: Vec<_> = waiting
+            .filter(|(_, log_ref)| lost.contains(*log_ref))
             .collect();
-        for (seq, log_ref) in lost {
+        for (seq, log_ref) in lost_messages {
             self.remove_waiting(seq);
             self.base.exits().remove(Leaving::One(log_ref), Exit::Lost);
             self.base.losses.messages += 1;
         }
     }
 
-    /// Reports the deliveries that a resync asks for, and whose messages are gone.
-    pub(super) fn repeat_lost(&self, slot: u32, request: &queue::Resync, out: &mut Vec<Effect>) {
-        if self.base.losses.entries == 0 {
-            return;
-        }
-        for asked in &request.consumers {
-            let Some(&consumer) = self.base.sessions[slot].consumers.get(&asked.consumer) else {
-                continue;
-            };
-            let held = self
-                .unacked
-                .iter()
-                .filter(|(_, unacked)| unacked.consumer == consumer);
-            let mut held: Vec<u64> = held.map(|(_, unacked)| unacked.delivery).collect();
-            held.sort_unstable();
-            let mut next = asked.next;
-            for delivery in held
-                .into_iter()
-                .chain([self.base.consumers.get(consumer).last_id + 1])
-            {
-                if next < delivery {
-                    self.report_lost(slot, asked.consumer, next..delivery, out);
-                }
-                next = next.max(delivery + 1);
+    /// Marks all ready messages as redelivered. That is needed at the end of a salvage, which has
+    /// ignored deliveries and settlements. The unacked messages are marked when their sessions end.
+    pub(super) fn mark_ready_as_redelivered(&mut self) {
+        let numbers: Vec<u64> = self.ready.messages().map(|(seq, _)| seq).collect();
+        for seq in numbers {
+            if let Some(mut message) = self.ready.remove(seq) {
+                message.acquired = message.acquired.max(1);
+                self.ready.requeue(seq, message);
             }
         }
     }
 
+    /// Reports as lost the deliveries that a resync asks for and whose messages are gone. Does
+    /// nothing if the queue has never lost an entry.
+    pub(super) fn repeat_lost(&self, slot: u32, request: &queue::Resync, out: &mut Vec<Effect>) {
+        if self.base.losses.entries == 0 {
+            return;
+        }
+        for requested in &request.consumers {
+            let Some(consumer) = self.base.consumer_slot(slot, requested.consumer) else {
+                continue;
+            };
+            let mut deliveries: Vec<u64> = self
+                .unacked
+                .iter()
+                .filter(|(_, unacked)| unacked.consumer == consumer)
+                .map(|(_, unacked)| unacked.delivery)
+                .collect();
+            deliveries.sort_unstable();
+            // The number of the next delivery closes the last gap.
+            deliveries.push(self.base.consumers.get(consumer).last_id + 1);
+
+            // Each gap between the deliveries that still exist is lost.
+            let mut expected = requested.next;
+            for delivery in deliveries {
+                if expected < delivery {
+                    self.report_lost(slot, requested.consumer, expected..delivery, out);
+                }
+                expected = expected.max(delivery + 1);
+            }
+        }
+    }
+
+    /// Tells a session that the message of one of its deliveries is lost. A basic.get is repeated.
+    fn report_lost_delivery(&self, unacked: &Unacked, out: &mut Vec<Effect>) {
+        let Unacked {
+            session, delivery, ..
+        } = *unacked;
+        if unacked.consumer == Unacked::GET {
+            let reply = ReplyKind::GetAgain(queue::GetAgain {});
+            self.base.reply(session, delivery, reply, out);
+        } else {
+            let consumer = self.consumer_number(unacked);
+            self.report_lost(session, consumer, delivery..delivery + 1, out);
+        }
+    }
+
+    /// Tells the session in `slot` not to wait for these deliveries to its consumer.
     fn report_lost(&self, slot: u32, consumer: u32, deliveries: Range<u64>, out: &mut Vec<Effect>) {
         let lost = queue::DeliveriesLost {
             consumer,
             first: deliveries.start,
             end: deliveries.end,
         };
-        self.base
-            .reply(slot, 0, ReplyKind::DeliveriesLost(lost), out);
+        self.base.notify(slot, ReplyKind::DeliveriesLost(lost), out);
     }
 }

@@ -25,7 +25,7 @@ use super::{QueueMachine, Unacked};
 use crate::base::block_map::BlockMap;
 use crate::base::slab::Slab;
 use crate::base::snapshot::{Error, Reader, Writer, ensure};
-use crate::base::{Grouping, Leaving, Rules as _, TREE_ENTRY};
+use crate::base::{Grouping, Leaving, TREE_ENTRY};
 
 /// A queue's message groups. Their slots differ between replicas, so no order may depend on them.
 #[derive(Clone, Debug)]

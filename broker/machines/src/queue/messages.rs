@@ -13,11 +13,12 @@ use super::attribute_index::Attributes;
 use super::delayed::DelayedMessage;
 use super::ready::Message;
 use super::{IDLE_CHECK_MIN_MS, QueueMachine, Unacked};
-use crate::base::commands::{self, more_waits_effect};
+use crate::base::commands;
 use crate::base::exits::Exits;
 use crate::base::modified::merged;
 use crate::base::{
-    Arguments, Arrival, Base, Effect, Kind, Leaving, LogRef, Modified, Overflow, Reason, Rules as _,
+    Arguments, Arrival, Base, Effect, Kind, Leaving, LogRef, Modified, Overflow, Reason,
+    Rules as _, Verdict,
 };
 
 /// The memory for the annotations of all messages of a queue. Beyond it, messages are settled
@@ -68,7 +69,7 @@ impl QueueMachine {
 
     /// Adds a published message, unless it is a duplicate. Returns false if the queue refuses it.
     #[inline]
-    pub(super) fn take_in(&mut self, arrival: &Arrival<'_>) -> bool {
+    pub(super) fn publish_message(&mut self, arrival: &Arrival<'_>) -> Verdict {
         let &Arrival {
             log_ref,
             payload,
@@ -79,7 +80,7 @@ impl QueueMachine {
         if let Some(origin) = &origin
             && self.base.received_origins.contains(origin)
         {
-            return true;
+            return Verdict::Accepted;
         }
         let may_be_repeat =
             origin.is_some_and(|origin| self.base.received_origins.may_have_forgotten(&origin));
@@ -110,10 +111,10 @@ impl QueueMachine {
                 self.base
                     .exits()
                     .remove(Leaving::Untracked(1), Exit::Duplicate);
-                return true;
+                return Verdict::Accepted;
             } else if !is_dead_letter {
                 self.base.totals.refused += 1;
-                return false;
+                return Verdict::Refused;
             }
             // A refusal could end a dead letter.
             key = 0;
@@ -123,7 +124,7 @@ impl QueueMachine {
                 || (!is_dead_letter && self.is_full_of_dead_letters()))
         {
             self.base.totals.refused += 1;
-            return false;
+            return Verdict::Refused;
         }
         let size = self.size(payload);
         let group_key = self.message_groups().map(|groups| groups.key_of(payload));
@@ -154,11 +155,11 @@ impl QueueMachine {
                 // If its source queue sent it again, each attempt would make another dead letter.
                 if is_dead_letter {
                     self.base.received_origins.record(origin, log_ref.index);
-                    return true;
+                    return Verdict::Accepted;
                 }
             }
             self.base.totals.refused += 1;
-            return false;
+            return Verdict::Refused;
         }
         self.base.received_origins.record(origin, log_ref.index);
         let priority = self.level(message);
@@ -200,7 +201,7 @@ impl QueueMachine {
         if !self.base.backups.is_empty() {
             self.add_to_backups(log_ref, priority, expires_ms);
         }
-        true
+        Verdict::Accepted
     }
 
     /// The priority by which a new message is numbered. The members of message groups all get the
@@ -441,7 +442,7 @@ impl QueueMachine {
         if self.base.consumers.len() == 0
             && self.last_used_ms.saturating_add(expires_ms) <= self.base.now_ms
         {
-            commands::end(self, out);
+            commands::end_queue(self, out);
         }
     }
 
@@ -505,6 +506,11 @@ impl QueueMachine {
             }
             self.settle_matching(seq, seq, |_| true, settlement);
         }
+    }
+
+    /// Settles all unacked messages for which `wanted` returns true.
+    pub(super) fn settle_all(&mut self, wanted: impl Fn(&Unacked) -> bool, outcome: Outcome) {
+        self.settle_matching(0, u64::MAX, wanted, outcome);
     }
 
     /// Settles the unacked messages in `first..=last` for which `wanted` returns true: removes,
@@ -629,7 +635,7 @@ impl QueueMachine {
         if self.base.consumers.has_unnotified() && self.has_next() {
             let sessions = &self.base.sessions;
             self.base.consumers.notify_more_waits(|consumer| {
-                out.push(more_waits_effect(
+                out.push(Effect::more_waits(
                     sessions[consumer.session].id,
                     consumer.attach.consumer,
                 ));

@@ -31,7 +31,7 @@ use warren_proto::record::{self, Exit, SessionId};
 use super::QueueMachine;
 use super::handover::LEASE_MAX;
 use crate::base::entries::apply_batches;
-use crate::base::{Base, Effect, Kind, LogRef, MessageMachine as _, Rules as _};
+use crate::base::{Base, Effect, Kind, LogEntry, LogRef, MessageMachine as _, Rules as _};
 
 /// A leader sends early deliveries only for this long after a commit or a confirmation has shown
 /// that it leads. It is half of the usual silence after which the other nodes elect a new leader,
@@ -132,7 +132,8 @@ impl Preview {
         self.machine.take_freed(&mut Vec::new());
         self.index = meta.index;
         self.entry_len = 0;
-        self.machine.open_entry(meta, batches, &mut self.effects);
+        let entry = LogEntry::intact(meta, batches);
+        self.machine.open_entry(&entry, &mut self.effects);
         self.add(batches);
     }
 

@@ -9,7 +9,7 @@ use super::{QueueMachine, Unacked};
 use crate::base::snapshot::{Error, Positions, Reader, Writer, ensure};
 
 impl QueueMachine {
-    pub(super) fn write(&self, out: &mut Writer, positions: &Positions) {
+    pub(super) fn write_snapshot(&self, out: &mut Writer, positions: &Positions) {
         out.put((self.last_used_ms, self.next_timeout_ms));
         out.put((
             self.lease.messages,
@@ -47,7 +47,7 @@ impl QueueMachine {
         }
     }
 
-    pub(super) fn read_all(&mut self, input: &mut Reader<'_>) -> Result<(), Error> {
+    pub(super) fn read_snapshot(&mut self, input: &mut Reader<'_>) -> Result<(), Error> {
         (self.last_used_ms, self.next_timeout_ms) = input.take()?;
         (
             self.lease.messages,
@@ -61,9 +61,40 @@ impl QueueMachine {
         if self.base.stamp().version >= version::MESSAGE_GROUPS {
             self.read_message_groups(input)?;
         }
+
+        // Orphans are in no log entry.
+        let unacked = self
+            .unacked
+            .iter()
+            .filter(|(_, unacked)| !unacked.is_orphan());
+        let unacked = unacked.map(|(_, unacked)| (unacked.log_ref.index, 1));
+        let delayed = self
+            .delayed
+            .log_refs()
+            .map(|(_, log_ref)| (log_ref.index, 1));
+        let entries = self.ready.entries().chain(unacked).chain(delayed);
+        self.base.finish_restore(input, entries)?;
+        self.check_deliveries()
+    }
+
+    /// Checks that a restored queue is not stuck: it has delivered what it could, or waits for a
+    /// handover that fits its sessions and messages.
+    fn check_deliveries(&self) -> Result<(), Error> {
+        let Some(handover) = &self.handover else {
+            let is_stuck =
+                self.base.consumers.any_credit() && self.has_next() && !self.has_expired_left();
+            return ensure(!is_stuck, "ready messages");
+        };
+        for session in &handover.awaited {
+            ensure(self.base.session_slots.contains_key(session), "handover")?;
+        }
+        for &seq in handover.leased.keys() {
+            ensure(self.ready.was_delivered(seq), "handover")?;
+        }
         Ok(())
     }
 
+    /// Reads whether the queue has message groups, and then these groups.
     fn read_message_groups(&mut self, input: &mut Reader<'_>) -> Result<(), Error> {
         self.attribute_index.set_grouping(None);
         if !input.take::<bool>()? {

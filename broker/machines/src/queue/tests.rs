@@ -11,6 +11,7 @@ pub(crate) mod table;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use warren_proto::machine::Meta;
 use warren_proto::record::{BatchWriter, Exit, NumberRange, Outcome, Publish, Stored};
 use warren_proto::version;
 

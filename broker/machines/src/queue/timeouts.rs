@@ -10,8 +10,8 @@ use warren_proto::queue::{self, reply::Kind as ReplyKind};
 use warren_proto::record::Outcome;
 
 use super::{QueueMachine, Unacked};
-use crate::base::commands::cancel_consumers;
-use crate::base::{Effect, Rules as _};
+use crate::base::commands::end_queue_if_unused;
+use crate::base::{Effect, Rules as _, TakeBack};
 
 /// How long a session has to release an overdue message: enough for an election and a resync.
 pub(super) const GRACE_MS: u64 = 10_000;
@@ -74,11 +74,15 @@ impl QueueMachine {
                 consumer: consumer.attach.consumer,
             });
         }
+
+        let may_auto_delete = self.base.may_auto_delete();
+        self.cancel_consumers(&[slot], TakeBack::Nothing);
         let is_timed_out =
             |unacked: &Unacked| unacked.consumer == slot && unacked.delivered_ms <= latest_ms;
-        cancel_consumers(self, &[slot], out, |queue, _| {
-            queue.settle_matching(0, u64::MAX, is_timed_out, Outcome::Release)
-        });
+        self.settle_all(is_timed_out, Outcome::Release);
+        if may_auto_delete {
+            end_queue_if_unused(self, out);
+        }
     }
 
     /// Reports a session's overdue messages again, for a resync.

@@ -9,7 +9,7 @@ use warren_proto::queue::{StreamAnswer, StreamFrom, reply::Kind as ReplyKind, st
 use warren_proto::record::Exit;
 
 use super::StreamMachine;
-use super::groups::{Group, group_of};
+use super::groups::{Group, group_name};
 use crate::base::{Effect, Leaving};
 
 /// The most names that one answer to a [`Query`] has.
@@ -40,26 +40,29 @@ pub type Groups = BTreeMap<String, Group>;
 
 impl StreamMachine {
     /// Makes the change that the session in this slot asks for.
-    pub(super) fn perform(
+    pub(super) fn apply_request(
         &mut self,
         slot: u32,
         request: &Kind,
         names_bytes: u64,
         out: &mut Vec<Effect>,
     ) {
-        let names_max = (self.base.config.bounds.names_max, names_bytes);
+        let limits = self.name_limits(names_bytes);
         match request {
-            Kind::StoreOffset(stored) => self.offsets.set(&stored.name, stored.number, names_max),
+            Kind::StoreOffset(stored) => self.offsets.set(&stored.name, stored.number, limits),
             Kind::ResetOffset(name) if self.offsets.get(name).is_some() => {
-                self.offsets.set(name, 0, names_max)
+                self.offsets.set(name, 0, limits);
             }
             Kind::Release(turn) => {
                 let member = (self.base.session(slot), turn.consumer);
-                group_of(&self.base, member)
-                    .inspect(|name| self.groups.release(member, name, turn.number));
+                if let Some(name) = group_name(&self.base, member) {
+                    self.groups.release(member, name, turn.number);
+                }
             }
             Kind::Activate(name) => {
-                out.extend(self.groups.by_name.get(name).and_then(Group::notice))
+                if let Some(group) = self.groups.by_name.get(name) {
+                    group.notify_active(out);
+                }
             }
             Kind::Truncate(before) => {
                 let dropped = self.stream.truncate(*before);
@@ -75,12 +78,18 @@ impl StreamMachine {
     }
 
     /// Answers a request from the present state, if it has an answer.
-    pub(super) fn answer(&self, slot: u32, seq: u64, request: &Kind, out: &mut Vec<Effect>) {
+    pub(super) fn answer_request(
+        &self,
+        slot: u32,
+        seq: u64,
+        request: &Kind,
+        out: &mut Vec<Effect>,
+    ) {
         let value = match request {
             Kind::StoreOffset(_) | Kind::Release(_) => return,
             Kind::QueryOffset(name) | Kind::ResetOffset(name) => self.offsets.get(name),
             Kind::QuerySequence(name) => self.sequences.get(name),
-            Kind::Resolve(from) => offset(self.start_of_chunks(Some(from))),
+            Kind::Resolve(from) => offset(self.resolve_for_chunk_reader(Some(from))),
             Kind::Activate(name) => self
                 .groups
                 .by_name
@@ -104,7 +113,7 @@ impl StreamMachine {
 
     /// Where a reader of chunks starts. Unlike other readers, it does not wait for an offset beyond
     /// the end.
-    pub(super) fn start_of_chunks(&self, from: Option<&StreamFrom>) -> StreamFrom {
+    pub(super) fn resolve_for_chunk_reader(&self, from: Option<&StreamFrom>) -> StreamFrom {
         let from = self.stream.resolve(from, self.base.now_ms);
         StreamFrom {
             at: offset(from).map(|offset| At::Offset(offset.min(self.stream.next()))),

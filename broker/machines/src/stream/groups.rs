@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
-use warren_proto::queue::{self, Member, Turn, reply::Kind as ReplyKind};
+use warren_proto::queue::{Member, Turn, reply::Kind as ReplyKind};
 use warren_proto::record::SessionId;
 
 use crate::base::snapshot::NUMBER_MAX;
@@ -36,14 +36,14 @@ pub struct Group {
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Groups {
+pub(super) struct ConsumerGroups {
     pub(super) by_name: BTreeMap<String, Group>,
     /// The groups that the current command has changed.
     #[serde(skip)]
     changed: BTreeSet<String>,
 }
 
-impl Groups {
+impl ConsumerGroups {
     pub(super) fn join(&mut self, id: MemberId, member: &Member) {
         let new = || Group {
             partition: member.partition,
@@ -81,7 +81,7 @@ impl Groups {
 
     /// Begins and ends turns in the groups that have changed.
     #[inline]
-    pub(super) fn take_turns(&mut self, out: &mut Vec<Effect>) {
+    pub(super) fn update_turns(&mut self, out: &mut Vec<Effect>) {
         while let Some(name) = self.changed.pop_first() {
             let Some(group) = self
                 .by_name
@@ -99,7 +99,7 @@ impl Groups {
                 Some(active) if active != due && !group.is_over => group.is_over = true,
                 Some(_) => continue,
             }
-            out.extend(group.notice());
+            group.notify_active(out);
         }
     }
 
@@ -108,7 +108,7 @@ impl Groups {
     pub(super) fn is_valid(&self, base: &Base) -> bool {
         self.by_name.iter().all(|(name, group)| {
             let has_joined = |(session, consumer): &MemberId| {
-                group_of(base, (*session, *consumer)) == Some(name)
+                group_name(base, (*session, *consumer)) == Some(name)
             };
             let is_active = group
                 .active
@@ -119,24 +119,23 @@ impl Groups {
 }
 
 impl Group {
-    /// What the active member has to know.
-    pub(super) fn notice(&self) -> Option<Effect> {
-        let (session, consumer) = self.active?;
+    /// Tells the active member, if there is one, the number of its turn and whether it has to step
+    /// down.
+    pub(super) fn notify_active(&self, out: &mut Vec<Effect>) {
+        let Some((session, consumer)) = self.active else {
+            return;
+        };
         let turn = Turn {
             consumer,
             number: self.turn,
             is_over: self.is_over,
         };
-        let kind = Some(ReplyKind::Answer(turn.encode_to_vec().into()));
-        Some(Effect::Reply {
-            session,
-            seq: 0,
-            reply: queue::Reply { kind },
-        })
+        let notice = ReplyKind::Answer(turn.encode_to_vec().into());
+        out.push(Effect::notice(session, notice));
     }
 }
 
-/// The name of a consumer's group.
-pub(super) fn group_of(base: &Base, (session, consumer): MemberId) -> Option<&str> {
+/// The name of a consumer's group; `None` if the consumer has none, or has ended.
+pub(super) fn group_name(base: &Base, (session, consumer): MemberId) -> Option<&str> {
     Some(&base.attached(session, consumer)?.member.as_ref()?.group)
 }

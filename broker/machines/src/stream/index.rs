@@ -26,7 +26,7 @@ use warren_proto::queue::{MessagesLost, StreamFrom, stream_from::At};
 use warren_proto::record::{NumberRange, counted_publishes, is_in_hole, publishes};
 
 use crate::base::snapshot::{Error, NUMBER_MAX, Reader, Writer, are_ascending};
-use crate::base::{Base, Config, LogRef, TREE_ENTRY};
+use crate::base::{Base, Config, LogRef, TREE_ENTRY, Verdict};
 
 /// The number of log indexes that a chunk can span, since it has one bit for each.
 const CHUNK_SPAN: u64 = u64::BITS as u64;
@@ -238,7 +238,7 @@ impl Stream {
             + self.duplicates.len() * TREE_ENTRY * 2
     }
 
-    pub(super) fn open(&mut self, index: u64) {
+    pub(super) fn open_entry(&mut self, index: u64) {
         assert!(
             self.current.accepted.is_empty(),
             "the previous entry's messages are in a chunk"
@@ -262,30 +262,32 @@ impl Stream {
         }
     }
 
-    /// Adds one from a backup. Returns false unless it can keep its offset: it is the first that
-    /// the stream ever gets, or follows the last one.
+    /// Adds a publish payload from a backup, whose first message had this `offset` and `time_ms`.
+    /// Refuses it unless it can keep its offset: it must be the first payload that the stream ever
+    /// gets, or follow the last one.
     pub(super) fn append_restored(
         &mut self,
         log_ref: LogRef,
         messages: u32,
         offset: u64,
         time_ms: u64,
-    ) -> bool {
+    ) -> Verdict {
+        // The first offset must leave room for all later ones.
         if self.next == 0 && offset < u64::MAX / 4 {
             self.next = offset;
             self.segment_start = offset;
         }
-        let is_next = offset == self.next;
-        if is_next {
-            self.append(log_ref, messages, 0);
-            self.current.restored_ms = Some(time_ms);
+        if offset != self.next {
+            return Verdict::Refused;
         }
-        is_next
+        self.append(log_ref, messages, 0);
+        self.current.restored_ms = Some(time_ms);
+        Verdict::Accepted
     }
 
     /// Adds the applied entry's messages to a chunk, then drops messages that exceed the retention
     /// limits. `payload` is the whole entry.
-    pub(super) fn close(&mut self, payload: &[u8], base: &Base) -> Dropped {
+    pub(super) fn close_entry(&mut self, payload: &[u8], base: &Base) -> Dropped {
         if !self.current.accepted.is_empty() {
             self.add_entry(payload, &base.config, base.now_ms);
         }
@@ -346,7 +348,7 @@ impl Stream {
             && chunk.first_offset < self.segment_start
         {
             let is_expired = self
-                .first_due(base)
+                .next_expiry_ms(base)
                 .is_some_and(|due_ms| due_ms <= base.now_ms);
             let is_over_limit = base
                 .config
@@ -385,7 +387,7 @@ impl Stream {
     }
 
     /// When the next chunk becomes too old, in milliseconds since 1970.
-    pub(super) fn first_due(&self, base: &Base) -> Option<u64> {
+    pub(super) fn next_expiry_ms(&self, base: &Base) -> Option<u64> {
         let chunk = self
             .chunks
             .front()
@@ -494,11 +496,9 @@ impl Stream {
         indexes.find(|next| *next > index)
     }
 
-    /// Records that no replica has the live entry at `index`. Returns false if that was known.
-    pub(super) fn mark_lost(&mut self, index: u64) -> bool {
-        self.skipped
-            .insert(index, LOST.into())
-            .is_none_or(|before| before != LOST)
+    /// Records that no replica has the live entry at `index`.
+    pub(super) fn mark_lost(&mut self, index: u64) {
+        self.skipped.insert(index, LOST.into());
     }
 
     /// Records that no replica has these ranges of the payload of the entry at `index`.

@@ -10,6 +10,8 @@ use warren_proto::record::{
     BATCH_HEADER_LEN, BatchWriter, Origin, Publish, SessionId, publishes, system,
 };
 
+use warren_proto::machine::Meta;
+
 use super::*;
 use crate::base::*;
 use crate::queue::tests::table::meta;

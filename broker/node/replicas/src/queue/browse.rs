@@ -22,7 +22,9 @@ pub(super) fn listed(log: &mut dyn StreamLog, from: BrowseFrom) -> BrowsedPart {
     let mut part = BrowsedPart::default();
     let mut bytes = 0;
     let mut entry = None;
-    for (number, log_ref, state, deliveries) in found {
+    for message in found {
+        let number = message.number;
+        let log_ref = message.log_ref;
         if part.messages.len() == MESSAGES_MAX
             || bytes >= BYTES_MAX
             || (bytes > 0 && !log.fetch(log_ref.index))
@@ -45,12 +47,12 @@ pub(super) fn listed(log: &mut dyn StreamLog, from: BrowseFrom) -> BrowsedPart {
         if payload.len() < end {
             continue;
         }
-        let payload = log.machine().annotated(number, payload.slice(start..end));
+        let payload = message.annotate(payload.slice(start..end));
         bytes += payload.len();
         part.messages.push(BrowsedMessage {
             number,
-            state,
-            deliveries,
+            state: message.state,
+            deliveries: message.deliveries,
             time_ms: *time_ms,
             payload,
             truncated_bytes: 0,

@@ -66,7 +66,7 @@ pub trait Driver: Send {
         machine
             .list(from.start(machine.numbers()), 1)
             .first()
-            .map(|(_, log_ref, ..)| log_ref.index)
+            .map(|message| message.log_ref.index)
     }
 
     /// Reads one part of the messages for an operator.

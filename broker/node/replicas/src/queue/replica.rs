@@ -20,7 +20,7 @@ use warren_directory::directory::{Directory, Inbound, LeaderEpoch, leader_is};
 use warren_directory::metadata::MetadataClient;
 use warren_directory::metrics::METRICS;
 use warren_directory::statistics::{QueueReport, Reporter};
-use warren_machines::base::{AnyMachine, Effect, LogRef, Losses, MessageMachine};
+use warren_machines::base::{AnyMachine, Effect, LogRef, Losses, MessageMachine, RepeatCause};
 use warren_machines::metadata::Queue;
 use warren_machines::queue::Preview;
 use warren_proto::node::{Digests, ReplicaStatus, node_message::Kind};
@@ -603,7 +603,8 @@ impl QueueReplica {
     /// Repeats what sessions have yet to act on, because a peer link may have lost it.
     fn repeat_notices(&mut self) -> Result<(), Error> {
         let mut effects = Vec::new();
-        self.machine().repeat_notices(&mut effects);
+        self.machine()
+            .repeat_notices(RepeatCause::PossibleLoss, &mut effects);
         effects
             .into_iter()
             .try_for_each(|effect| self.effect(effect))

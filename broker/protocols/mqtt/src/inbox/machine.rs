@@ -4,14 +4,28 @@
 use bytes::Bytes;
 use warren_machines::base::backup::BackupReader;
 use warren_machines::base::snapshot::{Error, Positions, Reader, Writer};
-use warren_machines::base::{AnyMachine, Arrival, Base, Effect, Leaving, Rules, Stats};
-use warren_proto::record::Exit;
+use warren_machines::base::{
+    AnyMachine, Arrival, Base, Effect, Leaving, Malformed, Rules, Stats, Verdict,
+    repeat_shared_reply,
+};
+use warren_proto::record::{Command, Exit};
 
 #[derive(Clone, Debug)]
 pub(super) struct InboxMachine(Base);
 
+impl InboxMachine {
+    /// Leaves a session's call to the driver, which answers it.
+    fn pass_call_on(&self, slot: u32, seq: u64, request: &[u8], out: &mut Vec<Effect>) {
+        out.push(Effect::Called {
+            session: self.0.session(slot),
+            seq,
+            request: Bytes::copy_from_slice(request),
+        });
+    }
+}
+
 impl Rules for InboxMachine {
-    fn on(base: Base) -> Self {
+    fn from_base(base: Base) -> Self {
         Self(base)
     }
 
@@ -23,34 +37,41 @@ impl Rules for InboxMachine {
         &mut self.0
     }
 
-    fn publish(&mut self, _: u32, message: &Arrival<'_>, out: &mut Vec<Effect>) -> bool {
-        if self.0.is_new(&message.stored, message.log_ref.index) {
+    fn publish(&mut self, _: u32, message: &Arrival<'_>, out: &mut Vec<Effect>) -> Verdict {
+        if self.0.record_if_new(&message.stored, message.log_ref.index) {
             self.0.totals.published += 1;
             self.0
                 .exits()
                 .remove(Leaving::Untracked(1), Exit::Acknowledged);
             out.push(Effect::FanOut(message.log_ref));
         }
-        true
+        Verdict::Accepted
     }
 
     fn call(
         &mut self,
-        (slot, seq): (Option<u32>, u64),
+        slot: Option<u32>,
+        seq: u64,
         request: &[u8],
         _: Option<&Arrival<'_>>,
         out: &mut Vec<Effect>,
-    ) -> Option<bool> {
-        Some(self.answer_call(slot?, seq, request, out))
+    ) -> Result<Verdict, Malformed> {
+        self.pass_call_on(slot.ok_or(Malformed)?, seq, request, out);
+        Ok(Verdict::Accepted)
     }
 
-    fn answer_call(&self, slot: u32, seq: u64, request: &[u8], out: &mut Vec<Effect>) -> bool {
-        out.push(Effect::Called {
-            session: self.0.session(slot),
-            seq,
-            request: Bytes::copy_from_slice(request),
-        });
-        true
+    fn repeat_reply(
+        &self,
+        slot: u32,
+        seq: u64,
+        command: &Command<'_>,
+        out: &mut Vec<Effect>,
+    ) -> Result<(), Malformed> {
+        let Command::Call { request, .. } = command else {
+            return repeat_shared_reply(self, slot, seq, command, out);
+        };
+        self.pass_call_on(slot, seq, request, out);
+        Ok(())
     }
 
     fn clear(&mut self) -> u64 {
@@ -67,8 +88,8 @@ impl Rules for InboxMachine {
 
     fn write_state(&self, _: &mut Writer, _: &Positions) {}
 
-    fn read_state(&mut self, _: &mut Reader<'_>) -> Result<(), Error> {
-        Ok(())
+    fn read_state(&mut self, input: &mut Reader<'_>) -> Result<(), Error> {
+        self.0.finish_restore(input, std::iter::empty())
     }
 
     fn open_backup(&self, base: Base) -> AnyMachine {

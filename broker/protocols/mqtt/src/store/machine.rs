@@ -5,13 +5,14 @@ use std::ops::Range;
 use warren_machines::base::backup::BackupReader;
 use warren_machines::base::snapshot::{Error, Positions, Reader, Writer, ensure};
 use warren_machines::base::{
-    AnyMachine, Arrival, Base, Config, Effect, Listed, LogRef, MessageState, Rules, Stats,
+    AllowedCommands, AnyMachine, Arrival, Base, Config, Effect, Listed, LogEntry, LogRef, LostData,
+    Malformed, MessageState, NextEntry, Redelivered, RepeatCause, Rules, Stats, Verdict,
+    apply_shared_system_command, repeat_shared_reply,
 };
 use warren_machines::metadata::Policies;
 use warren_model::name::ClientId;
-use warren_proto::machine::Meta;
 use warren_proto::queue::{Restore, Resync};
-use warren_proto::record::{Exit, NumberRange, SessionId};
+use warren_proto::record::{Command, Exit, SessionId};
 
 use super::accounts::Account;
 use super::fan_out::Unmatched;
@@ -43,8 +44,15 @@ fn summarized(message: &Arrival<'_>) -> (LogRef, Summary) {
     (message.log_ref, Summary::of(&message.stored))
 }
 
+impl StoreMachine {
+    /// Where each of the store's messages is in the log.
+    pub(super) fn log_refs(&self) -> impl Iterator<Item = LogRef> {
+        self.messages.from(0).map(|(_, kept)| kept.log_ref)
+    }
+}
+
 impl Rules for StoreMachine {
-    fn on(base: Base) -> Self {
+    fn from_base(base: Base) -> Self {
         Self {
             messages: Messages::new(base),
             store: Store {
@@ -64,7 +72,8 @@ impl Rules for StoreMachine {
 
     /// Does what is due or was left over. Each kind of work has the steps of an entry, so that none
     /// keeps the others waiting.
-    fn open_entry(&mut self, meta: &Meta, _: &[u8], out: &mut Vec<Effect>) {
+    fn open_entry(&mut self, entry: &LogEntry<'_>, out: &mut Vec<Effect>) {
+        let meta = entry.meta;
         let Self { messages, store } = self;
         messages.base.open_entry(meta);
         messages.renew_steps();
@@ -121,18 +130,26 @@ impl Rules for StoreMachine {
         )
     }
 
-    fn needs_ticks_first(&self, _: u64, _: &dyn Fn() -> bool) -> bool {
-        !self.store.unmatched.is_empty()
-    }
-
-    /// Up to a bound, because a call can have a message too.
-    fn passes_calls_with_ticks(&self) -> bool {
-        self.store.unmatched.len() < 2 * self.base().config.bounds.expired_max
+    /// Publishes wait while earlier ones are not matched with the subscriptions yet. Calls pass
+    /// them only up to a bound, because a call can have a message too.
+    fn next_entry(&self, _: u64, _: &dyn Fn() -> bool) -> NextEntry {
+        let unmatched = self.store.unmatched.len();
+        let commands = if unmatched == 0 {
+            AllowedCommands::All
+        } else if unmatched < 2 * self.base().config.bounds.expired_max {
+            AllowedCommands::TickAndCalls
+        } else {
+            AllowedCommands::OnlyTick
+        };
+        NextEntry {
+            commands,
+            ..NextEntry::DEFAULT
+        }
     }
 
     /// Gives a message to its subscribers. If one of them refuses it, the others get it all the
     /// same, unless it is from a queue that will send it again.
-    fn publish(&mut self, _: u32, message: &Arrival<'_>, _: &mut Vec<Effect>) -> bool {
+    fn publish(&mut self, _: u32, message: &Arrival<'_>, _: &mut Vec<Effect>) -> Verdict {
         let Self { messages, store } = self;
         let (log_ref, summary) = summarized(message);
         let may_refuse =
@@ -142,9 +159,9 @@ impl Rules for StoreMachine {
             || (is_refused && message.stored.origin.is_some())
         {
             messages.base.totals.refused += 1;
-            return false;
+            return Verdict::Refused;
         }
-        if messages.base.is_new(&message.stored, log_ref.index) {
+        if messages.base.record_if_new(&message.stored, log_ref.index) {
             let message = messages.keep(log_ref, &summary);
             messages.enqueue(
                 store,
@@ -155,27 +172,41 @@ impl Rules for StoreMachine {
                 },
             );
         }
-        !is_refused
+        if is_refused {
+            Verdict::Refused
+        } else {
+            Verdict::Accepted
+        }
     }
 
-    fn restore_message(&mut self, message: &Arrival<'_>, state: &Restore) -> bool {
-        self.base_mut().restore_dead_letter(message.log_ref, state)
-            || self
-                .messages
-                .restore(&mut self.store, summarized(message), state)
+    fn restore_message(&mut self, message: &Arrival<'_>, state: &Restore) -> Verdict {
+        let was_dead_letter = self.base_mut().restore_dead_letter(message.log_ref, state);
+        if was_dead_letter {
+            return Verdict::Accepted;
+        }
+        let is_restored = self
+            .messages
+            .restore(&mut self.store, summarized(message), state);
+        if is_restored {
+            Verdict::Accepted
+        } else {
+            Verdict::Refused
+        }
     }
 
     fn call(
         &mut self,
-        (slot, seq): (Option<u32>, u64),
+        slot: Option<u32>,
+        seq: u64,
         request: &[u8],
         message: Option<&Arrival<'_>>,
         out: &mut Vec<Effect>,
-    ) -> Option<bool> {
-        let request = Request::from_bytes(request)?;
+    ) -> Result<Verdict, Malformed> {
+        let request = Request::from_bytes(request).ok_or(Malformed)?;
         let session = match slot {
             Some(slot) => self.base().session(slot),
-            None => request.is_system().then_some(SessionId::SYSTEM)?,
+            None if request.is_system() => SessionId::SYSTEM,
+            None => return Err(Malformed),
         };
         match self.messages.perform(
             &mut self.store,
@@ -188,32 +219,47 @@ impl Rules for StoreMachine {
                 .messages
                 .answer(&self.store, session, seq, &request, out),
             Performed::Failed(status) => out.push(answer(session, seq, status.into())),
-            Performed::Refused => return Some(false),
+            Performed::Refused => return Ok(Verdict::Refused),
         }
-        Some(true)
+        Ok(Verdict::Accepted)
     }
 
-    fn answer_call(&self, slot: u32, seq: u64, request: &[u8], out: &mut Vec<Effect>) -> bool {
+    fn repeat_reply(
+        &self,
+        slot: u32,
+        seq: u64,
+        command: &Command<'_>,
+        out: &mut Vec<Effect>,
+    ) -> Result<(), Malformed> {
+        let Command::Call { request, .. } = command else {
+            return repeat_shared_reply(self, slot, seq, command, out);
+        };
+        let request = Request::from_bytes(request).ok_or(Malformed)?;
         let session = self.base().session(slot);
-        Request::from_bytes(request)
-            .map(|request| {
-                self.messages
-                    .answer(&self.store, session, seq, &request, out)
-            })
-            .is_some()
+        self.messages
+            .answer(&self.store, session, seq, &request, out);
+        Ok(())
+    }
+
+    fn apply_system(
+        &mut self,
+        command: Command<'_>,
+        out: &mut Vec<Effect>,
+    ) -> Result<(), Malformed> {
+        // The store has a record of its own for each of the base's dead letters.
+        if let Command::RemoveDeadLetters(_, ranges) = &command {
+            for range in ranges {
+                let numbers = range.first..=range.first.saturating_add(u64::from(range.len) - 1);
+                self.store
+                    .forget_letters(numbers, &mut self.messages.effects);
+            }
+        }
+        apply_shared_system_command(self, command, out)
     }
 
     fn after_command(&mut self, out: &mut Vec<Effect>) {
         self.messages.fan_out(&mut self.store);
         out.append(&mut self.messages.effects);
-    }
-
-    fn dead_letters_removed(&mut self, numbers: &[NumberRange]) {
-        for range in numbers {
-            let numbers = range.first..=range.first.saturating_add(u64::from(range.len) - 1);
-            self.store
-                .forget_letters(numbers, &mut self.messages.effects);
-        }
     }
 
     fn reconfigure(&mut self, config: &Config) {
@@ -236,7 +282,7 @@ impl Rules for StoreMachine {
         self.messages.leave(&mut self.store, session);
     }
 
-    fn remind(&self, slot: u32, out: &mut Vec<Effect>) {
+    fn remind_session(&self, slot: u32, out: &mut Vec<Effect>) {
         self.store
             .owners
             .get(&self.base().session(slot))
@@ -244,7 +290,7 @@ impl Rules for StoreMachine {
             .for_each(|id| self.store.tell_forwarded(id, out));
     }
 
-    fn repeat_notices(&self, out: &mut Vec<Effect>) {
+    fn repeat_notices(&self, _: RepeatCause, out: &mut Vec<Effect>) {
         out.extend(
             self.store
                 .ousted
@@ -253,7 +299,7 @@ impl Rules for StoreMachine {
         );
     }
 
-    fn redeliver(&self, slot: u32, _: &Resync, out: &mut Vec<Effect>) -> bool {
+    fn redeliver(&self, slot: u32, _: &Resync, out: &mut Vec<Effect>) -> Redelivered {
         let session = self.base().session(slot);
         let backlog = self
             .store
@@ -262,22 +308,29 @@ impl Rules for StoreMachine {
         backlog
             .into_iter()
             .for_each(|backlog| backlog.repeat(session, 0, &self.messages, out));
-        false
+        Redelivered::All
     }
 
     fn contents(&self) -> Stats {
         self.messages.contents()
     }
 
-    fn log_refs(&self) -> Box<dyn Iterator<Item = LogRef> + '_> {
-        Box::new(self.messages.from(0).map(|(_, kept)| kept.log_ref))
+    fn has_own_messages_in(&self, index: u64, holes: &[Range<usize>]) -> bool {
+        let lost = LostData::Parts { index, holes };
+        self.log_refs().any(|log_ref| lost.contains(log_ref))
     }
 
     fn list(&self, from: u64, count: usize) -> Vec<Listed> {
         self.messages
             .from(from)
             .take(count)
-            .map(|(number, kept)| (number, kept.log_ref, MessageState::Ready, 0))
+            .map(|(number, kept)| Listed {
+                number,
+                log_ref: kept.log_ref,
+                state: MessageState::Ready,
+                deliveries: 0,
+                modified: None,
+            })
             .collect()
     }
 
@@ -308,7 +361,8 @@ impl Rules for StoreMachine {
         .ok()
     }
 
-    fn remove_lost(&mut self, is_lost: &dyn Fn(LogRef) -> bool, out: &mut Vec<Effect>) {
+    fn remove_lost(&mut self, lost: LostData<'_>, out: &mut Vec<Effect>) {
+        let is_lost = |log_ref: LogRef| lost.contains(log_ref);
         let Self { messages, store } = self;
         let lost_before = messages.base.totals.gone[Exit::Lost];
         let retained = store
@@ -358,7 +412,9 @@ impl Rules for StoreMachine {
         ensure(
             self.store.finish_restore(&mut self.messages),
             "held message",
-        )
+        )?;
+        let entries: Vec<_> = self.log_refs().map(|log_ref| (log_ref.index, 1)).collect();
+        self.base_mut().finish_restore(input, entries.into_iter())
     }
 
     fn snapshot_bytes(&self) -> u64 {

@@ -237,7 +237,7 @@ impl Messages {
         let log_ref = self.get(number).log_ref;
         self.base.live_entries.add_to(log_ref.index);
         self.remove_holder(number);
-        self.base.send_on(log_ref, reason, route)
+        self.base.add_dead_letter(log_ref, reason, route)
     }
 
     fn remove_holder(&mut self, number: u64) {

@@ -14,6 +14,7 @@
 use bytes::Bytes;
 use warren_cluster::group::{ProposeError, Role};
 use warren_directory::metrics::METRICS;
+use warren_machines::base::AllowedCommands;
 use warren_machines::client::PACED_BATCHES_MAX;
 use warren_proto::queue::ClockLag;
 use warren_proto::record::{Command, only_acknowledges, only_settles, system};
@@ -202,17 +203,18 @@ impl QueueReplica {
         }
         let time_ms = self.group_time_ms(now_ms);
         let machine = self.shell.core().machine();
-        if machine.needs_ticks_first(time_ms, &|| self.pending.reads_ready_messages()) {
+        let next_entry = machine.next_entry(time_ms, &|| self.pending.reads_ready_messages());
+        let bytes_max = next_entry.bytes_max;
+        if next_entry.commands != AllowedCommands::All {
             if self.shell.core().in_flight() == 0 && !self.proposals.has_entry() {
                 let mut batches = vec![system(&Command::Tick)];
-                if machine.passes_calls_with_ticks() {
-                    batches.extend(self.pending.take_urgent(machine.entry_bytes_max()));
+                if next_entry.commands == AllowedCommands::TickAndCalls {
+                    batches.extend(self.pending.take_urgent(bytes_max));
                 }
                 self.add_to_entry(batches, now_ms);
             }
             return;
         }
-        let bytes_max = machine.entry_bytes_max();
         let all_fit = self.proposals.entry_bytes + self.pending.bytes() <= bytes_max
             && self.has_room_in_log();
         let batches = if may_propose || all_fit {

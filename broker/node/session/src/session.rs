@@ -16,14 +16,16 @@
 //!
 //! | for | methods |
 //! |---|---|
-//! | facts | `limits` `endpoints` `certificate` `vhost` `catalog` `is_catalog_outdated` `now_ms` `random_name` |
-//! | the start and the end | `phase` `greeting` `introduce` `log_in` `tune` `open` `renew` `end` |
-//! | bytes and pace | `takes_input` `pause_input` `output_mut` `output_len` `upgrade` `add_work` `may_work` `requests_max` |
+//! | facts | `limits` `endpoints` `certificate` `vhost` `catalog` `now_ms` `random_name` |
+//! | the start and the end | `phase` `greeting` `introduce` `connect` `log_in` `tune` `open` `renew` `end` |
+//! | bytes and pace | `output_mut` `output_len` `upgrade` `add_work` `may_work` `requests_max` |
 //! | channels | `open_channel` `request` `check` `review` `is_lapsed` `close_channel` `drop_channel` |
 //! | publishing | `is_alarmed` `block` `announce` `publish` `take_confirms` |
 //! | consuming | `consume` `consume_replies` `grant` `detach` `deliver` `deliver_chunk` `next_tag` `count_untaken` `is_untaken_full` `settle` |
-//! | a protocol's own machines | `identify_client` `inbox` `call` `forward` `is_applied_except` `limited_queues` `count_deliveries` |
+//! | a protocol's own machines | `inbox` `call` `forward` `is_applied_except` `limited_queues` `count_deliveries` |
 //! | a shell, also a simulated one | `new` `id` `on_event` `complete` `on_tick` `on_lost` `set_alarms` `take_effects` `output` `on_written` `wants_input` `hold` `decide_reading` `end_turn` `has_logged_in` `is_drained` `is_over` `work` `unsettled_bytes` `expect_tls` `on_tls_established` `on_upgraded` `on_pong` `has_input_left` `is_output_filling` `is_node_busy` `watches_for_hang_up` `password` `on_dialed` `refuse_open` |
+//!
+//! The loop over a client's frames is the session's too: [`read_frames`].
 //!
 //! Arguments and properties have the types of [`warren_model::types`].
 
@@ -51,11 +53,13 @@ pub use self::access::Need;
 pub use self::calls::{Call, Expect};
 pub use self::certificate::Certificate;
 pub use self::confirm::Confirm;
+pub use self::connect::{ClientLogin, ConnectRequest};
 use self::consume::Consumer;
 use self::counts::{ConnectionCounts, CountedConnection};
 pub use self::events::{Completion, Event};
 pub use self::grants::{Asking, Purpose};
 use self::history::HistoryReads;
+pub use self::input::{FrameReader, InputLeft, Measured, Performed, read_frames};
 pub use self::io::{Framing, Payload, Upgrade};
 pub use self::ledger::Parcel;
 pub use self::life::{End, Phase};
@@ -80,6 +84,7 @@ mod calls;
 pub mod catch_up;
 mod certificate;
 mod confirm;
+mod connect;
 pub mod consume;
 pub mod counts;
 pub mod deferred;
@@ -89,6 +94,7 @@ mod grants;
 mod history;
 pub mod hold;
 pub mod host;
+mod input;
 mod io;
 mod ledger;
 pub mod life;
@@ -188,6 +194,8 @@ pub struct Session {
     deadline_ms: Option<u64>,
     ending: life::Ending,
     login: opening::Login,
+    /// Set while the session takes the steps of [`Session::connect`].
+    pending_connect: Option<Box<connect::PendingConnect>>,
     /// Why the shell has to end the relay, in [`Phase::Relayed`].
     pub relay_end: Option<String>,
     /// Has no permissions before the login.
@@ -277,6 +285,7 @@ impl Session {
             phase: Phase::Starting,
             ending: life::Ending::No,
             login: opening::Login::default(),
+            pending_connect: None,
             relay_end: None,
             principal: Arc::new(Principal {
                 rights: Rights::Scopes(Default::default()),

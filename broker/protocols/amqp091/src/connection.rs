@@ -3,7 +3,7 @@
 //! Frames are handled here, methods in the channel. A channel that waits for an answer holds its
 //! further frames while the other channels continue.
 
-use bytes::BytesMut;
+use bytes::{Buf as _, BytesMut};
 use rustc_hash::FxHashMap;
 use warren_codec::amqp091::frame::{self, Frame, Kind};
 use warren_codec::amqp091::method::peek_id;
@@ -12,7 +12,10 @@ use warren_directory::statistics::ClientGauges;
 use warren_model::output::Sink as _;
 use warren_session::session::describe::Details;
 use warren_session::session::life::TICK_MS;
-use warren_session::session::{Buffered, End, Event, Name, Phase, Protocol, Session};
+use warren_session::session::{
+    Buffered, End, Event, FrameReader, Measured, Name, Performed, Phase, Protocol, Session,
+    read_frames,
+};
 
 use crate::OFFER;
 use crate::channel::client::Client;
@@ -54,34 +57,9 @@ impl Protocol for Connection {
         &mut self.client.session
     }
 
-    fn on_input(&mut self, input: &mut BytesMut) -> u64 {
-        let mut frames = 0;
-        while self.client.session.takes_input(input, frame::is_request) {
-            if !self.has_header {
-                let Some(&header) = input.first_chunk() else {
-                    break;
-                };
-                drop(input.split_to(header.len()));
-                self.on_header(header);
-                continue;
-            }
-            match frame::decode(input, self.client.frame_max) {
-                Ok(Some(frame)) => {
-                    frames += 1;
-                    self.on_frame(frame);
-                }
-                Ok(None) => break,
-                Err(error) => {
-                    self.fault(0, Fault::from(error));
-                    // Close without waiting for connection.close-ok: the start of the next frame
-                    // cannot be found.
-                    self.client.session.end(End::Refuse);
-                }
-            }
-        }
-        frames
+    fn on_input(&mut self, input: &mut BytesMut) {
+        read_frames(self, input);
     }
-
     fn on_event(&mut self, event: Event) {
         if let Some(id) = event.channel() {
             let Some(channel) = self
@@ -201,6 +179,44 @@ impl Protocol for Connection {
             .get(&channel)
             .map(|channel| channel.describe().gauges)
             .unwrap_or_default()
+    }
+}
+
+impl FrameReader for Connection {
+    type Frame = Frame;
+
+    fn needs_metadata(input: &[u8]) -> bool {
+        frame::is_request(input)
+    }
+
+    #[inline]
+    fn measure(&mut self, input: &mut BytesMut) -> Measured<Frame> {
+        if !self.has_header {
+            let Some(&header) = input.first_chunk() else {
+                return Measured::INCOMPLETE;
+            };
+            input.advance(header.len());
+            self.on_header(header);
+            return Measured::NoFrame;
+        }
+
+        match frame::decode(input, self.client.frame_max) {
+            Ok(Some(frame)) => Measured::complete(frame),
+            Ok(None) => Measured::INCOMPLETE,
+            Err(error) => {
+                self.fault(0, Fault::from(error));
+                // Close without waiting for connection.close-ok: the start of the next frame
+                // cannot be found.
+                self.client.session.end(End::Refuse);
+                Measured::NoFrame
+            }
+        }
+    }
+
+    #[inline]
+    fn perform(&mut self, frame: Frame, _: &mut BytesMut) -> Performed {
+        self.on_frame(frame);
+        Performed::Done
     }
 }
 

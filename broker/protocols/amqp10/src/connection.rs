@@ -7,7 +7,10 @@ use warren_directory::statistics::ClientGauges;
 use warren_machines::auth::{BackendKind, Identity, Mechanism};
 use warren_model::amqp10::{Value, Writer, convert};
 use warren_session::session::describe::Details;
-use warren_session::session::{Buffered, End, Event, Name, Phase, Protocol, Session};
+use warren_session::session::{
+    Buffered, End, Event, FrameReader, Measured, Name, Performed, Phase, Protocol, Session,
+    read_frames,
+};
 
 use crate::OFFER;
 use crate::channel::{Channel, Client};
@@ -66,46 +69,8 @@ impl Protocol for Connection {
         &mut self.client.session
     }
 
-    fn on_input(&mut self, input: &mut BytesMut) -> u64 {
-        let mut frames = 0;
-        while self.client.session.takes_input(input, frame::is_request) {
-            let frame_max = match self.stage {
-                Stage::SaslHeader | Stage::AmqpHeader => {
-                    let Some(&header) = input.first_chunk() else {
-                        break;
-                    };
-                    input.advance(header.len());
-                    self.on_header(&header);
-                    continue;
-                }
-                Stage::Login
-                    if self.client.session.limits().logins.chain
-                        != [BackendKind::Internal.into()] =>
-                {
-                    FRAME_MAX_TOKEN
-                }
-                Stage::Login | Stage::Open => FRAME_MAX_UNOPENED,
-                Stage::Frames => self.client.session.limits().frame_max,
-                Stage::Channels => {
-                    input.clear();
-                    break;
-                }
-            };
-            match frame::decode(input, frame_max) {
-                Ok(Some(frame)) => {
-                    frames += 1;
-                    self.on_frame(&frame);
-                }
-                Ok(None) => break,
-                Err(fault) => {
-                    self.close(&fault);
-                    // The start of the next frame cannot be found, so the client's close cannot be
-                    // awaited.
-                    self.client.session.end(End::Refuse);
-                }
-            }
-        }
-        frames
+    fn on_input(&mut self, input: &mut BytesMut) {
+        read_frames(self, input);
     }
 
     fn on_event(&mut self, event: Event) {
@@ -212,6 +177,56 @@ impl Protocol for Connection {
             .get(&channel)
             .map(|channel| channel.gauges())
             .unwrap_or_default()
+    }
+}
+
+impl FrameReader for Connection {
+    type Frame = Frame;
+
+    fn needs_metadata(input: &[u8]) -> bool {
+        frame::is_request(input)
+    }
+
+    #[inline]
+    fn measure(&mut self, input: &mut BytesMut) -> Measured<Frame> {
+        let limits = self.client.session.limits();
+        let frame_max = match self.stage {
+            Stage::SaslHeader | Stage::AmqpHeader => {
+                let Some(&header) = input.first_chunk() else {
+                    return Measured::INCOMPLETE;
+                };
+                input.advance(header.len());
+                self.on_header(&header);
+                return Measured::NoFrame;
+            }
+            Stage::Login if limits.logins.chain != [BackendKind::Internal.into()] => {
+                FRAME_MAX_TOKEN
+            }
+            Stage::Login | Stage::Open => FRAME_MAX_UNOPENED,
+            Stage::Frames => limits.frame_max,
+            Stage::Channels => {
+                input.clear();
+                return Measured::NoFrame;
+            }
+        };
+
+        match frame::decode(input, frame_max) {
+            Ok(Some(frame)) => Measured::complete(frame),
+            Ok(None) => Measured::INCOMPLETE,
+            Err(fault) => {
+                self.close(&fault);
+                // The start of the next frame cannot be found, so the client's close cannot be
+                // awaited.
+                self.client.session.end(End::Refuse);
+                Measured::NoFrame
+            }
+        }
+    }
+
+    #[inline]
+    fn perform(&mut self, frame: Frame, _: &mut BytesMut) -> Performed {
+        self.on_frame(&frame);
+        Performed::Done
     }
 }
 

@@ -14,7 +14,8 @@ use warren_model::name::{ClientId, RoutingKey};
 use warren_session::session::describe::{Details, DeviceInfo};
 use warren_session::session::life::SHUTDOWN;
 use warren_session::session::{
-    Buffered, End, Event, Name, Parcel, Protocol, Reason, Refusal, Session,
+    Buffered, End, Event, FrameReader, Measured, Name, Parcel, Performed, Protocol, Reason,
+    Refusal, Session, read_frames,
 };
 
 use self::deliver::Deliveries;
@@ -54,9 +55,8 @@ pub struct Connection {
     channel: ChannelId,
     /// The group id of the virtual host's store; 0 until it was asked for the client id.
     store: u64,
-    /// The size of the incomplete packet in the input, and whether its full size was announced.
+    /// The bytes that have arrived of the incomplete packet in the input.
     unfinished: usize,
-    is_announced: bool,
     job: Option<Box<Job>>,
     /// Set from CONNACK until the client's first packet is done: when to stop waiting for that
     /// packet.
@@ -115,42 +115,9 @@ impl Protocol for Connection {
         &mut self.session
     }
 
-    fn on_input(&mut self, input: &mut BytesMut) -> u64 {
-        let mut packets = 0;
-        loop {
-            // If a DISCONNECT waited for the store, the client's next connection could take over
-            // and set off the will.
-            if input
-                .first()
-                .is_some_and(|first| first >> 4 == kind::DISCONNECT)
-                && self.session.may_work()
-                && let Err(fault) = self.hurry_publish()
-            {
-                self.fail(&fault);
-            }
-            let overtakes = input
-                .first()
-                .map(|first| matches!(first >> 4, kind::PUBACK..=kind::PUBCOMP | kind::PINGREQ));
-            let must_wait =
-                overtakes.is_some_and(|overtakes| !overtakes || self.state != State::Connected);
-            self.session.pause_input(must_wait && self.job.is_some());
-            if !self
-                .session
-                .takes_input(input, |_| overtakes == Some(false))
-            {
-                break;
-            }
-            match self
-                .next_packet(input)
-                .and_then(|packet| packet.map(|packet| self.on_packet(packet)).transpose())
-            {
-                Ok(Some(())) => packets += 1,
-                Ok(None) => break,
-                Err(fault) => self.fail(&fault),
-            }
-        }
-        self.unfinished = if self.is_announced { input.len() } else { 0 };
-        packets
+    fn on_input(&mut self, input: &mut BytesMut) {
+        let left = read_frames(self, input);
+        self.unfinished = if left.is_announced { left.bytes } else { 0 };
     }
 
     fn on_event(&mut self, event: Event) {
@@ -175,6 +142,10 @@ impl Protocol for Connection {
         self.job_due_ms()
             .is_some_and(|due_ms| due_ms <= self.session.now_ms())
             || self.can_deliver()
+    }
+
+    fn is_busy(&self) -> bool {
+        self.job.is_some()
     }
 
     /// A persistent session keeps a subscription whose client has not waited for the SUBACK.
@@ -253,23 +224,98 @@ impl Protocol for Connection {
     }
 }
 
+impl FrameReader for Connection {
+    /// The packet's size. The packet stays in the input until it is performed.
+    type Frame = usize;
+
+    fn needs_metadata(input: &[u8]) -> bool {
+        !input.is_empty() && !is_ack_or_ping(input)
+    }
+
+    fn before_frame(&mut self, input: &mut BytesMut) {
+        // If a DISCONNECT waited for the store, the client's next connection could take over and
+        // set off the will.
+        if packet_kind(input) == Some(kind::DISCONNECT)
+            && self.session.may_work()
+            && let Err(fault) = self.hurry_publish()
+        {
+            self.fail(&fault);
+        }
+    }
+
+    fn may_overtake(&self, input: &[u8]) -> bool {
+        self.state == State::Connected && is_ack_or_ping(input)
+    }
+
+    /// A PUBLISH that is too large is refused at once, also during an alarm.
+    fn must_await_alarm(&self, input: &[u8]) -> bool {
+        packet_kind(input) == Some(kind::PUBLISH) && matches!(self.packet_size(input), Ok(Some(_)))
+    }
+
+    fn measure(&mut self, input: &mut BytesMut) -> Measured<usize> {
+        match self.packet_size(input) {
+            Ok(Some(size)) if size <= input.len() => Measured::complete(size),
+            Ok(Some(size)) => {
+                // Only the payload counts towards the broker's limit for messages, which is checked
+                // once it is known.
+                let size_max = self.session.limits().message_size_max;
+                Measured::Incomplete {
+                    message_size: Some(size_max.min(size as u64)),
+                }
+            }
+            Ok(None) => Measured::INCOMPLETE,
+            Err(fault) => {
+                self.fail(&fault);
+                Measured::NoFrame
+            }
+        }
+    }
+
+    fn perform(&mut self, size: usize, input: &mut BytesMut) -> Performed {
+        if self.state == State::New {
+            // Only a client of version 5 is told why its CONNECT is malformed, and any client that
+            // its version is unknown.
+            self.client.version = peek_version(&input[..size]).unwrap_or_default();
+            self.state = State::Connecting;
+        }
+
+        let result = match Packet::decode(input, self.client.version) {
+            Ok(Some(packet)) => self.on_packet(packet),
+            // Cannot happen, because the packet is complete.
+            Ok(None) => return Performed::Postponed,
+            Err(fault) => Err(fault),
+        };
+        if let Err(fault) = result {
+            self.fail(&fault);
+        }
+        Performed::Done
+    }
+}
+
+/// The [`kind`] of the packet at the start of the input.
+fn packet_kind(input: &[u8]) -> Option<u8> {
+    input.first().map(|first| first >> 4)
+}
+
+/// Whether the input begins with PUBACK, PUBREC, PUBREL, PUBCOMP or PINGREQ.
+fn is_ack_or_ping(input: &[u8]) -> bool {
+    matches!(
+        packet_kind(input),
+        Some(kind::PUBACK..=kind::PUBCOMP | kind::PINGREQ)
+    )
+}
+
 impl Connection {
     /// A connection that was just accepted.
     pub fn new(session: Session) -> Self {
-        let settings = session
-            .limits()
-            .protocol
-            .clone()
-            .and_then(|settings| settings.downcast().ok());
         Self {
-            settings: settings.expect("the limits of an MQTT port have its settings"),
+            settings: session.limits().protocol_settings(),
             session,
             state: State::New,
             client: Client::default(),
             channel: ChannelId::default(),
             store: 0,
             unfinished: 0,
-            is_announced: false,
             job: None,
             first_packet_ms: None,
             publishes: Publishes::default(),
@@ -283,14 +329,14 @@ impl Connection {
         &self.settings
     }
 
-    /// Takes the next packet from the input, if it is complete and may be handled now.
-    fn next_packet(&mut self, input: &mut BytesMut) -> Result<Option<Packet>, Fault> {
-        let packet_kind = input[0] >> 4;
+    /// The size of the packet at the start of the input; `None` until its fixed header is complete.
+    /// Fails if the packet is too large, or is the first one and no CONNECT.
+    fn packet_size(&self, input: &[u8]) -> Result<Option<usize>, Fault> {
         let settings = self.settings();
-        let size_max = match (self.state, packet_kind) {
-            (State::New, kind::CONNECT) => settings.connect_size_max,
+        let size_max = match (self.state, packet_kind(input)) {
+            (State::New, Some(kind::CONNECT)) => settings.connect_size_max,
             (State::New, _) => return Err(protocol_error("the first packet is not CONNECT")),
-            (_, kind::PUBLISH) => settings.packet_size_max,
+            (_, Some(kind::PUBLISH)) => settings.packet_size_max,
             _ => settings.packet_size_max.min(CONTROL_SIZE_MAX),
         };
         let Some(size) = peek_len(input)? else {
@@ -302,29 +348,7 @@ impl Connection {
                 format!("a packet has {size} bytes, more than {size_max}"),
             ));
         }
-        if packet_kind == kind::PUBLISH && self.session.is_alarmed() {
-            self.session.block();
-            // This tells the session that input is left, for when the alarm is over.
-            self.session.takes_input(input, |_| false);
-            return Ok(None);
-        }
-        if input.len() < size {
-            if !std::mem::replace(&mut self.is_announced, true) {
-                // Only the payload counts towards the broker's limit for messages, which is checked
-                // once it is known.
-                let size = self.session.limits().message_size_max.min(size as u64);
-                self.session.announce(size).map_err(fault)?;
-            }
-            return Ok(None);
-        }
-        self.is_announced = false;
-        if self.state == State::New {
-            // Only a client of version 5 is told why its CONNECT is malformed, and any client that
-            // its version is unknown.
-            self.client.version = peek_version(&input[..size]).unwrap_or_default();
-            self.state = State::Connecting;
-        }
-        Packet::decode(input, self.client.version)
+        Ok(Some(size))
     }
 
     fn on_packet(&mut self, packet: Packet) -> Result<(), Fault> {
@@ -366,14 +390,12 @@ impl Connection {
                 if !matches!(self.state, State::Refused(_)) {
                     self.state = State::Ended;
                 }
-                self.session.pause_input(false);
                 self.review_will();
                 self.end_deliveries();
                 (
                     self.job,
                     self.publishes,
                     self.subscriptions,
-                    self.is_announced,
                     self.unfinished,
                 ) = Default::default();
             }
@@ -383,11 +405,9 @@ impl Connection {
             // It comes after the session's end has begun.
             (Event::LoginRefused(_), _) => self.on_login_refused(),
             (_, State::Refused(_) | State::Ended) => {}
-            (Event::LoggedIn { .. }, _) => self.on_logged_in()?,
-            (Event::Opened(result), _) => {
-                self.channel = result
-                    .and_then(|()| self.session.open_channel(1, true))
-                    .map_err(fault)?
+            (Event::Connected(result), _) => {
+                self.channel = result.map_err(fault)?;
+                self.on_answered(Ok(()))?;
             }
             (Event::Answered(_, result), _) => self.on_answered(result.map(drop))?,
             (Event::Review, _) => {

@@ -18,7 +18,8 @@ use warren_model::name::QueueName;
 use warren_model::output::{Output, Sink as _};
 use warren_session::session::describe::{ChannelInfo, Details};
 use warren_session::session::{
-    Answer, Buffered, End, Event, Framing, Name, Payload, Protocol, Session,
+    Answer, Buffered, End, Event, FrameReader, Framing, Measured, Name, Payload, Performed,
+    Protocol, Session, read_frames,
 };
 
 pub(crate) use self::connect::session_name;
@@ -58,10 +59,8 @@ pub struct Connection {
     /// The session's only channel, which has confirms.
     channel: ChannelId,
     decoder: Decoder,
-    /// The bytes that have stayed in the input, and whether the session knows the size of their
-    /// first frame.
+    /// The bytes that have stayed in the input.
     input_len: usize,
-    is_announced: bool,
     /// Whether those bytes wait for the login or for a task.
     is_input_waiting: bool,
     tasks: VecDeque<Task>,
@@ -130,30 +129,9 @@ impl Protocol for Connection {
         &mut self.session
     }
 
-    fn on_input(&mut self, input: &mut BytesMut) -> u64 {
-        let mut frames = 0;
-        loop {
-            self.perform_tasks();
-            skip_filler(input);
-            self.is_input_waiting = self.is_busy() && !input.is_empty();
-            self.session.pause_input(self.is_input_waiting);
-            // What a client holds can be settled whatever the metadata say.
-            if !self.session.takes_input(input, |next| {
-                !(next.starts_with(b"ACK") || next.starts_with(b"NACK"))
-            }) {
-                break;
-            }
-            match self.next_frame(input) {
-                Ok(Some(frame)) => {
-                    frames += 1;
-                    self.on_frame(frame);
-                }
-                Ok(None) => break,
-                Err(fault) => self.fail(&fault, None),
-            }
-        }
-        self.input_len = input.len();
-        frames
+    fn on_input(&mut self, input: &mut BytesMut) {
+        self.input_len = read_frames(self, input).bytes;
+        self.is_input_waiting = self.is_busy() && self.input_len > 0;
     }
 
     fn on_event(&mut self, event: Event) {
@@ -165,7 +143,6 @@ impl Protocol for Connection {
     fn finish_work(&mut self) {
         self.perform_tasks();
         if !self.is_busy() {
-            self.session.pause_input(false);
             self.first_frames_ms
                 .take_if(|due_ms| *due_ms <= self.session.now_ms() && !self.is_input_waiting);
         }
@@ -182,6 +159,10 @@ impl Protocol for Connection {
 
     fn has_work(&self) -> bool {
         !self.tasks.is_empty() && self.awaits.is_none()
+    }
+
+    fn is_busy(&self) -> bool {
+        matches!(self.state, State::Connecting(_)) || !self.tasks.is_empty()
     }
 
     fn is_connecting(&self) -> bool {
@@ -234,16 +215,65 @@ impl Protocol for Connection {
     }
 }
 
+impl FrameReader for Connection {
+    type Frame = Frame;
+
+    /// What a client holds can be settled whatever the metadata say.
+    fn needs_metadata(input: &[u8]) -> bool {
+        !(input.starts_with(b"ACK") || input.starts_with(b"NACK"))
+    }
+
+    fn before_frame(&mut self, input: &mut BytesMut) {
+        self.perform_tasks();
+        skip_filler(input);
+    }
+
+    fn must_await_alarm(&self, input: &[u8]) -> bool {
+        let publishes = input.starts_with(b"SEND") || input.starts_with(b"COMMIT");
+        publishes && !matches!(self.state, State::New)
+    }
+
+    fn measure(&mut self, input: &mut BytesMut) -> Measured<Frame> {
+        let is_new = matches!(self.state, State::New);
+        if is_new && self.settings.implicit_connect && connect::is_implicit(input) {
+            // The frame stays in the input until the login is done.
+            if let Err(fault) = self.connect(None) {
+                self.fail(&fault, None);
+            }
+            return Measured::NoFrame;
+        }
+
+        let size_max = if is_new {
+            self.settings.connect_size_max
+        } else {
+            self.settings.frame_size_max
+        };
+        match self.decoder.decode(input, size_max) {
+            Ok(Some(frame)) => Measured::Complete {
+                message_size: Some(frame.body.len() as u64),
+                frame,
+            },
+            Ok(None) => Measured::Incomplete {
+                message_size: self.decoder.announced_len().map(|len| len as u64),
+            },
+            Err(error) => {
+                self.fail(&Fault::closing("Bad frame", error.to_string()), None);
+                Measured::NoFrame
+            }
+        }
+    }
+
+    fn perform(&mut self, frame: Frame, _: &mut BytesMut) -> Performed {
+        self.on_frame(frame);
+        Performed::Done
+    }
+}
+
 impl Connection {
     /// A connection that was just accepted.
     pub fn new(session: Session) -> Self {
-        let settings = session
-            .limits()
-            .protocol
-            .clone()
-            .and_then(|settings| settings.downcast().ok());
         Self {
-            settings: settings.expect("the limits of a STOMP port have its settings"),
+            settings: session.limits().protocol_settings(),
             name: session_name(session.endpoints()),
             session,
             state: State::New,
@@ -251,7 +281,6 @@ impl Connection {
             channel: ChannelId::default(),
             decoder: Decoder::default(),
             input_len: 0,
-            is_announced: false,
             is_input_waiting: false,
             tasks: VecDeque::new(),
             tasks_bytes: 0,
@@ -269,46 +298,6 @@ impl Connection {
     fn login_due_ms(&self) -> Option<u64> {
         let has_begun = matches!(self.state, State::New) && self.input_len > 0;
         has_begun.then(|| self.session.limits().handshake_timeout_ms - LOGIN_MARGIN_MS)
-    }
-
-    /// Whether the next frame has to wait.
-    fn is_busy(&self) -> bool {
-        matches!(self.state, State::Connecting(_)) || !self.tasks.is_empty()
-    }
-
-    /// Takes the next frame from the input, if it is complete and may be handled now.
-    fn next_frame(&mut self, input: &mut BytesMut) -> Result<Option<Frame>, Fault> {
-        let is_new = matches!(self.state, State::New);
-        if is_new && self.settings.implicit_connect && connect::is_implicit(input) {
-            self.connect(None)?;
-        } else if !is_new
-            && self.session.is_alarmed()
-            && (input.starts_with(b"SEND") || input.starts_with(b"COMMIT"))
-        {
-            self.session.block();
-        } else {
-            let size_max = if is_new {
-                self.settings.connect_size_max
-            } else {
-                self.settings.frame_size_max
-            };
-            let decoded = self.decoder.decode(input, size_max);
-            let frame = decoded.map_err(|error| Fault::closing("Bad frame", error.to_string()))?;
-            let body_len = frame
-                .as_ref()
-                .map(|frame| frame.body.len())
-                .or_else(|| self.decoder.announced_len());
-            if let Some(len) = body_len.filter(|_| !self.is_announced) {
-                self.session.announce(len as u64)?;
-            }
-            self.is_announced = frame.is_none() && body_len.is_some();
-            return Ok(frame);
-        }
-        // This tells the session that input is left, for when the login is done or the alarm is
-        // over.
-        self.session.pause_input(self.is_busy());
-        self.session.takes_input(input, |_| false);
-        Ok(None)
     }
 
     fn on_frame(&mut self, mut frame: Frame) {
@@ -395,7 +384,7 @@ impl Connection {
         {
             self.session.add_work(1);
             self.tasks_bytes -= task.bytes;
-            match self.perform(&mut task) {
+            match self.perform_task(&mut task) {
                 Ok(None) => task
                     .receipt
                     .iter()
@@ -415,7 +404,7 @@ impl Connection {
     }
 
     /// Takes the task's next step. Takes its receipt too if that has to wait longer.
-    fn perform(&mut self, task: &mut Task) -> Step {
+    fn perform_task(&mut self, task: &mut Task) -> Step {
         match &mut task.action {
             Action::Send(outgoing) => self.publish(outgoing, &mut task.receipt),
             Action::Subscribe(subscribe) => self.subscribe(subscribe),
@@ -447,7 +436,6 @@ impl Connection {
                 if matches!(state, State::New | State::Connected) {
                     *state = State::Ended(None);
                 }
-                self.session.pause_input(false);
                 (
                     self.tasks,
                     self.tasks_bytes,

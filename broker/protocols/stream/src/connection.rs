@@ -15,7 +15,8 @@ use warren_machines::metadata::{Access, Kind, Queue};
 use warren_model::output::Sink as _;
 use warren_session::session::describe::Details;
 use warren_session::session::{
-    Buffered, End, Event, Name, Need, Phase, Protocol, Reason, Refusal, Session,
+    Buffered, End, Event, FrameReader, Measured, Name, Need, Performed, Phase, Protocol, Reason,
+    Refusal, Session, read_frames,
 };
 
 pub(crate) use self::listed::Listed;
@@ -37,6 +38,8 @@ mod topology;
 const NAME_LEN_MAX: usize = 255;
 /// What a frame may have beside its one message, if frames have no size limit of their own.
 const FRAME_OVERHEAD_MAX: u64 = 64 << 10;
+/// The length of the field with which each frame begins. It holds the length of the rest.
+const SIZE_FIELD_LEN: usize = 4;
 /// The most frames before the virtual host is open. Clients need five.
 const OPENING_FRAMES_MAX: u8 = 16;
 /// How soon a request is looked at again that waits because the client does not read its responses.
@@ -57,11 +60,9 @@ pub struct Connection {
     frame_max: u32,
     /// The version of Deliver that the client gets.
     deliver_version: u16,
-    /// The bytes that have stayed in the input, and whether the session knows the size of their
-    /// first frame.
+    /// The bytes that have stayed in the input.
     input_len: usize,
-    is_announced: bool,
-    /// Whether that frame is a request that waits until there is room for its response.
+    /// Whether their first frame is a request that waits until there is room for its response.
     is_stalled: bool,
     /// What the session has yet to answer. All frames wait for it.
     awaits: Option<Awaits>,
@@ -144,41 +145,10 @@ impl Protocol for Connection {
         &mut self.session
     }
 
-    fn on_input(&mut self, input: &mut BytesMut) -> u64 {
-        let mut frames = 0;
+    fn on_input(&mut self, input: &mut BytesMut) {
         self.is_stalled = false;
-        loop {
-            self.session
-                .pause_input(self.is_busy() && !input.is_empty());
-            // What a client holds can be used whatever the metadata say.
-            let needs_metadata = |next: &[u8]| {
-                !matches!(
-                    key_of(next),
-                    Some(key::PUBLISH | key::CREDIT | key::HEARTBEAT)
-                )
-            };
-            if !self.session.takes_input(input, needs_metadata) {
-                break;
-            }
-            let Some(len) = self.next_frame_len(input) else {
-                break;
-            };
-            let performed = Frame::decode(&input[4..4 + len]).map(|frame| self.perform(frame));
-            if let Err(error) = performed {
-                self.fail(Code::UnknownFrame, &error.to_string());
-            } else if performed == Ok(Err(Stop::Later)) {
-                // This tells the session that input is left.
-                self.session.pause_input(self.is_stalled);
-                self.session.takes_input(input, |_| false);
-                break;
-            }
-            input.advance(4 + len);
-            frames += 1;
-            self.is_announced = false;
-        }
+        self.input_len = read_frames(self, input).bytes;
         self.flush();
-        self.input_len = input.len();
-        frames
     }
 
     fn on_event(&mut self, event: Event) {
@@ -193,14 +163,13 @@ impl Protocol for Connection {
             Event::ConsumerEnded(_, consumer, ..) => self.on_consumer_ended(consumer),
             Event::LoggedIn { .. }
             | Event::LoginRefused(_)
-            | Event::Opened(_)
+            | Event::Connected(_)
             | Event::Renewed(_) => self.on_login(event),
             Event::Review => self.review(),
             Event::HeartbeatDue => drop(self.send(key::HEARTBEAT)),
             Event::Silent => self.session.end(End::HangUp),
             Event::Close(refusal) => self.hang_up(&refusal),
             Event::Ended => {
-                self.session.pause_input(false);
                 (
                     self.publishers,
                     self.subscriptions,
@@ -227,13 +196,14 @@ impl Protocol for Connection {
         self.is_stalled &= !self.has_room_for_response();
         self.start_probe();
         self.check_updates();
-        if !self.is_busy() {
-            self.session.pause_input(false);
-        }
     }
 
     fn has_work(&self) -> bool {
         self.awaits.is_none() && self.queries.has_new_probe()
+    }
+
+    fn is_busy(&self) -> bool {
+        self.awaits.is_some() || self.is_stalled
     }
 
     fn is_connecting(&self) -> bool {
@@ -279,6 +249,85 @@ impl Protocol for Connection {
     }
 }
 
+impl FrameReader for Connection {
+    /// The frame's length without its size field. The frame stays in the input until it is
+    /// performed.
+    type Frame = usize;
+
+    /// What a client holds can be used whatever the metadata say.
+    fn needs_metadata(input: &[u8]) -> bool {
+        !matches!(
+            key_of(input),
+            Some(key::PUBLISH | key::CREDIT | key::HEARTBEAT)
+        )
+    }
+
+    /// Only a complete and well-formed Publish waits. Any other is refused as without an alarm.
+    fn must_await_alarm(&self, input: &[u8]) -> bool {
+        let Some(len) = len_of(input) else {
+            return false;
+        };
+        if self.session.phase() != Phase::Running || len > self.frame_len_max() {
+            return false;
+        }
+        let frame = input[SIZE_FIELD_LEN..].get(..len as usize);
+        matches!(frame.map(Frame::decode), Some(Ok(Frame::Publish { .. })))
+    }
+
+    fn measure(&mut self, input: &mut BytesMut) -> Measured<usize> {
+        if self.session.phase() == Phase::Closing {
+            // After a bad frame, nobody knows where the next one begins.
+            if key_of(input) == Some(key::CLOSE | key::RESPONSE) {
+                self.session.end(End::AfterOutput);
+            }
+            input.clear();
+            return Measured::NoFrame;
+        }
+
+        let Some(len) = len_of(input) else {
+            return Measured::INCOMPLETE;
+        };
+        let max = self.frame_len_max();
+        if len > max {
+            self.fail(
+                Code::FrameTooLarge,
+                &format!("frame too large: it has {len} bytes, and {max} are allowed"),
+            );
+            input.clear();
+            return Measured::NoFrame;
+        }
+
+        if (input.len() - SIZE_FIELD_LEN) as u64 >= len {
+            return Measured::complete(len as usize);
+        }
+        // A frame may have many messages, whose sizes are checked one by one.
+        let message_max = self.session.limits().message_size_max;
+        Measured::Incomplete {
+            message_size: Some(len.min(message_max)),
+        }
+    }
+
+    fn perform(&mut self, len: usize, input: &mut BytesMut) -> Performed {
+        let end = SIZE_FIELD_LEN + len;
+        match Frame::decode(&input[SIZE_FIELD_LEN..end]) {
+            Ok(frame) => {
+                let result = self.on_frame(frame);
+                if result == Err(Stop::Later) {
+                    return Performed::Postponed;
+                }
+            }
+            Err(error) => self.fail(Code::UnknownFrame, &error.to_string()),
+        }
+        input.advance(end);
+        Performed::Done
+    }
+}
+
+/// The length of the frame at the start of the input, without its size field.
+fn len_of(input: &[u8]) -> Option<u64> {
+    Some(input.get(..SIZE_FIELD_LEN)?.get_u32().into())
+}
+
 /// The key of the frame at the start of the input.
 fn key_of(input: &[u8]) -> Option<u16> {
     input.get(4..6).map(|mut key| key.get_u16())
@@ -287,13 +336,8 @@ fn key_of(input: &[u8]) -> Option<u16> {
 impl Connection {
     /// A connection that was just accepted.
     pub fn new(session: Session) -> Self {
-        let settings = session
-            .limits()
-            .protocol
-            .clone()
-            .and_then(|settings| settings.downcast().ok());
         Self {
-            settings: settings.expect("the limits of a stream port have its settings"),
+            settings: session.limits().protocol_settings(),
             session,
             channel: ChannelId::default(),
             login: Default::default(),
@@ -301,7 +345,6 @@ impl Connection {
             frame_max: 0,
             deliver_version: 1,
             input_len: 0,
-            is_announced: false,
             is_stalled: false,
             awaits: None,
             last_response: None,
@@ -313,48 +356,20 @@ impl Connection {
         }
     }
 
-    /// Whether the next frame has to wait.
-    fn is_busy(&self) -> bool {
-        self.awaits.is_some() || self.is_stalled
-    }
-
     fn has_room_for_response(&self) -> bool {
         self.session.requests_max() > 0 && !self.queries.is_full()
     }
 
-    /// The length of the next frame, if that is complete.
-    fn next_frame_len(&mut self, input: &mut BytesMut) -> Option<usize> {
-        if self.session.phase() == Phase::Closing {
-            // After a bad frame, nobody knows where the next one begins.
-            if key_of(input) == Some(key::CLOSE | key::RESPONSE) {
-                self.session.end(End::AfterOutput);
-            }
-            input.clear();
-        }
-        let len = u64::from(input.get(..4)?.get_u32());
-        let message_max = self.session.limits().message_size_max;
-        let max = match (self.session.phase(), self.frame_max) {
-            (Phase::Running, 0) => message_max + FRAME_OVERHEAD_MAX,
+    /// The greatest length that the client's next frame may have, without its size field.
+    fn frame_len_max(&self) -> u64 {
+        match (self.session.phase(), self.frame_max) {
+            (Phase::Running, 0) => self.session.limits().message_size_max + FRAME_OVERHEAD_MAX,
             (Phase::Running, frame_max) => frame_max.into(),
             _ => self.settings.initial_frame_max.into(),
-        };
-        if len > max {
-            self.fail(
-                Code::FrameTooLarge,
-                &format!("frame too large: it has {len} bytes, and {max} are allowed"),
-            );
-            input.clear();
-            return None;
         }
-        let is_complete = input.len() as u64 >= 4 + len;
-        if !is_complete && !std::mem::replace(&mut self.is_announced, true) {
-            // A frame may have many messages, whose sizes are checked one by one.
-            self.session.announce(len.min(message_max)).ok()?;
-        }
-        is_complete.then_some(len as usize)
     }
 
-    fn perform(&mut self, frame: Frame<'_>) -> Result<(), Stop> {
+    fn on_frame(&mut self, frame: Frame<'_>) -> Result<(), Stop> {
         match (frame, self.session.phase() == Phase::Running) {
             (Frame::Heartbeat, _) => {}
             (Frame::Publish { publisher, entries }, true) => self.publish(publisher, entries)?,
@@ -452,12 +467,11 @@ impl Connection {
 
     fn on_answer(&mut self, result: Result<(), Refusal>) {
         match self.awaits.take() {
-            Some(Awaits::Login(asked)) => self.on_channel_opened(asked, result),
             Some(Awaits::Change(asked, code)) => self.on_changed(asked, result.map(|()| code)),
             Some(Awaits::Publisher(asked, id)) => self.on_publisher_declared(asked, id, result),
             Some(Awaits::Consumer(asked, id)) => self.on_consumer_started(asked, id, result),
             Some(Awaits::Probe) => self.on_probe_started(result),
-            None => {}
+            Some(Awaits::Login(_)) | None => {}
         }
     }
 

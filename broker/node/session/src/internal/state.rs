@@ -93,9 +93,7 @@ impl Protocol for State {
         &mut self.session
     }
 
-    fn on_input(&mut self, _: &mut bytes::BytesMut) -> u64 {
-        0
-    }
+    fn on_input(&mut self, _: &mut bytes::BytesMut) {}
 
     fn on_event(&mut self, event: Event) {
         match event {

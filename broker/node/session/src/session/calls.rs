@@ -50,7 +50,7 @@ impl Session {
 
     /// Tells logins and topic permissions of a client with an id. The client's messages are
     /// delivered only once they are committed.
-    pub fn identify_client(&mut self, device: Device) {
+    pub(super) fn identify_client(&mut self, device: Device) {
         self.permissions.device = Some(Box::new(device));
         self.queues.speculates = false;
     }

@@ -29,6 +29,9 @@ pub enum Event {
     LoginRefused(Refusal),
     /// The result of [`Session::open`]. After a refusal the protocol closes the connection.
     Opened(Result<(), Refusal>),
+    /// The result of [`Session::connect`]: the session's only channel. After a refusal the protocol
+    /// closes the connection.
+    Connected(Result<ChannelId, Refusal>),
     /// The result of [`Session::renew`]. After a refusal the protocol closes the connection.
     /// Otherwise it [checks](Session::check) its links again, including the consumers with link
     /// credit.

@@ -190,6 +190,19 @@ pub struct Limits {
     pub panics_on: Option<String>,
 }
 
+impl Limits {
+    /// The settings that only the port's protocol knows.
+    ///
+    /// # Panics
+    ///
+    /// If the port has no settings of the type `T`, because it is another protocol's.
+    pub fn protocol_settings<T: Any + Send + Sync>(&self) -> Arc<T> {
+        let settings = self.protocol.clone();
+        let settings = settings.and_then(|settings| settings.downcast().ok());
+        settings.expect("the limits of a port have the settings of its protocol")
+    }
+}
+
 impl Default for Limits {
     fn default() -> Self {
         Self {

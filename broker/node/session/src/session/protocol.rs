@@ -25,89 +25,108 @@ pub struct Name {
     pub version: &'static str,
 }
 
-/// A pure translation between a client's bytes and its [`Session`], which it holds.
+/// A pure translation between a client's bytes and its [`Session`], which the protocol holds.
 pub trait Protocol: std::any::Any {
+    /// The protocol's name, with the version that this client speaks.
     fn name(&self) -> &'static Name;
 
+    /// The client's session.
     fn session(&self) -> &Session;
 
+    /// The client's session, to make requests or to write output.
     fn session_mut(&mut self) -> &mut Session;
 
-    /// Turns frames into requests, as long as [`Session::takes_input`] says so. Leaves the rest in
-    /// `input`, and returns the number of frames.
-    fn on_input(&mut self, input: &mut BytesMut) -> u64;
+    /// Performs the client's frames by calling [`read_frames`](super::read_frames), which leaves
+    /// those in `input` that have to wait.
+    fn on_input(&mut self, input: &mut BytesMut);
 
-    /// Tells the client of an event, in [`Session::output_mut`].
+    /// Tells the client of an event, by writing to [`Session::output_mut`].
     fn on_event(&mut self, event: Event);
 
-    /// Does what it has put off until the turn's end, such as handling held frames while
-    /// [`Session::may_work`].
+    /// Does what the protocol has put off until the turn's end, such as performing held frames
+    /// while [`Session::may_work`].
     fn finish_work(&mut self);
 
     /// Whether [`Protocol::finish_work`] has more to do at once.
     fn has_work(&self) -> bool;
 
-    /// Whether a client that has logged in has yet to finish what it needs the cluster for at its
-    /// start. Only so many clients wait at a time, and the rest of a wave stays in the listener's
+    /// Whether the protocol has begun something, such as a request, that later frames must not
+    /// overtake. The session leaves those in the input and stops reading the socket until this
+    /// returns false.
+    ///
+    /// A protocol with many channels is never busy. It holds the frames of a waiting channel
+    /// itself, so that the other channels can go on.
+    fn is_busy(&self) -> bool {
+        false
+    }
+
+    /// Whether a client that has logged in still waits for the cluster to complete its start. A
+    /// listener admits a limited number of such clients at a time, and leaves further ones in its
     /// backlog.
     fn is_connecting(&self) -> bool {
         false
     }
 
-    /// Whether it has read something that it must finish even if the client has hung up.
+    /// Whether the protocol has read something that it must finish even if the client has hung up.
     fn holds_input(&self) -> bool {
         false
     }
 
-    /// Whether operators see its channels, in listings and events.
+    /// Whether operators see the connection's channels, in listings and events.
     fn has_channels(&self) -> bool {
         false
     }
 
-    /// After how many milliseconds it needs a turn even if nothing happens.
+    /// After how many milliseconds the protocol needs a turn even if nothing happens.
     fn poll_ms(&self) -> Option<u64>;
 
-    /// The client's input that it keeps.
+    /// How much of the client's input the protocol keeps, for the node's memory budgets.
     fn buffered(&self) -> Buffered;
 
-    /// What it adds to the connection's listing.
+    /// What the protocol adds to the connection's listing.
     fn details(&self) -> Details;
 
-    /// What it adds to a channel's statistics: the number of consumers, and their prefetch limit.
+    /// What the protocol adds to a channel's statistics: the number of consumers, and their
+    /// prefetch limit.
     fn gauges(&self, channel: u16) -> ClientGauges;
 }
 
 /// A protocol that a port serves.
 #[derive(Clone, Copy, Debug)]
 pub struct Offer {
+    /// The protocol's name until a client has chosen a version.
     pub name: &'static Name,
-    /// What the first bytes of its clients begin with.
+    /// The input of the protocol's clients begins with one of these.
     pub prefixes: &'static [&'static [u8]],
+    /// Creates the protocol's state for a new client.
     pub start: fn(Session) -> Box<dyn Protocol>,
 }
 
 impl Offer {
-    /// A protocol that shares its port must not consume fewer bytes than this at first.
+    /// The number of bytes by which a port chooses among its protocols. A protocol that shares its
+    /// port must consume no input until that many have arrived.
     pub const HEADER_LEN: usize = 8;
 
-    /// The position of the protocol for a client whose input begins with `first`; `None` while that
-    /// is too short to tell. The port's first protocol answers a header that none knows.
-    pub fn choose(offers: &[Self], first: &[u8]) -> Option<usize> {
-        let first = first.get(..Self::HEADER_LEN)?;
-        let known = offers.iter().position(|offer| {
-            offer
-                .prefixes
-                .iter()
-                .any(|prefix| first.starts_with(prefix))
-        });
-        Some(known.unwrap_or(0))
+    /// Returns the index in `offers` of the protocol that a client speaks, or `None` while its
+    /// `input` is too short to tell. The port's first protocol answers a header that none knows.
+    pub fn choose(offers: &[Self], input: &[u8]) -> Option<usize> {
+        let header = input.get(..Self::HEADER_LEN)?;
+        let index = offers.iter().position(|offer| offer.accepts(header));
+        Some(index.unwrap_or(0))
+    }
+
+    fn accepts(&self, header: &[u8]) -> bool {
+        self.prefixes
+            .iter()
+            .any(|prefix| header.starts_with(prefix))
     }
 }
 
-/// What a shell calls. Each method passes the session's resulting events to the protocol.
+/// The methods with which a shell runs a protocol and its session. Whatever events the session
+/// produces in one of them, the protocol has had them when it returns.
 pub trait Drive: Protocol {
-    /// Begins a turn, or continues it with the current time and metadata. A login that has expired
-    /// ends first, and so does what a user may no longer hold.
+    /// Begins a turn, or continues it with the current time and metadata. First ends a login that
+    /// has expired, and whatever the user may no longer hold.
     fn begin(&mut self, now_ms: u64) {
         self.session_mut().begin_turn(now_ms);
         if self.session().has_expired() {
@@ -117,43 +136,46 @@ pub trait Drive: Protocol {
         }
     }
 
-    /// Tells the session something, such as [`Session::on_event`]. Returns whether that has caused
-    /// events.
-    fn act(&mut self, act: impl FnOnce(&mut Session)) -> bool {
-        act(self.session_mut());
-        let mut has_events = false;
-        while let Some(event) = self.session_mut().next_event() {
-            self.on_event(event);
-            has_events = true;
-        }
-        self.session_mut().permissions.grants.end_step();
-        has_events
+    /// Calls a method of the session, such as [`Session::on_event`], and passes the resulting
+    /// events to the protocol.
+    fn act(&mut self, action: impl FnOnce(&mut Session)) {
+        action(self.session_mut());
+        dispatch_events(self);
     }
 
-    /// Handles input from the socket, of which `read` bytes are new.
-    fn receive(&mut self, input: &mut BytesMut, read: usize) {
-        self.session_mut().on_received(read);
-        let mut frames = self.on_input(input);
-        while self.act(|_| {}) {
-            frames += self.on_input(input);
+    /// Has the protocol perform the frames in `input`, of which `new_bytes` were just read from the
+    /// socket.
+    fn receive(&mut self, input: &mut BytesMut, new_bytes: usize) {
+        self.session_mut().on_received(new_bytes);
+
+        // The protocol stops at each frame that causes events, and continues after them.
+        loop {
+            self.on_input(input);
+            let event_count = dispatch_events(self);
+            if event_count == 0 {
+                break;
+            }
         }
-        self.session_mut().io.traffic.recv_cnt += frames;
     }
 
     /// Ends a turn: sends its batches to the queues, and enforces the limits on memory.
     fn end_turn(&mut self, sender: &mut impl BatchSender) {
         loop {
             self.finish_work();
-            if self.act(|_| {}) {
+            let event_count = dispatch_events(self);
+            if event_count > 0 {
                 continue;
             }
+
             self.act(Session::finish_channels);
             // Sending the last copy of a large message lets the channels go on.
             self.flush(sender);
-            if !(self.has_work() && self.session().may_work()) {
+            let can_continue = self.has_work() && self.session().may_work();
+            if !can_continue {
                 break;
             }
         }
+
         let buffered = self.buffered();
         self.act(|session| {
             session.end_turn();
@@ -161,40 +183,39 @@ pub trait Drive: Protocol {
         });
     }
 
-    /// Sends what was added after the turn's end: writing deliveries may settle them or grant
-    /// credit.
+    /// Sends the session's waiting batches to the queues. The shell calls this after it has written
+    /// the output, because writing deliveries may settle them or grant credit.
     fn flush(&mut self, sender: &mut impl BatchSender) {
         self.act(|session| session.flush(sender));
     }
 
-    /// Whether the last turn has left work. The shell calls [`Drive::receive`] again after other
-    /// clients' turns.
+    /// Whether the last turn has left work that can be done now. If so, the shell calls
+    /// [`Drive::receive`] again after other clients' turns.
     fn has_unfinished_work(&self) -> bool {
-        (self.has_work() && !self.session().is_amid_step()) || self.session().can_continue_input()
+        let can_protocol_work = self.has_work() && !self.session().is_amid_step();
+        can_protocol_work || self.session().can_continue_input()
     }
 
-    /// When [`Session::on_tick`] has to be called next.
+    /// When [`Session::on_tick`] has to be called next, on the session's clock.
     fn next_tick_ms(&self) -> Option<u64> {
         let session = self.session();
-        let own = self.poll_ms().map(|poll_ms| session.now_ms + poll_ms);
-        own.into_iter().chain(session.next_tick_ms()).min()
+        let protocol_ms = self.poll_ms().map(|poll_ms| session.now_ms + poll_ms);
+        let session_ms = session.next_tick_ms();
+        [protocol_ms, session_ms].into_iter().flatten().min()
     }
 
-    /// The counters since the last report. `None` if a report is not due yet or nothing has
-    /// changed.
+    /// Takes the counters since the last report, for the node's statistics. `None` if a report is
+    /// not due yet or nothing has changed.
     fn take_report(&mut self) -> Option<SessionReport> {
-        self.session_mut().is_report_due().then(|| {
-            let gauges = self
-                .session()
-                .ledgers
-                .by_number
-                .keys()
-                .map(|number| self.gauges(*number))
-                .collect();
-            SessionReport {
-                protocol: self.name().label,
-                ..self.session_mut().take_report(gauges)
-            }
+        if !self.session_mut().is_report_due() {
+            return None;
+        }
+
+        let channel_numbers = self.session().ledgers.by_number.keys();
+        let gauges = channel_numbers.map(|number| self.gauges(*number)).collect();
+        Some(SessionReport {
+            protocol: self.name().label,
+            ..self.session_mut().take_report(gauges)
         })
     }
 
@@ -205,6 +226,34 @@ pub trait Drive: Protocol {
 }
 
 impl<P: Protocol + ?Sized> Drive for P {}
+
+/// Passes the session's events to the protocol until none is left, and returns their number. That
+/// includes the events of a pending [`Session::connect`], which the session handles itself.
+fn dispatch_events<P: Protocol + ?Sized>(protocol: &mut P) -> usize {
+    let mut event_count = 0;
+    loop {
+        let session = protocol.session_mut();
+        let Some(event) = session.next_event() else {
+            break;
+        };
+        event_count += 1;
+
+        if session.pending_connect.is_none() {
+            protocol.on_event(event);
+        } else if let Some(event) = session.continue_connect(event) {
+            protocol.on_event(event);
+        }
+    }
+
+    let session = protocol.session_mut();
+    session.permissions.grants.end_step();
+
+    // Whatever ends the protocol's wait is followed by this function, so no frame is forgotten.
+    if session.io.next_frame.awaits_protocol && !protocol.is_busy() {
+        protocol.session_mut().io.next_frame.awaits_protocol = false;
+    }
+    event_count
+}
 
 #[cfg(test)]
 mod tests {

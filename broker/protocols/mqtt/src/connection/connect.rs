@@ -9,7 +9,9 @@ use warren_machines::auth::{
 use warren_model::mqtt::topic::Mapping;
 use warren_model::name::RoutingKey;
 use warren_model::types::{ShortStr, Table, Value};
-use warren_session::session::{End, Expect, Need, Reason, Refusal, Request};
+use warren_session::session::{
+    ClientLogin, ConnectRequest, End, Expect, Need, Reason, Refusal, Request,
+};
 
 use super::deliver::WINDOW_MAX;
 use super::job::{Awaits, Progress, Stop, Task};
@@ -33,7 +35,6 @@ const FIRST_PACKET_MS: u64 = 500;
 /// A CONNECT that has no answer yet.
 #[derive(Default)]
 pub(super) struct Connecting {
-    vhost: String,
     will: Option<Publish>,
     has_begun: bool,
     /// For CONNACK.
@@ -123,24 +124,36 @@ impl Connection {
         }
         self.session.introduce(&listed).map_err(fault)?;
         let escapes = self.settings().topics == Mapping::Exact;
-        self.session.identify_client(Device {
+        let device = Device {
             client_id: self.client.id.clone(),
             vhost: vhost.clone(),
             escapes,
-        });
+        };
 
         let will = connect.will;
         let bytes = will
             .as_ref()
             .map_or(0, |will| will.encoded_len(Version::V5));
         let connecting = Connecting {
-            vhost,
             will,
             properties,
             ..Connecting::default()
         };
         self.put_job(Task::Connect(Box::new(connecting)), bytes, Awaits::Answer);
-        self.session.log_in(Ok(identity));
+        let login = ClientLogin {
+            identity,
+            device: Some(device),
+            // The session gives up after two intervals, and the standard after one and a half times
+            // the keep alive.
+            heartbeat_ms: 750 * u64::from(self.client.keep_alive_s),
+            client_heartbeat_ms: 0,
+        };
+        self.session.connect(ConnectRequest {
+            login: Some(login),
+            vhost,
+            channel_number: 1,
+            client_kind: "MQTT clients",
+        });
         Ok(())
     }
 
@@ -239,25 +252,6 @@ impl Connection {
             Code::BAD_CREDENTIALS
         });
         self.session.end(End::AnswerLate);
-    }
-
-    pub(super) fn on_logged_in(&mut self) -> Result<(), Fault> {
-        let Some(Connecting { vhost, .. }) = self.job.as_ref().and_then(|job| job.connecting())
-        else {
-            return Ok(());
-        };
-        if !self.session.catalog().stage(vhost).is_open() {
-            let text = format!(
-                "vhost '{vhost}' is moving in from another broker, and MQTT clients are not relayed"
-            );
-            return Err(Fault::new(Code::UNAVAILABLE, text));
-        }
-        // The session gives up after two intervals, and the standard after one and a half times the
-        // keep alive.
-        self.session
-            .tune(750 * u64::from(self.client.keep_alive_s), 0);
-        self.session.open(vhost);
-        Ok(())
     }
 
     /// The job of a CONNECT, once the channel is open.

@@ -101,14 +101,6 @@ impl Progress {
 }
 
 impl Job {
-    pub(super) fn connecting(&self) -> Option<&Connecting> {
-        if let Task::Connect(connecting) = &self.task {
-            Some(connecting)
-        } else {
-            None
-        }
-    }
-
     /// Whether it has more filters than a device's first SUBSCRIBE usually has.
     pub(super) fn is_long(&self) -> bool {
         matches!(&self.task, Task::Subscribe(job) | Task::Unsubscribe(job) if job.filters.len() > FEW_FILTERS)
@@ -150,7 +142,7 @@ impl Connection {
             Task::Publish(publish) => self.publish(publish, &mut job.progress),
         };
         match result {
-            Ok(()) => self.session.pause_input(false),
+            Ok(()) => {}
             Err(Stop::Wait(awaits)) => {
                 job.awaits = awaits;
                 self.job = Some(job);

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use md5::{Digest as _, Md5};
 use warren_machines::auth::{Identity, Mechanism, PlainCredentials};
 use warren_model::RABBITMQ_VERSION;
-use warren_session::session::{Endpoints, Event, Refusal};
+use warren_session::session::{ClientLogin, ConnectRequest, Endpoints, Event};
 
 use super::{Connection, State};
 use crate::codec::{Frame, Head};
@@ -29,7 +29,6 @@ pub(super) enum Version {
 
 /// A login that is not done.
 pub(super) struct Connecting {
-    vhost: String,
     /// How often the client sends, and how often it wants to hear; 0: never.
     heart_beats_ms: [u64; 2],
     /// Whether the client waits for CONNECTED.
@@ -61,8 +60,14 @@ fn bad_connect(text: impl Into<String>) -> Fault {
     Fault::closing("Bad CONNECT", text)
 }
 
-fn refused(refusal: Refusal) -> Fault {
-    bad_connect(refusal.text)
+/// The heart-beat interval for a client that asks for `asked_ms`; 0: none. RabbitMQ has whole
+/// seconds.
+fn agreed_interval_ms(asked_ms: u64) -> u64 {
+    if asked_ms == 0 {
+        0
+    } else {
+        (asked_ms / 1_000).max(1) * 1_000
+    }
 }
 
 impl Connection {
@@ -103,11 +108,23 @@ impl Connection {
             .unwrap_or(&self.settings.vhost)
             .to_owned();
         self.state = State::Connecting(Box::new(Connecting {
-            vhost,
             heart_beats_ms,
             is_explicit,
         }));
-        self.session.log_in(Ok(identity));
+
+        let [sends_ms, hears_ms] = heart_beats_ms;
+        let login = ClientLogin {
+            identity,
+            device: None,
+            heartbeat_ms: sends_ms.max(agreed_interval_ms(sends_ms)),
+            client_heartbeat_ms: agreed_interval_ms(hears_ms),
+        };
+        self.session.connect(ConnectRequest {
+            login: Some(login),
+            vhost,
+            channel_number: 1,
+            client_kind: "STOMP clients",
+        });
         Ok(())
     }
 
@@ -151,45 +168,19 @@ impl Connection {
             return Ok(());
         };
         let Connecting {
-            ref vhost,
             heart_beats_ms: [sends_ms, hears_ms],
             is_explicit,
         } = **connecting;
-        // RabbitMQ has whole seconds.
-        let agreed = |asked_ms: u64| {
-            if asked_ms == 0 {
-                0
-            } else {
-                (asked_ms / 1_000).max(1) * 1_000
-            }
-        };
         match event {
             Event::LoginRefused(refusal) => {
                 return Err(bad_connect(format!("Access refused. {}", refusal.text)));
             }
-            Event::LoggedIn { .. } if !self.session.catalog().stage(vhost).is_open() => {
-                let text = format!(
-                    "vhost '{vhost}' is moving in from another broker, and STOMP clients are not \
-                     relayed"
-                );
-                return Err(bad_connect(text));
-            }
-            Event::LoggedIn { .. } => {
-                self.session
-                    .tune(sends_ms.max(agreed(sends_ms)), agreed(hears_ms));
-                self.session.open(vhost);
-            }
-            Event::Opened(result) => {
-                self.channel = result
-                    .and_then(|()| self.session.open_channel(1, true))
-                    .map_err(refused)?;
-            }
-            Event::Answered(_, result) => {
-                result.map_err(refused)?;
+            Event::Connected(result) => {
+                self.channel = result.map_err(|refusal| bad_connect(refusal.text))?;
                 self.state = State::Connected;
                 self.first_frames_ms = Some(self.session.now_ms() + FIRST_FRAMES_MS);
                 if is_explicit {
-                    self.send_connected([agreed(hears_ms), agreed(sends_ms)]);
+                    self.send_connected([hears_ms, sends_ms].map(agreed_interval_ms));
                 }
             }
             _ => {}

@@ -8,7 +8,7 @@
 use bytes::Bytes;
 use warren_machines::auth::Identity;
 use warren_proto::version;
-use warren_session::session::{End, Event, Phase, Reason, Refusal, SECRET_REFUSED};
+use warren_session::session::{ConnectRequest, End, Event, Phase, SECRET_REFUSED};
 
 use super::{Awaits, Connection};
 use crate::arguments::table;
@@ -163,18 +163,18 @@ impl Connection {
     }
 
     fn open_vhost(&mut self, asked: Asked, vhost: &str) {
-        let catalog = self.session.catalog();
-        let refusal = if catalog.version() < version::STREAM_PROTOCOL {
-            "the stream protocol needs the cluster's newer formats: run 'warrenctl \
-             enable_feature_flag all'"
-        } else if !catalog.stage(vhost).is_open() {
-            "the vhost is moving in from another broker, and clients of the stream protocol are \
-             not relayed"
-        } else {
-            self.awaits = Some(Awaits::Login(asked));
-            return self.session.open(vhost);
-        };
-        self.on_channel_opened(asked, Err(Refusal::new(Reason::NoVhostAccess, refusal)));
+        if self.session.catalog().version() < version::STREAM_PROTOCOL {
+            let reason = "the stream protocol needs the cluster's newer formats: run 'warrenctl \
+                          enable_feature_flag all'";
+            return self.refuse_login(asked, Code::VhostRefused, reason);
+        }
+        self.awaits = Some(Awaits::Login(asked));
+        self.session.connect(ConnectRequest {
+            login: None,
+            vhost: vhost.to_owned(),
+            channel_number: 0,
+            client_kind: "clients of the stream protocol",
+        });
     }
 
     pub(super) fn on_login(&mut self, event: Event) {
@@ -191,11 +191,13 @@ impl Connection {
                 let heartbeat_s = self.settings.heartbeat_s;
                 self.send(key::TUNE).u32(frame_max).u32(heartbeat_s.into());
             }
-            Event::Opened(result) => match result.and_then(|()| self.session.open_channel(0, true))
-            {
-                Ok(channel) => (self.channel, self.awaits) = (channel, Some(Awaits::Login(asked))),
-                Err(refusal) => self.on_channel_opened(asked, Err(refusal)),
-            },
+            Event::Connected(Ok(channel)) => {
+                self.channel = channel;
+                self.respond_to_open(asked);
+            }
+            Event::Connected(Err(refusal)) => {
+                self.refuse_login(asked, Code::VhostRefused, &refusal.text);
+            }
             Event::Renewed(Ok(())) => {
                 self.respond_with(asked, Code::Ok);
                 self.review();
@@ -210,11 +212,8 @@ impl Connection {
         }
     }
 
-    /// Responds to Open.
-    pub(super) fn on_channel_opened(&mut self, asked: Asked, result: Result<(), Refusal>) {
-        if let Err(refusal) = result {
-            return self.refuse_login(asked, Code::VhostRefused, &refusal.text);
-        }
+    /// Tells the client that its virtual host is open.
+    fn respond_to_open(&mut self, asked: Asked) {
         let (host, port) =
             self.settings.advertised[usize::from(self.session.greeting().is_encrypted)].clone();
         self.respond(asked, Code::Ok).map([

@@ -192,10 +192,6 @@ impl Connection {
     }
 
     pub(super) fn publish(&mut self, id: u8, mut entries: Entries<'_>) -> Result<(), Stop> {
-        if self.session.is_alarmed() {
-            self.session.block();
-            return Err(Stop::Later);
-        }
         let Some(publisher) = self.publishers.by_id.get(&id) else {
             if !self.publishers.named_ids.contains(&id) {
                 self.send_outcomes(id, entries.map(|(id, _)| id), Code::NoPublisher);

@@ -1,0 +1,133 @@
+//! Takes a client through its start, if its protocol uses one channel and cannot be relayed.
+//!
+//! ```text
+//!   log in ── tune ── the vhost is not moving in ── open it ── open the channel ── Event::Connected
+//! ```
+//!
+//! The protocol calls [`Session::connect`] once, and the session itself handles the events of the
+//! steps in between.
+//!
+//! The two AMQP protocols call [`Session::log_in`], [`Session::tune`] and [`Session::open`]
+//! instead. They exchange frames with the client between those steps, their clients open channels
+//! themselves, and a migration does not refuse them here.
+
+use warren_machines::auth::{Device, Identity};
+
+use super::{Event, Reason, Refusal, Session};
+
+/// What a client asks for when it connects.
+pub struct ConnectRequest {
+    /// `None` if the protocol has called [`Session::log_in`] and [`Session::tune`] already.
+    pub login: Option<ClientLogin>,
+    /// The name of the virtual host to open.
+    pub vhost: String,
+    /// The number under which listings show the session's only channel. That channel has confirms.
+    pub channel_number: u16,
+    /// What the refusal during a migration calls the protocol's clients, such as `STOMP clients`.
+    pub client_kind: &'static str,
+}
+
+/// Who a client claims to be, and the heartbeats that it has agreed on.
+pub struct ClientLogin {
+    /// The credentials to check.
+    pub identity: Identity,
+    /// Set for a client with an id of its own, which logins and topic permissions may use.
+    pub device: Option<Device>,
+    /// The interval in which the broker expects to hear from the client; 0: never.
+    pub heartbeat_ms: u64,
+    /// The interval in which the client expects to hear from the broker; 0: never.
+    pub client_heartbeat_ms: u64,
+}
+
+/// What the remaining steps of a [`ConnectRequest`] need.
+pub(super) struct PendingConnect {
+    vhost: String,
+    channel_number: u16,
+    client_kind: &'static str,
+    /// The intervals of the [`ClientLogin`], which take effect once the login has succeeded.
+    heartbeat_ms: u64,
+    client_heartbeat_ms: u64,
+}
+
+impl Session {
+    /// Logs the client in, and opens its virtual host and its only channel.
+    ///
+    /// [`Event::Connected`] follows, unless the login fails as described at [`Session::log_in`], or
+    /// the session ends first.
+    ///
+    /// # Panics
+    ///
+    /// Without a login in the request, unless the phase is [`Opening`](super::Phase::Opening).
+    pub fn connect(&mut self, request: ConnectRequest) {
+        let mut pending = Box::new(PendingConnect {
+            vhost: request.vhost,
+            channel_number: request.channel_number,
+            client_kind: request.client_kind,
+            heartbeat_ms: 0,
+            client_heartbeat_ms: 0,
+        });
+        let Some(login) = request.login else {
+            self.open_unless_migrating(pending);
+            return;
+        };
+
+        pending.heartbeat_ms = login.heartbeat_ms;
+        pending.client_heartbeat_ms = login.client_heartbeat_ms;
+        self.pending_connect = Some(pending);
+        if let Some(device) = login.device {
+            self.identify_client(device);
+        }
+        self.log_in(Ok(login.identity));
+    }
+
+    /// Takes the next step of a pending [`Session::connect`], if `event` is the result of the last
+    /// one. Returns the event for the protocol, if there is one.
+    #[cold]
+    pub(super) fn continue_connect(&mut self, event: Event) -> Option<Event> {
+        let Some(pending) = self.pending_connect.take() else {
+            return Some(event);
+        };
+        match event {
+            Event::LoggedIn { .. } => {
+                self.tune(pending.heartbeat_ms, pending.client_heartbeat_ms);
+                self.open_unless_migrating(pending);
+                None
+            }
+            Event::Opened(Ok(())) => match self.open_channel(pending.channel_number, true) {
+                Ok(_) => {
+                    self.pending_connect = Some(pending);
+                    None
+                }
+                Err(refusal) => Some(Event::Connected(Err(refusal))),
+            },
+            Event::Opened(Err(refusal)) | Event::Answered(_, Err(refusal)) => {
+                Some(Event::Connected(Err(refusal)))
+            }
+            Event::Answered(channel, Ok(_)) => Some(Event::Connected(Ok(channel))),
+            // No step may follow the session's end, which a refused login also causes.
+            Event::Ended => Some(event),
+            _ => {
+                self.pending_connect = Some(pending);
+                Some(event)
+            }
+        }
+    }
+
+    /// Opens the virtual host, or refuses the client if that still belongs to another broker.
+    fn open_unless_migrating(&mut self, pending: Box<PendingConnect>) {
+        let vhost = &pending.vhost;
+        if self.catalog().stage(vhost).is_open() {
+            self.open(vhost);
+            self.pending_connect = Some(pending);
+            return;
+        }
+
+        let text = format!(
+            "vhost '{vhost}' is moving in from another broker, and {} are not relayed",
+            pending.client_kind
+        );
+        // Protocols report this reason as "unavailable", so that the client tries again later.
+        let refusal = Refusal::new(Reason::InternalError, text);
+        self.events.push_back(Event::Connected(Err(refusal)));
+    }
+}

@@ -35,7 +35,9 @@ class Publisher:
 
     def publish(self, exchange, routing_key, body, message_id, headers=None):
         """Returns when the cluster has confirmed the message. Raises UnroutableError if no queue is bound for it."""
-        properties = pika.BasicProperties(message_id=message_id, headers=headers, delivery_mode=2)  # 2: persistent
+        properties = pika.BasicProperties(
+            message_id=message_id, headers=headers, delivery_mode=2
+        )  # 2: persistent
         while True:
             if self.connection is None or self.connection.is_closed:
                 self.connection, self.channel = connect(self.urls), None
@@ -47,9 +49,13 @@ class Publisher:
                 return
             except AMQPConnectionError:
                 # The message may or may not be stored. Publishing it again risks a repeat, but never a loss.
-                log.warning("The publisher has lost its connection, and publishes %s again", message_id)
+                log.warning(
+                    "The publisher has lost its connection, and publishes %s again", message_id
+                )
             except NackError:
-                log.warning("The cluster has nacked %s: a queue is full or has no leader", message_id)
+                log.warning(
+                    "The cluster has nacked %s: a queue is full or has no leader", message_id
+                )
                 time.sleep(1)  # back off
 
     def close(self):
@@ -71,7 +77,9 @@ def consume(urls, queue, handle, stop):
         try:
             with connection:
                 channel = connection.channel()
-                channel.basic_qos(prefetch_count=10)  # without a limit, one consumer takes the whole backlog
+                channel.basic_qos(
+                    prefetch_count=10
+                )  # without a limit, one consumer takes the whole backlog
                 for delivery, properties, body in channel.consume(queue, inactivity_timeout=0.1):
                     if delivery is not None:
                         handle(properties.message_id, body)

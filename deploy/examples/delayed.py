@@ -32,7 +32,9 @@ with Demo(queues=[QUEUE], exchanges=[EXCHANGE]) as demo:
     # The exchange keeps its messages in a hidden replicated queue, led by the node through which it is declared.
     with connect(demo.urls(first=1)) as connection:
         channel = connection.channel()
-        channel.exchange_declare(EXCHANGE, "x-delayed-message", durable=True, arguments={"x-delayed-type": "direct"})
+        channel.exchange_declare(
+            EXCHANGE, "x-delayed-message", durable=True, arguments={"x-delayed-type": "direct"}
+        )
         channel.queue_declare(QUEUE, durable=True, arguments={"x-queue-type": "quorum"})
         channel.queue_bind(QUEUE, EXCHANGE, routing_key="reminder")
 
@@ -43,10 +45,14 @@ with Demo(queues=[QUEUE], exchanges=[EXCHANGE]) as demo:
     with closing(Publisher(demo.urls(first=1))) as publisher:
         for number in range(1, REMINDERS + 1):
             message_id, due_ms = f"reminder-{number}", now_ms() + DELAY_MS
-            publisher.publish(EXCHANGE, "reminder", str(due_ms), message_id, headers={"x-delay": DELAY_MS})
+            publisher.publish(
+                EXCHANGE, "reminder", str(due_ms), message_id, headers={"x-delay": DELAY_MS}
+            )
             confirmed.append(message_id)
             if number == REMINDERS // 2:
-                demo.kill_node_1(f"after {message_id}: it leads the exchange and the queue, and has the publisher")
+                demo.kill_node_1(
+                    f"after {message_id}: it leads the exchange and the queue, and has the publisher"
+                )
 
     tally.check(confirmed, late_ms)
     earliest, latest = min(late_ms.values()), max(late_ms.values())

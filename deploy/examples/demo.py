@@ -35,21 +35,29 @@ class Demo:
         logging.getLogger("pika").setLevel(logging.CRITICAL)
         status = cluster_sh("status")
         self.addresses = re.findall(r"^node \d: pid \d+, AMQP (\S+)$", status, re.MULTILINE)
-        self.stomp_listener = re.search(r"port: (\d+), protocol: stomp,", status)  # that of node 1; the next ports follow
-        if len(self.addresses) < 3 or re.search(r"^node \d: (down|.*frozen)$", status, re.MULTILINE):
+        self.stomp_listener = re.search(
+            r"port: (\d+), protocol: stomp,", status
+        )  # that of node 1; the next ports follow
+        if len(self.addresses) < 3 or re.search(
+            r"^node \d: (down|.*frozen)$", status, re.MULTILINE
+        ):
             sys.exit("The examples need three or more nodes, all running: deploy/cluster.sh up")
 
     def urls(self, first):
         """The URLs of all nodes, beginning with that of node number `first`."""
         urls = [f"amqp://guest:guest@{address}/%2F?heartbeat=10" for address in self.addresses]
-        return urls[first - 1:] + urls[:first - 1]
+        return urls[first - 1 :] + urls[: first - 1]
 
     def stomp_addresses(self, first):
         """The host and the STOMP port of all nodes, beginning with those of node number `first`."""
         if not self.stomp_listener:
-            sys.exit("This cluster has no STOMP: deploy/cluster.sh down && WARREN_STOMP_BASE=61613 deploy/cluster.sh up")
-        addresses = [("127.0.0.1", int(self.stomp_listener[1]) + at) for at in range(len(self.addresses))]
-        return addresses[first - 1:] + addresses[:first - 1]
+            sys.exit(
+                "This cluster has no STOMP: deploy/cluster.sh down && WARREN_STOMP_BASE=61613 deploy/cluster.sh up"
+            )
+        addresses = [
+            ("127.0.0.1", int(self.stomp_listener[1]) + at) for at in range(len(self.addresses))
+        ]
+        return addresses[first - 1 :] + addresses[: first - 1]
 
     def in_background(self, consume, *arguments):
         """Runs a consumer in a thread until the block ends. In production, it would be a process of its own."""

@@ -13,12 +13,17 @@ from celery import Celery
 from celery.contrib.testing.worker import start_worker
 from kombu import Queue
 
-QUEUE = Queue("example.uploads", queue_arguments={
-    "x-message-group-by": "header:tenant",
-    "x-message-group-concurrency": 0,  # no limit: a tenant that is alone gets all workers
-})
+QUEUE = Queue(
+    "example.uploads",
+    queue_arguments={
+        "x-message-group-by": "header:tenant",
+        "x-message-group-concurrency": 0,  # no limit: a tenant that is alone gets all workers
+    },
+)
 
-app = Celery("uploads", broker=os.environ.get("AMQP_URLS", "amqp://guest:guest@127.0.0.1:5672//").split(","))
+app = Celery(
+    "uploads", broker=os.environ.get("AMQP_URLS", "amqp://guest:guest@127.0.0.1:5672//").split(",")
+)
 app.conf.update(
     task_queues=[QUEUE],
     task_default_queue=QUEUE.name,

@@ -30,18 +30,24 @@ def apply_event(message_id, body):
 
 with Demo(queues=[QUEUE]) as demo:
     with connect(demo.urls(first=1)) as connection:
-        connection.channel().queue_declare(QUEUE, durable=True, arguments={
-            "x-queue-type": "quorum",
-            "x-message-group-by": "header:account",
-            # A publisher that has lost a confirm sends its event again. For ten minutes, the queue drops that repeat.
-            "x-message-deduplication": True,
-            "x-cache-ttl": 600_000,
-        })
+        connection.channel().queue_declare(
+            QUEUE,
+            durable=True,
+            arguments={
+                "x-queue-type": "quorum",
+                "x-message-group-by": "header:account",
+                # A publisher that has lost a confirm sends its event again. For ten minutes, the queue drops that repeat.
+                "x-message-deduplication": True,
+                "x-cache-ttl": 600_000,
+            },
+        )
 
     # A worker whose node dies goes on with the events that it holds, beside the one that gets them next. These stay connected.
     for node in 2, 3, 2:
         demo.in_background(consume, demo.urls(first=node), QUEUE, apply_event)
-    print(f"Publishing {STEPS} events for each of {ACCOUNTS} accounts through node 1, for three workers")
+    print(
+        f"Publishing {STEPS} events for each of {ACCOUNTS} accounts through node 1, for three workers"
+    )
 
     confirmed = []
     with closing(Publisher(demo.urls(first=1))) as publisher:
@@ -52,7 +58,9 @@ with Demo(queues=[QUEUE]) as demo:
                 publisher.publish("", QUEUE, f"{account} {step}", message_id, headers)
                 confirmed.append(message_id)
                 if len(confirmed) == ACCOUNTS * STEPS // 2:
-                    demo.kill_node_1(f"after {message_id}: it leads the queue, and has the publisher")
+                    demo.kill_node_1(
+                        f"after {message_id}: it leads the queue, and has the publisher"
+                    )
 
     tally.check(confirmed, handled)
     if out_of_order:

@@ -35,7 +35,9 @@ with Demo(queues=[subscriber.queue for subscriber in subscribers], exchanges=[EX
         channel.exchange_declare(EXCHANGE, "fanout", durable=True)
         # A durable queue keeps the events while its subscriber reconnects. An exclusive one would end with the connection.
         for subscriber in subscribers:
-            channel.queue_declare(subscriber.queue, durable=True, arguments={"x-queue-type": "quorum"})
+            channel.queue_declare(
+                subscriber.queue, durable=True, arguments={"x-queue-type": "quorum"}
+            )
             channel.queue_bind(subscriber.queue, EXCHANGE, routing_key="")
 
     for node, subscriber in enumerate(subscribers, start=1):
@@ -46,11 +48,15 @@ with Demo(queues=[subscriber.queue for subscriber in subscribers], exchanges=[EX
     with closing(Publisher(demo.urls(first=1))) as publisher:
         for amount in range(1, EVENTS + 1):
             message_id = f"order-{amount}"
-            publisher.publish(EXCHANGE, "", str(amount), message_id)  # confirmed when all three queues have it
+            publisher.publish(
+                EXCHANGE, "", str(amount), message_id
+            )  # confirmed when all three queues have it
             confirmed.append(message_id)
             total += amount
             if amount == EVENTS // 2:
-                demo.kill_node_1(f"after {message_id}: it leads the queues, and has the publisher and a subscriber")
+                demo.kill_node_1(
+                    f"after {message_id}: it leads the queues, and has the publisher and a subscriber"
+                )
 
     for subscriber in subscribers:
         subscriber.tally.check(confirmed, subscriber.applied)

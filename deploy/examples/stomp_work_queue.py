@@ -27,7 +27,9 @@ class Client(stomp.ConnectionListener):
         self.on_message = self.on_receipt = self.on_error = self.frames.put
         self.on_disconnected = lambda: self.frames.put(None)
         # Without `vhost`, stomp.py asks for a virtual host that has the name of the machine.
-        self.stomp = stomp.Connection12(nodes, vhost="/", heartbeats=(10000, 10000), reconnect_attempts_max=60)
+        self.stomp = stomp.Connection12(
+            nodes, vhost="/", heartbeats=(10000, 10000), reconnect_attempts_max=60
+        )
         self.stomp.set_listener("frames", self)
         self.stomp.connect("guest", "guest", wait=True)
 
@@ -54,7 +56,11 @@ def send(client, nodes, job, body):
     while True:
         try:
             # The broker sets `message-id` itself, for each delivery. `amqp-message-id` is the sender's.
-            client.stomp.send(f"/queue/{QUEUE}", body, headers={"persistent": "true", "amqp-message-id": job, "receipt": job})
+            client.stomp.send(
+                f"/queue/{QUEUE}",
+                body,
+                headers={"persistent": "true", "amqp-message-id": job, "receipt": job},
+            )
             client.receive()
             return client
         except LOST:
@@ -68,12 +74,19 @@ def work(nodes, stop):
         client = connect(nodes)
         try:
             # Without a prefetch count, one worker takes the whole backlog.
-            client.stomp.subscribe(f"/queue/{QUEUE}", id="jobs", ack="client-individual", headers={"prefetch-count": 10})
+            client.stomp.subscribe(
+                f"/queue/{QUEUE}",
+                id="jobs",
+                ack="client-individual",
+                headers={"prefetch-count": 10},
+            )
             while not stop.is_set():
                 with suppress(queue.Empty):
                     message = client.receive(timeout=0.1)
                     job = message.headers["amqp-message-id"]
-                    results.setdefault(job, int(message.body) ** 2)  # a job can come twice: keep its first result
+                    results.setdefault(
+                        job, int(message.body) ** 2
+                    )  # a job can come twice: keep its first result
                     tally.count(job)
                     # Acknowledge after the work: if this process or its node dies first, the job comes again.
                     client.stomp.ack(message.headers["ack"])

@@ -25,7 +25,9 @@ def work(message_id, body):
 with Demo(queues=[QUEUE]) as demo:
     # The node through which a queue is declared becomes its leader.
     with connect(demo.urls(first=1)) as connection:
-        connection.channel().queue_declare(QUEUE, durable=True, arguments={"x-queue-type": "quorum"})
+        connection.channel().queue_declare(
+            QUEUE, durable=True, arguments={"x-queue-type": "quorum"}
+        )
 
     for node in 1, 2, 3:
         demo.in_background(consume, demo.urls(first=node), QUEUE, work)
@@ -39,6 +41,8 @@ with Demo(queues=[QUEUE]) as demo:
             publisher.publish("", QUEUE, str(number), message_id)
             confirmed.append(message_id)
             if number == JOBS // 2:
-                demo.kill_node_1(f"after {message_id}: it leads the queue, and has the publisher and a worker")
+                demo.kill_node_1(
+                    f"after {message_id}: it leads the queue, and has the publisher and a worker"
+                )
 
     tally.check(confirmed, results)

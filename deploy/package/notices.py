@@ -16,8 +16,13 @@ TOP = Path(__file__).resolve().parents[2]
 
 # These crates name a licence in their manifest, but are published without its text. They get the standard text.
 WITHOUT_TEXT = {
-    "fxhash": "Apache-2.0", "include_dir": "MIT", "include_dir_macros": "MIT", "jsonwebtoken-openssl": "MIT",
-    "librocksdb-sys": "Apache-2.0", "raft-proto": "Apache-2.0", "tonic-prost": "MIT",
+    "fxhash": "Apache-2.0",
+    "include_dir": "MIT",
+    "include_dir_macros": "MIT",
+    "jsonwebtoken-openssl": "MIT",
+    "librocksdb-sys": "Apache-2.0",
+    "raft-proto": "Apache-2.0",
+    "tonic-prost": "MIT",
 }
 
 # Each crate that has C or C++ code, and the files with that code's notices. Of a source file, the comments that have a
@@ -31,9 +36,13 @@ NATIVE = {
     "tikv-jemalloc-sys": "jemalloc/COPYING",
     # Its one C file only reads the version of the system's OpenSSL.
     "openssl-sys": None,
-    "aws-lc-sys": None, "libmimalloc-sys": None, "ring": None,
+    "aws-lc-sys": None,
+    "libmimalloc-sys": None,
+    "ring": None,
 }
-NOTICE_FILE = re.compile(r"(licen[cs]e|copying|copyright|notices?)([-._].*)?(?<!\.rs)", re.IGNORECASE)
+NOTICE_FILE = re.compile(
+    r"(licen[cs]e|copying|copyright|notices?)([-._].*)?(?<!\.rs)", re.IGNORECASE
+)
 COMMENT = re.compile(r"/\*.*?\*/|(?:^//[^\n]*\n)+", re.DOTALL | re.MULTILINE)
 
 # For each text, without regard to its white space: the text, and the components that it applies to.
@@ -50,12 +59,20 @@ def read(path):
     text = Path(path).read_text("utf-8")
     if Path(path).suffix not in (".c", ".cc", ".h"):
         return text
-    return "\n".join(comment for comment in COMMENT.findall(text) if re.search("Copyright|public domain", comment))
+    return "\n".join(
+        comment
+        for comment in COMMENT.findall(text)
+        if re.search("Copyright|public domain", comment)
+    )
 
 
 def run(*command, cwd=TOP):
     done = subprocess.run(command, cwd=cwd, capture_output=True, encoding="utf-8")
-    return done.stdout if done.returncode == 0 else sys.exit(f"{' '.join(command)} has failed:\n{done.stderr}")
+    return (
+        done.stdout
+        if done.returncode == 0
+        else sys.exit(f"{' '.join(command)} has failed:\n{done.stderr}")
+    )
 
 
 def rust_documents():
@@ -66,23 +83,46 @@ def crates(directory):
     """The crates of the program whose manifest is in `directory`, except Warren's own."""
     tree = run("cargo", "tree", "--locked", "--edges", "normal", "--prefix", "none", cwd=directory)
     used = set(re.findall(r"^(\S+) v(\S+)", tree, re.MULTILINE))
-    packages = json.loads(run("cargo", "metadata", "--locked", "--format-version", "1", cwd=directory))["packages"]
-    bundle = json.loads(run("cargo", "bundle-licenses", "--format", "json", cwd=directory))["third_party_libraries"]
-    found = {(crate["package_name"], crate["package_version"]): crate["licenses"] for crate in bundle}
+    packages = json.loads(
+        run("cargo", "metadata", "--locked", "--format-version", "1", cwd=directory)
+    )["packages"]
+    bundle = json.loads(run("cargo", "bundle-licenses", "--format", "json", cwd=directory))[
+        "third_party_libraries"
+    ]
+    found = {
+        (crate["package_name"], crate["package_version"]): crate["licenses"] for crate in bundle
+    }
     for package in packages:
-        name, version, root = package["name"], package["version"], Path(package["manifest_path"]).parent
-        if (name, version) not in used or (package["source"] is None and name.startswith("warren-")):
+        name, version, root = (
+            package["name"],
+            package["version"],
+            Path(package["manifest_path"]).parent,
+        )
+        if (name, version) not in used or (
+            package["source"] is None and name.startswith("warren-")
+        ):
             continue
         component = f"{name} {version} ({package['license']})"
         files = sorted(path for path in root.rglob("*") if path.is_file())
-        if name not in NATIVE and any(path.suffix in (".c", ".cc", ".cpp", ".S", ".a") for path in files):
-            sys.exit(f"{component} has C or C++ code: read its licences, and add it to NATIVE in {__file__}")
-        licences = [each["text"] for each in found.get((name, version), []) if each["text"] != "NOT FOUND"]
+        if name not in NATIVE and any(
+            path.suffix in (".c", ".cc", ".cpp", ".S", ".a") for path in files
+        ):
+            sys.exit(
+                f"{component} has C or C++ code: read its licences, and add it to NATIVE in {__file__}"
+            )
+        licences = [
+            each["text"] for each in found.get((name, version), []) if each["text"] != "NOT FOUND"
+        ]
         # The tool misses the program's own crate, and texts in LICENCE.md or in a directory LICENSES.
-        licences = licences or [read(path) for path in files if re.match("LICEN[CS]E", str(path.relative_to(root)))]
+        licences = licences or [
+            read(path) for path in files if re.match("LICEN[CS]E", str(path.relative_to(root)))
+        ]
         if not licences and name in WITHOUT_TEXT:
             authors = ", ".join(package["authors"]) or "its authors"
-            add(f"{component}, by {authors}", read(rust_documents() / "licenses" / (WITHOUT_TEXT[name] + ".txt")))
+            add(
+                f"{component}, by {authors}",
+                read(rust_documents() / "licenses" / (WITHOUT_TEXT[name] + ".txt")),
+            )
         elif not licences:
             sys.exit(f"{component} has no licence text in {root}: see WITHOUT_TEXT in {__file__}")
         for text in licences:
@@ -90,7 +130,10 @@ def crates(directory):
         # It also leaves out NOTICE files, and the licences of code that a crate has copied.
         notices = [path for path in files if NOTICE_FILE.fullmatch(path.name)]
         for path in [root / file for file in NATIVE[name].split()] if NATIVE.get(name) else notices:
-            add(component if path.parent == root else f"{component}: {path.relative_to(root)}", read(path))
+            add(
+                component if path.parent == root else f"{component}: {path.relative_to(root)}",
+                read(path),
+            )
 
 
 def standard_library():
@@ -123,7 +166,10 @@ if subject == "warren":
     title = "Warren is under Apache-2.0. Its program contains the following work of others."
     crates(TOP / "broker")
     standard_library()
-    add("The web console's libraries", read(TOP / "broker/operations/management/console/vendor/LICENSES.txt"))
+    add(
+        "The web console's libraries",
+        read(TOP / "broker/operations/management/console/vendor/LICENSES.txt"),
+    )
 elif subject == "image":
     title = "The image also contains the following. Debian's packages have their notices in /usr/share/doc/*/copyright."
     add("OpenSSL", read(next(Path("/usr/share/doc").glob("libssl3*/copyright"))))
@@ -133,9 +179,13 @@ else:
     crates(published(subject))
 
 sys.stdout.reconfigure(encoding="utf-8")
-print("#" * 100, title, "Each text follows the list of the components that it applies to.", sep="\n")
+print(
+    "#" * 100, title, "Each text follows the list of the components that it applies to.", sep="\n"
+)
 if subject != "image":
-    print("The crates are unmodified. The source of each is at https://crates.io/crates/NAME/VERSION.")
+    print(
+        "The crates are unmodified. The source of each is at https://crates.io/crates/NAME/VERSION."
+    )
 for components, text in sorted((sorted(components), text) for text, components in texts.values()):
     print("", "=" * 100, *components, "-" * 100, text, sep="\n")
 print()

@@ -28,7 +28,11 @@ CURVES = {
         for window in (1, 1_000, 10_000)
     },
 }
-BROKERS = {"warren": ("Warren", "#c4501b"), "rabbitmq": ("RabbitMQ", "#4a6fa5"), "classic": ("RabbitMQ classic", "#8a8a8a")}
+BROKERS = {
+    "warren": ("Warren", "#c4501b"),
+    "rabbitmq": ("RabbitMQ", "#4a6fa5"),
+    "classic": ("RabbitMQ classic", "#8a8a8a"),
+}
 
 
 def at(run, *path):
@@ -44,14 +48,20 @@ def ms(us):
 # name: (title of the axis, {label: (line style, how it is read from a run)})
 PANELS = [
     ("consumed/s", {"": ("-", lambda run: at(run, "consumed", "per_s"))}),
-    ("publish to confirm, ms", {
-        "p50": ("-", lambda run: ms(at(run, "confirm_latency", "p50"))),
-        "p99": (":", lambda run: ms(at(run, "confirm_latency", "p99"))),
-    }),
-    ("publish to deliver, ms", {
-        "p50": ("-", lambda run: ms(at(run, "deliver_latency", "p50"))),
-        "p99": (":", lambda run: ms(at(run, "deliver_latency", "p99"))),
-    }),
+    (
+        "publish to confirm, ms",
+        {
+            "p50": ("-", lambda run: ms(at(run, "confirm_latency", "p50"))),
+            "p99": (":", lambda run: ms(at(run, "confirm_latency", "p99"))),
+        },
+    ),
+    (
+        "publish to deliver, ms",
+        {
+            "p50": ("-", lambda run: ms(at(run, "deliver_latency", "p50"))),
+            "p99": (":", lambda run: ms(at(run, "deliver_latency", "p99"))),
+        },
+    ),
     ("broker CPU per message, us", {"": ("-", lambda run: run.get("watched_cpu_us_per_message"))}),
 ]
 
@@ -68,9 +78,19 @@ def plot(title, runs, path):
     for axis, (name, lines) in zip(axes.flat, PANELS):
         for broker, (called, colour) in BROKERS.items():
             for label, (style, read) in lines.items():
-                points = [(value, y) for value, run in sorted(runs.get(broker, {}).items()) if (y := read(run))]
+                points = [
+                    (value, y)
+                    for value, run in sorted(runs.get(broker, {}).items())
+                    if (y := read(run))
+                ]
                 if points:
-                    axis.plot(*zip(*points), style, color=colour, marker=".", label=f"{called} {label}".strip())
+                    axis.plot(
+                        *zip(*points),
+                        style,
+                        color=colour,
+                        marker=".",
+                        label=f"{called} {label}".strip(),
+                    )
         axis.set(title=name, yscale="log", xlabel=title)
         # A log axis cannot show 0, so curves that begin there use symlog.
         axis.set_xscale("symlog" if any(0 in points for points in runs.values()) else "log")
@@ -92,14 +112,23 @@ def cell(value):
 
 
 def table(name, runs):
-    lines = [f"## {name}", "", f"![{name}]({name}.svg)", "", f"| {CURVES[name]} | broker | consumed/s | confirm p50 / p99, ms "
-             "| deliver p50 / p99, ms | broker CPU per message, us |", "|---|---|---|---|---|---|"]
+    lines = [
+        f"## {name}",
+        "",
+        f"![{name}]({name}.svg)",
+        "",
+        f"| {CURVES[name]} | broker | consumed/s | confirm p50 / p99, ms "
+        "| deliver p50 / p99, ms | broker CPU per message, us |",
+        "|---|---|---|---|---|---|",
+    ]
     for value in sorted({value for some in runs.values() for value in some}):
         for broker, (called, _) in BROKERS.items():
             run = runs.get(broker, {}).get(value)
             if run is None:
                 continue
-            cells = [" / ".join(cell(read(run)) for _, read in lines_.values()) for _, lines_ in PANELS]
+            cells = [
+                " / ".join(cell(read(run)) for _, read in lines_.values()) for _, lines_ in PANELS
+            ]
             lines.append(f"| {value:,} | {called} | {' | '.join(cells)} |")
     return lines + [""]
 
@@ -111,9 +140,13 @@ def main():
     for path in sorted((out / "runs").glob("*-*-*")):
         curve, broker, value = path.stem.split("-", 2)
         if path.suffix == ".json":
-            curves.setdefault(curve, {}).setdefault(broker, {})[int(value)] = json.loads(path.read_text())
+            curves.setdefault(curve, {}).setdefault(broker, {})[int(value)] = json.loads(
+                path.read_text()
+            )
         elif path.suffix == ".err" and not path.with_suffix(".json").exists():
-            failures.append(f"{broker}, {curve} {value}: {(path.read_text().strip().splitlines() or ['?'])[-1]}")
+            failures.append(
+                f"{broker}, {curve} {value}: {(path.read_text().strip().splitlines() or ['?'])[-1]}"
+            )
     lines = [
         "# Curves",
         "",
@@ -130,7 +163,9 @@ def main():
     if failures:
         lines += ["Failed runs:", "", *(f"- {failure}" for failure in failures), ""]
     (out / "curves.md").write_text("\n".join(lines))
-    (out / "curves.json").write_text(json.dumps({"facts": facts, "curves": curves, "failures": failures}, indent=2) + "\n")
+    (out / "curves.json").write_text(
+        json.dumps({"facts": facts, "curves": curves, "failures": failures}, indent=2) + "\n"
+    )
     print("\n".join(lines))
 
 

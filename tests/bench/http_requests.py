@@ -24,7 +24,11 @@ QUEUES = "/api/queues/" + VHOST
 # The requests to measure: name, path and number of samples.
 REQUESTS = [
     ("overview", "/api/overview", 500),
-    ("100 queues, sorted by rate", QUEUES + "?page=1&page_size=100&sort=messages_details.rate", 300),
+    (
+        "100 queues, sorted by rate",
+        QUEUES + "?page=1&page_size=100&sort=messages_details.rate",
+        300,
+    ),
     ("all queues", QUEUES, 10),
     ("/metrics", "/metrics", 200),
     ("/metrics/per-object", "/metrics/per-object", 10),
@@ -66,15 +70,28 @@ def fill(api, count):
     client, created, deadline = Client(api), 0, time.monotonic() + FILL_MAX_S
     client.request("PUT", "/api/vhosts/" + VHOST)
     while created < int(count) and time.monotonic() < deadline:
-        names = ["queue.%05d" % number for number in range(created, min(int(count), created + IMPORT_BATCH))]
-        queues = [{"name": name, "durable": True, "auto_delete": False, "arguments": {}} for name in names]
+        names = [
+            "queue.%05d" % number
+            for number in range(created, min(int(count), created + IMPORT_BATCH))
+        ]
+        queues = [
+            {"name": name, "durable": True, "auto_delete": False, "arguments": {}} for name in names
+        ]
         client.request("POST", "/api/definitions/" + VHOST, {"queues": queues})
         for name in names[::-100]:
-            message = {"routing_key": name, "properties": {}, "payload": "x", "payload_encoding": "string"}
+            message = {
+                "routing_key": name,
+                "properties": {},
+                "payload": "x",
+                "payload_encoding": "string",
+            }
             client.request("POST", "/api/exchanges/%s/amq.default/publish" % VHOST, message)
         created += len(names)
     deadline = time.monotonic() + 20
-    while missing := sum("messages" not in row for row in json.loads(client.request("GET", QUEUES + "?columns=name,messages"))):
+    while missing := sum(
+        "messages" not in row
+        for row in json.loads(client.request("GET", QUEUES + "?columns=name,messages"))
+    ):
         if time.monotonic() > deadline:
             print("%d queues have no statistics yet" % missing, file=sys.stderr)
             break
@@ -98,10 +115,16 @@ def ask(api, metrics, *pids):
         client, seconds = Client(address, "gzip"), []
         # Resets the peak of resident memory.
         Path("/proc/%s/clear_refs" % pids[0]).write_text("5")
-        memory, cpu, deadline = memory_kib(pids[0], "VmRSS"), cpu_s(pids), time.monotonic() + SAMPLING_MAX_S
+        memory, cpu, deadline = (
+            memory_kib(pids[0], "VmRSS"),
+            cpu_s(pids),
+            time.monotonic() + SAMPLING_MAX_S,
+        )
         while len(seconds) < samples and (began := time.monotonic()) < deadline:
             # The `sample` parameter makes each URL unique, so that the response does not come from a cache.
-            client.request("GET", "%s%ssample=%d" % (path, "&" if "?" in path else "?", len(seconds)))
+            client.request(
+                "GET", "%s%ssample=%d" % (path, "&" if "?" in path else "?", len(seconds))
+            )
             seconds.append(time.monotonic() - began)
         ordered = sorted(seconds)
         results[name] = {
@@ -121,7 +144,9 @@ def poll(api, metrics, encoding="gzip", rounds=None):
 
     def poller(number):
         for done in range(rounds) if rounds else itertools.count():
-            time.sleep(max(0, start + POLL_INTERVAL_S * (done + number / CLIENTS) - time.monotonic()))
+            time.sleep(
+                max(0, start + POLL_INTERVAL_S * (done + number / CLIENTS) - time.monotonic())
+            )
             for _, address, path, _ in served(api, metrics):
                 try:
                     Client(address, encoding).request("GET", path)
@@ -141,7 +166,10 @@ def cost(api, metrics, *pids):
         return (cpu_s(pids) - cpu) / (time.monotonic() - began)
 
     idle = cores(lambda: None)
-    polled = {encoding: cores(lambda: poll(api, metrics, encoding, rounds=2)) - idle for encoding in ("gzip", "identity")}
+    polled = {
+        encoding: cores(lambda: poll(api, metrics, encoding, rounds=2)) - idle
+        for encoding in ("gzip", "identity")
+    }
     print(json.dumps({"idle": idle, **polled}))
 
 

@@ -21,12 +21,18 @@ def main(out):
             continue
         # The workload's first rate or processor time, and its 99th percentiles.
         first = [measure for measure in measures[:1] if measure[1] in ("/s", "us")]
-        for what, unit, read, more_is_better in first + [measure for measure in measures if measure[0].endswith("p99")]:
-            before, after = ([read(run) for run in of_build["warren", name]] for of_build in runs.values())
+        for what, unit, read, more_is_better in first + [
+            measure for measure in measures if measure[0].endswith("p99")
+        ]:
+            before, after = (
+                [read(run) for run in of_build["warren", name]] for of_build in runs.values()
+            )
             logarithms = [math.log(new / old) for old, new in zip(before, after)]
             ratio = math.exp(statistics.mean(logarithms))
             error = ratio * statistics.stdev(logarithms) / math.sqrt(len(logarithms))
-            means = " | ".join(number(statistics.geometric_mean(values)) for values in (before, after))
+            means = " | ".join(
+                number(statistics.geometric_mean(values)) for values in (before, after)
+            )
             mark = " **slower**" if is_slower(ratio, error, more_is_better) else ""
             print(f"| {title}: {what}, {unit} | {means} | {ratio:.3f} ± {error:.3f}{mark} |")
 

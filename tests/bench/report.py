@@ -58,29 +58,77 @@ def latency(of, percentile, title=None):
 
 # (letter, run, what is done, [(what is measured, unit, how it is read from a run, whether more is better)])
 WORKLOADS = [
-    ("a", "a", "1 queue, 16 B, 1,000 unconfirmed", [CONSUMED, PUBLISHED, latency("deliver", "p50"), BROKER_CPU]),
-    ("b", "b", "1 queue, 1 KiB, 1,000 unconfirmed",
-     [CONSUMED, PUBLISHED, latency("deliver", "p50"), latency("confirm", "p50"), BROKER_CPU]),
-    ("c", "c", "1 KiB, each confirm awaited",
-     [PUBLISHED, latency("confirm", "p50"), latency("confirm", "p99"), latency("deliver", "p50"), BROKER_CPU]),
-    ("d", "d", "4 queues, 4 publishers, 4 consumers, 1 KiB",
-     [CONSUMED, PUBLISHED, latency("deliver", "p50"), BROKER_CPU]),
+    (
+        "a",
+        "a",
+        "1 queue, 16 B, 1,000 unconfirmed",
+        [CONSUMED, PUBLISHED, latency("deliver", "p50"), BROKER_CPU],
+    ),
+    (
+        "b",
+        "b",
+        "1 queue, 1 KiB, 1,000 unconfirmed",
+        [CONSUMED, PUBLISHED, latency("deliver", "p50"), latency("confirm", "p50"), BROKER_CPU],
+    ),
+    (
+        "c",
+        "c",
+        "1 KiB, each confirm awaited",
+        [
+            PUBLISHED,
+            latency("confirm", "p50"),
+            latency("confirm", "p99"),
+            latency("deliver", "p50"),
+            BROKER_CPU,
+        ],
+    ),
+    (
+        "d",
+        "d",
+        "4 queues, 4 publishers, 4 consumers, 1 KiB",
+        [CONSUMED, PUBLISHED, latency("deliver", "p50"), BROKER_CPU],
+    ),
     ("e", "e", "publishing only, 1 KiB", [PUBLISHED, latency("confirm", "p50"), BROKER_CPU]),
     ("f", "idle", "no queue yet", [MEMORY]),
     ("f", "f", "{waiting} x 1 KiB waiting", [MEMORY]),
     ("g", "g", "consuming a backlog of {waiting} x 1 KiB", [CONSUMED, BROKER_CPU]),
     ("h", "h10", "topic exchange, 10 bindings, 16 B, transient", [PUBLISHED, BROKER_CPU]),
     ("h", "h10000", "topic exchange, 10,000 bindings", [PUBLISHED, BROKER_CPU]),
-    ("i", "i", "fanout exchange to 100 queues, 1 KiB", [CONSUMED, PUBLISHED, latency("deliver", "p50")]),
-    ("j", "j", "1 transient queue, 16 B, no confirms", [CONSUMED, PUBLISHED, latency("deliver", "p50"), BROKER_CPU]),
-    ("k", "kalone", "500 messages/s in an idle cluster", [latency("deliver", "p50"), latency("deliver", "p99")]),
-    ("k", "kbeside", "the same beside a queue under full load", [latency("deliver", "p50"), latency("deliver", "p99")]),
+    (
+        "i",
+        "i",
+        "fanout exchange to 100 queues, 1 KiB",
+        [CONSUMED, PUBLISHED, latency("deliver", "p50")],
+    ),
+    (
+        "j",
+        "j",
+        "1 transient queue, 16 B, no confirms",
+        [CONSUMED, PUBLISHED, latency("deliver", "p50"), BROKER_CPU],
+    ),
+    (
+        "k",
+        "kalone",
+        "500 messages/s in an idle cluster",
+        [latency("deliver", "p50"), latency("deliver", "p99")],
+    ),
+    (
+        "k",
+        "kbeside",
+        "the same beside a queue under full load",
+        [latency("deliver", "p50"), latency("deliver", "p99")],
+    ),
     ("l", "l", "a backlog of 256 B, 1 worker with prefetch 1", [CONSUMED]),
     ("m", "m", "4 workers with prefetch 1", [CONSUMED]),
     ("n", "n", "4 workers with prefetch 10", [CONSUMED]),
     ("o", "o", "1 worker with basic.get", [CONSUMED]),
     ("G", "unordered", "16 workers with prefetch 10, 10,000 keys in any order", [CONSUMED]),
-    ("G", "ordered", "the same in order for each key: message groups, or a hash exchange and 16 queues", [CONSUMED]),
+    (
+        "G",
+        "ordered",
+        "the same in order for each key: message groups, or a hash exchange and 16 queues",
+        [CONSUMED],
+    ),
     ("K", "plainmemory", "a million messages wait without message groups", [MEMORY]),
     ("K", "fewmemory", "a million more, in 1,000 message groups", [MEMORY]),
     ("K", "manymemory", "a million more, each in its own message group", [MEMORY]),
@@ -88,28 +136,85 @@ WORKLOADS = [
     ("K", "few", "on 1,000 message groups", [CONSUMED, BROKER_CPU]),
     ("K", "many", "on a million message groups", [CONSUMED, BROKER_CPU]),
     ("p", "p", "a publisher of 1 KiB beside 4 workers with prefetch 10", [PUBLISHED, CONSUMED]),
-    ("q", "q", "16 publishers, 4 KiB, 4,000 unconfirmed each", [PUBLISHED, latency("confirm", "p99")]),
+    (
+        "q",
+        "q",
+        "16 publishers, 4 KiB, 4,000 unconfirmed each",
+        [PUBLISHED, latency("confirm", "p99")],
+    ),
     ("r", "r", "the same with 1 publisher", [PUBLISHED]),
     ("D", "dead", "1 KiB, each message a dead letter", [CONSUMED]),
     ("s", "s", "256 KiB, 100 unconfirmed", [CONSUMED]),
     ("t", "t", "200 publishers that wait for each confirm", [PUBLISHED]),
     ("u", "u", "100 queues, each with a publisher and a consumer", [CONSUMED]),
-    ("v", "v", "AMQP 1.0: 1 queue, 16 B, 1,000 unconfirmed", [CONSUMED, PUBLISHED, latency("deliver", "p50"), BROKER_CPU]),
-    ("w", "w", "AMQP 1.0: 1 queue, 1 KiB, 1,000 unconfirmed",
-     [CONSUMED, PUBLISHED, latency("deliver", "p50"), latency("confirm", "p50"), BROKER_CPU]),
+    (
+        "v",
+        "v",
+        "AMQP 1.0: 1 queue, 16 B, 1,000 unconfirmed",
+        [CONSUMED, PUBLISHED, latency("deliver", "p50"), BROKER_CPU],
+    ),
+    (
+        "w",
+        "w",
+        "AMQP 1.0: 1 queue, 1 KiB, 1,000 unconfirmed",
+        [CONSUMED, PUBLISHED, latency("deliver", "p50"), latency("confirm", "p50"), BROKER_CPU],
+    ),
     ("x", "x", "AMQP 1.0: a backlog of 256 B, 1 worker with credit 1", [CONSUMED]),
-    ("S", "stomp16", "STOMP: 1 queue, 16 B, 1,000 without their receipt", [CONSUMED, PUBLISHED, BROKER_CPU]),
-    ("S", "stomp1k", "STOMP: 1 queue, 1 KiB, 1,000 without their receipt", [CONSUMED, PUBLISHED, BROKER_CPU]),
-    ("T", "stream100", "stream protocol: publishing 100 B, 10,000 unconfirmed", [PUBLISHED, BROKER_CPU]),
+    (
+        "S",
+        "stomp16",
+        "STOMP: 1 queue, 16 B, 1,000 without their receipt",
+        [CONSUMED, PUBLISHED, BROKER_CPU],
+    ),
+    (
+        "S",
+        "stomp1k",
+        "STOMP: 1 queue, 1 KiB, 1,000 without their receipt",
+        [CONSUMED, PUBLISHED, BROKER_CPU],
+    ),
+    (
+        "T",
+        "stream100",
+        "stream protocol: publishing 100 B, 10,000 unconfirmed",
+        [PUBLISHED, BROKER_CPU],
+    ),
     ("T", "stream1k", "the same with 1 KiB", [PUBLISHED, BROKER_CPU]),
-    ("T", "streamtail", "stream protocol: 100 B, with a consumer that follows", [CONSUMED, latency("deliver", "p50"), BROKER_CPU]),
+    (
+        "T",
+        "streamtail",
+        "stream protocol: 100 B, with a consumer that follows",
+        [CONSUMED, latency("deliver", "p50"), BROKER_CPU],
+    ),
     ("T", "streamone", "the same, waiting for each confirm", [CONSUMED, latency("confirm", "p50")]),
     ("T", "replay", "stream protocol: replaying messages of 100 B", [CONSUMED, BROKER_CPU]),
-    ("y", "y", "calls of 256 B, one at a time, through two durable queues",
-     [("calls", *CONSUMED[1:]), latency("deliver", "p50", "round trip"), latency("deliver", "p99", "round trip")]),
-    ("L", "light", "120 messages/s over 6 queues", [BROKER_CPU, latency("confirm", "p50"), latency("deliver", "p99")]),
-    ("z", "z", "fanout exchange to 500 queues, 200 kB", [("confirmed", "/s", at("confirmed", "per_s"), True)]),
-    ("z", "zdisk", "the same", [("written to the busiest node's disk per message", "kB", written_kb, False)]),
+    (
+        "y",
+        "y",
+        "calls of 256 B, one at a time, through two durable queues",
+        [
+            ("calls", *CONSUMED[1:]),
+            latency("deliver", "p50", "round trip"),
+            latency("deliver", "p99", "round trip"),
+        ],
+    ),
+    (
+        "L",
+        "light",
+        "120 messages/s over 6 queues",
+        [BROKER_CPU, latency("confirm", "p50"), latency("deliver", "p99")],
+    ),
+    (
+        "z",
+        "z",
+        "fanout exchange to 500 queues, 200 kB",
+        [("confirmed", "/s", at("confirmed", "per_s"), True)],
+    ),
+    (
+        "z",
+        "zdisk",
+        "the same",
+        [("written to the busiest node's disk per message", "kB", written_kb, False)],
+    ),
 ]
 
 
@@ -121,7 +226,14 @@ def load(out):
             runs.setdefault((broker, name), []).append(json.loads(path.read_text()))
         elif path.suffix == ".err" and not path.with_suffix(".json").exists():
             lines = path.read_text().strip().splitlines()
-            failures.append({"round": int(round_), "broker": broker, "run": name, "error": lines[-1] if lines else "?"})
+            failures.append(
+                {
+                    "round": int(round_),
+                    "broker": broker,
+                    "run": name,
+                    "error": lines[-1] if lines else "?",
+                }
+            )
     return runs, failures
 
 
@@ -129,7 +241,12 @@ def summary(runs, read):
     values = [value for run in runs if (value := read(run)) is not None]
     if not values:
         return None
-    return {"median": statistics.median(values), "min": min(values), "max": max(values), "values": values}
+    return {
+        "median": statistics.median(values),
+        "min": min(values),
+        "max": max(values),
+        "values": values,
+    }
 
 
 def number(value):
@@ -164,26 +281,59 @@ def main():
         for measure, unit, read, more_is_better in measures:
             results = {broker: summary(runs.get((broker, name), []), read) for broker in BROKERS}
             if any(results.values()):
-                rows.append({
-                    "workload": letter, "run": name, "what": what.format(waiting=f"{int(facts['waiting']):,}"), "measure": measure, "unit": unit,
-                    "more_is_better": more_is_better, **results,
-                    "warren_is_better": better(results["warren"], results["rabbitmq"], more_is_better),
-                    "warren_is_better_than_classic": better(results["warren"], results["classic"], more_is_better),
-                })
+                rows.append(
+                    {
+                        "workload": letter,
+                        "run": name,
+                        "what": what.format(waiting=f"{int(facts['waiting']):,}"),
+                        "measure": measure,
+                        "unit": unit,
+                        "more_is_better": more_is_better,
+                        **results,
+                        "warren_is_better": better(
+                            results["warren"], results["rabbitmq"], more_is_better
+                        ),
+                        "warren_is_better_than_classic": better(
+                            results["warren"], results["classic"], more_is_better
+                        ),
+                    }
+                )
     topic = {}
-    for name, read, inverted in (("rate", at("published", "per_s"), False), ("cpu", BROKER_CPU[2], True)):
+    for name, read, inverted in (
+        ("rate", at("published", "per_s"), False),
+        ("cpu", BROKER_CPU[2], True),
+    ):
         few, many = (summary(runs.get(("warren", run), []), read) for run in ("h10", "h10000"))
         topic[name] = better(few, many, not inverted)
     light = {}
     for broker in BROKERS:
-        alone, beside = (summary(runs.get((broker, run), []), latency("deliver", "p99")[2]) for run in ("kalone", "kbeside"))
+        alone, beside = (
+            summary(runs.get((broker, run), []), latency("deliver", "p99")[2])
+            for run in ("kalone", "kbeside")
+        )
         light[broker] = better(beside, alone, True)
 
     servers = {
-        broker: next((run["server"] for (of, _), some in runs.items() if of == broker for run in some if "server" in run), None)
+        broker: next(
+            (
+                run["server"]
+                for (of, _), some in runs.items()
+                if of == broker
+                for run in some
+                if "server" in run
+            ),
+            None,
+        )
         for broker in BROKERS
     }
-    result = {"facts": facts, "servers": servers, "rows": rows, "topic_10000_to_10": topic, "light_beside_to_alone": light, "failures": failures}
+    result = {
+        "facts": facts,
+        "servers": servers,
+        "rows": rows,
+        "topic_10000_to_10": topic,
+        "light_beside_to_alone": light,
+        "failures": failures,
+    }
     (out / "compare.json").write_text(json.dumps(result, indent=2) + "\n")
     text = markdown(facts, servers, rows, topic, light, failures)
     (out / "compare.md").write_text(text)
@@ -191,21 +341,36 @@ def main():
 
 
 def markdown(facts, servers, rows, topic, light, failures):
-    cores, connections = facts["cores"], "spread over all nodes" if facts["spread"] == "1" else "to the first node"
+    cores, connections = (
+        facts["cores"],
+        "spread over all nodes" if facts["spread"] == "1" else "to the first node",
+    )
     lines = [
         "# Warren and RabbitMQ side by side",
         "",
         f"{facts['nodes']} nodes and the load generator on one machine: {cores} cores ({facts['cpu']}), {facts['memory_gib']} GiB, "
         f"Linux {facts['kernel']}, {facts['disk']}; load average before: {facts['load_before']}.",
         f"Warren at {facts['commit']}, durable queues; "
-        + (f"{servers['rabbitmq']}, quorum and classic queues" if servers["rabbitmq"] else "RabbitMQ was not measured")
+        + (
+            f"{servers['rabbitmq']}, quorum and classic queues"
+            if servers["rabbitmq"]
+            else "RabbitMQ was not measured"
+        )
         + "; one cluster runs at a time.",
         f"{facts['date']}; median (least to most) of {facts['rounds']} rounds of {facts['seconds']} s "
         f"after {facts['warmup']} s of warmup.",
         f"Where nothing else is said, persistent messages, prefetch 500, an acknowledgement for every 100; all connections {connections}.",
         *(["Warren's clients and its nodes use TLS."] if facts["tls"] == "1" else []),
-        *([f"Every sync takes {facts['sync_ms']} ms longer than this disk needs."] if facts["sync_ms"] != "0" else []),
-        *([f"Every read takes {facts['read_ms']} ms longer than this disk needs."] if facts["read_ms"] != "0" else []),
+        *(
+            [f"Every sync takes {facts['sync_ms']} ms longer than this disk needs."]
+            if facts["sync_ms"] != "0"
+            else []
+        ),
+        *(
+            [f"Every read takes {facts['read_ms']} ms longer than this disk needs."]
+            if facts["read_ms"] != "0"
+            else []
+        ),
         "",
         "| | workload | measured | Warren | RabbitMQ quorum | RabbitMQ classic | Warren is better by |",
         "|---|---|---|---|---|---|---|",
@@ -221,14 +386,23 @@ def markdown(facts, servers, rows, topic, light, failures):
             f"| {cell(row['warren'])} | {cell(row['rabbitmq'])} | {cell(row['classic'])} | {factors} |"
         )
     if topic["rate"]:
-        lines += ["", f"Topic exchange, 10,000 bindings against 10: {topic['rate']:.2f} times as slow"
-                  + (f", {topic['cpu']:.2f} times the broker's CPU per message" if topic["cpu"] else "") + f" (wanted: at most {TOPIC_MAX})."]
+        lines += [
+            "",
+            f"Topic exchange, 10,000 bindings against 10: {topic['rate']:.2f} times as slow"
+            + (f", {topic['cpu']:.2f} times the broker's CPU per message" if topic["cpu"] else "")
+            + f" (wanted: at most {TOPIC_MAX}).",
+        ]
     for broker, ratio in light.items():
         if ratio:
-            lines += ["", f"{broker}: the light queue's p99 beside the loaded one is {ratio:.1f} times that alone (wanted: at most {LIGHT_MAX})."]
+            lines += [
+                "",
+                f"{broker}: the light queue's p99 beside the loaded one is {ratio:.1f} times that alone (wanted: at most {LIGHT_MAX}).",
+            ]
     if failures:
         lines += ["", "Failed runs:", ""]
-        lines += [f"- round {f['round']}, {f['broker']}, {f['run']}: {f['error']}" for f in failures]
+        lines += [
+            f"- round {f['round']}, {f['broker']}, {f['run']}: {f['error']}" for f in failures
+        ]
     return "\n".join(lines) + "\n"
 
 

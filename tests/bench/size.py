@@ -11,7 +11,13 @@ import sys
 import time
 from pathlib import Path
 
-BROKER, PORT, NODES, WORKLOAD, COUNT = sys.argv[1], int(sys.argv[2]), int(sys.argv[3]), sys.argv[4], int(sys.argv[5])
+BROKER, PORT, NODES, WORKLOAD, COUNT = (
+    sys.argv[1],
+    int(sys.argv[2]),
+    int(sys.argv[3]),
+    sys.argv[4],
+    int(sys.argv[5]),
+)
 CLUSTER = Path(__file__).resolve().parents[2] / "deploy/cluster.sh"
 # How many declarations a client has under way, each on a channel of its own.
 CHANNELS = 100
@@ -40,7 +46,9 @@ def declare(channel, queue):
 
 
 def bind(channel, queue):
-    return method(channel, (50, 20), b"\0\0" + text(queue) + text("amq.fanout") + text("") + b"\0" + table())
+    return method(
+        channel, (50, 20), b"\0\0" + text(queue) + text("amq.fanout") + text("") + b"\0" + table()
+    )
 
 
 def publish(channel, queue, exchange=""):
@@ -57,8 +65,19 @@ class Client:
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.input = self.socket.makefile("rb")
         self.call([b"AMQP\0\0\x09\x01"])
-        self.call([method(0, (10, 11), table() + text("PLAIN") + table(b"\0guest\0guest") + text("en_US"))])
-        self.call([method(0, (10, 31), struct.pack(">HIH", 2047, 131072, 0)) + method(0, (10, 40), text("/") + b"\0\0")])
+        self.call(
+            [
+                method(
+                    0, (10, 11), table() + text("PLAIN") + table(b"\0guest\0guest") + text("en_US")
+                )
+            ]
+        )
+        self.call(
+            [
+                method(0, (10, 31), struct.pack(">HIH", 2047, 131072, 0))
+                + method(0, (10, 40), text("/") + b"\0\0")
+            ]
+        )
         self.call([method(channel, (20, 10), b"\0") for channel in range(1, channels + 1)])
         self.call([method(channel, (85, 10), b"\0") for channel in range(1, channels + 1)])
 
@@ -77,14 +96,21 @@ class Client:
 def for_each(requests, names, node):
     client = Client(node, CHANNELS)
     for first in range(0, len(names), CHANNELS):
-        client.call([requests(channel, name) for channel, name in enumerate(names[first : first + CHANNELS], 1)])
+        client.call(
+            [
+                requests(channel, name)
+                for channel, name in enumerate(names[first : first + CHANNELS], 1)
+            ]
+        )
 
 
 def in_parallel(requests, names):
     """Makes a request for each name, through two clients of each node. Returns the requests per second."""
     began, clients = now(), 2 * NODES
     with multiprocessing.Pool(clients) as pool:
-        pool.starmap(for_each, [(requests, names[at::clients], at % NODES + 1) for at in range(clients)])
+        pool.starmap(
+            for_each, [(requests, names[at::clients], at % NODES + 1) for at in range(clients)]
+        )
     return len(names) / (now() - began)
 
 
@@ -104,10 +130,20 @@ def stand_by(queue, figures):
 
 def usage():
     """The processor seconds of each node's process so far, and the largest resident memory in MiB."""
-    listening = subprocess.check_output(["ss", "-Hltnp", f"sport >= :{PORT} and sport < :{PORT + NODES}"], text=True)
-    stats = {pid: Path(f"/proc/{pid}/stat").read_text().rsplit(")")[-1].split() for pid in re.findall(r"pid=(\d+)", listening)}
-    seconds = {pid: (int(stat[11]) + int(stat[12])) / os.sysconf("SC_CLK_TCK") for pid, stat in stats.items()}
-    return seconds, max(int(stat[21]) for stat in stats.values()) * os.sysconf("SC_PAGESIZE") / 2**20
+    listening = subprocess.check_output(
+        ["ss", "-Hltnp", f"sport >= :{PORT} and sport < :{PORT + NODES}"], text=True
+    )
+    stats = {
+        pid: Path(f"/proc/{pid}/stat").read_text().rsplit(")")[-1].split()
+        for pid in re.findall(r"pid=(\d+)", listening)
+    }
+    seconds = {
+        pid: (int(stat[11]) + int(stat[12])) / os.sysconf("SC_CLK_TCK")
+        for pid, stat in stats.items()
+    }
+    return seconds, max(int(stat[21]) for stat in stats.values()) * os.sysconf(
+        "SC_PAGESIZE"
+    ) / 2**20
 
 
 def spent_since(before):
@@ -120,13 +156,17 @@ class Report:
         for at in range(6):
             Client(at % NODES + 1).call([declare(1, f"busy-{at}")])
             self.figures.append(multiprocessing.Array("d", [0, now(), 0]))
-            multiprocessing.Process(target=stand_by, args=(f"busy-{at}", self.figures[-1]), daemon=True).start()
+            multiprocessing.Process(
+                target=stand_by, args=(f"busy-{at}", self.figures[-1]), daemon=True
+            ).start()
         time.sleep(1)
         before = usage()[0]
         time.sleep(3)
         self.usual = spent_since(before) / 3
         print(f"\n{BROKER}, {WORKLOAD} {COUNT:,}\n")
-        print("| step | others wait at most | their errors | at rest after | processor time | largest node | |")
+        print(
+            "| step | others wait at most | their errors | at rest after | processor time | largest node | |"
+        )
         print("|---" * 7 + "|")
         self.step("nothing happens", lambda: "")
 
@@ -145,12 +185,20 @@ class Report:
         spent = max(0, spent_since(before) - self.usual * (now() - began))
         wait = max(max(figures[0], now() - figures[1]) for figures in self.figures)
         errors = sum(figures[2] for figures in self.figures)
-        print(f"| {name} | {wait:.2f} s | {errors:.0f} | {rested:.0f} s | {spent:.1f} s | {usage()[1]:.0f} MiB | {remark} |", flush=True)
+        print(
+            f"| {name} | {wait:.2f} s | {errors:.0f} | {rested:.0f} s | {spent:.1f} s | {usage()[1]:.0f} MiB | {remark} |",
+            flush=True,
+        )
 
 
 def cluster(command, node):
     began = now()
-    subprocess.run([CLUSTER, command, str(node)], check=True, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+    subprocess.run(
+        [CLUSTER, command, str(node)],
+        check=True,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+    )
     if command == "start":
         return f"serves after {now() - began:.1f} s"
     time.sleep(2)
@@ -177,7 +225,10 @@ def idle(report):
 
 def fanout(report):
     names = [f"device-{at}" for at in range(COUNT)]
-    report.step("they are declared and bound", lambda: in_parallel(declare, names) and in_parallel(bind, names) and "")
+    report.step(
+        "they are declared and bound",
+        lambda: in_parallel(declare, names) and in_parallel(bind, names) and "",
+    )
     client = Client(2)
 
     def send():
@@ -193,7 +244,12 @@ def backlog(report):
     def fill():
         began = now()
         options = f"--quiet --queue-prefix deep --persistent --size 16 --confirm 10000 --publish-only --messages {COUNT // 4}"
-        perf = [Path(os.environ["WARREN_BIN"]) / "warren", "perf", "--uri", f"amqp://guest:guest@127.0.0.1:{PORT + 1}"]
+        perf = [
+            Path(os.environ["WARREN_BIN"]) / "warren",
+            "perf",
+            "--uri",
+            f"amqp://guest:guest@127.0.0.1:{PORT + 1}",
+        ]
         subprocess.run(perf + options.split(), check=True, stdout=subprocess.DEVNULL)
         return f"{COUNT / 4 / (now() - began):,.0f}/s"
 
@@ -202,7 +258,10 @@ def backlog(report):
     report.step("the leader is killed", lambda: cluster("kill", 2))
     report.step("it starts again", lambda: cluster("start", 2))
     report.step("a node gets an empty disk", lambda: lose_disk(3))
-    report.step("a purge", lambda: Client(1).call([method(1, (50, 30), b"\0\0" + text("deep-1") + b"\0")]) or "")
+    report.step(
+        "a purge",
+        lambda: Client(1).call([method(1, (50, 30), b"\0\0" + text("deep-1") + b"\0")]) or "",
+    )
 
 
 if __name__ == "__main__":

@@ -35,8 +35,18 @@ class Cluster:
 
     def ctl(self, *arguments):
         if self.broker == "warren":
-            return subprocess.run([os.environ["CLUSTER"], "ctl", "-q", *arguments], check=True, capture_output=True, text=True).stdout
-        return subprocess.run(["bash", os.environ["RABBITMQ"], "ctl", "-q", *arguments], check=True, capture_output=True, text=True).stdout
+            return subprocess.run(
+                [os.environ["CLUSTER"], "ctl", "-q", *arguments],
+                check=True,
+                capture_output=True,
+                text=True,
+            ).stdout
+        return subprocess.run(
+            ["bash", os.environ["RABBITMQ"], "ctl", "-q", *arguments],
+            check=True,
+            capture_output=True,
+            text=True,
+        ).stdout
 
     def leader(self, queue):
         """The index of the node that leads, once there is one."""
@@ -44,11 +54,15 @@ class Cluster:
         def find():
             if self.broker == "warren":
                 rows = json.loads(self.ctl("quorum_status", queue, "--formatter", "json"))
-                leader = next((row["Node Name"] for row in rows if row["Raft State"] == "leader"), None)
+                leader = next(
+                    (row["Node Name"] for row in rows if row["Raft State"] == "leader"), None
+                )
                 return leader and int(leader[-1]) - 1
             # The command-line tool takes longer than the interval being measured, so use HTTP.
             url = f"http://127.0.0.1:1{self.base}/api/queues/%2F/{queue}"
-            with_auth = urllib.request.Request(url, headers={"Authorization": "Basic Z3Vlc3Q6Z3Vlc3Q="})
+            with_auth = urllib.request.Request(
+                url, headers={"Authorization": "Basic Z3Vlc3Q6Z3Vlc3Q="}
+            )
             leader = json.load(urllib.request.urlopen(with_auth)).get("leader")
             return leader and int(leader.split("@")[0][-1]) - 1
 
@@ -58,12 +72,19 @@ class Cluster:
         os.kill(self.pids[node], signal.SIGKILL)
 
     def start(self, node):
-        command = [os.environ["CLUSTER"]] if self.broker == "warren" else ["bash", os.environ["RABBITMQ"]]
+        command = (
+            [os.environ["CLUSTER"]] if self.broker == "warren" else ["bash", os.environ["RABBITMQ"]]
+        )
         subprocess.run([*command, "start", str(node + 1)], check=True, capture_output=True)
         self.pids[node] = self.listener(node)
 
     def listener(self, node):
-        shown = subprocess.run(["ss", "-Hltnp", f"sport = :{self.base + node}"], check=True, capture_output=True, text=True).stdout
+        shown = subprocess.run(
+            ["ss", "-Hltnp", f"sport = :{self.base + node}"],
+            check=True,
+            capture_output=True,
+            text=True,
+        ).stdout
         return int(shown.split("pid=")[1].split(",")[0])
 
     def rss_mib(self):
@@ -142,7 +163,10 @@ def pauses(cluster, options, hit, repair):
             publisher.ending = True
         moment = time.monotonic()
         hit(leader)
-        await_(lambda: publisher.error or publisher.confirmed[-1] > moment + 0.1, "no confirms any more")
+        await_(
+            lambda: publisher.error or publisher.confirmed[-1] > moment + 0.1,
+            "no confirms any more",
+        )
         # Wait for 500 more confirms, because the publisher may stall more than once.
         enough = len(publisher.confirmed) + 500
         await_(lambda: publisher.error or len(publisher.confirmed) > enough, "no confirms any more")
@@ -189,7 +213,12 @@ def measure_failover(cluster, options):
         # A queue is led by the node through which it is declared.
         numbers = range(max(found, default=1), count)
         with ThreadPoolExecutor(clients) as pool:
-            list(pool.map(lambda client: declare(cluster, numbers[client::clients], client % 3), range(clients)))
+            list(
+                pool.map(
+                    lambda client: declare(cluster, numbers[client::clients], client % 3),
+                    range(clients),
+                )
+            )
         print(f"   {count:,} queues")
         found[count] = {"rss_mib": max(cluster.rss_mib()), **measure_kill(cluster, options)}
     return found
@@ -221,12 +250,28 @@ def measure_idle(cluster, options):
     elapsed = time.monotonic() - began
     used = [(end - start) / elapsed for start, end in zip(cpu, cluster.cpu_s())]
     grown = [(end - start) * 1024 / count for start, end in zip(before, after)]
-    return {"queues": count, "cpu_of_a_core_percent": 100 * max(used), "kib_per_queue": max(grown), "rss_mib": max(after)}
+    return {
+        "queues": count,
+        "cpu_of_a_core_percent": 100 * max(used),
+        "kib_per_queue": max(grown),
+        "rss_mib": max(after),
+    }
 
 
 def perf(cluster, *arguments):
     uri = f"amqp://guest:guest@127.0.0.1:{cluster.base}"
-    command = [os.environ["WARREN_PERF"], "--uri", uri, "-q", "--persistent", "--queue-type", "quorum", "--json", "-", *arguments]
+    command = [
+        os.environ["WARREN_PERF"],
+        "--uri",
+        uri,
+        "-q",
+        "--persistent",
+        "--queue-type",
+        "quorum",
+        "--json",
+        "-",
+        *arguments,
+    ]
     return json.loads(subprocess.run(command, check=True, capture_output=True, text=True).stdout)
 
 
@@ -240,8 +285,23 @@ def measure_deep(cluster, options):
     began = time.monotonic()
     cluster.start(leader)
     restart_s = time.monotonic() - began
-    drained = perf(cluster, "--drain", "--queue-prefix", "deep", "--prefetch", "500", "--ack-every", "100", "--delete")
-    return {"waiting": options.waiting, "rss_mib": rss, "restart_s": restart_s, "drained_per_s": drained["consumed"]["per_s"]}
+    drained = perf(
+        cluster,
+        "--drain",
+        "--queue-prefix",
+        "deep",
+        "--prefetch",
+        "500",
+        "--ack-every",
+        "100",
+        "--delete",
+    )
+    return {
+        "waiting": options.waiting,
+        "rss_mib": rss,
+        "restart_s": restart_s,
+        "drained_per_s": drained["consumed"]["per_s"],
+    }
 
 
 def disk_mib(cluster):
@@ -249,7 +309,9 @@ def disk_mib(cluster):
     for pid in cluster.pids:
         arguments = Path(f"/proc/{pid}/cmdline").read_text().split("\0")
         data = Path(arguments[arguments.index("--config") + 1]).parent / "data"
-        shown = subprocess.run(["du", "-sk", data], check=True, capture_output=True, text=True).stdout
+        shown = subprocess.run(
+            ["du", "-sk", data], check=True, capture_output=True, text=True
+        ).stdout
         used = max(used, int(shown.split()[0]) / 1024)
     return used
 
@@ -287,12 +349,22 @@ ROWS = [
     ("kill", ("pause_s",), "publisher's pause, leader's node killed, median (least to most)", "s"),
     ("freeze", ("pause_s",), "the same, node frozen", "s"),
     ("declare", ("declared_per_s",), "durable queues declared on one channel", "/s"),
-    ("idle", ("cpu_of_a_core_percent",), "idle queues: processor time of the busiest node", "% of a core"),
+    (
+        "idle",
+        ("cpu_of_a_core_percent",),
+        "idle queues: processor time of the busiest node",
+        "% of a core",
+    ),
     ("idle", ("kib_per_queue",), "idle queues: memory for each, largest node", "KiB"),
     ("deep", ("rss_mib",), "messages of 1 KiB waiting: memory of the largest node", "MiB"),
     ("deep", ("restart_s",), "the same: a killed leader's node back and ready", "s"),
     ("deep", ("drained_per_s",), "the same: consumed by one consumer", "/s"),
-    ("disk", ("grown_mib",), "disk that the largest node keeps after messages passed by a stuck one", "MiB"),
+    (
+        "disk",
+        ("grown_mib",),
+        "disk that the largest node keeps after messages passed by a stuck one",
+        "MiB",
+    ),
 ]
 COUNTS = {"idle": "queues", "deep": "waiting", "disk": "passed"}
 
@@ -312,10 +384,13 @@ def report(out):
         results.setdefault(measure, {})[broker] = json.loads(path.read_text())
     facts = dict(line.split("=", 1) for line in (out / "runs" / "facts").read_text().splitlines())
     lines = [
-        "# Nodes that die, many queues, deep queues", "",
+        "# Nodes that die, many queues, deep queues",
+        "",
         f"{facts['date']}, Warren at {facts['commit']}: three nodes on {facts['cores']} cores ({facts['cpu']}), "
-        f"{facts['memory_gib']} GiB, Linux {facts['kernel']}, {facts['disk']}.", "",
-        "| measured | Warren | RabbitMQ | unit |", "|---|---|---|---|",
+        f"{facts['memory_gib']} GiB, Linux {facts['kernel']}, {facts['disk']}.",
+        "",
+        "| measured | Warren | RabbitMQ | unit |",
+        "|---|---|---|---|",
     ]
     for measure, (figure,), what, unit in ROWS:
         found = results.get(measure, {})
@@ -330,11 +405,18 @@ def report(out):
             lines.append(f"| {what} | {' | '.join(cells)} | {unit} |")
     failover = results.get("failover", {})
     for count in max(failover.values(), key=len, default=[]):
-        cells = [cell(failover.get(broker, {}).get(count, {}).get("pause_s")) for broker in ("warren", "rabbitmq")]
-        lines.append(f"| publisher's pause, leader's node killed, with {int(count):,} queues | {' | '.join(cells)} | s |")
+        cells = [
+            cell(failover.get(broker, {}).get(count, {}).get("pause_s"))
+            for broker in ("warren", "rabbitmq")
+        ]
+        lines.append(
+            f"| publisher's pause, leader's node killed, with {int(count):,} queues | {' | '.join(cells)} | s |"
+        )
     text = "\n".join(lines) + "\n"
     (out / "survival.md").write_text(text)
-    (out / "survival.json").write_text(json.dumps({"facts": facts, "results": results}, indent=2) + "\n")
+    (out / "survival.json").write_text(
+        json.dumps({"facts": facts, "results": results}, indent=2) + "\n"
+    )
     print(text)
 
 

@@ -106,7 +106,9 @@ class Cluster:
 
     def unwire(self):
         for node in range(1, NODES + 1):
-            subprocess.run(["ip", "netns", "delete", self.space(node)], capture_output=True, check=False)
+            subprocess.run(
+                ["ip", "netns", "delete", self.space(node)], capture_output=True, check=False
+            )
 
     def config(self, node):
         return self.directory / f"node{node}.toml"
@@ -123,14 +125,20 @@ class Cluster:
             )
             log = (self.directory / f"node{node}.log").open("a")
             command = self.inside(node, self.bin / "warren", "--config", self.config(node))
-            self.processes[node] = subprocess.Popen(command, stdout=log, stderr=log, stdin=subprocess.DEVNULL)
+            self.processes[node] = subprocess.Popen(
+                command, stdout=log, stderr=log, stdin=subprocess.DEVNULL
+            )
         for node in range(1, NODES + 1):
             await_(lambda node=node: self.answers(node), READY_S, f"node {node} does not start")
         self.ctl(1, "add_user", USER, PASSWORD)
         self.ctl(1, "set_permissions", USER, ".*", ".*", ".*")
 
     def ctl(self, node, *arguments):
-        return sh(*self.inside(node, self.bin / "warren", "ctl", "--config", self.config(node), "-q", *arguments))
+        return sh(
+            *self.inside(
+                node, self.bin / "warren", "ctl", "--config", self.config(node), "-q", *arguments
+            )
+        )
 
     def answers(self, node):
         try:
@@ -154,7 +162,11 @@ class Cluster:
 
     def block(self, sender, receiver):
         """Drops packets from `sender` to `receiver`."""
-        sh(*self.inside(receiver, "iptables", "-w", "-A", "INPUT", "-s", address(sender), "-j", "DROP"))
+        sh(
+            *self.inside(
+                receiver, "iptables", "-w", "-A", "INPUT", "-s", address(sender), "-j", "DROP"
+            )
+        )
 
     def hears(self, receiver, sender):
         ping = self.inside(receiver, "ping", "-c", "1", "-W", "0.3", address(sender))
@@ -220,8 +232,12 @@ class Failure(Exception):
 
 def connect(node):
     parameters = pika.ConnectionParameters(
-        address(node), 5672, credentials=pika.PlainCredentials(USER, PASSWORD), heartbeat=30,
-        blocked_connection_timeout=60, socket_timeout=10,
+        address(node),
+        5672,
+        credentials=pika.PlainCredentials(USER, PASSWORD),
+        heartbeat=30,
+        blocked_connection_timeout=60,
+        socket_timeout=10,
     )
     return pika.BlockingConnection(parameters)
 
@@ -267,7 +283,13 @@ class Publisher(Client):
             self.next += 1
             self.attempted.add(value)
             try:
-                channel.basic_publish("", self.queue, value.encode(), pika.BasicProperties(delivery_mode=2), mandatory=True)
+                channel.basic_publish(
+                    "",
+                    self.queue,
+                    value.encode(),
+                    pika.BasicProperties(delivery_mode=2),
+                    mandatory=True,
+                )
             except NackError:
                 self.faults["nack"] += 1
                 continue
@@ -323,8 +345,11 @@ def declare(configuration, number):
         target = f"chaos-{number}-dead"
         channel.queue_declare(target, durable=True, arguments=dict(size))
         arguments |= {
-            "x-message-ttl": TTL_MS, "x-dead-letter-exchange": "", "x-dead-letter-routing-key": target,
-            "x-dead-letter-strategy": "at-least-once", "x-overflow": "reject-publish",
+            "x-message-ttl": TTL_MS,
+            "x-dead-letter-exchange": "",
+            "x-dead-letter-routing-key": target,
+            "x-dead-letter-strategy": "at-least-once",
+            "x-overflow": "reject-publish",
         }
     channel.queue_declare(source, durable=True, arguments=arguments)
     connection.close()
@@ -348,7 +373,9 @@ def check(publishers, consumers, configuration):
     if lost := confirmed - values:
         found.append(f"{len(lost)} confirmed messages were lost, such as {sorted(lost)[:5]}")
     if invented := values - attempted:
-        found.append(f"{len(invented)} messages came that nobody published, such as {sorted(invented)[:5]}")
+        found.append(
+            f"{len(invented)} messages came that nobody published, such as {sorted(invented)[:5]}"
+        )
     fresh = Counter(value for value, redelivered in got if not redelivered)
     if twice := [value for value, count in fresh.items() if count > 1]:
         found.append(f"{len(twice)} messages came twice and did not say so, such as {twice[:5]}")
@@ -370,9 +397,14 @@ def run(cluster, number, configuration, options, chance):
     source, target = declare(configuration, number)
     nodes = range(1, NODES + 1)
     publishers = [Publisher(node, source, f"p{node}") for node in nodes]
-    polling = {"asynchronous": [False] * NODES, "polling": [True] * NODES, "mixed": [node % 2 == 0 for node in nodes]}
+    polling = {
+        "asynchronous": [False] * NODES,
+        "polling": [True] * NODES,
+        "mixed": [node % 2 == 0 for node in nodes],
+    }
     consumers = [
-        Consumer(node, target, polls, configuration.dead_letters) for node, polls in zip(nodes, polling[configuration.consumers])
+        Consumer(node, target, polls, configuration.dead_letters)
+        for node, polls in zip(nodes, polling[configuration.consumers])
     ]
     for client in publishers + consumers:
         client.start()

@@ -39,7 +39,12 @@ DIRECT_REPLY = "amq.rabbitmq.reply-to"
 
 
 def cluster(*words):
-    return subprocess.run([harness.TOP / "deploy/cluster.sh", *map(str, words)], capture_output=True, text=True, check=False)
+    return subprocess.run(
+        [harness.TOP / "deploy/cluster.sh", *map(str, words)],
+        capture_output=True,
+        text=True,
+        check=False,
+    )
 
 
 def node_file(node, name):
@@ -64,18 +69,35 @@ def refusal(*words):
 class Source(harness.RabbitMQ):
     def __init__(self, tree):
         files, amqps, https = harness.certificates(), harness.free_port(), harness.free_port()
-        conf = "listeners.ssl.1 = 127.0.0.1:%d\nmanagement.ssl.port = %d\nlog.console.level = warning\n" % (amqps, https)
+        conf = (
+            "listeners.ssl.1 = 127.0.0.1:%d\nmanagement.ssl.port = %d\nlog.console.level = warning\n"
+            % (amqps, https)
+        )
         for start in ("ssl_options", "management.ssl"):
             conf += "{0}.certfile = {1}/cert.pem\n{0}.keyfile = {1}/key.pem\n".format(start, files)
-        super().__init__(conf, env={"RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": "+sbwt none +sbwtdcpu none +sbwtdio none"})
-        (self.dir / "enabled_plugins").write_text("[rabbitmq_management,rabbitmq_prometheus,rabbitmq_consistent_hash_exchange,rabbitmq_shovel].")
+        super().__init__(
+            conf,
+            env={"RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": "+sbwt none +sbwtdcpu none +sbwtdio none"},
+        )
+        (self.dir / "enabled_plugins").write_text(
+            "[rabbitmq_management,rabbitmq_prometheus,rabbitmq_consistent_hash_exchange,rabbitmq_shovel]."
+        )
         self.tree, self.password = tree, secrets.token_hex(12)
-        self.url = "https://mover:%s@localhost:%d?cacertfile=%s/ca.pem" % (self.password, https, files)
+        self.url = "https://mover:%s@localhost:%d?cacertfile=%s/ca.pem" % (
+            self.password,
+            https,
+            files,
+        )
         self.broker = Broker(tree, "127.0.0.1:%d" % self.port, "127.0.0.1:%d" % self.http_port)
 
     def __enter__(self):
         super().__enter__()
-        self.api("users/mover", brokers.GUEST, "PUT", {"password": self.password, "tags": "administrator"})
+        self.api(
+            "users/mover",
+            brokers.GUEST,
+            "PUT",
+            {"password": self.password, "tags": "administrator"},
+        )
         self.api("vhosts/%2F", brokers.GUEST, "DELETE")
         return self
 
@@ -84,7 +106,9 @@ class Source(harness.RabbitMQ):
         old = undo.enter_context(Vhost(self.broker, "move-" + secrets.token_hex(4)))
         old.api("PUT", "users", body={"password": old.name, "tags": ""})
         for user in (old.name, "mover"):
-            old.api("PUT", "permissions", user, body={"configure": ".*", "write": ".*", "read": ".*"})
+            old.api(
+                "PUT", "permissions", user, body={"configure": ".*", "write": ".*", "read": ".*"}
+            )
         undo.callback(old.api, "DELETE", "users")
         undo.callback(cluster, "ctl", "delete_user", old.name)
         undo.callback(cluster, "ctl", "delete_vhost", old.name)
@@ -93,7 +117,9 @@ class Source(harness.RabbitMQ):
 
 
 def channel_at(address, vhost):
-    channel = pika.BlockingConnection(pika.URLParameters("amqp://{0}:{0}@{1}/{0}".format(vhost.name, address))).channel()
+    channel = pika.BlockingConnection(
+        pika.URLParameters("amqp://{0}:{0}@{1}/{0}".format(vhost.name, address))
+    ).channel()
     channel.confirm_delivery()
     return channel
 
@@ -124,7 +150,9 @@ class Application(threading.Thread):
                         if addresses is not self.addresses:
                             break
             except (pika.exceptions.AMQPError, OSError) as error:
-                self.refusals += [error] * any(code in repr(error) for code in ("(403)", "(404)", "(406)", "(530)"))
+                self.refusals += [error] * any(
+                    code in repr(error) for code in ("(403)", "(404)", "(406)", "(530)")
+                )
                 time.sleep(0.05)
 
     def stop(self):
@@ -137,8 +165,17 @@ class Shop:
 
     def __init__(self, old):
         self.old, self.is_slow, self.pause_s = old, True, 0
-        self.confirmed, self.received = collections.defaultdict(set), collections.defaultdict(collections.Counter)
-        self.counts, self.last, self.faults, self.unordered, self.originals = collections.Counter(), {}, [], set(), set()
+        self.confirmed, self.received = (
+            collections.defaultdict(set),
+            collections.defaultdict(collections.Counter),
+        )
+        self.counts, self.last, self.faults, self.unordered, self.originals = (
+            collections.Counter(),
+            {},
+            [],
+            set(),
+            set(),
+        )
 
     def fill(self, messages, size):
         old = self.old
@@ -151,12 +188,19 @@ class Shop:
         for queue in FANNED:
             old.channel.queue_bind(queue, "news")
         old.declare("jobs", {"x-dead-letter-exchange": "again", **QUORUM}, "orders", "jobs.*")
-        old.declare("retry", {"x-dead-letter-exchange": "orders", "x-message-ttl": 1500}, "again", "jobs.*")
+        old.declare(
+            "retry", {"x-dead-letter-exchange": "orders", "x-message-ttl": 1500}, "again", "jobs.*"
+        )
         old.declare("calls")
         channel = old.channel.connection.channel()
         for number in range(messages):
             queue, body = QUEUES[number % len(QUEUES)], b"backlog %d" % number
-            channel.basic_publish("orders", queue + ".x", body.ljust(size), pika.BasicProperties(delivery_mode=2, user_id=USER))
+            channel.basic_publish(
+                "orders",
+                queue + ".x",
+                body.ljust(size),
+                pika.BasicProperties(delivery_mode=2, user_id=USER),
+            )
             self.confirmed[queue].add(body)
         until("the backlog is stored", lambda: sum(map(old.ready, QUEUES)) == messages)
         old.channel.connection.close()
@@ -169,12 +213,22 @@ class Shop:
             channel.confirm_delivery()
             while True:
                 self.counts[series] += 1
-                queue, body = random.choice(queues), ("%s %d" % (series, self.counts[series])).encode()
+                queue, body = (
+                    random.choice(queues),
+                    ("%s %d" % (series, self.counts[series])).encode(),
+                )
                 exchange, reached = ("news", queues) if series == "news" else ("orders", [queue])
-                channel.basic_publish(exchange, queue + ".x", body, pika.BasicProperties(delivery_mode=2, user_id=self.old.name))
+                channel.basic_publish(
+                    exchange,
+                    queue + ".x",
+                    body,
+                    pika.BasicProperties(delivery_mode=2, user_id=self.old.name),
+                )
                 for queue in reached:
                     self.confirmed[queue].add(body)
-                self.pause_s = max(self.pause_s, time.monotonic() - (confirmed_at or time.monotonic()))
+                self.pause_s = max(
+                    self.pause_s, time.monotonic() - (confirmed_at or time.monotonic())
+                )
                 confirmed_at = time.monotonic()
                 yield 0.02
 
@@ -183,8 +237,16 @@ class Shop:
     def take(self, channel, method, properties, body):
         queue, body = method.consumer_tag, body.rstrip()
         series, number = body.split()
-        address = (method.exchange, method.routing_key if series != b"news" else queue + ".x", properties.user_id)
-        if address != ("news" if series == b"news" else "orders", queue + ".x", USER if series == b"backlog" else self.old.name):
+        address = (
+            method.exchange,
+            method.routing_key if series != b"news" else queue + ".x",
+            properties.user_id,
+        )
+        if address != (
+            "news" if series == b"news" else "orders",
+            queue + ".x",
+            USER if series == b"backlog" else self.old.name,
+        ):
             self.faults.append("%s in %s has %s" % (body, queue, address))
         if queue == "jobs":
             deaths = (properties.headers or {}).get("x-death", [])
@@ -192,12 +254,16 @@ class Shop:
             # A repeat goes round beside its original, and a dead letter has no mark.
             self.last[body, "repeat"] = self.last.get((body, "repeat")) or method.redelivered
             if rejections != self.last.get(body, -1) + 1 and not self.last[body, "repeat"]:
-                self.faults.append("%s has %d deaths after %s" % (body, rejections, self.last.get(body)))
+                self.faults.append(
+                    "%s has %d deaths after %s" % (body, rejections, self.last.get(body))
+                )
             self.last[body] = rejections
             if rejections < RETRIES:
                 return channel.basic_reject(method.delivery_tag, requeue=False)
         elif not self.received[queue][body]:
-            is_late = int(number) < self.last.get((queue, series), 0) or (series == b"backlog" and (queue, b"orders") in self.last)
+            is_late = int(number) < self.last.get((queue, series), 0) or (
+                series == b"backlog" and (queue, b"orders") in self.last
+            )
             # When one of two consumers leaves, the other is active before the messages of the first are back.
             if is_late and not (queue == SINGLE and method.redelivered):
                 self.unordered.add(queue)
@@ -215,43 +281,66 @@ class Shop:
             waiting = collections.deque()
             channel.basic_qos(prefetch_count=20)
             for queue in queues:
-                channel.basic_consume(queue, lambda *delivery: waiting.append(delivery), consumer_tag=queue)
+                channel.basic_consume(
+                    queue, lambda *delivery: waiting.append(delivery), consumer_tag=queue
+                )
             while True:
-                for _ in range(min(len(waiting), 1 if self.is_slow and queues != ["jobs"] else len(waiting))):
+                for _ in range(
+                    min(len(waiting), 1 if self.is_slow and queues != ["jobs"] else len(waiting))
+                ):
                     self.take(*waiting.popleft())
                 yield 0.05 if self.is_slow else 0.002
 
         return work
 
     def server(self, channel):
-        channel.basic_consume("calls", lambda _, __, asked, body: channel.basic_publish("", asked.reply_to, body), auto_ack=True)
+        channel.basic_consume(
+            "calls",
+            lambda _, __, asked, body: channel.basic_publish("", asked.reply_to, body),
+            auto_ack=True,
+        )
         while True:
             yield 0.05
 
     def private(self, name):
         def work(channel):
-            queue = DIRECT_REPLY if name == "direct caller" else channel.queue_declare("", exclusive=True).method.queue
+            queue = (
+                DIRECT_REPLY
+                if name == "direct caller"
+                else channel.queue_declare("", exclusive=True).method.queue
+            )
             channel.basic_consume(queue, lambda *_: self.counts.update([name]), auto_ack=True)
             if name == "subscriber":
                 channel.queue_bind(queue, "news")
             while True:
                 if name != "subscriber":
-                    channel.basic_publish("", "calls", b"call", pika.BasicProperties(reply_to=queue))
+                    channel.basic_publish(
+                        "", "calls", b"call", pika.BasicProperties(reply_to=queue)
+                    )
                 yield 0.05
 
         return work
 
     def start(self):
-        works = {series: self.publisher(series, queues) for series, queues in (("orders", QUEUES), ("news", FANNED), ("jobs", ["jobs"]))}
+        works = {
+            series: self.publisher(series, queues)
+            for series, queues in (("orders", QUEUES), ("news", FANNED), ("jobs", ["jobs"]))
+        }
         works |= {name: self.private(name) for name in ("caller", "direct caller", "subscriber")}
         self.watched = list(works)
         shares = (QUEUES[:9], QUEUES[9:18], [SINGLE], [SINGLE], ["jobs"])
         works |= {"worker %d" % at: self.worker(queues) for at, queues in enumerate(shares)}
-        return [Application(name, self.old, work) for name, work in {**works, "server": self.server}.items()]
+        return [
+            Application(name, self.old, work)
+            for name, work in {**works, "server": self.server}.items()
+        ]
 
     def goes_on(self, when):
         before = self.counts.copy()
-        until("the applications work " + when, lambda: all(self.counts[name] > before[name] + 3 for name in self.watched))
+        until(
+            "the applications work " + when,
+            lambda: all(self.counts[name] > before[name] + 3 for name in self.watched),
+        )
 
 
 class Killer(threading.Thread):
@@ -268,12 +357,19 @@ class Killer(threading.Thread):
     def run(self):
         while self.stage and not self.has_killed:
             time.sleep(0.005)
-            for node, line in [(node, line) for node, log in self.logs.items() for line in log if "entered a stage" in line]:
+            for node, line in [
+                (node, line)
+                for node, log in self.logs.items()
+                for line in log
+                if "entered a stage" in line
+            ]:
                 self.node = self.node if "Locking" in line else node
                 if self.stage in line:
                     # Within the stage's work, not only before it.
                     time.sleep(random.uniform(0, 0.5 if self.stage == "Moving" else 0.05))
-                    os.kill(int(open(node_file(self.node, "pid")).read().split()[0]), signal.SIGKILL)
+                    os.kill(
+                        int(open(node_file(self.node, "pid")).read().split()[0]), signal.SIGKILL
+                    )
                     self.has_killed = True
                     return
 
@@ -296,43 +392,83 @@ def move(source, undo, options, stage):
     rows("start", source.url)
     waiting = random.sample(applications, len(applications))
     while waiting:
-        until("the status has the direct clients", lambda: sum(len(row["direct"]) for row in rows("status")) == len(waiting))
+        until(
+            "the status has the direct clients",
+            lambda: sum(len(row["direct"]) for row in rows("status")) == len(waiting),
+        )
         moving, waiting = waiting[:8], waiting[8:]
         for application in moving:
             application.addresses = ADDRESSES
-        until("applications have moved", lambda: all(application.address in ADDRESSES for application in moving))
+        until(
+            "applications have moved",
+            lambda: all(application.address in ADDRESSES for application in moving),
+        )
         go_on("while they move")
     for shop in shops:
         shop.pause_s = 0
     rows("switch")
     go_on("with Warren")
-    until("the migration ends by itself", lambda: time.sleep(0.5) or all(row["state"] == "done" for row in rows("status")))
+    until(
+        "the migration ends by itself",
+        lambda: time.sleep(0.5) or all(row["state"] == "done" for row in rows("status")),
+    )
     accounts = migrate("status", attempts=attempts)
     expect("a node was killed", killer.has_killed, bool(stage))
     for shop in shops:
         old, account = shop.old, accounts[shop.old.name]
         for publisher in shop.applications[:3]:
             publisher.stop()
-        shop.is_slow, old.broker = False, old.broker._replace(amqp=ADDRESSES[NODES.index(killer.node or 1) - 1])
+        shop.is_slow, old.broker = (
+            False,
+            old.broker._replace(amqp=ADDRESSES[NODES.index(killer.node or 1) - 1]),
+        )
         applications.append(Application("archivist", old, shop.worker([ARCHIVE])))
-        lost = lambda: {queue: count for queue, bodies in shop.confirmed.items() if (count := len(bodies - set(shop.received[queue])))}
+        lost = lambda: {
+            queue: count
+            for queue, bodies in shop.confirmed.items()
+            if (count := len(bodies - set(shop.received[queue])))
+        }
         with contextlib.suppress(Failed):
             until("all messages arrive", lambda: time.sleep(0.5) or not lost(), 120)
         shovelled = {row["queue"] for row in account["queues"] if "shovel" in row["remark"]}
         repeats = sum(got.total() - len(got) for got in shop.received.values())
-        figures = (sum(map(len, shop.confirmed.values())), repeats, shop.pause_s, estimate_ms / 1000, len(shovelled))
-        print("  %d confirmed, %d repeats; publishers paused for %.1f s (planned: %.1f s); %d queues had a rest" % figures)
+        figures = (
+            sum(map(len, shop.confirmed.values())),
+            repeats,
+            shop.pause_s,
+            estimate_ms / 1000,
+            len(shovelled),
+        )
+        print(
+            "  %d confirmed, %d repeats; publishers paused for %.1f s (planned: %.1f s); %d queues had a rest"
+            % figures
+        )
         expect("whether most messages came once", repeats < options.messages // 10, True)
         expect("lost messages", lost(), {})
         # The source may dead-letter an original that was not acknowledged in time, and a dead letter has no mark.
-        expect("faults", [fault for fault in shop.faults if not ("deaths" in fault and "jobs" in shovelled)], [])
+        expect(
+            "faults",
+            [fault for fault in shop.faults if not ("deaths" in fault and "jobs" in shovelled)],
+            [],
+        )
         expect("who has not come back", account["missing"], [])
-        users = {row["user"] for row in old.api("GET", "vhosts", "permissions") if not row["user"].startswith("warren-shovel-")}
+        users = {
+            row["user"]
+            for row in old.api("GET", "vhosts", "permissions")
+            if not row["user"].startswith("warren-shovel-")
+        }
         expect("the users of RabbitMQ's vhost", users, {"mover"})
         queues = lambda: source.api("queues/" + old.name, ("mover", source.password))[1]
-        until("RabbitMQ has no messages", lambda: time.sleep(0.5) or not any(row["messages"] for row in queues()))
+        until(
+            "RabbitMQ has no messages",
+            lambda: time.sleep(0.5) or not any(row["messages"] for row in queues()),
+        )
         expect("queues out of order", shop.unordered - shovelled if not stage else set(), set())
-    expect("refusals", [refusal for application in applications for refusal in application.refusals], [])
+    expect(
+        "refusals",
+        [refusal for application in applications for refusal in application.refusals],
+        [],
+    )
 
 
 def undone(source, undo, _):
@@ -352,9 +488,17 @@ def undone(source, undo, _):
     channel.connection.close()
     migrate("start", source.url)
     for _ in range(2):
-        expect("the reason names the queue", "undone: queue 'odd'" in (text := refusal("switch")) or text, True)
+        expect(
+            "the reason names the queue",
+            "undone: queue 'odd'" in (text := refusal("switch")) or text,
+            True,
+        )
     channel = channel_at(ADDRESSES[0], old)
-    expect("what the source has", [len(take_all(channel, "odd")), set(take_all(channel, "tired"))], [2, {b"tired"}])
+    expect(
+        "what the source has",
+        [len(take_all(channel, "odd")), set(take_all(channel, "tired"))],
+        [2, {b"tired"}],
+    )
     channel.connection.close()
     migrate("switch")
     expect("what has moved", take_all(channel_at(ADDRESSES[0], old), "unused"), [b"unused"])
@@ -364,8 +508,17 @@ def kinds(source, undo, _):
     old, bodies = source.vhost(undo), [b"%d" % number for number in range(50)]
     channel = channel_at(old.broker.amqp, old)
     old.channel.connection.close()
-    stream, dead = {"x-queue-type": "stream"}, {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "due"}
-    queues = {"log": stream, "late log": stream, "late": QUORUM, "expiring": {"x-expires": 20_000}, "shovelled": None}
+    stream, dead = (
+        {"x-queue-type": "stream"},
+        {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "due"},
+    )
+    queues = {
+        "log": stream,
+        "late log": stream,
+        "late": QUORUM,
+        "expiring": {"x-expires": 20_000},
+        "shovelled": None,
+    }
     queues |= {"timer": {"x-message-ttl": 12_000, **dead}, "due": None}
     channel.exchange_declare("shards", "x-consistent-hash", durable=True)
     for number in range(12):
@@ -373,10 +526,22 @@ def kinds(source, undo, _):
         channel.queue_bind("shard%d" % number, "shards", str(number % 3 + 1))
     for queue, arguments in queues.items():
         channel.queue_declare(queue, durable=True, arguments=arguments)
-    old.set("shovel", "own", {"src-uri": old.local, "src-exchange": "amq.fanout", "dest-uri": old.local, "dest-queue": "shovelled"})
+    old.set(
+        "shovel",
+        "own",
+        {
+            "src-uri": old.local,
+            "src-exchange": "amq.fanout",
+            "dest-uri": old.local,
+            "dest-queue": "shovelled",
+        },
+    )
     migrate("start", source.url)
     for body in bodies:
-        for exchange, key in [("shards", body), *[("", queue) for queue in queues if queue != "due"]]:
+        for exchange, key in [
+            ("shards", body),
+            *[("", queue) for queue in queues if queue != "due"],
+        ]:
             channel.basic_publish(exchange, key, body)
     channel.connection.close()
     migrate("switch", "--follow", "late", "--follow", "late log", "--follow", "timer")
@@ -386,14 +551,28 @@ def kinds(source, undo, _):
     for body in bodies:
         channel.basic_publish("shards", body, body)
     for shard in map(take_all, [channel] * 12, ["shard%d" % number for number in range(12)]):
-        expect("a shard's keys before and after", shard[: len(shard) // 2], shard[len(shard) // 2 :])
+        expect(
+            "a shard's keys before and after", shard[: len(shard) // 2], shard[len(shard) // 2 :]
+        )
     channel.basic_qos(prefetch_count=100)
     for queue in ("log", "late log", "late", "shovelled", "due"):
-        deliveries = channel.consume(queue, inactivity_timeout=60, arguments={"x-stream-offset": "first"} if "log" in queue else None)
-        expect("the messages of " + queue, sorted(next(deliveries)[2] or b"" for _ in bodies), sorted(bodies))
+        deliveries = channel.consume(
+            queue,
+            inactivity_timeout=60,
+            arguments={"x-stream-offset": "first"} if "log" in queue else None,
+        )
+        expect(
+            "the messages of " + queue,
+            sorted(next(deliveries)[2] or b"" for _ in bodies),
+            sorted(bodies),
+        )
         channel.cancel()
     expect("the source's own shovel", old.api("GET", "parameters/shovel"), [])
-    found = subprocess.run(["grep", "-rlF", source.password, os.environ["WARREN_CLUSTER_DIR"]], capture_output=True, text=True)
+    found = subprocess.run(
+        ["grep", "-rlF", source.password, os.environ["WARREN_CLUSTER_DIR"]],
+        capture_output=True,
+        text=True,
+    )
     expect("files with the source's password", found.stdout, "")
 
 
@@ -409,25 +588,53 @@ def sized(source, undo, _, queues, messages):
     estimate_ms = migrate("start", source.url) and migrate("plan", source.url)[old.name]["pause_ms"]
     channel = channel_at(ADDRESSES[0], old)
     report = migrate("switch", "--max-pause", 120)[old.name]
-    print("  clients paused for %.1f s (planned: %.1f s)" % (report["pause_ms"] / 1000, estimate_ms / 1000))
-    expect("the accounts", {(row["found"], row["moved"], row["left"], row["remark"]) for row in report["queues"]}, {(messages, messages, 0, "")})
-    deliveries = channel_at(ADDRESSES[0], old).consume(names[0], auto_ack=True, inactivity_timeout=60)
-    expect("the order", all(next(deliveries)[2] == b"%d" % number for number in range(messages)), True)
+    print(
+        "  clients paused for %.1f s (planned: %.1f s)"
+        % (report["pause_ms"] / 1000, estimate_ms / 1000)
+    )
+    expect(
+        "the accounts",
+        {(row["found"], row["moved"], row["left"], row["remark"]) for row in report["queues"]},
+        {(messages, messages, 0, "")},
+    )
+    deliveries = channel_at(ADDRESSES[0], old).consume(
+        names[0], auto_ack=True, inactivity_timeout=60
+    )
+    expect(
+        "the order", all(next(deliveries)[2] == b"%d" % number for number in range(messages)), True
+    )
 
 
-CASES = {"no faults": (move, None), **{"a node is killed in the stage " + stage: (move, stage) for stage in STAGES}}
+CASES = {
+    "no faults": (move, None),
+    **{"a node is killed in the stage " + stage: (move, stage) for stage in STAGES},
+}
 CASES |= {"switches are undone": (undone,), "queues of each kind": (kinds,)}
-CASES |= {"300 short queues": (sized, 300, 10), "more messages than one consumer can hold": (sized, 1, 70_000)}
+CASES |= {
+    "300 short queues": (sized, 300, 10),
+    "more messages than one consumer can hold": (sized, 1, 70_000),
+}
 
 
 def main():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--messages", type=int, default=40_000, help="the backlog of the busy vhosts (%(default)s)")
-    parser.add_argument("--size", type=int, default=256, help="the bytes in each of its messages (%(default)s)")
-    parser.add_argument("--only", default="", metavar="PATTERN", help="run only the cases whose names match this")
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument(
+        "--messages", type=int, default=40_000, help="the backlog of the busy vhosts (%(default)s)"
+    )
+    parser.add_argument(
+        "--size", type=int, default=256, help="the bytes in each of its messages (%(default)s)"
+    )
+    parser.add_argument(
+        "--only", default="", metavar="PATTERN", help="run only the cases whose names match this"
+    )
     options, results = parser.parse_args(), collections.Counter()
     with brokers.Warren() as warren:
-        os.environ |= {"WARREN_BIN": str(warren.dir), "WARREN_CLUSTER_DIR": str(warren.dir / "cluster")}
+        os.environ |= {
+            "WARREN_BIN": str(warren.dir),
+            "WARREN_CLUSTER_DIR": str(warren.dir / "cluster"),
+        }
         for version, tree in (("4", "rabbitmq"), ("3", "rabbitmq3")):
             cases = {"RabbitMQ %s: %s" % (version, name): case for name, case in CASES.items()}
             cases = {name: case for name, case in cases.items() if re.search(options.only, name)}

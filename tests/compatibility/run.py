@@ -21,7 +21,10 @@ from urllib.parse import quote
 
 HERE = Path(__file__).resolve().parent
 DIFFERENCES = HERE.parent.parent / "deploy" / "guide" / "differences-for-operators.md"
-ADMINISTRATOR = (os.environ.get("WARREN_TEST_USER", "guest"), os.environ.get("WARREN_TEST_PASSWORD", "guest"))
+ADMINISTRATOR = (
+    os.environ.get("WARREN_TEST_USER", "guest"),
+    os.environ.get("WARREN_TEST_PASSWORD", "guest"),
+)
 # The password of the users in the test tables, and its salted SHA-256 hash.
 PASSWORD = "mole"
 PASSWORD_HASH = "AQIDBCjX+s2bRWuHLBGFN7Hg+InHklOFS2snOFt1ZMTRm+Nh"
@@ -72,7 +75,9 @@ class Broker:
         """Whether the user's permissions allow the request."""
         status, text = self.request(method, *path, body=body, login=(user, PASSWORD))
         # RabbitMQ's API crashes while it reports the refusal of a routing key that is not ASCII.
-        has_crashed = self.is_rabbitmq and status == 500 and not body.get("routing_key", "").isascii()
+        has_crashed = (
+            self.is_rabbitmq and status == 500 and not body.get("routing_key", "").isascii()
+        )
         if status >= 300 and "refused" not in text.lower() and not has_crashed:
             raise Failed("%s %s: %d %s" % (method, "/".join(path), status, text))
         return status < 300
@@ -101,7 +106,13 @@ def facts(broker, vhost, user):
         if name != vhost:
             yield "vhost", name, metadata.get("description"), *metadata.get("tags", [])
         for queue in broker.api("GET", "queues", name):
-            yield "queue", queue["name"], queue["type"], queue.get("policy"), queue.get("operator_policy")
+            yield (
+                "queue",
+                queue["name"],
+                queue["type"],
+                queue.get("policy"),
+                queue.get("operator_policy"),
+            )
     for entry in own("exchanges"):
         yield "exchange", entry["name"], entry["type"]
     for entry in own("bindings"):
@@ -125,7 +136,9 @@ def facts(broker, vhost, user):
 
 
 def check_definitions(broker, row):
-    if "rabbitmq" in row and "`%s`" % row["difference"] not in DIFFERENCES.read_text(encoding="utf-8"):
+    if "rabbitmq" in row and "`%s`" % row["difference"] not in DIFFERENCES.read_text(
+        encoding="utf-8"
+    ):
         raise Failed("%s does not list `%s`" % (DIFFERENCES.name, row["difference"]))
     expected = row.get("rabbitmq", row) if broker.is_rabbitmq else row
     with broker.scope() as (vhost, user):
@@ -135,7 +148,9 @@ def check_definitions(broker, row):
 
         def observe():
             for words in facts(broker, vhost, user):
-                yield " ".join(str(word) for word in words if word not in (None, "")).replace(vhost, "$V")
+                yield " ".join(str(word) for word in words if word not in (None, "")).replace(
+                    vhost, "$V"
+                )
 
         if "before" in row:
             broker.api("POST", "definitions", body=expand(row["before"]))
@@ -156,7 +171,9 @@ def check_pattern(broker, row):
     names = matching + row.get("others", [])
     queues = list(filter(is_declarable, names))
     with broker.scope() as (vhost, user):
-        broker.api("PUT", "users", user, body={"password_hash": PASSWORD_HASH, "tags": "management"})
+        broker.api(
+            "PUT", "users", user, body={"password_hash": PASSWORD_HASH, "tags": "management"}
+        )
         broker.api("PUT", "permissions", vhost, ADMINISTRATOR[0], body=EVERYTHING)
         policy = {"pattern": pattern, "apply-to": "queues", "definition": {"max-length": 1}}
         for kind, name, body in (
@@ -175,11 +192,22 @@ def check_pattern(broker, row):
             return broker.permits(user, "PUT", "queues", vhost, queue, body={"durable": True})
 
         def may_publish(key):
-            message = {"routing_key": key, "properties": {}, "payload": "", "payload_encoding": "string"}
-            return broker.permits(user, "POST", "exchanges", vhost, "amq.topic", "publish", body=message)
+            message = {
+                "routing_key": key,
+                "properties": {},
+                "payload": "",
+                "payload_encoding": "string",
+            }
+            return broker.permits(
+                user, "POST", "exchanges", vhost, "amq.topic", "publish", body=message
+            )
 
         permitted = row.get("permits", matching)
-        expect("permission", list(filter(is_declarable, permitted)), lambda: filter(may_declare, queues))
+        expect(
+            "permission",
+            list(filter(is_declarable, permitted)),
+            lambda: filter(may_declare, queues),
+        )
         expect("topic permission", permitted, lambda: filter(may_publish, names))
         if row.get("costly"):
             return
@@ -187,24 +215,40 @@ def check_pattern(broker, row):
             broker.api("PUT", "queues", vhost, queue, body={"durable": True})
         for kind in ("policy", "operator_policy"):
             expect(
-                kind, list(filter(is_declarable, matching)),
-                lambda: [queue["name"] for queue in broker.api("GET", "queues", vhost) if queue.get(kind)],
+                kind,
+                list(filter(is_declarable, matching)),
+                lambda: [
+                    queue["name"] for queue in broker.api("GET", "queues", vhost) if queue.get(kind)
+                ],
             )
 
 
 def rows():
     """Yields each row with its label and the function that checks it."""
-    for table, key, check in (("definitions", "name", check_definitions), ("patterns", "pattern", check_pattern)):
+    for table, key, check in (
+        ("definitions", "name", check_definitions),
+        ("patterns", "pattern", check_pattern),
+    ):
         with open(HERE / (table + ".toml"), "rb") as file:
-            yield from (("%s: %s" % (table, row[key]), row, check) for row in tomllib.load(file)["row"])
+            yield from (
+                ("%s: %s" % (table, row[key]), row, check) for row in tomllib.load(file)["row"]
+            )
 
 
 def main():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     default = os.environ.get("WARREN_TEST_HTTP", "localhost:15672").split(",")[0]
-    parser.add_argument("address", nargs="?", default=default, help="HOST:PORT of the HTTP API (%(default)s)")
-    parser.add_argument("--rabbitmq", action="store_true", help="expect RabbitMQ's results where the two differ")
-    parser.add_argument("--only", default="", help="run the rows with this in their table's name or their own")
+    parser.add_argument(
+        "address", nargs="?", default=default, help="HOST:PORT of the HTTP API (%(default)s)"
+    )
+    parser.add_argument(
+        "--rabbitmq", action="store_true", help="expect RabbitMQ's results where the two differ"
+    )
+    parser.add_argument(
+        "--only", default="", help="run the rows with this in their table's name or their own"
+    )
     arguments = parser.parse_args()
     broker = Broker(arguments.address, arguments.rabbitmq)
     passed = failed = 0

@@ -9,7 +9,19 @@ import { chromium } from "playwright-core";
 import { Stage } from "./stage.js";
 
 const CASE_MS = 600_000;
-const FILES = ["access", "overview", "vhosts", "queues", "messages", "cluster", "forms", "commands", "mqtt", "names", "many"];
+const FILES = [
+  "access",
+  "overview",
+  "vhosts",
+  "queues",
+  "messages",
+  "cluster",
+  "forms",
+  "commands",
+  "mqtt",
+  "names",
+  "many",
+];
 
 const wanted = process.argv.slice(2);
 const shots = process.env.WARREN_TEST_SHOTS ?? "/tmp/warren-console";

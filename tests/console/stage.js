@@ -41,7 +41,8 @@ export async function until(condition, what) {
     } catch (error) {
       reason = error;
     }
-    if (Date.now() > end) throw new Error(`timed out waiting for ${what}${reason ? `: ${reason.message}` : ""}`);
+    if (Date.now() > end)
+      throw new Error(`timed out waiting for ${what}${reason ? `: ${reason.message}` : ""}`);
     await new Promise((resolve) => setTimeout(resolve, 100));
   }
 }
@@ -67,7 +68,10 @@ export class Stage {
   /** Waits until every node answers a GET of `path`, with something that satisfies `condition`. */
   async everywhere(path, condition = () => true) {
     for (let node = 1; node <= HTTP.length; node += 1) {
-      await until(async () => condition(await this.api("GET", path, undefined, { node })), `${path} on node ${node}`);
+      await until(
+        async () => condition(await this.api("GET", path, undefined, { node })),
+        `${path} on node ${node}`,
+      );
     }
   }
 
@@ -79,12 +83,26 @@ export class Stage {
   /**
    * Opens a page in a new browser context. Errors in the browser's console and requests to other hosts fail the case.
    */
-  async open({ base = this.address(), at = "", user = "guest", password = "guest", pollsFaster = true, ...options } = {}) {
-    const context = await this.browser.newContext({ viewport: { width: 1280, height: 900 }, reducedMotion: "reduce", ...options });
+  async open({
+    base = this.address(),
+    at = "",
+    user = "guest",
+    password = "guest",
+    pollsFaster = true,
+    ...options
+  } = {}) {
+    const context = await this.browser.newContext({
+      viewport: { width: 1280, height: 900 },
+      reducedMotion: "reduce",
+      ...options,
+    });
     this.#contexts.push(context);
     // The console refetches when its tab becomes visible. Fake that event every second, so that the cases need not wait
     // for the console's five-second polls.
-    if (pollsFaster) await context.addInitScript(() => setInterval(() => document.dispatchEvent(new Event("visibilitychange")), 1000));
+    if (pollsFaster)
+      await context.addInitScript(() =>
+        setInterval(() => document.dispatchEvent(new Event("visibilitychange")), 1000),
+      );
     return this.tab(context, { base, at, user, password });
   }
 
@@ -95,15 +113,18 @@ export class Stage {
     page.on("pageerror", (error) => this.#complaints.push(`the page failed: ${error.stack}`));
     page.on("console", (message) => {
       // Failed requests are not reported: some cases provoke refusals, and others stop nodes.
-      if (message.type() === "error" && !/Failed to load resource/.test(message.text())) this.#complaints.push(message.text());
+      if (message.type() === "error" && !/Failed to load resource/.test(message.text()))
+        this.#complaints.push(message.text());
     });
     page.on("requestfailed", (request) => {
       const { errorText } = request.failure();
-      if (request.resourceType() === "script" && errorText !== "net::ERR_ABORTED") console.log(`        ${request.url()}: ${errorText}`);
+      if (request.resourceType() === "script" && errorText !== "net::ERR_ABORTED")
+        console.log(`        ${request.url()}: ${errorText}`);
     });
     page.on("request", (request) => {
       const { origin, protocol } = new URL(request.url());
-      if (protocol !== "data:" && origin !== new URL(base).origin) this.#complaints.push(`a request to ${request.url()}`);
+      if (protocol !== "data:" && origin !== new URL(base).origin)
+        this.#complaints.push(`a request to ${request.url()}`);
     });
     page.on("dialog", (dialog) => {
       this.#complaints.push(`a script of somebody else ran: ${dialog.message()}`);
@@ -133,7 +154,10 @@ export class Stage {
 
   async loaded(page) {
     await page.locator("h1").first().waitFor();
-    await until(async () => (await page.getByText("Loading …").count()) === 0, `the data of ${page.url()}`);
+    await until(
+      async () => (await page.getByText("Loading …").count()) === 0,
+      `the data of ${page.url()}`,
+    );
   }
 
   /** Navigates within the console, and waits for the new page and its data. */
@@ -141,7 +165,14 @@ export class Stage {
     const previous = await page.locator("h1").elementHandle();
     const title = await previous.textContent();
     await page.evaluate((hash) => (location.hash = hash), place);
-    await until(() => previous.evaluate((heading, text) => !heading.isConnected || heading.textContent !== text, title), `the page ${place}`);
+    await until(
+      () =>
+        previous.evaluate(
+          (heading, text) => !heading.isConnected || heading.textContent !== text,
+          title,
+        ),
+      `the page ${place}`,
+    );
     await this.loaded(page);
   }
 
@@ -151,15 +182,24 @@ export class Stage {
     // The page's Content Security Policy blocks foreign scripts, so axe is injected through the debugger.
     if (!(await page.evaluate(() => "axe" in window))) await page.evaluate(AXE);
     const { violations } = await page.evaluate(() =>
-      window.axe.run(document, { resultTypes: ["violations"], runOnly: ["wcag2a", "wcag2aa", "wcag21a", "wcag21aa", "wcag22aa", "best-practice"] }),
+      window.axe.run(document, {
+        resultTypes: ["violations"],
+        runOnly: ["wcag2a", "wcag2aa", "wcag21a", "wcag21aa", "wcag22aa", "best-practice"],
+      }),
     );
-    const found = violations.map(({ id, help, nodes }) => `${id}: ${help}: ${nodes.map(({ html, any }) => `${html} ${any.map(({ message }) => message)}`).join("\n  ")}`);
+    const found = violations.map(
+      ({ id, help, nodes }) =>
+        `${id}: ${help}: ${nodes.map(({ html, any }) => `${html} ${any.map(({ message }) => message)}`).join("\n  ")}`,
+    );
     assert.deepEqual(found, [], `accessibility of ${what}`);
   }
 
   /** Waits until the page fits the screen without horizontal scrolling. */
   async fits(page, what) {
-    await until(() => page.evaluate(() => document.documentElement.scrollWidth <= innerWidth), `${what} to fit the screen`);
+    await until(
+      () => page.evaluate(() => document.documentElement.scrollWidth <= innerWidth),
+      `${what} to fit the screen`,
+    );
   }
 
   async api(method, path, body, { node = 1, user = "guest", password = "guest" } = {}) {
@@ -179,7 +219,8 @@ export class Stage {
     await this.api("PUT", path, {});
     // Retry the deletion: it can fail just after a node's restart, and leftover queues would show in later cases.
     const remove = async () => {
-      if ((await this.api("GET", "vhosts?columns=name")).some((vhost) => vhost.name === name)) await this.api("DELETE", path);
+      if ((await this.api("GET", "vhosts?columns=name")).some((vhost) => vhost.name === name))
+        await this.api("DELETE", path);
       return true;
     };
     this.undo(() => until(remove, `the deletion of ${name}`));
@@ -195,7 +236,9 @@ export class Stage {
   /** Opens an AMQP channel in confirm mode. */
   async channel(vhost = "/", { node = 1, name } = {}) {
     const address = `amqp://guest:guest@${AMQP[node - 1]}/${encodeURIComponent(vhost)}`;
-    const connection = await amqp.connect(address, { clientProperties: name ? { connection_name: name } : {} });
+    const connection = await amqp.connect(address, {
+      clientProperties: name ? { connection_name: name } : {},
+    });
     connection.on("error", () => {});
     this.#connections.push(connection);
     const channel = await connection.createConfirmChannel();
@@ -206,8 +249,17 @@ export class Stage {
   /** Opens an AMQP 1.0 connection. */
   amqp10(vhost, options) {
     const [host, port] = AMQP[0].split(":");
-    const connection = rhea.connect({ host, port, hostname: `vhost:${vhost}`, username: "guest", password: "guest", reconnect: false, ...options });
-    for (const event of ["error", "connection_error", "disconnected"]) connection.on(event, () => {});
+    const connection = rhea.connect({
+      host,
+      port,
+      hostname: `vhost:${vhost}`,
+      username: "guest",
+      password: "guest",
+      reconnect: false,
+      ...options,
+    });
+    for (const event of ["error", "connection_error", "disconnected"])
+      connection.on(event, () => {});
     this.undo(() => connection.close());
     return connection;
   }
@@ -219,7 +271,9 @@ export class Stage {
   async end() {
     await Promise.allSettled(this.#contexts.map((context) => context.close()));
     for (const action of this.#undo.reverse()) {
-      await Promise.resolve().then(action).catch((error) => console.log(`        afterwards: ${error.message}`));
+      await Promise.resolve()
+        .then(action)
+        .catch((error) => console.log(`        afterwards: ${error.message}`));
     }
     // Errors are ignored: deleting the virtual host has already closed most of the connections.
     await Promise.allSettled(this.#connections.map(async (connection) => connection.close()));

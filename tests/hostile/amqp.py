@@ -48,7 +48,11 @@ def look():
                 waiting.settimeout(timeout)
         if data.startswith(b"HTTP/1.1 "):
             see(f"http {data[9:12].decode()}")
-        while len(data) >= 8 and len(data) >= (end := struct.unpack(">I", data[3:7])[0] + 8) and data[end - 1] == 0xCE:
+        while (
+            len(data) >= 8
+            and len(data) >= (end := struct.unpack(">I", data[3:7])[0] + 8)
+            and data[end - 1] == 0xCE
+        ):
             if data[0] == METHOD:
                 see_method(data[7 : end - 1])
             data = data[end:]
@@ -103,11 +107,21 @@ def method(channel, class_id, method_id, arguments=b""):
 
 
 def login(user, password, properties):
-    return method(0, 10, 11, table(properties) + short("PLAIN") + long(f"\0{user}\0{password}") + short("en_US"))
+    return method(
+        0,
+        10,
+        11,
+        table(properties) + short("PLAIN") + long(f"\0{user}\0{password}") + short("en_US"),
+    )
 
 
 def consume(channel, queue, arguments=None, no_ack=False):
-    return method(channel, 60, 20, b"\0\0" + short(queue) + short("") + bytes([2 * no_ack]) + table(arguments or {}))
+    return method(
+        channel,
+        60,
+        20,
+        b"\0\0" + short(queue) + short("") + bytes([2 * no_ack]) + table(arguments or {}),
+    )
 
 
 def declare(channel, queue, durable=True, exclusive=False, arguments=None):
@@ -142,7 +156,10 @@ def publish(channel, key, body, exchange="", headers=None, expiration=None, repl
         flags |= 1 << 8
         properties += short(expiration)
     content = struct.pack(">HHQH", 60, 0, len(body), flags) + properties
-    parts = [method(channel, 60, 40, b"\0\0" + short(exchange) + short(key) + b"\0"), frame(HEADER, channel, content)]
+    parts = [
+        method(channel, 60, 40, b"\0\0" + short(exchange) + short(key) + b"\0"),
+        frame(HEADER, channel, content),
+    ]
     size = FRAME_MAX - 8
     parts += [frame(BODY, channel, body[at : at + size]) for at in range(0, len(body), size)]
     return b"".join(parts)

@@ -7,7 +7,17 @@ import struct
 import amqp
 
 SASL_HEADER, AMQP_HEADER = b"AMQP\3\1\0\0", b"AMQP\0\1\0\0"
-PERFORMATIVES = ["open", "begin", "attach", "flow", "transfer", "disposition", "detach", "end", "close"]
+PERFORMATIVES = [
+    "open",
+    "begin",
+    "attach",
+    "flow",
+    "transfer",
+    "disposition",
+    "detach",
+    "end",
+    "close",
+]
 ALL = 2**32 - 1
 # The largest payload that surely fits into a frame.
 PAYLOAD_MAX = 131_000
@@ -70,20 +80,38 @@ def begin(channel, window=ALL):
 
 def attach(channel, handle, address, receives=False, name=None):
     ends = described(0x28, [address]), described(0x29, [address])
-    return performative(channel, "attach", name or f"link {handle}", handle, receives, None, None, *ends, None, None, 0)
+    return performative(
+        channel,
+        "attach",
+        name or f"link {handle}",
+        handle,
+        receives,
+        None,
+        None,
+        *ends,
+        None,
+        None,
+        0,
+    )
 
 
 def flow(channel, handle, credit, window=ALL, count=0, drain=False, echo=False, properties=None):
-    return performative(channel, "flow", 0, window, 0, ALL, handle, count, credit, None, drain, echo, properties)
+    return performative(
+        channel, "flow", 0, window, 0, ALL, handle, count, credit, None, drain, echo, properties
+    )
 
 
 def transfer(channel, handle, payload, more=False, settled=False):
-    return performative(channel, "transfer", handle, 0, b"\xa0\0", 0, settled, more, payload=payload)
+    return performative(
+        channel, "transfer", handle, 0, b"\xa0\0", 0, settled, more, payload=payload
+    )
 
 
 def transfers(channel, handle, message):
     starts = range(0, len(message), PAYLOAD_MAX)
-    return b"".join(transfer(channel, handle, message[at : at + PAYLOAD_MAX], at != starts[-1]) for at in starts)
+    return b"".join(
+        transfer(channel, handle, message[at : at + PAYLOAD_MAX], at != starts[-1]) for at in starts
+    )
 
 
 def disposition(channel, first, last, state):
@@ -92,17 +120,29 @@ def disposition(channel, first, last, state):
 
 def management(channel, window=ALL):
     """Begins a session, and attaches the links for `request`."""
-    pair = attach(channel, 0, "/management", name="pair") + attach(channel, 1, "/management", True, "pair")
+    pair = attach(channel, 0, "/management", name="pair") + attach(
+        channel, 1, "/management", True, "pair"
+    )
     return begin(channel, window) + pair + flow(channel, 1, ALL, window)
 
 
 def request(channel, method, path, body=None):
-    return transfer(channel, 0, described(0x73, ["id", None, path, method, "$me"]) + described(0x77, body), settled=True)
+    return transfer(
+        channel,
+        0,
+        described(0x73, ["id", None, path, method, "$me"]) + described(0x77, body),
+        settled=True,
+    )
 
 
 def handshake():
     login = frame(0, described(0x41, [symbol("PLAIN"), sized(0xB0, b"\0guest\0guest")]), 1)
-    return SASL_HEADER + login + AMQP_HEADER + performative(0, "open", "hostile", f"vhost:{amqp.VHOST}")
+    return (
+        SASL_HEADER
+        + login
+        + AMQP_HEADER
+        + performative(0, "open", "hostile", f"vhost:{amqp.VHOST}")
+    )
 
 
 class Connection:
@@ -124,7 +164,9 @@ class Connection:
         """Returns the body of the next frame of one of these kinds."""
         while True:
             head = self.read(8)
-            body = b"" if head.startswith(b"AMQP") else self.read(int.from_bytes(head[:4], "big") - 8)
+            body = (
+                b"" if head.startswith(b"AMQP") else self.read(int.from_bytes(head[:4], "big") - 8)
+            )
             if body and head[5] == 0:
                 name = PERFORMATIVES[body[2] - 0x10]
                 error = name in ("detach", "end", "close") and re.search(rb"amqp:[a-z:-]+", body)

@@ -104,7 +104,9 @@ def request_without_end(end, request, answer):
     """Sends `request(channel, name)` with a new name each time, on 100 channels at once."""
     connection = with_channels(100)
     for _ in until(end):
-        connection.send(b"".join(request(channel, random.randbytes(6).hex()) for channel in range(1, 101)))
+        connection.send(
+            b"".join(request(channel, random.randbytes(6).hex()) for channel in range(1, 101))
+        )
         for _ in range(100):
             connection.expect(*answer)
 
@@ -243,7 +245,9 @@ def a_direct_reply_names_a_thousand_requesters(end, me):
     replier, _requesters, (name,) = with_requesters(me, 1)
     forged = [name[:-4] + b"%04d" % number for number in range(1000)]
     replier.confirm()
-    repeat(end, lambda: replier.call(publish(1, name, bytes(1 << 20), headers={"CC": forged}), 60, 80))
+    repeat(
+        end, lambda: replier.call(publish(1, name, bytes(1 << 20), headers={"CC": forged}), 60, 80)
+    )
 
 
 @case
@@ -274,7 +278,9 @@ def bindings_have_large_tables(end, me):
         key = next(number, None)
         if key is None:
             return time.sleep(0.1)
-        return connection.call(amqp.bind(1, queue, "amq.fanout", str(key), {"a": [None] * 120_000}), 50, 21)
+        return connection.call(
+            amqp.bind(1, queue, "amq.fanout", str(key), {"a": [None] * 120_000}), 50, 21
+        )
 
     repeat(end, bind)
 
@@ -298,7 +304,11 @@ def bind_without_end(end, me, kind, key, arguments):
     name, connection = f"hostile.{me}", Connection(port())
     connection.queue(name)
     connection.call(amqp.exchange(1, name, kind), 40, 11)
-    request_without_end(end, lambda channel, new: amqp.bind(channel, name, name, new + key, {new: 1} | arguments), (50, 21))
+    request_without_end(
+        end,
+        lambda channel, new: amqp.bind(channel, name, name, new + key, {new: 1} | arguments),
+        (50, 21),
+    )
 
 
 @case
@@ -335,7 +345,11 @@ def queues_are_declared_without_end(end, me):
 @expects("consume-ok", "refused 506")
 def consumers_have_large_arguments(end, me):
     Connection(port()).queue(f"hostile.{me}")
-    request_without_end(end, lambda channel, _: amqp.consume(channel, f"hostile.{me}", {"a": bytes(120_000)}), (60, 21))
+    request_without_end(
+        end,
+        lambda channel, _: amqp.consume(channel, f"hostile.{me}", {"a": bytes(120_000)}),
+        (60, 21),
+    )
 
 
 @with_messages(20_000, 0)
@@ -377,7 +391,9 @@ def thousands_of_consumers_share_a_channel_limit(end, me):
     connection = Connection(port())
     connection.call(method(1, 60, 10, struct.pack(">IHB", 0, 5_000, 1)), 60, 11)
     connection.send(amqp.consume(1, BACKLOG) * 10_000)
-    limits = itertools.cycle(method(1, 60, 10, struct.pack(">IHB", 0, limit, 1)) for limit in (1, 15_000, 5_000))
+    limits = itertools.cycle(
+        method(1, 60, 10, struct.pack(">IHB", 0, limit, 1)) for limit in (1, 15_000, 5_000)
+    )
     for limit, _ in zip(limits, until(end)):
         connection.call(limit, 60, 11)
 
@@ -394,7 +410,9 @@ def sockets_stay_open_after_close_ok(end, me):
     connections = []
     for _ in until(end):
         connections = connections[-1500:] + [Connection(PORTS[0])]
-        connections[-1].call(method(0, 10, 50, struct.pack(">H", 200) + short("") + bytes(4)), 10, 51)
+        connections[-1].call(
+            method(0, 10, 50, struct.pack(">H", 200) + short("") + bytes(4)), 10, 51
+        )
 
 
 @case
@@ -465,7 +483,9 @@ def messages_are_begun_and_not_finished(end, me):
     for channel in range(2, 2000):
         connection.open(channel)
         data = begun[:1] + struct.pack(">H", channel) + begun[3:]
-        connection.send(data + frame(amqp.HEADER, channel, header) + frame(amqp.BODY, channel, bytes(100_000)))
+        connection.send(
+            data + frame(amqp.HEADER, channel, header) + frame(amqp.BODY, channel, bytes(100_000))
+        )
         if time.monotonic() > end:
             break
 
@@ -484,7 +504,11 @@ def transactions_are_not_committed(end, me):
 def small_messages_in_a_transaction_keep_read_buffers(end, me):
     connection = with_channels(2)
     connection.call(method(1, 90, 10), 90, 11)
-    flood(end, connection, publish(1, "none", b"", headers={"CC": ["none"]}) + publish(2, "none", bytes(100_000)))
+    flood(
+        end,
+        connection,
+        publish(1, "none", b"", headers={"CC": ["none"]}) + publish(2, "none", bytes(100_000)),
+    )
 
 
 @case
@@ -513,7 +537,9 @@ def with_fanout(name, count):
     connection = Connection(port())
     connection.call(amqp.exchange(1, name, "fanout"), 40, 11)
     for number in range(count):
-        connection.queue(f"{name}.{number}", durable=False, exclusive=True, arguments={"x-max-length": 0})
+        connection.queue(
+            f"{name}.{number}", durable=False, exclusive=True, arguments={"x-max-length": 0}
+        )
         connection.call(amqp.bind(1, f"{name}.{number}", name, ""), 50, 21)
     return connection
 
@@ -535,7 +561,9 @@ def a_large_history_goes_to_dozens_of_queues(end, me):
     connection = with_fanout(name, 50)
     connection.call(amqp.exchange(1, history, "x-recent-history"), 40, 11)
     connection.send(publish(1, "", bytes(1 << 20), history) * 20)
-    connection.send(method(1, 40, 30, b"\0\0" + short(name) + short(history) + short("") + b"\0" + table({})))
+    connection.send(
+        method(1, 40, 30, b"\0\0" + short(name) + short(history) + short("") + b"\0" + table({}))
+    )
     stay(end)
 
 
@@ -584,7 +612,9 @@ def headers_are_compared_by_the_thousand(end, me):
     connection.queue(f"hostile.{me}")
     for number in range(200):
         arguments = {"x-match": "any"} | {f"{number}.{name}": name for name in range(100)}
-        connection.call(amqp.bind(1, f"hostile.{me}", f"hostile.{me}", str(number), arguments), 50, 21)
+        connection.call(
+            amqp.bind(1, f"hostile.{me}", f"hostile.{me}", str(number), arguments), 50, 21
+        )
         if time.monotonic() > end:
             break
     message = publish(1, "x", b"", f"hostile.{me}", {f"other.{name}": name for name in range(4000)})
@@ -594,7 +624,11 @@ def headers_are_compared_by_the_thousand(end, me):
 def declare_headers_exchanges():
     connection = with_channels(100)
     for batch in range(50):
-        connection.send(b"".join(amqp.exchange(channel, f"{batch}.{channel}", "headers") for channel in range(1, 101)))
+        connection.send(
+            b"".join(
+                amqp.exchange(channel, f"{batch}.{channel}", "headers") for channel in range(1, 101)
+            )
+        )
         for _ in range(100):
             connection.expect(40, 11)
     connection.close()
@@ -681,7 +715,11 @@ def messages_expire_as_fast_as_they_are_published(end, me):
 @expects("refused 406 .* 'x-dead-letter-routing-key'")
 def a_dead_letter_key_is_too_long(end, me):
     connection = Connection(port())
-    arguments = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "k" * 256, "x-message-ttl": 0}
+    arguments = {
+        "x-dead-letter-exchange": "",
+        "x-dead-letter-routing-key": "k" * 256,
+        "x-message-ttl": 0,
+    }
     connection.queue(f"hostile.{me}", arguments=arguments)
     flood(end, connection, publish(1, f"hostile.{me}", b""))
 
@@ -748,7 +786,9 @@ def dead_letters_have_thousands_of_routing_keys(end, me):
         connection.queue(name, arguments={"x-dead-letter-exchange": target, "x-message-ttl": 0})
         connection.call(amqp.exchange(1, name, "fanout"), 40, 11)
         connection.call(amqp.bind(1, name, name, ""), 50, 21)
-    keys = [bytes(key) for key in itertools.product(range(ord("a"), ord("z") + 1), repeat=3)][:16_000]
+    keys = [bytes(key) for key in itertools.product(range(ord("a"), ord("z") + 1), repeat=3)][
+        :16_000
+    ]
     message = publish(1, "", b"", f"hostile.{me}.first", {"CC": keys})
     connection.confirm()
     repeat(end, lambda: connection.call(message, 60, 80))
@@ -786,9 +826,16 @@ def queues_come_and_go(end, me):
 
 def ask(verb, path, body=None):
     """Sends a request to the HTTP API of the bystander's node, reads the response, and returns its status."""
-    connection = http.client.HTTPConnection("127.0.0.1", HTTP[0], timeout=REACH_S, source_address=(amqp.source, 0))
+    connection = http.client.HTTPConnection(
+        "127.0.0.1", HTTP[0], timeout=REACH_S, source_address=(amqp.source, 0)
+    )
     with contextlib.closing(connection), contextlib.suppress(http.client.HTTPException):
-        connection.request(verb, f"/api{path}", body, {"authorization": "Basic " + b64encode(b"guest:guest").decode()})
+        connection.request(
+            verb,
+            f"/api{path}",
+            body,
+            {"authorization": "Basic " + b64encode(b"guest:guest").decode()},
+        )
         response = connection.getresponse()
         amqp.see(f"http {response.status}")
         response.read()
@@ -853,7 +900,10 @@ def messages_with_large_headers_are_browsed(end, me):
 @expects("http 200")
 def browsed_messages_are_never_read(end, me):
     path = f"/api/warren/queues/{amqp.VHOST}/{BACKLOG}/messages?body_max=4000000".encode()
-    request = b"GET %s HTTP/1.1\r\nhost: x\r\nauthorization: Basic %s\r\n\r\n" % (path, b64encode(b"guest:guest"))
+    request = b"GET %s HTTP/1.1\r\nhost: x\r\nauthorization: Basic %s\r\n\r\n" % (
+        path,
+        b64encode(b"guest:guest"),
+    )
     sockets = [amqp.connect(HTTP[0], 1) for _ in range(15)]
     for reader in sockets:
         reader.sendall(request)

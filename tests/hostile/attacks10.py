@@ -24,7 +24,9 @@ def modified(annotation):
 def damaged(original):
     changed = bytearray(original)
     for _ in range(random.randint(1, 3)):
-        changed[random.randrange(len(changed))] = random.choice([0, 0x40, 0xFF, random.randrange(256)])
+        changed[random.randrange(len(changed))] = random.choice(
+            [0, 0x40, 0xFF, random.randrange(256)]
+        )
     return bytes(changed)
 
 
@@ -45,18 +47,29 @@ def any_frame():
 
 
 @with_messages(100, 100, QUORUM)
-@expects("close amqp:decode-error", "close amqp:connection:framing-error", "end amqp:session:unattached-handle", "transfer")
+@expects(
+    "close amqp:decode-error",
+    "close amqp:connection:framing-error",
+    "end amqp:session:unattached-handle",
+    "transfer",
+)
 def amqp10_any_bytes_and_frames_in_any_order(end, me):
-    start = management(0) + begin(1) + attach(1, 0, QUEUE) + attach(1, 1, QUEUE, True) + flow(1, 1, 5)
+    start = (
+        management(0) + begin(1) + attach(1, 0, QUEUE) + attach(1, 1, QUEUE, True) + flow(1, 1, 5)
+    )
     with amqp.connect(port(), 20) as stranger:
         stranger.sendall(damaged(handshake()))
     Connection(port()).call(random.randbytes(100), "close")
     for _ in until(end):
         frames = [any_frame() for _ in range(12)]
-        frames = [frame(one[7], damaged(one[8:])) if random.random() < 0.1 else one for one in frames]
+        frames = [
+            frame(one[7], damaged(one[8:])) if random.random() < 0.1 else one for one in frames
+        ]
         connection = Connection(port())
         connection.call(start, "transfer")
-        connection.call(b"".join(frames) + transfer(1, 0, data(b"more")) + performative(0, "close"), "close")
+        connection.call(
+            b"".join(frames) + transfer(1, 0, data(b"more")) + performative(0, "close"), "close"
+        )
 
 
 @case
@@ -65,8 +78,16 @@ def amqp10_values_cost_more_than_their_bytes(end, me):
     nested = b"\x45"
     for _ in range(10_000):
         nested = value([nested])
-    costly = [nested, nulls(ALL), value([nulls(1000)] * 10_000), bytes(100_000), b"\0\x44" * 50_000 + b"\x40"]
-    messages = [described(0x74, {"key": one}) + data(b"") for one in costly] + [b"\0\x53\x75\xa0\0" * 200_000]
+    costly = [
+        nested,
+        nulls(ALL),
+        value([nulls(1000)] * 10_000),
+        bytes(100_000),
+        b"\0\x44" * 50_000 + b"\x40",
+    ]
+    messages = [described(0x74, {"key": one}) + data(b"") for one in costly] + [
+        b"\0\x53\x75\xa0\0" * 200_000
+    ]
     for one in costly:
         Connection(port()).call(begin(0) + flow(0, None, None, properties={"key": one}), "close")
     connection = Connection(PORTS[0])
@@ -111,7 +132,10 @@ def amqp10_receivers_close_their_windows(end, me):
         link = performative(channel, "attach", "link", 0, True, None, None, source)
         for connection in connections:
             with contextlib.suppress(amqp.Closed, OSError):
-                connection.call(begin(channel, window) + link + flow(channel, 0, ALL if me else 1, window), "attach")
+                connection.call(
+                    begin(channel, window) + link + flow(channel, 0, ALL if me else 1, window),
+                    "attach",
+                )
                 for _ in range(window):
                     connection.expect("transfer")
                 amqp.see("stalled")
@@ -122,14 +146,24 @@ def amqp10_receivers_close_their_windows(end, me):
 @expects("transfer", "detach$", "flooded")
 def amqp10_floods_of_links_flows_and_dispositions(end, me):
     connection = Connection(PORTS[0])
-    connection.call(begin(0) + attach(0, 0, QUEUE, True) + flow(0, 0, ALL), "attach" if me else "transfer")
+    connection.call(
+        begin(0) + attach(0, 0, QUEUE, True) + flow(0, 0, ALL), "attach" if me else "transfer"
+    )
     if me:
         channels = range(1, 64)
-        frames = b"".join(attach(one, 0, QUEUE, True) + performative(one, "detach", 0, True) for one in channels)
+        frames = b"".join(
+            attach(one, 0, QUEUE, True) + performative(one, "detach", 0, True) for one in channels
+        )
         connection.call(performative(0, "end") + b"".join(map(begin, channels)) + frames, "detach")
     else:
-        flows = flow(0, 0, 0, echo=True) + flow(0, 0, 2**30, drain=True) + disposition(0, 2**30, 2**31, ACCEPTED)
-        frames = b"".join(flows * 50 + disposition(0, 0, 2**30, modified("a" * 15_000)) for _ in range(10))
+        flows = (
+            flow(0, 0, 0, echo=True)
+            + flow(0, 0, 2**30, drain=True)
+            + disposition(0, 2**30, 2**31, ACCEPTED)
+        )
+        frames = b"".join(
+            flows * 50 + disposition(0, 0, 2**30, modified("a" * 15_000)) for _ in range(10)
+        )
     flood(end, connection, frames)
 
 
@@ -141,7 +175,10 @@ def amqp10_small_management_requests_have_large_answers(end, me):
     connection.send(management(0))
     for number in range(10):
         binding = {"source": "amq.direct", "destination_queue": BACKLOG, "binding_key": "key"}
-        connection.call(request(0, "POST", "/bindings", binding | {"arguments": {str(number): "a" * 50_000}}), "transfer")
+        connection.call(
+            request(0, "POST", "/bindings", binding | {"arguments": {str(number): "a" * 50_000}}),
+            "transfer",
+        )
     requests = request(1, "GET", f"/bindings?src=amq.direct&dstq={BACKLOG}&key=key") * 1000
     if me:
         connection.call(management(1, window=0) + requests, "end")

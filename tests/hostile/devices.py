@@ -37,11 +37,22 @@ def connect(client_id, is_persistent=False, will=None):
     properties = b"\x05\x11" + struct.pack(">I", 3600) if is_persistent else b"\0"
     last_words = b"\0" + string(f"wills/{client_id}") + string(will) if will else b""
     login = string(f"{amqp.VHOST}:guest") + string("guest")
-    return packet(0x10, string("MQTT") + bytes([5, flags, 0, 0]) + properties + string(client_id) + last_words + login)
+    return packet(
+        0x10,
+        string("MQTT")
+        + bytes([5, flags, 0, 0])
+        + properties
+        + string(client_id)
+        + last_words
+        + login,
+    )
 
 
 def publish(topic, payload, qos=0, number=1, retain=False):
-    return packet(0x30 | qos << 1 | retain, string(topic) + (struct.pack(">H", number) if qos else b"") + b"\0" + payload)
+    return packet(
+        0x30 | qos << 1 | retain,
+        string(topic) + (struct.pack(">H", number) if qos else b"") + b"\0" + payload,
+    )
 
 
 def subscribe(filters, qos=0):
@@ -75,7 +86,12 @@ class Device:
                 if byte < 128:
                     break
             body = self.read(size)
-            code = {"connack": body[1:2], "disconnect": body[:1], "puback": body[2:3], "suback": body[-1:]}.get(name, b"")
+            code = {
+                "connack": body[1:2],
+                "disconnect": body[:1],
+                "puback": body[2:3],
+                "suback": body[-1:],
+            }.get(name, b"")
             amqp.see(f"{name} {code.hex()}")
             if name == answer:
                 return body
@@ -96,14 +112,21 @@ def any_packet():
 @case
 @expects("disconnect 81", "disconnect 82", "publish", "pubcomp")
 def mqtt_any_bytes_and_packets_in_any_order(end, me):
-    for port, data in [(MQTT[0], damaged(connect("a"))), (WEBSOCKET[0], damaged(UPGRADE)), (WEBSOCKET[0], UPGRADE)]:
+    for port, data in [
+        (MQTT[0], damaged(connect("a"))),
+        (WEBSOCKET[0], damaged(UPGRADE)),
+        (WEBSOCKET[0], UPGRADE),
+    ]:
         with amqp.connect(port, 20) as stranger:
             stranger.sendall(data + random.randbytes(100))
     Device().call(b"\x36\0", "disconnect")
     for _ in until(end):
         packets = [any_packet() for _ in range(20)]
         # The length stays, or the node would wait for more.
-        packets = [one[:2] + damaged(one[2:]) if one != PING and random.random() < 0.03 else one for one in packets]
+        packets = [
+            one[:2] + damaged(one[2:]) if one != PING and random.random() < 0.03 else one
+            for one in packets
+        ]
         device = Device(random.choice(MQTT), f"device{me}", is_persistent=random.random() < 0.5)
         device.call(b"".join(packets) + PING, "pong")
         device.call(connect("again"), "disconnect")
@@ -126,7 +149,9 @@ def mqtt_strangers_and_idle_devices_take_all_files(end, me):
 @expects("disconnect 95", "all sent")
 def mqtt_packets_never_end(end, me):
     Device().call(b"\x30" + length(200 << 20), "disconnect")
-    rests = dict.fromkeys((Device().socket for _ in range(40)), memoryview(publish("a", bytes(15 << 20)))[:-1])
+    rests = dict.fromkeys(
+        (Device().socket for _ in range(40)), memoryview(publish("a", bytes(15 << 20)))[:-1]
+    )
     for _ in until(end):
         for ready in select.select([], [one for one, rest in rests.items() if rest], [], 0.1)[1]:
             rests[ready] = rests[ready][ready.send(rests[ready]) :]
@@ -152,7 +177,11 @@ def mqtt_subscribers_do_not_read(end, me):
     for number, device in enumerate(devices):
         device.call(subscribe(["all", f"{me}/{number}"], me), "suback")
     topics = ["all"] + [f"{me}/{number}" for number in range(len(devices))]
-    flood(end, Device(), b"".join(publish(topic, bytes(200_000), me, 1 + at) for at, topic in enumerate(topics)))
+    flood(
+        end,
+        Device(),
+        b"".join(publish(topic, bytes(200_000), me, 1 + at) for at, topic in enumerate(topics)),
+    )
 
 
 @case
@@ -162,11 +191,16 @@ def mqtt_floods_of_filters_that_all_match(end, me):
     device = Device(MQTT[me])
     if me:
         for rounds, _ in enumerate(until(end)):
-            filters = [f"{random.randbytes(4).hex()}/+/{'a' * 200}" for _ in range(1 << min(rounds, 10))]
+            filters = [
+                f"{random.randbytes(4).hex()}/+/{'a' * 200}" for _ in range(1 << min(rounds, 10))
+            ]
             device.call(subscribe(filters), "suback")
             device.call(unsubscribe(filters), "unsuback")
     else:
-        device.call(subscribe(["/".join("+a"[bits >> at & 1] for at in range(10)) for bits in range(1024)]), "suback")
+        device.call(
+            subscribe(["/".join("+a"[bits >> at & 1] for at in range(10)) for bits in range(1024)]),
+            "suback",
+        )
         flood(end, Device(), publish("/".join("a" * 10), b"") * 10_000)
 
 
@@ -178,7 +212,9 @@ def mqtt_floods_of_retained_messages_and_searches(end, me):
         for _ in until(end):
             topics = (f"many/{random.randbytes(4).hex()}/{'a/' * 100}" for _ in range(500))
             last = publish(next(topics), b"last", 1, retain=True)
-            device.call(b"".join(publish(one, bytes(100), retain=True) for one in topics) + last, "puback")
+            device.call(
+                b"".join(publish(one, bytes(100), retain=True) for one in topics) + last, "puback"
+            )
     else:
         device.call(publish("one", b"1", retain=True) + subscribe(["one"]), "publish")
         flood(end, device, subscribe(["+/+/none", "#"] * 100))
@@ -189,6 +225,9 @@ def mqtt_floods_of_retained_messages_and_searches(end, me):
 def mqtt_takeovers_with_large_wills_and_unreleased_messages(end, me):
     for _ in until(end):
         old = Device(random.choice(MQTT), "contested", is_persistent=True, will=bytes(60_000))
-        old.call(b"".join(publish("a", bytes(1000), 2, random.randint(1, 500)) for _ in range(50)), "pubrec")
+        old.call(
+            b"".join(publish("a", bytes(1000), 2, random.randint(1, 500)) for _ in range(50)),
+            "pubrec",
+        )
         Device(random.choice(MQTT), "contested", will=bytes(60_000))
         old.call(b"", "disconnect")

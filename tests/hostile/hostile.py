@@ -119,7 +119,11 @@ def disk_probe(stop, report):
 
 
 def missing(attack, seen):
-    return [pattern for pattern in attack.expected if not any(re.match(pattern, answer) for answer in seen)]
+    return [
+        pattern
+        for pattern in attack.expected
+        if not any(re.match(pattern, answer) for answer in seen)
+    ]
 
 
 def attacker(attack, end, me, answers):
@@ -185,7 +189,10 @@ class Outcome:
         """Prints the final result, and returns whether the case has failed."""
         while self.is_open():
             time.sleep(0.1)
-        print(f"{'FAILED' if self.wrong else 'ok    '} {self.name}: {'; '.join([self.figures, *self.wrong])}", flush=True)
+        print(
+            f"{'FAILED' if self.wrong else 'ok    '} {self.name}: {'; '.join([self.figures, *self.wrong])}",
+            flush=True,
+        )
         return bool(self.wrong)
 
 
@@ -203,7 +210,9 @@ def run(outcome, earlier, prepare, attack, p99_max_ms, seconds=SECONDS):
         start(bystander, port, ready, stop, of_bystander)
         ready.acquire(timeout=PATIENCE_S)
     end = time.monotonic() + seconds
-    answers = [multiprocessing.Array("c", 8000, lock=False) for _ in range(ATTACKERS if attack else 0)]
+    answers = [
+        multiprocessing.Array("c", 8000, lock=False) for _ in range(ATTACKERS if attack else 0)
+    ]
     attackers = [start(attacker, attack, end, number, own) for number, own in enumerate(answers)]
     growth = peak = files = 0
 
@@ -244,7 +253,9 @@ def run(outcome, earlier, prepare, attack, p99_max_ms, seconds=SECONDS):
         (STRICT and p99 > p99_max_ms, "a bystander waited too long"),
     ]
     disk_p99 = quantile(of_disk.get(timeout=PATIENCE_S), 0.99)
-    figures = f"p50 {quantile(times, 0.5):.1f} ms, p99 {p99:.1f} ms (a bare sync: {disk_p99:.1f} ms)"
+    figures = (
+        f"p50 {quantile(times, 0.5):.1f} ms, p99 {p99:.1f} ms (a bare sync: {disk_p99:.1f} ms)"
+    )
     figures += f", {files} files, {growth:+.0f} MiB"
     if refusals:
         figures += f"; {refusals[0]}"

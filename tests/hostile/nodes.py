@@ -29,7 +29,9 @@ SLOW_READS = Path(os.environ["WARREN_CLUSTER_DIR"], "slow-reads")
 
 def pids():
     """The process ids of the nodes that run."""
-    status = subprocess.run([os.environ["WARREN_TEST_NODES"], "status"], capture_output=True, text=True, check=False)
+    status = subprocess.run(
+        [os.environ["WARREN_TEST_NODES"], "status"], capture_output=True, text=True, check=False
+    )
     return re.findall(r"^node \d: pid (\d+)", status.stdout, re.MULTILINE)
 
 
@@ -51,7 +53,9 @@ def open_files(pid):
 
 def api(method, path):
     headers = {"authorization": "Basic " + b64encode(b"guest:guest").decode()}
-    request = urllib.request.Request(f"http://127.0.0.1:{HTTP[0]}/api{path}", method=method, headers=headers)
+    request = urllib.request.Request(
+        f"http://127.0.0.1:{HTTP[0]}/api{path}", method=method, headers=headers
+    )
     urllib.request.urlopen(request, timeout=PATIENCE_S).close()
 
 

@@ -48,13 +48,18 @@ class Client:
                 self.buffer += more
             found, self.buffer = self.buffer.split(b"\0", 1)
             command, header = found.decode(errors="replace").lstrip().split("\n")[:2]
-            amqp.see(f"{command} {header.removeprefix('message:')}" if command == "ERROR" else command)
+            amqp.see(
+                f"{command} {header.removeprefix('message:')}" if command == "ERROR" else command
+            )
             if command == answer:
                 return
 
 
 def any_frame():
-    name, destination = random.choice("ab"), random.choice(["/queue/a", "/topic/a", "/exchange/amq.fanout", "/other/a"])
+    name, destination = (
+        random.choice("ab"),
+        random.choice(["/queue/a", "/topic/a", "/exchange/amq.fanout", "/other/a"]),
+    )
     within = random.choice([{}, {"transaction": name}])
     return random.choice([
         frame("SEND", b"body", destination=destination, reply_to=f"/temp-queue/{name}", **within),
@@ -66,9 +71,14 @@ def any_frame():
 
 
 @case
-@expects("ERROR Bad frame", "ERROR Bad transaction", "ERROR Unknown destination", "MESSAGE", "RECEIPT")
+@expects(
+    "ERROR Bad frame", "ERROR Bad transaction", "ERROR Unknown destination", "MESSAGE", "RECEIPT"
+)
 def stomp_any_bytes_and_frames_in_any_order(end, me):
-    for port, data in [(STOMP[0], damaged(CONNECT)), (WEB_STOMP[0], UPGRADE.replace(b"mqtt", b"v12.stomp"))]:
+    for port, data in [
+        (STOMP[0], damaged(CONNECT)),
+        (WEB_STOMP[0], UPGRADE.replace(b"mqtt", b"v12.stomp")),
+    ]:
         with amqp.connect(port, 20) as stranger:
             stranger.sendall(data + random.randbytes(100))
     for _ in until(end):
@@ -82,11 +92,16 @@ def stomp_any_bytes_and_frames_in_any_order(end, me):
 @expects("ERROR precondition_failed", "flooded")
 def stomp_transactions_and_frames_never_end(end, me):
     """One attacker exceeds the limit for a connection's transactions. The other stays below it on many connections."""
-    begin, send = frame("BEGIN", transaction=1), frame("SEND", b"x" * (3 << 20), destination="a", transaction=1)
+    begin, send = (
+        frame("BEGIN", transaction=1),
+        frame("SEND", b"x" * (3 << 20), destination="a", transaction=1),
+    )
     if me:
         Client(STOMP[1]).call(begin + send * 30, "ERROR")
         return
-    rests = dict.fromkeys((Client(first=begin).socket for _ in range(40)), memoryview(send * 6)[:-1])
+    rests = dict.fromkeys(
+        (Client(first=begin).socket for _ in range(40)), memoryview(send * 6)[:-1]
+    )
     for _ in until(end):
         for ready in select.select([], [one for one, rest in rests.items() if rest], [], 0.1)[1]:
             rests[ready] = rests[ready][ready.send(rests[ready]) :]
@@ -108,7 +123,9 @@ def stomp_clients_stop_one_byte_after_a_large_frame(end, me):
 @with_messages(1000, 250_000)
 @expects("MESSAGE", "flooded")
 def stomp_clients_read_neither_messages_nor_receipts(end, me):
-    subscribe = frame("SUBSCRIBE", id=1, destination=f"/amq/queue/{BACKLOG}", ack=["auto", "client"][me])
+    subscribe = frame(
+        "SUBSCRIBE", id=1, destination=f"/amq/queue/{BACKLOG}", ack=["auto", "client"][me]
+    )
     clients = [Client(first=subscribe) for _ in range(20)]
     clients[0].call(b"", "MESSAGE")
     flood(end, Client(), frame("SEND", destination="/topic/none", receipt="r" * 60_000))
@@ -136,7 +153,10 @@ def stomp_floods_of_subscriptions_and_temporary_queues(end, me):
     client = Client(STOMP[me])
     client.call(frame("SEND", destination="a", receipt=1))
     if me:
-        frames = (frame("SEND", destination="/topic/a", reply_to=f"/temp-queue/{name}") for name in range(50_000))
+        frames = (
+            frame("SEND", destination="/topic/a", reply_to=f"/temp-queue/{name}")
+            for name in range(50_000)
+        )
     else:
         frames = (frame("SUBSCRIBE", destination="a", id=name) for name in range(50_000))
     # The node would otherwise work through what the kernel holds, during the next case.
@@ -153,7 +173,16 @@ def web_stomp_floods_of_fragments_pings_and_heart_beats(end, me):
     page.socket.sendall(UPGRADE.replace(b"mqtt", b"v12.stomp") + masked(TEXT, b"") + fragments)
     if any(line.endswith(b"CONNECTED\n") for line in page.socket.makefile("rb")):
         amqp.see("upgraded and connected")
-    flood(end, page, (masked(PING, bytes(125)) if me else masked(CONTINUATION, b"") + masked(CONTINUATION, b"\n")) * 10_000)
+    flood(
+        end,
+        page,
+        (
+            masked(PING, bytes(125))
+            if me
+            else masked(CONTINUATION, b"") + masked(CONTINUATION, b"\n")
+        )
+        * 10_000,
+    )
 
 
 @case

@@ -26,7 +26,9 @@ def strangers_begin_a_login(end, me):
 @case
 @expects("start")
 def strangers_announce_a_large_frame(end, me):
-    strangers(end, PORTS, b"AMQP\0\0\x09\x01" + struct.pack(">BHI", 1, 0, 0xFFFF_FFF0) + bytes(4000))
+    strangers(
+        end, PORTS, b"AMQP\0\0\x09\x01" + struct.pack(">BHI", 1, 0, 0xFFFF_FFF0) + bytes(4000)
+    )
 
 
 @case
@@ -38,7 +40,9 @@ def strangers_connect_to_the_cluster_port(end, me):
 @case
 @expects("connected")
 def strangers_speak_http2_to_the_cluster_port(end, me):
-    strangers(end, CLUSTER, b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes([0, 0, 0, 4, 0, 0, 0, 0, 0]))
+    strangers(
+        end, CLUSTER, b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes([0, 0, 0, 4, 0, 0, 0, 0, 0])
+    )
 
 
 @case
@@ -62,7 +66,11 @@ def strangers_ask_for_a_path_of_slashes(end, me):
 @case
 @expects("http 200")
 def strangers_send_http_bodies(end, me):
-    strangers(end, HTTP, b"GET /api/version HTTP/1.1\r\nhost: x\r\ncontent-length: 1000000\r\n\r\n" + bytes(999_999))
+    strangers(
+        end,
+        HTTP,
+        b"GET /api/version HTTP/1.1\r\nhost: x\r\ncontent-length: 1000000\r\n\r\n" + bytes(999_999),
+    )
 
 
 @case
@@ -74,14 +82,20 @@ def strangers_ask_for_metrics_and_read_nothing(end, me):
 @case
 @expects("http 400")
 def strangers_filter_metrics_with_a_huge_expression(end, me):
-    strangers(end, METRICS, b"GET /metrics/per-object?queue=%s HTTP/1.1\r\nhost: x\r\n\r\n" % (b"(.)" * 10_000))
+    strangers(
+        end,
+        METRICS,
+        b"GET /metrics/per-object?queue=%s HTTP/1.1\r\nhost: x\r\n\r\n" % (b"(.)" * 10_000),
+    )
 
 
 @case
 @expects("http 400")
 def strangers_filter_metrics_with_unicode_classes(end, me):
     expression = b"(?iu)" + b"%5Cp%7BAny%7D" * 140
-    strangers(end, METRICS, b"GET /metrics/per-object?queue=%s HTTP/1.1\r\nhost: x\r\n\r\n" % expression)
+    strangers(
+        end, METRICS, b"GET /metrics/per-object?queue=%s HTTP/1.1\r\nhost: x\r\n\r\n" % expression
+    )
 
 
 @case
@@ -104,7 +118,11 @@ def passwords_are_guessed(end, me):
 @expects("http 401")
 def passwords_are_guessed_over_http(end, me):
     credentials = b64encode(b"guest:" + random.randbytes(9).hex().encode())
-    strangers(end, HTTP, b"GET /api/whoami HTTP/1.1\r\nhost: x\r\nauthorization: Basic %s\r\n\r\n" % credentials)
+    strangers(
+        end,
+        HTTP,
+        b"GET /api/whoami HTTP/1.1\r\nhost: x\r\nauthorization: Basic %s\r\n\r\n" % credentials,
+    )
 
 
 @case
@@ -124,7 +142,9 @@ def methods_are_random(end, me):
         connection = Connection(port())
         for _ in range(100):
             ids = random.choice([10, 20, 40, 50, 60, 85, 90]), random.randrange(130)
-            connection.send(method(random.randrange(3), *ids, random.randbytes(random.randrange(40))))
+            connection.send(
+                method(random.randrange(3), *ids, random.randbytes(random.randrange(40)))
+            )
         connection.expect(0, 0)
 
     repeat(end, send)

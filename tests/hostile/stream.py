@@ -7,10 +7,23 @@ import struct
 import amqp
 from nodes import STREAM
 
-DECLARE_PUBLISHER, PUBLISH, CONFIRM, PUBLISH_ERROR, QUERY_SEQUENCE, DELETE_PUBLISHER, SUBSCRIBE, DELIVER = range(1, 9)
-CREDIT, STORE_OFFSET, QUERY_OFFSET, UNSUBSCRIBE, CREATE, DELETE, METADATA, METADATA_UPDATE = range(9, 17)
+(
+    DECLARE_PUBLISHER,
+    PUBLISH,
+    CONFIRM,
+    PUBLISH_ERROR,
+    QUERY_SEQUENCE,
+    DELETE_PUBLISHER,
+    SUBSCRIBE,
+    DELIVER,
+) = range(1, 9)
+CREDIT, STORE_OFFSET, QUERY_OFFSET, UNSUBSCRIBE, CREATE, DELETE, METADATA, METADATA_UPDATE = range(
+    9, 17
+)
 PEER_PROPERTIES, SASL_HANDSHAKE, AUTHENTICATE, TUNE, OPEN, CLOSE, HEARTBEAT, ROUTE = range(17, 25)
-PARTITIONS, CONSUMER_UPDATE, VERSIONS, STATS, CREATE_SUPER, DELETE_SUPER, RESOLVE_OFFSET = range(25, 32)
+PARTITIONS, CONSUMER_UPDATE, VERSIONS, STATS, CREATE_SUPER, DELETE_SUPER, RESOLVE_OFFSET = range(
+    25, 32
+)
 RESPONSE = 0x8000
 OK = 1
 FIRST, LAST, NEXT = (struct.pack(">H", kind) for kind in (1, 2, 3))
@@ -32,7 +45,9 @@ def texts(items):
 
 
 def pairs(fields):
-    return struct.pack(">I", len(fields)) + b"".join(text(key) + text(value) for key, value in fields.items())
+    return struct.pack(">I", len(fields)) + b"".join(
+        text(key) + text(value) for key, value in fields.items()
+    )
 
 
 def frame(key, fields=b"", version=1):
@@ -72,12 +87,21 @@ def sub_entry(compression, messages, plain_len, data):
 
 
 def publish(number, entries, first_id=0):
-    numbered = (struct.pack(">Q", id_) + entry for id_, entry in zip(itertools.count(first_id), entries))
+    numbered = (
+        struct.pack(">Q", id_) + entry for id_, entry in zip(itertools.count(first_id), entries)
+    )
     return frame(PUBLISH, struct.pack(">BI", number, len(entries)) + b"".join(numbered))
 
 
 def subscribe(number, stream, start=FIRST, credit=10, properties=None):
-    return request(SUBSCRIBE, bytes([number]), text(stream), start, struct.pack(">H", credit), pairs(properties or {}))
+    return request(
+        SUBSCRIBE,
+        bytes([number]),
+        text(stream),
+        start,
+        struct.pack(">H", credit),
+        pairs(properties or {}),
+    )
 
 
 def member_of(group):

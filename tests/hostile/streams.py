@@ -14,7 +14,17 @@ import stream
 from attacks import BACKLOG, case, expects, flood, stay, until, with_messages, with_setup
 from attacks10 import damaged
 from nodes import PORTS, STREAM
-from stream import Client, create, declare_publisher, pairs, publish, request, sub_entry, subscribe, text
+from stream import (
+    Client,
+    create,
+    declare_publisher,
+    pairs,
+    publish,
+    request,
+    sub_entry,
+    subscribe,
+    text,
+)
 
 # The default of `amqp.message_size_max`.
 PLAIN_BYTES_MAX = 16 << 20
@@ -29,8 +39,21 @@ def reset_on_close(client):
 
 def any_frame():
     name, number = random.choice("ab"), random.randrange(2)
-    start = random.choice([stream.FIRST, stream.LAST, stream.at_offset(2**64 - 1), stream.at_time(-1), stream.at_time(2**62)])
-    lie = sub_entry(random.randrange(6), random.choice([0, 1, 65_535]), random.choice([0, 9, 2**32 - 1]), random.randbytes(9))
+    start = random.choice(
+        [
+            stream.FIRST,
+            stream.LAST,
+            stream.at_offset(2**64 - 1),
+            stream.at_time(-1),
+            stream.at_time(2**62),
+        ]
+    )
+    lie = sub_entry(
+        random.randrange(6),
+        random.choice([0, 1, 65_535]),
+        random.choice([0, 9, 2**32 - 1]),
+        random.randbytes(9),
+    )
     in_group = {**stream.member_of("group"), "super-stream": "super"}
     return random.choice([
         declare_publisher(number, name, random.choice(["", "producer"])),
@@ -59,7 +82,11 @@ def any_change():
 @case
 @expects("close 0d", "confirm", "publish error", "chunk", "consumer update", "stream gone")
 def stream_any_bytes_and_frames_in_any_order_while_streams_come_and_go(end, me):
-    for data in [damaged(stream.authenticate("guest", "guest")), any_frame(), random.randbytes(100)]:
+    for data in [
+        damaged(stream.authenticate("guest", "guest")),
+        any_frame(),
+        random.randbytes(100),
+    ]:
         with amqp.connect(STREAM[0], 20) as stranger:
             stranger.sendall(data)
     client = Client(random.choice(STREAM))
@@ -76,7 +103,9 @@ def stream_any_bytes_and_frames_in_any_order_while_streams_come_and_go(end, me):
 def stream_strangers_do_not_read_their_responses(end, me):
     """These requests need no login, and their responses are many times as long."""
     greeting = request(stream.PEER_PROPERTIES, pairs({}))
-    stranger = reset_on_close(types.SimpleNamespace(socket=amqp.connect(STREAM[0], 20), buffer=bytearray()))
+    stranger = reset_on_close(
+        types.SimpleNamespace(socket=amqp.connect(STREAM[0], 20), buffer=bytearray())
+    )
     stranger.socket.sendall(greeting)
     Client.frame(stranger)
     flood(end, stranger, (request(stream.SASL_HANDSHAKE) if me else greeting) * 20_000)
@@ -93,7 +122,9 @@ def stream_clients_read_neither_chunks_nor_responses(end, me):
     client.send(stream.credit(0, 1))
     client.expect(stream.CREDIT | stream.RESPONSE)
     refused = stream.credit(0, 1) * 1000 + publish(0, [amqp.long(b"")] * 1000)
-    flood(end, client, request(stream.METADATA, stream.texts([BACKLOG] * 10_000)) if me else refused)
+    flood(
+        end, client, request(stream.METADATA, stream.texts([BACKLOG] * 10_000)) if me else refused
+    )
 
 
 def publish_bombs():
@@ -133,7 +164,10 @@ def stream_bombs_are_read_in_other_protocols(end, me):
 @expects("response 0b", "confirm")
 def stream_floods_of_names_for_offsets_and_producers(end, me):
     """A stream keeps each name on all its replicas, and has a limit of its own for them."""
-    client, names = reset_on_close(Client(STREAM[me])), (random.randbytes(127).hex() for _ in itertools.count())
+    client, names = (
+        reset_on_close(Client(STREAM[me])),
+        (random.randbytes(127).hex() for _ in itertools.count()),
+    )
     streams = [f"names.{number}" for number in range(20)]
     for name in streams:
         client.call(create(name))
@@ -161,7 +195,13 @@ def stream_floods_of_filters_and_of_members_that_never_respond(end, me):
         client.call(create("a"))
         with contextlib.suppress(amqp.Closed):
             for number, _ in zip(range(256), until(end)):
-                client.call(subscribe(number, "a", properties=filters if me else stream.member_of(str(number % 16))))
+                client.call(
+                    subscribe(
+                        number,
+                        "a",
+                        properties=filters if me else stream.member_of(str(number % 16)),
+                    )
+                )
 
 
 @case

@@ -22,7 +22,13 @@ COMPOSES = {"debian": "docker-compose", "current": CACHE / "compose" / "bin" / "
 
 def attempt(*command, **options):
     options = {"stdin": subprocess.DEVNULL, "timeout": 4 * PATIENCE, **options}
-    return subprocess.run(list(map(str, command)), stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, **options)
+    return subprocess.run(
+        list(map(str, command)),
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        **options,
+    )
 
 
 def run(*command, **options):
@@ -55,7 +61,9 @@ def await_start(container):
 
     def has_started():
         log = subprocess.run(["docker", "logs", container], capture_output=True, text=True)
-        assert docker("inspect", "-f", "{{.State.Running}}", container) == "true\n", log.stdout + log.stderr
+        assert docker("inspect", "-f", "{{.State.Running}}", container) == "true\n", (
+            log.stdout + log.stderr
+        )
         return STARTED in log.stdout
 
     until(container + " has started", has_started)
@@ -70,9 +78,16 @@ def write(files):
 
 def compose(services, files=None):
     """Starts services of our image, each in a container of its name. The first one publishes port 5672."""
-    services = {name: {"image": "warren", "container_name": name, **service} for name, service in services.items()}
+    services = {
+        name: {"image": "warren", "container_name": name, **service}
+        for name, service in services.items()
+    }
     next(iter(services.values())).setdefault("ports", ["5672:5672"])
-    mounted = [volume.split(":")[0] for service in services.values() for volume in service.get("volumes", [])]
+    mounted = [
+        volume.split(":")[0]
+        for service in services.values()
+        for volume in service.get("volumes", [])
+    ]
     volumes = {name: {} for name in mounted if name.isalnum()}
     write({**(files or {}), "docker-compose.yml": {"services": services, "volumes": volumes}})
     run("docker-compose", "up", "-d")
@@ -88,14 +103,19 @@ def start_three_nodes(version="current"):
     line = three_nodes(version)
     os.environ["RABBITMQ_ERLANG_COOKIE"] = "a cookie that is long enough"
     run(*line, "up", "-d", "--no-build")
-    names = [docker("inspect", "-f", "{{.Name}}", run(*line, "ps", "-q", node).strip())[1:-1] for node in "abc"]
+    names = [
+        docker("inspect", "-f", "{{.Name}}", run(*line, "ps", "-q", node).strip())[1:-1]
+        for node in "abc"
+    ]
     for name in names:
         await_start(name)
     return names
 
 
 def address(container):
-    return docker("inspect", "-f", "{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}", container).strip()
+    return docker(
+        "inspect", "-f", "{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}", container
+    ).strip()
 
 
 def connect(url):
@@ -128,7 +148,9 @@ def publish_and_consume(url=GUEST):
 
 def get(url, credentials="guest:guest"):
     """The body, or None unless the status is 200."""
-    request = urllib.request.Request(url, headers={"Authorization": "Basic " + b64encode(credentials.encode()).decode()})
+    request = urllib.request.Request(
+        url, headers={"Authorization": "Basic " + b64encode(credentials.encode()).decode()}
+    )
     try:
         with urllib.request.urlopen(request, timeout=PATIENCE) as answer:
             return answer.read().decode()

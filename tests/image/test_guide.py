@@ -21,7 +21,18 @@ def test_the_commands_of(page):
     inside(first, "warrenctl await_online_nodes 3")
     if page == "recovery":
         docker("rm", "-f", *others)
-    programs = set(re.findall(r"\b(?:warren(?:ctl|-perf)?|rabbitmq(?:ctl|-[a-z]+))\b", BLOCKS[page]))
-    aliases = "".join('%s() { docker exec -i -u rabbitmq %s %s "$@"; }\n' % (name, first, name) for name in programs)
+    programs = set(
+        re.findall(r"\b(?:warren(?:ctl|-perf)?|rabbitmq(?:ctl|-[a-z]+))\b", BLOCKS[page])
+    )
+    aliases = "".join(
+        '%s() { docker exec -i -u rabbitmq %s %s "$@"; }\n' % (name, first, name)
+        for name in programs
+    )
     # A command that fails, or a request that is refused, fails the page.
-    run("bash", "-exo", "pipefail", "-c", aliases + 'curl() { command curl --fail -sS "$@"; }\n' + BLOCKS[page])
+    run(
+        "bash",
+        "-exo",
+        "pipefail",
+        "-c",
+        aliases + 'curl() { command curl --fail -sS "$@"; }\n' + BLOCKS[page],
+    )

@@ -27,8 +27,14 @@ def test_services_wait_for_the_health_check():
     publish_and_consume()
     for command in ("check_running", "check_port_connectivity", "status", "check_local_alarms"):
         docker("exec", "hare", "bash", "-c", "rabbitmq-diagnostics -q " + command)
-    inside("hare", "rabbitmqctl status; rabbitmqctl node_health_check; rabbitmqctl -n rabbit@$(hostname) await_startup")
-    inside("hare", "env -i /usr/local/bin/rabbitmqctl list_queues; su rabbitmq -c 'rabbitmqctl list_vhosts'")
+    inside(
+        "hare",
+        "rabbitmqctl status; rabbitmqctl node_health_check; rabbitmqctl -n rabbit@$(hostname) await_startup",
+    )
+    inside(
+        "hare",
+        "env -i /usr/local/bin/rabbitmqctl list_queues; su rabbitmq -c 'rabbitmqctl list_vhosts'",
+    )
     inside("hare", "nc -z localhost 5672; nc -vz -w 2 127.0.0.1 15672; nc localhost 15692 -z")
     assert not succeeds("shop", "rabbitmq-diagnostics -q ping || nc -z localhost 5672")
 
@@ -61,12 +67,16 @@ def test_monitoring_finds_the_node_by_its_name():
     consume()
 
 
-@pytest.mark.parametrize("volume", ["burrow:/var/lib/rabbitmq", "./made-by-root:/var/lib/rabbitmq/mnesia"])
+@pytest.mark.parametrize(
+    "volume", ["burrow:/var/lib/rabbitmq", "./made-by-root:/var/lib/rabbitmq/mnesia"]
+)
 def test_messages_outlive_a_container_and_its_host_name(volume):
     compose({"hare": {"volumes": [volume]}})
     await_start("hare")
     publish()
-    assert inside("hare", "stat -c %u /proc/1 /var/lib/rabbitmq/mnesia/rabbit@$(hostname)").split() == ["999", "999"]
+    assert inside(
+        "hare", "stat -c %u /proc/1 /var/lib/rabbitmq/mnesia/rabbit@$(hostname)"
+    ).split() == ["999", "999"]
     run("docker-compose", "down")
     run("docker-compose", "up", "-d")
     assert "keeps the name" in await_start("hare")
@@ -78,13 +88,28 @@ def test_containers_that_share_a_volume_keep_apart():
     compose({"hare": {"hostname": "hare", "volumes": ["burrow:/var/lib/rabbitmq"]}})
     await_start("hare")
     network = docker("inspect", "-f", "{{.HostConfig.NetworkMode}}", "hare").strip()
-    docker("run", "--network", network, "--volumes-from", "hare", "warren", "rabbitmqctl", "-n", "rabbit@hare", "status")
+    docker(
+        "run",
+        "--network",
+        network,
+        "--volumes-from",
+        "hare",
+        "warren",
+        "rabbitmqctl",
+        "-n",
+        "rabbit@hare",
+        "status",
+    )
     docker("run", "-d", "--name", "other", "--volumes-from", "hare", "warren")
     assert "keeps the name" not in await_start("other")
 
 
 def test_variables_name_the_user_and_the_vhost():
-    variables = {"RABBITMQ_DEFAULT_USER": "fern", "RABBITMQ_DEFAULT_PASS": "moss", "RABBITMQ_DEFAULT_VHOST": "wood"}
+    variables = {
+        "RABBITMQ_DEFAULT_USER": "fern",
+        "RABBITMQ_DEFAULT_PASS": "moss",
+        "RABBITMQ_DEFAULT_VHOST": "wood",
+    }
     compose({"hare": {"environment": variables}})
     await_start("hare")
     publish_and_consume("amqp://fern:moss@127.0.0.1/wood")
@@ -96,7 +121,10 @@ def test_the_default_user_has_the_default_permissions():
     compose({"hare": {"volumes": [CONF]}}, {"r.conf": "default_permissions.configure = ^jobs$"})
     await_start("hare")
     publish_and_consume()
-    with connect(GUEST) as connection, pytest.raises(pika.exceptions.ChannelClosedByBroker, match="ACCESS_REFUSED"):
+    with (
+        connect(GUEST) as connection,
+        pytest.raises(pika.exceptions.ChannelClosedByBroker, match="ACCESS_REFUSED"),
+    ):
         connection.channel().queue_declare("other", durable=True)
 
 
@@ -104,7 +132,9 @@ def test_definitions_leave_no_guest():
     definitions = {
         "users": [{"name": "fern", "password": "moss", "tags": ""}],
         "vhosts": [{"name": "/"}],
-        "permissions": [{"user": "fern", "vhost": "/", "configure": ".*", "write": ".*", "read": ".*"}],
+        "permissions": [
+            {"user": "fern", "vhost": "/", "configure": ".*", "write": ".*", "read": ".*"}
+        ],
     }
     files = {"d.json": definitions, "r.conf": "load_definitions = /etc/rabbitmq/definitions.json"}
     compose({"hare": {"volumes": ["./d.json:/etc/rabbitmq/definitions.json:ro", CONF]}}, files)
@@ -133,12 +163,21 @@ def test_a_volume_with_rabbitmqs_data_is_refused_until_they_are_left_behind():
     volume = f"{Path.cwd()}/old:/var/lib/rabbitmq"
     done = attempt("docker", "run", "-v", volume, "warren")
     assert done.returncode == 78 and "export_definitions" in done.stdout
-    compose({"hare": {"volumes": [volume], "environment": {"WARREN_RABBITMQ_LEAVE_DATA_BEHIND": "true"}}})
+    compose(
+        {
+            "hare": {
+                "volumes": [volume],
+                "environment": {"WARREN_RABBITMQ_LEAVE_DATA_BEHIND": "true"},
+            }
+        }
+    )
     await_start("hare")
 
 
 def test_a_directory_mounted_over_the_configuration_keeps_guest_local():
-    compose({"hare": {"volumes": ["./etc:/etc/rabbitmq:ro"]}}, {"etc/rabbitmq.conf": "heartbeat = 5"})
+    compose(
+        {"hare": {"volumes": ["./etc:/etc/rabbitmq:ro"]}}, {"etc/rabbitmq.conf": "heartbeat = 5"}
+    )
     await_start("hare")
     with pytest.raises(pika.exceptions.ProbableAuthenticationError):
         publish()
@@ -152,8 +191,13 @@ def test_the_log_has_the_lines_that_tests_wait_for():
     for line in (STARTED + "; ", "started TCP listener on [::]:5672\n", "Time to start RabbitMQ: "):
         assert log.count(line) == 1, line
     assert "WARN" not in log.split(STARTED)[0]
-    began, serves = docker("inspect", "-f", "{{.State.StartedAt}}", "hare"), re.search(r"(\S+) .*" + STARTED, log)[1]
-    seconds = (datetime.fromisoformat(serves[:23]) - datetime.fromisoformat(began[:23])).total_seconds()
+    began, serves = (
+        docker("inspect", "-f", "{{.State.StartedAt}}", "hare"),
+        re.search(r"(\S+) .*" + STARTED, log)[1],
+    )
+    seconds = (
+        datetime.fromisoformat(serves[:23]) - datetime.fromisoformat(began[:23])
+    ).total_seconds()
     size = int(docker("inspect", "-f", "{{.Size}}", "warren"))
     print("The image has %.0f MB, and serves after %.2f s" % (size / 1e6, seconds))
     assert size < 150e6
@@ -162,7 +206,9 @@ def test_the_log_has_the_lines_that_tests_wait_for():
 def test_only_certificates_get_in_if_the_configuration_says_so():
     request = "openssl req -x509 -newkey ed25519 -nodes -subj"
     run(*f"{request} /CN=hare -keyout key.pem -out cert.pem".split())
-    run(*f"{request} /CN=guest -keyout guest.key -out guest.pem -CA cert.pem -CAkey key.pem".split())
+    run(
+        *f"{request} /CN=guest -keyout guest.key -out guest.pem -CA cert.pem -CAkey key.pem".split()
+    )
     Path("key.pem").chmod(0o644)
     conf = """listeners.ssl.default = 5671
         ssl_options.certfile = /certs/cert.pem
@@ -175,7 +221,10 @@ def test_only_certificates_get_in_if_the_configuration_says_so():
     compose({"hare": {"volumes": volumes, "ports": ["5671:5671", "5672:5672"]}}, {"r.conf": conf})
     assert "started TLS (SSL) listener on [::]:5671" in await_start("hare")
     context = ssl._create_unverified_context(certfile="guest.pem", keyfile="guest.key")
-    secured = {"ssl_options": pika.SSLOptions(context), "credentials": pika.credentials.ExternalCredentials()}
+    secured = {
+        "ssl_options": pika.SSLOptions(context),
+        "credentials": pika.credentials.ExternalCredentials(),
+    }
     pika.BlockingConnection(pika.ConnectionParameters("127.0.0.1", 5671, **secured)).close()
     with pytest.raises(pika.exceptions.AuthenticationError):
         publish()
@@ -191,13 +240,22 @@ def test_images_are_built_from_it():
 
 
 def test_the_plugins_of_mqtt_open_its_ports():
-    compose({"hare": {"volumes": ["./plugins:/etc/rabbitmq/enabled_plugins:ro"]}}, {"plugins": "[rabbitmq_web_mqtt]."})
+    compose(
+        {"hare": {"volumes": ["./plugins:/etc/rabbitmq/enabled_plugins:ro"]}},
+        {"plugins": "[rabbitmq_web_mqtt]."},
+    )
     assert "no plugin" not in await_start("hare")
-    inside("hare", "nc -z localhost 1883 && nc -z localhost 15675 && rabbitmq-diagnostics check_protocol_listener web-mqtt")
+    inside(
+        "hare",
+        "nc -z localhost 1883 && nc -z localhost 15675 && rabbitmq-diagnostics check_protocol_listener web-mqtt",
+    )
 
 
 def listed(*hosts):
-    return "".join("cluster_formation.classic_config.nodes.%d = rabbit@%s\n" % pair for pair in enumerate(hosts, 1))
+    return "".join(
+        "cluster_formation.classic_config.nodes.%d = rabbit@%s\n" % pair
+        for pair in enumerate(hosts, 1)
+    )
 
 
 def test_a_cookie_and_a_list_of_nodes_make_a_cluster():
@@ -205,22 +263,46 @@ def test_a_cookie_and_a_list_of_nodes_make_a_cluster():
     nodes = {name: {"hostname": name, **node} for name in ("hare1", "hare2", "hare3")}
     compose(nodes, {"r.conf": listed("hare1", "hare2")})
     inside("hare3", "rabbitmqctl await_online_nodes 3")
-    compose({**nodes, "hare4": {"hostname": "hare4", **node}}, {"r.conf": listed("hare1", "hare2", "hare4", "hare5")})
+    compose(
+        {**nodes, "hare4": {"hostname": "hare4", **node}},
+        {"r.conf": listed("hare1", "hare2", "hare4", "hare5")},
+    )
     inside("hare4", "rabbitmqctl await_online_nodes 4")
     await_start("hare1")
     await_start("hare3")
     publish()
     consume("amqp://guest:guest@%s/%%2F" % address("hare3"))
-    tool = ("docker", "run", "--network", "container:hare1", "warren", "rabbitmqctl", "-n", "rabbit@hare2", "list_queues")
+    tool = (
+        "docker",
+        "run",
+        "--network",
+        "container:hare1",
+        "warren",
+        "rabbitmqctl",
+        "-n",
+        "rabbit@hare2",
+        "list_queues",
+    )
     assert "jobs" in run(*tool, "--erlang-cookie", "clover")
     assert attempt(*tool, "--erlang-cookie", "grass").returncode != 0
 
 
 def test_listed_nodes_may_wait_for_each_others_ping():
     check = {"test": "rabbitmq-diagnostics -q ping", "interval": "1s", "retries": PATIENCE}
-    node = {"environment": {"RABBITMQ_ERLANG_COOKIE": "clover"}, "volumes": [CONF], "healthcheck": check}
-    second = {"hostname": "hare2", "depends_on": {"hare1": {"condition": "service_healthy"}}, **node}
-    compose({"hare1": {"hostname": "hare1", **node}, "hare2": second}, {"r.conf": listed("hare1", "hare2")})
+    node = {
+        "environment": {"RABBITMQ_ERLANG_COOKIE": "clover"},
+        "volumes": [CONF],
+        "healthcheck": check,
+    }
+    second = {
+        "hostname": "hare2",
+        "depends_on": {"hare1": {"condition": "service_healthy"}},
+        **node,
+    }
+    compose(
+        {"hare1": {"hostname": "hare1", **node}, "hare2": second},
+        {"r.conf": listed("hare1", "hare2")},
+    )
     assert "once all listed nodes run" in await_start("hare1")
     publish_and_consume()
 
@@ -238,7 +320,10 @@ def test_a_node_joins_a_listed_one_that_starts_later_and_alone():
 
 def test_a_node_that_is_not_in_its_list_answers_ping_and_says_what_to_do():
     compose({"hare": {"hostname": "hare", "volumes": [CONF]}}, {"r.conf": listed("far1", "far2")})
-    until("it answers", lambda: succeeds("hare", "rabbitmq-diagnostics ping && rabbitmqctl -n rabbit@hare ping"))
+    until(
+        "it answers",
+        lambda: succeeds("hare", "rabbitmq-diagnostics ping && rabbitmqctl -n rabbit@hare ping"),
+    )
     until("it advises", lambda: "remove the list" in docker("logs", "hare"))
     assert not succeeds("hare", "rabbitmqctl status || rabbitmq-diagnostics check_running")
 
@@ -249,20 +334,29 @@ def test_scripts_join_running_nodes():
     await_start("hare1")
     await_start("hare2")
     publish()
-    inside("hare2", "rabbitmqctl stop_app; rabbitmqctl reset; rabbitmqctl join_cluster rabbit@hare1; rabbitmqctl start_app")
+    inside(
+        "hare2",
+        "rabbitmqctl stop_app; rabbitmqctl reset; rabbitmqctl join_cluster rabbit@hare1; rabbitmqctl start_app",
+    )
     consume("amqp://guest:guest@%s/%%2F" % address("hare2"))
 
 
-@pytest.mark.parametrize("script", ids=["entry point", "background", "detached"], argvalues=[
-    "export RABBITMQ_DEFAULT_USER=fern RABBITMQ_DEFAULT_PASS=moss; exec docker-entrypoint.sh rabbitmq-server",
-    "rabbitmq-server & rabbitmqctl wait /var/lib/rabbitmq/mnesia/rabbit@$$HOSTNAME.pid; %s; wait",
-    "rabbitmq-server -detached; rabbitmqctl await_startup; %s; rabbitmqctl stop; rabbitmq-server",
-])
+@pytest.mark.parametrize(
+    "script",
+    ids=["entry point", "background", "detached"],
+    argvalues=[
+        "export RABBITMQ_DEFAULT_USER=fern RABBITMQ_DEFAULT_PASS=moss; exec docker-entrypoint.sh rabbitmq-server",
+        "rabbitmq-server & rabbitmqctl wait /var/lib/rabbitmq/mnesia/rabbit@$$HOSTNAME.pid; %s; wait",
+        "rabbitmq-server -detached; rabbitmqctl await_startup; %s; rabbitmqctl stop; rabbitmq-server",
+    ],
+)
 def test_start_scripts(script):
     setup = 'rabbitmqctl add_user fern moss; rabbitmqctl set_permissions fern ".*" ".*" ".*"'
     compose({"hare": {"command": ["sh", "-ec", script.replace("%s", setup)]}})
     await_start("hare")
-    until("fern has permissions", lambda: succeeds("hare", "rabbitmqctl list_permissions | grep fern"))
+    until(
+        "fern has permissions", lambda: succeeds("hare", "rabbitmqctl list_permissions | grep fern")
+    )
     publish_and_consume("amqp://fern:moss@127.0.0.1/%2F")
 
 
@@ -273,8 +367,15 @@ def test_an_entry_point_drops_root(tool):
     assert inside("hare", "stat -c %u:%g /proc/1") == "999:999\n"
     publish_and_consume()
     inside("hare", "usermod -aG mail rabbitmq")
-    for user, shown in {"rabbitmq": "999 999 8 /var/lib/rabbitmq", "999:daemon": "999 1 /var/lib/rabbitmq", "77:78": "77 78 /"}.items():
-        assert docker("exec", "hare", tool, user, "sh", "-c", "echo $(id -u) $(id -G) $HOME").strip() == shown
+    for user, shown in {
+        "rabbitmq": "999 999 8 /var/lib/rabbitmq",
+        "999:daemon": "999 1 /var/lib/rabbitmq",
+        "77:78": "77 78 /",
+    }.items():
+        assert (
+            docker("exec", "hare", tool, user, "sh", "-c", "echo $(id -u) $(id -G) $HOME").strip()
+            == shown
+        )
     assert not succeeds("hare", "{0} missing true || {0} rabbitmq {0} root true".format(tool))
 
 
@@ -309,8 +410,15 @@ def test_other_users_in_the_container_neither_configure_nor_read_the_node():
 
 
 def test_no_secret_is_shown():
-    variables = {"RABBITMQ_DEFAULT_PASS": "hush1", "RABBITMQ_ERLANG_COOKIE": "hush2", "RABBITMQ_URL": "amqp://a:hush3@b"}
-    compose({"hare": {"environment": variables, "volumes": [CONF]}}, {"r.conf": "ssl_options.password = hush4"})
+    variables = {
+        "RABBITMQ_DEFAULT_PASS": "hush1",
+        "RABBITMQ_ERLANG_COOKIE": "hush2",
+        "RABBITMQ_URL": "amqp://a:hush3@b",
+    }
+    compose(
+        {"hare": {"environment": variables, "volumes": [CONF]}},
+        {"r.conf": "ssl_options.password = hush4"},
+    )
     await_start("hare")
     with pytest.raises(pika.exceptions.ProbableAuthenticationError):
         publish("amqp://guest:hush5@127.0.0.1/%2F")
@@ -326,7 +434,10 @@ def test_only_the_build_for_tests_obeys_their_switches():
         with pytest.raises(pika.exceptions.AMQPError):
             publish()
         metrics = "http://%s:15692/metrics" % address("hare")
-        until("the alert's metric counts the crash", lambda: "\nwarren_crashed_replicas 1\n" in get(metrics))
+        until(
+            "the alert's metric counts the crash",
+            lambda: "\nwarren_crashed_replicas 1\n" in get(metrics),
+        )
     else:
         publish_and_consume()
 
@@ -335,11 +446,16 @@ def test_rabbitmqadmin_is_there_if_it_lies_beside_the_program():
     compose({"hare": {}})
     await_start("hare")
     if PROGRAM.with_name("rabbitmqadmin").exists():
-        inside("hare", """rabbitmqadmin declare queue --name jobs --durable true
+        inside(
+            "hare",
+            """rabbitmqadmin declare queue --name jobs --durable true
             rabbitmqadmin publish message --routing-key jobs --payload 'a job'
-            rabbitmqadmin list queues | grep jobs""")
+            rabbitmqadmin list queues | grep jobs""",
+        )
         consume()
-        inside("hare", """rabbitmqadmin declare vhost name=wood
+        inside(
+            "hare",
+            """rabbitmqadmin declare vhost name=wood
             rabbitmqadmin declare user name=fern password=moss tags=administrator
             rabbitmqadmin declare permission vhost=wood user=fern 'configure=.*' 'write=.*' 'read=.*'
             admin() { rabbitmqadmin "$@" -u fern --password=moss -V wood; }
@@ -349,7 +465,8 @@ def test_rabbitmqadmin_is_there_if_it_lies_beside_the_program():
             admin declare policy name=short pattern=jobs 'definition={"max-length": 9}'
             admin publish exchange=work routing_key=any payload='a job'
             admin get queue=jobs | grep 'a job'
-            rabbitmqadmin export /tmp/all.json; rabbitmqadmin import /tmp/all.json""")
+            rabbitmqadmin export /tmp/all.json; rabbitmqadmin import /tmp/all.json""",
+        )
         consume("amqp://fern:moss@127.0.0.1/wood")
     else:
         assert not succeeds("hare", "command -v rabbitmqadmin")
@@ -358,7 +475,9 @@ def test_rabbitmqadmin_is_there_if_it_lies_beside_the_program():
 def test_testcontainers_for_python():
     # Its cleaner is an image that cannot be pulled here.
     testcontainers_config.ryuk_disabled = True
-    with RabbitMqContainer("warren:4-management", port=5673, username="fern", password="moss") as broker:
+    with RabbitMqContainer(
+        "warren:4-management", port=5673, username="fern", password="moss"
+    ) as broker:
         parameters = broker.get_connection_params()
         publish_and_consume("amqp://fern:moss@%s:%d/%%2F" % (parameters.host, parameters.port))
 
@@ -366,7 +485,9 @@ def test_testcontainers_for_python():
 def test_testcontainers_for_node():
     shutil.copy(Path(__file__).with_name("testcontainers.js"), ".")
     Path("node_modules").symlink_to(CACHE / "node" / "node_modules")
-    assert "got a job" in run("env", "TESTCONTAINERS_RYUK_DISABLED=true", "node", "testcontainers.js")
+    assert "got a job" in run(
+        "env", "TESTCONTAINERS_RYUK_DISABLED=true", "node", "testcontainers.js"
+    )
 
 
 @pytest.mark.parametrize("version", COMPOSES)
@@ -376,10 +497,20 @@ def test_three_nodes_lose_nothing_when_containers_are_killed_replaced_and_stoppe
     again = line + " up -d --no-build %s && " + line + " exec -T %s warrenctl await_startup"
     faults = [
         ("b killed and made anew", "docker rm -f " + names[1], again % ("b", "b")),
-        ("a stopped", "docker stop %s && [ $(docker wait %s) = 0 ]" % (names[0], names[0]), again % ("a", "a")),
+        (
+            "a stopped",
+            "docker stop %s && [ $(docker wait %s) = 0 ]" % (names[0], names[0]),
+            again % ("a", "a"),
+        ),
     ]
-    nodes = [word for port in (5672, 5673, 5674) for word in ("--uri", "amqp://guest:guest@127.0.0.1:%d" % port)]
-    load = "--check --rate 1000 --seconds 0.1 --queue-type quorum --publishers 3 --consumers 3".split()
+    nodes = [
+        word
+        for port in (5672, 5673, 5674)
+        for word in ("--uri", "amqp://guest:guest@127.0.0.1:%d" % port)
+    ]
+    load = (
+        "--check --rate 1000 --seconds 0.1 --queue-type quorum --publishers 3 --consumers 3".split()
+    )
     # A run ends with the first fault that is repaired after its time is up, so each fault has a run of its own.
     for fault in faults:
         report = run(PROGRAM, "perf", *load, *nodes, "--fault", *fault)

@@ -10,7 +10,10 @@ import yaml
 
 from engine import *
 
-MANIFESTS = {manifest["kind"]: manifest for manifest in yaml.safe_load_all((TOP / "deploy/kubernetes/warren.yaml").read_text())}
+MANIFESTS = {
+    manifest["kind"]: manifest
+    for manifest in yaml.safe_load_all((TOP / "deploy/kubernetes/warren.yaml").read_text())
+}
 NAMESPACE = "shop"
 URL = "amqp://fern:moss@%s/%%2F"
 
@@ -18,7 +21,10 @@ URL = "amqp://fern:moss@%s/%%2F"
 def test_the_manifests_fit_the_api():
     for manifest in yaml.safe_load_all((TOP / "deploy/kubernetes/warren.yaml").read_text()):
         kubernetes_validate.validate(manifest, "1.33", strict=True)
-    misspelt = {**MANIFESTS["StatefulSet"], "spec": {**MANIFESTS["StatefulSet"]["spec"], "replica": 3}}
+    misspelt = {
+        **MANIFESTS["StatefulSet"],
+        "spec": {**MANIFESTS["StatefulSet"]["spec"], "replica": 3},
+    }
     with pytest.raises(kubernetes_validate.ValidationError):
         kubernetes_validate.validate(misspelt, "1.33", strict=True)
 
@@ -36,8 +42,19 @@ def volume(path, files=None):
 def pod_options(pod, service, mounts):
     """Docker's options for a pod of a StatefulSet that runs without privileges."""
     return [
-        "--hostname", pod, "--network", NAMESPACE, "--network-alias", ".".join([pod, service, NAMESPACE]),
-        "--user", "999:999", "--read-only", "--cap-drop", "ALL", "--memory", "1g",
+        "--hostname",
+        pod,
+        "--network",
+        NAMESPACE,
+        "--network-alias",
+        ".".join([pod, service, NAMESPACE]),
+        "--user",
+        "999:999",
+        "--read-only",
+        "--cap-drop",
+        "ALL",
+        "--memory",
+        "1g",
         *(word for mount in mounts for word in ("-v", mount)),
     ]
 
@@ -67,21 +84,47 @@ def test_the_stateful_set_rolls_and_grows():
     [container] = spec["template"]["spec"]["containers"]
 
     def start(pod):
-        known = {"metadata.name": pod, "metadata.namespace": NAMESPACE, "cookie": "c" * 32, "username": "fern", "password": "moss"}
+        known = {
+            "metadata.name": pod,
+            "metadata.namespace": NAMESPACE,
+            "cookie": "c" * 32,
+            "username": "fern",
+            "password": "moss",
+        }
         variables = {}
         for variable in container["env"]:
             [source] = variable.get("valueFrom", {"": {}}).values()
-            given = re.sub(r"\$\((\w+)\)", lambda found: variables[found[1]], variable.get("value", ""))
+            given = re.sub(
+                r"\$\((\w+)\)", lambda found: variables[found[1]], variable.get("value", "")
+            )
             variables[variable["name"]] = given or known[source.get("fieldPath") or source["key"]]
-        sources = {"data": volume(pod), "configuration": volume("configuration", MANIFESTS["ConfigMap"]["data"])}
+        sources = {
+            "data": volume(pod),
+            "configuration": volume("configuration", MANIFESTS["ConfigMap"]["data"]),
+        }
         mounts = [
-            "%s:%s:%s" % (sources[mount["name"]], mount["mountPath"], "ro" if mount.get("readOnly") else "rw")
+            "%s:%s:%s"
+            % (sources[mount["name"]], mount["mountPath"], "ro" if mount.get("readOnly") else "rw")
             for mount in container["volumeMounts"]
         ]
         settings = ["--env=%s=%s" % pair for pair in variables.items()]
-        docker("run", "-d", "--name", pod, *pod_options(pod, spec["serviceName"], mounts), *settings, container["image"])
+        docker(
+            "run",
+            "-d",
+            "--name",
+            pod,
+            *pod_options(pod, spec["serviceName"], mounts),
+            *settings,
+            container["image"],
+        )
         for probe in ("startupProbe", "livenessProbe"):
-            until(probe + " passes", lambda: attempt("docker", "exec", pod, *container[probe]["exec"]["command"]).returncode == 0)
+            until(
+                probe + " passes",
+                lambda: (
+                    attempt("docker", "exec", pod, *container[probe]["exec"]["command"]).returncode
+                    == 0
+                ),
+            )
 
     docker("network", "create", NAMESPACE)
     pods = ["warren-%d" % ordinal for ordinal in range(spec["replicas"])]

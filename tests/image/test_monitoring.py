@@ -20,7 +20,10 @@ SERIES = {
     "WarrenNodeWithoutMajority": [("warren_no_majority", "0x60", "1x60")],
     "WarrenTooFewReplicas": [("warren_queues_under_replicated", "0x55 3x5", "3x60")],
     "WarrenZoneHasMajority": [("warren_groups_with_zone_majority", "0x60", "3x60")],
-    "WarrenReplicasDoNotSettle": [("warren_moves", "0x40 8x20", "8x60"), ("warren_reconciliation_paused", "0x60", "0x60")],
+    "WarrenReplicasDoNotSettle": [
+        ("warren_moves", "0x40 8x20", "8x60"),
+        ("warren_reconciliation_paused", "0x60", "0x60"),
+    ],
     "WarrenQueueCrashed": [("warren_crashed_replicas", "0x60", "1x60")],
     "WarrenSlowSyncs": [
         ('warren_log_sync_seconds_bucket,le="0.05"', "0+95x60", "0+80x60"),
@@ -45,36 +48,65 @@ SERIES = {
 def test_each_alert_fires_for_the_node_in_trouble_only():
     def case(alert):
         series = [
-            {"series": '{__name__="%s",job="warren",instance="%s",%s}' % (name.split(",")[0], node, name.partition(",")[2]), "values": values}
-            for name, *both in SERIES[alert] for node, values in zip(("healthy", "troubled"), both)
+            {
+                "series": '{__name__="%s",job="warren",instance="%s",%s}'
+                % (name.split(",")[0], node, name.partition(",")[2]),
+                "values": values,
+            }
+            for name, *both in SERIES[alert]
+            for node, values in zip(("healthy", "troubled"), both)
         ]
         firing = {
-            "expr": 'count by (alertname, instance) (ALERTS{alertstate="firing"})', "eval_time": "60m",
+            "expr": 'count by (alertname, instance) (ALERTS{alertstate="firing"})',
+            "eval_time": "60m",
             "exp_samples": [{"labels": '{alertname="%s",instance="troubled"}' % alert, "value": 1}],
         }
         return {"interval": "1m", "input_series": series, "promql_expr_test": [firing]}
 
-    write({"cases.yaml": {"rule_files": [str(MONITORING / "alerts.yaml")], "tests": [case(rule["alert"]) for rule in RULES]}})
+    write(
+        {
+            "cases.yaml": {
+                "rule_files": [str(MONITORING / "alerts.yaml")],
+                "tests": [case(rule["alert"]) for rule in RULES],
+            }
+        }
+    )
     run(PROMTOOL, "test", "rules", "cases.yaml")
 
 
 def test_the_configuration_and_the_queries_are_valid():
     run(PROMTOOL, "check", "config", MONITORING / "prometheus.yaml")
-    rules = [{"record": "q%d" % n, "expr": query.replace("$__rate_interval", "1m")} for n, query in enumerate(QUERIES)]
+    rules = [
+        {"record": "q%d" % n, "expr": query.replace("$__rate_interval", "1m")}
+        for n, query in enumerate(QUERIES)
+    ]
     write({"queries.yaml": {"groups": [{"name": "dashboard", "rules": rules}]}})
     run(PROMTOOL, "check", "rules", "queries.yaml")
     for version in COMPOSES:
-        assert "grafana" in run("env", "RABBITMQ_ERLANG_COOKIE=c", *three_nodes(version), "--profile", "monitoring", "config")
+        assert "grafana" in run(
+            "env",
+            "RABBITMQ_ERLANG_COOKIE=c",
+            *three_nodes(version),
+            "--profile",
+            "monitoring",
+            "config",
+        )
 
 
 def test_nodes_have_the_metrics_that_are_asked_for():
     names = start_three_nodes()
     publish_and_consume()
     metrics = lambda: get("http://127.0.0.1:15692/metrics")
-    asked = set(re.findall(r"\b(?:warren|rabbitmq)_\w+", " ".join(QUERIES + [rule["expr"] for rule in RULES])))
+    asked = set(
+        re.findall(
+            r"\b(?:warren|rabbitmq)_\w+", " ".join(QUERIES + [rule["expr"] for rule in RULES])
+        )
+    )
     assert asked - set(re.findall(r"^\w+", metrics(), re.MULTILINE)) == set()
     docker("kill", names[1])
     until("a peer is missed", lambda: "peers_count 1\n" in metrics())
     assert "\nwarren_queues_without_majority 0\n" in metrics()
     docker("kill", names[2])
-    until("the queue lacks its majority", lambda: "\nwarren_queues_without_majority 1\n" in metrics())
+    until(
+        "the queue lacks its majority", lambda: "\nwarren_queues_without_majority 1\n" in metrics()
+    )

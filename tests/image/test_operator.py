@@ -10,7 +10,13 @@ import pytest
 from engine import *
 
 HOME = WORK / "kubernetes"
-KUBECTL = CACHE / "kubernetes/bin/kubectl", "--kubeconfig", HOME / "kubeconfig", "--cache-dir", HOME / "cache"
+KUBECTL = (
+    CACHE / "kubernetes/bin/kubectl",
+    "--kubeconfig",
+    HOME / "kubeconfig",
+    "--cache-dir",
+    HOME / "cache",
+)
 MESSAGES = 100
 NAMES = ("mq%d" % number for number in itertools.count())
 
@@ -29,7 +35,16 @@ def condition(resource, name):
 
 
 def create(version, kind, name, spec):
-    write({"manifest.json": {"apiVersion": version, "kind": kind, "metadata": {"name": name}, "spec": spec}})
+    write(
+        {
+            "manifest.json": {
+                "apiVersion": version,
+                "kind": kind,
+                "metadata": {"name": name},
+                "spec": spec,
+            }
+        }
+    )
     kubectl("create", "--filename", "manifest.json")
 
 
@@ -37,16 +52,29 @@ def create(version, kind, name, spec):
 def kubernetes():
     HOME.mkdir()
     with open(HOME / "start.log", "w") as log:
-        line = ["unshare", "--pid", "--mount-proc", "--kill-child", TOP / "tests/image/kubernetes.sh"]
+        line = [
+            "unshare",
+            "--pid",
+            "--mount-proc",
+            "--kill-child",
+            TOP / "tests/image/kubernetes.sh",
+        ]
         process = subprocess.Popen(line, cwd=HOME, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
 
     def has_started():
         assert process.poll() is None, run("tail", *HOME.glob("*.log"))
-        return (HOME / "operator.log").exists() and attempt(*KUBECTL, "wait", "node/node", "--for", "condition=Ready").returncode == 0
+        return (HOME / "operator.log").exists() and attempt(
+            *KUBECTL, "wait", "node/node", "--for", "condition=Ready"
+        ).returncode == 0
 
     def remove_cgroups():
         """The pods' cgroups outlive the namespaces, and can only be removed once they are empty."""
-        return attempt("find", "/sys/fs/cgroup", "-type", "d", "-path", "*/k8s.io*", "-delete").returncode == 0
+        return (
+            attempt(
+                "find", "/sys/fs/cgroup", "-type", "d", "-path", "*/k8s.io*", "-delete"
+            ).returncode
+            == 0
+        )
 
     try:
         until("Kubernetes has started", has_started)
@@ -65,11 +93,24 @@ class Cluster:
         for ordinal in range(3):
             volume = self.volume(ordinal)
             (HOME / volume).mkdir()
-            create("v1", "PersistentVolume", volume, {
-                "capacity": {"storage": "10Gi"}, "accessModes": ["ReadWriteOnce"], "local": {"path": str(HOME / volume)},
-                "claimRef": {"namespace": "default", "name": volume},
-                "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [{"key": volume, "operator": "Exists"}]}]}},
-            })
+            create(
+                "v1",
+                "PersistentVolume",
+                volume,
+                {
+                    "capacity": {"storage": "10Gi"},
+                    "accessModes": ["ReadWriteOnce"],
+                    "local": {"path": str(HOME / volume)},
+                    "claimRef": {"namespace": "default", "name": volume},
+                    "nodeAffinity": {
+                        "required": {
+                            "nodeSelectorTerms": [
+                                {"matchExpressions": [{"key": volume, "operator": "Exists"}]}
+                            ]
+                        }
+                    },
+                },
+            )
             self.allow(ordinal, True)
 
     def pod(self, ordinal):
@@ -85,7 +126,12 @@ class Cluster:
     def create(self, replicas):
         # By default, each pod asks for a whole processor, and sleeps for 30 s so that its name resolves.
         resources = {"requests": {"cpu": "100m", "memory": "1Gi"}, "limits": {"memory": "1Gi"}}
-        spec = {"image": "warren:4-management", "replicas": replicas, "delayStartSeconds": 0, "resources": resources}
+        spec = {
+            "image": "warren:4-management",
+            "replicas": replicas,
+            "delayStartSeconds": 0,
+            "resources": resources,
+        }
         create("rabbitmq.com/v1beta1", "RabbitmqCluster", self.name, spec)
 
     def change(self, spec):
@@ -100,10 +146,15 @@ class Cluster:
         """Waits until the operator's commands in the pods, and its health checks over HTTP, have succeeded."""
         for name in ("AllReplicasReady", "ReconcileSuccess"):
             until(name + " is true", lambda: condition(self.resource, name))
-        until("the operator finds every node healthy", lambda: field(self.resource, ".status.quorumStatus") == "ok")
+        until(
+            "the operator finds every node healthy",
+            lambda: field(self.resource, ".status.quorumStatus") == "ok",
+        )
 
     def attempt(self, ordinal, *command):
-        return attempt(*KUBECTL, "exec", self.pod(ordinal), "--container", "rabbitmq", "--", *command)
+        return attempt(
+            *KUBECTL, "exec", self.pod(ordinal), "--container", "rabbitmq", "--", *command
+        )
 
     def voters(self, ordinal):
         status = self.attempt(ordinal, "rabbitmq-queues", "-q", "quorum_status", "jobs").stdout
@@ -111,15 +162,22 @@ class Cluster:
 
     def probes(self, ordinal):
         """Whether the pod passes its startup probe, and the HTTP check that does the same."""
-        command = json.loads(field(self.pod(ordinal), ".spec.containers[0].startupProbe.exec.command"))
-        url = "http://%s:15672/api/health/checks/reached-target-cluster-size" % self.address(ordinal)
+        command = json.loads(
+            field(self.pod(ordinal), ".spec.containers[0].startupProbe.exec.command")
+        )
+        url = "http://%s:15672/api/health/checks/reached-target-cluster-size" % self.address(
+            ordinal
+        )
         return self.attempt(ordinal, *command).returncode == 0, get(url, ":") is not None
 
     def address(self, ordinal):
         return field(self.pod(ordinal), ".status.podIP")
 
     def url(self, ordinal):
-        login = [b64decode(field("secret/%s-default-user" % self.name, ".data." + key)).decode() for key in ("username", "password")]
+        login = [
+            b64decode(field("secret/%s-default-user" % self.name, ".data." + key)).decode()
+            for key in ("username", "password")
+        ]
         return "amqp://%s:%s@%s/%%2F" % (*login, self.address(ordinal))
 
 
@@ -148,7 +206,9 @@ def publish_all(url):
 def consume_all(url):
     with connect(url) as connection:
         channel = connection.channel()
-        for number, (method, _, body) in zip(range(MESSAGES), channel.consume("jobs", inactivity_timeout=PATIENCE)):
+        for number, (method, _, body) in zip(
+            range(MESSAGES), channel.consume("jobs", inactivity_timeout=PATIENCE)
+        ):
             assert body == b"%d" % number
             channel.basic_ack(method.delivery_tag)
 
@@ -185,7 +245,12 @@ def test_three_pods_start_together_and_roll(cluster):
     cluster.allow(2, False)
     cluster.create(replicas=3)
     for ordinal in (0, 1):
-        until("two nodes have joined", lambda: cluster.attempt(ordinal, "rabbitmqctl", "await_online_nodes", "2").returncode == 0)
+        until(
+            "two nodes have joined",
+            lambda: (
+                cluster.attempt(ordinal, "rabbitmqctl", "await_online_nodes", "2").returncode == 0
+            ),
+        )
         assert cluster.probes(ordinal) == (False, False)
     cluster.allow(2, True)
     cluster.await_ready(0, 1, 2)
@@ -195,12 +260,24 @@ def test_three_pods_start_together_and_roll(cluster):
 
     # The operator sets plugins in the running pods, but replaces the pods for a new setting. Then it rebalances the queues.
     before = [field(cluster.pod(ordinal), ".metadata.uid") for ordinal in range(3)]
-    cluster.change({"rabbitmq": {"additionalPlugins": ["rabbitmq_shovel"], "additionalConfig": "heartbeat = 30"}})
+    cluster.change(
+        {
+            "rabbitmq": {
+                "additionalPlugins": ["rabbitmq_shovel"],
+                "additionalConfig": "heartbeat = 30",
+            }
+        }
+    )
     for ordinal in (2, 1, 0):
-        until("the pod is replaced", lambda: field(cluster.pod(ordinal), ".metadata.uid") != before[ordinal])
+        until(
+            "the pod is replaced",
+            lambda: field(cluster.pod(ordinal), ".metadata.uid") != before[ordinal],
+        )
         cluster.await_ready(ordinal)
     for line in ("successfully set plugins", "successfully rebalanced queues"):
         until("the operator logs: " + line, lambda: line in (HOME / "operator.log").read_text())
     cluster.await_operator()
-    assert cluster.name not in kubectl("get", "events", "--field-selector", "reason=FailedPreStopHook")
+    assert cluster.name not in kubectl(
+        "get", "events", "--field-selector", "reason=FailedPreStopHook"
+    )
     consume_all(cluster.url(0))

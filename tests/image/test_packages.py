@@ -7,7 +7,15 @@ import pytest
 
 from engine import *
 
-TUTORIALS = ("hello_world", "work_queues", "publish_subscribe", "routing", "topics", "rpc", "publisher_confirms")
+TUTORIALS = (
+    "hello_world",
+    "work_queues",
+    "publish_subscribe",
+    "routing",
+    "topics",
+    "rpc",
+    "publisher_confirms",
+)
 
 
 @pytest.fixture(autouse=True)
@@ -17,15 +25,38 @@ def machine():
     boot = """for group in $(findmnt -rno TARGET -t cgroup,cgroup2); do mount -o remount,bind,rw $group; done
         exec /lib/systemd/systemd"""
     docker(
-        "run", "-d", "--name", "machine", "--hostname", "mq.example.com", "--env", "container=docker", "--tmpfs", "/run",
-        "--cap-add", "SYS_ADMIN", "--security-opt", "apparmor=unconfined", "--cgroupns", "private",
-        "-v", "%s:/packages:ro" % (WORK / "packages"), "-p", "5672:5672", "debian-systemd", "sh", "-c", boot,
+        "run",
+        "-d",
+        "--name",
+        "machine",
+        "--hostname",
+        "mq.example.com",
+        "--env",
+        "container=docker",
+        "--tmpfs",
+        "/run",
+        "--cap-add",
+        "SYS_ADMIN",
+        "--security-opt",
+        "apparmor=unconfined",
+        "--cgroupns",
+        "private",
+        "-v",
+        "%s:/packages:ro" % (WORK / "packages"),
+        "-p",
+        "5672:5672",
+        "debian-systemd",
+        "sh",
+        "-c",
+        boot,
     )
     until("systemd runs", lambda: succeeds("machine", "systemctl is-active multi-user.target"))
 
 
 def add_user():
-    inside("machine", "rabbitmqctl add_user fern moss; rabbitmqctl set_permissions fern '.*' '.*' '.*'")
+    inside(
+        "machine", "rabbitmqctl add_user fern moss; rabbitmqctl set_permissions fern '.*' '.*' '.*'"
+    )
     return "amqp://fern:moss@127.0.0.1/%2F"
 
 
@@ -35,25 +66,45 @@ def test_the_debian_package():
     print(inside("machine", "systemd-analyze security warren | tail -n 1"))
     assert inside("machine", "systemctl show -P StatusText rabbitmq-server") == "serves clients\n"
     assert "rabbit@mq\n" in inside("machine", "warrenctl cluster_status")
-    assert "list_queues" in inside("machine", "zcat /usr/share/man/man1/warrenctl.1.gz").replace("\\", "")
-    assert "warrenctl" in inside("machine", "bash -c '. /usr/share/bash-completion/completions/warrenctl; complete -p'")
+    assert "list_queues" in inside("machine", "zcat /usr/share/man/man1/warrenctl.1.gz").replace(
+        "\\", ""
+    )
+    assert "warrenctl" in inside(
+        "machine", "bash -c '. /usr/share/bash-completion/completions/warrenctl; complete -p'"
+    )
     with pytest.raises(pika.exceptions.ProbableAuthenticationError):
         publish()
     url = add_user()
 
     # The tutorials log in as guest.
-    inside("machine", "echo 'loopback_users = none' >/etc/rabbitmq/conf.d/open.conf; systemctl restart warren")
+    inside(
+        "machine",
+        "echo 'loopback_users = none' >/etc/rabbitmq/conf.d/open.conf; systemctl restart warren",
+    )
     interop = TOP / "tests" / "interop"
-    variables = {**os.environ, "AMQP_URLS": GUEST, "RUN_ID": "package", "PYTHONPATH": str(interop / "python")}
+    variables = {
+        **os.environ,
+        "AMQP_URLS": GUEST,
+        "RUN_ID": "package",
+        "PYTHONPATH": str(interop / "python"),
+    }
     for tutorial in TUTORIALS:
         run(sys.executable, "-B", interop / "scenarios" / (tutorial + ".py"), env=variables)
 
     publish(url)
     inside("machine", "systemctl reload warren; systemctl kill --signal KILL warren")
-    until("systemd has restarted it", lambda: succeeds("machine", "[ $(systemctl show -P NRestarts warren) = 1 ]"))
-    inside("machine", "warrenctl await_startup; warrenctl stop_app; warrenctl start_app; systemctl stop warren")
+    until(
+        "systemd has restarted it",
+        lambda: succeeds("machine", "[ $(systemctl show -P NRestarts warren) = 1 ]"),
+    )
+    inside(
+        "machine",
+        "warrenctl await_startup; warrenctl stop_app; warrenctl start_app; systemctl stop warren",
+    )
     assert inside("machine", "systemctl show -P Result warren") == "success\n"
-    inside("machine", "systemctl start warren; apt-get purge -y warren; [ ! -e /usr/sbin/rabbitmqctl ]")
+    inside(
+        "machine", "systemctl start warren; apt-get purge -y warren; [ ! -e /usr/sbin/rabbitmqctl ]"
+    )
     assert not succeeds("machine", "systemctl is-active warren")
     inside("machine", "apt-get install -y /packages/warren_*.deb")
     consume(url)
@@ -61,14 +112,20 @@ def test_the_debian_package():
 
 def test_the_debian_package_follows_the_policy_and_stands_in_for_rabbitmqs():
     run("lintian", "--fail-on", "error", *(WORK / "packages").glob("*.deb"))
-    inside("machine", """apt-get install -y /packages/warren_*.deb
+    inside(
+        "machine",
+        """apt-get install -y /packages/warren_*.deb
         apt-get satisfy -y "rabbitmq-server (= $(rabbitmqctl version))"
-        [ -x /usr/sbin/rabbitmq-server ]""")
+        [ -x /usr/sbin/rabbitmq-server ]""",
+    )
 
 
 def test_the_tarball():
-    inside("machine", """cd /packages
+    inside(
+        "machine",
+        """cd /packages
         tar -C /usr/local --strip-components 1 -xf warren-*-linux-*.tar.gz
         cp -R /usr/local/etc/warren /etc/
-        systemd-sysusers && systemctl enable --now warren""")
+        systemd-sysusers && systemctl enable --now warren""",
+    )
     publish_and_consume(add_user())

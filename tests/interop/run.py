@@ -40,9 +40,17 @@ IN_TURN = ("tutorial", "scenario", "example")
 ANSIBLE = "ansible==12.3.0"
 GO_TOOLCHAIN = "golang.org/toolchain@v0.0.1-go1.25.3"
 # Crates whose own tests are run: name, version and SHA-256.
-RABBITMQADMIN = ("rabbitmqadmin", "2.35.0", "77e045d958ff1794375498073dd2f70ad34690d47c034d9436e41dfc302fdc6a")
+RABBITMQADMIN = (
+    "rabbitmqadmin",
+    "2.35.0",
+    "77e045d958ff1794375498073dd2f70ad34690d47c034d9436e41dfc302fdc6a",
+)
 # The version that rabbitmqadmin needs. 0.93.0 has the same tests, and changes only an endpoint of Tanzu RabbitMQ.
-HTTP_CLIENT = ("rabbitmq_http_client", "0.92.0", "192e5766214e54f9da22528e204858817675b47409de0033a325c224a76998d5")
+HTTP_CLIENT = (
+    "rabbitmq_http_client",
+    "0.92.0",
+    "192e5766214e54f9da22528e204858817675b47409de0033a325c224a76998d5",
+)
 
 
 class CannotBuild(Exception):
@@ -52,8 +60,15 @@ class CannotBuild(Exception):
 def call(*command, cwd=None, env=None, limit=BUILD_LIMIT):
     try:
         done = subprocess.run(
-            list(map(str, command)), cwd=cwd, env=dict(os.environ, **(env or {})), timeout=limit,
-            stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, errors="replace",
+            list(map(str, command)),
+            cwd=cwd,
+            env=dict(os.environ, **(env or {})),
+            timeout=limit,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            errors="replace",
         )
     except subprocess.TimeoutExpired:
         raise CannotBuild("%s took more than %d s" % (command[0], limit)) from None
@@ -96,7 +111,14 @@ def files(name):
 def python(requirements):
     def build(target):
         call(sys.executable, "-m", "venv", target)
-        call(target / "bin" / "pip", "install", "-q", "--disable-pip-version-check", "-r", requirements)
+        call(
+            target / "bin" / "pip",
+            "install",
+            "-q",
+            "--disable-pip-version-check",
+            "-r",
+            requirements,
+        )
 
     return cached("python-" + requirements.stem, [requirements], build) / "bin" / "python"
 
@@ -114,10 +136,22 @@ def ansible():
     requirements = HERE / "ansible" / "requirements.txt"
 
     def build(target):
-        call(python(requirements).parent / "pip", "download", "-q", "--no-deps", "-d", target, ANSIBLE)
+        call(
+            python(requirements).parent / "pip",
+            "download",
+            "-q",
+            "--no-deps",
+            "-d",
+            target,
+            ANSIBLE,
+        )
         for wheel in target.glob("ansible-*.whl"):
             with zipfile.ZipFile(wheel) as archive:
-                wanted = [name for name in archive.namelist() if name.startswith("ansible_collections/community/rabbitmq/")]
+                wanted = [
+                    name
+                    for name in archive.namelist()
+                    if name.startswith("ansible_collections/community/rabbitmq/")
+                ]
                 archive.extractall(target, wanted)
             wheel.unlink()
 
@@ -146,11 +180,22 @@ def stream_python():
 
 
 def node(name="node"):
-    return cached("node", files(name), lambda target: call("npm", "ci", "--no-audit", "--no-fund", cwd=copied(name, target)))
+    return cached(
+        "node",
+        files(name),
+        lambda target: call("npm", "ci", "--no-audit", "--no-fund", cwd=copied(name, target)),
+    )
 
 
 def go():
-    return cached("go", files("go"), lambda target: call("go", "build", "-o", "client", ".", cwd=copied("go", target))) / "client"
+    return (
+        cached(
+            "go",
+            files("go"),
+            lambda target: call("go", "build", "-o", "client", ".", cwd=copied("go", target)),
+        )
+        / "client"
+    )
 
 
 def recent_go():
@@ -160,8 +205,21 @@ def recent_go():
         return "go"
 
     def build(target):
-        module = call("go", "mod", "download", "-json", "%s.linux-%s" % (GO_TOOLCHAIN, architecture), cwd=target)
-        call("cp", "-RT", "--no-preserve=mode", json.loads(module[module.index("{"):])["Dir"], target)
+        module = call(
+            "go",
+            "mod",
+            "download",
+            "-json",
+            "%s.linux-%s" % (GO_TOOLCHAIN, architecture),
+            cwd=target,
+        )
+        call(
+            "cp",
+            "-RT",
+            "--no-preserve=mode",
+            json.loads(module[module.index("{") :])["Dir"],
+            target,
+        )
         # A module's archive has no executable files, and no go.mod below its top.
         call("chmod", "-R", "+x", target / "bin", target / "pkg" / "tool")
         for manifest in list(target.rglob("_go.mod")):
@@ -185,7 +243,16 @@ def amqp10_go():
 
     def build(target):
         module = "github.com/rabbitmq/rabbitmq-amqp-go-client"
-        call(recent_go(), "test", "-c", "-vet=off", "-o", "tests", module + "/pkg/rabbitmqamqp", cwd=copied("amqp10/go", target))
+        call(
+            recent_go(),
+            "test",
+            "-c",
+            "-vet=off",
+            "-o",
+            "tests",
+            module + "/pkg/rabbitmqamqp",
+            cwd=copied("amqp10/go", target),
+        )
         sources = call(recent_go(), "list", "-m", "-f", "{{.Dir}}", module, cwd=target).strip()
         call("cp", "-RT", "--no-preserve=mode", sources, target / "module")
 
@@ -220,11 +287,20 @@ def nestjs():
 
 
 def java(name="java"):
-    return cached("java", files(name), lambda target: call("mvn", "-q", "-B", "process-classes", cwd=copied(name, target)))
+    return cached(
+        "java",
+        files(name),
+        lambda target: call("mvn", "-q", "-B", "process-classes", cwd=copied(name, target)),
+    )
 
 
 def stream_java():
-    return ["java", "-cp", "{0}/classes:{0}/dependency/*".format(java("stream/java") / "target"), "Streams"]
+    return [
+        "java",
+        "-cp",
+        "{0}/classes:{0}/dependency/*".format(java("stream/java") / "target"),
+        "Streams",
+    ]
 
 
 def lapin():
@@ -244,7 +320,16 @@ def unpack_crate(crate, target):
     home = Path(os.environ.get("CARGO_HOME") or Path.home() / ".cargo")
     for archive in home.glob("registry/cache/*/%s.crate" % stem):
         if hashlib.sha256(archive.read_bytes()).hexdigest() == checksum:
-            call("tar", "-xzf", archive, "--strip-components=1", "--no-same-owner", stem + "/src", stem + "/tests", cwd=target)
+            call(
+                "tar",
+                "-xzf",
+                archive,
+                "--strip-components=1",
+                "--no-same-owner",
+                stem + "/src",
+                stem + "/tests",
+                cwd=target,
+            )
             return
     raise CannotBuild("cargo has not downloaded %s with the expected checksum" % stem)
 
@@ -259,8 +344,16 @@ def rabbitmqadmin():
         main = target / "src" / "main.rs"
         main.write_text(main.read_text().replace("crypto::aws_lc_rs::", "crypto::ring::"))
         output = call(
-            "cargo", "build", "--locked", "--test", "admin", "--test", "client", "--message-format=json-render-diagnostics",
-            cwd=copied("rabbitmqadmin", target), env={"CARGO_TARGET_DIR": str(target / "target"), "RUSTFLAGS": ""},
+            "cargo",
+            "build",
+            "--locked",
+            "--test",
+            "admin",
+            "--test",
+            "client",
+            "--message-format=json-render-diagnostics",
+            cwd=copied("rabbitmqadmin", target),
+            env={"CARGO_TARGET_DIR": str(target / "target"), "RUSTFLAGS": ""},
         )
         (target / "bin").mkdir()
         for artifact in (json.loads(line) for line in output.splitlines() if line.startswith("{")):
@@ -297,7 +390,12 @@ class Case:
     """One program: how to get its command line, and how long it may take."""
 
     def __init__(self, name, command, limit=120, environment=None):
-        self.name, self.command, self.limit, self.environment = name, command, limit, environment or (lambda: {})
+        self.name, self.command, self.limit, self.environment = (
+            name,
+            command,
+            limit,
+            environment or (lambda: {}),
+        )
         self.line = []
 
     def is_isolated(self):
@@ -315,7 +413,12 @@ def cases(ctl):
     yield Case("rabbitpy", script("python/rabbitpy_client.py"))
     yield Case("aio-pika", script("python/aio_pika_client.py"))
     yield Case("celery", script("python/celery_client.py"))
-    yield Case("celery 5.6", script("python/celery_client.py", lambda: python(HERE / "python" / "requirements-celery.txt")))
+    yield Case(
+        "celery 5.6",
+        script(
+            "python/celery_client.py", lambda: python(HERE / "python" / "requirements-celery.txt")
+        ),
+    )
     yield Case("celery example fair_tenants", script("../../deploy/examples/fair_tenants.py"))
     yield Case("amqplib", lambda: ["node", node() / "client.js"])
     yield Case("amqplib direct-reply-to", lambda: ["node", node() / "client.js", "direct-reply-to"])
@@ -323,7 +426,13 @@ def cases(ctl):
 
     def java_command(*arguments):
         built = java() / "target"
-        return ["java", "-cp", "%s:%s/*" % (built / "classes", built / "dependency"), "Client", *arguments]
+        return [
+            "java",
+            "-cp",
+            "%s:%s/*" % (built / "classes", built / "dependency"),
+            "Client",
+            *arguments,
+        ]
 
     def spring_command(*arguments):
         line = java_command(*arguments)
@@ -331,18 +440,40 @@ def cases(ctl):
 
     yield Case("java", java_command)
     yield Case("spring listener container", spring_command)
-    yield Case("spring annotations", lambda: [part if part != "Client" else "Shop" for part in java_command()])
+    yield Case(
+        "spring annotations",
+        lambda: [part if part != "Client" else "Shop" for part in java_command()],
+    )
     yield Case("nestjs", lambda: ["node", nestjs()])
     yield Case("java direct-reply-to", lambda: java_command("direct-reply-to"))
     yield Case("lapin", lambda: [lapin()])
     yield Case("amqp-tools", script("amqp-tools/client.py"))
     for name in (
-        "hello_world", "work_queues", "publish_subscribe", "routing", "topics", "rpc", "publisher_confirms",
-        "round_robin", "killed_worker", "fair_dispatch", "redeclare", "late_consumer", "topic_replicas",
+        "hello_world",
+        "work_queues",
+        "publish_subscribe",
+        "routing",
+        "topics",
+        "rpc",
+        "publisher_confirms",
+        "round_robin",
+        "killed_worker",
+        "fair_dispatch",
+        "redeclare",
+        "late_consumer",
+        "topic_replicas",
     ):
-        kind = "tutorial" if (HERE / "scenarios" / (name + ".py")).read_text().startswith('"""Tutorial') else "scenario"
+        kind = (
+            "tutorial"
+            if (HERE / "scenarios" / (name + ".py")).read_text().startswith('"""Tutorial')
+            else "scenario"
+        )
         yield Case("%s %s" % (kind, name), script("scenarios/%s.py" % name))
-    yield Case("scenario go_to_rabbitpy", script("scenarios/go_to_rabbitpy.py"), environment=lambda: {"GO_CLIENT": str(go())})
+    yield Case(
+        "scenario go_to_rabbitpy",
+        script("scenarios/go_to_rabbitpy.py"),
+        environment=lambda: {"GO_CLIENT": str(go())},
+    )
 
     def with_ctl():
         if not ctl:
@@ -351,22 +482,36 @@ def cases(ctl):
 
     def certificates():
         if not os.environ.get("WARREN_TEST_AMQPS"):
-            raise CannotBuild("needs WARREN_TEST_AMQPS and WARREN_TEST_CERTIFICATES, the brokers' TLS ports and files")
+            raise CannotBuild(
+                "needs WARREN_TEST_AMQPS and WARREN_TEST_CERTIFICATES, the brokers' TLS ports and files"
+            )
         return {}
 
     yield Case("pika tls", script("python/pika_tls_client.py"), environment=certificates)
-    yield Case("amqplib tls", lambda: ["node", node() / "client.js", "tls"], environment=certificates)
+    yield Case(
+        "amqplib tls", lambda: ["node", node() / "client.js", "tls"], environment=certificates
+    )
     yield Case("java tls", lambda: java_command("tls"), environment=certificates)
 
     def devices():
         if not os.environ.get("WARREN_TEST_MQTT"):
-            raise CannotBuild("needs WARREN_TEST_MQTT, _MQTTS, _WS and _WSS, the brokers' addresses for MQTT")
+            raise CannotBuild(
+                "needs WARREN_TEST_MQTT, _MQTTS, _WS and _WSS, the brokers' addresses for MQTT"
+            )
         return {}
 
     for name, command in (
         ("paho", script("mqtt/paho_client.py", mqtt_python)),
         ("paho.golang", lambda: [mqtt_go()]),
-        ("hivemq", lambda: ["java", "-cp", "{0}/classes:{0}/dependency/*".format(java("mqtt/java") / "target"), "Devices"]),
+        (
+            "hivemq",
+            lambda: [
+                "java",
+                "-cp",
+                "{0}/classes:{0}/dependency/*".format(java("mqtt/java") / "target"),
+                "Devices",
+            ],
+        ),
         ("mosquitto-clients", script("mqtt/tools.py", mqtt_python)),
         ("mqtt.js in chromium", lambda: ["node", node("mqtt/node") / "browser.js"]),
     ):
@@ -374,23 +519,35 @@ def cases(ctl):
 
     def stomp():
         if not os.environ.get("WARREN_TEST_STOMP"):
-            raise CannotBuild("needs WARREN_TEST_STOMP, _STOMPS, _STOMP_WS and _STOMP_WSS, the brokers' addresses for STOMP")
+            raise CannotBuild(
+                "needs WARREN_TEST_STOMP, _STOMPS, _STOMP_WS and _STOMP_WSS, the brokers' addresses for STOMP"
+            )
         return {}
 
     yield Case("stomp stomp.py", script("stomp/stomp_client.py", stomp_python), environment=stomp)
-    yield Case("stomp stompjs in chromium", lambda: ["node", node("stomp/node") / "browser.js"], environment=stomp)
+    yield Case(
+        "stomp stompjs in chromium",
+        lambda: ["node", node("stomp/node") / "browser.js"],
+        environment=stomp,
+    )
 
     def streams():
         if not os.environ.get("WARREN_TEST_STREAM"):
-            raise CannotBuild("needs WARREN_TEST_STREAM and _STREAMS, the brokers' addresses for the stream protocol")
+            raise CannotBuild(
+                "needs WARREN_TEST_STREAM and _STREAMS, the brokers' addresses for the stream protocol"
+            )
         return {}
 
-    yield Case("stream rstream", script("stream/rstream_client.py", stream_python), environment=streams)
+    yield Case(
+        "stream rstream", script("stream/rstream_client.py", stream_python), environment=streams
+    )
     yield Case("stream java", stream_java, environment=streams)
 
     def nodes():
         if not os.environ.get("WARREN_TEST_NODES") or not os.environ.get("WARREN_TEST_AMQP"):
-            raise CannotBuild("needs WARREN_TEST_NODES, a command that takes `kill N` and `start N`, and WARREN_TEST_AMQP")
+            raise CannotBuild(
+                "needs WARREN_TEST_NODES, a command that takes `kill N` and `start N`, and WARREN_TEST_AMQP"
+            )
         return {}
 
     def recovery(command):
@@ -406,24 +563,44 @@ def cases(ctl):
         yield Case("scenario recovery of %s" % name, recovery(command), environment=nodes)
 
     def relay():
-        return dict(nodes(), **stomp(), CLASSPATH="{0}/classes:{0}/dependency/*".format(java("stomp/java") / "target"))
+        return dict(
+            nodes(),
+            **stomp(),
+            CLASSPATH="{0}/classes:{0}/dependency/*".format(java("stomp/java") / "target"),
+        )
 
-    yield Case("scenario recovery of spring's stomp relay", recovery(lambda: ["java", "Chat"]), environment=relay)
     yield Case(
-        "scenario ansible", lambda: [ansible()[0], HERE / "ansible" / "twice.py"], limit=600,
+        "scenario recovery of spring's stomp relay",
+        recovery(lambda: ["java", "Chat"]),
+        environment=relay,
+    )
+    yield Case(
+        "scenario ansible",
+        lambda: [ansible()[0], HERE / "ansible" / "twice.py"],
+        limit=600,
         environment=lambda: dict(with_ctl(), **ansible()[1]),
     )
-    yield Case("scenario celery_recovery", script("scenarios/celery_recovery.py"), environment=nodes)
+    yield Case(
+        "scenario celery_recovery", script("scenarios/celery_recovery.py"), environment=nodes
+    )
 
     def local_cluster():
         if not os.environ.get("WARREN_CLUSTER_DIR"):
-            raise CannotBuild("needs WARREN_CLUSTER_DIR, the cluster of deploy/cluster.sh in which it may kill a node")
+            raise CannotBuild(
+                "needs WARREN_CLUSTER_DIR, the cluster of deploy/cluster.sh in which it may kill a node"
+            )
         return {}
 
     for name in ("work_queue", "publish_subscribe", "delayed", "ordered_events"):
-        yield Case("example " + name, script("../../deploy/examples/%s.py" % name), environment=local_cluster)
+        yield Case(
+            "example " + name,
+            script("../../deploy/examples/%s.py" % name),
+            environment=local_cluster,
+        )
     yield Case(
-        "example stomp_work_queue", script("../../deploy/examples/stomp_work_queue.py", stomp_python), environment=local_cluster,
+        "example stomp_work_queue",
+        script("../../deploy/examples/stomp_work_queue.py", stomp_python),
+        environment=local_cluster,
     )
     yield Case("scenario forgotten_ack", script("scenarios/forgotten_ack.py"), environment=with_ctl)
 
@@ -438,18 +615,37 @@ def cases(ctl):
         program = shlex.split(with_ctl()["CTL"])[0]
         return {"WARREN": os.path.realpath(shutil.which(program) or program)}
 
-    yield Case("rabbitmq_http_client", lambda: isolated("rust_suites.py", rabbitmqadmin(), "client"), limit=900, environment=warren)
-    yield Case("rabbitmqadmin", lambda: isolated("rust_suites.py", rabbitmqadmin(), "admin"), limit=900, environment=warren)
-    yield Case("scenario http_operations", lambda: isolated("http_operations.py"), limit=300, environment=warren)
     yield Case(
-        "scenario alerts", lambda: isolated("alerts.py"), limit=300,
+        "rabbitmq_http_client",
+        lambda: isolated("rust_suites.py", rabbitmqadmin(), "client"),
+        limit=900,
+        environment=warren,
+    )
+    yield Case(
+        "rabbitmqadmin",
+        lambda: isolated("rust_suites.py", rabbitmqadmin(), "admin"),
+        limit=900,
+        environment=warren,
+    )
+    yield Case(
+        "scenario http_operations",
+        lambda: isolated("http_operations.py"),
+        limit=300,
+        environment=warren,
+    )
+    yield Case(
+        "scenario alerts",
+        lambda: isolated("alerts.py"),
+        limit=300,
         environment=lambda: dict(warren(), PROMETHEUS=str(prometheus())),
     )
 
     def libraries():
         built = java("amqp10/java") / "target"
         classes = "%s:%s/*" % (built / "classes", built / "dependency")
-        return dict(warren(), CLASSPATH=classes, NODE_PATH=str(node("amqp10/node") / "node_modules"))
+        return dict(
+            warren(), CLASSPATH=classes, NODE_PATH=str(node("amqp10/node") / "node_modules")
+        )
 
     for name, command, environment in (
         ("qpid-jms", lambda: ["java", "Jms"], libraries),
@@ -458,11 +654,26 @@ def cases(ctl):
         ("rhea", lambda: ["node", node("amqp10/node") / "client.js"], warren),
         ("guide", script("amqp10/guide.py", amqp10_python), libraries),
     ):
-        yield Case("amqp10 " + name, lambda command=command: isolated("leaders_apart.py", *command()), 300, environment)
-    yield Case("amqp10 operators", lambda: isolated("amqp10_operators.py", interpreter=amqp10_python), 300, warren)
+        yield Case(
+            "amqp10 " + name,
+            lambda command=command: isolated("leaders_apart.py", *command()),
+            300,
+            environment,
+        )
+    yield Case(
+        "amqp10 operators",
+        lambda: isolated("amqp10_operators.py", interpreter=amqp10_python),
+        300,
+        warren,
+    )
     yield Case("amqp10 go", lambda: isolated("go_suite.py", amqp10_go()), 900, warren)
     yield Case("stream go", lambda: isolated("stream_suites.py", "go", stream_go()), 1800, warren)
-    yield Case("stream node", lambda: isolated("stream_suites.py", "node", node("stream/node")), 900, warren)
+    yield Case(
+        "stream node",
+        lambda: isolated("stream_suites.py", "node", node("stream/node")),
+        900,
+        warren,
+    )
 
     def apart(variables, command):
         return lambda: [new_python(), HERE / "scenarios" / "apart.py", *variables, "--", *command()]
@@ -472,32 +683,58 @@ def cases(ctl):
 
     def http():
         if not os.environ.get("WARREN_TEST_HTTP") or not os.environ.get("WARREN_TEST_AMQP"):
-            raise CannotBuild("needs WARREN_TEST_HTTP and WARREN_TEST_AMQP, where the nodes serve the HTTP API and AMQP")
+            raise CannotBuild(
+                "needs WARREN_TEST_HTTP and WARREN_TEST_AMQP, where the nodes serve the HTTP API and AMQP"
+            )
         return with_ctl()
 
     def table(name):
-        return lambda: [sys.executable, HERE.parent / "compatibility" / "run.py", "--only", name + ":"]
+        return lambda: [
+            sys.executable,
+            HERE.parent / "compatibility" / "run.py",
+            "--only",
+            name + ":",
+        ]
 
     for name in ("definitions", "patterns"):
         yield Case("scenario compatibility of %s" % name, table(name), limit=600, environment=http)
 
     def amqpstorm():
-        return [python(HERE / "python" / "requirements-amqpstorm.txt"), HERE / "scenarios" / "amqpstorm_management.py"]
+        return [
+            python(HERE / "python" / "requirements-amqpstorm.txt"),
+            HERE / "scenarios" / "amqpstorm_management.py",
+        ]
 
     yield Case("scenario amqpstorm", apart([], amqpstorm), limit=300, environment=http)
     yield Case(
-        "scenario amqpstorm reliability", apart([], lambda: [*amqpstorm(), "reliability"]), limit=600,
+        "scenario amqpstorm reliability",
+        apart([], lambda: [*amqpstorm(), "reliability"]),
+        limit=600,
         environment=lambda: dict(http(), **certificates()),
     )
-    yield Case("scenario watermill", apart([url], lambda: [watermill(), *go_flags]), limit=900, environment=with_ctl)
+    yield Case(
+        "scenario watermill",
+        apart([url], lambda: [watermill(), *go_flags]),
+        limit=900,
+        environment=with_ctl,
+    )
     # Skip the tests that do not concern RabbitMQ, and one that fails on a slow machine with any broker.
-    notify = ("simple", "multiple_topics", "multiple_servers", "independent_topics", "all_categories", "compression")
+    notify = (
+        "simple",
+        "multiple_topics",
+        "multiple_servers",
+        "independent_topics",
+        "all_categories",
+        "compression",
+    )
     chosen = ["CallTestCase", "CastTestCase", *("NotifyTestCase.test_" + test for test in notify)]
     tests = ["oslo_messaging.tests.functional.test_functional." + test for test in chosen]
     urls = ["RPC_TRANSPORT_URL=rabbit://%s", "NOTIFY_TRANSPORT_URL=rabbit://%s"]
     yield Case(
-        "scenario oslo.messaging", apart(urls, lambda: [oslo_python(), "-W", "ignore", "-m", "testtools.run", *tests]),
-        limit=900, environment=with_ctl,
+        "scenario oslo.messaging",
+        apart(urls, lambda: [oslo_python(), "-W", "ignore", "-m", "testtools.run", *tests]),
+        limit=900,
+        environment=with_ctl,
     )
 
 
@@ -536,10 +773,18 @@ def interrupted(number, _frame):
 def run(case, environment):
     """Runs one program in a process group of its own; returns whether it passed, its output and its seconds."""
     started = time.monotonic()
-    with tempfile.TemporaryDirectory(prefix="interop-") as scratch, tempfile.TemporaryFile() as output:
+    with (
+        tempfile.TemporaryDirectory(prefix="interop-") as scratch,
+        tempfile.TemporaryFile() as output,
+    ):
         process = subprocess.Popen(
-            case.line, cwd=scratch, env=dict(environment, **case.extra), stdin=subprocess.DEVNULL, stdout=output,
-            stderr=subprocess.STDOUT, start_new_session=True,
+            case.line,
+            cwd=scratch,
+            env=dict(environment, **case.extra),
+            stdin=subprocess.DEVNULL,
+            stdout=output,
+            stderr=subprocess.STDOUT,
+            start_new_session=True,
         )
         running.add(process)
         try:
@@ -560,13 +805,25 @@ def main():
     # With a handler, our child processes also do not inherit an ignored SIGINT, which a shell's background jobs have.
     signal.signal(signal.SIGINT, interrupted)
     signal.signal(signal.SIGTERM, interrupted)
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--amqp", default=os.environ.get("WARREN_TEST_AMQP"), help="brokers, HOST:PORT[,HOST:PORT...]")
-    parser.add_argument("--ctl", default=os.environ.get("WARREN_TEST_CTL"), help="the operator's command line")
-    parser.add_argument("--only", help="run the cases whose name matches this regular expression")
-    parser.add_argument("--jobs", type=int, default=1, help="how many clients' own cases may run at once")
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument(
-        "--dashboards", default=os.environ.get("WARREN_TEST_DASHBOARDS"), help="RabbitMQ's dashboards and alert rules",
+        "--amqp",
+        default=os.environ.get("WARREN_TEST_AMQP"),
+        help="brokers, HOST:PORT[,HOST:PORT...]",
+    )
+    parser.add_argument(
+        "--ctl", default=os.environ.get("WARREN_TEST_CTL"), help="the operator's command line"
+    )
+    parser.add_argument("--only", help="run the cases whose name matches this regular expression")
+    parser.add_argument(
+        "--jobs", type=int, default=1, help="how many clients' own cases may run at once"
+    )
+    parser.add_argument(
+        "--dashboards",
+        default=os.environ.get("WARREN_TEST_DASHBOARDS"),
+        help="RabbitMQ's dashboards and alert rules",
     )
     arguments = parser.parse_args()
     if arguments.dashboards:
@@ -611,12 +868,17 @@ def main():
     background, waiting = ThreadPoolExecutor(1), ThreadPoolExecutor(1)
     try:
         pending = [
-            (waiting if case.name.startswith(("amqp10", "stream")) else background).submit(one, (index, case))
-            for index, case in enumerate(chosen) if case.is_isolated()
+            (waiting if case.name.startswith(("amqp10", "stream")) else background).submit(
+                one, (index, case)
+            )
+            for index, case in enumerate(chosen)
+            if case.is_isolated()
         ]
         shared = [entry for entry in enumerate(chosen) if not entry[1].is_isolated()]
         with ThreadPoolExecutor(max(1, arguments.jobs)) as pool:
-            list(pool.map(one, [entry for entry in shared if not entry[1].name.startswith(IN_TURN)]))
+            list(
+                pool.map(one, [entry for entry in shared if not entry[1].name.startswith(IN_TURN)])
+            )
         for entry in shared:
             if entry[1].name.startswith(IN_TURN):
                 one(entry)
@@ -628,7 +890,9 @@ def main():
 
     counts = Counter(outcomes)
     not_run = ", %d not run" % counts["not run"] if counts["not run"] else ""
-    print("%d passed, %d failed%s" % (counts["passed"], counts["failed"] + counts["not run"], not_run))
+    print(
+        "%d passed, %d failed%s" % (counts["passed"], counts["failed"] + counts["not run"], not_run)
+    )
     return 1 if counts["failed"] or counts["not run"] or not counts["passed"] else 0
 
 

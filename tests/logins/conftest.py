@@ -11,5 +11,8 @@ def kind(request):
 
 def pytest_terminal_summary(terminalreporter):
     """The line that tests/run.sh counts."""
-    passed, *others = (len(terminalreporter.stats.get(kind, [])) for kind in ("passed", "failed", "error", "skipped"))
+    passed, *others = (
+        len(terminalreporter.stats.get(kind, []))
+        for kind in ("passed", "failed", "error", "skipped")
+    )
     terminalreporter.write_line("%d passed, %d failed" % (passed, sum(others)))

@@ -4,16 +4,21 @@ import assert from "node:assert/strict";
 const { CACHE, CHROMIUM, WARREN_TEST_SHOTS } = process.env;
 const { chromium } = await import(`${CACHE}/playwright/node_modules/playwright-core/index.mjs`);
 const url = process.argv[2];
-const browser = await chromium.launch({ executablePath: CHROMIUM ?? "/usr/bin/chromium", args: ["--no-sandbox", "--disable-dev-shm-usage", "--disable-gpu"] });
+const browser = await chromium.launch({
+  executablePath: CHROMIUM ?? "/usr/bin/chromium",
+  args: ["--no-sandbox", "--disable-dev-shm-usage", "--disable-gpu"],
+});
 const context = await browser.newContext({ ignoreHTTPSErrors: true });
 context.setDefaultTimeout(90_000);
 const errors = [];
 context.on("weberror", (failure) => errors.push(failure.error()));
 const page = await context.newPage();
 
-const shot = (name) => WARREN_TEST_SHOTS && page.screenshot({ path: `${WARREN_TEST_SHOTS}/${name}.png` });
+const shot = (name) =>
+  WARREN_TEST_SHOTS && page.screenshot({ path: `${WARREN_TEST_SHOTS}/${name}.png` });
 const stored = (tab) => tab.evaluate(() => JSON.parse(sessionStorage.getItem("warren.sign-in")));
-const statusWith = async ({ authorization }) => (await fetch(`${url}api/whoami`, { headers: { authorization } })).status;
+const statusWith = async ({ authorization }) =>
+  (await fetch(`${url}api/whoami`, { headers: { authorization } })).status;
 const button = page.getByRole("button", { name: "Use single sign-on" });
 
 async function signIn(name) {
@@ -53,7 +58,10 @@ try {
   }
 
   const last = await stored(page);
-  await Promise.all([page.waitForEvent("load"), page.getByRole("button", { name: "Sign out" }).click()]);
+  await Promise.all([
+    page.waitForEvent("load"),
+    page.getByRole("button", { name: "Sign out" }).click(),
+  ]);
   assert.equal(await statusWith(last), 401);
   await other.getByText("You have signed out in another tab.").waitFor();
   // The provider asks for the password again.

@@ -28,7 +28,10 @@ class Service(ThreadingHTTPServer):
             context.load_cert_chain(tls / "cert.pem", tls / "key.pem")
             self.socket = context.wrap_socket(self.socket, server_side=True)
         url = f"{'https' if tls else 'http'}://localhost:{self.server_port}"
-        self.conf = "".join(f"\nauth_http.{path}_path = {url}/{path}" for path in ("user", "vhost", "resource", "topic"))
+        self.conf = "".join(
+            f"\nauth_http.{path}_path = {url}/{path}"
+            for path in ("user", "vhost", "resource", "topic")
+        )
         threading.Thread(target=self.serve_forever, daemon=True).start()
 
 
@@ -40,9 +43,19 @@ class Handler(BaseHTTPRequestHandler):
         form = self.rfile.read(int(self.headers["content-length"] or 0)).decode()
         fields = dict(parse_qsl(query or form, keep_blank_values=True))
         self.server.seen.append((self.command, path, fields))
-        usual = "allow" if path != "/user" else "Allow Management x" if fields.get("password") == PASSWORD else "deny"
-        _, status, body = next((value for value in fields.values() if value.startswith("say:")), "say:200:" + usual).split(":")
-        self.wfile.write(f"HTTP/1.1 {status} X\r\ncontent-length: {len(body)}\r\n\r\n{body}".encode())
+        usual = (
+            "allow"
+            if path != "/user"
+            else "Allow Management x"
+            if fields.get("password") == PASSWORD
+            else "deny"
+        )
+        _, status, body = next(
+            (value for value in fields.values() if value.startswith("say:")), "say:200:" + usual
+        ).split(":")
+        self.wfile.write(
+            f"HTTP/1.1 {status} X\r\ncontent-length: {len(body)}\r\n\r\n{body}".encode()
+        )
 
     do_POST = do_GET
 
@@ -69,7 +82,9 @@ def test_the_requests(broker):
     who = {"username": name, "vhost": "/", "tags": "management x"}
     variables = {"variable_map.username": name, "variable_map.vhost": "/"}
     on = lambda kind, name, permission: dict(who, resource=kind, name=name, permission=permission)
-    assert [(path, fields) for _, path, fields in broker.service.seen if fields["username"] == name] == [
+    assert [
+        (path, fields) for _, path, fields in broker.service.seen if fields["username"] == name
+    ] == [
         ("/user", {"username": name, "password": PASSWORD}),
         ("/vhost", dict(who, ip="127.0.0.1")),
         ("/resource", on("queue", "q", "configure")),
@@ -83,23 +98,39 @@ def test_the_requests(broker):
     ]
 
 
-@pytest.mark.parametrize("answer, expected", [
-    ("201:allow", "ok"), ("200: ALLOW\n", "ok"), ("200:deny", "no login"), ("200:deny allow", "no login"),
-    ("200:", "no login"), ("202:allow", "no login"), ("500:allow", "no login"), ("200:yes", "no login"),
-])
+@pytest.mark.parametrize(
+    "answer, expected",
+    [
+        ("201:allow", "ok"),
+        ("200: ALLOW\n", "ok"),
+        ("200:deny", "no login"),
+        ("200:deny allow", "no login"),
+        ("200:", "no login"),
+        ("202:allow", "no login"),
+        ("500:allow", "no login"),
+        ("200:yes", "no login"),
+    ],
+)
 def test_answers_to_a_login(broker, answer, expected):
     assert broker.outcome("bob", "say:" + answer) == expected
 
 
 def test_only_the_whole_word_allows(broker):
-    assert broker.outcome("bob", "say:200:allowed=false") == ("no login" if broker.is_warren else "ok")
+    assert broker.outcome("bob", "say:200:allowed=false") == (
+        "no login" if broker.is_warren else "ok"
+    )
 
 
 def test_refused_permissions(broker):
-    declare = lambda name: broker.outcome("cy", PASSWORD, act=lambda channel: channel.queue_declare(name, durable=True))
+    declare = lambda name: broker.outcome(
+        "cy", PASSWORD, act=lambda channel: channel.queue_declare(name, durable=True)
+    )
     refusal = "ACCESS_REFUSED - configure access to queue '%s' in vhost '/' refused for user 'cy'"
     assert declare("say:200:deny") == refusal % "say:200:deny"
-    assert declare("say:200:deny Why") == refusal % "say:200:deny Why" + " by backend rabbit_auth_backend_http: Why"
+    assert (
+        declare("say:200:deny Why")
+        == refusal % "say:200:deny Why" + " by backend rabbit_auth_backend_http: Why"
+    )
     assert declare("say:500:allow").startswith(refusal % "say:500:allow")
     assert broker.api("vhosts/say:200:deny", ("guest", "guest"), "PUT")[0] == 201
     assert broker.outcome("cy", PASSWORD, "say:200:deny") == "no vhost"
@@ -118,7 +149,11 @@ def test_a_cached_pair_in_erlang_terms_over_tls(kind):
         {{rabbitmq_auth_backend_http, [{{http_method, post}},
             {{ssl_options, [{{verify, verify_peer}}, {{cacertfile, "{tls}/ca.pem"}}]}}]}}]."""
     with kind(service.conf, advanced) as broker:
-        for user, password, expected in [("guest", PASSWORD, "ok"), ("guest", "guest", "no login"), ("ann", PASSWORD, "no login")]:
+        for user, password, expected in [
+            ("guest", PASSWORD, "ok"),
+            ("guest", "guest", "no login"),
+            ("ann", PASSWORD, "no login"),
+        ]:
             assert broker.outcome(user, password) == expected
         assert {(method, path) for method, path, _ in service.seen} == {("POST", "/user")}
 
@@ -133,15 +168,21 @@ def test_an_unknown_authority_gets_no_password():
 def test_a_wave_of_reconnects_is_one_request():
     async def log_in(port, at_a_time):
         async def method():
-            return (await reader.readexactly(struct.unpack(">3xI", await reader.readexactly(7))[0] + 1))[:4]
+            return (
+                await reader.readexactly(struct.unpack(">3xI", await reader.readexactly(7))[0] + 1)
+            )[:4]
 
         async with at_a_time:
             reader, writer = await asyncio.open_connection("127.0.0.1", port)
-            send = lambda payload: writer.write(struct.pack(">BHI", 1, 0, len(payload)) + payload + b"\xce")
+            send = lambda payload: writer.write(
+                struct.pack(">BHI", 1, 0, len(payload)) + payload + b"\xce"
+            )
             writer.write(b"AMQP\0\0\x09\x01")
             await method()
             response = b"\0ann\0" + PASSWORD.encode()
-            send(struct.pack(">HHI6pI", 10, 11, 0, b"PLAIN", len(response)) + response + b"\x05en_US")
+            send(
+                struct.pack(">HHI6pI", 10, 11, 0, b"PLAIN", len(response)) + response + b"\x05en_US"
+            )
             await method()
             send(struct.pack(">HHHIH", 10, 31, 1, 8192, 0))
             send(struct.pack(">HH2pxx", 10, 40, b"/"))

@@ -28,7 +28,12 @@ PUBLISHED = {
     "narrow": ("RS256", RSA, {"alg": "RS512"}),
     "published": ("HS256", SECRET, {}),
 }
-KEYS = PUBLISHED | {"pem": ("RS256", RSA), "json": ("RS256", RSA), "uaa": ("HS256", SECRET), "none": ("none", None)}
+KEYS = PUBLISHED | {
+    "pem": ("RS256", RSA),
+    "json": ("RS256", RSA),
+    "uaa": ("HS256", SECRET),
+    "none": ("none", None),
+}
 
 CONF = """
 auth_backends.1 = rabbit_auth_backend_oauth2
@@ -55,9 +60,16 @@ def jwk(kid):
 
 
 def token(key="rsa", header=None, **changes):
-    claims = {"sub": "ann", "aud": "mq", "exp": int(time.time()) + 3600, "scope": "mq.configure:*/*"} | changes
+    claims = {
+        "sub": "ann",
+        "aud": "mq",
+        "exp": int(time.time()) + 3600,
+        "scope": "mq.configure:*/*",
+    } | changes
     claims = {name: value for name, value in claims.items() if value is not None}
-    return jwt.encode(claims, KEYS[key][1], KEYS[key][0], {"kid": key} if header is None else header)
+    return jwt.encode(
+        claims, KEYS[key][1], KEYS[key][0], {"kid": key} if header is None else header
+    )
 
 
 @pytest.fixture(scope="module")
@@ -68,15 +80,24 @@ def provider():
 
     class Handler(http.server.BaseHTTPRequestHandler):
         def do_GET(self):
-            document = {"issuer": issuer, "jwks_uri": issuer + "/keys", "token_endpoint": issuer + "/token"}
-            body = json.dumps({"keys": list(map(jwk, PUBLISHED))} if self.path == "/keys" else document).encode()
+            document = {
+                "issuer": issuer,
+                "jwks_uri": issuer + "/keys",
+                "token_endpoint": issuer + "/token",
+            }
+            body = json.dumps(
+                {"keys": list(map(jwk, PUBLISHED))} if self.path == "/keys" else document
+            ).encode()
             self.send_response(200)
             self.send_header("content-type", "application/json")
             self.send_header("content-length", len(body))
             self.end_headers()
             self.wfile.write(body)
 
-    server, tls = http.server.ThreadingHTTPServer(("127.0.0.1", port), Handler), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    server, tls = (
+        http.server.ThreadingHTTPServer(("127.0.0.1", port), Handler),
+        ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER),
+    )
     tls.load_cert_chain(made / "cert.pem", made / "key.pem")
     server.socket = tls.wrap_socket(server.socket, server_side=True)
     threading.Thread(target=server.serve_forever, daemon=True).start()
@@ -88,7 +109,9 @@ def provider():
 def broker(request, provider):
     issuer, authority = provider
     pem = RSA.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode()
-    with request.param(CONF % issuer, ADVANCED % (authority, pem, json.dumps(json.dumps(jwk("rsa"))), SECRET)) as running:
+    with request.param(
+        CONF % issuer, ADVANCED % (authority, pem, json.dumps(json.dumps(jwk("rsa"))), SECRET)
+    ) as running:
         yield running
 
 
@@ -100,7 +123,10 @@ def publish(key):
     return lambda channel: channel.basic_publish("amq.topic", key, b"")
 
 
-NO_QUEUE, NO_TOPIC = "ACCESS_REFUSED - configure access to queue", "ACCESS_REFUSED - write access to topic"
+NO_QUEUE, NO_TOPIC = (
+    "ACCESS_REFUSED - configure access to queue",
+    "ACCESS_REFUSED - write access to topic",
+)
 # The token's arguments, with `act` for what the client does; Warren's answer; RabbitMQ's, if it differs.
 CASES = [
     *((dict(key=key), "ok") for key in ("rsa", "pss", "p256", "ed", "pem", "json", "uaa")),
@@ -117,7 +143,10 @@ CASES = [
     (dict(scope=None, sub="guest"), "no vhost"),
     (dict(scope="configure:*/* mq.configure:other/* mq.configure://q mq.configure:*"), "no vhost"),
     (dict(scope=["mq.configure:%2f/q"]), "ok"),
-    (dict(scope="mq.read:*/* mq.configure:*/qq"), NO_QUEUE + " 'q' in vhost '/' refused for user 'ann'"),
+    (
+        dict(scope="mq.read:*/* mq.configure:*/qq"),
+        NO_QUEUE + " 'q' in vhost '/' refused for user 'ann'",
+    ),
     (dict(scope="mq.configure:*/a+b", act=declare("a b")), "ok"),
     (dict(scope="mq.configure:*/{sub}-*", act=declare("ann-1")), "ok"),
     (dict(scope="mq.configure:*/{sub}-*", act=declare("bob-1")), NO_QUEUE),
@@ -148,7 +177,10 @@ def test_a_token_gets_its_answer(broker, case):
     assert outcome.startswith(case[1 if broker.is_warren else -1]), (given, outcome)
 
 
-@pytest.mark.parametrize("given, name", [({}, "ann"), ({"email": "a@b"}, "a@b"), ({"sub": None, "client_id": "c"}, "unknown")])
+@pytest.mark.parametrize(
+    "given, name",
+    [({}, "ann"), ({"email": "a@b"}, "a@b"), ({"sub": None, "client_id": "c"}, "unknown")],
+)
 def test_the_api_knows_the_name_and_the_tags(broker, given, name):
     status, who = broker.api("whoami", token(scope="maker", **given))
     assert (status, who["name"], who["tags"]) == (200, name, ["management"])
@@ -157,13 +189,18 @@ def test_the_api_knows_the_name_and_the_tags(broker, given, name):
 
 def test_a_renewal_replaces_the_scopes_and_the_expiry(broker):
     connection = broker.connect("", token(scope="mq.read:*/*"))
-    exec(guide_blocks("oauth2.md", "python")[0], {"connection": connection, "new_token": token(exp=int(time.time()) + 4)})
+    exec(
+        guide_blocks("oauth2.md", "python")[0],
+        {"connection": connection, "new_token": token(exp=int(time.time()) + 4)},
+    )
     declare("q")(connection.channel())
     with pytest.raises(pika.exceptions.ConnectionClosedByBroker, match="320.*credential expired"):
         connection.sleep(30)
 
 
-@pytest.mark.parametrize("given", [{"sub": "bob"}, {"exp": 1}, {"key": "uaa", "header": {"kid": "rsa"}}])
+@pytest.mark.parametrize(
+    "given", [{"sub": "bob"}, {"exp": 1}, {"key": "uaa", "header": {"kid": "rsa"}}]
+)
 def test_a_bad_renewal_closes_the_connection(broker, given):
     with pytest.raises(pika.exceptions.ConnectionClosedByBroker, match="530"):
         connection = broker.connect("", token())
@@ -172,16 +209,30 @@ def test_a_bad_renewal_closes_the_connection(broker, given):
 
 
 def test_the_guide_with_an_own_key(tmp_path):
-    made = subprocess.check_output(["sh", "-ec", guide_blocks("oauth2.md", "sh")[0]], cwd=tmp_path, text=True).strip()
-    with Warren(guide_blocks("oauth2.md", "ini")[0].replace("/etc/rabbitmq", str(tmp_path))) as broker:
+    made = subprocess.check_output(
+        ["sh", "-ec", guide_blocks("oauth2.md", "sh")[0]], cwd=tmp_path, text=True
+    ).strip()
+    with Warren(
+        guide_blocks("oauth2.md", "ini")[0].replace("/etc/rabbitmq", str(tmp_path))
+    ) as broker:
         assert broker.outcome("", made, act=declare("orders")) == "ok"
         assert broker.api("whoami", made)[1]["name"] == "shop"
 
 
-@pytest.mark.parametrize("block, claims", [
-    (1, dict(aud=["rabbitmq", "account"], preferred_username="shop", realm_access={"roles": ["offline_access", "orders"]})),
-    (2, dict(aud="APPLICATION_ID", azp="shop", roles=["Orders.Use"])),
-])
+@pytest.mark.parametrize(
+    "block, claims",
+    [
+        (
+            1,
+            dict(
+                aud=["rabbitmq", "account"],
+                preferred_username="shop",
+                realm_access={"roles": ["offline_access", "orders"]},
+            ),
+        ),
+        (2, dict(aud="APPLICATION_ID", azp="shop", roles=["Orders.Use"])),
+    ],
+)
 def test_the_guide_with_a_provider(provider, block, claims):
     issuer, authority = provider
     conf = re.sub("https://.*", issuer, guide_blocks("oauth2.md", "ini")[block])
@@ -190,4 +241,8 @@ def test_the_guide_with_a_provider(provider, block, claims):
         assert broker.outcome("", made, act=declare("orders")) == "ok"
         assert broker.outcome("", made, act=declare("q")).endswith("refused for user 'shop'")
         told = broker.ctl("explain_login", made)
-        assert "stands for" in told and "counts as read:%2F/orders*" in told and made.split(".")[2] not in told, told
+        assert (
+            "stands for" in told
+            and "counts as read:%2F/orders*" in told
+            and made.split(".")[2] not in told
+        ), told

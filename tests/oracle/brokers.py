@@ -23,7 +23,12 @@ class Managed:
 class RabbitMQ(Managed, harness.RabbitMQ):
     def __init__(self):
         conf = "deprecated_features.permit.transient_nonexcl_queues = true\nlog.console.level = warning"
-        super().__init__(conf, env={"RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": "+S 1 +sbwt none +sbwtdcpu none +sbwtdio none"})
+        super().__init__(
+            conf,
+            env={
+                "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": "+S 1 +sbwt none +sbwtdcpu none +sbwtdio none"
+            },
+        )
         self.env["RABBITMQ_PID_FILE"] = str(self.dir / "pid")
         self.ports = [self.port] * 3
 
@@ -37,13 +42,22 @@ class Warren(Managed):
     def __enter__(self):
         self.dir = harness.directory()
         shutil.copy(PROGRAM, self.dir / "warren")
-        env = os.environ | {"WARREN_BIN": str(self.dir), "WARREN_CLUSTER_DIR": str(self.dir / "cluster")}
-        started = subprocess.run([TOP / "deploy/cluster.sh", "up"], env=env, text=True, capture_output=True)
+        env = os.environ | {
+            "WARREN_BIN": str(self.dir),
+            "WARREN_CLUSTER_DIR": str(self.dir / "cluster"),
+        }
+        started = subprocess.run(
+            [TOP / "deploy/cluster.sh", "up"], env=env, text=True, capture_output=True
+        )
         assert started.returncode == 0, started.stderr
         return self
 
     def __exit__(self, *_):
-        lines = [line for log in self.dir.glob("cluster/node*/log") for line in log.read_text().splitlines()]
+        lines = [
+            line
+            for log in self.dir.glob("cluster/node*/log")
+            for line in log.read_text().splitlines()
+        ]
         panics = [line for line in lines if "panic" in line]
         assert lines and not panics, panics[:10]
 

@@ -31,7 +31,12 @@ def describe(method, properties, body):
     headers = properties.headers or {}
     for death in headers.get("x-death", []):
         del death["time"]
-    seen = dict(body=body.rstrip().decode(), size=len(body), exchange=method.exchange, key=method.routing_key)
+    seen = dict(
+        body=body.rstrip().decode(),
+        size=len(body),
+        exchange=method.exchange,
+        key=method.routing_key,
+    )
     if not ("x-death" in headers and differs("dead-letter-redelivered")):
         seen["redelivered"] = getattr(method, "redelivered", None)
     return seen | dict(priority=properties.priority, expiration=properties.expiration) | headers
@@ -49,7 +54,9 @@ class Order:
 
     def delivered(self, seen):
         """The message's position: the number of its first delivery, and its priority."""
-        position = self.positions.setdefault((seen["body"], deaths(seen)), (len(self.positions), seen["priority"]))
+        position = self.positions.setdefault(
+            (seen["body"], deaths(seen)), (len(self.positions), seen["priority"])
+        )
         self.requeued.discard(position)
         return position
 
@@ -73,7 +80,9 @@ class Worker:
 
     def receive(self, _channel, method, properties, body):
         self.seen.append(describe(method, properties, body))
-        self.unsettled[method.delivery_tag] = self.client.orders[self.queue].delivered(self.seen[-1])
+        self.unsettled[method.delivery_tag] = self.client.orders[self.queue].delivered(
+            self.seen[-1]
+        )
 
     def get(self, count):
         for _ in range(count):
@@ -90,7 +99,11 @@ class Worker:
             return
         if outcome == "nack" and not Order.is_original(positions) and differs("dead-letter-order"):
             outcome = "ack"
-        if outcome == "ack" or outcome.endswith("requeue") and not self.client.try_requeue(self.queue, positions):
+        if (
+            outcome == "ack"
+            or outcome.endswith("requeue")
+            and not self.client.try_requeue(self.queue, positions)
+        ):
             self.channel.basic_ack(tags[-1], multiple=True)
         elif outcome.startswith("nack"):
             self.channel.basic_nack(tags[-1], multiple=True, requeue=outcome.endswith("requeue"))
@@ -106,13 +119,29 @@ class Client:
     def __init__(self, broker):
         self.broker, self.vhost = broker, next_vhost()
         broker.call("PUT", f"vhosts/{self.vhost}", {})
-        broker.call("PUT", f"permissions/{self.vhost}/guest", dict(configure=".*", write=".*", read=".*"))
-        addresses = (pika.ConnectionParameters("127.0.0.1", port, self.vhost, heartbeat=0) for port in broker.ports)
-        self.connections = self.publisher, self.consumer, self.observer = list(map(pika.BlockingConnection, addresses))
+        broker.call(
+            "PUT", f"permissions/{self.vhost}/guest", dict(configure=".*", write=".*", read=".*")
+        )
+        addresses = (
+            pika.ConnectionParameters("127.0.0.1", port, self.vhost, heartbeat=0)
+            for port in broker.ports
+        )
+        self.connections = self.publisher, self.consumer, self.observer = list(
+            map(pika.BlockingConnection, addresses)
+        )
         self.control = self.observer.channel()
         self.control.exchange_declare("in", "topic", durable=True)
-        self.queues, self.policies, self.workers, self.seen = {}, defaultdict(dict), {}, defaultdict(list)
-        self.numbers, self.orders, self.has_priorities = itertools.count(1), defaultdict(Order), False
+        self.queues, self.policies, self.workers, self.seen = (
+            {},
+            defaultdict(dict),
+            {},
+            defaultdict(list),
+        )
+        self.numbers, self.orders, self.has_priorities = (
+            itertools.count(1),
+            defaultdict(Order),
+            False,
+        )
 
     def close(self):
         for connection in self.connections:
@@ -161,10 +190,18 @@ class Client:
         return self.counts(queue).message_count
 
     def has_consumers(self, queue):
-        return any(worker.channel.consumer_tags for (name, _), worker in self.workers.items() if name == queue)
+        return any(
+            worker.channel.consumer_tags
+            for (name, _), worker in self.workers.items()
+            if name == queue
+        )
 
     def busy_workers(self, queue):
-        return [worker for (name, _), worker in self.workers.items() if name == queue and worker.unsettled]
+        return [
+            worker
+            for (name, _), worker in self.workers.items()
+            if name == queue and worker.unsettled
+        ]
 
     def settings(self, queue):
         return self.policies[queue] | self.queues[queue]
@@ -187,7 +224,11 @@ class Client:
             return True
         if self.is_quorum(queue) and differs("requeue-place"):
             return not self.has_priorities and self.orders[queue].try_requeue(positions)
-        return not (self.is_limited(queue) and self.has_consumers(queue) and differs("overflow-with-consumer"))
+        return not (
+            self.is_limited(queue)
+            and self.has_consumers(queue)
+            and differs("overflow-with-consumer")
+        )
 
     def worker(self, queue, number):
         if (queue, number) not in self.workers:
@@ -202,7 +243,10 @@ class Client:
 
     def await_end(self, queue):
         """Asks the HTTP API, because a passive declaration would count as a use of the queue."""
-        until("the queue ends", lambda: not self.broker.call("GET", f"queues/{self.vhost}/{queue}?disable_stats=true"))
+        until(
+            "the queue ends",
+            lambda: not self.broker.call("GET", f"queues/{self.vhost}/{queue}?disable_stats=true"),
+        )
 
     def send(self, channel, key, count, size=0, mandatory=False, **properties):
         if any(order.requeued for order in self.orders.values()) and differs("requeue-place"):
@@ -215,7 +259,11 @@ class Client:
     def set_policy(self, queue, definition):
         self.policies[queue], path = definition, f"policies/{self.vhost}/{queue}"
         if definition:
-            self.broker.call("PUT", path, {"pattern": f"^{queue}$", "apply-to": "queues", "definition": definition})
+            self.broker.call(
+                "PUT",
+                path,
+                {"pattern": f"^{queue}$", "apply-to": "queues", "definition": definition},
+            )
         else:
             self.broker.call("DELETE", path)
 
@@ -228,7 +276,9 @@ class Client:
         arguments = {"x-" + key: value for key, value in settings.items()}
         arguments["x-queue-type"] = "quorum" if kind == "quorum" else "classic"
         auto_delete = arguments.pop("x-auto-delete", False)
-        self.channel().queue_declare(queue, durable=kind != "transient", auto_delete=auto_delete, arguments=arguments)
+        self.channel().queue_declare(
+            queue, durable=kind != "transient", auto_delete=auto_delete, arguments=arguments
+        )
         self.queues[queue] = settings | {"kind": kind}
         self.channel().queue_bind(queue, "in", queue)
         self.bind(queue, "to-" + queue)
@@ -257,7 +307,9 @@ class Client:
         with self.publisher.channel() as blocking:
             # The blocking channel would wait for each confirm.
             channel = blocking._impl
-            channel.add_on_return_callback(lambda _, *message: self.seen["returned"].append(describe(*message)))
+            channel.add_on_return_callback(
+                lambda _, *message: self.seen["returned"].append(describe(*message))
+            )
             channel.confirm_delivery(on_answer, selected.append)
             self.wait("confirm.select-ok", self.publisher, lambda: selected)
             self.send(channel, count=count, **{"key": queue} | options)
@@ -337,7 +389,11 @@ class Client:
         changed = {key for key, _ in definition.items() ^ self.policies[queue].items()}
         if "overflow" in changed and self.ready(queue) and differs("overflow-policy"):
             return
-        if "delivery-limit" in changed and self.orders[queue].positions and differs("delivery-limit-lowered"):
+        if (
+            "delivery-limit" in changed
+            and self.orders[queue].positions
+            and differs("delivery-limit-lowered")
+        ):
             return
         self.set_policy(queue, definition)
 
@@ -358,7 +414,11 @@ class Client:
 
     def delay(self, queue, count, options, pause_s):
         """Publishes through a queue that expires soon after its messages. Meanwhile all nodes are frozen for `pause_s`."""
-        self.declare("delay", "classic", {"message-ttl": 500, "expires": 1500, "dead-letter-exchange": "to-" + queue})
+        self.declare(
+            "delay",
+            "classic",
+            {"message-ttl": 500, "expires": 1500, "dead-letter-exchange": "to-" + queue},
+        )
         self.publish("delay", count, options)
         for number, wait_s in (signal.SIGSTOP, pause_s), (signal.SIGCONT, 0):
             for pid in self.broker.pids():

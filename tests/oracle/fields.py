@@ -9,10 +9,13 @@ from differences import differs, section
 from harness import until
 
 KINDS = ["classic", "quorum", "transient"]
-PATHS = [f"queues/{{vhost}}/{kind}" for kind in KINDS] + """
+PATHS = (
+    [f"queues/{{vhost}}/{kind}" for kind in KINDS]
+    + """
     queues/{vhost} queues/{vhost}/classic/bindings exchanges/{vhost} exchanges/{vhost}/in bindings/{vhost} consumers/{vhost}
     policies/{vhost} vhosts/{vhost} vhosts/{vhost}/connections vhosts/{vhost}/channels vhosts/{vhost}/permissions
     definitions/{vhost} users whoami overview""".split()
+)
 
 
 def names(value, ignored, prefix=""):
@@ -29,7 +32,15 @@ def names(value, ignored, prefix=""):
 
 def use(client):
     for kind in KINDS:
-        client.declare(kind, kind, {"message-ttl": LONG_MS, "dead-letter-exchange": "in", "dead-letter-routing-key": "none"})
+        client.declare(
+            kind,
+            kind,
+            {
+                "message-ttl": LONG_MS,
+                "dead-letter-exchange": "in",
+                "dead-letter-routing-key": "none",
+            },
+        )
         client.policy(kind, {"max-length": 100})
         client.send(client.worker(kind, 0).channel, kind, 1)
         client.publish(kind, 10, {"timestamp": 1})
@@ -50,12 +61,20 @@ def missing_fields(brokers):
         use(rabbitmq)
         use(warren)
         sampled = {"message_stats.ack", "messages_ready", "memory"}
-        until("RabbitMQ has statistics", lambda: all(sampled <= fields(rabbitmq, path) for path in PATHS[: len(KINDS)]))
+        until(
+            "RabbitMQ has statistics",
+            lambda: all(sampled <= fields(rabbitmq, path) for path in PATHS[: len(KINDS)]),
+        )
         wanted = {path: fields(rabbitmq, path) for path in PATHS}
         assert all(wanted.values()), wanted
         deadline = time.monotonic() + 20
         while wanted and time.monotonic() < deadline:
-            wanted = {path: rest for path in wanted if (rest := wanted[path] - fields(warren, path))}
+            wanted = {
+                path: rest for path in wanted if (rest := wanted[path] - fields(warren, path))
+            }
             time.sleep(0.5)
-    outermost = {path: sorted(name for name in rest if name.rpartition(".")[0] not in rest) for path, rest in wanted.items()}
+    outermost = {
+        path: sorted(name for name in rest if name.rpartition(".")[0] not in rest)
+        for path, rest in wanted.items()
+    }
     return [f"/api/{path} lacks {', '.join(rest)}" for path, rest in outermost.items()]

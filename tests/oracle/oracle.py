@@ -38,7 +38,11 @@ def contrast(expected, found):
         for at, pair in enumerate(zip_longest(*lists)):
             if pair[0] != pair[1]:
                 if all(isinstance(item, dict) for item in pair):
-                    keys = [key for key in pair[0] | pair[1] if key == "body" or pair[0].get(key) != pair[1].get(key)]
+                    keys = [
+                        key
+                        for key in pair[0] | pair[1]
+                        if key == "body" or pair[0].get(key) != pair[1].get(key)
+                    ]
                     pair = [{key: item.get(key) for key in keys} for item in pair]
                 for broker, item, items in zip(("RabbitMQ", "Warren"), pair, lists):
                     yield f"{name}, {at + 1} of {len(items)} on {broker}: {item}"
@@ -68,7 +72,9 @@ def compare(brokers, program, pace):
                 try:
                     client.perform(*step)
                 except (AssertionError, AMQPError) as error:
-                    return Difference(program[: at + 1], [f"{type(client.broker).__name__}: {error!r}"])
+                    return Difference(
+                        program[: at + 1], [f"{type(client.broker).__name__}: {error!r}"]
+                    )
             if lines := converge((rabbitmq, warren), pace):
                 return Difference(program[: at + 1], lines)
 
@@ -79,14 +85,25 @@ def check(brokers, program, may_shrink):
     if not (first := compare(brokers, program, QUICK)):
         return []
     if not (found := compare(brokers, program, CAREFUL)):
-        print(f"not repeated: step {len(first.steps)}, {first.steps[-1]}", *first.lines, sep="\n    ")
+        print(
+            f"not repeated: step {len(first.steps)}, {first.steps[-1]}", *first.lines, sep="\n    "
+        )
         return []
     if may_shrink:
         deadline = time.monotonic() + SHRINK_S
-        smaller = list(shrink(found.steps, lambda steps: time.monotonic() < deadline and compare(brokers, steps, QUICK)))
+        smaller = list(
+            shrink(
+                found.steps,
+                lambda steps: time.monotonic() < deadline and compare(brokers, steps, QUICK),
+            )
+        )
         # The smallest ones may have failed only by chance.
-        found = next(filter(None, (compare(brokers, steps, CAREFUL) for steps in reversed(smaller))), found)
-    command = shlex.join(["tests/oracle/run.sh", str(PROGRAM), json.dumps(found.steps, separators=(",", ":"))])
+        found = next(
+            filter(None, (compare(brokers, steps, CAREFUL) for steps in reversed(smaller))), found
+        )
+    command = shlex.join(
+        ["tests/oracle/run.sh", str(PROGRAM), json.dumps(found.steps, separators=(",", ":"))]
+    )
     return [*map(str, found.steps), *found.lines, "repeat: " + command]
 
 
@@ -103,14 +120,21 @@ def cases(arguments):
 
 
 def main(arguments):
-    chosen, failed = list(cases([argument for argument in arguments if argument != "--no-shrink"])), 0
+    chosen, failed = (
+        list(cases([argument for argument in arguments if argument != "--no-shrink"])),
+        0,
+    )
     with RabbitMQ() as rabbitmq, Warren() as warren:
         for name, program in chosen:
             began, brokers = time.monotonic(), (rabbitmq, warren)
             may_shrink = "--no-shrink" not in arguments and name not in REGRESSIONS
             lines = check(brokers, program, may_shrink) if program else missing_fields(brokers)
             failed += bool(lines)
-            print(f"{'FAILED' if lines else 'ok'} {name} ({time.monotonic() - began:.0f} s)", *lines, sep="\n    ")
+            print(
+                f"{'FAILED' if lines else 'ok'} {name} ({time.monotonic() - began:.0f} s)",
+                *lines,
+                sep="\n    ",
+            )
     print(f"{len(chosen) - failed} passed, {failed} failed")
     return failed > 0
 

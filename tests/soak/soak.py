@@ -24,7 +24,8 @@ from pathlib import Path
 SECONDS = int(os.environ.get("SOAK_S", 7200))
 CLUSTER, DIRECTORY = os.environ["WARREN_TEST_NODES"], Path(os.environ["WARREN_CLUSTER_DIR"])
 AMQP, MQTT, STOMP, STREAM, HTTP = (
-    os.environ[f"WARREN_TEST_{name}"].split(",") for name in ("AMQP", "MQTT", "STOMP", "STREAM", "HTTP")
+    os.environ[f"WARREN_TEST_{name}"].split(",")
+    for name in ("AMQP", "MQTT", "STOMP", "STREAM", "HTTP")
 )
 PERF = [os.environ["WARREN_BIN"] + "/warren", "perf", "--quiet", "--delete"]
 
@@ -69,7 +70,10 @@ is_over = threading.Event()
 def perf(name, options, nodes=slice(None)):
     scheme, addresses = ("mqtt", MQTT) if "--protocol mqtt" in options else ("amqp", AMQP)
     uris = [f"--uri={scheme}://guest:guest@{address}" for address in addresses[nodes]]
-    option, others = {"stomp": ("--stomp-port", STOMP), "stream-protocol": ("--stream-port", STREAM)}.get(name, ("", []))
+    option, others = {
+        "stomp": ("--stomp-port", STOMP),
+        "stream-protocol": ("--stream-port", STREAM),
+    }.get(name, ("", []))
     uris += [f"{option}={address.rpartition(':')[2]}" for address in others[nodes]]
     return [*PERF, *uris, "--queue-prefix", name, *options.split()]
 
@@ -80,7 +84,9 @@ def start_checked(name, options):
     if name == next(iter(CHECKED)):
         command += ["--seconds", str(SECONDS)]
         for fault, *steps in FAULTS:
-            cause, repair = (" && ".join(f'"$WARREN_TEST_NODES" {step}' for step in some) for some in steps)
+            cause, repair = (
+                " && ".join(f'"$WARREN_TEST_NODES" {step}' for step in some) for some in steps
+            )
             command += ["--fault", fault, cause, f"{repair} && sleep {CALM_S}"]
     else:
         command += ["--seconds", str(10 * SECONDS + 3600)]
@@ -90,7 +96,10 @@ def start_checked(name, options):
 
 def request(method, path, body=None):
     connection = http.client.HTTPConnection(HTTP[0], timeout=30)
-    headers = {"authorization": "Basic " + base64.b64encode(b"guest:guest").decode(), "content-type": "application/json"}
+    headers = {
+        "authorization": "Basic " + base64.b64encode(b"guest:guest").decode(),
+        "content-type": "application/json",
+    }
     connection.request(method, "/api/" + path, body and json.dumps(body), headers)
     answer = connection.getresponse()
     return answer.read() is not None and answer.status < 300
@@ -98,16 +107,33 @@ def request(method, path, body=None):
 
 def operate():
     """What operators and their tools do, and a delayed message that expires."""
-    message = {"routing_key": "", "payload": "m", "payload_encoding": "string", "properties": {"headers": {"x-delay": 3000}}}
+    message = {
+        "routing_key": "",
+        "payload": "m",
+        "payload_encoding": "string",
+        "properties": {"headers": {"x-delay": 3000}},
+    }
     try:
-        return all([
-            *(request("GET", path) for path in ("overview", "nodes", "queues", "connections", "definitions")),
-            request("PUT", "exchanges/%2F/later", {"type": "x-delayed-message", "arguments": {"x-delayed-type": "fanout"}}),
-            request("PUT", "queues/%2F/due", {"durable": True, "arguments": {"x-message-ttl": 3000}}),
-            request("POST", "bindings/%2F/e/later/q/due", {"routing_key": ""}),
-            request("POST", "exchanges/%2F/later/publish", message),
-            subprocess.run([CLUSTER, "ctl", "backup", "-"], capture_output=True).returncode == 0,
-        ])
+        return all(
+            [
+                *(
+                    request("GET", path)
+                    for path in ("overview", "nodes", "queues", "connections", "definitions")
+                ),
+                request(
+                    "PUT",
+                    "exchanges/%2F/later",
+                    {"type": "x-delayed-message", "arguments": {"x-delayed-type": "fanout"}},
+                ),
+                request(
+                    "PUT", "queues/%2F/due", {"durable": True, "arguments": {"x-message-ttl": 3000}}
+                ),
+                request("POST", "bindings/%2F/e/later/q/due", {"routing_key": ""}),
+                request("POST", "exchanges/%2F/later/publish", message),
+                subprocess.run([CLUSTER, "ctl", "backup", "-"], capture_output=True).returncode
+                == 0,
+            ]
+        )
     except (OSError, http.client.HTTPException):
         return False
 
@@ -120,7 +146,9 @@ def come_and_go(outcomes):
         if name == "operators":
             outcomes[name, operate()] += 1
         else:
-            ended = subprocess.run(perf(name, PASSING[name] + " --stall 10", slice(1)), capture_output=True)
+            ended = subprocess.run(
+                perf(name, PASSING[name] + " --stall 10", slice(1)), capture_output=True
+            )
             outcomes[name, ended.returncode == 0] += 1
             for queue in re.findall(rf"{name}-\d+", ended.stderr.decode()):
                 subprocess.run([CLUSTER, "ctl", "delete_queue", queue], capture_output=True)
@@ -131,9 +159,18 @@ def sample(node):
     try:
         process = Path("/proc", (DIRECTORY / f"node{node}/pid").read_text().strip())
         status = dict(line.split(":", 1) for line in (process / "status").read_text().splitlines())
-        used = subprocess.run(["du", "-sk", "--exclude=reserve", DIRECTORY / f"node{node}/data"], capture_output=True, text=True)
-        return {"pid": int(process.name), "memory_mib": int(status["RssAnon"].split()[0]) / 1024, "threads": int(status["Threads"]),
-                "disk_mib": int(used.stdout.split()[0]) / 1024, "files": len(os.listdir(process / "fd"))}
+        used = subprocess.run(
+            ["du", "-sk", "--exclude=reserve", DIRECTORY / f"node{node}/data"],
+            capture_output=True,
+            text=True,
+        )
+        return {
+            "pid": int(process.name),
+            "memory_mib": int(status["RssAnon"].split()[0]) / 1024,
+            "threads": int(status["Threads"]),
+            "disk_mib": int(used.stdout.split()[0]) / 1024,
+            "files": len(os.listdir(process / "fd")),
+        }
     except (OSError, KeyError, IndexError):
         return None
 
@@ -142,9 +179,15 @@ def levels(node, samples):
     """A verdict for each resource."""
     quarter = len(samples) // 4
     for resource, (factor, slack) in LEVEL.items():
-        medians = [statistics.median(row[resource] for row in samples[at * quarter:][:quarter]) for at in range(4)]
+        medians = [
+            statistics.median(row[resource] for row in samples[at * quarter :][:quarter])
+            for at in range(4)
+        ]
         shown = ", ".join(f"{median:.0f}" for median in medians)
-        yield medians[3] <= factor * medians[1] + slack, f"node {node}: {resource} in each quarter: {shown}"
+        yield (
+            medians[3] <= factor * medians[1] + slack,
+            f"node {node}: {resource} in each quarter: {shown}",
+        )
 
 
 def main():
@@ -155,7 +198,11 @@ def main():
     try:
         while all(process.poll() is None for process, _ in checked.values()):
             at_s = round(time.monotonic() - began)
-            samples += [{"at_s": at_s, "node": node, **found} for node in (1, 2, 3) if (found := sample(node))]
+            samples += [
+                {"at_s": at_s, "node": node, **found}
+                for node in (1, 2, 3)
+                if (found := sample(node))
+            ]
             time.sleep(2)
     finally:
         is_over.set()
@@ -170,7 +217,12 @@ def main():
     for name, (process, output) in checked.items():
         status = process.wait()
         output.seek(0)
-        verdicts.append((status == 0, f"{name}\n" + "".join("    " + line for line in output.readlines()[-16:]).rstrip()))
+        verdicts.append(
+            (
+                status == 0,
+                f"{name}\n" + "".join("    " + line for line in output.readlines()[-16:]).rstrip(),
+            )
+        )
     for name in [*PASSING, "operators"]:
         good, bad = outcomes[name, True], outcomes[name, False]
         verdicts.append((good > bad, f"{name}: {good} runs, and {bad} that failed"))
@@ -178,7 +230,12 @@ def main():
         log = (DIRECTORY / f"node{node}/log").read_text(errors="replace")
         verdicts.append(("panic" not in log, f"node {node} has had no panic"))
         verdicts += levels(node, [row for row in samples if row["node"] == node])
-    verdicts.append((len({row["pid"] for row in samples if row["node"] == 1}) == 1, "node 1 has had one process"))
+    verdicts.append(
+        (
+            len({row["pid"] for row in samples if row["node"] == 1}) == 1,
+            "node 1 has had one process",
+        )
+    )
     for is_good, text in verdicts:
         print("ok" if is_good else "FAILED", text)
     failed = sum(not is_good for is_good, _ in verdicts)

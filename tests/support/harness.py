@@ -53,14 +53,19 @@ def certificates(name="localhost"):
     made = directory()
     request = "openssl req -x509 -newkey rsa:2048 -nodes -days 2".split()
     leaf = f"-addext basicConstraints=CA:FALSE -addext subjectAltName=DNS:{name},IP:127.0.0.1 -CA ca.pem -CAkey ca.key"
-    for rest in ("-subj /CN=authority -keyout ca.key -out ca.pem", f"-subj /CN={name} -keyout key.pem -out cert.pem {leaf}"):
+    for rest in (
+        "-subj /CN=authority -keyout ca.key -out ca.pem",
+        f"-subj /CN={name} -keyout key.pem -out cert.pem {leaf}",
+    ):
         subprocess.run(request + rest.split(), cwd=made, check=True, capture_output=True)
     return made
 
 
 def guide_blocks(page, language):
     """The code blocks of a page of the guide."""
-    return re.findall(rf"^```{language}\n(.*?)^```", (TOP / "deploy/guide" / page).read_text(), re.M | re.S)
+    return re.findall(
+        rf"^```{language}\n(.*?)^```", (TOP / "deploy/guide" / page).read_text(), re.M | re.S
+    )
 
 
 class Broker:
@@ -72,19 +77,39 @@ class Broker:
             f"prometheus.tcp.port = {self.metrics_port}\n{conf}\n"
         )
         (self.dir / "advanced.config").write_text(advanced + "\n")
-        (self.dir / "enabled_plugins").write_text("[%s].\n" % ",".join("rabbitmq_" + name for name in PLUGINS))
-        files = dict(CONFIG_FILE="rabbitmq.conf", ADVANCED_CONFIG_FILE="advanced.config", MNESIA_BASE="data",
-                     ENABLED_PLUGINS_FILE="enabled_plugins")
+        (self.dir / "enabled_plugins").write_text(
+            "[%s].\n" % ",".join("rabbitmq_" + name for name in PLUGINS)
+        )
+        files = dict(
+            CONFIG_FILE="rabbitmq.conf",
+            ADVANCED_CONFIG_FILE="advanced.config",
+            MNESIA_BASE="data",
+            ENABLED_PLUGINS_FILE="enabled_plugins",
+        )
         self.env = {"RABBITMQ_" + name: str(self.dir / file) for name, file in files.items()}
-        self.env |= dict(RABBITMQ_NODENAME=f"n{self.port}@localhost", RABBITMQ_DIST_PORT=str(free_port()), RABBITMQ_LOGS="-",
-                         HOME=str(self.dir), WARREN_RABBITMQ_HOME=str(self.dir), PATH=os.environ["PATH"], LANG="C.UTF-8")
+        self.env |= dict(
+            RABBITMQ_NODENAME=f"n{self.port}@localhost",
+            RABBITMQ_DIST_PORT=str(free_port()),
+            RABBITMQ_LOGS="-",
+            HOME=str(self.dir),
+            WARREN_RABBITMQ_HOME=str(self.dir),
+            PATH=os.environ["PATH"],
+            LANG="C.UTF-8",
+        )
         self.env |= env or {}
 
     def __enter__(self):
         with open(self.dir / "log", "a") as log:
             command = self.command("rabbitmq-server")
-            self.process = subprocess.Popen(command, env=self.env, stdout=log, stderr=log, start_new_session=True)
-        until("the broker starts", lambda: self.process.poll() is not None or listens(self.port) and listens(self.http_port))
+            self.process = subprocess.Popen(
+                command, env=self.env, stdout=log, stderr=log, start_new_session=True
+            )
+        until(
+            "the broker starts",
+            lambda: (
+                self.process.poll() is not None or listens(self.port) and listens(self.http_port)
+            ),
+        )
         assert self.process.poll() is None, self.log()
         return self
 
@@ -100,13 +125,17 @@ class Broker:
 
     def ctl(self, *arguments, check=True):
         """The output and the errors of a rabbitmqctl command."""
-        ran = subprocess.run([*self.command("rabbitmqctl"), *arguments], env=self.env, text=True, capture_output=True)
+        ran = subprocess.run(
+            [*self.command("rabbitmqctl"), *arguments], env=self.env, text=True, capture_output=True
+        )
         assert ran.returncode == 0 or not check, ran
         return ran.stdout + ran.stderr
 
     def connect(self, user, password, vhost="/"):
         login = pika.PlainCredentials(user, password)
-        return pika.BlockingConnection(pika.ConnectionParameters("127.0.0.1", self.port, vhost, login, stack_timeout=30))
+        return pika.BlockingConnection(
+            pika.ConnectionParameters("127.0.0.1", self.port, vhost, login, stack_timeout=30)
+        )
 
     def outcome(self, user, password, vhost="/", act=lambda channel: None):
         """What becomes of a client: "ok", "no login", "no vhost", or the text with which `act` loses its channel."""
@@ -125,9 +154,19 @@ class Broker:
 
     def api(self, path, login, method="GET", body=None):
         """The status and the JSON of /api/PATH. `login` is a token, or a pair of user and password."""
-        header = "Bearer " + login if isinstance(login, str) else "Basic " + base64.b64encode(":".join(login).encode()).decode()
+        header = (
+            "Bearer " + login
+            if isinstance(login, str)
+            else "Basic " + base64.b64encode(":".join(login).encode()).decode()
+        )
         headers = {"authorization": header, "content-type": "application/json"}
-        status, text = request(self.http_port, method, "/api/" + path, None if body is None else json.dumps(body), headers)
+        status, text = request(
+            self.http_port,
+            method,
+            "/api/" + path,
+            None if body is None else json.dumps(body),
+            headers,
+        )
         return status, json.loads(text or "null")
 
     def metrics(self):
@@ -156,4 +195,13 @@ class RabbitMQ(Broker):
     def command(self, name):
         script = 'for path in /proc /dev "$1"; do mkdir -p "$0$path" && mount --rbind "$path" "$0$path"; done'
         script += '; cp /etc/hosts "$0/etc"; shift; exec chroot "$0" "$@"'
-        return ["unshare", "--mount", "sh", "-ec", script, CACHE / self.tree, WORK, "/usr/lib/rabbitmq/bin/" + name]
+        return [
+            "unshare",
+            "--mount",
+            "sh",
+            "-ec",
+            script,
+            CACHE / self.tree,
+            WORK,
+            "/usr/lib/rabbitmq/bin/" + name,
+        ]

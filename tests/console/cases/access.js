@@ -3,10 +3,14 @@ import assert from "node:assert/strict";
 import { createServer, request } from "node:http";
 import { until } from "../stage.js";
 
-const authorizationOf = (page) => page.evaluate(() => JSON.parse(sessionStorage.getItem("warren.sign-in")).authorization);
+const authorizationOf = (page) =>
+  page.evaluate(() => JSON.parse(sessionStorage.getItem("warren.sign-in")).authorization);
 
 async function statusWith(stage, authorization, node, method = "GET", path = "whoami") {
-  const answer = await fetch(`${stage.address(node)}api/${path}`, { method, headers: { authorization, connection: "close" } });
+  const answer = await fetch(`${stage.address(node)}api/${path}`, {
+    method,
+    headers: { authorization, connection: "close" },
+  });
   await answer.text();
   return answer.status;
 }
@@ -16,7 +20,13 @@ async function proxied(stage, prefix) {
   const target = new URL(stage.address());
   const server = createServer((incoming, outgoing) => {
     if (!incoming.url.startsWith(`${prefix}/`)) return outgoing.writeHead(404).end();
-    const options = { host: target.hostname, port: target.port, path: incoming.url.slice(prefix.length), method: incoming.method, headers: incoming.headers };
+    const options = {
+      host: target.hostname,
+      port: target.port,
+      path: incoming.url.slice(prefix.length),
+      method: incoming.method,
+      headers: incoming.headers,
+    };
     const forwarded = request(options, (answer) => {
       outgoing.writeHead(answer.statusCode, answer.headers);
       answer.pipe(outgoing);
@@ -51,13 +61,19 @@ export default {
     await page.getByRole("button", { name: "Sign out" }).click();
     await page.getByRole("heading", { name: "Sign in" }).waitFor();
     await other.getByText("You have signed out in another tab.").waitFor();
-    assert.equal(await page.evaluate(() => JSON.stringify([{ ...localStorage }, { ...sessionStorage }]).includes("Bearer")), false);
+    assert.equal(
+      await page.evaluate(() =>
+        JSON.stringify([{ ...localStorage }, { ...sessionStorage }]).includes("Bearer"),
+      ),
+      false,
+    );
   },
 
   async "a token works on every node, survives a restart, and ends with the sign-out"(stage) {
     const page = await stage.open();
     const authorization = await authorizationOf(page);
-    const statuses = () => Promise.all([1, 2, 3].map((node) => statusWith(stage, authorization, node)));
+    const statuses = () =>
+      Promise.all([1, 2, 3].map((node) => statusWith(stage, authorization, node)));
     stage.undo(() => stage.nodes("start", 3));
     await stage.nodes("kill", 3);
     await stage.nodes("start", 3);
@@ -66,14 +82,23 @@ export default {
     assert.equal(await statusWith(stage, `${authorization}x`, 1), 401);
     assert.equal(await statusWith(stage, authorization, 1, "POST", "warren/session"), 401);
     await page.getByRole("button", { name: "Sign out" }).click();
-    await until(async () => (await statuses()).every((status) => status === 401), "every node to refuse the token");
+    await until(
+      async () => (await statuses()).every((status) => status === 401),
+      "every node to refuse the token",
+    );
   },
 
   async "a token expires on the nodes"(stage) {
-    assert.equal((await stage.api("POST", "warren/session", { expires_in: 1e9 })).expires_in, 8 * 3600);
+    assert.equal(
+      (await stage.api("POST", "warren/session", { expires_in: 1e9 })).expires_in,
+      8 * 3600,
+    );
     const { token } = await stage.api("POST", "warren/session", { expires_in: 5 });
     assert.equal(await statusWith(stage, `Bearer ${token}`, 2), 200);
-    await until(async () => (await statusWith(stage, `Bearer ${token}`, 2)) === 401, "the token to expire");
+    await until(
+      async () => (await statusWith(stage, `Bearer ${token}`, 2)) === 401,
+      "the token to expire",
+    );
   },
 
   async "a user without rights is told so"(stage) {
@@ -112,22 +137,41 @@ export default {
     await channel.bindQueue("orders", "shop", "#");
     await stage.api("PUT", "users/console-visitor", { password: "x", tags: "monitoring" });
     stage.undo(() => stage.api("DELETE", "users/console-visitor"));
-    await stage.api("PUT", `permissions/${of}/console-visitor`, { configure: "", write: "", read: "" });
+    await stage.api("PUT", `permissions/${of}/console-visitor`, {
+      configure: "",
+      write: "",
+      read: "",
+    });
     const page = await stage.open({ at: "#/?user=console-visitor", user: null });
     await page.getByLabel("Password").fill("x");
     await page.keyboard.press("Enter");
     await page.getByRole("heading", { name: "Overview" }).waitFor();
-    for (const place of ["#/queues", `#/queues/${of}/orders`, "#/exchanges", `#/exchanges/${of}/shop`, "#/nodes"]) {
+    for (const place of [
+      "#/queues",
+      `#/queues/${of}/orders`,
+      "#/exchanges",
+      `#/exchanges/${of}/shop`,
+      "#/nodes",
+    ]) {
       await stage.visit(page, place);
-      assert.deepEqual(await page.locator("main button:not(th *, .chip, .pager *), main .failure").allInnerTexts(), [], place);
+      assert.deepEqual(
+        await page.locator("main button:not(th *, .chip, .pager *), main .failure").allInnerTexts(),
+        [],
+        place,
+      );
     }
   },
 
   async "behind a proxy with a path prefix"(stage) {
     const vhost = await stage.vhost();
     const name = "a/b %2F?#";
-    await stage.api("PUT", `queues/${encodeURIComponent(vhost)}/${encodeURIComponent(name)}`, { durable: true });
-    const page = await stage.open({ base: await proxied(stage, "/tools/queue%20broker"), at: `#/queues?vhost=${encodeURIComponent(vhost)}` });
+    await stage.api("PUT", `queues/${encodeURIComponent(vhost)}/${encodeURIComponent(name)}`, {
+      durable: true,
+    });
+    const page = await stage.open({
+      base: await proxied(stage, "/tools/queue%20broker"),
+      at: `#/queues?vhost=${encodeURIComponent(vhost)}`,
+    });
     await page.getByRole("link", { name }).click();
     await page.getByRole("heading", { name, exact: true }).waitFor();
     await page.getByText("The queue is empty").waitFor();
@@ -151,11 +195,18 @@ export default {
     assert.equal(ran, false);
     stage.expects(/Content Security Policy/);
     const status = await new Promise((resolve, reject) => {
-      const headers = { authorization: `Basic ${btoa("guest:guest")}`, "sec-fetch-site": "cross-site" };
-      const foreign = request(`${stage.address()}api/rebalance/queues`, { method: "POST", headers }, (answer) => {
-        answer.resume();
-        resolve(answer.statusCode);
-      });
+      const headers = {
+        authorization: `Basic ${btoa("guest:guest")}`,
+        "sec-fetch-site": "cross-site",
+      };
+      const foreign = request(
+        `${stage.address()}api/rebalance/queues`,
+        { method: "POST", headers },
+        (answer) => {
+          answer.resume();
+          resolve(answer.statusCode);
+        },
+      );
       foreign.on("error", reject).end();
     });
     assert.equal(status, 403);

@@ -7,7 +7,10 @@ import { until } from "../stage.js";
 /** Runs the displayed warrenctl command in a shell, as a user who has copied it would. */
 async function runLine(scope) {
   const line = await scope.locator("code[aria-label=warrenctl]").textContent();
-  await promisify(execFile)("sh", ["-c", `warrenctl() { "$WARREN_TEST_NODES" ctl "$@"; }; ${line}`]);
+  await promisify(execFile)("sh", [
+    "-c",
+    `warrenctl() { "$WARREN_TEST_NODES" ctl "$@"; }; ${line}`,
+  ]);
 }
 
 /** Opens a button's dialog, and runs the warrenctl command that it shows instead of confirming. */
@@ -26,7 +29,10 @@ export default {
     await channel.assertQueue("dead", { durable: true });
     const page = await stage.open();
     const form = page.locator("form.form");
-    for (const [kind, name, settings] of [["queues", "orders", "dead-letter-exchange:\ndead-letter-routing-key: dead"], ["exchanges", "-shop", ""]]) {
+    for (const [kind, name, settings] of [
+      ["queues", "orders", "dead-letter-exchange:\ndead-letter-routing-key: dead"],
+      ["exchanges", "-shop", ""],
+    ]) {
       await stage.visit(page, `#/${kind}?new=true`);
       await form.getByLabel("Name", { exact: true }).fill(name);
       await form.getByLabel("Virtual host").selectOption(vhost);
@@ -50,7 +56,10 @@ export default {
 
     await stage.visit(page, "#/dead-letters");
     await runDialog(page.locator(".groups"), "Replay");
-    assert.equal(String((await until(() => channel.get("orders"), "the replayed message")).content), body);
+    assert.equal(
+      String((await until(() => channel.get("orders"), "the replayed message")).content),
+      body,
+    );
 
     await stage.visit(page, "#/connections");
     await page.getByRole("link", { name: "to-be-closed" }).click();

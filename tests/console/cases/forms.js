@@ -8,7 +8,8 @@ const card = (page, name) => page.getByRole("region", { name, exact: true });
 async function submit(form, values) {
   for (const [label, value] of Object.entries(values)) {
     const field = form.getByLabel(new RegExp(`^${label}`));
-    if (await field.evaluate(({ tagName }) => tagName === "SELECT")) await field.selectOption(value);
+    if (await field.evaluate(({ tagName }) => tagName === "SELECT"))
+      await field.selectOption(value);
     else await field.fill(value);
   }
   await form.locator("button.main").click();
@@ -28,10 +29,18 @@ export default {
     const name = "console-added";
     stage.undo(() => stage.api("DELETE", `vhosts/${name}`).catch(() => {}));
     const page = await stage.open({ at: "#/admin/vhosts" });
-    await submit(card(page, "Add a virtual host"), { Name: name, Description: "For trials", "Default queue type": "quorum" });
+    await submit(card(page, "Add a virtual host"), {
+      Name: name,
+      Description: "For trials",
+      "Default queue type": "quorum",
+    });
     const row = page.locator("tr", { hasText: name });
     await row.filter({ hasText: "For trials" }).getByText("quorum").waitFor();
-    await submit(card(page, "Limit a virtual host"), { "Virtual host": name, Limit: "max-queues", Maximum: "7" });
+    await submit(card(page, "Limit a virtual host"), {
+      "Virtual host": name,
+      Limit: "max-queues",
+      Maximum: "7",
+    });
     await row.getByText("max-queues 7").waitFor();
     await confirm(row, "Delete", name);
     await assert.rejects(stage.api("GET", `vhosts/${name}`), /404/);
@@ -47,8 +56,12 @@ export default {
     await page.getByText("exists already").waitFor();
     await page.getByRole("link", { name: user }).click();
     await page.waitForURL(({ hash }) => hash.endsWith(user));
-    const tagsWith = async (password) => (await stage.api("GET", "whoami", undefined, { user, password })).tags.sort();
-    for (const [values, password] of [[{ "Console role": "monitoring" }, "old"], [{ "New password": "new" }, "new"]]) {
+    const tagsWith = async (password) =>
+      (await stage.api("GET", "whoami", undefined, { user, password })).tags.sort();
+    for (const [values, password] of [
+      [{ "Console role": "monitoring" }, "old"],
+      [{ "New password": "new" }, "new"],
+    ]) {
       await submit(card(page, "Change password or role"), values);
       await page.getByText("The user was updated.").waitFor();
       assert.deepEqual(await tagsWith(password), ["impersonator", "monitoring"]);
@@ -66,22 +79,46 @@ export default {
     const vhost = await stage.vhost();
     const inVhost = encodeURIComponent(vhost);
     await stage.api("PUT", `queues/${inVhost}/from`, { durable: true });
-    await stage.api("POST", `exchanges/${inVhost}/amq.default/publish`, { properties: {}, routing_key: "from", payload: "one", payload_encoding: "string" });
-    await stage.api("PUT", `policies/${inVhost}/federate`, { pattern: "^from$", definition: { "federation-upstream": "away" } });
+    await stage.api("POST", `exchanges/${inVhost}/amq.default/publish`, {
+      properties: {},
+      routing_key: "from",
+      payload: "one",
+      payload_encoding: "string",
+    });
+    await stage.api("PUT", `policies/${inVhost}/federate`, {
+      pattern: "^from$",
+      definition: { "federation-upstream": "away" },
+    });
     const page = await stage.open({ at: "#/admin/bridges" });
     const row = (title) => card(page, title).locator("tr", { hasText: vhost });
-    await submit(card(page, "Set a shovel"), { Name: "mover", "Virtual host": vhost, "Source name": "from", "Destination name": "to", Further: "ack-mode: never" });
+    await submit(card(page, "Set a shovel"), {
+      Name: "mover",
+      "Virtual host": vhost,
+      "Source name": "from",
+      "Destination name": "to",
+      Further: "ack-mode: never",
+    });
     await page.getByText("ack-mode should be one of").waitFor();
     await submit(card(page, "Set a shovel"), { Further: "dest-add-forward-headers: true" });
-    await row("Shovels").filter({ hasText: "running" }).getByRole("cell", { name: "1", exact: true }).waitFor();
-    await submit(card(page, "Set an upstream"), { Name: "away", "Virtual host": vhost, URI: "amqp://guest:hunter2@127.0.0.1:1" });
-    await row("Federation links").getByText(/error.*refused/is).waitFor();
+    await row("Shovels")
+      .filter({ hasText: "running" })
+      .getByRole("cell", { name: "1", exact: true })
+      .waitFor();
+    await submit(card(page, "Set an upstream"), {
+      Name: "away",
+      "Virtual host": vhost,
+      URI: "amqp://guest:hunter2@127.0.0.1:1",
+    });
+    await row("Federation links")
+      .getByText(/error.*refused/is)
+      .waitFor();
     assert.doesNotMatch(await page.locator("main").innerText(), /hunter2/);
     await confirm(row("Federation links"), "Restart");
     await confirm(row("Shovels"), "Restart");
     await confirm(row("Shovels"), "Delete");
     await confirm(row("Upstreams"), "Delete");
-    for (const kind of ["shovels", "federation-links"]) assert.deepEqual(await stage.api("GET", `${kind}/${inVhost}`), []);
+    for (const kind of ["shovels", "federation-links"])
+      assert.deepEqual(await stage.api("GET", `${kind}/${inVhost}`), []);
   },
 
   async "set and delete an operator policy"(stage) {
@@ -89,10 +126,18 @@ export default {
     const policies = () => stage.api("GET", `operator-policies/${encodeURIComponent(vhost)}`);
     const page = await stage.open({ at: "#/admin/policies" });
     const form = card(page, "Set a policy");
-    await submit(form, { Name$: "ceiling", "Virtual host": vhost, "Name pattern": ".*", "Set by": "operator", Settings: "max-length: many" });
+    await submit(form, {
+      Name$: "ceiling",
+      "Virtual host": vhost,
+      "Name pattern": ".*",
+      "Set by": "operator",
+      Settings: "max-length: many",
+    });
     await form.getByRole("alert").waitFor();
     await submit(form, { Settings: "max-length: 3" });
-    assert.deepEqual(await until(async () => (await policies())[0]?.definition, "the policy"), { "max-length": 3 });
+    assert.deepEqual(await until(async () => (await policies())[0]?.definition, "the policy"), {
+      "max-length": 3,
+    });
     await confirm(page.locator("tr", { hasText: "ceiling" }), "Delete");
     assert.deepEqual(await policies(), []);
   },
@@ -101,9 +146,16 @@ export default {
     const vhost = await stage.vhost();
     const of = encodeURIComponent(vhost);
     await (await stage.channel(vhost)).assertQueue("orders", { durable: true });
-    const keys = async () => (await stage.api("GET", `exchanges/${of}/shop/bindings/source`)).map((row) => row.routing_key).sort();
+    const keys = async () =>
+      (await stage.api("GET", `exchanges/${of}/shop/bindings/source`))
+        .map((row) => row.routing_key)
+        .sort();
     const page = await stage.open({ at: "#/exchanges?new=true" });
-    await submit(card(page, "New exchange"), { Name: "shop", "Virtual host": vhost, Type: "direct" });
+    await submit(card(page, "New exchange"), {
+      Name: "shop",
+      "Virtual host": vhost,
+      Type: "direct",
+    });
     await page.getByRole("link", { name: "shop" }).click();
     for (const key of ["a/b #", "second"]) {
       await page.getByLabel("Queue to bind").fill("orders");
@@ -122,9 +174,17 @@ export default {
 
   async "shrink, grow, drain and revive a node"(stage) {
     const vhost = await stage.vhost();
-    await (await stage.channel(vhost)).assertQueue("placed", { durable: true, arguments: { "x-queue-type": "quorum" } });
-    const replicas = () => stage.api("GET", `queues/quorum/${encodeURIComponent(vhost)}/placed/status`);
-    const voters = (count) => until(async () => (await replicas()).filter((row) => row.Membership === "voter").length === count, `${count} voters`);
+    await (await stage.channel(vhost)).assertQueue("placed", {
+      durable: true,
+      arguments: { "x-queue-type": "quorum" },
+    });
+    const replicas = () =>
+      stage.api("GET", `queues/quorum/${encodeURIComponent(vhost)}/placed/status`);
+    const voters = (count) =>
+      until(
+        async () => (await replicas()).filter((row) => row.Membership === "voter").length === count,
+        `${count} voters`,
+      );
     const { name } = (await stage.api("GET", "nodes")).at(-1);
     const page = await stage.open({ at: "#/nodes" });
     const node = page.getByRole("region", { name });
@@ -143,9 +203,17 @@ export default {
     const vhost = await stage.vhost();
     const channel = await stage.channel(vhost);
     await channel.assertQueue("dead", { durable: true });
-    await channel.assertQueue("orders", { durable: true, messageTtl: 0, deadLetterExchange: "", deadLetterRoutingKey: "dead" });
+    await channel.assertQueue("orders", {
+      durable: true,
+      messageTtl: 0,
+      deadLetterExchange: "",
+      deadLetterRoutingKey: "dead",
+    });
     for (let sent = 0; sent < 500; sent += 1) channel.sendToQueue("orders", Buffer.from("x"));
-    await until(async () => (await channel.checkQueue("dead")).messageCount === 500, "the dead letters");
+    await until(
+      async () => (await channel.checkQueue("dead")).messageCount === 500,
+      "the dead letters",
+    );
     const page = await stage.open({ at: "#/dead-letters" });
     await page.getByRole("button", { name: "Replay …" }).click();
     await page.getByLabel("Delete them").check();
@@ -155,8 +223,14 @@ export default {
     await page.getByRole("button", { name: "Delete the messages" }).click();
     await page.getByRole("button", { name: "Stop" }).click();
     const isStopped = (row) => row.vhost === vhost && row.state === "stopped";
-    const { moved } = await until(async () => (await stage.api("GET", "warren/replays")).find(isStopped), "the replay to stop");
+    const { moved } = await until(
+      async () => (await stage.api("GET", "warren/replays")).find(isStopped),
+      "the replay to stop",
+    );
     assert.ok(moved > 0 && moved < 500, `${moved} deleted`);
-    await until(async () => (await channel.checkQueue("dead")).messageCount === 500 - moved, "the other messages");
+    await until(
+      async () => (await channel.checkQueue("dead")).messageCount === 500 - moved,
+      "the other messages",
+    );
   },
 };

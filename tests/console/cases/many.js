@@ -30,7 +30,12 @@ const INTERACTIONS = [
   ["open a queue", { click: FIRST_ROW }, ".findings", /\b1 message waits/],
   ["browse its messages", { click: "a.button.main" }, ".messages li", "needle"],
   ["open Ctrl-K", { click: "button.search" }, ".palette li", "Overview"],
-  ["search with Ctrl-K", { type: ".palette input", text: "many.0999" }, ".palette li", "many.09990"],
+  [
+    "search with Ctrl-K",
+    { type: ".palette input", text: "many.0999" },
+    ".palette li",
+    "many.09990",
+  ],
   ["search again", { type: ".palette input", text: "many.01234" }, ".palette li", "many.01234"],
   ["open the result", { click: ".palette li" }, ".findings", "empty"],
   ["open the nodes", menu("nodes"), "tbody tr", "many."],
@@ -43,7 +48,15 @@ const INTERACTIONS = [
 /** Runs in the page. Returns the milliseconds from the action until its result has been painted. */
 async function interact([action, selector, text]) {
   const shown = new Promise((resolve, reject) => {
-    setTimeout(() => reject(new Error(`${selector} shows "${document.querySelector(selector)?.textContent}", not "${text}"`)), 90_000);
+    setTimeout(
+      () =>
+        reject(
+          new Error(
+            `${selector} shows "${document.querySelector(selector)?.textContent}", not "${text}"`,
+          ),
+        ),
+      90_000,
+    );
     const observer = new MutationObserver(() => {
       const content = document.querySelector(selector)?.textContent ?? "";
       if (!(typeof text === "string" ? content.includes(text) : text.test(content))) return;
@@ -97,8 +110,17 @@ async function measureFirstView(page, devtools) {
   await page.reload();
   const ms = await until(() => page.evaluate(() => window.firstViewMs), "the first view");
   // Sizes are keyed by URL, so that a repeated poll counts once.
-  const sizes = new Map(await page.evaluate(() => performance.getEntries().map(({ name, transferSize }) => [name, transferSize ?? 0])));
-  limit("first view, files", sum([...sizes].map(([name, size]) => (name.includes("/api/") ? 0 : size))) / 1000, 100, "KB");
+  const sizes = new Map(
+    await page.evaluate(() =>
+      performance.getEntries().map(({ name, transferSize }) => [name, transferSize ?? 0]),
+    ),
+  );
+  limit(
+    "first view, files",
+    sum([...sizes].map(([name, size]) => (name.includes("/api/") ? 0 : size))) / 1000,
+    100,
+    "KB",
+  );
   // This size limit is enforced only like a timing limit (with CONSOLE_STRICT=1), because the data includes cluster
   // events, and a busy machine produces more of them.
   timingLimit("first view, files and data", sum([...sizes.values()]) / 1000, 100, "KB");
@@ -109,8 +131,15 @@ async function measureInteractions(page) {
   const times = INTERACTIONS.map(() => []);
   for (let round = 0; round < ROUNDS; round += 1) {
     for (const [at, [, action, selector, text]] of INTERACTIONS.entries()) {
-      await page.locator(action.click ?? action.type).first().waitFor();
-      await page.evaluate((ms) => new Promise((resolve) => setTimeout(() => requestIdleCallback(() => resolve()), ms)), REACTION_MS);
+      await page
+        .locator(action.click ?? action.type)
+        .first()
+        .waitFor();
+      await page.evaluate(
+        (ms) =>
+          new Promise((resolve) => setTimeout(() => requestIdleCallback(() => resolve()), ms)),
+        REACTION_MS,
+      );
       times[at].push(await page.evaluate(interact, [action, selector, text]));
     }
   }
@@ -124,9 +153,14 @@ async function measureMemory(stage, devtools) {
   await devtools.send("HeapProfiler.collectGarbage");
   const { usedSize, embedderHeapUsedSize = 0 } = await devtools.send("Runtime.getHeapUsage");
   limit("JavaScript and DOM heap", (usedSize + embedderHeapUsedSize) / 1e6, 100, "MB");
-  const { processInfo } = await (await stage.browser.newBrowserCDPSession()).send("SystemInfo.getProcessInfo");
-  const privateKib = ({ id }) => Number(/RssAnon:\s*(\d+)/.exec(readProc(`${id}/status`))?.[1] ?? 0);
-  const rendererKib = Math.max(...processInfo.filter(({ type }) => type === "renderer").map(privateKib));
+  const { processInfo } = await (await stage.browser.newBrowserCDPSession()).send(
+    "SystemInfo.getProcessInfo",
+  );
+  const privateKib = ({ id }) =>
+    Number(/RssAnon:\s*(\d+)/.exec(readProc(`${id}/status`))?.[1] ?? 0);
+  const rendererKib = Math.max(
+    ...processInfo.filter(({ type }) => type === "renderer").map(privateKib),
+  );
   assert.ok(rendererKib > 0, "the renderer's memory could not be read");
   // Enforced only with CONSOLE_STRICT=1, because the figure depends on when the browser returns freed memory.
   timingLimit("private memory of the renderer process", (rendererKib * 1024) / 1e6, 100, "MB");
@@ -143,7 +177,12 @@ function readProc(path) {
   }
 }
 
-const cpuMs = (pid) => sum(readdirSync(`/proc/${pid}/task`).map((task) => Number(readProc(`${pid}/task/${task}/schedstat`).split(" ")[0]))) / 1e6;
+const cpuMs = (pid) =>
+  sum(
+    readdirSync(`/proc/${pid}/task`).map((task) =>
+      Number(readProc(`${pid}/task/${task}/schedstat`).split(" ")[0]),
+    ),
+  ) / 1e6;
 
 /**
  * Measures the CPU time of all nodes, in ms per second, while `pages` poll. Also tracks the distinct snapshots of the
@@ -152,7 +191,13 @@ const cpuMs = (pid) => sum(readdirSync(`/proc/${pid}/task`).map((task) => Number
 async function cost(pages, pids) {
   const isPoll = (response) => response.url().includes("api/warren/queues?");
   const snapshots = new Set();
-  const note = (response) => isPoll(response) && response.ok() && response.json().then((list) => snapshots.add(list.collected_at), () => {});
+  const note = (response) =>
+    isPoll(response) &&
+    response.ok() &&
+    response.json().then(
+      (list) => snapshots.add(list.collected_at),
+      () => {},
+    );
   await pages[0].waitForResponse(isPoll);
   for (const page of pages) page.on("response", note);
   const [began, before] = [performance.now(), sum(pids.map(cpuMs))];
@@ -172,10 +217,17 @@ async function measureTenPages(stage, page) {
     await pages.at(-1).locator(FIRST_ROW).first().waitFor();
   }
   const ten = await cost(pages, pids);
-  timingLimit(`CPU time of the cluster, ten pages to one (${ten.cpu.toFixed(1)} to ${one.cpu.toFixed(1)} ms/s)`, ten.cpu / one.cpu, 1.5, "times");
+  timingLimit(
+    `CPU time of the cluster, ten pages to one (${ten.cpu.toFixed(1)} to ${one.cpu.toFixed(1)} ms/s)`,
+    ten.cpu / one.cpu,
+    1.5,
+    "times",
+  );
   // However many pages ask, the node collects the queues' statistics about once per polling interval.
   const gaps = ten.snapshots.slice(1).map((at, place) => at - ten.snapshots[place]);
-  console.log(`        ten pages shared ${ten.snapshots.length} snapshots, taken ${gaps.join(", ")} ms apart`);
+  console.log(
+    `        ten pages shared ${ten.snapshots.length} snapshots, taken ${gaps.join(", ")} ms apart`,
+  );
   assert.ok(gaps.length > 0 && gaps.every((gap) => gap > 4000));
 }
 

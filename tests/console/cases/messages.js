@@ -2,21 +2,34 @@
 import assert from "node:assert/strict";
 import { until } from "../stage.js";
 
-const at = (vhost, queue, part = "") => `#/queues/${encodeURIComponent(vhost)}/${encodeURIComponent(queue)}${part}`;
+const at = (vhost, queue, part = "") =>
+  `#/queues/${encodeURIComponent(vhost)}/${encodeURIComponent(queue)}${part}`;
 
 /** Declares `orders` and its dead-letter queue `orders.dead`, and rejects `count` messages into the latter. */
 async function rejected(stage, vhost, count) {
   const channel = await stage.channel(vhost, { node: 2 });
-  await channel.assertQueue("orders.dead", { durable: true, arguments: { "x-queue-type": "quorum", "x-delivery-limit": 2 } });
+  await channel.assertQueue("orders.dead", {
+    durable: true,
+    arguments: { "x-queue-type": "quorum", "x-delivery-limit": 2 },
+  });
   const toDead = { "x-dead-letter-exchange": "", "x-dead-letter-routing-key": "orders.dead" };
   await channel.assertQueue("orders", { durable: true, arguments: toDead });
-  const { consumerTag } = await channel.consume("orders", (message) => message && channel.nack(message, false, false));
+  const { consumerTag } = await channel.consume(
+    "orders",
+    (message) => message && channel.nack(message, false, false),
+  );
   for (let number = 0; number < count; number += 1) {
-    channel.sendToQueue("orders", Buffer.from(JSON.stringify({ order: number })), { persistent: true, messageId: `m${number}` });
+    channel.sendToQueue("orders", Buffer.from(JSON.stringify({ order: number })), {
+      persistent: true,
+      messageId: `m${number}`,
+    });
     if (number % 1000 === 999) await channel.waitForConfirms();
   }
   await channel.waitForConfirms();
-  await until(async () => (await channel.checkQueue("orders.dead")).messageCount === count, "all dead letters");
+  await until(
+    async () => (await channel.checkQueue("orders.dead")).messageCount === count,
+    "all dead letters",
+  );
   await channel.cancel(consumerTag);
   await stage.everywhere(`queues/${encodeURIComponent(vhost)}/orders`);
   return channel;
@@ -26,7 +39,11 @@ async function rejected(stage, vhost, count) {
 async function drained(channel, queue) {
   const ids = [];
   const { messageCount } = await channel.checkQueue(queue);
-  const { consumerTag } = await channel.consume(queue, (message) => message && ids.push(message.properties.messageId), { noAck: true });
+  const { consumerTag } = await channel.consume(
+    queue,
+    (message) => message && ids.push(message.properties.messageId),
+    { noAck: true },
+  );
   await until(() => ids.length >= messageCount, `the messages of ${queue}`);
   await channel.cancel(consumerTag);
   return ids;
@@ -37,7 +54,11 @@ export default {
     const vhost = await stage.vhost();
     const channel = await stage.channel(vhost);
     await channel.assertQueue("mixed", { durable: true });
-    channel.sendToQueue("mixed", Buffer.from('{"customer":{"name":"Müller","id":9007199254740993}}'), { headers: { tenant: "north" }, persistent: true });
+    channel.sendToQueue(
+      "mixed",
+      Buffer.from('{"customer":{"name":"Müller","id":9007199254740993}}'),
+      { headers: { tenant: "north" }, persistent: true },
+    );
     channel.sendToQueue("mixed", Buffer.from("plain text"));
     channel.sendToQueue("mixed", Buffer.from([0, 159, 146, 150]));
     await channel.waitForConfirms();
@@ -55,7 +76,9 @@ export default {
     await page.getByRole("button", { name: "Search" }).click();
     await page.getByText("1 message of 3 scanned").waitFor();
     await page.getByRole("searchbox").fill("");
-    const second = (await stage.api("GET", `warren/queues/${encodeURIComponent(vhost)}/mixed/messages`)).messages[1];
+    const second = (
+      await stage.api("GET", `warren/queues/${encodeURIComponent(vhost)}/mixed/messages`)
+    ).messages[1];
     for (const [start, field, value, result] of [
       ["position", "Position", String(second.number), "2 messages of 2 scanned"],
       ["time", "Time", "2999-01-01T00:00", "0 messages of 3 scanned"],
@@ -85,7 +108,11 @@ export default {
     await page.getByText("It goes to orders").waitFor();
     await form.getByLabel("Body").fill('{"total": 12}');
     await form.getByLabel("Headers, one per line").fill("priority: 5\ncustomer: north: west");
-    await form.getByText(`publish_message shop --user guest --routing-key order.new --payload '{"total": 12}'`).waitFor({ state: "attached" });
+    await form
+      .getByText(
+        `publish_message shop --user guest --routing-key order.new --payload '{"total": 12}'`,
+      )
+      .waitFor({ state: "attached" });
     await form.getByRole("button", { name: "Publish" }).click();
     await page.getByText("The message was published.").waitFor();
     const message = await until(() => channel.get("orders", { noAck: true }), "the message");
@@ -112,7 +139,14 @@ export default {
     await page.getByLabel("Search messages").press("Enter");
     await page.getByText("1 message of 2 scanned").waitFor();
     await page.locator(".messages .open").getByText("AMQP 1.0").click();
-    for (const text of ["Grüße", "amqp-value", "invoice", "Application properties", "north", "x-opt-step"]) {
+    for (const text of [
+      "Grüße",
+      "amqp-value",
+      "invoice",
+      "Application properties",
+      "north",
+      "x-opt-step",
+    ]) {
       await page.locator(".message").getByText(text, { exact: true }).waitFor();
     }
     await stage.accessible(page, "an AMQP 1.0 message");
@@ -155,7 +189,10 @@ export default {
     channel.publish("shop", "order.new", Buffer.from("first"));
     await page.locator(".messages li", { hasText: "order.new" }).getByText("first").waitFor();
     await page.getByRole("link", { name: "Overview" }).click();
-    await until(async () => (await stage.api("GET", `queues/${encodeURIComponent(vhost)}`)).length === 0, "the end of the page's queue");
+    await until(
+      async () => (await stage.api("GET", `queues/${encodeURIComponent(vhost)}`)).length === 0,
+      "the end of the page's queue",
+    );
     await channel.assertExchange("guarded", "topic", { alternateExchange: "shop" });
     await stage.visit(page, `#/exchanges/${encodeURIComponent(vhost)}/guarded`);
     await page.getByRole("button", { name: "Start tail" }).click();
@@ -175,7 +212,11 @@ export default {
     await dialog.getByText("5 messages would go to orders").waitFor();
     await stage.accessible(page, "the question about a replay");
     await dialog.getByRole("button", { name: "Start" }).click();
-    await page.locator(".replays li", { hasText: "orders.dead" }).getByText("5 moved").first().waitFor();
+    await page
+      .locator(".replays li", { hasText: "orders.dead" })
+      .getByText("5 moved")
+      .first()
+      .waitFor();
     await until(async () => (await channel.checkQueue("orders")).messageCount === 5, "the orders");
     assert.deepEqual((await drained(channel, "orders")).sort(), ["m0", "m1", "m2", "m3", "m4"]);
     assert.equal((await channel.checkQueue("orders.dead")).messageCount, 0);
@@ -196,9 +237,15 @@ export default {
     await dialog.getByLabel("Queue name").fill("parked");
     await dialog.getByText("2 messages would go to parked").waitFor();
     await dialog.getByRole("button", { name: "Start" }).click();
-    await until(async () => (await channel.checkQueue("parked")).messageCount === 2, "the chosen ones");
+    await until(
+      async () => (await channel.checkQueue("parked")).messageCount === 2,
+      "the chosen ones",
+    );
     assert.deepEqual(await drained(channel, "parked"), ["m1", "m3"]);
-    await until(async () => (await channel.checkQueue("orders.dead")).messageCount === 2, "those that stay");
+    await until(
+      async () => (await channel.checkQueue("orders.dead")).messageCount === 2,
+      "those that stay",
+    );
     assert.deepEqual(await drained(channel, "orders.dead"), ["m0", "m2"]);
   },
 
@@ -207,9 +254,18 @@ export default {
     const count = 3000;
     const channel = await rejected(stage, vhost, count);
     for (let round = 1; round <= 5; round += 1) {
-      const { id } = await stage.api("POST", `warren/queues/${encodeURIComponent(vhost)}/orders.dead/replay`, { to: "origin", limit: 1 });
-      await stage.everywhere("warren/replays", (rows) => rows.some((row) => row.id === id && row.state === "done"));
-      await until(async () => (await channel.checkQueue("orders.dead")).messageCount === count - round, `the other messages after replay ${round}`);
+      const { id } = await stage.api(
+        "POST",
+        `warren/queues/${encodeURIComponent(vhost)}/orders.dead/replay`,
+        { to: "origin", limit: 1 },
+      );
+      await stage.everywhere("warren/replays", (rows) =>
+        rows.some((row) => row.id === id && row.state === "done"),
+      );
+      await until(
+        async () => (await channel.checkQueue("orders.dead")).messageCount === count - round,
+        `the other messages after replay ${round}`,
+      );
     }
   },
 
@@ -224,7 +280,10 @@ export default {
     // Slow the replay down, so that it is still running when the node is killed.
     await page.getByLabel("Messages per second").fill("20");
     await page.getByRole("button", { name: "Start" }).click();
-    await until(async () => (await channel.checkQueue("orders")).messageCount > 30, "the first messages");
+    await until(
+      async () => (await channel.checkQueue("orders")).messageCount > 30,
+      "the first messages",
+    );
     stage.undo(() => stage.nodes("start", 3));
     await stage.nodes("kill", 3);
     await page.getByText("This node is not responding").waitFor();
@@ -233,7 +292,10 @@ export default {
     await other.getByText("interrupted").waitFor();
     await other.getByRole("button", { name: "Resume" }).click();
     await other.getByLabel("Messages per second").fill("");
-    await until(async () => (await channel.checkQueue("orders.dead")).consumerCount === 0, "the queue to drop the dead node's consumer");
+    await until(
+      async () => (await channel.checkQueue("orders.dead")).consumerCount === 0,
+      "the queue to drop the dead node's consumer",
+    );
     await other.getByRole("button", { name: "Start" }).click();
     await other.getByText("done", { exact: true }).waitFor();
     const ids = await drained(channel, "orders");

@@ -15,7 +15,14 @@ const packet = (first, ...parts) => Buffer.from([first, parts.flat().length, ...
 async function connectDevice(stage, vhost, { id, isClean = false }, ...requests) {
   const device = connect(PORT, HOST).on("error", () => {});
   stage.undo(() => device.destroy());
-  const login = packet(0x10, string("MQTT"), [4, isClean ? 0xc2 : 0xc0, 0, 0], string(id), string(`${vhost}:guest`), string("guest"));
+  const login = packet(
+    0x10,
+    string("MQTT"),
+    [4, isClean ? 0xc2 : 0xc0, 0, 0],
+    string(id),
+    string(`${vhost}:guest`),
+    string("guest"),
+  );
   for (const request of [login, ...requests]) {
     device.write(request);
     await once(device, "data");
@@ -29,14 +36,27 @@ export default {
     const of = encodeURIComponent(vhost);
     await stage.api("PUT", `vhost-limits/${of}/max-queues`, { value: 1 });
     // These get an inbox and the store.
-    for (const isClean of [true, false]) await connectDevice(stage, vhost, { id: `clean ${isClean}`, isClean }, packet(0x82, [0, 1], string("#"), [1]));
+    for (const isClean of [true, false])
+      await connectDevice(
+        stage,
+        vhost,
+        { id: `clean ${isClean}`, isClean },
+        packet(0x82, [0, 1], string("#"), [1]),
+      );
     stage.amqp10(vhost);
     const channel = await stage.channel(vhost);
-    await channel.assertExchange("later", "x-delayed-message", { arguments: { "x-delayed-type": "direct" } });
+    await channel.assertExchange("later", "x-delayed-message", {
+      arguments: { "x-delayed-type": "direct" },
+    });
     await channel.assertExchange("lately", "x-recent-history");
-    await channel.assertQueue("only", { durable: true, deadLetterExchange: "amq.topic", deadLetterRoutingKey: "dead" });
+    await channel.assertQueue("only", {
+      durable: true,
+      deadLetterExchange: "amq.topic",
+      deadLetterRoutingKey: "dead",
+    });
     const page = await stage.open({ at: `#/?vhost=${of}` });
-    const tile = (label, text) => page.locator(".tile", { hasText: label }).locator("dd", { hasText: text }).waitFor();
+    const tile = (label, text) =>
+      page.locator(".tile", { hasText: label }).locator("dd", { hasText: text }).waitFor();
     await tile("Connections", /^4\d+ channel/);
     await tile("Queues", /^1$/);
     await tile("Ready", /^0$/);
@@ -44,7 +64,10 @@ export default {
     await page.getByLabel("Virtual host to show").selectOption("");
     await tile("Connections", /^4\d+ channel/);
     await stage.visit(page, "#/admin/vhosts");
-    await page.locator("tr", { hasText: vhost }).getByRole("cell", { name: "4", exact: true }).waitFor();
+    await page
+      .locator("tr", { hasText: vhost })
+      .getByRole("cell", { name: "4", exact: true })
+      .waitFor();
     await stage.visit(page, `#/queues?vhost=${of}`);
     await page.getByRole("link", { name: "only" }).waitFor();
     assert.equal(await page.locator("tbody tr").count(), 1);
@@ -60,7 +83,10 @@ export default {
   async "a session and a retained message are shown and deleted"(stage) {
     const vhost = await stage.vhost();
     const of = encodeURIComponent(vhost);
-    const device = await connectDevice(stage, vhost, { id: HOSTILE },
+    const device = await connectDevice(
+      stage,
+      vhost,
+      { id: HOSTILE },
       packet(0x82, [0, 1], string("orders/+/new"), [1]),
       packet(0x33, string(`rooms/${HOSTILE}`), [0, 2], [...Buffer.from('{"degrees":21}')]),
     );

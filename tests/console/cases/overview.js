@@ -6,7 +6,10 @@ async function traffic(stage, vhost, queue) {
   const channel = await stage.channel(vhost, { node: 2 });
   await channel.assertQueue(queue, { durable: true });
   await channel.consume(queue, (message) => message && channel.ack(message));
-  const timer = setInterval(() => channel.sendToQueue(queue, Buffer.from("{}"), { persistent: true }), 20);
+  const timer = setInterval(
+    () => channel.sendToQueue(queue, Buffer.from("{}"), { persistent: true }),
+    20,
+  );
   stage.undo(() => clearInterval(timer));
   // Publishing on a closed channel throws, which in a timer would end the whole run.
   channel.on("close", () => clearInterval(timer));
@@ -20,7 +23,10 @@ export default {
     const page = await stage.open();
     await traffic(stage, vhost, "flow");
     for (const label of ["Published", "Delivered", "Acknowledged"]) {
-      await until(async () => /^[1-9]\d*/.test(await metric(page, label).innerText()), `the rate of ${label}`);
+      await until(
+        async () => /^[1-9]\d*/.test(await metric(page, label).innerText()),
+        `the rate of ${label}`,
+      );
     }
     await page.locator(".chart .u-over").first().hover();
     await page.getByLabel("Time range of charts").selectOption("1h");
@@ -37,14 +43,17 @@ export default {
     await channel.waitForConfirms();
     // The node detects lost consumers by comparing periodic samples, so add and remove a consumer until a sample has
     // seen it.
-    const consumers = async () => (await stage.api("GET", "warren/queues?search=lonely")).items[0].consumers;
+    const consumers = async () =>
+      (await stage.api("GET", "warren/queues?search=lonely")).items[0].consumers;
     await until(async () => {
       const worker = await stage.channel(vhost);
       await worker.consume("lonely", () => {});
       await until(async () => (await consumers()) === 1, "the consumer");
       await worker.close();
       await until(async () => (await consumers()) === 0, "the consumer to leave");
-      return (await stage.api("GET", "warren/events")).some(({ kind, text }) => kind === "consumers_lost" && text.includes(vhost));
+      return (await stage.api("GET", "warren/events")).some(
+        ({ kind, text }) => kind === "consumers_lost" && text.includes(vhost),
+      );
     }, "the event");
     const page = await stage.open();
     await page.getByText("The last consumer has left queue 'lonely'").first().waitFor();
@@ -61,14 +70,26 @@ export default {
     stage.undo(() => stage.nodes("start", 3));
     await stage.nodes("kill", 3);
     await page.getByRole("link", { name: /Node \S+3 is down/ }).waitFor();
-    await page.getByText(/Node \S+3 is down or cannot be reached/).first().waitFor();
-    await until(async () => /^[1-9]\d*/.test(await metric(page, "Published").innerText()), "messages that flow on");
+    await page
+      .getByText(/Node \S+3 is down or cannot be reached/)
+      .first()
+      .waitFor();
+    await until(
+      async () => /^[1-9]\d*/.test(await metric(page, "Published").innerText()),
+      "messages that flow on",
+    );
     await page.getByRole("link", { name: /a replica down/ }).waitFor();
     await stage.visit(page, "#/nodes");
-    await page.getByRole("region", { name: /3 down$/ }).getByText("Unknown: the node did not answer.").waitFor();
+    await page
+      .getByRole("region", { name: /3 down$/ })
+      .getByText("Unknown: the node did not answer.")
+      .waitFor();
     await stage.visit(page, "#/");
     await stage.nodes("start", 3);
-    await page.getByText(/Node \S+3 is up/).first().waitFor();
+    await page
+      .getByText(/Node \S+3 is up/)
+      .first()
+      .waitFor();
     await page.getByRole("link", { name: /Node \S+3 is down/ }).waitFor({ state: "detached" });
   },
 

@@ -8,7 +8,11 @@ export default {
   async "search, sort and filter"(stage) {
     const vhost = await stage.vhost();
     const channel = await stage.channel(vhost);
-    for (const [name, count] of [["alpha.one", 1], ["alpha.two", 3], ["beta", 2]]) {
+    for (const [name, count] of [
+      ["alpha.one", 1],
+      ["alpha.two", 3],
+      ["beta", 2],
+    ]) {
       await channel.assertQueue(name, { durable: false });
       for (let sent = 0; sent < count; sent += 1) channel.sendToQueue(name, Buffer.from("x"));
     }
@@ -19,14 +23,23 @@ export default {
     await until(async () => (await names(page)).join() === "alpha.one", "the queue that fits");
     await page.getByRole("searchbox").fill("");
     await page.getByRole("button", { name: "Ready" }).click();
-    await until(async () => (await names(page)).join() === "alpha.two,beta,alpha.one", "the longest first");
+    await until(
+      async () => (await names(page)).join() === "alpha.two,beta,alpha.one",
+      "the longest first",
+    );
     await page.waitForURL(/sort=messages_ready/);
     await page.reload();
-    await until(async () => (await names(page)).join() === "alpha.two,beta,alpha.one", "the same order");
+    await until(
+      async () => (await names(page)).join() === "alpha.two,beta,alpha.one",
+      "the same order",
+    );
     await page.getByRole("link", { name: "beta" }).click();
     await page.waitForURL(/beta\?/);
     await page.goBack();
-    await until(async () => (await names(page)).join() === "alpha.two,beta,alpha.one", "the list again");
+    await until(
+      async () => (await names(page)).join() === "alpha.two,beta,alpha.one",
+      "the list again",
+    );
     await page.getByRole("button", { name: /No consumers/ }).click();
     await until(async () => (await names(page)).length === 3, "the queues without consumers");
     await stage.accessible(page, "the list of queues");
@@ -37,10 +50,19 @@ export default {
   async "the balance says where messages went, and an ended queue can be discarded"(stage) {
     const vhost = await stage.vhost();
     const channel = await stage.channel(vhost);
-    const kept = { "x-queue-type": "quorum", "x-overflow": "reject-publish", "x-dead-letter-strategy": "at-least-once" };
+    const kept = {
+      "x-queue-type": "quorum",
+      "x-overflow": "reject-publish",
+      "x-dead-letter-strategy": "at-least-once",
+    };
     await channel.assertQueue("short", { maxLength: 4, deadLetterExchange: "missing" });
-    await channel.assertQueue("stuck", { messageTtl: 0, deadLetterExchange: "missing", arguments: kept });
-    for (let sent = 0; sent < 20; sent += 1) channel.sendToQueue(sent % 2 ? "short" : "stuck", Buffer.from("x"));
+    await channel.assertQueue("stuck", {
+      messageTtl: 0,
+      deadLetterExchange: "missing",
+      arguments: kept,
+    });
+    for (let sent = 0; sent < 20; sent += 1)
+      channel.sendToQueue(sent % 2 ? "short" : "stuck", Buffer.from("x"));
     await channel.waitForConfirms();
     await channel.get("short", { noAck: true });
     const page = await stage.open({ at: `#/queues/${encodeURIComponent(vhost)}/short` });
@@ -59,13 +81,21 @@ export default {
   async "the largest message groups are listed"(stage) {
     const vhost = await stage.vhost();
     const channel = await stage.channel(vhost);
-    await channel.assertQueue("accounts", { arguments: { "x-message-group-by": "header:account" } });
-    for (const account of ["<b>ann", "<b>ann", "<b>ann", ""]) channel.sendToQueue("accounts", Buffer.from("x"), { headers: { account } });
+    await channel.assertQueue("accounts", {
+      arguments: { "x-message-group-by": "header:account" },
+    });
+    for (const account of ["<b>ann", "<b>ann", "<b>ann", ""])
+      channel.sendToQueue("accounts", Buffer.from("x"), { headers: { account } });
     await channel.waitForConfirms();
     await channel.consume("accounts", () => {}, { consumerTag: "slow" });
     const page = await stage.open({ at: `#/queues/${encodeURIComponent(vhost)}/accounts` });
-    const cells = page.getByRole("table", { name: "The largest message groups" }).locator("tbody td:not(:nth-child(4))");
-    await until(async () => (await cells.allInnerTexts()).join() === "<b>ann,2,1,slow,(no key),0,1,slow", "both message groups");
+    const cells = page
+      .getByRole("table", { name: "The largest message groups" })
+      .locator("tbody td:not(:nth-child(4))");
+    await until(
+      async () => (await cells.allInnerTexts()).join() === "<b>ann,2,1,slow,(no key),0,1,slow",
+      "both message groups",
+    );
     await page.getByText("Message groups (2)").waitFor();
     await stage.accessible(page, "the message groups");
   },
@@ -74,14 +104,24 @@ export default {
     const vhost = await stage.vhost();
     const channel = await stage.channel(vhost);
     const node = (await stage.api("GET", "nodes")).find(({ name }) => name.endsWith("2")).name;
-    for (const [name, size] of [["shared", 3], ["single", 1]]) {
-      const queue = { durable: true, node, arguments: { "x-queue-type": "quorum", "x-quorum-initial-group-size": size } };
+    for (const [name, size] of [
+      ["shared", 3],
+      ["single", 1],
+    ]) {
+      const queue = {
+        durable: true,
+        node,
+        arguments: { "x-queue-type": "quorum", "x-quorum-initial-group-size": size },
+      };
       await stage.api("PUT", `queues/${encodeURIComponent(vhost)}/${name}`, queue, { node: 2 });
       for (let sent = 0; sent < 7; sent += 1) channel.sendToQueue(name, Buffer.from("x"));
     }
     await channel.waitForConfirms();
     const page = await stage.open({ at: `#/queues?vhost=${encodeURIComponent(vhost)}` });
-    await until(async () => (await page.getByRole("cell", { name: "7", exact: true }).count()) === 2, "both counts");
+    await until(
+      async () => (await page.getByRole("cell", { name: "7", exact: true }).count()) === 2,
+      "both counts",
+    );
     for (const number of [3, 2]) {
       stage.undo(() => stage.nodes("start", number));
       await stage.nodes("kill", number);
@@ -99,7 +139,9 @@ export default {
     for (const name of ["one", "two"]) await channel.assertQueue(name, { durable: false });
     channel.sendToQueue("one", Buffer.from("x"));
     await channel.waitForConfirms();
-    const page = await stage.open({ at: `#/queues?vhost=${encodeURIComponent(vhost)}&sort=messages_ready&reverse=true` });
+    const page = await stage.open({
+      at: `#/queues?vhost=${encodeURIComponent(vhost)}&sort=messages_ready&reverse=true`,
+    });
     await until(async () => (await names(page)).join() === "one,two", "both queues");
     await page.getByRole("link", { name: "one" }).hover();
     for (let sent = 0; sent < 5; sent += 1) channel.sendToQueue("two", Buffer.from("x"));
@@ -115,16 +157,28 @@ export default {
     const vhost = await stage.vhost();
     const channel = await stage.channel(vhost, { name: "slow-worker" });
     await channel.assertQueue("orders", { durable: true, arguments: { "x-max-length": 1000 } });
-    await stage.api("PUT", `policies/${encodeURIComponent(vhost)}/limits`, { pattern: ".*", definition: { "max-length": 500 }, "apply-to": "queues" });
+    await stage.api("PUT", `policies/${encodeURIComponent(vhost)}/limits`, {
+      pattern: ".*",
+      definition: { "max-length": 500 },
+      "apply-to": "queues",
+    });
     await channel.prefetch(2);
     await channel.consume("orders", () => {}, { consumerTag: "does-nothing" });
     for (let sent = 0; sent < 5; sent += 1) channel.sendToQueue("orders", Buffer.from("x"));
     await channel.waitForConfirms();
     const page = await stage.open({ at: "#/consumers" });
-    await page.locator("tbody tr:first-child", { hasText: "slow-worker" }).getByRole("link", { name: "orders" }).click();
-    await page.getByText(/The only consumer, consumer 'does-nothing' of .* 3 messages wait/).waitFor();
+    await page
+      .locator("tbody tr:first-child", { hasText: "slow-worker" })
+      .getByRole("link", { name: "orders" })
+      .click();
+    await page
+      .getByText(/The only consumer, consumer 'does-nothing' of .* 3 messages wait/)
+      .waitFor();
     await page.locator("tr", { hasText: "does-nothing" }).getByText("prefetch full").waitFor();
-    await page.locator("tr", { hasText: "max-length" }).getByText("overrides argument (1000)").waitFor();
+    await page
+      .locator("tr", { hasText: "max-length" })
+      .getByText("overrides argument (1000)")
+      .waitFor();
     await stage.accessible(page, "the page of a queue");
     await page.setViewportSize({ width: 360, height: 800 });
     await stage.fits(page, "the page of a queue");
@@ -135,23 +189,58 @@ export default {
     const of = encodeURIComponent(vhost);
     const channel = await stage.channel(vhost);
     const quorum = (more) => ({ durable: true, arguments: { "x-queue-type": "quorum", ...more } });
-    await stage.api("PUT", `policies/${of}/short`, { pattern: "^ruled$", definition: { "max-length": 7, "message-ttl": 60_000 } });
+    await stage.api("PUT", `policies/${of}/short`, {
+      pattern: "^ruled$",
+      definition: { "max-length": 7, "message-ttl": 60_000 },
+    });
     const queues = [
       ["plain", quorum({ "x-delivery-limit": 20 }), []],
-      ["patient", quorum({ "x-delivery-limit": -1, "x-single-active-consumer": true }), ["Single active consumer", "Delivery limit: none"]],
-      ["own", { durable: false, exclusive: true, autoDelete: true, maxPriority: 5, expires: 3_600_000 },
-        ["Transient: lost when its node restarts", "Exclusive: belongs to one connection", "Auto-delete: ends with its last consumer", "Expires when unused for 1 h", "Priorities: up to 5"]],
-      ["ruled", quorum({ "x-max-length": 100, "x-dead-letter-exchange": "", "x-dead-letter-routing-key": "plain", "x-delivery-limit": 3 }),
-        ["Message TTL: 1 min", "Length limit: 7 messages", "Dead letters go to the default exchange with routing key plain, at-most-once", "Delivery limit: 3"]],
+      [
+        "patient",
+        quorum({ "x-delivery-limit": -1, "x-single-active-consumer": true }),
+        ["Single active consumer", "Delivery limit: none"],
+      ],
+      [
+        "own",
+        { durable: false, exclusive: true, autoDelete: true, maxPriority: 5, expires: 3_600_000 },
+        [
+          "Transient: lost when its node restarts",
+          "Exclusive: belongs to one connection",
+          "Auto-delete: ends with its last consumer",
+          "Expires when unused for 1 h",
+          "Priorities: up to 5",
+        ],
+      ],
+      [
+        "ruled",
+        quorum({
+          "x-max-length": 100,
+          "x-dead-letter-exchange": "",
+          "x-dead-letter-routing-key": "plain",
+          "x-delivery-limit": 3,
+        }),
+        [
+          "Message TTL: 1 min",
+          "Length limit: 7 messages",
+          "Dead letters go to the default exchange with routing key plain, at-most-once",
+          "Delivery limit: 3",
+        ],
+      ],
     ];
     for (const [name, options] of queues) await channel.assertQueue(name, options);
     const page = await stage.open({ at: `#/queues?vhost=${of}` });
     const check = async (scope, expected) => {
       await scope.waitFor();
-      const badges = await scope.getByRole("img").evaluateAll((all) => all.map(({ title, ariaLabel }) => [title, ariaLabel]));
-      assert.deepEqual(badges, expected.map((text) => [text, text]));
+      const badges = await scope
+        .getByRole("img")
+        .evaluateAll((all) => all.map(({ title, ariaLabel }) => [title, ariaLabel]));
+      assert.deepEqual(
+        badges,
+        expected.map((text) => [text, text]),
+      );
     };
-    for (const [name, , expected] of queues) await check(page.locator("td", { has: page.getByRole("link", { name }) }), expected);
+    for (const [name, , expected] of queues)
+      await check(page.locator("td", { has: page.getByRole("link", { name }) }), expected);
     for (const colorScheme of ["dark", "light"]) {
       await page.emulateMedia({ colorScheme });
       await stage.accessible(page, `the badges, ${colorScheme}`);
@@ -175,7 +264,11 @@ export default {
     await page.getByRole("link", { name: "fresh" }).click();
     await page.locator("tr", { hasText: "max-length" }).getByText("argument").waitFor();
     const queue = await stage.api("GET", `queues/${encodeURIComponent(vhost)}/fresh`);
-    assert.deepEqual(queue.arguments, { "x-queue-type": "quorum", "x-max-length": 5, "x-overflow": "reject-publish" });
+    assert.deepEqual(queue.arguments, {
+      "x-queue-type": "quorum",
+      "x-max-length": 5,
+      "x-overflow": "reject-publish",
+    });
   },
 
   async "purge and delete"(stage) {
@@ -187,7 +280,10 @@ export default {
     const page = await stage.open({ at: `#/queues/${encodeURIComponent(vhost)}/old` });
     await page.getByRole("button", { name: "Purge" }).click();
     const dialog = page.getByRole("dialog");
-    assert.equal(await dialog.getByRole("button", { name: "Delete the messages" }).isDisabled(), true);
+    assert.equal(
+      await dialog.getByRole("button", { name: "Delete the messages" }).isDisabled(),
+      true,
+    );
     await dialog.getByText("Show as a command").click();
     await dialog.getByText(`warrenctl -p '${vhost}' purge_queue old`).waitFor();
     await stage.accessible(page, "a question");
@@ -202,9 +298,12 @@ export default {
     assert.deepEqual(left, []);
   },
 
-  async "nodes"(stage) {
+  async nodes(stage) {
     const page = await stage.open({ at: "#/nodes" });
-    await until(async () => (await page.getByText("running", { exact: true }).count()) === 3, "three nodes that run");
+    await until(
+      async () => (await page.getByText("running", { exact: true }).count()) === 3,
+      "three nodes that run",
+    );
     await stage.accessible(page, "the nodes");
     await page.setViewportSize({ width: 360, height: 800 });
     await stage.fits(page, "the nodes");

@@ -3,7 +3,11 @@ import assert from "node:assert/strict";
 import { until } from "../stage.js";
 
 const selector = (page) => page.getByLabel("Virtual host to show");
-const menu = (page, name) => page.getByRole("navigation", { name: "Pages", exact: true }).getByRole("link", { name, exact: true }).click();
+const menu = (page, name) =>
+  page
+    .getByRole("navigation", { name: "Pages", exact: true })
+    .getByRole("link", { name, exact: true })
+    .click();
 
 /** A virtual host in which everything is named `word`. */
 async function tenant(stage, word) {
@@ -13,7 +17,10 @@ async function tenant(stage, word) {
   await channel.assertQueue(word, { durable: true, deadLetterExchange: word });
   await channel.bindQueue(word, word, "");
   await channel.consume(word, () => {}, { consumerTag: word });
-  await stage.api("PUT", `policies/${encodeURIComponent(vhost)}/${word}`, { pattern: "^$", definition: { "max-length": 1 } });
+  await stage.api("PUT", `policies/${encodeURIComponent(vhost)}/${word}`, {
+    pattern: "^$",
+    definition: { "max-length": 1 },
+  });
   return vhost;
 }
 
@@ -22,14 +29,27 @@ export default {
     const [apple, pear] = [await tenant(stage, "apple"), await tenant(stage, "pear")];
     const page = await stage.open({ at: "#/queues?from=50" });
     const shows = async (one, other, where = page) => {
-      await where.locator("main :is(table, .topology, .card h2)", { hasText: one }).first().waitFor();
-      assert.doesNotMatch(String(await where.locator("main :is(td, option, .topology, h2)").allTextContents()), new RegExp(other));
+      await where
+        .locator("main :is(table, .topology, .card h2)", { hasText: one })
+        .first()
+        .waitFor();
+      assert.doesNotMatch(
+        String(await where.locator("main :is(td, option, .topology, h2)").allTextContents()),
+        new RegExp(other),
+      );
     };
     await selector(page).focus();
     await selector(page).selectOption(apple);
     await shows("apple", "pear");
     await selector(page).and(page.locator(":focus")).waitFor();
-    for (const name of ["Dead letters", "Exchanges", "Topology", "Connections", "Consumers", "Nodes"]) {
+    for (const name of [
+      "Dead letters",
+      "Exchanges",
+      "Topology",
+      "Connections",
+      "Consumers",
+      "Nodes",
+    ]) {
       await menu(page, name);
       await page.getByRole("heading", { name, exact: true }).waitFor();
       await shows("apple", "pear");
@@ -59,16 +79,27 @@ export default {
     const user = "console-tenant";
     await stage.api("PUT", `users/${user}`, { password: "x", tags: "management" });
     stage.undo(() => stage.api("DELETE", `users/${user}`));
-    await stage.api("PUT", `permissions/${own}/${user}`, { configure: ".*", write: ".*", read: ".*" });
+    await stage.api("PUT", `permissions/${own}/${user}`, {
+      configure: ".*",
+      write: ".*",
+      read: ".*",
+    });
     await stage.api("PUT", `queues/${other}/secret`, { durable: true });
-    assert.equal((await stage.api("GET", `overview?vhost=${other}`, undefined, { user, password: "x" })).object_totals.queues, 0);
+    assert.equal(
+      (await stage.api("GET", `overview?vhost=${other}`, undefined, { user, password: "x" }))
+        .object_totals.queues,
+      0,
+    );
     const page = await stage.open({ at: `#/exchanges?vhost=${other}`, user, password: "x" });
     const unknown = page.getByText("It does not exist, or your user may not see it.");
     await unknown.waitFor();
     await stage.accessible(page, "an unknown virtual host");
     await page.getByRole("button", { name: "Show all virtual hosts" }).click();
     await page.getByRole("link", { name: "amq.topic" }).waitFor();
-    assert.deepEqual(await selector(page).locator("option").allTextContents(), ["All virtual hosts", own]);
+    assert.deepEqual(await selector(page).locator("option").allTextContents(), [
+      "All virtual hosts",
+      own,
+    ]);
     await selector(page).selectOption(own);
     await stage.api("DELETE", `vhosts/${own}`);
     await unknown.waitFor();
@@ -84,8 +115,13 @@ export default {
     const vhost = await stage.vhost("last");
     const page = await stage.open({ at: "#/topology" });
     const names = [...Array.from({ length: 4999 }, (_, at) => `customer-${at}`), vhost];
-    await page.route(/api\/vhosts\?/, (route) => route.fulfill({ json: names.map((name) => ({ name })) }));
-    await until(async () => (await selector(page).locator("option").count()) === 5001, "all options");
+    await page.route(/api\/vhosts\?/, (route) =>
+      route.fulfill({ json: names.map((name) => ({ name })) }),
+    );
+    await until(
+      async () => (await selector(page).locator("option").count()) === 5001,
+      "all options",
+    );
     await selector(page).press("l");
     await page.getByText(`Virtual host ${vhost}`).waitFor();
   },

@@ -13,7 +13,9 @@ from common import URLS, equal, name  # noqa: E402
 def tool(tool_name, *arguments, node=0, text=None, status=0):
     command = [tool_name, "--url=" + URLS[node % len(URLS)], *arguments]
     done = subprocess.run(command, input=text, capture_output=True, text=True, timeout=30)
-    equal(done.returncode, status, "exit status of %s (%s)" % (" ".join(command), done.stderr.strip()))
+    equal(
+        done.returncode, status, "exit status of %s (%s)" % (" ".join(command), done.stderr.strip())
+    )
     return done.stdout
 
 
@@ -22,13 +24,37 @@ equal(tool("amqp-declare-queue", "-d", "-q", queue).strip(), queue, "the declare
 tool("amqp-publish", "-r", queue, "-p", "-C", "text/plain", "-b", "first", node=1)
 tool("amqp-publish", "-r", queue, "-p", "-l", text="second\nthird\n")
 equal(tool("amqp-get", "-q", queue, node=1), "first", "amqp-get")
-out = tool("amqp-consume", "-q", queue, "-c", "2", "-p", "1", "--", "sh", "-c", "printf '<'; cat; printf '>'", node=2)
+out = tool(
+    "amqp-consume",
+    "-q",
+    queue,
+    "-c",
+    "2",
+    "-p",
+    "1",
+    "--",
+    "sh",
+    "-c",
+    "printf '<'; cat; printf '>'",
+    node=2,
+)
 equal(out.replace("\n", ""), "<second><third>", "amqp-consume")
 tool("amqp-get", "-q", queue, status=2)
 
 # amqp-consume declares its own temporary queue and binds it to a topic exchange.
 consumer = subprocess.Popen(
-    ["amqp-consume", "--url=" + URLS[0], "-e", "amq.topic", "-r", queue + ".#", "-A", "-c", "1", "cat"],
+    [
+        "amqp-consume",
+        "--url=" + URLS[0],
+        "-e",
+        "amq.topic",
+        "-r",
+        queue + ".#",
+        "-A",
+        "-c",
+        "1",
+        "cat",
+    ],
     stdout=subprocess.PIPE,
     stderr=subprocess.PIPE,
     text=True,

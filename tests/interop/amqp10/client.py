@@ -50,28 +50,56 @@ publisher = connection.publisher()
 
 
 def publish(key, body, **fields):
-    message = AddressHelper.message_to_address_helper(Message(body=body, **fields), AddressHelper.exchange_address(exchange, key))
+    message = AddressHelper.message_to_address_helper(
+        Message(body=body, **fields), AddressHelper.exchange_address(exchange, key)
+    )
     return publisher.publish(message).remote_state
 
 
 bodies = [b"%d" % number for number in range(30)]
 for number, body in enumerate(bodies):
-    equal(publish("order.new", body, application_properties={"shard": number % 3}), OutcomeState.ACCEPTED, "an order")
+    equal(
+        publish("order.new", body, application_properties={"shard": number % 3}),
+        OutcomeState.ACCEPTED,
+        "an order",
+    )
 equal(management.queue_info(queue).message_count, 30, "ready messages")
 
-options = StreamConsumerOptions(OffsetSpecification.first, StreamFilterOptions(application_properties={"shard": 1}))
+options = StreamConsumerOptions(
+    OffsetSpecification.first, StreamFilterOptions(application_properties={"shard": 1})
+)
 for source, options, expected in ((queue, None, bodies), (stream, options, bodies[1::3])):
-    consumer = connect().consumer(AddressHelper.queue_address(source), Inbox(len(expected)), options)
+    consumer = connect().consumer(
+        AddressHelper.queue_address(source), Inbox(len(expected)), options
+    )
     equal([bytes(message.body) for message in received(consumer)], expected, source)
 
-replies = connection.consumer(None, Inbox(1, accepts=False), ConsumerOptions(ConsumerSettleStrategy.DirectReplyTo))
-publish("order.price", b"tea", id="request 1", reply_to=replies.address, application_properties={"currency": "EUR"})
+replies = connection.consumer(
+    None, Inbox(1, accepts=False), ConsumerOptions(ConsumerSettleStrategy.DirectReplyTo)
+)
+publish(
+    "order.price",
+    b"tea",
+    id="request 1",
+    reply_to=replies.address,
+    application_properties={"currency": "EUR"},
+)
 with pika.BlockingConnection(pika.URLParameters(url(1))) as server:
     channel = server.channel()
     method, properties, body = next(channel.consume(queue, auto_ack=True))
-    equal((method.routing_key, properties.headers["currency"], body), ("order.price", "EUR", b"tea"), "the request")
-    channel.basic_publish("", properties.reply_to, b"3", pika.BasicProperties(correlation_id=properties.message_id))
-equal([(reply.correlation_id, bytes(reply.body)) for reply in received(replies)], [("request 1", b"3")], "the reply")
+    equal(
+        (method.routing_key, properties.headers["currency"], body),
+        ("order.price", "EUR", b"tea"),
+        "the request",
+    )
+    channel.basic_publish(
+        "", properties.reply_to, b"3", pika.BasicProperties(correlation_id=properties.message_id)
+    )
+equal(
+    [(reply.correlation_id, bytes(reply.body)) for reply in received(replies)],
+    [("request 1", b"3")],
+    "the reply",
+)
 
 management.delete_queue(queue)
 management.delete_queue(stream)

@@ -12,7 +12,13 @@ import sys
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
-NAMES = ("rabbitmqctl", "rabbitmq-diagnostics", "rabbitmq-plugins", "rabbitmq-queues", "rabbitmq-upgrade")
+NAMES = (
+    "rabbitmqctl",
+    "rabbitmq-diagnostics",
+    "rabbitmq-plugins",
+    "rabbitmq-queues",
+    "rabbitmq-upgrade",
+)
 
 
 def tools():
@@ -38,7 +44,13 @@ def play(book, environment):
     line = [binaries / "ansible-playbook", "-i", "localhost,", "-c", "local", HERE / book]
     for name, value in settings.items():
         line += ["-e", "%s=%s" % (name, shlex.quote(value))]
-    done = subprocess.run(list(map(str, line)), env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+    done = subprocess.run(
+        list(map(str, line)),
+        env=environment,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+    )
     recap = re.search(r"changed=(\d+) .*failed=0 ", done.stdout)
     if done.returncode or not recap:
         sys.exit(done.stdout)

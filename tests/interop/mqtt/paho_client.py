@@ -27,24 +27,37 @@ class Client:
     def __init__(self, label, node, version=paho.MQTTv5, service="MQTT", clean=True, will=None):
         is_v5 = version == paho.MQTTv5
         self.paho = paho.Client(
-            paho.CallbackAPIVersion.VERSION2, name(label), protocol=version, clean_session=None if is_v5 else clean,
-            transport="websockets" if service.startswith("WS") else "tcp", reconnect_on_failure=False,
+            paho.CallbackAPIVersion.VERSION2,
+            name(label),
+            protocol=version,
+            clean_session=None if is_v5 else clean,
+            transport="websockets" if service.startswith("WS") else "tcp",
+            reconnect_on_failure=False,
         )
         self.paho.ws_set_options(path="/ws")
         self.paho.username_pw_set("guest", "guest")
         if service in ("MQTTS", "WSS"):
-            files = [os.path.join(os.environ["WARREN_TEST_CERTIFICATES"], file) for file in ("ca.pem", "client.pem", "client.key")]
+            files = [
+                os.path.join(os.environ["WARREN_TEST_CERTIFICATES"], file)
+                for file in ("ca.pem", "client.pem", "client.key")
+            ]
             self.paho.tls_set(*files)
         if will:
             self.paho.will_set(will, "gone", qos=1)
         self.answers, self.messages = queue.Queue(), queue.Queue()
-        self.paho.on_connect = lambda _client, _data, flags, code, _properties: self.answers.put((code, flags))
-        self.paho.on_subscribe = lambda _client, _data, _id, codes, _properties: self.answers.put(codes)
+        self.paho.on_connect = lambda _client, _data, flags, code, _properties: self.answers.put(
+            (code, flags)
+        )
+        self.paho.on_subscribe = lambda _client, _data, _id, codes, _properties: self.answers.put(
+            codes
+        )
         self.paho.on_message = lambda _client, _data, message: self.messages.put(message)
         addresses = os.environ["WARREN_TEST_" + service].split(",")
         host, port = addresses[node % len(addresses)].split(":")
         expiry = properties(PacketTypes.CONNECT, SessionExpiryInterval=0 if clean else 60)
-        self.paho.connect(host, int(port), **(dict(clean_start=clean, properties=expiry) if is_v5 else {}))
+        self.paho.connect(
+            host, int(port), **(dict(clean_start=clean, properties=expiry) if is_v5 else {})
+        )
         self.paho.loop_start()
         code, self.flags = self.answers.get()
         check(not code.is_failure, "CONNACK: %s" % code)
@@ -58,7 +71,11 @@ class Client:
 
     def expect(self, *expected):
         message = self.messages.get()
-        equal((message.topic, message.payload, message.qos, bool(message.retain)), expected, "a message")
+        equal(
+            (message.topic, message.payload, message.qos, bool(message.retain)),
+            expected,
+            "a message",
+        )
         return message
 
     def close(self):
@@ -103,17 +120,36 @@ def request():
         channel.queue_bind(requests, "amq.topic", key)
         client = Client("requester", 0)
         client.subscribe(top + "/response", 1)
-        asked = properties(PacketTypes.PUBLISH, ResponseTopic=top + "/response", CorrelationData=b"7", UserProperty=("a", "b"))
+        asked = properties(
+            PacketTypes.PUBLISH,
+            ResponseTopic=top + "/response",
+            CorrelationData=b"7",
+            UserProperty=("a", "b"),
+        )
         client.publish(top, b"ping", qos=1, properties=asked)
         _, got, body = next(channel.consume(requests, auto_ack=True))
         equal((body, got.headers["a"]), (b"ping", "b"), "the request")
-        answer = pika.BasicProperties(correlation_id=got.correlation_id, delivery_mode=2, headers={"n": 1})
+        answer = pika.BasicProperties(
+            correlation_id=got.correlation_id, delivery_mode=2, headers={"n": 1}
+        )
         channel.basic_publish("amq.topic", got.headers["x-reply-to-topic"], b"pong", answer)
         response = client.expect(top + "/response", b"pong", 1, False).properties
-        equal((response.CorrelationData, response.UserProperty), (b"7", [("n", "1")]), "the response's properties")
+        equal(
+            (response.CorrelationData, response.UserProperty),
+            (b"7", [("n", "1")]),
+            "the response's properties",
+        )
         client.close()
 
 
-for number, way in enumerate([(paho.MQTTv31, "MQTT"), (paho.MQTTv311, "MQTTS"), (paho.MQTTv311, "WS"), (paho.MQTTv5, "MQTT"), (paho.MQTTv5, "WSS")]):
+for number, way in enumerate(
+    [
+        (paho.MQTTv31, "MQTT"),
+        (paho.MQTTv311, "MQTTS"),
+        (paho.MQTTv311, "WS"),
+        (paho.MQTTv5, "MQTT"),
+        (paho.MQTTv5, "WSS"),
+    ]
+):
     session("paho%d" % number, *way)
 request()

@@ -10,7 +10,16 @@ import io
 import json
 import socket
 
-CONNACK, PUBLISH, PUBACK, PUBREC, PUBREL, PUBCOMP, PINGRESP, DISCONNECT = 0x20, 0x30, 0x40, 0x50, 0x62, 0x70, 0xD0, 0xE0
+CONNACK, PUBLISH, PUBACK, PUBREC, PUBREL, PUBCOMP, PINGRESP, DISCONNECT = (
+    0x20,
+    0x30,
+    0x40,
+    0x50,
+    0x62,
+    0x70,
+    0xD0,
+    0xE0,
+)
 
 
 class Unexpected(Exception):
@@ -79,15 +88,24 @@ class Connection:
     def expect(self, first, body):
         got = self.next()
         if not got or essence(*got) != essence(first, body):
-            raise Unexpected("%s instead of %s" % (packet(*got).hex() if got else "the end", packet(first, body).hex()))
+            raise Unexpected(
+                "%s instead of %s"
+                % (packet(*got).hex() if got else "the end", packet(first, body).hex())
+            )
 
     def connect(self, client_id, level):
-        head = string("MQIsdp" if level == 3 else "MQTT") + bytes([level, 2, 0, 60]) + bytes(level == 5)
+        head = (
+            string("MQIsdp" if level == 3 else "MQTT")
+            + bytes([level, 2, 0, 60])
+            + bytes(level == 5)
+        )
         self.socket.sendall(packet(0x10, head + string(client_id)))
         self.expect(CONNACK, b"\0\0")
 
     def publish(self, topic, payload, qos, **_):
-        self.socket.sendall(packet(PUBLISH | qos << 1, string(topic) + (b"\0\1" if qos else b"") + payload.encode()))
+        self.socket.sendall(
+            packet(PUBLISH | qos << 1, string(topic) + (b"\0\1" if qos else b"") + payload.encode())
+        )
         if qos:
             self.expect(PUBACK if qos == 1 else PUBREC, b"\0\1")
         if qos == 2:

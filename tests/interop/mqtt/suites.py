@@ -19,17 +19,21 @@ import sequences  # noqa: E402
 from run import CannotBuild, cached, call, mqtt_python  # noqa: E402
 
 # The archives with the tests, and their SHA-256.
-MOSQUITTO = ("mosquitto_2.0.21.orig.tar.gz", "551daff96cd0675faf888f8881536177934424ecc45924fecf94cffe207f6e81")
-PAHO = ("paho_mqtt-2.2.0.tar.gz", "bcf706f03f1f49e0fc3ae166dc7b67ee35463496f8bdfd7c9c36181f6ba635c9")
+MOSQUITTO = (
+    "mosquitto_2.0.21.orig.tar.gz",
+    "551daff96cd0675faf888f8881536177934424ecc45924fecf94cffe207f6e81",
+)
+PAHO = (
+    "paho_mqtt-2.2.0.tar.gz",
+    "bcf706f03f1f49e0fc3ae166dc7b67ee35463496f8bdfd7c9c36181f6ba635c9",
+)
 # Debian 12's mosquitto is older than these sequences.
 SOURCES = "deb-src [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] http://deb.debian.org/debian trixie main\n"
 
 # Patterns of the tests that must fail, with the reasons.
 DIFFERENT = {
-    r"v.* CONNECT 10 (Username (zero length|flag 1) ok|Password with 0x0000)":
-        "the login has no password or a wrong one, which mosquitto takes for anonymous",
-    r"v5.0 PUBLISH ALLOWED PROPERTIES subscription-identifier=(1|0x(FF){0,3}7F|0x(80){1,3}01) .*":
-        "a client must not send a Subscription Identifier (MQTT-3.3.4-6)",
+    r"v.* CONNECT 10 (Username (zero length|flag 1) ok|Password with 0x0000)": "the login has no password or a wrong one, which mosquitto takes for anonymous",
+    r"v5.0 PUBLISH ALLOWED PROPERTIES subscription-identifier=(1|0x(FF){0,3}7F|0x(80){1,3}01) .*": "a client must not send a Subscription Identifier (MQTT-3.3.4-6)",
     "test_subscribe_failure": "it wants the code 80 for a refused filter; a missing permission gives 87, not authorized",
 }
 
@@ -49,7 +53,10 @@ def unpacked(archive, download):
 
     def build(target):
         download(target)
-        if not (target / name).exists() or hashlib.sha256((target / name).read_bytes()).hexdigest() != checksum:
+        if (
+            not (target / name).exists()
+            or hashlib.sha256((target / name).read_bytes()).hexdigest() != checksum
+        ):
             raise CannotBuild("%s was not downloaded with the expected checksum" % name)
         call("tar", "-xzf", name, "--strip-components=1", "--no-same-owner", cwd=target)
 
@@ -60,28 +67,64 @@ def download_mosquitto(target):
     """Uses package lists of its own, so that the machine's stay as they are."""
     (target / "apt" / "partial").mkdir(parents=True)
     (target / "sources.list").write_text(SOURCES)
-    apt = ["apt-get", "-q", "-oDir::Etc::sourcelist=%s/sources.list" % target, "-oDir::Etc::sourceparts=-"]
+    apt = [
+        "apt-get",
+        "-q",
+        "-oDir::Etc::sourcelist=%s/sources.list" % target,
+        "-oDir::Etc::sourceparts=-",
+    ]
     apt += ["-oDir::%s=%s/apt" % (option, target) for option in ("State::lists", "Cache")]
     call(*apt, "update")
     call(*apt, "source", "--download-only", "--tar-only", "mosquitto", cwd=target)
 
 
 def download_paho(target):
-    call(mqtt_python().parent / "pip", "download", "-q", "--no-deps", "--no-binary", "paho-mqtt", "-d", target, "paho-mqtt==2.2.0")
+    call(
+        mqtt_python().parent / "pip",
+        "download",
+        "-q",
+        "--no-deps",
+        "--no-binary",
+        "paho-mqtt",
+        "-d",
+        target,
+        "paho-mqtt==2.2.0",
+    )
 
 
 def mosquitto_tests(address):
-    for name, case in sequences.cases(unpacked(MOSQUITTO, download_mosquitto) / "test" / "broker" / "data"):
+    for name, case in sequences.cases(
+        unpacked(MOSQUITTO, download_mosquitto) / "test" / "broker" / "data"
+    ):
         yield name, lambda case=case: sequences.play(address, case)
 
 
 def paho_tests(address):
     tests = unpacked(PAHO, download_paho) / "tests"
     module = ast.parse((tests / "test_mqttv5.py").read_text())
-    (methods,) = [node.body for node in module.body if isinstance(node, ast.ClassDef) and node.name == "Test"]
+    (methods,) = [
+        node.body for node in module.body if isinstance(node, ast.ClassDef) and node.name == "Test"
+    ]
     # Each has a process of its own, because some hang when they fail.
-    for name in [node.name for node in methods if isinstance(node, ast.FunctionDef) and node.name.startswith("test_")]:
-        yield name, lambda name=name: call(mqtt_python(), "-W", "ignore", "-c", PAHO_TEST, address[1], name, cwd=tests, limit=120)
+    for name in [
+        node.name
+        for node in methods
+        if isinstance(node, ast.FunctionDef) and node.name.startswith("test_")
+    ]:
+        yield (
+            name,
+            lambda name=name: call(
+                mqtt_python(),
+                "-W",
+                "ignore",
+                "-c",
+                PAHO_TEST,
+                address[1],
+                name,
+                cwd=tests,
+                limit=120,
+            ),
+        )
 
 
 def main(broker, pattern=""):
@@ -97,11 +140,17 @@ def main(broker, pattern=""):
                 failure = None
             except (CannotBuild, OSError, sequences.Unexpected) as error:
                 failure = str(error) or repr(error)
-            reason = next((reason for known, reason in DIFFERENT.items() if re.fullmatch(known, name)), None)
+            reason = next(
+                (reason for known, reason in DIFFERENT.items() if re.fullmatch(known, name)), None
+            )
             passed, count = passed + (not failure), count + 1
             if bool(failure) != bool(reason):
                 wrong += 1
-                print("FAIL %s %s: %s" % (suite, name, failure or "it passes, but DIFFERENT names it"), flush=True)
+                print(
+                    "FAIL %s %s: %s"
+                    % (suite, name, failure or "it passes, but DIFFERENT names it"),
+                    flush=True,
+                )
                 continue
             right += 1
             if reason:

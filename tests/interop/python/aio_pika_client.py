@@ -9,7 +9,13 @@ from aio_pika.exceptions import ChannelNotFoundEntity, ChannelPreconditionFailed
 
 from common import check, equal, name, url
 
-HEADERS = {"text": "value", "int": 7, "yes": True, "none": None, "table": {"inner": [1, 2, "three"]}}
+HEADERS = {
+    "text": "value",
+    "int": 7,
+    "yes": True,
+    "none": None,
+    "table": {"inner": [1, 2, "three"]},
+}
 
 
 async def work(publisher, consumer):
@@ -77,7 +83,9 @@ async def work(publisher, consumer):
                 break
     equal(seen, [b"body %d" % number for number in range(10)], "bodies in order")
     try:
-        await sending.default_exchange.publish(Message(b"lost"), routing_key="no such queue", mandatory=True)
+        await sending.default_exchange.publish(
+            Message(b"lost"), routing_key="no such queue", mandatory=True
+        )
         check(False, "an unroutable mandatory message must come back")
     except DeliveryError:
         pass
@@ -88,7 +96,9 @@ async def routing(publisher, consumer):
     sending = await publisher.channel()
     receiving = await consumer.channel()
     topic = await receiving.declare_exchange(name("aio.topic"), ExchangeType.TOPIC, durable=True)
-    fanout = await receiving.declare_exchange(name("aio.fanout"), ExchangeType.FANOUT, auto_delete=True)
+    fanout = await receiving.declare_exchange(
+        name("aio.fanout"), ExchangeType.FANOUT, auto_delete=True
+    )
     narrow = await receiving.declare_queue(exclusive=True)
     wide = await receiving.declare_queue(exclusive=True)
     await narrow.bind(topic, "*.orange.*")

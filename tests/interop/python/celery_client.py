@@ -22,7 +22,21 @@ give_up_after(100)
 node = "worker@%s" % os.environ["RUN_ID"]
 log = open("worker.log", "w+")
 worker = subprocess.Popen(
-    [sys.executable, "-m", "celery", "-A", "celery_tasks", "worker", "-n", node, "-c", "2", "-E", "-l", "INFO"],
+    [
+        sys.executable,
+        "-m",
+        "celery",
+        "-A",
+        "celery_tasks",
+        "worker",
+        "-n",
+        node,
+        "-c",
+        "2",
+        "-E",
+        "-l",
+        "INFO",
+    ],
     stdout=log,
     stderr=subprocess.STDOUT,
 )
@@ -32,7 +46,9 @@ try:
         check(worker.poll() is None and time.monotonic() < deadline, "the worker answers a ping")
 
     equal(add.delay(2, 3).get(timeout=20), 5, "a result")
-    equal(add.apply_async((4, 5), priority=3).get(timeout=20), 9, "a result of a task with a priority")
+    equal(
+        add.apply_async((4, 5), priority=3).get(timeout=20), 9, "a result of a task with a priority"
+    )
     equal(flaky.delay().get(timeout=20), 2, "the third attempt")
     failed = fail.delay("on purpose")
     try:
@@ -51,6 +67,7 @@ try:
 
     def listen():
         with app.connection_for_read() as connection:
+
             def hear(event):
                 heard.setdefault(event.get("uuid"), []).append(event["type"])
 
@@ -90,12 +107,20 @@ try:
     inspect = app.control.inspect(destination=[node], timeout=5)
     equal(inspect.ping(), {node: {"ok": "pong"}}, "inspect ping")
     check("celery_tasks.add" in inspect.registered()[node], "the registered tasks")
-    equal([queue["name"] for queue in inspect.active_queues()[node]], [name("celery.tasks")], "the worker's queues")
+    equal(
+        [queue["name"] for queue in inspect.active_queues()[node]],
+        [name("celery.tasks")],
+        "the worker's queues",
+    )
     stats = inspect.stats()[node]
     equal(stats["total"]["celery_tasks.flaky"], 3, "attempts counted by the worker")
     added = app.control.add_consumer(name("celery.more"), destination=[node], reply=True, timeout=5)
     check("ok" in added[0][node], added)
-    equal(add.apply_async((1, 1), queue=name("celery.more")).get(timeout=20), 2, "a task through the other queue")
+    equal(
+        add.apply_async((1, 1), queue=name("celery.more")).get(timeout=20),
+        2,
+        "a task through the other queue",
+    )
 
     with app.connection_for_write() as connection:
         connection.channel().queue_purge(name("celery.tasks"))

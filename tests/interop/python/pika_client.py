@@ -54,7 +54,11 @@ def properties_and_confirms(publisher, consumer):
     queue = name("pika.work")
     sending, receiving = publisher.channel(), consumer.channel()
     answer = sending.queue_declare(queue=queue, durable=True)
-    equal((answer.method.queue, answer.method.message_count, answer.method.consumer_count), (queue, 0, 0), "declare-ok")
+    equal(
+        (answer.method.queue, answer.method.message_count, answer.method.consumer_count),
+        (queue, 0, 0),
+        "declare-ok",
+    )
     sending.confirm_delivery()
     sending.basic_publish("", queue, b"body", pika.BasicProperties(**PROPERTIES), mandatory=True)
     sending.basic_publish("", queue, b"", pika.BasicProperties())
@@ -112,7 +116,9 @@ def routing(publisher, consumer):
     got = {}
     for queue in [*queues.values(), everything]:
         receiving.basic_consume(
-            queue, lambda _c, method, _p, body, q=queue: got.setdefault(q, []).append(body), auto_ack=True
+            queue,
+            lambda _c, method, _p, body, q=queue: got.setdefault(q, []).append(body),
+            auto_ack=True,
         )
     sending.confirm_delivery()
     for key in ("kern.critical", "kern.info", "cron.critical", "cron.info"):
@@ -154,9 +160,17 @@ def streams(publisher, consumer):
         sending.basic_publish("", queue, body, pika.BasicProperties(headers=headers))
     equal(read_stream(consumer, queue, 100, "first"), expected, "all from the first on")
     equal(read_stream(consumer, queue, 1, "last"), expected[-1:], "the last one")
-    equal(read_stream(publisher, queue, 40, 60), expected[60:], "from an offset on, as one that comes back does")
+    equal(
+        read_stream(publisher, queue, 40, 60),
+        expected[60:],
+        "from an offset on, as one that comes back does",
+    )
     now = datetime.datetime.now(tz=datetime.timezone.utc)
-    equal(read_stream(consumer, queue, 100, now - datetime.timedelta(hours=1)), expected, "from a time on")
+    equal(
+        read_stream(consumer, queue, 100, now - datetime.timedelta(hours=1)),
+        expected,
+        "from a time on",
+    )
     even = read_stream(consumer, queue, 50, "first", **{"x-stream-filter": "even"})
     equal(even, expected[::2], "those with a filter value")
     sending.queue_delete(queue)
@@ -165,7 +179,12 @@ def streams(publisher, consumer):
 def errors(publisher):
     for ask, code in (
         (lambda channel: channel.queue_declare(name("pika.missing"), passive=True), 404),
-        (lambda channel: channel.exchange_declare("amq.fanout", exchange_type="direct", durable=True), 406),
+        (
+            lambda channel: channel.exchange_declare(
+                "amq.fanout", exchange_type="direct", durable=True
+            ),
+            406,
+        ),
         (lambda channel: channel.queue_declare("amq.reserved"), 403),
     ):
         channel = publisher.channel()

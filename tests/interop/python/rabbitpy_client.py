@@ -34,7 +34,10 @@ with rabbitpy.Connection(url(0)) as connection, rabbitpy.Connection(url(1)) as o
         channel.enable_publisher_confirms()
         for number in range(5):
             message = rabbitpy.Message(channel, "order %d" % number, dict(PROPERTIES))
-            check(message.publish(exchange, "orders.new.%d" % number), "publish %d is confirmed" % number)
+            check(
+                message.publish(exchange, "orders.new.%d" % number),
+                "publish %d is confirmed" % number,
+            )
         equal(len(queue), 5, "messages in the queue")
 
         taken = rabbitpy.Queue(receiving, queue.name)

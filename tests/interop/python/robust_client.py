@@ -1,6 +1,6 @@
 """aio-pika's robust connection to one node, which is killed and started again: everything comes back by itself.
 
-    robust_client.py QUEUE EXCHANGE
+robust_client.py QUEUE EXCHANGE
 """
 
 import asyncio
@@ -19,7 +19,9 @@ async def main(queue_name, exchange_name):
     receiving = await connection.channel()
     await receiving.set_qos(prefetch_count=10)
     exchange = await receiving.declare_exchange(exchange_name, ExchangeType.TOPIC, durable=True)
-    queue = await receiving.declare_queue(queue_name, durable=True, arguments={"x-queue-type": "quorum"})
+    queue = await receiving.declare_queue(
+        queue_name, durable=True, arguments={"x-queue-type": "quorum"}
+    )
     await queue.bind(exchange, "k.*")
     received = set()
 

@@ -27,21 +27,29 @@ ALARM = "max by(rabbitmq_cluster) (%s) > 0" % for_alert("max_over_time(%s[1m])")
 RULES = {
     "MemoryAlarm": ALARM % metric("alarms_memory_used_watermark"),
     "RabbitmqDiskAlarm": ALARM % metric("alarms_free_disk_space_watermark"),
-    "UnroutableMessages": total("increase(%s[1m])" % metric("channel_messages_unroutable_dropped_total")) + " >= 1",
-    "HighConnectionChurn": "(%s + %s) / %s > 0.1" % (
+    "UnroutableMessages": total(
+        "increase(%s[1m])" % metric("channel_messages_unroutable_dropped_total")
+    )
+    + " >= 1",
+    "HighConnectionChurn": "(%s + %s) / %s > 0.1"
+    % (
         total("rate(%s[1m])" % metric("connections_closed_total")),
         total("rate(%s[1m])" % metric("connections_opened_total")),
         total(metric("connections")),
     ),
-    "FileDescriptorsNearLimit": "max_over_time(%s[1m]) / %s > 0.8" % (metric("process_open_fds"), metric("process_max_fds")),
+    "FileDescriptorsNearLimit": "max_over_time(%s[1m]) / %s > 0.8"
+    % (metric("process_open_fds"), metric("process_max_fds")),
     "QueueIsGrowing": "delta(rabbitmq_detailed_queue_messages[1m]) > 1",
     "QueueHasNoConsumers": "(rabbitmq_detailed_queue_consumers == 0) + rabbitmq_detailed_queue_messages > 0",
-    "InsufficientEstablishedErlangDistributionLinks":
-        'count(erlang_vm_dist_node_state{job="aggregated"} == 3) < %d' % (len(NODES) * (len(NODES) - 1)),
+    "InsufficientEstablishedErlangDistributionLinks": 'count(erlang_vm_dist_node_state{job="aggregated"} == 3) < %d'
+    % (len(NODES) * (len(NODES) - 1)),
 }
 if upstream.DIRECTORY:
     originals = upstream.rules()
-    check(RULES.keys() <= originals.keys(), "%s has the rules %s" % (upstream.DIRECTORY, sorted(RULES)))
+    check(
+        RULES.keys() <= originals.keys(),
+        "%s has the rules %s" % (upstream.DIRECTORY, sorted(RULES)),
+    )
     RULES = originals
 # This rule extrapolates from seconds to a day, so any disk write can fire it on a healthy cluster.
 PREDICTION = "LowDiskWatermarkPredicted"
@@ -51,7 +59,10 @@ NEVER_FIRES = "RabbitmqFileDescriptorAlarm"
 JOBS = ("aggregated", "detailed")
 fired = set()
 
-with Cluster({}) as cluster, prometheus(Path(), ["127.0.0.%d:15692" % node for node in NODES], JOBS) as address:
+with (
+    Cluster({}) as cluster,
+    prometheus(Path(), ["127.0.0.%d:15692" % node for node in NODES], JOBS) as address,
+):
 
     def firing():
         return {name for name, rule in RULES.items() if name != PREDICTION and query(address, rule)}
@@ -69,7 +80,10 @@ with Cluster({}) as cluster, prometheus(Path(), ["127.0.0.%d:15692" % node for n
         return pika.BlockingConnection(pika.ConnectionParameters("127.0.0.1", heartbeat=0))
 
     cluster.api("POST", "/definitions/%2F", {"queues": [{"name": "unread"}]})
-    until("every target is scraped", lambda: query(address, "sum(up) == %d" % (len(NODES) * len(JOBS))))
+    until(
+        "every target is scraped",
+        lambda: query(address, "sum(up) == %d" % (len(NODES) * len(JOBS))),
+    )
     until("the queue is scraped", lambda: query(address, "rabbitmq_detailed_queue_messages"))
     until("no rule fires on a healthy cluster", lambda: not firing())
 
@@ -83,12 +97,20 @@ with Cluster({}) as cluster, prometheus(Path(), ["127.0.0.%d:15692" % node for n
             channel.basic_publish("", "nowhere", b"")
             connect().close()
 
-    expect("UnroutableMessages", "HighConnectionChurn", "QueueIsGrowing", "QueueHasNoConsumers", repeating=traffic)
+    expect(
+        "UnroutableMessages",
+        "HighConnectionChurn",
+        "QueueIsGrowing",
+        "QueueHasNoConsumers",
+        repeating=traffic,
+    )
 
     cluster.ctl(1, "set_vm_memory_high_watermark", "absolute", "1MB")
     cluster.ctl(2, "set_disk_free_limit", "1000000GB")
     expect("MemoryAlarm", "RabbitmqDiskAlarm", *RULES.keys() & {PREDICTION})
-    equal(cluster.request("GET", "/health/checks/alarms")[0], 503, "the health check during an alarm")
+    equal(
+        cluster.request("GET", "/health/checks/alarms")[0], 503, "the health check during an alarm"
+    )
 
     pid = cluster.processes[3].pid
     limit = len(os.listdir("/proc/%d/fd" % pid)) * 9 // 8
@@ -97,7 +119,19 @@ with Cluster({}) as cluster, prometheus(Path(), ["127.0.0.%d:15692" % node for n
 
     if upstream.DIRECTORY:
         # RabbitMQ's rule counts only the nodes that are scraped, so it fires on a partition, not on a killed node.
-        run("iptables", "-A", "INPUT", "-p", "tcp", "-d", "127.0.0.2", "--dport", "7101", "-j", "DROP")
+        run(
+            "iptables",
+            "-A",
+            "INPUT",
+            "-p",
+            "tcp",
+            "-d",
+            "127.0.0.2",
+            "--dport",
+            "7101",
+            "-j",
+            "DROP",
+        )
     else:
         cluster.kill(3)
     expect("InsufficientEstablishedErlangDistributionLinks")

@@ -16,17 +16,27 @@ node = nodes.index("%s:%d" % (at.hostname, at.port))
 http = os.environ["WARREN_TEST_HTTP"].split(",")[node]
 # Without these variables, AMQPStorm's tests connect to a public server.
 os.environ.update(
-    AMQP_HOST=at.hostname, AMQP_USERNAME=at.username, AMQP_PASSWORD=at.password, AMQP_URI=url(), AMQP_HTTP_URL="http://" + http,
+    AMQP_HOST=at.hostname,
+    AMQP_USERNAME=at.username,
+    AMQP_PASSWORD=at.password,
+    AMQP_URI=url(),
+    AMQP_HTTP_URL="http://" + http,
 )
 PORTS = {5672: at.port}
 RELIABILITY = sys.argv[1:] == ["reliability"]
 if RELIABILITY:
-    tls = urlsplit("amqps://%s:%s@%s/%%2F" % (at.username, at.password, os.environ["WARREN_TEST_AMQPS"].split(",")[node]))
+    tls = urlsplit(
+        "amqps://%s:%s@%s/%%2F"
+        % (at.username, at.password, os.environ["WARREN_TEST_AMQPS"].split(",")[node])
+    )
     PORTS[5671] = tls.port
     files = os.environ["WARREN_TEST_CERTIFICATES"]
     os.environ.update(
-        AMQP_SSL_HOST=tls.hostname, AMQP_SSL_URI=tls.geturl(),
-        AMQP_CAFILE=files + "/ca.pem", AMQP_CERTFILE=files + "/client.pem", AMQP_KEYFILE=files + "/client.key",
+        AMQP_SSL_HOST=tls.hostname,
+        AMQP_SSL_URI=tls.geturl(),
+        AMQP_CAFILE=files + "/ca.pem",
+        AMQP_CERTFILE=files + "/client.pem",
+        AMQP_KEYFILE=files + "/client.key",
     )
 
 import amqpstorm  # noqa: E402
@@ -56,12 +66,29 @@ def tests(suite):
 
 
 AMQP = ("basic", "exchange", "generic", "legacy", "queue", "tx", "web_based")
-HTTP = ("api", "basic", "channel", "connection", "exchange", "healthcheck", "queue", "user", "virtual_host")
+HTTP = (
+    "api",
+    "basic",
+    "channel",
+    "connection",
+    "exchange",
+    "healthcheck",
+    "queue",
+    "user",
+    "virtual_host",
+)
 if RELIABILITY:
     modules, count_min = ["test_reliability", "ssl.test_reliability"], 22
 else:
-    modules, count_min = ["management.test_" + name for name in HTTP] + ["test_" + name for name in AMQP], 112
-found = tests(unittest.defaultTestLoader.loadTestsFromNames(["amqpstorm.tests.functional." + name for name in modules]))
+    modules, count_min = (
+        ["management.test_" + name for name in HTTP] + ["test_" + name for name in AMQP],
+        112,
+    )
+found = tests(
+    unittest.defaultTestLoader.loadTestsFromNames(
+        ["amqpstorm.tests.functional." + name for name in modules]
+    )
+)
 if RELIABILITY:
     # Skip the `Select` and `Poll` subclasses: they only repeat each test with another polling system call in the
     # client.

@@ -22,7 +22,9 @@ FILLERS = 600
 
 def ctl(*arguments):
     command = shlex.split(os.environ["CTL"]) + list(arguments)
-    done = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=60)
+    done = subprocess.run(
+        command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=60
+    )
     check(done.returncode == 0, "%s: %s" % (" ".join(arguments), done.stdout))
     return done.stdout
 
@@ -37,7 +39,7 @@ def leaders():
 
 
 at = sys.argv.index("--")
-variables, command = sys.argv[1:at], sys.argv[at + 1:]
+variables, command = sys.argv[1:at], sys.argv[at + 1 :]
 address = url().partition("://")[2]
 for variable in variables:
     key, _, template = variable.partition("=")
@@ -55,7 +57,16 @@ try:
     for filler in fillers:
         channel.queue_declare(filler, durable=True, arguments=alone)
     own = next(leader for leader, queues in leaders().items() if fillers[0] in queues)
-    ctl("set_policy", "interop-apart", ".*", '{"queue-leader-locator":"balanced"}', "--priority", "99", "--apply-to", "queues")
+    ctl(
+        "set_policy",
+        "interop-apart",
+        ".*",
+        '{"queue-leader-locator":"balanced"}',
+        "--priority",
+        "99",
+        "--apply-to",
+        "queues",
+    )
     probe = name("probe")
     channel.queue_declare(probe, durable=True)
     check(probe not in leaders()[own], "another node leads new queues")

@@ -1,4 +1,5 @@
 """Celery finishes every task although a worker dies, and so does the node that carries tasks, events and results."""
+
 import os
 import signal
 import subprocess
@@ -20,9 +21,23 @@ workers = []
 
 
 def worker(label):
-    command = [sys.executable, "-m", "celery", "-A", "celery_tasks", "worker", "-c", "2", "-l", "INFO", "-E"]
+    command = [
+        sys.executable,
+        "-m",
+        "celery",
+        "-A",
+        "celery_tasks",
+        "worker",
+        "-c",
+        "2",
+        "-l",
+        "INFO",
+        "-E",
+    ]
     node = "%s@%s" % (label, os.environ["RUN_ID"])
-    process = subprocess.Popen([*command, "-n", node], stdout=logs, stderr=subprocess.STDOUT, start_new_session=True)
+    process = subprocess.Popen(
+        [*command, "-n", node], stdout=logs, stderr=subprocess.STDOUT, start_new_session=True
+    )
     workers.append(process)
     until("%s answers" % label, lambda: app.control.ping(destination=[node], timeout=1))
     return process, node
@@ -43,12 +58,16 @@ try:
     after = [slow.delay(number) for number in range(40, 60)]
     node_command("start", 0)
     # The results of tasks sent before the kill may be lost with the node, but those tasks must still run.
-    equal([result.get(timeout=40) for result in after], list(range(40, 60)), "results after the node")
+    equal(
+        [result.get(timeout=40) for result in after], list(range(40, 60)), "results after the node"
+    )
     until("the worker answers again", lambda: app.control.ping(destination=[node], timeout=1))
 
     def done():
         stats = app.control.inspect(destination=[node], timeout=5).stats()
-        return stats and stats[node]["total"].get("celery_tasks.slow", 0) >= len(before) + len(after)
+        return stats and stats[node]["total"].get("celery_tasks.slow", 0) >= len(before) + len(
+            after
+        )
 
     until("every task is done", done)
     second.send_signal(signal.SIGTERM)

@@ -1,4 +1,5 @@
 """Prefetch 1: a worker busy with a long task is passed over."""
+
 from programs import Program, Scenario, check, equal, run
 
 with Scenario(queues=["task_queue"]) as scenario:

@@ -1,4 +1,5 @@
 """A consumer that forgets to acknowledge shows in the operator's list of queues."""
+
 import os
 import subprocess
 
@@ -34,7 +35,9 @@ with Scenario(queues=[queue]) as scenario:
     until("three taken", lambda: forgetful.process_data_events(time_limit=0.1) or len(taken) == 3)
     until("two ready, three unacknowledged", lambda: listed() == (2, 3))
     channel.basic_ack(taken[-1], multiple=True)
-    until("two more taken", lambda: forgetful.process_data_events(time_limit=0.1) or len(taken) == 5)
+    until(
+        "two more taken", lambda: forgetful.process_data_events(time_limit=0.1) or len(taken) == 5
+    )
     until("none ready, two unacknowledged", lambda: listed() == (0, 2))
     forgetful.close()
     until("two ready again", lambda: listed() == (2, 0))

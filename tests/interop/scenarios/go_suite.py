@@ -30,10 +30,15 @@ tls = {
     "tls.verify_peer": True,
 }
 with Cluster({**LEADERS_APART, **OAUTH, **tls}) as cluster, cluster.no_leaders_on_node_1():
-    cluster.api("POST", "/definitions", json.loads((given / "ubuntu" / "definitions.json").read_text()))
+    cluster.api(
+        "POST", "/definitions", json.loads((given / "ubuntu" / "definitions.json").read_text())
+    )
     # Some tokens expire with the second in which they are made, which may be before they arrive.
     for part in (["skip=OAuth2 Tests"], ["focus=OAuth2 Tests", "flake-attempts=3"]):
         # Many tests wait without a limit. The timeout makes the suite say which one hangs.
         flags = [*part, "seed=1", "no-color", "fail-on-empty", "timeout=5m"]
         command = [built / "tests", *("-ginkgo." + flag for flag in flags)]
-        check(subprocess.run(command, cwd=built / "module" / "pkg" / "rabbitmqamqp").returncode == 0, "the suite passes")
+        check(
+            subprocess.run(command, cwd=built / "module" / "pkg" / "rabbitmqamqp").returncode == 0,
+            "the suite passes",
+        )

@@ -1,4 +1,5 @@
 """A Go service publishes to an exchange; a Python one iterates over the queue and gets every property as it was set."""
+
 import datetime
 import os
 import subprocess
@@ -13,7 +14,9 @@ with Scenario(queues=[queue], exchanges=[exchange]) as scenario:
     scenario.channel.exchange_declare(exchange, exchange_type="topic", durable=True)
     scenario.channel.queue_declare(queue, durable=True)
     scenario.channel.queue_bind(queue, exchange, "orders.*")
-    producer = subprocess.Popen([os.environ["GO_CLIENT"], "produce", url(0), exchange, "orders.new", str(COUNT)])
+    producer = subprocess.Popen(
+        [os.environ["GO_CLIENT"], "produce", url(0), exchange, "orders.new", str(COUNT)]
+    )
     with rabbitpy.Connection(url(1)) as connection, connection.channel() as channel:
         channel.prefetch_count(10)
         seen = 0
@@ -21,7 +24,8 @@ with Scenario(queues=[queue], exchanges=[exchange]) as scenario:
         for message in incoming:
             equal(message.body, b'{"order":%d}' % seen, "the body")
             properties = {
-                key: value.decode() if isinstance(value, bytes) else value for key, value in message.properties.items()
+                key: value.decode() if isinstance(value, bytes) else value
+                for key, value in message.properties.items()
             }
             headers = properties.pop("headers")
             equal(
@@ -37,7 +41,9 @@ with Scenario(queues=[queue], exchanges=[exchange]) as scenario:
                     "message_type": "order.created",
                     "priority": 4,
                     "reply_to": "answers",
-                    "timestamp": datetime.datetime(2024, 2, 29, 12, 0, 0, tzinfo=datetime.timezone.utc),
+                    "timestamp": datetime.datetime(
+                        2024, 2, 29, 12, 0, 0, tzinfo=datetime.timezone.utc
+                    ),
                     "user_id": "guest",
                     "cluster_id": properties.get("cluster_id"),
                 },
@@ -46,7 +52,11 @@ with Scenario(queues=[queue], exchanges=[exchange]) as scenario:
             equal(headers["attempt"], seen, "an integer header")
             equal(headers["tenant"], "acme", "a text header")
             equal(headers["nested"], {"list": [1, "two", True]}, "a table header")
-            equal((message.exchange, message.routing_key), (exchange, "orders.new"), "where it was published")
+            equal(
+                (message.exchange, message.routing_key),
+                (exchange, "orders.new"),
+                "where it was published",
+            )
             message.ack()
             seen += 1
             if seen == COUNT:

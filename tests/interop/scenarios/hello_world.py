@@ -1,4 +1,5 @@
 """Tutorial one: sender and receiver in either order."""
+
 from programs import Program, Scenario, run
 
 with Scenario(queues=["hello"]) as scenario:

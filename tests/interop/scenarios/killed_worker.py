@@ -1,4 +1,5 @@
 """A worker stopped by Ctrl-C in the middle of a task: the other one gets the task."""
+
 from programs import Program, Scenario, check, run
 
 with Scenario(queues=["task_queue"]) as scenario:

@@ -1,4 +1,5 @@
 """Consumers that come late get what was queued before them."""
+
 from programs import Program, Scenario, equal, run
 
 with Scenario(queues=["task_queue"]) as scenario:

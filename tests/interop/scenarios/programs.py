@@ -59,7 +59,10 @@ class Program:
         """Waits for a line that matches `pattern`, skipping other lines."""
         while True:
             line = self.line(within)
-            check(line is not None, "%s ended without printing %r: %r" % (self.script, pattern, self.seen))
+            check(
+                line is not None,
+                "%s ended without printing %r: %r" % (self.script, pattern, self.seen),
+            )
             if re.search(pattern, line):
                 return line
 
@@ -85,7 +88,10 @@ def node_command(action, node):
     host_and_port = URLS[node % len(URLS)].split("@")[1].split("/")[0]
     number = os.environ["WARREN_TEST_AMQP"].split(",").index(host_and_port) + 1
     done = subprocess.run(
-        [*os.environ["WARREN_TEST_NODES"].split(), action, str(number)], capture_output=True, text=True, timeout=60
+        [*os.environ["WARREN_TEST_NODES"].split(), action, str(number)],
+        capture_output=True,
+        text=True,
+        timeout=60,
     )
     equal(done.returncode, 0, "%s node %d: %s" % (action, number, done.stdout + done.stderr))
 

@@ -35,7 +35,10 @@ SIZES = ["100.0", "1000.0", "10000.0", "100000.0", "1e+06", "1e+07", "5e+07", "1
 
 def of_cluster(metric, endpoint="aggregated", on="instance, job"):
     """The metric with the labels of its node and cluster, as the panels join them."""
-    identity = 'rabbitmq_identity_info{rabbitmq_cluster="%s", namespace="", rabbitmq_endpoint="%s"}' % (CLUSTER, endpoint)
+    identity = (
+        'rabbitmq_identity_info{rabbitmq_cluster="%s", namespace="", rabbitmq_endpoint="%s"}'
+        % (CLUSTER, endpoint)
+    )
     return "%s * on(%s) group_left(rabbitmq_cluster, rabbitmq_node) %s" % (metric, on, identity)
 
 
@@ -44,13 +47,21 @@ def dashboards():
         yield "sum(%s)" % of_cluster("rabbitmq_" + gauge)
         yield "sum(%s) by(rabbitmq_node)" % of_cluster("rabbitmq_" + gauge)
     for counter in RATES.split():
-        yield "sum(%s) by(rabbitmq_node) > 0" % of_cluster("rate(rabbitmq_%s_total%s)" % (counter, RANGE))
+        yield "sum(%s) by(rabbitmq_node) > 0" % of_cluster(
+            "rate(rabbitmq_%s_total%s)" % (counter, RANGE)
+        )
     for counter in ("received", "delivered"):
-        yield "sum(%s) > 0" % of_cluster("irate(rabbitmq_global_messages_%s_total%s)" % (counter, RANGE))
+        yield "sum(%s) > 0" % of_cluster(
+            "irate(rabbitmq_global_messages_%s_total%s)" % (counter, RANGE)
+        )
     unconfirmed = "rate(rabbitmq_global_messages_received_confirm_total%s) - rate(rabbitmq_global_messages_confirmed_total%s)"
     yield "sum(%s) by(rabbitmq_node)" % of_cluster("(%s)" % unconfirmed % (RANGE, RANGE))
-    yield 'count(rabbitmq_identity_info{namespace="", rabbitmq_cluster="%s", rabbitmq_endpoint="aggregated"}) == %d' % (
-        CLUSTER, len(NODES),
+    yield (
+        'count(rabbitmq_identity_info{namespace="", rabbitmq_cluster="%s", rabbitmq_endpoint="aggregated"}) == %d'
+        % (
+            CLUSTER,
+            len(NODES),
+        )
     )
     build = "rabbitmq_erlang_uptime_seconds * on(instance, job) group_left(rabbitmq_version, erlang_version) rabbitmq_build_info"
     yield of_cluster(build)
@@ -68,33 +79,62 @@ def dashboards():
     yield "%s / %s > 0" % (size % "sum", size % "count")
     for endpoint in ("aggregated", "per-object"):
         for log in ("raft_", "raft_log_"):
-            commit, written, snapshot = ("rabbitmq_%s%s" % (log, of) for of in ("commit_index", "last_written_index", "snapshot_index"))
-            yield "sum(%s) by(rabbitmq_node)" % of_cluster("rate(%s%s)" % (commit, RANGE), endpoint)
-            yield "sum((%s) - (%s)) by(rabbitmq_node)" % (of_cluster(written, endpoint), of_cluster(commit, endpoint))
-            yield "sum((%s) - (%s)) by(rabbitmq_node)" % (
-                of_cluster(written, endpoint), of_cluster(snapshot, endpoint, on="instance, job"),
+            commit, written, snapshot = (
+                "rabbitmq_%s%s" % (log, of)
+                for of in ("commit_index", "last_written_index", "snapshot_index")
             )
-        yield "sum(%s) by(rabbitmq_node)" % of_cluster("rate(rabbitmq_raft_term%s)" % RANGE, endpoint)
+            yield "sum(%s) by(rabbitmq_node)" % of_cluster("rate(%s%s)" % (commit, RANGE), endpoint)
+            yield "sum((%s) - (%s)) by(rabbitmq_node)" % (
+                of_cluster(written, endpoint),
+                of_cluster(commit, endpoint),
+            )
+            yield "sum((%s) - (%s)) by(rabbitmq_node)" % (
+                of_cluster(written, endpoint),
+                of_cluster(snapshot, endpoint, on="instance, job"),
+            )
+        yield "sum(%s) by(rabbitmq_node)" % of_cluster(
+            "rate(rabbitmq_raft_term%s)" % RANGE, endpoint
+        )
         yield of_cluster("rabbitmq_raft_commit_latency_seconds", endpoint)
     for metric in ("queue_messages", "queue_consumers"):
-        identity = 'topk(1, rabbitmq_identity_info{namespace="", rabbitmq_cluster="%s", rabbitmq_endpoint="detailed"})' % CLUSTER
+        identity = (
+            'topk(1, rabbitmq_identity_info{namespace="", rabbitmq_cluster="%s", rabbitmq_endpoint="detailed"})'
+            % CLUSTER
+        )
         yield "rabbitmq_detailed_%s * on (instance, job) group_left() %s" % (metric, identity)
 
 
 def alert_rules():
     """The alert rules' queries, with thresholds adapted to what this scenario does to the cluster."""
     for alarm in ("memory_used_watermark", "free_disk_space_watermark", "file_descriptor_limit"):
-        yield "max by(rabbitmq_cluster) (%s) == 0" % for_alert("max_over_time(rabbitmq_alarms_%s%s)" % (alarm, RANGE))
+        yield "max by(rabbitmq_cluster) (%s) == 0" % for_alert(
+            "max_over_time(rabbitmq_alarms_%s%s)" % (alarm, RANGE)
+        )
     for reason in ("dropped", "returned"):
         increase = "increase(rabbitmq_channel_messages_unroutable_%s_total%s)" % (reason, RANGE)
         yield "sum by(rabbitmq_cluster) (%s) >= 1" % for_alert(increase)
-    churn = ("sum by(rabbitmq_cluster) (%s)" % for_alert("rate(rabbitmq_connections_%s_total%s)" % (kind, RANGE)) for kind in ("closed", "opened"))
-    yield "(%s + %s) / %s > 0" % (*churn, "sum by(rabbitmq_cluster) (%s)" % for_alert("rabbitmq_connections"))
-    yield "%s / %s < 0.8" % (for_alert("max_over_time(rabbitmq_process_open_fds%s)" % RANGE), "on(instance, job) rabbitmq_process_max_fds")
+    churn = (
+        "sum by(rabbitmq_cluster) (%s)"
+        % for_alert("rate(rabbitmq_connections_%s_total%s)" % (kind, RANGE))
+        for kind in ("closed", "opened")
+    )
+    yield "(%s + %s) / %s > 0" % (
+        *churn,
+        "sum by(rabbitmq_cluster) (%s)" % for_alert("rabbitmq_connections"),
+    )
+    yield "%s / %s < 0.8" % (
+        for_alert("max_over_time(rabbitmq_process_open_fds%s)" % RANGE),
+        "on(instance, job) rabbitmq_process_max_fds",
+    )
     yield "%s > 0" % for_alert("predict_linear(rabbitmq_disk_space_available_bytes%s, 60)" % RANGE)
-    links = "count by(rabbitmq_cluster) (%s)" % (for_alert('erlang_vm_dist_node_state{job="aggregated"}') + " == 3")
+    links = "count by(rabbitmq_cluster) (%s)" % (
+        for_alert('erlang_vm_dist_node_state{job="aggregated"}') + " == 3"
+    )
     yield "%s == %d" % (links, len(NODES) * (len(NODES) - 1))
-    unread = 'rabbitmq_detailed_queue_messages{queue="%s"} and rabbitmq_detailed_queue_consumers == 0' % IDLE
+    unread = (
+        'rabbitmq_detailed_queue_messages{queue="%s"} and rabbitmq_detailed_queue_consumers == 0'
+        % IDLE
+    )
     yield "(%s) > 0" % for_alert("(%s)" % unread)
 
 
@@ -118,7 +158,9 @@ def publisher(node, stopped):
         channel.basic_get(queue, auto_ack=True)
         for acknowledged in (True, False):
             channel.basic_publish("", queue, b"x")
-            for method, _, _ in channel.consume(queue, auto_ack=not acknowledged, inactivity_timeout=5):
+            for method, _, _ in channel.consume(
+                queue, auto_ack=not acknowledged, inactivity_timeout=5
+            ):
                 if acknowledged and method:
                     channel.basic_ack(method.delivery_tag)
                 break
@@ -144,20 +186,43 @@ stopped = threading.Event()
 with Scenario(queues=[IDLE]) as scenario, tempfile.TemporaryDirectory() as scratch:
     scenario.channel.queue_declare(IDLE, durable=True)
     scenario.channel.basic_publish("", IDLE, b"nobody reads this")
-    for path in [*JOBS.values(), "/metrics/memory-breakdown", "/metrics/detailed?family=queue_metrics"]:
-        linted = subprocess.run([PROGRAMS / "promtool", "check", "metrics"], input=read(path), capture_output=True)
-        check(linted.returncode == 0, "promtool finds nothing wrong with %s: %s" % (path, linted.stderr.decode()[:2000]))
-    threads = [threading.Thread(target=publisher, args=(node, stopped)) for node in range(len(URLS))]
+    for path in [
+        *JOBS.values(),
+        "/metrics/memory-breakdown",
+        "/metrics/detailed?family=queue_metrics",
+    ]:
+        linted = subprocess.run(
+            [PROGRAMS / "promtool", "check", "metrics"], input=read(path), capture_output=True
+        )
+        check(
+            linted.returncode == 0,
+            "promtool finds nothing wrong with %s: %s" % (path, linted.stderr.decode()[:2000]),
+        )
+    threads = [
+        threading.Thread(target=publisher, args=(node, stopped)) for node in range(len(URLS))
+    ]
     for thread in threads:
         thread.start()
     try:
         with prometheus(Path(scratch), NODES) as address:
-            expressions = [*dashboards(), *alert_rules(), *(upstream.panels(CLUSTER, IDLE) if upstream.DIRECTORY else [])]
+            expressions = [
+                *dashboards(),
+                *alert_rules(),
+                *(upstream.panels(CLUSTER, IDLE) if upstream.DIRECTORY else []),
+            ]
             empty, deadline = expressions, time.monotonic() + PATIENCE
-            while empty := [expression for expression in empty if not has_data(address, expression)]:
-                check(time.monotonic() < deadline, "%d of %d expressions find nothing:\n%s" % (
-                    len(empty), len(expressions), "\n".join(empty),
-                ))
+            while empty := [
+                expression for expression in empty if not has_data(address, expression)
+            ]:
+                check(
+                    time.monotonic() < deadline,
+                    "%d of %d expressions find nothing:\n%s"
+                    % (
+                        len(empty),
+                        len(expressions),
+                        "\n".join(empty),
+                    ),
+                )
                 time.sleep(0.5)
             print("%d expressions have data" % len(expressions))
     finally:

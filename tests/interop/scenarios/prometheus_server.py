@@ -15,7 +15,11 @@ from common import check
 PROGRAMS = Path(os.environ["PROMETHEUS"])
 PATIENCE = 60
 # Each metrics path is a separate Prometheus job, as the dashboards expect.
-JOBS = {"aggregated": "/metrics", "per-object": "/metrics/per-object", "detailed": "/metrics/detailed"}
+JOBS = {
+    "aggregated": "/metrics",
+    "per-object": "/metrics/per-object",
+    "detailed": "/metrics/detailed",
+}
 FAMILIES = ["queue_coarse_metrics", "queue_metrics"]
 # An alert rule counts the nodes by rabbitmq_build_info, so the `detailed` job drops its duplicate of that metric.
 DROP_BUILD_INFO = {"source_labels": ["__name__"], "regex": "rabbitmq_build_info", "action": "drop"}
@@ -46,13 +50,23 @@ def prometheus(directory, nodes, job_names=tuple(JOBS)):
     log = directory / "log"
     with log.open("wb") as output:
         process = subprocess.Popen(
-            [PROGRAMS / "prometheus", "--config.file=prometheus.yml", "--storage.tsdb.path=data", "--web.listen-address=127.0.0.1:0"],
-            cwd=directory, stdout=output, stderr=subprocess.STDOUT,
+            [
+                PROGRAMS / "prometheus",
+                "--config.file=prometheus.yml",
+                "--storage.tsdb.path=data",
+                "--web.listen-address=127.0.0.1:0",
+            ],
+            cwd=directory,
+            stdout=output,
+            stderr=subprocess.STDOUT,
         )
     try:
         deadline = time.monotonic() + PATIENCE
         while not (found := re.search(r'"Listening on" address=(\S+)', log.read_text())):
-            check(process.poll() is None and time.monotonic() < deadline, "Prometheus runs: " + log.read_text()[-2000:])
+            check(
+                process.poll() is None and time.monotonic() < deadline,
+                "Prometheus runs: " + log.read_text()[-2000:],
+            )
             time.sleep(0.05)
         yield found.group(1)
     finally:

@@ -1,4 +1,5 @@
 """Tutorial three: every running receiver gets every line, and none gets what was sent before it came."""
+
 from programs import Program, Scenario, equal, run
 
 with Scenario(exchanges=["logs"]) as scenario:

@@ -1,4 +1,5 @@
 """Tutorial seven: every published message is confirmed and is in the queue."""
+
 from programs import Program, Scenario, equal
 
 with Scenario() as scenario:
@@ -6,6 +7,9 @@ with Scenario() as scenario:
     program.finish()
     equal(
         program.seen[:2],
-        ["Published 200 messages individually", "Published 2000 messages asynchronously, 0 refused"],
+        [
+            "Published 200 messages individually",
+            "Published 2000 messages asynchronously, 0 refused",
+        ],
         "what was confirmed",
     )

@@ -1,7 +1,8 @@
 """The node that a client talks to, and that leads its queue, is killed: the client recovers and nothing confirmed is lost.
 
-    recovery.py COMMAND... (which is given a queue and an exchange)
+recovery.py COMMAND... (which is given a queue and an exchange)
 """
+
 import os
 import subprocess
 import sys

@@ -1,4 +1,5 @@
 """A queue cannot be declared again with another durability, and the broker says why."""
+
 from pika import exceptions
 
 from programs import Scenario, check, equal, name

@@ -1,4 +1,5 @@
 """Two workers get every second task each."""
+
 import pika
 
 from programs import Program, Scenario, equal
@@ -9,7 +10,9 @@ with Scenario(queues=["task_queue"]) as scenario:
         worker.expect("Waiting for messages")
     scenario.until_counts("task_queue", 0, 2)
     for number in range(10):
-        scenario.channel.basic_publish("", "task_queue", "task %d" % number, pika.BasicProperties(delivery_mode=2))
+        scenario.channel.basic_publish(
+            "", "task_queue", "task %d" % number, pika.BasicProperties(delivery_mode=2)
+        )
     got = [[worker.expect("Received").rsplit(" ", 1)[1] for _ in range(5)] for worker in workers]
     even, odd = ["0", "2", "4", "6", "8"], ["1", "3", "5", "7", "9"]
     equal(sorted(got), [even, odd], "every second task each")

@@ -1,4 +1,5 @@
 """Tutorial four: receivers get the severities they asked for."""
+
 from programs import Program, Scenario, equal, run
 
 with Scenario(exchanges=["direct_logs"]) as scenario:

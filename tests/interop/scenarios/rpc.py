@@ -1,4 +1,5 @@
 """Tutorial six: a server, two clients, and a second server that takes its share."""
+
 from programs import Program, Scenario, equal, run
 
 with Scenario(queues=["rpc_queue"]) as scenario:

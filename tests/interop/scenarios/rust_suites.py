@@ -18,17 +18,25 @@ from private_cluster import LEADERS_APART, Cluster, make_certificate, run
 LEFT_OUT = {
     "client": {
         "Warren's shovels do not speak AMQP 1.0": ["_dynamic_amqp10_shovel$"],
-        "this suite's nodes have no port for the stream protocol": ["_health_check_protocol_listener_succeeds$"],
+        "this suite's nodes have no port for the stream protocol": [
+            "_health_check_protocol_listener_succeeds$"
+        ],
     },
     "admin": {
         "Warren's shovels do not speak AMQP 1.0": [r"^shovel_\w*tests::.*(amqp10|mixed_protocols)"],
-        "they do not talk to a broker": ["^shell_completions_tests::", "^help_tests::", "^config_file_tests::"],
+        "they do not talk to a broker": [
+            "^shell_completions_tests::",
+            "^help_tests::",
+            "^config_file_tests::",
+        ],
     },
 }
 
 built, suite = Path(sys.argv[1]), sys.argv[2]
 program = built / "bin" / suite
-tests = re.findall(r"^(\S+): test$", subprocess.check_output([program, "--list"], text=True), re.MULTILINE)
+tests = re.findall(
+    r"^(\S+): test$", subprocess.check_output([program, "--list"], text=True), re.MULTILINE
+)
 for reason, patterns in LEFT_OUT[suite].items():
     before = len(tests)
     for pattern in patterns:
@@ -44,8 +52,17 @@ with Cluster(LEADERS_APART) as cluster, cluster.no_leaders_on_node_1():
     cluster.api("PUT", "/cluster-name", {"name": "rabbitmq@localhost"})
     make_certificate("client")
     run(
-        "openssl", "pkcs12", "-export", "-in", "client_certificate.pem", "-inkey", "client_key.pem", "-passout", "pass:",
-        "-out", "client_identity.p12",
+        "openssl",
+        "pkcs12",
+        "-export",
+        "-in",
+        "client_certificate.pem",
+        "-inkey",
+        "client_key.pem",
+        "-passout",
+        "pass:",
+        "-out",
+        "client_identity.p12",
     )
     here = os.getcwd()
     environment = {
@@ -60,4 +77,6 @@ with Cluster(LEADERS_APART) as cluster, cluster.no_leaders_on_node_1():
     }
     # Run the tests one at a time, because they share names. Include the ignored tests, which cover TLS.
     command = [program, "--test-threads=1", "--include-ignored", "--exact", *tests]
-    equal(subprocess.run(command, cwd=built, env=environment).returncode, 0, "the suite's exit status")
+    equal(
+        subprocess.run(command, cwd=built, env=environment).returncode, 0, "the suite's exit status"
+    )

@@ -23,10 +23,16 @@ from private_cluster import LEADERS_APART, Cluster, make_certificate, run
 LEFT_OUT = {
     "go": {},
     "node": {
-        "the suite itself skips it": ["closing a consumer on an existing stream - raises connectionClosedListener"],
+        "the suite itself skips it": [
+            "closing a consumer on an existing stream - raises connectionClosedListener"
+        ],
         # These two often fail with RabbitMQ as well.
-        "its handler fails if a delivery comes before the test has assigned the consumer": ["start from the stored offset"],
-        "it expects that the client has closed its socket after 200 ms": ["raise an error if the stream is closed"],
+        "its handler fails if a delivery comes before the test has assigned the consumer": [
+            "start from the stored offset"
+        ],
+        "it expects that the client has closed its socket after 200 ms": [
+            "raise an error if the stream is closed"
+        ],
     },
 }
 # The same for tests that apply only to a single node.
@@ -53,7 +59,10 @@ def warren(is_single):
         "tls.verify_peer": True,
     }
     if is_single:
-        name = {"node.name": "rabbit@localhost", "cluster.seeds": ["rabbit@localhost=127.0.0.1:7101"]}
+        name = {
+            "node.name": "rabbit@localhost",
+            "cluster.seeds": ["rabbit@localhost=127.0.0.1:7101"],
+        }
         with Cluster({**options, **name}, nodes=(1,)) as cluster:
             yield lambda *arguments: cluster.ctl(1, *arguments)
     else:
@@ -78,8 +87,11 @@ def rabbitmq():
         "auth_mechanisms.2": "EXTERNAL",
     }
     os.environ.update(
-        WARREN_BENCH_DIR=os.getcwd(), WARREN_BENCH_RABBITMQ_BASE="5672", STREAM_BASE="5552",
-        MORE_PLUGINS="rabbitmq_auth_mechanism_ssl", MORE_SETTINGS="\n".join("%s = %s" % pair for pair in settings.items()),
+        WARREN_BENCH_DIR=os.getcwd(),
+        WARREN_BENCH_RABBITMQ_BASE="5672",
+        STREAM_BASE="5552",
+        MORE_PLUGINS="rabbitmq_auth_mechanism_ssl",
+        MORE_SETTINGS="\n".join("%s = %s" % pair for pair in settings.items()),
     )
     script = str(Path(__file__).resolve().parents[2] / "bench" / "rabbitmq.sh")
     try:
@@ -94,13 +106,24 @@ def go(built, _ctl, focus, skip):
     for program in sorted(built.glob("*.test")):
         report = Path(program.stem + ".json")
         # Many tests wait without a limit. The timeout makes the suite say which one hangs.
-        flags = ["seed=1", "no-color", "timeout=15m", "json-report=%s" % report, "focus=" + focus, "skip=" + skip]
+        flags = [
+            "seed=1",
+            "no-color",
+            "timeout=15m",
+            "json-report=%s" % report,
+            "focus=" + focus,
+            "skip=" + skip,
+        ]
         status = subprocess.run([program, *("-ginkgo." + flag for flag in flags)]).returncode
         specs = json.loads(report.read_text())[0]["SpecReports"] if report.exists() else []
         outcomes = []
         for spec in specs:
             name = " ".join([*(spec["ContainerHierarchyTexts"] or []), spec["LeafNodeText"]])
-            outcomes.append({"passed": "passed", "skipped": "not run", "pending": "not run"}.get(spec["State"], "failed"))
+            outcomes.append(
+                {"passed": "passed", "skipped": "not run", "pending": "not run"}.get(
+                    spec["State"], "failed"
+                )
+            )
             if spec["LeafNodeType"] == "It" or outcomes[-1] == "failed":
                 yield name, outcomes[-1]
         if status and "failed" not in outcomes:
@@ -124,13 +147,25 @@ def node(built, ctl, focus, skip):
     ctl("set_user_tags", "rabbit", "administrator")
 
     def mocha(report, *flags):
-        command = ["../node_modules/.bin/mocha", "test", "--exit", "--reporter=json", "--reporter-option=output=../" + report]
+        command = [
+            "../node_modules/.bin/mocha",
+            "test",
+            "--exit",
+            "--reporter=json",
+            "--reporter-option=output=../" + report,
+        ]
         subprocess.run([*command, *flags], cwd="client")
         return json.loads(Path(report).read_text())
 
     names = [test["fullTitle"] for test in mocha("all.json", "--dry-run")["tests"]]
     # The default of 2 s for a test is too short on a busy machine, and less than some tests wait. Some tests have races.
-    results = mocha("results.json", "--timeout=20s", "--retries=2", "--grep", "^(?!.*(%s)).*(%s)" % (skip, focus))
+    results = mocha(
+        "results.json",
+        "--timeout=20s",
+        "--retries=2",
+        "--grep",
+        "^(?!.*(%s)).*(%s)" % (skip, focus),
+    )
     for test in results["failures"]:
         print("%s\n%s\n" % (test["fullTitle"], test["err"].get("stack")))
         yield test["fullTitle"], "failed"
@@ -156,7 +191,12 @@ with warren(is_single) if is_warren else rabbitmq() as ctl:
         elif outcome != "passed":
             print("%s: %s" % (outcome, name))
         counts[outcome] += 1
-    print(", ".join("%s: %d" % (outcome, counts[outcome]) for outcome in ("passed", "failed", "not run", "left out")))
+    print(
+        ", ".join(
+            "%s: %d" % (outcome, counts[outcome])
+            for outcome in ("passed", "failed", "not run", "left out")
+        )
+    )
 for pattern in patterns:
     check(any(re.search(pattern, name) for name, _ in tests), "a test matches " + pattern)
 check(counts["passed"] and not counts["failed"] and not counts["not run"], "all tests run and pass")

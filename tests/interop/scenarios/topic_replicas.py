@@ -1,4 +1,5 @@
 """Instances of a service bind exclusive server-named queues to one topic exchange. Each gets all matching messages."""
+
 import pika
 
 from programs import Scenario, check, equal, name, until, url
@@ -15,7 +16,9 @@ with Scenario(exchanges=[exchange]) as scenario:
         check(queue.startswith("amq.gen-"), queue)
         channel.queue_bind(queue, exchange, "config.*.changed")
         heard = []
-        channel.basic_consume(queue, lambda _c, _m, _p, body, heard=heard: heard.append(body), auto_ack=True)
+        channel.basic_consume(
+            queue, lambda _c, _m, _p, body, heard=heard: heard.append(body), auto_ack=True
+        )
         replicas.append((connection, queue, heard))
     equal(len({queue for _, queue, _ in replicas}), 5, "different queues")
 
@@ -25,7 +28,12 @@ with Scenario(exchanges=[exchange]) as scenario:
     def all_heard(some, *keys):
         expected = [key.encode() for key in keys]
         for connection, queue, heard in some:
-            until("%s hears" % queue, lambda: connection.process_data_events(time_limit=0.1) or len(heard) >= len(expected))
+            until(
+                "%s hears" % queue,
+                lambda: (
+                    connection.process_data_events(time_limit=0.1) or len(heard) >= len(expected)
+                ),
+            )
             equal(heard, expected, "what %s heard" % queue)
 
     publish("config.tax.changed")

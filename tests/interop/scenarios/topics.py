@@ -1,7 +1,13 @@
 """Tutorial five: receivers get what their patterns match."""
+
 from programs import Program, Scenario, equal, run
 
-PATTERNS = {("#",): "all", ("kern.*",): "kern", ("*.critical",): "critical", ("kern.*", "*.critical"): "both"}
+PATTERNS = {
+    ("#",): "all",
+    ("kern.*",): "kern",
+    ("*.critical",): "critical",
+    ("kern.*", "*.critical"): "both",
+}
 KEYS = ("kern.critical", "kern.info", "cron.critical", "cron.info", "kern.a.b", "kern")
 EXPECTED = {
     "all": KEYS,

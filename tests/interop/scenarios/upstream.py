@@ -23,8 +23,7 @@ LEFT_OUT = {
     "RabbitMQ-PerfTest": "shows the metrics of a load generator",
     "rabbitmq-exporter_vs_rabbitmq-prometheus": "compares the scrape times of two exporters",
     "RabbitMQ-Alerts": "shows the state of Prometheus' alerts, and no metric of a broker",
-    "ContainerRestarts|NoMajorityOfNodesReady|PersistentVolumeMissing|RabbitMQClusterOperatorUnavailableReplicas":
-        "depends on the metrics of Kubernetes",
+    "ContainerRestarts|NoMajorityOfNodesReady|PersistentVolumeMissing|RabbitMQClusterOperatorUnavailableReplicas": "depends on the metrics of Kubernetes",
 }
 
 
@@ -36,7 +35,11 @@ def documents():
         elif path.suffix in (".yml", ".yaml"):
             for document in filter(None, yaml.safe_load_all(path.read_text())):
                 yield document
-                yield from (json.loads(text) for name, text in document.get("data", {}).items() if name.endswith(".json"))
+                yield from (
+                    json.loads(text)
+                    for name, text in document.get("data", {}).items()
+                    if name.endswith(".json")
+                )
 
 
 def having(key, tree):
@@ -60,21 +63,39 @@ def applies(name):
 
 def panels(cluster, queue):
     """The expressions of all panels, for the aggregated and for the per-object endpoint."""
-    found = {document["title"]: document for document in documents() if "panels" in document and applies(document["title"])}
+    found = {
+        document["title"]: document
+        for document in documents()
+        if "panels" in document and applies(document["title"])
+    }
     check(DASHBOARDS <= found.keys(), "%s has the dashboards %s" % (DIRECTORY, sorted(DASHBOARDS)))
-    variables = {"namespace": "", "rabbitmq_cluster": cluster, "queue": queue, "__rate_interval": RANGE, "__range": RANGE}
+    variables = {
+        "namespace": "",
+        "rabbitmq_cluster": cluster,
+        "queue": queue,
+        "__rate_interval": RANGE,
+        "__range": RANGE,
+    }
     targets = list(having("expr", found))
     print("%d expressions in %s" % (len(targets), ", ".join(found)))
-    return sorted({
-        Template(target["expr"]).substitute(variables, endpoint=endpoint)
-        for target in targets for endpoint in ("aggregated", "per-object")
-    })
+    return sorted(
+        {
+            Template(target["expr"]).substitute(variables, endpoint=endpoint)
+            for target in targets
+            for endpoint in ("aggregated", "per-object")
+        }
+    )
 
 
 def rules():
     """The condition of each alert, by name."""
-    found = {rule["alert"]: rule["expr"] for rule in having("expr", list(documents())) if "alert" in rule}
+    found = {
+        rule["alert"]: rule["expr"] for rule in having("expr", list(documents())) if "alert" in rule
+    }
     return {
-        name: re.sub(r"offset \w+", "offset " + OFFSET, re.sub(r"\[\d+[mh]\]", "[%s]" % RANGE, expression))
-        for name, expression in found.items() if applies(name)
+        name: re.sub(
+            r"offset \w+", "offset " + OFFSET, re.sub(r"\[\d+[mh]\]", "[%s]" % RANGE, expression)
+        )
+        for name, expression in found.items()
+        if applies(name)
     }

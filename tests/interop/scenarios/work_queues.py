@@ -1,4 +1,5 @@
 """Tutorial two: tasks are worked off by either worker, and acknowledged."""
+
 from programs import Program, Scenario, equal, run, until
 
 with Scenario(queues=["task_queue"]) as scenario:

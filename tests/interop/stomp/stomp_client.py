@@ -31,8 +31,16 @@ class Client(stomp.ConnectionListener):
         else:
             self.stomp = VERSIONS[version](address, **options)
         if service in ("STOMPS", "STOMP_WSS"):
-            self.stomp.set_ssl(address, ca_certs=os.path.join(os.environ["WARREN_TEST_CERTIFICATES"], "ca.pem"))
-        self.version, self.answers, self.messages, self.beats, self.receipts = version, queue.Queue(), queue.Queue(), 0, 0
+            self.stomp.set_ssl(
+                address, ca_certs=os.path.join(os.environ["WARREN_TEST_CERTIFICATES"], "ca.pem")
+            )
+        self.version, self.answers, self.messages, self.beats, self.receipts = (
+            version,
+            queue.Queue(),
+            queue.Queue(),
+            0,
+            0,
+        )
         self.on_connected = self.on_receipt = self.on_error = self.answers.put
         self.on_message = self.messages.put
         self.stomp.set_listener("test", self)
@@ -54,12 +62,18 @@ class Client(stomp.ConnectionListener):
         equal(self.answer("RECEIPT")["receipt-id"], str(self.receipts), "the receipt for " + method)
 
     def settle(self, method, message, **headers):
-        names = {"1.0": ["message-id"], "1.1": ["message-id", "subscription"], "1.2": ["ack"]}[self.version]
+        names = {"1.0": ["message-id"], "1.1": ["message-id", "subscription"], "1.2": ["ack"]}[
+            self.version
+        ]
         self.do(method, *(message.headers[header] for header in names), **headers)
 
     def expect(self, body, **headers):
         message = self.messages.get()
-        equal((message.body, {header: message.headers.get(header) for header in headers}), (body, headers), "a message")
+        equal(
+            (message.body, {header: message.headers.get(header) for header in headers}),
+            (body, headers),
+            "a message",
+        )
         return message
 
 
@@ -68,7 +82,14 @@ def work_queue(sender, receiver, label):
     for body in (b"1", b"2", BINARY):
         sender.do("send", jobs, body, persistent="true", city="Zürich")
     receiver.do("subscribe", jobs, "first", "client")
-    receiver.expect(b"1", destination=jobs, subscription="first", redelivered="false", persistent="true", city="Zürich")
+    receiver.expect(
+        b"1",
+        destination=jobs,
+        subscription="first",
+        redelivered="false",
+        persistent="true",
+        city="Zürich",
+    )
     second = receiver.expect(b"2")
     receiver.expect(BINARY)
     # This settles the first two. The third returns to the queue when the connection ends.
@@ -110,9 +131,16 @@ def durable_subscription(sender, receiver, label):
 
 def request(sender, receiver, label):
     receiver.do("subscribe", "/topic/" + label, "requests")
-    sender.do("send", "/topic/" + label, b"ping", headers={"reply-to": "/temp-queue/answers", "correlation-id": "7"})
+    sender.do(
+        "send",
+        "/topic/" + label,
+        b"ping",
+        headers={"reply-to": "/temp-queue/answers", "correlation-id": "7"},
+    )
     asked = receiver.expect(b"ping").headers
-    receiver.do("send", asked["reply-to"], b"pong", headers={"correlation-id": asked["correlation-id"]})
+    receiver.do(
+        "send", asked["reply-to"], b"pong", headers={"correlation-id": asked["correlation-id"]}
+    )
     sender.expect(b"pong", subscription="/temp-queue/answers", **{"correlation-id": "7"})
 
 
@@ -131,11 +159,18 @@ def transactions(sender, receiver, label):
 
 # These two stay idle during the other cases. The client must not be the one that gives up on a busy machine.
 beating = [
-    Client(0, "1.2", service, heartbeats=(1000, 1000), heart_beat_receive_scale=60) for service in ("STOMP", "STOMP_WS")
+    Client(0, "1.2", service, heartbeats=(1000, 1000), heart_beat_receive_scale=60)
+    for service in ("STOMP", "STOMP_WS")
 ]
 silent = Client(0, "1.2", "STOMP", headers={"heart-beat": "2000,0"})
 
-for way in (("1.0", "STOMP"), ("1.1", "STOMPS"), ("1.2", "STOMP"), ("1.2", "STOMP_WS"), ("1.2", "STOMP_WSS")):
+for way in (
+    ("1.0", "STOMP"),
+    ("1.1", "STOMPS"),
+    ("1.2", "STOMP"),
+    ("1.2", "STOMP_WS"),
+    ("1.2", "STOMP_WSS"),
+):
     for case in (work_queue, topic, durable_subscription, request, transactions):
         print(case.__name__, *way)
         clients = Client(1, *way), Client(2, *way)
@@ -148,7 +183,10 @@ for way in (("1.0", "STOMP"), ("1.1", "STOMPS"), ("1.2", "STOMP"), ("1.2", "STOM
         connection.channel().queue_delete(name(".".join(["work_queue", *way])))
 
 equal(silent.answer("ERROR")["message"], "Missed heart-beats", "the error")
-until("the node closes a connection that sends no heart-beats", lambda: not silent.stomp.is_connected())
+until(
+    "the node closes a connection that sends no heart-beats",
+    lambda: not silent.stomp.is_connected(),
+)
 # The others are older and have a shorter interval, so only their heart-beats have kept them open.
 for client in beating:
     equal(client.connected["heart-beat"], "1000,1000", "the intervals")

@@ -5,8 +5,16 @@ import os
 import ssl
 
 from rstream import (
-    AMQPMessage, CompressionType, Consumer, ConsumerOffsetSpecification, FilterConfiguration, OffsetNotFound, OffsetType,
-    Producer, RawMessage, amqp_decoder,
+    AMQPMessage,
+    CompressionType,
+    Consumer,
+    ConsumerOffsetSpecification,
+    FilterConfiguration,
+    OffsetNotFound,
+    OffsetType,
+    Producer,
+    RawMessage,
+    amqp_decoder,
 )
 
 from common import check, equal, give_up_after, name
@@ -21,9 +29,14 @@ def broker(variable="WARREN_TEST_STREAM", node=0):
 async def read(consumer, stream, count, start=None, **options):
     """The offsets and messages of a new subscription's first deliveries."""
     inbox = asyncio.Queue()
-    start = ConsumerOffsetSpecification(OffsetType.FIRST if start is None else OffsetType.OFFSET, start)
+    start = ConsumerOffsetSpecification(
+        OffsetType.FIRST if start is None else OffsetType.OFFSET, start
+    )
     subscription = await consumer.subscribe(
-        stream, lambda message, context: inbox.put_nowait((context.offset, message)), offset_specification=start, **options,
+        stream,
+        lambda message, context: inbox.put_nowait((context.offset, message)),
+        offset_specification=start,
+        **options,
     )
     deliveries = [await inbox.get() for _ in range(count)]
     await consumer.unsubscribe(subscription)
@@ -34,7 +47,9 @@ async def raw_bytes(stream, producer, consumer):
     bodies = [b"\xff not AMQP %d" % number for number in range(1000)]
     await producer.send_batch(stream, bodies)
     equal(await read(consumer, stream, 1000), list(enumerate(bodies)), "the messages")
-    equal(await read(consumer, stream, 1, start=500), [(500, bodies[500])], "the message at an offset")
+    equal(
+        await read(consumer, stream, 1, start=500), [(500, bodies[500])], "the message at an offset"
+    )
 
 
 async def sub_entries(stream, producer, consumer):
@@ -46,7 +61,9 @@ async def sub_entries(stream, producer, consumer):
 
 async def de_duplication(stream, producer, consumer):
     for number in (1, 2, 2, 1, 3):
-        await producer.send_wait(stream, RawMessage(b"%d" % number, number), publisher_name="importer", timeout=None)
+        await producer.send_wait(
+            stream, RawMessage(b"%d" % number, number), publisher_name="importer", timeout=None
+        )
     equal(await read(consumer, stream, 3), [(0, b"1"), (1, b"2"), (2, b"3")], "the messages")
 
 
@@ -70,7 +87,11 @@ async def filters(stream, _producer, consumer):
 
     async with Producer(**broker(), filter_value_extractor=region) as producer:
         for value in ("north", "south"):
-            await producer.send_wait(stream, AMQPMessage(body=b"", application_properties={"region": value}), timeout=None)
+            await producer.send_wait(
+                stream,
+                AMQPMessage(body=b"", application_properties={"region": value}),
+                timeout=None,
+            )
     # The client's own filter lets everything pass, to show what the broker has skipped.
     wanted = FilterConfiguration(["south"], lambda _: True)
     [(offset, message)] = await read(consumer, stream, 1, decoder=amqp_decoder, filter_input=wanted)

@@ -21,11 +21,19 @@ from run import HERE, isolated, node, stream_go  # noqa: E402
 if len(sys.argv) not in (3, 4) or sys.argv[2] not in ("go", "node"):
     sys.exit(__doc__)
 broker, suite, *pattern = sys.argv[1:]
-environment = dict(os.environ, AMQP_URLS="", PYTHONPATH=str(HERE / "python"), PYTHONDONTWRITEBYTECODE="1", PYTHONUNBUFFERED="1")
+environment = dict(
+    os.environ,
+    AMQP_URLS="",
+    PYTHONPATH=str(HERE / "python"),
+    PYTHONDONTWRITEBYTECODE="1",
+    PYTHONUNBUFFERED="1",
+)
 environment.pop("WARREN", None)
 if broker != "rabbitmq":
     environment["WARREN"] = os.path.realpath(broker)
-command = isolated("stream_suites.py", suite, stream_go() if suite == "go" else node("stream/node"), *pattern)
+command = isolated(
+    "stream_suites.py", suite, stream_go() if suite == "go" else node("stream/node"), *pattern
+)
 scratch = tempfile.mkdtemp(prefix="interop-")
 if subprocess.run(command, cwd=scratch, env=environment).returncode:
     sys.exit("Logs: " + scratch)

@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """Publish and subscribe: one log line for everybody."""
+
 import sys
 
 import pika

@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """Routing: a log line with its severity as the key."""
+
 import sys
 
 import pika

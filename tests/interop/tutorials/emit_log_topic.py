@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """Topics: a log line with facility and severity as the key."""
+
 import sys
 
 import pika

@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """Work queues: hands out one task, a second of work for every dot."""
+
 import sys
 
 import pika

@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """Publisher confirms: one by one, and asynchronously with many outstanding."""
+
 import uuid
 
 import pika
@@ -64,7 +65,8 @@ class Asynchronously(object):
 
     def on_deleted(self, frame):
         print(
-            f"Published {frame.method.message_count} messages asynchronously, {self.nacked} refused", flush=True
+            f"Published {frame.method.message_count} messages asynchronously, {self.nacked} refused",
+            flush=True,
         )
         self.connection.add_on_close_callback(lambda *_: self.connection.ioloop.stop())
         self.connection.close()

@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """Hello world, the receiver."""
+
 import os
 import sys
 

@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """Publish and subscribe: every log line, from now on."""
+
 import pika
 
 from broker import HOST, PORT

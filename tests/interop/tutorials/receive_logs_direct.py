@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """Routing: log lines of the severities asked for."""
+
 import sys
 
 import pika

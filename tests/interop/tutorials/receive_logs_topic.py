@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """Topics: log lines whose key matches the patterns asked for."""
+
 import sys
 
 import pika

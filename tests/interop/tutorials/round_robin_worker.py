@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """Work queues, the first version: no prefetch, so that tasks are dealt out in turn whatever they cost."""
+
 import pika
 
 from broker import HOST, PORT

@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """RPC: asks for a Fibonacci number."""
+
 import sys
 import uuid
 
@@ -34,7 +35,9 @@ class FibonacciRpcClient(object):
         self.channel.basic_publish(
             exchange="",
             routing_key="rpc_queue",
-            properties=pika.BasicProperties(reply_to=self.callback_queue, correlation_id=self.corr_id),
+            properties=pika.BasicProperties(
+                reply_to=self.callback_queue, correlation_id=self.corr_id
+            ),
             body=str(n),
         )
         while self.response is None:

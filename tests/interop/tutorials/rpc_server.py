@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """RPC: answers with Fibonacci numbers."""
+
 import pika
 
 from broker import HOST, PORT

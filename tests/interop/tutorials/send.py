@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """Hello world, the sender."""
+
 import pika
 
 from broker import HOST, PORT

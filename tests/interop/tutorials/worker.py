@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """Work queues: takes one task at a time and acknowledges it when it is done."""
+
 import time
 
 import pika

@@ -4,14 +4,21 @@ import { send } from "./api.js";
 import { signedIn } from "./sign_in.js";
 import { confirmation, Failure, tell } from "./ui.js";
 
-const quoted = (word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`);
+const quoted = (word) =>
+  /^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`;
 
 /** The curl command line for an API request. */
 function curlLine([method, where, body]) {
   const address = new URL(`api/${where}`, location.href).href.split("#")[0];
   const words = ["curl", "-u", signedIn.value?.name ?? "USER"];
   if (method !== "GET") words.push("-X", method);
-  if (body !== undefined) words.push("-d", typeof body === "string" ? body : JSON.stringify("password" in body ? { ...body, password: "PASSWORD" } : body));
+  if (body !== undefined)
+    words.push(
+      "-d",
+      typeof body === "string"
+        ? body
+        : JSON.stringify("password" in body ? { ...body, password: "PASSWORD" } : body),
+    );
   return [...words, address].map(quoted).join(" ");
 }
 
@@ -21,7 +28,10 @@ export function Copied({ text, label }) {
   const copy = async () => {
     // The clipboard API is missing on plain HTTP.
     getSelection().selectAllChildren(code.current);
-    isCopied.value = await (navigator.clipboard?.writeText(text).then(() => true, () => false) ?? document.execCommand("copy"));
+    isCopied.value = await (navigator.clipboard?.writeText(text).then(
+      () => true,
+      () => false,
+    ) ?? document.execCommand("copy"));
     setTimeout(() => (isCopied.value = false), 1500);
   };
   return html`<div class="command">
@@ -40,18 +50,34 @@ function ctlLine(ctl) {
  * and `true` stands for a flag.
  */
 export function asUser(vhost, command, names, options = {}) {
-  const words = Object.entries({ user: signedIn.value?.name, ...options }).flatMap(([name, value]) => {
-    if (!value || JSON.stringify(value) === "{}") return [];
-    if (value === true) return `--${name}`;
-    const text = typeof value === "string" ? value : JSON.stringify(value);
-    return text.startsWith("-") ? `--${name}=${text}` : [`--${name}`, text];
-  });
-  return ["-p", vhost, command, ...(names.some((name) => name.startsWith("-")) ? [...words, "--", ...names] : [...names, ...words])];
+  const words = Object.entries({ user: signedIn.value?.name, ...options }).flatMap(
+    ([name, value]) => {
+      if (!value || JSON.stringify(value) === "{}") return [];
+      if (value === true) return `--${name}`;
+      const text = typeof value === "string" ? value : JSON.stringify(value);
+      return text.startsWith("-") ? `--${name}=${text}` : [`--${name}`, text];
+    },
+  );
+  return [
+    "-p",
+    vhost,
+    command,
+    ...(names.some((name) => name.startsWith("-"))
+      ? [...words, "--", ...names]
+      : [...names, ...words]),
+  ];
 }
 
 /** The command that declares or deletes a binding, given in the API's format. */
-export const bindingCommand = (verb, { vhost, source, destination_type: type, destination, routing_key: key, arguments: table }) =>
-  asUser(vhost, `${verb}_binding`, [source, destination], { "to-exchange": type === "exchange", "routing-key": key, arguments: table });
+export const bindingCommand = (
+  verb,
+  { vhost, source, destination_type: type, destination, routing_key: key, arguments: table },
+) =>
+  asUser(vhost, `${verb}_binding`, [source, destination], {
+    "to-exchange": type === "exchange",
+    "routing-key": key,
+    arguments: table,
+  });
 
 /** Shows the command lines for an action. `ctl` has the words after `warrenctl`, or a list of such commands. */
 export function Same({ request, ctl }) {
@@ -105,23 +131,27 @@ function Question() {
   };
   const expected = now(action?.typed);
   const isReady = !expected || typed.value === expected;
-  return html`<dialog ref=${dialog} aria-labelledby=${title} onClose=${() => dialog.current.open || (asked.value = null)}>
-    ${action &&
-    html`<form onSubmit=${perform}>
+  return html`<dialog ref=${dialog} aria-labelledby=${title} onClose=${() => dialog.current.open || ((asked.value = null))}>
+    ${
+      action &&
+      html`<form onSubmit=${perform}>
       <h2 id=${title}>${action.title}</h2>
       ${action.text && html`<p>${action.text}</p>`}
       ${action.content}
-      ${expected &&
-      html`<label><span class="name">Type <strong>${expected}</strong> to confirm</span>
+      ${
+        expected &&
+        html`<label><span class="name">Type <strong>${expected}</strong> to confirm</span>
         <input value=${typed.value} onInput=${(event) => (typed.value = event.target.value)} autocomplete="off" />
-      </label>`}
+      </label>`
+      }
       <${Failure} error=${error.value} />
       <${Same} request=${now(action.request)} ctl=${now(action.ctl)} />
       <footer>
         <button type="button" class="quiet" onClick=${() => (asked.value = null)}>Cancel</button>
         <button class=${now(action.isDangerous) ? "danger" : "main"} disabled=${!isReady || isBusy.value}>${now(action.button)}</button>
       </footer>
-    </form>`}
+    </form>`
+    }
   </dialog>`;
 }
 

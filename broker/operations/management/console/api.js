@@ -22,14 +22,17 @@ export const isPaused = signal(false);
 
 /** Builds a path with escaped segments, leaving out empty query parameters. */
 export function path(segments, parameters = {}) {
-  const given = Object.entries(parameters).filter(([, value]) => value !== "" && value !== undefined && value !== null);
+  const given = Object.entries(parameters).filter(
+    ([, value]) => value !== "" && value !== undefined && value !== null,
+  );
   const query = new URLSearchParams(given).toString();
   return segments.map((segment) => encodeURIComponent(segment)).join("/") + (query && `?${query}`);
 }
 
 async function request(method, where, body, signal) {
   // Browsers resolve these segments even when they are escaped, so the request would reach a different object.
-  if (/(^|\/)\.\.?(\/|\?|$)/.test(where)) throw new Error("A browser cannot address the names '.' and '..'. Use warrenctl.");
+  if (/(^|\/)\.\.?(\/|\?|$)/.test(where))
+    throw new Error("A browser cannot address the names '.' and '..'. Use warrenctl.");
   const renewal = overdueRenewal();
   if (renewal) await renewal;
   const headers = headersFor(signedIn.value?.authorization ?? "");
@@ -47,7 +50,11 @@ async function request(method, where, body, signal) {
   } catch (error) {
     if (signal?.aborted) throw error;
     isConnected.value = false;
-    throw new Error(error.name === "TimeoutError" ? "The node did not answer in time." : "The node cannot be reached.");
+    throw new Error(
+      error.name === "TimeoutError"
+        ? "The node did not answer in time."
+        : "The node cannot be reached.",
+    );
   }
   const text = await answer.text();
   let failure = {};
@@ -63,7 +70,10 @@ async function request(method, where, body, signal) {
   isConnected.value = true;
   if (answer.ok) return text ? JSON.parse(text) : null;
   if (answer.status === 401 && failure.error === "not_authorized") expire(headers.authorization);
-  throw new Refused(answer.status, failure.reason ?? `The node answered with status ${answer.status}.`);
+  throw new Refused(
+    answer.status,
+    failure.reason ?? `The node answered with status ${answer.status}.`,
+  );
 }
 
 export const get = (where, signal) => busyWith(request("GET", where, undefined, signal));
@@ -105,7 +115,8 @@ export function usePoll(where, everyMs = 5000) {
         state.value = { ...state.value, error };
       }
       isAsking = false;
-      if (!stops && !document.hidden && everyMs > 0 && !controller.signal.aborted) timer = setTimeout(ask, everyMs);
+      if (!stops && !document.hidden && everyMs > 0 && !controller.signal.aborted)
+        timer = setTimeout(ask, everyMs);
     };
     const onVisible = () => {
       if (!document.hidden && !stops && everyMs > 0) ask();

@@ -5,7 +5,17 @@ import { setTheme, theme } from "./chart.js";
 import { whenIdle } from "./idle.js";
 import { isOpen, Palette } from "./palette.js";
 import { adjust, chosenVhost, pageKey, RANGES, range, route, to } from "./route.js";
-import { farewell, goToProvider, isAdministrator, isMonitor, isPolicymaker, returnFromProvider, signedIn, signIn, signOut } from "./sign_in.js";
+import {
+  farewell,
+  goToProvider,
+  isAdministrator,
+  isMonitor,
+  isPolicymaker,
+  returnFromProvider,
+  signedIn,
+  signIn,
+  signOut,
+} from "./sign_in.js";
 import { confirmation, Empty, Failure, Notes, Page } from "./ui.js";
 import { chooseVhost, isUnknown, VhostSelector } from "./vhosts.js";
 import { Alarms, Overview } from "./pages/overview.js";
@@ -47,7 +57,12 @@ const SHORTCUTS = [
 
 const destinations = () => [
   ...visible().map(([name, { title }]) => ({ kind: "page", name: title, at: name ? [name] : [] })),
-  ...SHORTCUTS.filter(([, , , isFor]) => isFor?.value ?? true).map(([name, at, parameters]) => ({ kind: "action", name, at, parameters })),
+  ...SHORTCUTS.filter(([, , , isFor]) => isFor?.value ?? true).map(([name, at, parameters]) => ({
+    kind: "action",
+    name,
+    at,
+    parameters,
+  })),
 ];
 
 /** Prefetching waits this long, so that it does not slow down the first page's requests. */
@@ -58,7 +73,11 @@ let styles;
 /** Loads a page's module, and the style sheet that all pages but the overview share. */
 function withStyles(load) {
   styles ??= new Promise((resolve, reject) => {
-    const link = Object.assign(document.createElement("link"), { rel: "stylesheet", href: "pages.css", onload: resolve });
+    const link = Object.assign(document.createElement("link"), {
+      rel: "stylesheet",
+      href: "pages.css",
+      onload: resolve,
+    });
     link.onerror = (error) => {
       link.remove();
       styles = undefined;
@@ -82,7 +101,9 @@ const prefetch = (name) => isConnected.value && loadPage(name).catch(() => {});
 const MONITORED = ["", "connections", "channels", "nodes"];
 
 /** Stands in for a page that cannot show the chosen virtual host. Showing all of them instead would invite mistakes. */
-const Unavailable = ({ reason }) => html`<${Page} title="Virtual host not available" above=${chosenVhost.value}>
+const Unavailable = ({
+  reason,
+}) => html`<${Page} title="Virtual host not available" above=${chosenVhost.value}>
   <${Empty}>${reason} <button type="button" onClick=${() => chooseVhost("")}>Show all virtual hosts</button><//>
 <//>`;
 
@@ -93,15 +114,22 @@ function Place() {
   const error = useSignal(null);
   useLayoutEffect(() => {
     error.value = null;
-    if (place) loadPage(first).catch(() => (error.value = new Error("This page could not be loaded from the node. Load it again.")));
+    if (place)
+      loadPage(first).catch(
+        () =>
+          (error.value = new Error("This page could not be loaded from the node. Load it again.")),
+      );
   }, [first]);
-  const needsRights = chosenVhost.value && isMonitor.value && !isAdministrator.value && !MONITORED.includes(first);
+  const needsRights =
+    chosenVhost.value && isMonitor.value && !isAdministrator.value && !MONITORED.includes(first);
   const rights = usePoll(needsRights ? "warren/rights" : null, 30_000).value.data;
-  if (isUnknown.value) return html`<${Unavailable} reason="It does not exist, or your user may not see it." />`;
+  if (isUnknown.value)
+    return html`<${Unavailable} reason="It does not exist, or your user may not see it." />`;
   if (needsRights && rights?.every(({ vhost }) => vhost !== chosenVhost.value)) {
     return html`<${Unavailable} reason="Your user has no permissions in it, and sees only its overview, connections and channels." />`;
   }
-  if (!place) return html`<h1>Page not found</h1><p>There is no such page. <a href=${to([])}>Go to the overview</a>.</p>`;
+  if (!place)
+    return html`<h1>Page not found</h1><p>There is no such page. <a href=${to([])}>Go to the overview</a>.</p>`;
   if (error.value) return html`<${Failure} error=${error.value} />`;
   return page && html`<${page} key=${`${pageKey.value} ${chosenVhost.value}`} names=${rest} />`;
 }
@@ -182,9 +210,11 @@ function SignIn() {
       <h1 id=${title}>Sign in to Warren</h1>
       ${farewell.value && !error && html`<p class="awaiting" role="status">${farewell.value}</p>`}
       ${ways?.oauth_enabled && html`<button type="button" class="main" disabled=${isSigningIn.value} onClick=${() => attempt(goToProvider())}>Use single sign-on</button>`}
-      ${hasPassword &&
-      html`<label>User<input id="username" name="username" defaultValue=${route.value.parameters.user} autocomplete="username" required /></label>
-        <label>Password<input name="password" type="password" autocomplete="current-password" required /></label>`}
+      ${
+        hasPassword &&
+        html`<label>User<input id="username" name="username" defaultValue=${route.value.parameters.user} autocomplete="username" required /></label>
+        <label>Password<input name="password" type="password" autocomplete="current-password" required /></label>`
+      }
       <${Failure} error=${error} />
       ${error?.url && html`<a href=${error.url}>Sign out at the provider</a>`}
       ${hasPassword && html`<button class=${ways?.oauth_enabled ? "" : "main"} disabled=${isSigningIn.value}>Sign in</button>`}
@@ -200,13 +230,15 @@ function App() {
   }, [pageKey.value]);
   if (!signedIn.value) return html`<${SignIn} />`;
   return html`<a class="skip" href="#content" onClick=${(event) => {
-      event.preventDefault();
-      document.getElementById("content").focus();
-    }}>Skip to the content</a>
+    event.preventDefault();
+    document.getElementById("content").focus();
+  }}>Skip to the content</a>
     <${Top} />
     <${Menu} />
-    ${!isConnected.value &&
-    html`<p class="lost" role="alert">This node is not responding, so the data is out of date. The page reconnects automatically; any other node serves the same console.</p>`}
+    ${
+      !isConnected.value &&
+      html`<p class="lost" role="alert">This node is not responding, so the data is out of date. The page reconnects automatically; any other node serves the same console.</p>`
+    }
     <main id="content" tabindex="-1">
       ${isMonitor.value && html`<${Alarms} isShown=${pageKey.value !== ""} />`}
       <${Place} />

@@ -8,10 +8,34 @@ export const pointed = signal(null);
 /** The cluster events to mark on all charts: `{ at, kind, text }`, with `at` in milliseconds. */
 export const events = signal([]);
 /** The kinds of events that are marked on charts. */
-const MARKED = new Set(["node_down", "node_up", "alarm", "alarm_end", "sick_disk", "sick_disk_end", "leader", "drain", "revive", "policy", "consumers_lost"]);
+const MARKED = new Set([
+  "node_down",
+  "node_up",
+  "alarm",
+  "alarm_end",
+  "sick_disk",
+  "sick_disk_end",
+  "leader",
+  "drain",
+  "revive",
+  "policy",
+  "consumers_lost",
+]);
 /** Which kinds of events are bad news. */
 export const toneOf = (kind) =>
-  ({ node_down: "bad", alarm: "bad", sick_disk: "bad", sick_disk_end: "good", node_up: "good", alarm_end: "good", revive: "good", drain: "warn", redundancy: "warn", redundancy_end: "good", consumers_lost: "warn" })[kind] ?? "";
+  ({
+    node_down: "bad",
+    alarm: "bad",
+    sick_disk: "bad",
+    sick_disk_end: "good",
+    node_up: "good",
+    alarm_end: "good",
+    revive: "good",
+    drain: "warn",
+    redundancy: "warn",
+    redundancy_end: "good",
+    consumers_lost: "warn",
+  })[kind] ?? "";
 
 const dark = matchMedia("(prefers-color-scheme: dark)");
 export const theme = signal(localStorage.getItem("warren.theme") ?? "");
@@ -43,8 +67,17 @@ function colour(name, alpha = 1) {
   return `rgba(${red}, ${green}, ${blue}, ${alpha})`;
 }
 
-const clock = new Intl.DateTimeFormat(undefined, { hour: "2-digit", minute: "2-digit", hourCycle: "h23" });
-const seconds = new Intl.DateTimeFormat(undefined, { hour: "2-digit", minute: "2-digit", second: "2-digit", hourCycle: "h23" });
+const clock = new Intl.DateTimeFormat(undefined, {
+  hour: "2-digit",
+  minute: "2-digit",
+  hourCycle: "h23",
+});
+const seconds = new Intl.DateTimeFormat(undefined, {
+  hour: "2-digit",
+  minute: "2-digit",
+  second: "2-digit",
+  hourCycle: "h23",
+});
 
 function drawEvents(chart) {
   const { ctx, bbox } = chart;
@@ -74,11 +107,20 @@ const AXIS_FONT = "11px Inter, system-ui, sans-serif";
 /** Charts are taller on wide screens. */
 const TALL = Math.min(300, Math.max(190, Math.round(innerWidth / 9)));
 /** Steps of an axis for sizes: powers of two. */
-const SIZES = [0, 1, 2, 3, 4].flatMap((power) => [1, 2, 4, 8, 16, 32, 64, 128, 256, 512].map((part) => part * 1024 ** power));
-const COUNTS = Array.from({ length: 13 }, (_, power) => [1, 2, 5].map((part) => part * 10 ** power)).flat();
+const SIZES = [0, 1, 2, 3, 4].flatMap((power) =>
+  [1, 2, 4, 8, 16, 32, 64, 128, 256, 512].map((part) => part * 1024 ** power),
+);
+const COUNTS = Array.from({ length: 13 }, (_, power) =>
+  [1, 2, 5].map((part) => part * 10 ** power),
+).flat();
 
 function options(width, series, format, height) {
-  const axis = { font: AXIS_FONT, stroke: () => colour("muted"), grid: { stroke: () => colour("line"), width: 1 }, ticks: { show: false } };
+  const axis = {
+    font: AXIS_FONT,
+    stroke: () => colour("muted"),
+    grid: { stroke: () => colour("line"), width: 1 },
+    ticks: { show: false },
+  };
   return {
     width,
     height,
@@ -87,8 +129,21 @@ function options(width, series, format, height) {
     cursor: { sync: { key: "all" }, drag: { x: false, y: false }, points: { size: 7 } },
     scales: { y: { range: (_, __, max) => [0, max > 0 ? max * 1.1 : 1] } },
     axes: [
-      { ...axis, size: 28, space: (plot) => (plot.width < 400 ? 40 : 70), values: (_, splits) => splits.map((at) => (splits[1] - splits[0] < 60 ? seconds : clock).format(at * 1000)) },
-      { ...axis, size: format === bytes ? 64 : 52, space: 30, ...(format === bytes && { incrs: SIZES }), ...(format !== bytes && format !== rate && { incrs: COUNTS }), values: (_, splits) => splits.map((value) => format(value)) },
+      {
+        ...axis,
+        size: 28,
+        space: (plot) => (plot.width < 400 ? 40 : 70),
+        values: (_, splits) =>
+          splits.map((at) => (splits[1] - splits[0] < 60 ? seconds : clock).format(at * 1000)),
+      },
+      {
+        ...axis,
+        size: format === bytes ? 64 : 52,
+        space: 30,
+        ...(format === bytes && { incrs: SIZES }),
+        ...(format !== bytes && format !== rate && { incrs: COUNTS }),
+        values: (_, splits) => splits.map((value) => format(value)),
+      },
     ],
     series: [
       {},
@@ -104,7 +159,8 @@ function options(width, series, format, height) {
       setCursor: [
         (chart) => {
           const at = chart.cursor.idx;
-          pointed.value = at === null || at === undefined || chart.cursor.left < 0 ? null : chart.data[0][at];
+          pointed.value =
+            at === null || at === undefined || chart.cursor.left < 0 ? null : chart.data[0][at];
         },
       ],
       draw: [drawEvents],
@@ -128,7 +184,11 @@ export function Chart({ title, times, series, format, height = TALL, isPart = fa
     const draw = () => {
       if (isRemoved) return;
       if (!chart.current) {
-        chart.current = new uPlot(options(width, series, format, height), data.current, element.current);
+        chart.current = new uPlot(
+          options(width, series, format, height),
+          data.current,
+          element.current,
+        );
         charts.add(chart.current);
       } else if (chart.current.width !== width) {
         chart.current.setSize({ width, height });
@@ -154,17 +214,23 @@ export function Chart({ title, times, series, format, height = TALL, isPart = fa
   }, [times, events.value]);
   const found = pointed.value === null ? -1 : times.findLastIndex((at) => at <= pointed.value);
   const place = found < 0 ? times.length - 1 : found;
-  const now = series.map(({ label, values }) => `${label} ${format(values[place] ?? 0)}`).join(", ");
+  const now = series
+    .map(({ label, values }) => `${label} ${format(values[place] ?? 0)}`)
+    .join(", ");
   return html`<figure class="chart">
     <figcaption>
       ${isPart ? html`<h3>${title}</h3>` : html`<h2>${title}</h2>`}
-      ${series.length === 1 ? html`<b class="number">${format(series[0].values[place] ?? 0)}</b>` : html`<ul>
+      ${
+        series.length === 1
+          ? html`<b class="number">${format(series[0].values[place] ?? 0)}</b>`
+          : html`<ul>
         ${series.map(
           ({ label, colour: name, values }) => html`<li key=${label}>
             <i style=${{ background: `var(--${name})` }}></i>${label} <b>${format(values[place] ?? 0)}</b>
           </li>`,
         )}
-      </ul>`}
+      </ul>`
+      }
     </figcaption>
     <div ref=${element} style=${{ height: `${height}px` }} role="img" aria-label=${`${title}: ${now}`}></div>
   </figure>`;
@@ -187,7 +253,9 @@ const samplesOf = (details) => (details?.samples ?? []).toReversed();
 
 /** Chart series from the gauges of an API object. Each of `names` is `[key, label, colour, isFilled]`. */
 export function gauges(object, names) {
-  const times = samplesOf(object?.[`${names[0][0]}_details`]).map(({ timestamp }) => timestamp / 1000);
+  const times = samplesOf(object?.[`${names[0][0]}_details`]).map(
+    ({ timestamp }) => timestamp / 1000,
+  );
   const series = names.map(([key, label, name, isFilled]) => ({
     label,
     colour: name,
@@ -201,7 +269,12 @@ export function gauges(object, names) {
 export function rates(object, names) {
   const counted = gauges(object, names);
   const change = (values) =>
-    values.slice(1).map((value, place) => Math.max(0, value - values[place]) / (counted.times[place + 1] - counted.times[place]));
+    values
+      .slice(1)
+      .map(
+        (value, place) =>
+          Math.max(0, value - values[place]) / (counted.times[place + 1] - counted.times[place]),
+      );
   return {
     times: counted.times.slice(1),
     series: counted.series.map((series) => ({ ...series, values: change(series.values) })),

@@ -1,20 +1,34 @@
 // Formats numbers, sizes and times for display.
 
 const whole = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
-const clock = new Intl.DateTimeFormat(undefined, { hour: "2-digit", minute: "2-digit", second: "2-digit", hourCycle: "h23" });
-const day = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle: "medium", hourCycle: "h23" });
+const clock = new Intl.DateTimeFormat(undefined, {
+  hour: "2-digit",
+  minute: "2-digit",
+  second: "2-digit",
+  hourCycle: "h23",
+});
+const day = new Intl.DateTimeFormat(undefined, {
+  dateStyle: "medium",
+  timeStyle: "medium",
+  hourCycle: "h23",
+});
 
 /** Formats a number with thousands separators: 1,234,567. */
 export const count = (number) => (Number.isFinite(number) ? whole.format(number) : "–");
 
 /** Formats a queue's metric. One that does not come from a leader may lag, and is marked. */
-export const metric = (queue, name, format = count) => (Number.isFinite(queue[name]) ? `${queue.leader ? "" : "≈ "}${format(queue[name])}` : "unknown");
+export const metric = (queue, name, format = count) =>
+  Number.isFinite(queue[name]) ? `${queue.leader ? "" : "≈ "}${format(queue[name])}` : "unknown";
 
 /** Abbreviates a number to at most four characters and a letter: 950, 12.3k, 4.5M. */
 export function short(number) {
   if (!Number.isFinite(number)) return "–";
   const size = Math.abs(number);
-  for (const [unit, letter] of [[1e9, "G"], [1e6, "M"], [1e3, "k"]]) {
+  for (const [unit, letter] of [
+    [1e9, "G"],
+    [1e6, "M"],
+    [1e3, "k"],
+  ]) {
     if (size >= unit * 0.9995) {
       const scaled = number / unit;
       return `${Math.abs(scaled) < 99.95 ? scaled.toFixed(1).replace(/\.0$/, "") : scaled.toFixed(0)}${letter}`;
@@ -24,7 +38,8 @@ export function short(number) {
 }
 
 /** Formats a rate. Very low rates are distinguished from zero. */
-export const rate = (number) => (number > 0 && number < 0.05 ? "<0.1/s" : `${short(number ?? 0)}/s`);
+export const rate = (number) =>
+  number > 0 && number < 0.05 ? "<0.1/s" : `${short(number ?? 0)}/s`;
 
 export function bytes(number) {
   if (!Number.isFinite(number)) return "–";
@@ -34,14 +49,20 @@ export function bytes(number) {
     size /= 1024;
     unit += 1;
   }
-  const text = unit === 0 || Math.abs(size) >= 99.95 ? size.toFixed(0) : size.toFixed(1).replace(/\.0$/, "");
+  const text =
+    unit === 0 || Math.abs(size) >= 99.95 ? size.toFixed(0) : size.toFixed(1).replace(/\.0$/, "");
   return `${text} ${["B", "KiB", "MiB", "GiB", "TiB", "PiB"][unit]}`;
 }
 
 /** Formats milliseconds as a duration, such as "3 d 4 h". */
 export function duration(ms) {
   if (!Number.isFinite(ms)) return "–";
-  const parts = [[86_400_000, "d"], [3_600_000, "h"], [60_000, "min"], [1000, "s"]];
+  const parts = [
+    [86_400_000, "d"],
+    [3_600_000, "h"],
+    [60_000, "min"],
+    [1000, "s"],
+  ];
   const first = parts.findIndex(([unit]) => ms >= unit);
   if (first < 0) return `${Math.max(0, Math.round(ms))} ms`;
   const [unit, name] = parts[first];
@@ -51,10 +72,12 @@ export function duration(ms) {
 }
 
 /** Formats a short time in milliseconds, such as "0.4 ms". 0 means that nothing was measured. */
-export const latency = (ms) => (ms > 0 && ms < 10 ? `${ms.toFixed(ms < 0.1 ? 2 : 1)} ms` : duration(ms || NaN));
+export const latency = (ms) =>
+  ms > 0 && ms < 10 ? `${ms.toFixed(ms < 0.1 ? 2 : 1)} ms` : duration(ms || NaN);
 
 export const time = (ms) => clock.format(ms);
 export const date = (ms) => day.format(ms);
 
 /** Formats a count with its noun in singular or plural: "3 queues", "1 queue". */
-export const many = (number, one, more = `${one}s`) => `${count(number)} ${number === 1 ? one : more}`;
+export const many = (number, one, more = `${one}s`) =>
+  `${count(number)} ${number === 1 ? one : more}`;

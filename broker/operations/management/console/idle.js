@@ -8,7 +8,8 @@ const later = globalThis.requestIdleCallback ?? setTimeout;
 const waiting = new Set();
 let requests = 0;
 
-const schedule = () => requestAnimationFrame(() => requests === 0 && waiting.forEach((run) => later(run)));
+const schedule = () =>
+  requestAnimationFrame(() => requests === 0 && waiting.forEach((run) => later(run)));
 
 /** Runs `work` once, after the work that was deferred before it. */
 export function whenIdle(work) {

@@ -7,7 +7,17 @@ import { isPolicymaker } from "./sign_in.js";
 export const isOpen = signal(false);
 
 const PLACES = { queue: "queues", exchange: "exchanges" };
-const KINDS = { queue: "Queue", exchange: "Exchange", vhost: "Virtual host", user: "User", node: "Node", page: "Page", action: "Action", connection: "Connection", policy: "Policy" };
+const KINDS = {
+  queue: "Queue",
+  exchange: "Exchange",
+  vhost: "Virtual host",
+  user: "User",
+  node: "Node",
+  page: "Page",
+  action: "Action",
+  connection: "Connection",
+  policy: "Policy",
+};
 
 function target({ kind, vhost, name, at }) {
   if (at) return at;
@@ -28,15 +38,30 @@ export function Palette({ pages }) {
   const dialog = useRef();
   const text = useSignal("");
   const named = useSignal([]);
-  const connections = usePoll(isOpen.value ? "connections?columns=name,user_provided_name" : null, 0).value.data ?? [];
-  const policies = usePoll(isOpen.value && isPolicymaker.value ? "policies" : null, 0).value.data ?? [];
+  const connections =
+    usePoll(isOpen.value ? "connections?columns=name,user_provided_name" : null, 0).value.data ??
+    [];
+  const policies =
+    usePoll(isOpen.value && isPolicymaker.value ? "policies" : null, 0).value.data ?? [];
   const wanted = text.value.trim().toLowerCase();
   const matches = ({ name }) => name.toLowerCase().includes(wanted);
   const others = [
-    ...policies.map(({ name, vhost }) => ({ kind: "policy", name, vhost, at: ["admin", "policies"], parameters: chosenVhost.value && { vhost } })),
-    ...connections.map(({ name, user_provided_name: own }) => ({ kind: "connection", name: own ? `${own} (${name})` : name, at: ["connections", name] })),
+    ...policies.map(({ name, vhost }) => ({
+      kind: "policy",
+      name,
+      vhost,
+      at: ["admin", "policies"],
+      parameters: chosenVhost.value && { vhost },
+    })),
+    ...connections.map(({ name, user_provided_name: own }) => ({
+      kind: "connection",
+      name: own ? `${own} (${name})` : name,
+      at: ["connections", name],
+    })),
   ];
-  const found = wanted ? [...[...pages, ...named.value].filter(matches), ...others.filter(matches).slice(0, 8)] : pages;
+  const found = wanted
+    ? [...[...pages, ...named.value].filter(matches), ...others.filter(matches).slice(0, 8)]
+    : pages;
   const at = useSignal(0);
   const list = useId();
   useLayoutEffect(() => {
@@ -51,7 +76,10 @@ export function Palette({ pages }) {
     at.value = 0;
     if (!wanted || !isOpen.value) return undefined;
     const controller = new AbortController();
-    get(path(["warren", "search"], { text: wanted }), controller.signal).then((rows) => (named.value = rows), () => {});
+    get(path(["warren", "search"], { text: wanted }), controller.signal).then(
+      (rows) => (named.value = rows),
+      () => {},
+    );
     return () => controller.abort();
   }, [text.value, isOpen.value]);
   const choose = (item) => {
@@ -71,11 +99,15 @@ export function Palette({ pages }) {
       choose(found[at.value]);
     }
   };
-  const inner = () => html`<input value=${text.value} onInput=${(event) => (text.value = event.target.value)} onKeyDown=${onKeyDown} placeholder="Queue, exchange, connection, user or action"
+  const inner =
+    () => html`<input value=${text.value} onInput=${(event) => (text.value = event.target.value)} onKeyDown=${onKeyDown} placeholder="Queue, exchange, connection, user or action"
       role="combobox" aria-expanded="true" aria-controls=${list} aria-activedescendant=${found.length > 0 ? `${list}-${at.value}` : undefined} aria-label="Name" autocomplete="off" />
     <ul id=${list} role="listbox" tabindex="0" aria-label="Found">
       ${found.map(
-        (item, place) => html`<li key=${`${item.kind} ${item.vhost} ${item.name}`} id=${`${list}-${place}`} role="option" aria-selected=${place === at.value} onClick=${() => choose(item)}>
+        (
+          item,
+          place,
+        ) => html`<li key=${`${item.kind} ${item.vhost} ${item.name}`} id=${`${list}-${place}`} role="option" aria-selected=${place === at.value} onClick=${() => choose(item)}>
           <span class="name">${item.name}</span><span class="muted">${item.vhost && item.vhost !== "/" ? `${item.vhost} · ` : ""}${KINDS[item.kind]}</span>
         </li>`,
       )}

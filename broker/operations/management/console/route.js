@@ -34,22 +34,29 @@ export const RANGES = {
   "24h": ["24 hours", 86_400, 1800],
 };
 /** The selected time range, which all charts share. */
-export const range = computed(() => (route.value.parameters.range in RANGES ? route.value.parameters.range : "5m"));
+export const range = computed(() =>
+  route.value.parameters.range in RANGES ? route.value.parameters.range : "5m",
+);
 
 /** The virtual host that is chosen in the header; empty for all. */
 export const chosenVhost = computed(() => route.value.parameters.vhost ?? "");
 
 /** The address of a page. It keeps the time range and the chosen virtual host, unless it leads to an object in another one. */
 export function to(segments, parameters = {}) {
-  const vhost = chosenVhost.value && ((["queues", "exchanges"].includes(segments[0]) && segments[1]) || chosenVhost.value);
+  const vhost =
+    chosenVhost.value &&
+    ((["queues", "exchanges"].includes(segments[0]) && segments[1]) || chosenVhost.value);
   const all = { vhost, ...(range.value === "5m" ? {} : { range: range.value }), ...parameters };
-  const given = Object.entries(all).filter(([, value]) => value !== "" && value !== undefined && value !== null);
+  const given = Object.entries(all).filter(
+    ([, value]) => value !== "" && value !== undefined && value !== null,
+  );
   const query = given.length > 0 ? new URLSearchParams(given).toString() : "";
   return `#/${segments.map(encodeURIComponent).join("/")}${query && `?${query}`}`;
 }
 
 function writeHistory() {
-  if (unwritten?.from === location.hash && unwritten.hash !== location.hash) history[unwritten.method](null, "", unwritten.hash);
+  if (unwritten?.from === location.hash && unwritten.hash !== location.hash)
+    history[unwritten.method](null, "", unwritten.hash);
   unwritten = null;
 }
 
@@ -63,7 +70,15 @@ function navigate(hash, method) {
 
 addEventListener("click", (event) => {
   const link = event.target.closest?.('a[href^="#/"]:not([target])');
-  if (!link || event.defaultPrevented || event.ctrlKey || event.metaKey || event.shiftKey || event.altKey) return;
+  if (
+    !link ||
+    event.defaultPrevented ||
+    event.ctrlKey ||
+    event.metaKey ||
+    event.shiftKey ||
+    event.altKey
+  )
+    return;
   event.preventDefault();
   navigate(link.getAttribute("href"), "pushState");
 });

@@ -35,8 +35,10 @@ effect(() => {
 const tabs = new BroadcastChannel(`warren.sign-in ${location.pathname}`);
 tabs.onmessage = ({ data }) => {
   if (data.asks && signedIn.value) tabs.postMessage({ signedIn: signedIn.value });
-  if (data.signedIn && !signedIn.value && data.signedIn.until > Date.now()) signedIn.value = data.signedIn;
-  if (data.renewed && data.replaces === signedIn.value?.authorization) signedIn.value = data.renewed;
+  if (data.signedIn && !signedIn.value && data.signedIn.until > Date.now())
+    signedIn.value = data.signedIn;
+  if (data.renewed && data.replaces === signedIn.value?.authorization)
+    signedIn.value = data.renewed;
   if (data.ends) end("You have signed out in another tab.");
 };
 if (!signedIn.value) tabs.postMessage({ asks: true });
@@ -59,7 +61,11 @@ effect(() => {
     renew();
   };
   // A refresh token may be good for one use. The delay is random, so that one tab renews for all.
-  if (isRenewable(current)) timers[1] = after(Math.max(current.expires - Date.now(), 1000) * (0.4 + 0.3 * Math.random()), attempt);
+  if (isRenewable(current))
+    timers[1] = after(
+      Math.max(current.expires - Date.now(), 1000) * (0.4 + 0.3 * Math.random()),
+      attempt,
+    );
   return () => timers.forEach(clearTimeout);
 });
 
@@ -70,45 +76,77 @@ export const headersFor = (authorization) => ({ authorization, "x-warren-console
 
 /** One step of signing in or out. Fails with a text for the user, the `status`, and perhaps a `url` for signing out. */
 async function step(method, where, { authorization = "", body, name }) {
-  const options = { method, headers: headersFor(authorization), body: JSON.stringify(body), credentials: "omit", cache: "no-store" };
-  const answer = await fetch(`api/warren/${where}`, { ...options, keepalive: method === "DELETE", signal: AbortSignal.timeout(PATIENCE_MS) }).catch(() => null);
+  const options = {
+    method,
+    headers: headersFor(authorization),
+    body: JSON.stringify(body),
+    credentials: "omit",
+    cache: "no-store",
+  };
+  const answer = await fetch(`api/warren/${where}`, {
+    ...options,
+    keepalive: method === "DELETE",
+    signal: AbortSignal.timeout(PATIENCE_MS),
+  }).catch(() => null);
   if (!answer) throw new Error("The node cannot be reached.");
   const said = await answer.json().catch(() => ({}));
   if (answer.ok) return said;
   const who = (said.name ?? name) ? `The user ${said.name ?? name}` : "This user";
   const texts = {
-    Not_Authorized: name ? "Wrong user name or password." : "The node does not accept the provider's token. The node's log says why.",
+    Not_Authorized: name
+      ? "Wrong user name or password."
+      : "The node does not accept the provider's token. The node's log says why.",
     "Not management user": `${who} may not use this console: it has none of the tags management, policymaker, monitoring or administrator.`,
     "User can only log in via localhost": `${who} can only sign in from the machine that the node runs on.`,
   };
-  throw Object.assign(new Error(texts[said.reason] ?? said.reason ?? `The node answered with status ${answer.status}.`), { status: answer.status, url: said.url });
+  throw Object.assign(
+    new Error(
+      texts[said.reason] ?? said.reason ?? `The node answered with status ${answer.status}.`,
+    ),
+    { status: answer.status, url: said.url },
+  );
 }
 
 function accept({ token, name, tags, renewal, expires_in, renewable_for }) {
   const now = Date.now();
   farewell.value = "";
-  signedIn.value = { authorization: `Bearer ${token}`, name, tags, renewal, expires: now + expires_in * 1000, until: now + (renewable_for ?? expires_in) * 1000 };
+  signedIn.value = {
+    authorization: `Bearer ${token}`,
+    name,
+    tags,
+    renewal,
+    expires: now + expires_in * 1000,
+    until: now + (renewable_for ?? expires_in) * 1000,
+  };
 }
 
-export const signIn = (name, password) => step("POST", "session", { authorization: `Basic ${base64(`${name}:${password}`)}`, name }).then(accept);
+export const signIn = (name, password) =>
+  step("POST", "session", { authorization: `Basic ${base64(`${name}:${password}`)}`, name }).then(
+    accept,
+  );
 
 /** Leaves for the provider's page, which sends the browser back with a code. */
 export async function goToProvider() {
-  const { url, flow } = await step("POST", "oauth/start", { body: { console_url: new URL(".", location.href).href } });
+  const { url, flow } = await step("POST", "oauth/start", {
+    body: { console_url: new URL(".", location.href).href },
+  });
   sessionStorage.setItem(FLOW_KEY, JSON.stringify({ flow, hash: location.hash }));
   location.assign(url);
 }
 
 /** Finishes the sign-in if the browser has just come back from the provider. */
 export async function returnFromProvider() {
-  const { state, code, error, error_description } = Object.fromEntries(new URLSearchParams(location.search));
+  const { state, code, error, error_description } = Object.fromEntries(
+    new URLSearchParams(location.search),
+  );
   if (!state) return;
   const begun = JSON.parse(sessionStorage.getItem(FLOW_KEY));
   sessionStorage.removeItem(FLOW_KEY);
   history.replaceState(null, "", location.pathname + (begun?.hash ?? ""));
   dispatchEvent(new Event("hashchange"));
   // Anybody can make a link with an error's text, so it is shown only in a tab that expects an answer.
-  if (error && begun) throw new Error(`The provider has not signed you in: ${error_description ?? error}`);
+  if (error && begun)
+    throw new Error(`The provider has not signed you in: ${error_description ?? error}`);
   accept(await step("POST", "oauth/finish", { body: { flow: begun?.flow, state, code } }));
 }
 
@@ -123,14 +161,18 @@ function renew() {
   };
   // After a refusal the token lasts until it expires. Meanwhile a tab that was quicker may send the next one.
   const onFailure = ({ status }) => {
-    if (status === 401 && authorization === signedIn.value?.authorization) signedIn.value = { ...signedIn.value, until: expires };
+    if (status === 401 && authorization === signedIn.value?.authorization)
+      signedIn.value = { ...signedIn.value, until: expires };
   };
-  renewing ??= step("POST", "oauth/renew", { body: { renewal } }).then(onRenewed, onFailure).finally(() => (renewing = null));
+  renewing ??= step("POST", "oauth/renew", { body: { renewal } })
+    .then(onRenewed, onFailure)
+    .finally(() => (renewing = null));
   return renewing;
 }
 
 /** The renewal that a request has to wait for, if the token has expired while the computer slept. */
-export const overdueRenewal = () => isRenewable(signedIn.peek()) && signedIn.peek().expires <= Date.now() && renew();
+export const overdueRenewal = () =>
+  isRenewable(signedIn.peek()) && signedIn.peek().expires <= Date.now() && renew();
 
 export async function signOut() {
   const { authorization, renewal } = signedIn.value;
@@ -140,12 +182,15 @@ export async function signOut() {
     const { url } = await step("DELETE", "session", { authorization, body: { renewal } });
     if (url) location.assign(url);
   } catch ({ status }) {
-    if (status !== 401) farewell.value = "This browser has forgotten your session, but the node did not confirm its end.";
+    if (status !== 401)
+      farewell.value =
+        "This browser has forgotten your session, but the node did not confirm its end.";
   }
 }
 
 /** Ends the sign-in if the authorization that the node refused is the current one, not an earlier sign-in's. */
-export const expire = (authorization) => authorization === signedIn.value?.authorization && end("Your session has ended. Sign in again.");
+export const expire = (authorization) =>
+  authorization === signedIn.value?.authorization && end("Your session has ended. Sign in again.");
 
 const has = (...tags) => computed(() => tags.some((tag) => signedIn.value?.tags.includes(tag)));
 export const isAdministrator = has("administrator");

@@ -3,7 +3,9 @@ import { h, html, useRef, useSignal } from "./lib.js";
 import { Empty, usePainted } from "./ui.js";
 
 /** The CSS selector for a hovered or focused table. It omits `:hover` on touch screens, where it sticks after a tap. */
-const IN_USE = matchMedia("(pointer: coarse)").matches ? ":has(:focus-visible)" : ":hover, :has(:focus-visible)";
+const IN_USE = matchMedia("(pointer: coarse)").matches
+  ? ":has(:focus-visible)"
+  : ":hover, :has(:focus-visible)";
 
 const ROW_PX = 34;
 /** The window's height. It is read once, because reading it can force a layout. */
@@ -13,7 +15,9 @@ const SCREEN_PX = innerHeight;
 let lastSlot = 0;
 
 const compare = (one, other) =>
-  typeof one === "number" && typeof other === "number" ? one - other : String(one ?? "").localeCompare(String(other ?? ""));
+  typeof one === "number" && typeof other === "number"
+    ? one - other
+    : String(one ?? "").localeCompare(String(other ?? ""));
 
 /**
  * `columns`: `{ name, title, cell(row), value(row), isNumber, rank, widthEm }`. Those of rank 2 and 3 are left out where there
@@ -22,7 +26,18 @@ const compare = (one, other) =>
  * Rows keep their order under the pointer or keyboard focus, until the sort order or `query` changes.
  * `topPx` estimates where the table starts on the page. Rows below the screen are added after the first paint.
  */
-export function Table({ caption, columns, rows, keyOf, sort, isReversed, onSort, query, topPx = 180, empty = "There are none." }) {
+export function Table({
+  caption,
+  columns,
+  rows,
+  keyOf,
+  sort,
+  isReversed,
+  onSort,
+  query,
+  topPx = 180,
+  empty = "There are none.",
+}) {
   const own = useSignal({ sort: undefined, isReversed: false });
   const held = useRef({ rows: [], slots: new Map() });
   const body = useRef();
@@ -34,7 +49,9 @@ export function Table({ caption, columns, rows, keyOf, sort, isReversed, onSort,
   let shown = rows;
   if (!onSort && by.sort) {
     const column = columns.find((known) => known.name === by.sort);
-    shown = rows.toSorted((one, other) => compare(column.value(one), column.value(other)) * (by.isReversed ? -1 : 1));
+    shown = rows.toSorted(
+      (one, other) => compare(column.value(one), column.value(other)) * (by.isReversed ? -1 : 1),
+    );
   }
   const order = `${by.sort} ${by.isReversed} ${query}`;
   if (body.current?.matches(IN_USE) && held.current.order === order) {
@@ -49,8 +66,18 @@ export function Table({ caption, columns, rows, keyOf, sort, isReversed, onSort,
   }
   // A row keeps its element between polls. The results of a new query reuse the elements by position, which is much faster.
   // A link that is focused or pressed must keep its target.
-  const reused = held.current.query === query || body.current?.matches(":focus-within, :active") ? null : [...held.current.slots.values()];
-  const slots = new Map(shown.map(keyOf).map((key, at) => [key, (reused ? reused[at] : held.current.slots.get(key)) ?? (lastSlot += 1)]));
+  const reused =
+    held.current.query === query || body.current?.matches(":focus-within, :active")
+      ? null
+      : [...held.current.slots.values()];
+  const slots = new Map(
+    shown
+      .map(keyOf)
+      .map((key, at) => [
+        key,
+        (reused ? reused[at] : held.current.slots.get(key)) ?? (lastSlot += 1),
+      ]),
+  );
   held.current = { order, query, slots, rows: shown };
 
   const choose = (column) => {
@@ -61,7 +88,8 @@ export function Table({ caption, columns, rows, keyOf, sort, isReversed, onSort,
     if (onSort) onSort(column.name, next);
     else own.value = { sort: column.name, isReversed: next };
   };
-  const classes = (column) => `${column.isNumber ? "number" : ""} ${column.rank ? `rank${column.rank}` : ""}`;
+  const classes = (column) =>
+    `${column.isNumber ? "number" : ""} ${column.rank ? `rank${column.rank}` : ""}`;
   // Cells are the hot path, so they skip the template interpreter.
   const attributes = columns.map((column) => ({ class: classes(column) }));
   const line = (row) => {
@@ -79,10 +107,13 @@ export function Table({ caption, columns, rows, keyOf, sort, isReversed, onSort,
             const isSorted = by.sort === column.name;
             const direction = by.isReversed ? "descending" : "ascending";
             return html`<th key=${column.name} scope="col" class=${classes(column)} style=${column.widthEm && { width: `calc(${column.widthEm} * max(1em, 0.85vw))` }} aria-sort=${isSorted ? direction : undefined}>
-              ${(onSort ? column.isSortable !== false : column.value)
-                ? html`<button type="button" onClick=${() => choose(column)}>${column.title}<i aria-hidden="true">${
-                    isSorted ? (by.isReversed ? "↓" : "↑") : ""}</i></button>`
-                : column.title}
+              ${
+                (onSort ? column.isSortable !== false : column.value)
+                  ? html`<button type="button" onClick=${() => choose(column)}>${column.title}<i aria-hidden="true">${
+                      isSorted ? (by.isReversed ? "↓" : "↑") : ""
+                    }</i></button>`
+                  : column.title
+              }
             </th>`;
           })}
         </tr>

@@ -23,7 +23,8 @@ export function Page({ title, above, aside, children }) {
   const heading = useRef();
   // Screen readers start at the new heading. The user may already have moved on to a field or a dialog.
   useEffect(() => {
-    if (!document.activeElement?.closest("main, dialog[open], .vhosts")) heading.current?.focus({ preventScroll: true });
+    if (!document.activeElement?.closest("main, dialog[open], .vhosts"))
+      heading.current?.focus({ preventScroll: true });
   }, []);
   useEffect(() => {
     // Set the title after the history entry has been added. Otherwise the previous entry would get it.
@@ -59,15 +60,22 @@ export const Named = ({ kind, vhost, name }) =>
   h(
     "span",
     { class: "name" },
-    h("a", { href: to([kind, vhost, name]), title: name.length > 30 ? name : undefined }, name || "(default)"),
+    h(
+      "a",
+      { href: to([kind, vhost, name]), title: name.length > 30 ? name : undefined },
+      name || "(default)",
+    ),
     vhost !== "/" && vhost !== chosenVhost.value && [" ", h("span", { class: "vhost" }, vhost)],
   );
 
-export const Failure = ({ error }) => error && html`<p class="failure" role="alert">${error.message}</p>`;
+export const Failure = ({ error }) =>
+  error && html`<p class="failure" role="alert">${error.message}</p>`;
 
 /** The placeholder for missing data: blank at first, then a loading notice, or the error. */
 export const Awaiting = ({ state }) =>
-  state.value.error ? html`<${Failure} error=${state.value.error} />` : html`<p class="awaiting">Loading …</p>`;
+  state.value.error
+    ? html`<${Failure} error=${state.value.error} />`
+    : html`<p class="awaiting">Loading …</p>`;
 
 export const Empty = ({ children }) => html`<p class="empty">${children}</p>`;
 

@@ -6,9 +6,13 @@ import { chosenVhost, go, route } from "./route.js";
 /** The names of the virtual hosts that the user may see; null until they have loaded. */
 export const vhosts = signal(null);
 /** Whether the chosen virtual host is not among them. */
-export const isUnknown = computed(() => Boolean(chosenVhost.value && vhosts.value) && !vhosts.value.includes(chosenVhost.value));
+export const isUnknown = computed(
+  () => Boolean(chosenVhost.value && vhosts.value) && !vhosts.value.includes(chosenVhost.value),
+);
 /** The names of the virtual hosts that pages show. */
-export const shownVhosts = computed(() => (chosenVhost.value ? [chosenVhost.value] : (vhosts.value ?? [])));
+export const shownVhosts = computed(() =>
+  chosenVhost.value ? [chosenVhost.value] : (vhosts.value ?? []),
+);
 /** Whether pages show a row of this virtual host. */
 export const isShown = ({ vhost }) => !chosenVhost.value || vhost === chosenVhost.value;
 /** The virtual host for a page or a form that needs a single one. */

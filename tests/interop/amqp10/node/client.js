@@ -21,17 +21,41 @@ async function send(sender, message, outcome = "accepted") {
 /** Declares or deletes the queue through the HTTP API, as rhea cannot open a pair of links to the management node. */
 async function manage(method, body) {
   const headers = { authorization: `Basic ${btoa(`${username}:${password}`)}` };
-  assert.ok((await fetch(`http://${host}:1${port}/api/queues/%2F/${queue}`, { method, headers, body: JSON.stringify(body) })).ok);
+  assert.ok(
+    (
+      await fetch(`http://${host}:1${port}/api/queues/%2F/${queue}`, {
+        method,
+        headers,
+        body: JSON.stringify(body),
+      })
+    ).ok,
+  );
 }
 
 async function main() {
   await manage("PUT", { durable: true, arguments: { "x-queue-type": "quorum" } });
-  const connection = rhea.connect({ host, port, username, password, reconnect: false, max_frame_size: 1024, idle_time_out: 60_000 });
+  const connection = rhea.connect({
+    host,
+    port,
+    username,
+    password,
+    reconnect: false,
+    max_frame_size: 1024,
+    idle_time_out: 60_000,
+  });
   const sender = connection.open_sender(address);
   await once(sender, "sendable");
-  const bodies = [{ order: 1, items: ["tea", null, 2.5] }, "long ".repeat(50_000), Buffer.from([0, 255])];
+  const bodies = [
+    { order: 1, items: ["tea", null, 2.5] },
+    "long ".repeat(50_000),
+    Buffer.from([0, 255]),
+  ];
   for (const body of bodies) await send(sender, { body });
-  const receiver = connection.open_receiver({ source: address, credit_window: 0, autoaccept: false });
+  const receiver = connection.open_receiver({
+    source: address,
+    credit_window: 0,
+    autoaccept: false,
+  });
   const next = inbox(receiver);
   const take = async (body, failures) => {
     // Let rhea write the previous settlement first.
@@ -56,7 +80,9 @@ async function main() {
   receiver.close();
   assert.deepEqual((await nextOfOther()).message.body, bodies[2]);
 
-  const dynamic = connection.open_receiver({ source: { dynamic: true, capabilities: ["temporary-queue"] } });
+  const dynamic = connection.open_receiver({
+    source: { dynamic: true, capabilities: ["temporary-queue"] },
+  });
   const reply = inbox(dynamic);
   const anonymous = connection.open_sender({ target: {} });
   await Promise.all([once(dynamic, "receiver_open"), once(anonymous, "sendable")]);
@@ -65,7 +91,11 @@ async function main() {
   await send(anonymous, { to: dynamic.source.address, body: "reply" });
   assert.equal((await reply()).message.body, "reply");
 
-  await Promise.all([manage("DELETE"), once(sender, "sender_error"), once(other, "receiver_error")]);
+  await Promise.all([
+    manage("DELETE"),
+    once(sender, "sender_error"),
+    once(other, "receiver_error"),
+  ]);
   assert.equal(sender.error.condition, "amqp:resource-deleted");
   connection.close();
   await once(connection, "connection_close");

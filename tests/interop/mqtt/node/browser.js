@@ -6,9 +6,16 @@ const nodes = process.env.WARREN_TEST_WS.split(",");
 
 // Runs in a page. It keeps the client, and what that receives, in the window.
 async function connect([url, options]) {
-  window.client = await mqtt.connectAsync(url, { username: "guest", password: "guest", reconnectPeriod: 0, ...options });
+  window.client = await mqtt.connectAsync(url, {
+    username: "guest",
+    password: "guest",
+    reconnectPeriod: 0,
+    ...options,
+  });
   window.got = [];
-  client.on("message", (topic, payload, { qos, retain }) => got.push([topic, payload.length, qos, retain]));
+  client.on("message", (topic, payload, { qos, retain }) =>
+    got.push([topic, payload.length, qos, retain]),
+  );
 }
 
 async function main() {
@@ -24,18 +31,32 @@ async function main() {
   };
   for (const protocolVersion of [4, 5]) {
     const top = `interop/${process.env.RUN_ID}/${protocolVersion}`;
-    const device = await open(0, { protocolVersion, will: { topic: `${top}/will`, payload: "gone", qos: 1 } });
-    await device.evaluate((top) => client.publishAsync(`${top}/state`, "on", { qos: 1, retain: true }), top);
+    const device = await open(0, {
+      protocolVersion,
+      will: { topic: `${top}/will`, payload: "gone", qos: 1 },
+    });
+    await device.evaluate(
+      (top) => client.publishAsync(`${top}/state`, "on", { qos: 1, retain: true }),
+      top,
+    );
     const dashboard = await open(1, { protocolVersion });
     await dashboard.evaluate((top) => client.subscribeAsync(`${top}/#`, { qos: 2 }), top);
     await device.evaluate(async (top) => {
-      for (const qos of [0, 1, 2]) await client.publishAsync(`${top}/${qos}`, "x".repeat(300_000), { qos });
+      for (const qos of [0, 1, 2])
+        await client.publishAsync(`${top}/${qos}`, "x".repeat(300_000), { qos });
     }, top);
     await device.close();
     await dashboard.waitForFunction(() => got.length >= 5);
     const live = [0, 1, 2].map((qos) => [`${top}/${qos}`, 300_000, qos, false]);
-    assert.deepEqual(await dashboard.evaluate(() => got), [[`${top}/state`, 2, 1, true], ...live, [`${top}/will`, 4, 1, false]]);
-    await dashboard.evaluate((top) => client.publishAsync(`${top}/state`, "", { qos: 1, retain: true }), top);
+    assert.deepEqual(await dashboard.evaluate(() => got), [
+      [`${top}/state`, 2, 1, true],
+      ...live,
+      [`${top}/will`, 4, 1, false],
+    ]);
+    await dashboard.evaluate(
+      (top) => client.publishAsync(`${top}/state`, "", { qos: 1, retain: true }),
+      top,
+    );
     await dashboard.evaluate(() => client.endAsync());
   }
   await browser.close();

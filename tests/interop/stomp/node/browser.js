@@ -22,7 +22,11 @@ function connect([brokerURL, passcode]) {
 // Runs in a page, and returns with the receipt.
 function subscribe(destination) {
   window.got = [];
-  client.subscribe(destination, ({ headers, binaryBody }) => got.push([headers.note, [...binaryBody]]), { receipt: "bound" });
+  client.subscribe(
+    destination,
+    ({ headers, binaryBody }) => got.push([headers.note, [...binaryBody]]),
+    { receipt: "bound" },
+  );
   return new Promise((resolve) => client.watchForReceipt("bound", () => resolve()));
 }
 
@@ -38,7 +42,9 @@ async function main() {
   });
   const open = async (node, passcode = "guest") => {
     const page = await browser.newPage();
-    await page.addScriptTag({ path: `${__dirname}/node_modules/@stomp/stompjs/bundles/stomp.umd.js` });
+    await page.addScriptTag({
+      path: `${__dirname}/node_modules/@stomp/stompjs/bundles/stomp.umd.js`,
+    });
     await page.evaluate(connect, [`ws://${nodes[node % nodes.length]}/ws`, passcode]);
     await page.waitForFunction(() => events.length > 0);
     return page;
@@ -51,18 +57,34 @@ async function main() {
   const bodies = ["hello", "Grüße, 世界 🐇", "é".repeat(20_000), bytes, "text again"];
   // The header has all characters that need an escape.
   const note = "Zürich: a\\b\r\nc";
-  await sender.evaluate(([destination, bodies, note]) => {
-    for (const body of bodies) {
-      const content = typeof body === "string" ? { body } : { binaryBody: Uint8Array.from(body) };
-      client.publish({ destination, headers: { note }, ...content });
-    }
-  }, [topic, bodies, note]);
-  await receiver.waitForFunction((count) => got.length >= count || events.includes("closed"), bodies.length);
+  await sender.evaluate(
+    ([destination, bodies, note]) => {
+      for (const body of bodies) {
+        const content = typeof body === "string" ? { body } : { binaryBody: Uint8Array.from(body) };
+        client.publish({ destination, headers: { note }, ...content });
+      }
+    },
+    [topic, bodies, note],
+  );
+  await receiver.waitForFunction(
+    (count) => got.length >= count || events.includes("closed"),
+    bodies.length,
+  );
   assert.deepEqual(await receiver.evaluate(() => events), ["connected v12.stomp"]);
-  assert.deepEqual(await receiver.evaluate(() => got), bodies.map((body) => [note, [...Buffer.from(body)]]));
+  assert.deepEqual(
+    await receiver.evaluate(() => got),
+    bodies.map((body) => [note, [...Buffer.from(body)]]),
+  );
 
-  await sender.evaluate((queue) => void client.subscribe(queue, () => {}), `/amq/queue/interop.${process.env.RUN_ID}.missing`);
-  assert.deepEqual(await eventsOnceClosed(sender), ["connected v12.stomp", "error not_found", "closed"]);
+  await sender.evaluate(
+    (queue) => void client.subscribe(queue, () => {}),
+    `/amq/queue/interop.${process.env.RUN_ID}.missing`,
+  );
+  assert.deepEqual(await eventsOnceClosed(sender), [
+    "connected v12.stomp",
+    "error not_found",
+    "closed",
+  ]);
   assert.deepEqual(await eventsOnceClosed(await open(2, "wrong")), ["error Bad CONNECT", "closed"]);
   await browser.close();
 }

@@ -22,7 +22,8 @@ const PARTS = {
 export default function Admin({ names: [chosen, name] }) {
   const parts = Object.entries(PARTS).filter(([, [, , isFor]]) => isFor.value);
   const part = parts.some(([key]) => key === chosen) ? chosen : parts[0]?.[0];
-  if (!part) return html`<${Page} title="Administration"><p class="empty">Your user has none of the tags policymaker and administrator.</p><//>`;
+  if (!part)
+    return html`<${Page} title="Administration"><p class="empty">Your user has none of the tags policymaker and administrator.</p><//>`;
   if (part === "users" && name !== undefined) return html`<${User} name=${name} />`;
   const [title, View] = PARTS[part];
   return html`<${Page} title=${title}>

@@ -13,24 +13,37 @@ const UPSTREAM = "federation-upstream";
 const URI_HINT = "amqp://user:password@host/vhost";
 
 /** A URI without its user, password and query. */
-const withoutSecrets = (uri) => String(uri).replace(/\/\/.*@/, "//").split("?")[0];
+const withoutSecrets = (uri) =>
+  String(uri)
+    .replace(/\/\/.*@/, "//")
+    .split("?")[0];
 
-const named = (name, vhost) => html`<span class="name">${name}${vhost !== "/" && html` <span class="vhost">${vhost}</span>`}</span>`;
+const named = (name, vhost) =>
+  html`<span class="name">${name}${vhost !== "/" && html` <span class="vhost">${vhost}</span>`}</span>`;
 const end = (word, uri, name) => html`<div>${word} ${name} <code>${uri}</code></div>`;
-const metric = (name, title, rank) => ({ name, title, rank, isNumber: true, value: (row) => row[name], cell: (row) => count(row[name]) });
+const metric = (name, title, rank) => ({
+  name,
+  title,
+  rank,
+  isNumber: true,
+  value: (row) => row[name],
+  cell: (row) => count(row[name]),
+});
 
 const STATUS = [
   {
     name: "state",
     title: "State",
     value: ({ state, status }) => state ?? status,
-    cell: ({ status, state = status, reason, warning }) => html`<${Badge} tone=${TONES[state]}>${state}<//> ${reason || warning}`,
+    cell: ({ status, state = status, reason, warning }) =>
+      html`<${Badge} tone=${TONES[state]}>${state}<//> ${reason || warning}`,
   },
   metric("forwarded", "Forwarded"),
   metric("backlog", "Backlog", 2),
   {
     ...metric("unconfirmed", "Unconfirmed", 2),
-    cell: ({ unconfirmed, oldest_unconfirmed_ms: ms }) => `${count(unconfirmed)}${ms >= 1000 ? ` for ${duration(ms)}` : ""}`,
+    cell: ({ unconfirmed, oldest_unconfirmed_ms: ms }) =>
+      `${count(unconfirmed)}${ms >= 1000 ? ` for ${duration(ms)}` : ""}`,
   },
   metric("unroutable", "Dropped", 3),
   metric("reconnects", "Reconnects", 3),
@@ -40,7 +53,11 @@ const STATUS = [
 const buttons = (of) => ({
   name: "actions",
   title: html`<span class="hidden">Actions</span>`,
-  cell: (row) => Object.entries(of(row)).map(([label, action]) => html`<button type="button" class="quiet" onClick=${() => ask(action)}>${label}</button>`),
+  cell: (row) =>
+    Object.entries(of(row)).map(
+      ([label, action]) =>
+        html`<button type="button" class="quiet" onClick=${() => ask(action)}>${label}</button>`,
+    ),
 });
 
 const restart = (what, segments, ctl) => ({
@@ -75,8 +92,17 @@ const SHOVELS = [
   },
   ...STATUS,
   buttons(({ vhost, name }) => ({
-    Restart: restart(`the shovel ${name}`, ["shovels", "vhost", vhost, name], ["-p", vhost, "restart_shovel", name]),
-    Delete: remove("shovel", "shovel", { vhost, name }, "What it has not moved stays in its source queue."),
+    Restart: restart(
+      `the shovel ${name}`,
+      ["shovels", "vhost", vhost, name],
+      ["-p", vhost, "restart_shovel", name],
+    ),
+    Delete: remove(
+      "shovel",
+      "shovel",
+      { vhost, name },
+      "What it has not moved stays in its source queue.",
+    ),
   })),
 ];
 
@@ -85,25 +111,52 @@ const LINKS = [
     name: "name",
     title: "Link",
     value: (row) => row[row.type],
-    cell: (row) => [named(`${row.type} ${row[row.type]}`, row.vhost), end("from", row.uri, row.upstream)],
+    cell: (row) => [
+      named(`${row.type} ${row[row.type]}`, row.vhost),
+      end("from", row.uri, row.upstream),
+    ],
   },
   ...STATUS,
   buttons(({ vhost, id, node, upstream }) => ({
-    Restart: restart(`this link to ${upstream}`, ["federation-links", "vhost", vhost, id, node || "any"], ["restart_federation_link", id]),
+    Restart: restart(
+      `this link to ${upstream}`,
+      ["federation-links", "vhost", vhost, id, node || "any"],
+      ["restart_federation_link", id],
+    ),
   })),
 ];
 
 const UPSTREAMS = [
-  { name: "name", title: "Upstream", value: ({ name }) => name, cell: ({ name, vhost }) => named(name, vhost) },
-  { name: "uri", title: "URI", cell: ({ value }) => html`<code>${[value?.uri ?? []].flat().map(withoutSecrets).join(" ")}</code>` },
+  {
+    name: "name",
+    title: "Upstream",
+    value: ({ name }) => name,
+    cell: ({ name, vhost }) => named(name, vhost),
+  },
+  {
+    name: "uri",
+    title: "URI",
+    cell: ({ value }) =>
+      html`<code>${[value?.uri ?? []].flat().map(withoutSecrets).join(" ")}</code>`,
+  },
   buttons((row) => ({
-    Delete: remove("upstream", UPSTREAM, row, "Its links end. Those of exchanges delete their queues at the upstream, with the messages in them."),
+    Delete: remove(
+      "upstream",
+      UPSTREAM,
+      row,
+      "Its links end. Those of exchanges delete their queues at the upstream, with the messages in them.",
+    ),
   })),
 ];
 
 /** Parses a form's further settings. Unlike those of policies, some are booleans. */
 const moreFrom = (text) =>
-  Object.fromEntries(Object.entries(settingsFrom(text)).map(([key, value]) => [key, ["true", "false"].includes(value) ? value === "true" : value]));
+  Object.fromEntries(
+    Object.entries(settingsFrom(text)).map(([key, value]) => [
+      key,
+      ["true", "false"].includes(value) ? value === "true" : value,
+    ]),
+  );
 
 /** A form that sets a runtime parameter. `value` turns the entered `fields` into its keys. */
 function Parameter({ title, noun, component, fields, start, hint, value, children }) {
@@ -127,7 +180,14 @@ function Parameter({ title, noun, component, fields, start, hint, value, childre
 
 const endFields = (side, word) => [
   { name: `${side}Uri`, label: `${word} URI (empty: this virtual host)`, hint: URI_HINT },
-  { name: `${side}Kind`, label: `${word} type`, options: [["queue", "queue"], ["exchange", "exchange"]] },
+  {
+    name: `${side}Kind`,
+    label: `${word} type`,
+    options: [
+      ["queue", "queue"],
+      ["exchange", "exchange"],
+    ],
+  },
   { name: `${side}Name`, label: `${word} name`, isRequired: true },
 ];
 
@@ -137,7 +197,11 @@ const endKeys = (side, values) => ({
 });
 
 export function Bridges() {
-  const polls = [usePoll("shovels"), usePoll("federation-links"), usePoll(`parameters/${UPSTREAM}`)];
+  const polls = [
+    usePoll("shovels"),
+    usePoll("federation-links"),
+    usePoll(`parameters/${UPSTREAM}`),
+  ];
   const awaited = polls.find(({ value }) => !value.data);
   if (awaited || !vhosts.value) return html`<${Awaiting} state=${awaited ?? polls[0]} />`;
   const [shovels, links, upstreams] = polls.map(({ value }) => value.data.filter(isShown));

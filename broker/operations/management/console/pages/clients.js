@@ -28,7 +28,8 @@ const State = ({ state, reason }) =>
   html`<${Badge} tone=${STATES[state] ?? ""}>${state}<//>${reason && html` <small class="muted">${REASONS[reason] ?? reason}</small>`}`;
 
 const isMqtt = (connection) => connection.protocol.includes("MQTT");
-const ownName = (connection) => connection.user_provided_name || (isMqtt(connection) && connection.client_properties.client_id);
+const ownName = (connection) =>
+  connection.user_provided_name || (isMqtt(connection) && connection.client_properties.client_id);
 
 /** The client's own name for the connection, and its addresses. */
 const Client = ({ connection }) =>
@@ -36,31 +37,128 @@ const Client = ({ connection }) =>
     ${ownName(connection) && html`<small class="muted">${connection.name}</small>`}`;
 
 const CONNECTIONS = [
-  { name: "name", title: "Client", cell: (connection) => html`<span class="name"><${Client} connection=${connection} /></span>` },
-  { name: "state", title: "State", cell: ({ state, flow_reason }) => html`<${State} state=${state} reason=${flow_reason} />` },
+  {
+    name: "name",
+    title: "Client",
+    cell: (connection) => html`<span class="name"><${Client} connection=${connection} /></span>`,
+  },
+  {
+    name: "state",
+    title: "State",
+    cell: ({ state, flow_reason }) => html`<${State} state=${state} reason=${flow_reason} />`,
+  },
   { name: "user", title: "User", rank: 2, cell: ({ user }) => user },
   { name: "vhost", title: "Virtual host", rank: 3, cell: ({ vhost }) => vhost },
   { name: "protocol", title: "Protocol", rank: 3, cell: ({ protocol }) => protocol },
-  { name: "channels", title: "Channels", rank: 2, isNumber: true, cell: ({ channels }) => count(channels) },
-  { name: "recv_oct_details.rate", title: "Sends", rank: 2, isNumber: true, cell: (row) => `${bytes(row.recv_oct_details.rate)}/s` },
-  { name: "send_oct_details.rate", title: "Receives", rank: 2, isNumber: true, cell: (row) => `${bytes(row.send_oct_details.rate)}/s` },
-  { name: "client", title: "Library", isSortable: false, rank: 3, cell: ({ client_properties: { product, version } }) => [product, version].filter((text) => typeof text === "string").join(" ") },
+  {
+    name: "channels",
+    title: "Channels",
+    rank: 2,
+    isNumber: true,
+    cell: ({ channels }) => count(channels),
+  },
+  {
+    name: "recv_oct_details.rate",
+    title: "Sends",
+    rank: 2,
+    isNumber: true,
+    cell: (row) => `${bytes(row.recv_oct_details.rate)}/s`,
+  },
+  {
+    name: "send_oct_details.rate",
+    title: "Receives",
+    rank: 2,
+    isNumber: true,
+    cell: (row) => `${bytes(row.send_oct_details.rate)}/s`,
+  },
+  {
+    name: "client",
+    title: "Library",
+    isSortable: false,
+    rank: 3,
+    cell: ({ client_properties: { product, version } }) =>
+      [product, version].filter((text) => typeof text === "string").join(" "),
+  },
   { name: "node", title: "Node", rank: 3, cell: ({ node }) => node },
-  { name: "connected_at", title: "Since", rank: 3, isNumber: true, cell: (row) => duration(Date.now() - row.connected_at) },
+  {
+    name: "connected_at",
+    title: "Since",
+    rank: 3,
+    isNumber: true,
+    cell: (row) => duration(Date.now() - row.connected_at),
+  },
 ];
 
 const CHANNELS = [
-  { name: "name", title: "Channel", cell: (row) => html`<${Link} class="name" at=${["connections", row.connection_details.name]}>${row.name}<//>` },
-  { name: "consumer_count", title: "Consumers", isNumber: true, value: (row) => row.consumer_count, cell: (row) => count(row.consumer_count) },
-  { name: "messages_unacknowledged", title: "Unacked", isNumber: true, value: (row) => row.messages_unacknowledged, cell: (row) => count(row.messages_unacknowledged) },
-  { name: "prefetch_count", title: "Prefetch", rank: 2, isNumber: true, value: (row) => row.prefetch_count, cell: (row) => (row.prefetch_count ? count(row.prefetch_count) : "no limit") },
-  { name: "messages_unconfirmed", title: "Unconfirmed", rank: 2, isNumber: true, value: (row) => row.messages_unconfirmed, cell: (row) => (row.confirm ? count(row.messages_unconfirmed) : "–") },
-  { name: "message_stats.publish_details.rate", title: "Publishes", rank: 2, isNumber: true, value: (row) => row.message_stats?.publish_details?.rate ?? 0, cell: (row) => rate(row.message_stats?.publish_details?.rate) },
-  { name: "message_stats.deliver_get_details.rate", title: "Deliveries", rank: 2, isNumber: true, value: (row) => row.message_stats?.deliver_get_details?.rate ?? 0, cell: (row) => rate(row.message_stats?.deliver_get_details?.rate) },
+  {
+    name: "name",
+    title: "Channel",
+    cell: (row) =>
+      html`<${Link} class="name" at=${["connections", row.connection_details.name]}>${row.name}<//>`,
+  },
+  {
+    name: "consumer_count",
+    title: "Consumers",
+    isNumber: true,
+    value: (row) => row.consumer_count,
+    cell: (row) => count(row.consumer_count),
+  },
+  {
+    name: "messages_unacknowledged",
+    title: "Unacked",
+    isNumber: true,
+    value: (row) => row.messages_unacknowledged,
+    cell: (row) => count(row.messages_unacknowledged),
+  },
+  {
+    name: "prefetch_count",
+    title: "Prefetch",
+    rank: 2,
+    isNumber: true,
+    value: (row) => row.prefetch_count,
+    cell: (row) => (row.prefetch_count ? count(row.prefetch_count) : "no limit"),
+  },
+  {
+    name: "messages_unconfirmed",
+    title: "Unconfirmed",
+    rank: 2,
+    isNumber: true,
+    value: (row) => row.messages_unconfirmed,
+    cell: (row) => (row.confirm ? count(row.messages_unconfirmed) : "–"),
+  },
+  {
+    name: "message_stats.publish_details.rate",
+    title: "Publishes",
+    rank: 2,
+    isNumber: true,
+    value: (row) => row.message_stats?.publish_details?.rate ?? 0,
+    cell: (row) => rate(row.message_stats?.publish_details?.rate),
+  },
+  {
+    name: "message_stats.deliver_get_details.rate",
+    title: "Deliveries",
+    rank: 2,
+    isNumber: true,
+    value: (row) => row.message_stats?.deliver_get_details?.rate ?? 0,
+    cell: (row) => rate(row.message_stats?.deliver_get_details?.rate),
+  },
 ];
 
-const metric = (name, title, rank) => ({ name, title, rank, isNumber: true, value: (row) => row[name], cell: (row) => count(row[name]) });
-const label = (name, title, rank, absent) => ({ name, title, rank, value: (row) => row[name], cell: (row) => html`<span class="name">${row[name] ?? absent}</span>` });
+const metric = (name, title, rank) => ({
+  name,
+  title,
+  rank,
+  isNumber: true,
+  value: (row) => row[name],
+  cell: (row) => count(row[name]),
+});
+const label = (name, title, rank, absent) => ({
+  name,
+  title,
+  rank,
+  value: (row) => row[name],
+  cell: (row) => html`<span class="name">${row[name] ?? absent}</span>`,
+});
 
 const SESSIONS = [
   label("channel_number", "Session"),
@@ -68,37 +166,84 @@ const SESSIONS = [
   metric("incoming_window", "Node's window", 2),
   metric("remote_incoming_window", "Client's window", 2),
 ];
-const LINK = [label("link_name", "Link", 3), metric("channel_number", "Session", 3), metric("credit", "Credit"), metric("delivery_count", "Deliveries", 2)];
-const INCOMING = [label("target_address", "Target", 1, "named by each message"), ...LINK, metric("unconfirmed_messages", "Unconfirmed", 2)];
+const LINK = [
+  label("link_name", "Link", 3),
+  metric("channel_number", "Session", 3),
+  metric("credit", "Credit"),
+  metric("delivery_count", "Deliveries", 2),
+];
+const INCOMING = [
+  label("target_address", "Target", 1, "named by each message"),
+  ...LINK,
+  metric("unconfirmed_messages", "Unconfirmed", 2),
+];
 const OUTGOING = [
   label("source_address", "Source"),
   ...LINK,
-  { name: "filter", title: "Filters", rank: 2, cell: ({ filter }) => html`<span class="name">${filter.map(({ name, value }) => `${name}: ${JSON.stringify(value)}`).join(", ")}</span>` },
+  {
+    name: "filter",
+    title: "Filters",
+    rank: 2,
+    cell: ({ filter }) =>
+      html`<span class="name">${filter.map(({ name, value }) => `${name}: ${JSON.stringify(value)}`).join(", ")}</span>`,
+  },
 ];
 
 function SessionsOf({ name }) {
   const state = usePoll(path(["connections", name, "sessions"]));
   const sessions = state.value.data;
   if (!sessions) return html`<${Awaiting} state=${state} />`;
-  const links = (field) => sessions.flatMap((session) => session[field].map((link) => ({ ...link, channel_number: session.channel_number })));
+  const links = (field) =>
+    sessions.flatMap((session) =>
+      session[field].map((link) => ({ ...link, channel_number: session.channel_number })),
+    );
   const card = (title, columns, rows) =>
     html`<${Card} title=${title}><${Table} caption=${title} columns=${columns} rows=${rows} keyOf=${(row) => `${row.channel_number} ${row.handle}`} /><//>`;
-  return [card("Sessions", SESSIONS, sessions), card("Publishing links", INCOMING, links("incoming_links")), card("Consuming links", OUTGOING, links("outgoing_links"))];
+  return [
+    card("Sessions", SESSIONS, sessions),
+    card("Publishing links", INCOMING, links("incoming_links")),
+    card("Consuming links", OUTGOING, links("outgoing_links")),
+  ];
 }
 
 function ChannelsOf({ name }) {
   const state = usePoll(path(["connections", name, "channels"]));
   return html`<${Card} title="Channels">
-    ${state.value.data
-      ? html`<${Table} caption="Channels" columns=${CHANNELS} rows=${state.value.data} keyOf=${(row) => row.name} empty="It has no channel." />`
-      : html`<${Awaiting} state=${state} />`}
+    ${
+      state.value.data
+        ? html`<${Table} caption="Channels" columns=${CHANNELS} rows=${state.value.data} keyOf=${(row) => row.name} empty="It has no channel." />`
+        : html`<${Awaiting} state=${state} />`
+    }
   <//>`;
 }
 
 /** A list that the node searches, sorts and cuts into pages. */
-export function Listed({ title, of, ofVhost = (vhost) => ["vhosts", vhost, of], columns, one, hint = "Address or port", keyOf = (row) => row.name, defaults }) {
-  const { search = "", sort = "", reverse = "", page = "1", vhost } = { ...defaults, ...route.value.parameters };
-  const state = usePoll(path(vhost ? ofVhost(vhost) : [of], { page, page_size: SCREEN, name: search, sort, sort_reverse: reverse }));
+export function Listed({
+  title,
+  of,
+  ofVhost = (vhost) => ["vhosts", vhost, of],
+  columns,
+  one,
+  hint = "Address or port",
+  keyOf = (row) => row.name,
+  defaults,
+}) {
+  const {
+    search = "",
+    sort = "",
+    reverse = "",
+    page = "1",
+    vhost,
+  } = { ...defaults, ...route.value.parameters };
+  const state = usePoll(
+    path(vhost ? ofVhost(vhost) : [of], {
+      page,
+      page_size: SCREEN,
+      name: search,
+      sort,
+      sort_reverse: reverse,
+    }),
+  );
   const { data, error } = state.value;
   const turn = (by) => () => adjust({ page: Number(page) + by });
   return html`<${Page} title=${title} aside=${data && html`<span class="muted" role="status">${many(data.filtered_count, one)}</span>`}>
@@ -107,17 +252,21 @@ export function Listed({ title, of, ofVhost = (vhost) => ["vhosts", vhost, of], 
         onInput=${(event) => adjust({ search: event.target.value, page: "" })} />
     </form>
     <${Failure} error=${error} />
-    ${!data
-      ? !error && html`<${Awaiting} state=${state} />`
-      : html`<${Table} caption=${title} columns=${columns} rows=${data.items} query=${state.value.where} keyOf=${keyOf} sort=${sort} isReversed=${reverse === "true"}
+    ${
+      !data
+        ? !error && html`<${Awaiting} state=${state} />`
+        : html`<${Table} caption=${title} columns=${columns} rows=${data.items} query=${state.value.where} keyOf=${keyOf} sort=${sort} isReversed=${reverse === "true"}
             onSort=${(name, isReversed) => adjust({ sort: name, reverse: isReversed, page: "" })}
             empty=${search ? `No ${one} matches.` : `There are no ${one}s.`} />
-          ${data.page_count > 1 &&
-          html`<nav class="pager" aria-label="Pages of the list">
+          ${
+            data.page_count > 1 &&
+            html`<nav class="pager" aria-label="Pages of the list">
             <button type="button" disabled=${data.page <= 1} onClick=${turn(-1)}>Previous</button>
             <span>Page ${count(data.page)} of ${count(data.page_count)}</span>
             <button type="button" disabled=${data.page >= data.page_count} onClick=${turn(1)}>Next</button>
-          </nav>`}`}
+          </nav>`
+          }`
+    }
   <//>`;
 }
 
@@ -156,19 +305,30 @@ function Connection({ name }) {
           ["User", connection.user],
           ["Virtual host", connection.vhost],
           ["Since", date(connection.connected_at)],
-          ["Encrypted", connection.ssl ? `${connection.ssl_protocol} ${connection.ssl_cipher}` : "no"],
+          [
+            "Encrypted",
+            connection.ssl ? `${connection.ssl_protocol} ${connection.ssl_cipher}` : "no",
+          ],
           ["Heartbeat", connection.timeout ? `${connection.timeout} s` : "none"],
-          ["Sends", `${bytes(connection.recv_oct_details.rate)}/s, ${bytes(connection.recv_oct)} in all`],
-          ["Receives", `${bytes(connection.send_oct_details.rate)}/s, ${bytes(connection.send_oct)} in all`],
+          [
+            "Sends",
+            `${bytes(connection.recv_oct_details.rate)}/s, ${bytes(connection.recv_oct)} in all`,
+          ],
+          [
+            "Receives",
+            `${bytes(connection.send_oct_details.rate)}/s, ${bytes(connection.send_oct)} in all`,
+          ],
         ]} />
       <//>
       <${Card} title="Client properties">
         <${Facts} of=${Object.entries(properties).map(([key, value]) => [key, text(value)])} />
       <//>
     </div>
-    ${isMqtt(connection)
-      ? html`<p><${Link} at=${["mqtt", "sessions"]} with=${{ vhost: connection.vhost, prefix: properties.client_id }}>Its session and subscriptions<//></p>`
-      : html`<${connection.protocol === "AMQP 1-0" ? SessionsOf : ChannelsOf} name=${name} />`}
+    ${
+      isMqtt(connection)
+        ? html`<p><${Link} at=${["mqtt", "sessions"]} with=${{ vhost: connection.vhost, prefix: properties.client_id }}>Its session and subscriptions<//></p>`
+        : html`<${connection.protocol === "AMQP 1-0" ? SessionsOf : ChannelsOf} name=${name} />`
+    }
   <//>`;
 }
 
@@ -177,4 +337,5 @@ export default function Connections({ names }) {
   return html`<${Listed} title="Connections" of="connections" columns=${CONNECTIONS} one="connection" />`;
 }
 
-export const Channels = () => html`<${Listed} title="Channels" of="channels" columns=${CHANNELS} one="channel" />`;
+export const Channels = () =>
+  html`<${Listed} title="Channels" of="channels" columns=${CHANNELS} one="channel" />`;

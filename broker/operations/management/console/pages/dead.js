@@ -53,7 +53,9 @@ function useGroups(vhost, name, messages) {
       let groups = [];
       let scanned = 0;
       try {
-        for await (const part of current === scannedVersion ? [] : scanOrigins(vhost, name, controller.signal)) {
+        for await (const part of current === scannedVersion
+          ? []
+          : scanOrigins(vhost, name, controller.signal)) {
           groups = merged(groups, part.groups);
           scanned += part.scanned;
           const isDone = part.next === null;
@@ -106,10 +108,12 @@ function DeadLetters({ queue: { vhost, name, messages, sources, source_count: so
   </div>`;
   return html`<${Card} title=${title} aside=${aside}>
     <${Failure} error=${error} />
-    ${groups?.length > 0 &&
-    html`<ul class="groups">
+    ${
+      groups?.length > 0 &&
+      html`<ul class="groups">
       ${groups.toSorted((one, other) => other.count - one.count).map((group) => html`<${Group} key=${JSON.stringify(group.origin)} vhost=${vhost} name=${name} group=${group} />`)}
-    </ul>`}
+    </ul>`
+    }
     ${groups && !isDone && html`<p class="muted" role="status">Scanned ${many(scanned, "message")} so far …</p>`}
     ${isDone && groups.length === 0 && html`<${Empty}>Empty.<//>`}
   <//>`;
@@ -128,32 +132,57 @@ const discard = ({ id, vhost, name }) =>
   });
 
 const ENDED = [
-  { name: "name", title: "Queue", cell: ({ vhost, name }) => html`<span class="name">${name}</span><small class="muted">in ${vhost}</small>` },
-  { name: "messages", title: "On their way", isNumber: true, cell: (queue) => metric(queue, "messages") },
+  {
+    name: "name",
+    title: "Queue",
+    cell: ({ vhost, name }) =>
+      html`<span class="name">${name}</span><small class="muted">in ${vhost}</small>`,
+  },
+  {
+    name: "messages",
+    title: "On their way",
+    isNumber: true,
+    cell: (queue) => metric(queue, "messages"),
+  },
   {
     name: "discard",
     title: html`<span class="hidden">Discard</span>`,
-    cell: (queue) => isAdministrator.value && html`<button type="button" class="quiet" onClick=${() => discard(queue)}>Discard</button>`,
+    cell: (queue) =>
+      isAdministrator.value &&
+      html`<button type="button" class="quiet" onClick=${() => discard(queue)}>Discard</button>`,
   },
 ];
 
 function Ended() {
   const rows = usePoll("warren/ended-queues").value.data?.filter(isShown) ?? [];
-  return rows.length > 0 && html`<${Card} title="Deleted queues that still hand on dead letters">
+  return (
+    rows.length > 0 &&
+    html`<${Card} title="Deleted queues that still hand on dead letters">
     <${Table} caption="Ended queues" columns=${ENDED} rows=${rows.slice(0, 500)} keyOf=${({ id }) => id} />
-  <//>`;
+  <//>`
+  );
 }
 
 export default function Dead() {
   const state = usePoll("warren/dead-letters");
-  const queues = (state.value.data ?? []).filter(isShown).filter(({ vhost, name }) => may("read", vhost, name)).sort((one, other) => other.messages - one.messages);
+  const queues = (state.value.data ?? [])
+    .filter(isShown)
+    .filter(({ vhost, name }) => may("read", vhost, name))
+    .sort((one, other) => other.messages - one.messages);
   return html`<${Page} title="Dead letters">
     <${Replays} />
     <${Ended} />
-    ${!state.value.data
-      ? html`<${Awaiting} state=${state} />`
-      : queues.length === 0
-        ? html`<${Empty}>There are no dead-letter queues that you can read. Set dead-letter-exchange on a queue or in a policy to keep messages that expire, overflow or are rejected.<//>`
-        : queues.slice(0, 50).map((queue) => html`<${DeadLetters} key=${`${queue.vhost}\n${queue.name}`} queue=${queue} />`)}
+    ${
+      !state.value.data
+        ? html`<${Awaiting} state=${state} />`
+        : queues.length === 0
+          ? html`<${Empty}>There are no dead-letter queues that you can read. Set dead-letter-exchange on a queue or in a policy to keep messages that expire, overflow or are rejected.<//>`
+          : queues
+              .slice(0, 50)
+              .map(
+                (queue) =>
+                  html`<${DeadLetters} key=${`${queue.vhost}\n${queue.name}`} queue=${queue} />`,
+              )
+    }
   <//>`;
 }

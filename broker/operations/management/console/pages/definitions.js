@@ -17,12 +17,25 @@ const enable = (name) =>
   });
 
 const FLAGS = [
-  { name: "name", title: "Feature", value: ({ name }) => name, cell: ({ name, desc }) => html`<span class="name">${name}</span><small class="muted">${desc}</small>` },
-  { name: "state", title: "State", value: ({ state }) => state, cell: ({ state }) => html`<${Badge} tone=${state === "enabled" ? "good" : "warn"}>${state}<//>` },
+  {
+    name: "name",
+    title: "Feature",
+    value: ({ name }) => name,
+    cell: ({ name, desc }) =>
+      html`<span class="name">${name}</span><small class="muted">${desc}</small>`,
+  },
+  {
+    name: "state",
+    title: "State",
+    value: ({ state }) => state,
+    cell: ({ state }) => html`<${Badge} tone=${state === "enabled" ? "good" : "warn"}>${state}<//>`,
+  },
   {
     name: "enable",
     title: html`<span class="hidden">Enable</span>`,
-    cell: ({ name, state }) => state === "disabled" && html`<button type="button" class="quiet" onClick=${() => enable(name)}>Enable</button>`,
+    cell: ({ name, state }) =>
+      state === "disabled" &&
+      html`<button type="button" class="quiet" onClick=${() => enable(name)}>Enable</button>`,
   },
 ];
 

@@ -17,21 +17,51 @@ const flow = (name) => (row) => row.message_stats?.[`${name}_details`]?.rate ?? 
 const unroutable = (row) => flow("return_unroutable")(row) + flow("drop_unroutable")(row);
 
 const EXCHANGES = [
-  { name: "name", title: "Name", cell: ({ vhost, name }) => html`<${Named} kind="exchanges" vhost=${vhost} name=${name} />` },
-  { name: "type", title: "Type", cell: ({ type, internal }) => html`${type}${internal && html` <${Badge}>internal<//>`}` },
+  {
+    name: "name",
+    title: "Name",
+    cell: ({ vhost, name }) => html`<${Named} kind="exchanges" vhost=${vhost} name=${name} />`,
+  },
+  {
+    name: "type",
+    title: "Type",
+    cell: ({ type, internal }) => html`${type}${internal && html` <${Badge}>internal<//>`}`,
+  },
   { name: "policy", title: "Policy", rank: 3, cell: ({ policy }) => policy },
-  { name: "message_stats.publish_in_details.rate", title: "In", isNumber: true, cell: (row) => rate(flow("publish_in")(row)) },
-  { name: "message_stats.publish_out_details.rate", title: "Out", rank: 2, isNumber: true, cell: (row) => rate(flow("publish_out")(row)) },
+  {
+    name: "message_stats.publish_in_details.rate",
+    title: "In",
+    isNumber: true,
+    cell: (row) => rate(flow("publish_in")(row)),
+  },
+  {
+    name: "message_stats.publish_out_details.rate",
+    title: "Out",
+    rank: 2,
+    isNumber: true,
+    cell: (row) => rate(flow("publish_out")(row)),
+  },
   {
     name: "message_stats.drop_unroutable_details.rate",
     title: "Unroutable",
     rank: 2,
     isNumber: true,
-    cell: (row) => (unroutable(row) > 0 ? html`<${Badge} tone="bad">${rate(unroutable(row))}<//>` : "–"),
+    cell: (row) =>
+      unroutable(row) > 0 ? html`<${Badge} tone="bad">${rate(unroutable(row))}<//>` : "–",
   },
 ];
 
-const TYPES = ["direct", "fanout", "topic", "headers", "x-consistent-hash", "x-delayed-message", "x-message-deduplication", "x-random", "x-recent-history"];
+const TYPES = [
+  "direct",
+  "fanout",
+  "topic",
+  "headers",
+  "x-consistent-hash",
+  "x-delayed-message",
+  "x-message-deduplication",
+  "x-random",
+  "x-recent-history",
+];
 
 /** Declares an exchange. */
 function New({ vhosts }) {
@@ -45,7 +75,13 @@ function New({ vhosts }) {
       { name: "name", label: "Name", isRequired: true },
       vhostField(vhosts),
       { name: "type", label: "Type", options: TYPES.map((type) => [type, type]) },
-      { name: "settings", label: "Arguments, one per line", type: "lines", isWide: true, hint: "alternate-exchange: unrouted" },
+      {
+        name: "settings",
+        label: "Arguments, one per line",
+        type: "lines",
+        isWide: true,
+        hint: "alternate-exchange: unrouted",
+      },
     ]}
     request=${({ name, vhost, type, settings }) => ["PUT", path(["exchanges", vhost, name]), { type, durable: true, arguments: settingsFrom(settings) }]}
     ctl=${({ name, vhost, type, settings }) => asUser(vhost, "declare_exchange", [name], { type, arguments: settingsFrom(settings) })}
@@ -54,13 +90,23 @@ function New({ vhosts }) {
 
 function Exchanges() {
   const { search = "", sort = "", reverse = "", page = "1", vhost } = route.value.parameters;
-  const state = usePoll(path(vhost ? ["exchanges", vhost] : ["exchanges"], { page, page_size: 100, name: search, sort, sort_reverse: reverse }));
+  const state = usePoll(
+    path(vhost ? ["exchanges", vhost] : ["exchanges"], {
+      page,
+      page_size: 100,
+      name: search,
+      sort,
+      sort_reverse: reverse,
+    }),
+  );
   const { data, error } = state.value;
   const vhosts = shownVhosts.value.filter((name) => canDeclare(name));
   const isNew = Boolean(route.value.parameters.new);
   const aside = html`${data && html`<span class="muted" role="status">${many(data.filtered_count, "exchange")}</span>`}
-    ${vhosts.length > 0 &&
-    html`<button type="button" aria-expanded=${isNew} onClick=${() => adjust({ new: isNew ? "" : true })}>New exchange</button>`}`;
+    ${
+      vhosts.length > 0 &&
+      html`<button type="button" aria-expanded=${isNew} onClick=${() => adjust({ new: isNew ? "" : true })}>New exchange</button>`
+    }`;
   return html`<${Page} title="Exchanges" aside=${aside}>
     ${isNew && html`<${New} vhosts=${vhosts} />`}
     <form class="filters" role="search" onSubmit=${(event) => event.preventDefault()}>
@@ -68,17 +114,21 @@ function Exchanges() {
         onInput=${(event) => adjust({ search: event.target.value, page: "" })} />
     </form>
     <${Failure} error=${error} />
-    ${data
-      ? html`<${Table} caption="Exchanges" columns=${EXCHANGES} rows=${data.items} query=${state.value.where} keyOf=${(row) => `${row.vhost}\n${row.name}`} sort=${sort}
+    ${
+      data
+        ? html`<${Table} caption="Exchanges" columns=${EXCHANGES} rows=${data.items} query=${state.value.where} keyOf=${(row) => `${row.vhost}\n${row.name}`} sort=${sort}
           isReversed=${reverse === "true"} onSort=${(name, isReversed) => adjust({ sort: name, reverse: isReversed ? "true" : "", page: "" })}
           empty="No exchange matches." />
-        ${data.page_count > 1 &&
-        html`<nav class="pager" aria-label="Pages of the list">
+        ${
+          data.page_count > 1 &&
+          html`<nav class="pager" aria-label="Pages of the list">
           <button type="button" disabled=${data.page <= 1} onClick=${() => adjust({ page: data.page - 1 })}>Previous</button>
           <span>Page ${data.page} of ${data.page_count}</span>
           <button type="button" disabled=${data.page >= data.page_count} onClick=${() => adjust({ page: data.page + 1 })}>Next</button>
-        </nav>`}`
-      : !error && html`<${Awaiting} state=${state} />`}
+        </nav>`
+        }`
+        : !error && html`<${Awaiting} state=${state} />`
+    }
   <//>`;
 }
 
@@ -108,11 +158,27 @@ const BINDINGS = [
           text: `Messages with the key '${row.routing_key}' no longer go from ${row.source} to ${row.destination}.`,
           button: "Delete binding",
           isDangerous: true,
-          request: ["DELETE", path(["bindings", row.vhost, "e", row.source, kind, row.destination, row.properties_key])],
+          request: [
+            "DELETE",
+            path([
+              "bindings",
+              row.vhost,
+              "e",
+              row.source,
+              kind,
+              row.destination,
+              row.properties_key,
+            ]),
+          ],
           ctl: bindingCommand("delete", row),
           done: "The binding was deleted.",
         });
-      return row.source && may("read", row.vhost, row.source) && may("write", row.vhost, row.destination) && html`<button type="button" class="quiet" onClick=${remove}>Delete</button>`;
+      return (
+        row.source &&
+        may("read", row.vhost, row.source) &&
+        may("write", row.vhost, row.destination) &&
+        html`<button type="button" class="quiet" onClick=${remove}>Delete</button>`
+      );
     },
   },
 ];
@@ -128,7 +194,13 @@ function Bind({ vhost, name }) {
       text: `Messages with the key '${key}' will go to ${queue} as well.`,
       button: "Bind",
       request: ["POST", path(["bindings", vhost, "e", name, "q", queue]), { routing_key: key }],
-      ctl: bindingCommand("declare", { vhost, source: name, destination_type: "queue", destination: queue, routing_key: key }),
+      ctl: bindingCommand("declare", {
+        vhost,
+        source: name,
+        destination_type: "queue",
+        destination: queue,
+        routing_key: key,
+      }),
       done: `${queue} was bound.`,
     });
   };
@@ -175,17 +247,24 @@ function Exchange({ vhost, name }) {
           ["Unroutable", rate(unroutable(exchange))],
           ["Durability", exchange.durable ? "durable" : "transient"],
           ["Policy", exchange.policy],
-          ["Arguments", Object.keys(exchange.arguments).length > 0 && html`<code>${JSON.stringify(exchange.arguments)}</code>`],
+          [
+            "Arguments",
+            Object.keys(exchange.arguments).length > 0 &&
+              html`<code>${JSON.stringify(exchange.arguments)}</code>`,
+          ],
         ].map(([label, value]) => [label, value === false ? "" : value])} />
       <//>
       <${Card} title="Bindings" class="wide">
         ${name && may("read", vhost, name) && canWrite(vhost) && html`<${Bind} vhost=${vhost} name=${name} />`}
         ${bound.value.data?.length > 500 && html`<p class="muted">The first 500 of ${many(bound.value.data.length, "binding")}.</p>`}
-        ${!name ? html`<${Empty}>The default exchange routes each message to the queue that its routing key names.<//>`
-          : bound.value.data
-          ? html`<${Table} caption="Bindings" columns=${BINDINGS} rows=${bound.value.data.slice(0, 500)} keyOf=${(row) => `${row.destination_type}\n${row.destination}\n${row.properties_key}`}
+        ${
+          !name
+            ? html`<${Empty}>The default exchange routes each message to the queue that its routing key names.<//>`
+            : bound.value.data
+              ? html`<${Table} caption="Bindings" columns=${BINDINGS} rows=${bound.value.data.slice(0, 500)} keyOf=${(row) => `${row.destination_type}\n${row.destination}\n${row.properties_key}`}
               empty="Nothing is bound: what is published here is dropped." />`
-          : html`<${Awaiting} state=${bound} />`}
+              : html`<${Awaiting} state=${bound} />`
+        }
       <//>
     </div>
     <${Balance} of=${exchange} />
@@ -195,5 +274,7 @@ function Exchange({ vhost, name }) {
 }
 
 export default function Pages({ names }) {
-  return names.length > 0 ? html`<${Exchange} vhost=${names[0]} name=${names[1] ?? ""} />` : html`<${Exchanges} />`;
+  return names.length > 0
+    ? html`<${Exchange} vhost=${names[0]} name=${names[1] ?? ""} />`
+    : html`<${Exchanges} />`;
 }

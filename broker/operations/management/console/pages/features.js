@@ -5,7 +5,11 @@ import { bytes, count, duration, many } from "../format.js";
 const lengthLimit = ({ "max-length": length, "max-length-bytes": size, overflow }) =>
   `Length limit: ${[length >= 0 && many(length, "message"), size >= 0 && bytes(size), overflow].filter(Boolean).join(", ")}`;
 
-const deadLetters = ({ "dead-letter-exchange": exchange, "dead-letter-routing-key": key, "dead-letter-strategy": strategy }) =>
+const deadLetters = ({
+  "dead-letter-exchange": exchange,
+  "dead-letter-routing-key": key,
+  "dead-letter-strategy": strategy,
+}) =>
   `Dead letters go to ${exchange ? `exchange ${exchange}` : "the default exchange"}${key ? ` with routing key ${key}` : ""}, ${strategy}`;
 
 /** Each badge's label, the features that it stands for, and its description from the first one's value and all features. */
@@ -15,21 +19,49 @@ const BADGES = [
   ["auto-delete", ["auto-delete"], () => "Auto-delete: ends with its last consumer"],
   ["expires", ["expires"], (ms) => `Expires when unused for ${duration(ms)}`],
   ["TTL", ["message-ttl"], (ms) => `Message TTL: ${duration(ms)}`],
-  ["max age", ["max-age"], (age) => `Maximum age of messages: ${duration(1000 * parseInt(age, 10))}`],
+  [
+    "max age",
+    ["max-age"],
+    (age) => `Maximum age of messages: ${duration(1000 * parseInt(age, 10))}`,
+  ],
   ["limit", ["max-length", "max-length-bytes"], (_, all) => lengthLimit(all)],
   ["DLX", ["dead-letter-exchange"], (_, all) => deadLetters(all)],
   ["priority", ["max-priority"], (max) => `Priorities: up to ${max}`],
   ["single active", ["single-active-consumer"], () => "Single active consumer"],
-  ["delivery limit", ["delivery-limit"], (limit) => `Delivery limit: ${limit === null ? "none" : count(limit)}`],
-  ["retry", ["delayed-retry-min"], (ms, all) => `Delayed retry: after ${duration(ms)}, at most ${duration(all["delayed-retry-max"])}`],
+  [
+    "delivery limit",
+    ["delivery-limit"],
+    (limit) => `Delivery limit: ${limit === null ? "none" : count(limit)}`,
+  ],
+  [
+    "retry",
+    ["delayed-retry-min"],
+    (ms, all) =>
+      `Delayed retry: after ${duration(ms)}, at most ${duration(all["delayed-retry-max"])}`,
+  ],
   ["timeout", ["consumer-timeout"], (ms) => `Consumer timeout: ${duration(ms)}`],
-  ["dedup", ["message-deduplication"], (_, { "cache-ttl": ms }) => `Duplicate messages are dropped${ms ? ` for ${duration(ms)}` : ""}`],
-  ["groups", ["message-group-by"], (by, { "message-group-concurrency": most }) => `Message groups by ${by}: ${most ? count(most) : "any number"} of each at a time`],
+  [
+    "dedup",
+    ["message-deduplication"],
+    (_, { "cache-ttl": ms }) => `Duplicate messages are dropped${ms ? ` for ${duration(ms)}` : ""}`,
+  ],
+  [
+    "groups",
+    ["message-group-by"],
+    (by, { "message-group-concurrency": most }) =>
+      `Message groups by ${by}: ${most ? count(most) : "any number"} of each at a time`,
+  ],
 ];
 
 /** The badges for a queue's `features`. Screen readers read the description instead of the label. */
 export const badges = (features = {}) =>
-  BADGES.filter(([, names]) => names.some((name) => name in features)).map(([label, [name], describe]) => {
-    const text = describe(features[name], features);
-    return h("span", { key: label, class: "badge feature", role: "img", title: text, "aria-label": text }, label);
-  });
+  BADGES.filter(([, names]) => names.some((name) => name in features)).map(
+    ([label, [name], describe]) => {
+      const text = describe(features[name], features);
+      return h(
+        "span",
+        { key: label, class: "badge feature", role: "img", title: text, "aria-label": text },
+        label,
+      );
+    },
+  );

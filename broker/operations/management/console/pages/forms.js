@@ -11,7 +11,9 @@ import { Same } from "../actions.js";
  * input is kept if the node refuses the change.
  */
 export function Form({ title, fields, start = {}, button, request, ctl, done, children }) {
-  const empty = Object.fromEntries(fields.map((field) => [field.name, start[field.name] ?? field.start ?? ""]));
+  const empty = Object.fromEntries(
+    fields.map((field) => [field.name, start[field.name] ?? field.start ?? ""]),
+  );
   const values = useSignal(empty);
   const error = useSignal(null);
   const set = (name) => (event) => (values.value = { ...values.value, [name]: event.target.value });
@@ -34,9 +36,16 @@ export function Form({ title, fields, start = {}, button, request, ctl, done, ch
     }
   };
   const input = ({ name, type = "text", hint, options, isRequired }) => {
-    const shared = { value: values.value[name], onInput: set(name), required: isRequired, placeholder: hint };
-    if (options) return html`<select ...${shared}>${options.map(([value, text]) => html`<option key=${value} value=${value}>${text}</option>`)}</select>`;
-    if (type === "lines") return html`<textarea class="code" rows="4" spellcheck=${false} ...${shared}></textarea>`;
+    const shared = {
+      value: values.value[name],
+      onInput: set(name),
+      required: isRequired,
+      placeholder: hint,
+    };
+    if (options)
+      return html`<select ...${shared}>${options.map(([value, text]) => html`<option key=${value} value=${value}>${text}</option>`)}</select>`;
+    if (type === "lines")
+      return html`<textarea class="code" rows="4" spellcheck=${false} ...${shared}></textarea>`;
     return html`<input type=${type} autocomplete=${type === "password" ? "new-password" : "off"} ...${shared} />`;
   };
   return html`<${Card} title=${title}>
@@ -53,15 +62,24 @@ export function Form({ title, fields, start = {}, button, request, ctl, done, ch
 }
 
 /** A form's field for the virtual host. While one is chosen in the header, it offers no other. */
-export const vhostField = (names = shownVhosts.value) => ({ name: "vhost", label: "Virtual host", options: names.map((name) => [name, name]), start: oneVhost(names) });
+export const vhostField = (names = shownVhosts.value) => ({
+  name: "vhost",
+  label: "Virtual host",
+  options: names.map((name) => [name, name]),
+  start: oneVhost(names),
+});
 
 /** Parses text with one setting per line, such as `max-length: 1000`. */
 export function settingsFrom(text) {
-  const pairs = text.split("\n").filter((line) => line.trim()).map((line) => {
-    const [name, ...rest] = line.split(":");
-    const value = rest.join(":").trim();
-    if (rest.length === 0) throw new Error(`'${line.trim()}' is not a setting: write name: value`);
-    return [name.trim(), /^-?\d{1,15}$/.test(value) ? Number(value) : value];
-  });
+  const pairs = text
+    .split("\n")
+    .filter((line) => line.trim())
+    .map((line) => {
+      const [name, ...rest] = line.split(":");
+      const value = rest.join(":").trim();
+      if (rest.length === 0)
+        throw new Error(`'${line.trim()}' is not a setting: write name: value`);
+      return [name.trim(), /^-?\d{1,15}$/.test(value) ? Number(value) : value];
+    });
   return Object.fromEntries(pairs);
 }

@@ -13,7 +13,8 @@ const SCREEN = 50;
 const BACK = 20_000;
 
 /** Keeps numbers as they were written: a 64-bit id would otherwise be rounded. */
-const keepDigits = (_, value, context) => (typeof value === "number" && context ? JSON.rawJSON(context.source) : value);
+const keepDigits = (_, value, context) =>
+  typeof value === "number" && context ? JSON.rawJSON(context.source) : value;
 
 function parsed(text) {
   try {
@@ -26,11 +27,14 @@ function parsed(text) {
 
 const encoder = new TextEncoder();
 const decoded = ({ payload, payload_encoding: encoding }) =>
-  encoding === "base64" ? Uint8Array.from(atob(payload), (letter) => letter.charCodeAt(0)) : encoder.encode(payload);
+  encoding === "base64"
+    ? Uint8Array.from(atob(payload), (letter) => letter.charCodeAt(0))
+    : encoder.encode(payload);
 
 function base64(data) {
   let text = "";
-  for (let at = 0; at < data.length; at += 8192) text += String.fromCharCode(...data.subarray(at, at + 8192));
+  for (let at = 0; at < data.length; at += 8192)
+    text += String.fromCharCode(...data.subarray(at, at + 8192));
   return btoa(text);
 }
 
@@ -40,7 +44,9 @@ function dump(data) {
   for (let at = 0; at < Math.min(data.length, 16_384); at += 16) {
     const part = [...data.subarray(at, at + 16)];
     const hex = part.map((byte) => byte.toString(16).padStart(2, "0")).join(" ");
-    const letters = part.map((byte) => (byte > 31 && byte < 127 ? String.fromCharCode(byte) : ".")).join("");
+    const letters = part
+      .map((byte) => (byte > 31 && byte < 127 ? String.fromCharCode(byte) : "."))
+      .join("");
     lines.push(`${at.toString(16).padStart(6, "0")}  ${hex.padEnd(47)}  ${letters}`);
   }
   return lines.join("\n");
@@ -55,7 +61,11 @@ const FORMS = {
 
 /** The default view of a body: hex, JSON or text. */
 const formOf = (message) =>
-  message.payload_encoding === "base64" ? "Hex" : parsed(message.payload) !== undefined ? "JSON" : "Text";
+  message.payload_encoding === "base64"
+    ? "Hex"
+    : parsed(message.payload) !== undefined
+      ? "JSON"
+      : "Text";
 
 const isTruncated = (message) => message.payload_bytes > decoded(message).length;
 
@@ -63,18 +73,33 @@ const isTruncated = (message) => message.payload_bytes > decoded(message).length
 function readable(message) {
   const value = message.amqp10?.value;
   if (value === undefined) return message;
-  return { ...message, isCut: isTruncated(message), payload: typeof value === "string" ? value : JSON.stringify(value), payload_encoding: "string" };
+  return {
+    ...message,
+    isCut: isTruncated(message),
+    payload: typeof value === "string" ? value : JSON.stringify(value),
+    payload_encoding: "string",
+  };
 }
 
 /** The named values of a message: its properties, and its maps by title. */
 function partsOf({ amqp10, properties: { headers = {}, ...properties } }) {
   if (!amqp10) return [properties, { Headers: headers }];
-  const { header, message_annotations: published, application_properties: own = {}, body, footer } = amqp10;
+  const {
+    header,
+    message_annotations: published,
+    application_properties: own = {},
+    body,
+    footer,
+  } = amqp10;
   // The headers also have what was added after the publish, such as deaths.
   const added = Object.entries(headers).filter(([name]) => name.startsWith("x-") && !(name in own));
   return [
     { Protocol: "AMQP 1.0", "Body section": body, ...header, ...amqp10.properties },
-    { "Application properties": own, Annotations: { ...Object.fromEntries(added), ...published }, Footer: footer ?? {} },
+    {
+      "Application properties": own,
+      Annotations: { ...Object.fromEntries(added), ...published },
+      Footer: footer ?? {},
+    },
   ];
 }
 
@@ -86,7 +111,8 @@ export function Body({ message }) {
   return html`<div class="message">
     <div class="forms" role="group" aria-label="How the body is shown">
       ${forms.map(
-        (name) => html`<button key=${name} type="button" class="quiet" aria-pressed=${name === form.value} onClick=${() => (form.value = name)}>${name}</button>`,
+        (name) =>
+          html`<button key=${name} type="button" class="quiet" aria-pressed=${name === form.value} onClick=${() => (form.value = name)}>${name}</button>`,
       )}
       <span class="muted">${bytes(message.payload_bytes)}${isCut && ", truncated"}</span>
     </div>
@@ -98,11 +124,16 @@ export function Body({ message }) {
         ["Published", message.published_at > 0 && date(message.published_at)],
         ["Delivered before", message.deliveries > 0 && many(message.deliveries, "time")],
         ["Held by", message.consumer],
-        ...Object.entries(properties).map(([name, value]) => [name.replaceAll("_", " "), String(value)]),
+        ...Object.entries(properties).map(([name, value]) => [
+          name.replaceAll("_", " "),
+          String(value),
+        ]),
       ].map(([name, value]) => [name, value === false ? "" : value])}
     />
     ${Object.entries(maps).map(
-      ([title, map]) => Object.keys(map).length > 0 && html`<h3>${title}</h3>
+      ([title, map]) =>
+        Object.keys(map).length > 0 &&
+        html`<h3>${title}</h3>
         <${Facts} of=${Object.entries(map).map(([name, value]) => [name, typeof value === "object" ? html`<code>${JSON.stringify(value)}</code>` : String(value)])} />`,
     )}
   </div>`;
@@ -150,14 +181,30 @@ export function Browser({ vhost, name }) {
     const isNewest = side.value === "newest";
     let state = isMore ? found.value : START;
     const wanted = state.messages.length + SCREEN;
-    let from = isMore ? state.next : isNewest ? undefined : side.value === "position" ? Number(start.value) : 0;
-    const since = side.value === "time" && start.value ? new Date(start.value).getTime() : undefined;
+    let from = isMore
+      ? state.next
+      : isNewest
+        ? undefined
+        : side.value === "position"
+          ? Number(start.value)
+          : 0;
+    const since =
+      side.value === "time" && start.value ? new Date(start.value).getTime() : undefined;
     found.value = { ...state, isBusy: true, error: null };
     try {
       do {
         const last = from === undefined ? (search.value || reason ? BACK : SCREEN) : undefined;
         const number = isNewest ? 500 : wanted - state.messages.length;
-        const parameters = { search: search.value, from, last, since, count: number, reason, died_in, exchange };
+        const parameters = {
+          search: search.value,
+          from,
+          last,
+          since,
+          count: number,
+          reason,
+          died_in,
+          exchange,
+        };
         const part = await get(path(["warren", "queues", vhost, name, "messages"], parameters));
         if (own !== run.current) return;
         const messages = [...state.messages, ...part.messages];
@@ -197,8 +244,14 @@ export function Browser({ vhost, name }) {
     replay({
       vhost,
       queue: name,
-      diedIn: messages.filter(({ number }) => chosen.value.has(number)).map(({ properties }) => properties.headers?.["x-first-death-queue"]),
-      chosen: { digests: messages.filter(({ number }) => chosen.value.has(number)).map(({ digest }) => digest) },
+      diedIn: messages
+        .filter(({ number }) => chosen.value.has(number))
+        .map(({ properties }) => properties.headers?.["x-first-death-queue"]),
+      chosen: {
+        digests: messages
+          .filter(({ number }) => chosen.value.has(number))
+          .map(({ digest }) => digest),
+      },
     });
   return html`<${Card} title="Messages" class="messages"
     aside=${html`<span class="muted" role="status">${isBusy ? "Scanning …" : ""} ${many(messages.length, "message")} of ${count(scanned)} scanned</span>`}>
@@ -248,11 +301,23 @@ export function headersFrom(text) {
 /** The form that publishes a message, with a preview of the queues that it would be routed to. */
 export function Publisher({ vhost, exchange = "", routingKey = "" }) {
   const exchanges = usePoll(path(["exchanges", vhost], { columns: "name,type,internal" }), 0);
-  const form = useSignal({ exchange, key: routingKey, headers: "", type: "application/json", body: "", isPersistent: true, section: "", subject: "" });
+  const form = useSignal({
+    exchange,
+    key: routingKey,
+    headers: "",
+    type: "application/json",
+    body: "",
+    isPersistent: true,
+    section: "",
+    subject: "",
+  });
   const goes = useSignal({ queues: undefined, error: null });
   const error = useSignal(null);
   const set = (name) => (event) => {
-    form.value = { ...form.value, [name]: event.target.type === "checkbox" ? event.target.checked : event.target.value };
+    form.value = {
+      ...form.value,
+      [name]: event.target.type === "checkbox" ? event.target.checked : event.target.value,
+    };
   };
   const { exchange: chosen, key, headers, type, body, isPersistent, section, subject } = form.value;
   useEffect(() => {
@@ -278,8 +343,13 @@ export function Publisher({ vhost, exchange = "", routingKey = "" }) {
         amqp10: {
           header: { durable: isPersistent },
           message_annotations: Object.fromEntries(given.filter(([name]) => name.startsWith("x-"))),
-          properties: { ...(subject && { subject }), ...(type && section === "data" && { content_type: type }) },
-          application_properties: Object.fromEntries(given.filter(([name]) => !name.startsWith("x-"))),
+          properties: {
+            ...(subject && { subject }),
+            ...(type && section === "data" && { content_type: type }),
+          },
+          application_properties: Object.fromEntries(
+            given.filter(([name]) => !name.startsWith("x-")),
+          ),
           body: section,
         },
       }
@@ -295,13 +365,22 @@ export function Publisher({ vhost, exchange = "", routingKey = "" }) {
     path(["exchanges", vhost, chosen || "amq.default", "publish"]),
     { routing_key: key, payload: body, payload_encoding: "string", ...described },
   ];
-  const ctl = !section && asUser(vhost, "publish_message", [chosen || "amq.default"], { "routing-key": key, payload: body, properties: request[2].properties });
+  const ctl =
+    !section &&
+    asUser(vhost, "publish_message", [chosen || "amq.default"], {
+      "routing-key": key,
+      payload: body,
+      properties: request[2].properties,
+    });
   const publish = async (event) => {
     event.preventDefault();
     error.value = null;
     try {
       const { routed } = await send(...request);
-      tell(routed ? "The message was published." : "The message was dropped: it matched no queue.", routed ? "good" : "warn");
+      tell(
+        routed ? "The message was published." : "The message was dropped: it matched no queue.",
+        routed ? "good" : "warn",
+      );
     } catch (failure) {
       error.value = failure;
     }
@@ -313,16 +392,21 @@ export function Publisher({ vhost, exchange = "", routingKey = "" }) {
         <select value=${chosen} onChange=${set("exchange")}>
           ${(exchanges.value.data ?? [{ name: chosen, type: "" }])
             .filter(({ name, internal }) => !internal && may("write", vhost, name || "amq.default"))
-            .map(({ name, type: kind }) => html`<option key=${name} value=${name}>${name || "(default)"} ${kind && `· ${kind}`}</option>`)}
+            .map(
+              ({ name, type: kind }) =>
+                html`<option key=${name} value=${name}>${name || "(default)"} ${kind && `· ${kind}`}</option>`,
+            )}
         </select>
       </label>
       <label>Routing key<input value=${key} onInput=${set("key")} /></label>
       <p class="goes" role="status">
-        ${goes.value.error
-          ? goes.value.error.message
-          : queues?.length > 0
-            ? html`It goes to ${queues.slice(0, 12).map(({ queue, through }, place) => html`${place > 0 && ", "}${through ? `${queue} (${through})` : html`<${Link} at=${["queues", vhost, queue]}>${queue}<//>`}`)}${queues.length > 12 && ` and ${many(queues.length - 12, "other queue")}`}.`
-            : queues && html`<${Badge} tone="bad">unroutable<//> No queue would get it.`}
+        ${
+          goes.value.error
+            ? goes.value.error.message
+            : queues?.length > 0
+              ? html`It goes to ${queues.slice(0, 12).map(({ queue, through }, place) => html`${place > 0 && ", "}${through ? `${queue} (${through})` : html`<${Link} at=${["queues", vhost, queue]}>${queue}<//>`}`)}${queues.length > 12 && ` and ${many(queues.length - 12, "other queue")}`}.`
+              : queues && html`<${Badge} tone="bad">unroutable<//> No queue would get it.`
+        }
       </p>
       <label class="wide">Body<textarea class="code" rows="6" value=${body} onInput=${set("body")} spellcheck=${false}></textarea></label>
       <label>Format

@@ -8,10 +8,22 @@ import { isShown } from "../vhosts.js";
 
 const TONES = { done: "good", switching: "warn", unlocking: "warn", aborted: "bad" };
 
-const metric = (name, title, rank) => ({ name, title, rank, isNumber: true, value: (row) => row[name], cell: (row) => count(row[name]) });
+const metric = (name, title, rank) => ({
+  name,
+  title,
+  rank,
+  isNumber: true,
+  value: (row) => row[name],
+  cell: (row) => count(row[name]),
+});
 
 const QUEUES = [
-  { name: "queue", title: "Queue", value: ({ queue }) => queue, cell: ({ queue }) => html`<span class="name">${queue}</span>` },
+  {
+    name: "queue",
+    title: "Queue",
+    value: ({ queue }) => queue,
+    cell: ({ queue }) => html`<span class="name">${queue}</span>`,
+  },
   metric("found", "At the switch", 2),
   metric("moved", "Copied"),
   metric("left", "Left in RabbitMQ"),
@@ -19,11 +31,25 @@ const QUEUES = [
 ];
 
 /** A sentence whose commands stand between backticks. */
-const withCode = (text) => text.split("`").map((part, at) => (at % 2 ? html`<code>${part}</code>` : part));
+const withCode = (text) =>
+  text.split("`").map((part, at) => (at % 2 ? html`<code>${part}</code>` : part));
 
-const list = (title, lines) => lines.length > 0 && html`<h3>${title}</h3><ul>${lines.map((line) => html`<li>${withCode(line)}</li>`)}</ul>`;
+const list = (title, lines) =>
+  lines.length > 0 &&
+  html`<h3>${title}</h3><ul>${lines.map((line) => html`<li>${withCode(line)}</li>`)}</ul>`;
 
-const Move = ({ vhost, state, source, pause_ms: pause, relayed, direct, missing, notes, queues, next }) => html`<${Card} title=${`Virtual host ${vhost}`}>
+const Move = ({
+  vhost,
+  state,
+  source,
+  pause_ms: pause,
+  relayed,
+  direct,
+  missing,
+  notes,
+  queues,
+  next,
+}) => html`<${Card} title=${`Virtual host ${vhost}`}>
   <div class="move">
     <p>
       <${Badge} tone=${TONES[state]}>${state}<//> from <code>${source}</code>${relayed > 0 && `, with ${many(relayed, "relayed connection")}`}
@@ -39,6 +65,7 @@ export function Migration() {
   const poll = usePoll("warren/migrations", 2000);
   const moves = poll.value.data?.filter(isShown);
   if (!moves) return html`<${Awaiting} state=${poll} />`;
-  if (moves.length === 0) return html`<p class="empty">${withCode("No virtual host moves in from RabbitMQ. A move begins with `warrenctl migrate plan URL`.")}</p>`;
+  if (moves.length === 0)
+    return html`<p class="empty">${withCode("No virtual host moves in from RabbitMQ. A move begins with `warrenctl migrate plan URL`.")}</p>`;
   return moves.map((move) => html`<${Move} key=${move.vhost} ...${move} />`);
 }

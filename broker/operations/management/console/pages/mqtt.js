@@ -21,7 +21,12 @@ function Subscriptions({ subscriptions, subscription_count: all }) {
     ${all > shown.length && html`<small class="muted">and ${count(all - shown.length)} more</small>`}`;
 }
 
-function Messages({ messages_ready: ready, messages_unacknowledged: sent, max_length: max, messages_dropped: dropped }) {
+function Messages({
+  messages_ready: ready,
+  messages_unacknowledged: sent,
+  max_length: max,
+  messages_dropped: dropped,
+}) {
   return html`${count(ready + sent)}${max !== null && html` <small class="muted">of ${count(max)}</small>`}
     ${dropped > 0 && html`<div><small class="muted">${count(dropped)} dropped</small></div>`}`;
 }
@@ -34,17 +39,29 @@ const LISTS = {
     name: "client_id",
     hint: "Beginning of a client id",
     columns: () => [
-      { name: "client_id", title: "Client id", cell: (row) => html`<span class="name">${row.client_id}</span>` },
+      {
+        name: "client_id",
+        title: "Client id",
+        cell: (row) => html`<span class="name">${row.client_id}</span>`,
+      },
       {
         name: "state",
         title: "State",
         rank: 2,
-        cell: (row) => html`${row.connected ? html`<${Badge} tone="good" title=${row.node}>connected<//>` : html`<${Badge}>away for ${duration(Date.now() - row.disconnected_at)}<//>`}
+        cell: (
+          row,
+        ) => html`${row.connected ? html`<${Badge} tone="good" title=${row.node}>connected<//>` : html`<${Badge}>away for ${duration(Date.now() - row.disconnected_at)}<//>`}
           ${row.has_will && html` <${Badge}>will<//>`}`,
       },
       { name: "subscriptions", title: "Subscriptions", rank: 2, cell: Subscriptions },
       { name: "messages", title: "Messages", rank: 3, isNumber: true, cell: Messages },
-      { name: "ends", title: "Ends", rank: 3, cell: (row) => (row.connected ? (row.expiry_s === 0 ? "with its connection" : "–") : left(row.expires_at)) },
+      {
+        name: "ends",
+        title: "Ends",
+        rank: 3,
+        cell: (row) =>
+          row.connected ? (row.expiry_s === 0 ? "with its connection" : "–") : left(row.expires_at),
+      },
     ],
     deletion: (id) => ({
       title: `End the session of ${id}?`,
@@ -60,8 +77,19 @@ const LISTS = {
     name: "topic",
     hint: "Beginning of a topic",
     columns: (vhost) => [
-      { name: "topic", title: "Topic", cell: ({ topic }) => html`<${Link} class="name" at=${["mqtt", "retained", vhost, topic]}>${topic}<//>` },
-      { name: "bytes", title: "Stored size", rank: 2, isNumber: true, cell: (row) => bytes(row.bytes) },
+      {
+        name: "topic",
+        title: "Topic",
+        cell: ({ topic }) =>
+          html`<${Link} class="name" at=${["mqtt", "retained", vhost, topic]}>${topic}<//>`,
+      },
+      {
+        name: "bytes",
+        title: "Stored size",
+        rank: 2,
+        isNumber: true,
+        cell: (row) => bytes(row.bytes),
+      },
       { name: "expires_at", title: "Expires", rank: 2, cell: (row) => left(row.expires_at) },
     ],
     deletion: (topic) => ({
@@ -81,36 +109,50 @@ function List({ kind, vhost }) {
   const { data, error } = state.value;
   const remove = (id) => {
     const action = deletion(id);
-    ask({ ...action, isDangerous: true, request: ["DELETE", path(["warren", "mqtt", vhost, kind, id])], ctl: ["-p", vhost, action.command, "--", id] });
+    ask({
+      ...action,
+      isDangerous: true,
+      request: ["DELETE", path(["warren", "mqtt", vhost, kind, id])],
+      ctl: ["-p", vhost, action.command, "--", id],
+    });
   };
   const actions = {
     name: "actions",
     title: html`<span class="hidden">Actions</span>`,
-    cell: (row) => html`<button type="button" class="quiet" aria-label=${`Delete ${row[name]}`} onClick=${() => remove(row[name])}>Delete</button>`,
+    cell: (row) =>
+      html`<button type="button" class="quiet" aria-label=${`Delete ${row[name]}`} onClick=${() => remove(row[name])}>Delete</button>`,
   };
   return html`<form class="filters" role="search" onSubmit=${(event) => event.preventDefault()}>
       <input type="search" value=${prefix} placeholder=${hint} aria-label=${hint} onInput=${(event) => adjust({ prefix: event.target.value, from: "" })} />
       ${data && html`<span class="muted" role="status">${many(data.total, one)} in all</span>`}
     </form>
     <${Failure} error=${error} />
-    ${data
-      ? html`<${Table} caption=${title} columns=${[...columns(vhost), actions]} rows=${data.items} query=${state.value.where} keyOf=${(row) => row[name]}
+    ${
+      data
+        ? html`<${Table} caption=${title} columns=${[...columns(vhost), actions]} rows=${data.items} query=${state.value.where} keyOf=${(row) => row[name]}
           empty=${prefix ? `No ${one} matches.` : `There are no ${one}s.`} />`
-      : !error && html`<${Awaiting} state=${state} />`}
-    ${(from || data?.next) &&
-    html`<nav class="pager" aria-label="Pages of the list">
+        : !error && html`<${Awaiting} state=${state} />`
+    }
+    ${
+      (from || data?.next) &&
+      html`<nav class="pager" aria-label="Pages of the list">
       <button type="button" disabled=${!from} onClick=${() => adjust({ from: "" })}>First</button>
       <button type="button" disabled=${!data?.next} onClick=${() => adjust({ from: data.next })}>Next</button>
-    </nav>`}`;
+    </nav>`
+    }`;
 }
 
 function Retained({ vhost, topic }) {
   const state = usePoll(path(["warren", "mqtt", vhost, "retained", topic]));
   const { data, error } = state.value;
   return html`<${Page} title=${topic} above=${html`<${Link} at=${["mqtt", "retained"]} with=${{ vhost }}>Retained messages<//>`}>
-    ${error?.status === 404
-      ? html`<${Empty}>This topic has no retained message.<//>`
-      : data ? html`<${Card} title="Retained message"><${Body} key=${data.payload_encoding} message=${data} /><//>` : html`<${Awaiting} state=${state} />`}
+    ${
+      error?.status === 404
+        ? html`<${Empty}>This topic has no retained message.<//>`
+        : data
+          ? html`<${Card} title="Retained message"><${Body} key=${data.payload_encoding} message=${data} /><//>`
+          : html`<${Awaiting} state=${state} />`
+    }
   <//>`;
 }
 
@@ -122,8 +164,12 @@ export default function Mqtt({ names: [part, ofTopic, topic] }) {
     <nav class="tabs" aria-label="MQTT">
       ${Object.entries(LISTS).map(([name, { title }]) => html`<a key=${name} href=${to(["mqtt", name])} aria-current=${name === kind ? "page" : undefined}>${title}</a>`)}
     </nav>
-    ${vhost !== undefined
-      ? html`<${List} kind=${kind} vhost=${vhost} />`
-      : vhosts.value ? html`<${Empty}>You have no virtual host.<//>` : html`<${Awaiting} state=${{ value: {} }} />`}
+    ${
+      vhost !== undefined
+        ? html`<${List} kind=${kind} vhost=${vhost} />`
+        : vhosts.value
+          ? html`<${Empty}>You have no virtual host.<//>`
+          : html`<${Awaiting} state=${{ value: {} }} />`
+    }
   <//>`;
 }

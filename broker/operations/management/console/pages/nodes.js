@@ -6,7 +6,19 @@ import { bytes, count, date, duration, latency, many } from "../format.js";
 import { chosenVhost, to } from "../route.js";
 import { isAdministrator } from "../sign_in.js";
 import { Table } from "../table.js";
-import { Awaiting, Badge, Card, Empty, Facts, Failure, Link, Meter, Named, Page, usePainted } from "../ui.js";
+import {
+  Awaiting,
+  Badge,
+  Card,
+  Empty,
+  Facts,
+  Failure,
+  Link,
+  Meter,
+  Named,
+  Page,
+  usePainted,
+} from "../ui.js";
 import { ask } from "../actions.js";
 import { findings, Problems, spans, useEvents, versions } from "./overview.js";
 import { Restart } from "./restart.js";
@@ -24,15 +36,36 @@ const Names = ({ queues, all }) =>
 export function Loss({ loss }) {
   const successors = Object.entries(loss.successors).map(([node]) => node);
   const lines = [
-    [Number(loss.metadata === "stopping"), "bad", "The other nodes would have no majority, and serve no clients."],
-    [loss.stopping, "bad", html`${many(loss.stopping, "queue")} would be unavailable until a majority of the replicas is back. <${Names} queues=${loss.stopping_queues} all=${loss.stopping} />`],
-    [loss.stopping_hidden, "bad", "Some MQTT sessions, delayed or remembered messages of exchanges, or dead letters of deleted queues would be unavailable until a majority of their replicas is back."],
-    [loss.lost, "bad", html`${many(loss.lost, "queue")} would be lost (transient, only on this node). <${Names} queues=${loss.lost_queues} all=${loss.lost} />`],
-    [loss.moving, "", `${many(loss.moving, "queue")} would elect a new leader on ${successors.join(" or ")}.`],
+    [
+      Number(loss.metadata === "stopping"),
+      "bad",
+      "The other nodes would have no majority, and serve no clients.",
+    ],
+    [
+      loss.stopping,
+      "bad",
+      html`${many(loss.stopping, "queue")} would be unavailable until a majority of the replicas is back. <${Names} queues=${loss.stopping_queues} all=${loss.stopping} />`,
+    ],
+    [
+      loss.stopping_hidden,
+      "bad",
+      "Some MQTT sessions, delayed or remembered messages of exchanges, or dead letters of deleted queues would be unavailable until a majority of their replicas is back.",
+    ],
+    [
+      loss.lost,
+      "bad",
+      html`${many(loss.lost, "queue")} would be lost (transient, only on this node). <${Names} queues=${loss.lost_queues} all=${loss.lost} />`,
+    ],
+    [
+      loss.moving,
+      "",
+      `${many(loss.moving, "queue")} would elect a new leader on ${successors.join(" or ")}.`,
+    ],
     [loss.unaffected, "good", `${many(loss.unaffected, "queue")} would be unaffected.`],
     [loss.connections, "", `${many(loss.connections, "client")} would have to connect elsewhere.`],
   ];
-  if (lines.every(([number]) => number === 0)) return html`<${Empty}>No queue or client would be affected.<//>`;
+  if (lines.every(([number]) => number === 0))
+    return html`<${Empty}>No queue or client would be affected.<//>`;
   return html`<ul class="loss">${lines.filter(([number]) => number > 0).map(([, tone, text], at) => html`<li key=${at} class=${tone}>${text}</li>`)}</ul>`;
 }
 
@@ -78,7 +111,11 @@ function Replicas({ name }) {
       title: `Put replicas on ${name}?`,
       text: "Every replicated queue that has none there gets one. They copy the messages from the leaders, a few queues at a time.",
       button: "Add the replicas",
-      request: ["POST", path(["queues", "quorum", "replicas", "on", name, "grow"]), { strategy: "all" }],
+      request: [
+        "POST",
+        path(["queues", "quorum", "replicas", "on", name, "grow"]),
+        { strategy: "all" },
+      ],
       ctl: ["grow", name, "all"],
       done: `${name} is getting replicas.`,
     });
@@ -99,27 +136,39 @@ function Replicas({ name }) {
 }
 
 /** The latest warnings and errors in a node's log. `state` has those of the nodes that have answered. */
-function Warnings({ name, state: { value: { data, error } } }) {
+function Warnings({
+  name,
+  state: {
+    value: { data, error },
+  },
+}) {
   const found = error ? undefined : data?.find(({ node }) => node === name)?.warnings;
   const line = ({ at, is_error: isError, text }) => html`<li class=${isError ? "bad" : "warn"}>
     <time datetime=${new Date(at).toISOString()}>${date(at)}</time> ${isError && html`<${Badge} tone="bad">error<//> `}<bdi>${text}</bdi>
   </li>`;
   return html`<div class="events warnings">
     <h3>Recent warnings</h3>
-    ${found?.length > 0
-      ? html`<ol tabindex="0" aria-label=${`Warnings of ${name}, the newest first`}>${found.toReversed().map(line)}</ol>`
-      : html`<${Empty}>${found ? "None logged since the node started." : data || error ? "Unknown: the node did not answer." : "Loading …"}<//>`}
+    ${
+      found?.length > 0
+        ? html`<ol tabindex="0" aria-label=${`Warnings of ${name}, the newest first`}>${found.toReversed().map(line)}</ol>`
+        : html`<${Empty}>${found ? "None logged since the node started." : data || error ? "Unknown: the node did not answer." : "Loading …"}<//>`
+    }
   </div>`;
 }
 
 function Node({ node, placed, zone, warnings }) {
   const logged = isAdministrator.value && html`<${Warnings} name=${node.name} state=${warnings} />`;
   const title = html`${node.name} ${
-    !node.running ? html`<${Badge} tone="bad">down<//>`
-    : node.disk_sickness ? html`<${Badge} tone="bad">sick disk<//>`
-    : node.being_drained ? html`<${Badge} tone="warn">drained<//>`
-    : node.mem_alarm || node.disk_free_alarm ? html`<${Badge} tone="bad">${node.mem_alarm ? "memory" : "disk"} alarm<//>`
-    : html`<${Badge} tone="good">running<//>`}`;
+    !node.running
+      ? html`<${Badge} tone="bad">down<//>`
+      : node.disk_sickness
+        ? html`<${Badge} tone="bad">sick disk<//>`
+        : node.being_drained
+          ? html`<${Badge} tone="warn">drained<//>`
+          : node.mem_alarm || node.disk_free_alarm
+            ? html`<${Badge} tone="bad">${node.mem_alarm ? "memory" : "disk"} alarm<//>`
+            : html`<${Badge} tone="good">running<//>`
+  }`;
   if (!node.running) {
     return html`<${Card} title=${title}>
       <${Empty}>This node is not responding. Queues with replicas on a majority of the other nodes stay available.<//>
@@ -135,8 +184,10 @@ function Node({ node, placed, zone, warnings }) {
     <div class="meters">
       <${Meter} label="Memory" value=${node.mem_used} max=${node.mem_limit} text=${`${bytes(node.mem_used)} of ${bytes(node.mem_limit)}`} />
       <${Meter} label="Connections" value=${node.sockets_used} max=${node.sockets_total} text=${`${count(node.sockets_used)} of ${count(node.sockets_total)}`} />
-      ${node.amqp_connections_max < node.sockets_total &&
-      html`<${Meter} label="AMQP connections" value=${node.amqp_connections} max=${node.amqp_connections_max} text=${`${count(node.amqp_connections)} of ${count(node.amqp_connections_max)}`} />`}
+      ${
+        node.amqp_connections_max < node.sockets_total &&
+        html`<${Meter} label="AMQP connections" value=${node.amqp_connections} max=${node.amqp_connections_max} text=${`${count(node.amqp_connections)} of ${count(node.amqp_connections_max)}`} />`
+      }
       <${Meter} label="Files and sockets" value=${node.fd_used} max=${node.fd_total} text=${`${count(node.fd_used)} of ${count(node.fd_total)}`} />
     </div>
     <${Facts}
@@ -146,7 +197,10 @@ function Node({ node, placed, zone, warnings }) {
         ["Leaders", count(placed?.leaders)],
         ["Replicas", count(placed?.replicas)],
         ["Up for", duration(node.uptime)],
-        ["Free disk", html`${bytes(node.disk_free)} <small class="muted">alarm at ${bytes(node.disk_free_limit)}</small>`],
+        [
+          "Free disk",
+          html`${bytes(node.disk_free)} <small class="muted">alarm at ${bytes(node.disk_free_limit)}</small>`,
+        ],
         ["Disk sync", latency(node.log_sync_ms)],
         ["Commit", latency(node.commit_ms)],
         ["Processors", count(node.processors)],
@@ -174,17 +228,27 @@ function Role({ role, lag }) {
 function Placement({ nodes, search, state }) {
   const { data, where } = state.value;
   const columns = [
-    { name: "", title: "Queue", cell: ({ vhost, name }) => html`<${Named} kind="queues" vhost=${vhost} name=${name} />` },
-    ...nodes.map(({ name }) => ({ name, title: name, cell: ({ replicas }) => html`<${Role} ...${replicas[name]} />` })),
+    {
+      name: "",
+      title: "Queue",
+      cell: ({ vhost, name }) => html`<${Named} kind="queues" vhost=${vhost} name=${name} />`,
+    },
+    ...nodes.map(({ name }) => ({
+      name,
+      title: name,
+      cell: ({ replicas }) => html`<${Role} ...${replicas[name]} />`,
+    })),
   ];
   return html`<${Card} title="Leaders and replicas">
     <div class="filters">
       <input type="search" value=${search.value} onInput=${(event) => (search.value = event.target.value)} placeholder="Part of the name" aria-label="Search queues by name" />
       <span class="muted">${data?.matched > data?.items.length && `The ${data.items.length} busiest of ${count(data.matched)} queues. `}Lag is counted in log entries.</span>
     </div>
-    ${data
-      ? html`<${Table} caption="Replicas by node" columns=${columns} rows=${data.items} query=${where} topPx=${880} keyOf=${({ vhost, name }) => `${vhost}\n${name}`} empty="No queues." />`
-      : html`<${Awaiting} state=${state} />`}
+    ${
+      data
+        ? html`<${Table} caption="Replicas by node" columns=${columns} rows=${data.items} query=${where} topPx=${880} keyOf=${({ vhost, name }) => `${vhost}\n${name}`} empty="No queues." />`
+        : html`<${Awaiting} state=${state} />`
+    }
   <//>`;
 }
 
@@ -201,12 +265,25 @@ const rebalance = () =>
 export default function Nodes({ names }) {
   const state = usePoll(path(["nodes"], spans("node_stats")));
   const search = useSignal("");
-  const queues = usePoll(path(["warren", "queues"], { vhost: chosenVhost.value, search: search.value, count: 20, sort: "rate_in", reverse: true, replicas: true }));
+  const queues = usePoll(
+    path(["warren", "queues"], {
+      vhost: chosenVhost.value,
+      search: search.value,
+      count: 20,
+      sort: "rate_in",
+      reverse: true,
+      replicas: true,
+    }),
+  );
   // The per-node counts cover only queues that match the filters, so the totals need a second, unfiltered request.
   const isFiltered = search.value || chosenVhost.value;
-  const unfiltered = usePoll(isFiltered ? path(["warren", "queues"], { count: 0, replicas: true }) : null);
+  const unfiltered = usePoll(
+    isFiltered ? path(["warren", "queues"], { count: 0, replicas: true }) : null,
+  );
   const redundancy = usePoll("warren/redundancy").value.data;
-  const warnings = usePoll(isAdministrator.value && names[0] !== "restart" ? "warren/warnings" : null);
+  const warnings = usePoll(
+    isAdministrator.value && names[0] !== "restart" ? "warren/warnings" : null,
+  );
   const zoneOf = (node) => redundancy?.nodes.find(({ name }) => name === node.name)?.zone;
   const totals = useRef();
   const source = isFiltered ? unfiltered.value : queues.value;
@@ -218,9 +295,11 @@ export default function Nodes({ names }) {
     isAdministrator.value &&
     html`<a class="button" href=${to(["nodes", "restart"])}>Rolling restart</a><button type="button" onClick=${rebalance}>Rebalance leaders …</button>`;
   return html`<${Page} title="Nodes" aside=${aside}>
-    ${nodes
-      ? html`<${Failure} error=${state.value.error} /><${Problems} of=${[...versions(nodes), ...findings(redundancy)]} /><div class="columns">${nodes.map((node) => html`<${Node} key=${node.name} node=${node} placed=${totals.current?.[node.name]} zone=${zoneOf(node)} warnings=${warnings} />`)}</div>
+    ${
+      nodes
+        ? html`<${Failure} error=${state.value.error} /><${Problems} of=${[...versions(nodes), ...findings(redundancy)]} /><div class="columns">${nodes.map((node) => html`<${Node} key=${node.name} node=${node} placed=${totals.current?.[node.name]} zone=${zoneOf(node)} warnings=${warnings} />`)}</div>
           <${Placement} nodes=${nodes} search=${search} state=${queues} />`
-      : html`<${Awaiting} state=${state} />`}
+        : html`<${Awaiting} state=${state} />`
+    }
   <//>`;
 }

@@ -10,9 +10,19 @@ import { Awaiting, Badge, Card, Empty, Link, Meter, Named, Page, usePainted } fr
 /** Queue problems by their API name: `[tone, label, singular text, plural text]`. */
 export const ATTENTION = {
   unavailable: ["bad", "No leader", "queue has no leader", "queues have no leader"],
-  partitioned: ["bad", "Partitioned", "queue is cut off from a node", "queues are cut off from a node"],
+  partitioned: [
+    "bad",
+    "Partitioned",
+    "queue is cut off from a node",
+    "queues are cut off from a node",
+  ],
   degraded: ["warn", "Replica down", "queue has a replica down", "queues have a replica down"],
-  no_consumers: ["warn", "No consumers", "queue has messages and no consumer", "queues have messages and no consumer"],
+  no_consumers: [
+    "warn",
+    "No consumers",
+    "queue has messages and no consumer",
+    "queues have messages and no consumer",
+  ],
   stuck: ["warn", "Not moving", "queue has stalled consumers", "queues have stalled consumers"],
   growing: ["warn", "Growing", "queue is growing", "queues are growing"],
   nearly_full: ["warn", "Nearly full", "queue is nearly full", "queues are nearly full"],
@@ -21,7 +31,12 @@ export const ATTENTION = {
 /** Query parameters that request the history of these groups of statistics. */
 export function spans(...groups) {
   const [, age, step] = RANGES[range.value];
-  return Object.fromEntries(groups.flatMap((group) => [[`${group}_age`, age], [`${group}_incr`, step]]));
+  return Object.fromEntries(
+    groups.flatMap((group) => [
+      [`${group}_age`, age],
+      [`${group}_incr`, step],
+    ]),
+  );
 }
 
 const Tile = ({ label, value, colour, note }) =>
@@ -32,9 +47,19 @@ const Tile = ({ label, value, colour, note }) =>
 
 /** A sum over all queues, with a note if not all of it comes from leaders. */
 function total(totals, name) {
-  const { [name]: sum, queues_not_counted: unknown, queues_counted_by_replica: leaderless } = totals;
-  if (unknown > 0) return { value: sum > 0 ? `≥ ${short(sum)}` : "unknown", note: `${many(unknown, "queue")} not counted` };
-  return leaderless > 0 ? { value: `≈ ${short(sum)}`, note: `${many(leaderless, "queue")} without a leader` } : { value: short(sum) };
+  const {
+    [name]: sum,
+    queues_not_counted: unknown,
+    queues_counted_by_replica: leaderless,
+  } = totals;
+  if (unknown > 0)
+    return {
+      value: sum > 0 ? `≥ ${short(sum)}` : "unknown",
+      note: `${many(unknown, "queue")} not counted`,
+    };
+  return leaderless > 0
+    ? { value: `≈ ${short(sum)}`, note: `${many(leaderless, "queue")} without a leader` }
+    : { value: short(sum) };
 }
 
 const problem = ([tone, text], place) => html`<li key=${place} class=${tone}><i></i>${text}</li>`;
@@ -44,11 +69,16 @@ function alarms(nodes) {
   const found = [];
   for (const node of nodes ?? []) {
     const add = (what) =>
-      found.push(["bad", html`<a href=${to(["nodes"])}>Node ${node.name} is short of ${what}: publishers are blocked</a>`]);
-    if (!node.running) found.push(["bad", html`<a href=${to(["nodes"])}>Node ${node.name} is down</a>`]);
+      found.push([
+        "bad",
+        html`<a href=${to(["nodes"])}>Node ${node.name} is short of ${what}: publishers are blocked</a>`,
+      ]);
+    if (!node.running)
+      found.push(["bad", html`<a href=${to(["nodes"])}>Node ${node.name} is down</a>`]);
     if (node.mem_alarm) add("memory");
     if (node.disk_free_alarm) add("disk space");
-    if (node.disk_sickness) found.push(["bad", html`<a href=${to(["nodes"])}>${node.disk_sickness}</a>`]);
+    if (node.disk_sickness)
+      found.push(["bad", html`<a href=${to(["nodes"])}>${node.disk_sickness}</a>`]);
   }
   return found;
 }
@@ -57,89 +87,135 @@ const URGENT = ["no_majority", "queues_without_majority"];
 
 /** What the cluster's redundancy lacks, as problems. */
 export const findings = (redundancy) =>
-  (redundancy?.findings ?? []).map(({ kind, text }) => [URGENT.includes(kind) ? "bad" : "warn", html`<a href=${to(["nodes"])}>${text}</a>`]);
+  (redundancy?.findings ?? []).map(({ kind, text }) => [
+    URGENT.includes(kind) ? "bad" : "warn",
+    html`<a href=${to(["nodes"])}>${text}</a>`,
+  ]);
 
 /** A problem if the running nodes have different versions, as in the middle of an upgrade. */
 export function versions(nodes = []) {
   const running = nodes.filter((node) => node.running);
   const all = [...new Set(running.map((node) => node.warren_version))];
-  const describe = (version) => `${version} (${running.filter((node) => node.warren_version === version).map(({ name }) => name).join(", ")})`;
-  return all.length > 1 ? [["warn", html`<a href=${to(["nodes"])}>The nodes run different versions: ${all.map(describe).join(", ")}</a>`]] : [];
+  const describe = (version) =>
+    `${version} (${running
+      .filter((node) => node.warren_version === version)
+      .map(({ name }) => name)
+      .join(", ")})`;
+  return all.length > 1
+    ? [
+        [
+          "warn",
+          html`<a href=${to(["nodes"])}>The nodes run different versions: ${all.map(describe).join(", ")}</a>`,
+        ],
+      ]
+    : [];
 }
 
-export const Problems = ({ of }) => of.length > 0 && html`<ul class="health">${of.map(problem)}</ul>`;
+export const Problems = ({ of }) =>
+  of.length > 0 && html`<ul class="health">${of.map(problem)}</ul>`;
 
 /**
  * The alarm banner. It is hidden on the overview, which lists alarms itself, but keeps polling there so that the next
  * page can show it at once.
  */
 export function Alarms({ isShown }) {
-  const found = alarms(usePoll(path(["nodes"], { columns: "name,running,mem_alarm,disk_free_alarm,disk_sickness" })).value.data);
-  return isShown && found.length > 0 && html`<div role="status"><ul class="health">${found.map(problem)}</ul></div>`;
+  const found = alarms(
+    usePoll(path(["nodes"], { columns: "name,running,mem_alarm,disk_free_alarm,disk_sickness" }))
+      .value.data,
+  );
+  return (
+    isShown &&
+    found.length > 0 &&
+    html`<div role="status"><ul class="health">${found.map(problem)}</ul></div>`
+  );
 }
 
 /** Current problems, each linked to its details. */
 function Health({ nodes, attention }) {
-  const problems = [...alarms(nodes), ...versions(nodes), ...findings(usePoll(isMonitor.value ? "warren/redundancy" : null).value.data)];
+  const problems = [
+    ...alarms(nodes),
+    ...versions(nodes),
+    ...findings(usePoll(isMonitor.value ? "warren/redundancy" : null).value.data),
+  ];
   for (const node of nodes ?? []) {
     const link = (text) => html`<a href=${to(["nodes"])}>${text}</a>`;
-    if (node.being_drained) problems.push(["warn", link(`Node ${node.name} is drained for maintenance`)]);
+    if (node.being_drained)
+      problems.push(["warn", link(`Node ${node.name} is drained for maintenance`)]);
   }
   for (const [name, [tone, , one, more]] of Object.entries(ATTENTION)) {
     const number = attention?.[name];
-    if (number) problems.push([tone, html`<a href=${to(["queues"], { attention: name })}>${many(number, one, more)}</a>`]);
+    if (number)
+      problems.push([
+        tone,
+        html`<a href=${to(["queues"], { attention: name })}>${many(number, one, more)}</a>`,
+      ]);
   }
   if (!attention) return null;
-  if (problems.length === 0) return html`<p class="health good"><i></i>${nodes ? "All nodes are running, and no" : "No"} queue needs attention.</p>`;
+  if (problems.length === 0)
+    return html`<p class="health good"><i></i>${nodes ? "All nodes are running, and no" : "No"} queue needs attention.</p>`;
   return html`<${Problems} of=${problems} />`;
 }
 
 function EventLine({ state }) {
   const shown = (state.value.data ?? []).slice(-60).reverse();
-  const near = (event) => pointed.value !== null && Math.abs(event.at / 1000 - pointed.value) < RANGES[range.value][2];
+  const near = (event) =>
+    pointed.value !== null && Math.abs(event.at / 1000 - pointed.value) < RANGES[range.value][2];
   return html`<${Card} title="Events" class="events">
-    ${state.value.data === undefined
-      ? html`<${Awaiting} state=${state} />`
-      : shown.length === 0
-        ? html`<${Empty}>No events since the nodes started.<//>`
-        : html`<ol tabindex="0" aria-label="Events, the newest first">
+    ${
+      state.value.data === undefined
+        ? html`<${Awaiting} state=${state} />`
+        : shown.length === 0
+          ? html`<${Empty}>No events since the nodes started.<//>`
+          : html`<ol tabindex="0" aria-label="Events, the newest first">
             ${shown.map(
-              (event) => html`<li key=${`${event.at} ${event.text}`} class=${`${toneOf(event.kind)} ${near(event) ? "near" : ""}`}>
+              (
+                event,
+              ) => html`<li key=${`${event.at} ${event.text}`} class=${`${toneOf(event.kind)} ${near(event) ? "near" : ""}`}>
                 <time datetime=${new Date(event.at).toISOString()} title=${date(event.at)}>${time(event.at)}</time> ${event.text}
               </li>`,
             )}
-          </ol>`}
+          </ol>`
+    }
   <//>`;
 }
 
 const NodeCard = ({ node }) =>
   html`<li class="node">
     <h3><${Link} at=${["nodes"]}>${node.name}<//> ${
-      !node.running ? html`<${Badge} tone="bad">down<//>`
-      : node.disk_sickness ? html`<${Badge} tone="bad">sick disk<//>`
-      : node.being_drained ? html`<${Badge} tone="warn">drained<//>`
-      : node.mem_alarm || node.disk_free_alarm ? html`<${Badge} tone="bad">alarm<//>`
-      : html`<${Badge} tone="good">up ${duration(node.uptime)}<//>`}</h3>
-    ${node.running &&
-    html`<${Meter} label="Memory" value=${node.mem_used} max=${node.mem_limit} text=${bytes(node.mem_used)} />
-      <p class="muted">${bytes(node.disk_free)} of disk free · ${many(node.sockets_used, "connection")} · Warren ${node.warren_version}</p>`}
+      !node.running
+        ? html`<${Badge} tone="bad">down<//>`
+        : node.disk_sickness
+          ? html`<${Badge} tone="bad">sick disk<//>`
+          : node.being_drained
+            ? html`<${Badge} tone="warn">drained<//>`
+            : node.mem_alarm || node.disk_free_alarm
+              ? html`<${Badge} tone="bad">alarm<//>`
+              : html`<${Badge} tone="good">up ${duration(node.uptime)}<//>`
+    }</h3>
+    ${
+      node.running &&
+      html`<${Meter} label="Memory" value=${node.mem_used} max=${node.mem_limit} text=${bytes(node.mem_used)} />
+      <p class="muted">${bytes(node.disk_free)} of disk free · ${many(node.sockets_used, "connection")} · Warren ${node.warren_version}</p>`
+    }
   </li>`;
 
 function Longest({ state }) {
   const rows = (state.value.data?.items ?? []).filter(({ messages }) => messages > 0);
   return html`<${Card} title="Longest queues" aside=${html`<a href=${to(["queues"])}>All queues</a>`}>
-    ${state.value.data === undefined
-      ? html`<${Awaiting} state=${state} />`
-      : rows.length === 0
-        ? html`<${Empty}>${state.value.data.attention.unavailable > 0 ? "Unknown: queues without a leader may hold messages." : "No queue holds a message."}<//>`
-        : html`<ol class="longest">
+    ${
+      state.value.data === undefined
+        ? html`<${Awaiting} state=${state} />`
+        : rows.length === 0
+          ? html`<${Empty}>${state.value.data.attention.unavailable > 0 ? "Unknown: queues without a leader may hold messages." : "No queue holds a message."}<//>`
+          : html`<ol class="longest">
             ${rows.map(
               (queue) => html`<li key=${`${queue.vhost} ${queue.name}`}>
                 <${Named} kind="queues" vhost=${queue.vhost} name=${queue.name} />
                 <${Spark} values=${queue.curve} /><b class="number">${metric(queue, "messages", short)}</b>
               </li>`,
             )}
-          </ol>`}
+          </ol>`
+    }
   <//>`;
 }
 
@@ -156,8 +232,12 @@ export function Overview() {
   const vhost = chosenVhost.value;
   const overview = usePoll(path(["overview"], { vhost, ...spans("msg_rates", "lengths") }));
   const nodes = usePoll(isMonitor.value ? "nodes" : null);
-  const longest = usePoll(path(["warren", "queues"], { vhost, sort: "messages", reverse: true, count: 8, curves: true }));
-  const happened = useEvents(usePainted(overview.value.data && (longest.value.data ?? longest.value.error)));
+  const longest = usePoll(
+    path(["warren", "queues"], { vhost, sort: "messages", reverse: true, count: 8, curves: true }),
+  );
+  const happened = useEvents(
+    usePainted(overview.value.data && (longest.value.data ?? longest.value.error)),
+  );
   const data = overview.value.data;
   if (!data) return html`<${Page} title="Overview"><${Awaiting} state=${overview} /><//>`;
   const { message_stats: stats, queue_totals: totals, object_totals: objects } = data;
@@ -170,7 +250,8 @@ export function Overview() {
     ["messages_ready", "Ready", "waiting", true],
     ["messages_unacknowledged", "Unacked", "unacked"],
   ]);
-  const unroutable = (stats.return_unroutable_details?.rate ?? 0) + (stats.drop_unroutable_details?.rate ?? 0);
+  const unroutable =
+    (stats.return_unroutable_details?.rate ?? 0) + (stats.drop_unroutable_details?.rate ?? 0);
   return html`<${Page} title="Overview" above=${vhost && `Virtual host ${vhost}`}>
     <${Health} nodes=${nodes.value.data} attention=${longest.value.data?.attention} />
     <dl class="tiles">
@@ -188,8 +269,10 @@ export function Overview() {
       <div class="card"><${Chart} title="Queued messages" ...${lengths} format=${short} /></div>
     </div>
     <div class="columns">
-      ${nodes.value.data &&
-      html`<${Card} title="Nodes"><ul class="nodes">${nodes.value.data.map((node) => html`<${NodeCard} key=${node.name} node=${node} />`)}</ul><//>`}
+      ${
+        nodes.value.data &&
+        html`<${Card} title="Nodes"><ul class="nodes">${nodes.value.data.map((node) => html`<${NodeCard} key=${node.name} node=${node} />`)}</ul><//>`
+      }
       <${Longest} state=${longest} />
       ${isMonitor.value && html`<${EventLine} state=${happened} />`}
     </div>

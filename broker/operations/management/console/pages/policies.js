@@ -10,15 +10,44 @@ import { ask } from "../actions.js";
 import { Form, settingsFrom, vhostField } from "./forms.js";
 
 const POLICIES = [
-  { name: "name", title: "Policy", value: ({ name }) => name, cell: ({ name, isOperators }) => html`<span class="name">${name}</span>${isOperators && html` <${Badge}>operator<//>`}` },
-  { name: "vhost", title: "Virtual host", rank: 2, value: ({ vhost }) => vhost, cell: ({ vhost }) => vhost },
+  {
+    name: "name",
+    title: "Policy",
+    value: ({ name }) => name,
+    cell: ({ name, isOperators }) =>
+      html`<span class="name">${name}</span>${isOperators && html` <${Badge}>operator<//>`}`,
+  },
+  {
+    name: "vhost",
+    title: "Virtual host",
+    rank: 2,
+    value: ({ vhost }) => vhost,
+    cell: ({ vhost }) => vhost,
+  },
   { name: "pattern", title: "Pattern", cell: ({ pattern }) => html`<code>${pattern}</code>` },
-  { name: "applies", title: "Applies to", rank: 3, cell: (policy) => policy["apply-to"].replaceAll("_", " ") },
-  { name: "priority", title: "Priority", rank: 2, isNumber: true, value: ({ priority }) => priority, cell: ({ priority }) => priority },
+  {
+    name: "applies",
+    title: "Applies to",
+    rank: 3,
+    cell: (policy) => policy["apply-to"].replaceAll("_", " "),
+  },
+  {
+    name: "priority",
+    title: "Priority",
+    rank: 2,
+    isNumber: true,
+    value: ({ priority }) => priority,
+    cell: ({ priority }) => priority,
+  },
   {
     name: "definition",
     title: "Definition",
-    cell: ({ definition }) => html`<code>${Object.entries(definition).map(([key, value]) => `${key} ${typeof value === "object" ? JSON.stringify(value) : value}`).join(", ")}</code>`,
+    cell: ({ definition }) =>
+      html`<code>${Object.entries(definition)
+        .map(
+          ([key, value]) => `${key} ${typeof value === "object" ? JSON.stringify(value) : value}`,
+        )
+        .join(", ")}</code>`,
   },
   {
     name: "delete",
@@ -34,7 +63,10 @@ const POLICIES = [
           ctl: ["-p", vhost, isOperators ? "clear_operator_policy" : "clear_policy", name],
           done: `${name} was deleted.`,
         });
-      return (!isOperators || isAdministrator.value) && html`<button type="button" class="quiet" onClick=${remove}>Delete</button>`;
+      return (
+        (!isOperators || isAdministrator.value) &&
+        html`<button type="button" class="quiet" onClick=${remove}>Delete</button>`
+      );
     },
   },
 ];
@@ -49,7 +81,14 @@ function Matches({ vhost, pattern, kind }) {
     }
     const controller = new AbortController();
     const timer = setTimeout(async () => {
-      const query = { page: 1, page_size: 6, use_regex: true, name: pattern, columns: "name", disable_stats: true };
+      const query = {
+        page: 1,
+        page_size: 6,
+        use_regex: true,
+        name: pattern,
+        columns: "name",
+        disable_stats: true,
+      };
       try {
         found.value = await get(path([`${kind}s`, vhost], query), controller.signal);
       } catch (error) {
@@ -73,8 +112,12 @@ function Matches({ vhost, pattern, kind }) {
 export function Policies() {
   const own = usePoll("policies");
   const operators = usePoll("operator-policies");
-  if (!own.value.data || !operators.value.data || !vhosts.value) return html`<${Awaiting} state=${own} />`;
-  const rows = [...own.value.data, ...operators.value.data.map((policy) => ({ ...policy, isOperators: true }))].filter(isShown);
+  if (!own.value.data || !operators.value.data || !vhosts.value)
+    return html`<${Awaiting} state=${own} />`;
+  const rows = [
+    ...own.value.data,
+    ...operators.value.data.map((policy) => ({ ...policy, isOperators: true })),
+  ].filter(isShown);
   const of = ({ kind }) => (kind === "operator" ? "operator-policies" : "policies");
   return html`<${Table} caption="Policies" columns=${POLICIES} rows=${rows} keyOf=${({ vhost, name, isOperators }) => `${vhost}\n${name}\n${isOperators}`} empty="There are no policies." />
     <${Form}
@@ -85,20 +128,67 @@ export function Policies() {
       fields=${[
         { name: "name", label: "Name", isRequired: true },
         vhostField(),
-        { name: "pattern", label: "Name pattern (regular expression)", isRequired: true, hint: "^orders\\." },
-        { name: "applies", label: "Applies to", options: [["queues", "queues"], ["exchanges", "exchanges"], ["all", "both"], ["classic_queues", "classic queues"], ["quorum_queues", "quorum queues"], ["streams", "streams"]] },
+        {
+          name: "pattern",
+          label: "Name pattern (regular expression)",
+          isRequired: true,
+          hint: "^orders\\.",
+        },
+        {
+          name: "applies",
+          label: "Applies to",
+          options: [
+            ["queues", "queues"],
+            ["exchanges", "exchanges"],
+            ["all", "both"],
+            ["classic_queues", "classic queues"],
+            ["quorum_queues", "quorum queues"],
+            ["streams", "streams"],
+          ],
+        },
         { name: "priority", label: "Priority", type: "number" },
-        ...(isAdministrator.value ? [{ name: "kind", label: "Set by", options: [["user", "users"], ["operator", "the operator: users cannot exceed it"]] }] : []),
-        { name: "definition", label: "Settings, one per line", type: "lines", isWide: true, isRequired: true, hint: "max-length: 100000\noverflow: reject-publish\ndead-letter-exchange: dead" },
+        ...(isAdministrator.value
+          ? [
+              {
+                name: "kind",
+                label: "Set by",
+                options: [
+                  ["user", "users"],
+                  ["operator", "the operator: users cannot exceed it"],
+                ],
+              },
+            ]
+          : []),
+        {
+          name: "definition",
+          label: "Settings, one per line",
+          type: "lines",
+          isWide: true,
+          isRequired: true,
+          hint: "max-length: 100000\noverflow: reject-publish\ndead-letter-exchange: dead",
+        },
       ]}
       request=${({ name, vhost, pattern, applies, priority, kind, definition }) => [
         "PUT",
         path([of({ kind }), vhost, name]),
-        { pattern, "apply-to": applies, priority: Number(priority), definition: settingsFrom(definition) },
+        {
+          pattern,
+          "apply-to": applies,
+          priority: Number(priority),
+          definition: settingsFrom(definition),
+        },
       ]}
       ctl=${({ name, vhost, pattern, applies, priority, kind, definition }) => [
-        "-p", vhost, kind === "operator" ? "set_operator_policy" : "set_policy",
-        "--priority", priority || "0", "--apply-to", applies, name, pattern, JSON.stringify(settingsFrom(definition)),
+        "-p",
+        vhost,
+        kind === "operator" ? "set_operator_policy" : "set_policy",
+        "--priority",
+        priority || "0",
+        "--apply-to",
+        applies,
+        name,
+        pattern,
+        JSON.stringify(settingsFrom(definition)),
       ]}
     >
       ${({ vhost, pattern, applies }) => html`<${Matches} kind=${applies === "exchanges" ? "exchange" : "queue"} vhost=${vhost} pattern=${pattern} />`}

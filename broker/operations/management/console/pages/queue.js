@@ -19,8 +19,9 @@ const MARKS = { problem: ["bad", "Problem"], warning: ["warn", "Warning"], info:
 
 function Findings({ state }) {
   return html`<${Card} title="Diagnosis">
-    ${state.value.data
-      ? html`<ul class="findings">
+    ${
+      state.value.data
+        ? html`<ul class="findings">
           ${state.value.data.map(({ severity, finding, advice }) => {
             const [tone, word] = MARKS[severity];
             return html`<li key=${finding} class=${tone}>
@@ -29,7 +30,8 @@ function Findings({ state }) {
             </li>`;
           })}
         </ul>`
-      : html`<${Awaiting} state=${state} />`}
+        : html`<${Awaiting} state=${state} />`
+    }
   <//>`;
 }
 
@@ -39,7 +41,10 @@ const unbind = (binding, queue) =>
     text: `Messages of exchange '${binding.source}' with the key '${binding.routing_key}' no longer go to ${queue}.`,
     button: "Delete binding",
     isDangerous: true,
-    request: ["DELETE", path(["bindings", binding.vhost, "e", binding.source, "q", queue, binding.properties_key])],
+    request: [
+      "DELETE",
+      path(["bindings", binding.vhost, "e", binding.source, "q", queue, binding.properties_key]),
+    ],
     ctl: bindingCommand("delete", binding),
     done: "The binding was deleted.",
   });
@@ -49,7 +54,10 @@ const bindings = (queue) => [
     name: "source",
     title: "From exchange",
     value: (binding) => binding.source,
-    cell: ({ source, vhost }) => (source ? html`<${Link} class="name" at=${["exchanges", vhost, source]}>${source}<//>` : html`<span class="muted">(default)</span>`),
+    cell: ({ source, vhost }) =>
+      source
+        ? html`<${Link} class="name" at=${["exchanges", vhost, source]}>${source}<//>`
+        : html`<span class="muted">(default)</span>`,
   },
   {
     name: "key",
@@ -70,7 +78,12 @@ const bindings = (queue) => [
 ];
 
 const SETTINGS = [
-  { name: "name", title: "Setting", value: (setting) => setting.name, cell: (setting) => setting.name },
+  {
+    name: "name",
+    title: "Setting",
+    value: (setting) => setting.name,
+    cell: (setting) => setting.name,
+  },
   { name: "value", title: "Value", cell: (setting) => html`<code>${String(setting.value)}</code>` },
   {
     name: "source",
@@ -79,17 +92,47 @@ const SETTINGS = [
     cell: ({ source, policy, overruled }) =>
       html`${source}${policy && html` <span class="name">${policy}</span>`}
         ${overruled.map(
-          (other) => html`<small key=${other.source} class="muted"> overrides ${other.source} ${other.policy} (${String(other.value)})</small>`,
+          (other) =>
+            html`<small key=${other.source} class="muted"> overrides ${other.source} ${other.policy} (${String(other.value)})</small>`,
         )}`,
   },
 ];
 
 const MESSAGE_GROUPS = [
-  { name: "key", title: "Key", value: (group) => group.key, cell: ({ key }) => (key ? html`<code>${key}</code>` : html`<span class="muted">(no key)</span>`) },
-  { name: "ready", title: "Ready", isNumber: true, value: (group) => group.ready, cell: (group) => count(group.ready) },
-  { name: "unsettled", title: "Unsettled", isNumber: true, value: (group) => group.unsettled, cell: (group) => count(group.unsettled) },
-  { name: "age", title: "Oldest message", isNumber: true, value: (group) => group.oldest_age_s, cell: (group) => duration(1000 * group.oldest_age_s) },
-  { name: "consumer", title: "Consumer", value: (group) => group.consumer, cell: (group) => group.consumer },
+  {
+    name: "key",
+    title: "Key",
+    value: (group) => group.key,
+    cell: ({ key }) =>
+      key ? html`<code>${key}</code>` : html`<span class="muted">(no key)</span>`,
+  },
+  {
+    name: "ready",
+    title: "Ready",
+    isNumber: true,
+    value: (group) => group.ready,
+    cell: (group) => count(group.ready),
+  },
+  {
+    name: "unsettled",
+    title: "Unsettled",
+    isNumber: true,
+    value: (group) => group.unsettled,
+    cell: (group) => count(group.unsettled),
+  },
+  {
+    name: "age",
+    title: "Oldest message",
+    isNumber: true,
+    value: (group) => group.oldest_age_s,
+    cell: (group) => duration(1000 * group.oldest_age_s),
+  },
+  {
+    name: "consumer",
+    title: "Consumer",
+    value: (group) => group.consumer,
+    cell: (group) => group.consumer,
+  },
 ];
 
 function MessageGroups({ place, total }) {
@@ -97,9 +140,11 @@ function MessageGroups({ place, total }) {
   // Two rows have the same key if the queue's key has changed while messages waited.
   const rows = state.value.data?.map((group, at) => ({ ...group, at }));
   return html`<${Card} title=${`Message groups (${count(total ?? 0)})`}>
-    ${rows
-      ? html`<${Table} caption="The largest message groups" columns=${MESSAGE_GROUPS} rows=${rows} empty="No message group has a message." keyOf=${(group) => group.at} />`
-      : html`<${Awaiting} state=${state} />`}
+    ${
+      rows
+        ? html`<${Table} caption="The largest message groups" columns=${MESSAGE_GROUPS} rows=${rows} empty="No message group has a message." keyOf=${(group) => group.at} />`
+        : html`<${Awaiting} state=${state} />`
+    }
   <//>`;
 }
 
@@ -139,7 +184,10 @@ function Add({ place, nodes }) {
       ctl: ["-p", vhost, "add_member", name, node],
       done: `${node} is getting a replica.`,
     });
-  return nodes.map((node) => html`<button key=${node} type="button" onClick=${add(node)}>Add a replica on ${node} …</button> `);
+  return nodes.map(
+    (node) =>
+      html`<button key=${node} type="button" onClick=${add(node)}>Add a replica on ${node} …</button> `,
+  );
 }
 
 const REPLICAS = [
@@ -161,17 +209,29 @@ const REPLICAS = [
   {
     name: "actions",
     title: html`<span class="hidden">Change</span>`,
-    cell: (replica) => isAdministrator.value && replica["Raft State"] === "follower" && html`<${ReplicaActions} replica=${replica} />`,
+    cell: (replica) =>
+      isAdministrator.value &&
+      replica["Raft State"] === "follower" &&
+      html`<${ReplicaActions} replica=${replica} />`,
   },
-  { name: "log", title: "Lag", isNumber: true, cell: (replica) => (replica.behind === null ? "–" : count(replica.behind)) },
+  {
+    name: "log",
+    title: "Lag",
+    isNumber: true,
+    cell: (replica) => (replica.behind === null ? "–" : count(replica.behind)),
+  },
 ];
 
 function behind(replicas, place) {
-  const last = replicas.find((replica) => replica["Raft State"] === "leader")?.["Last Log Index"] ?? 0;
+  const last =
+    replicas.find((replica) => replica["Raft State"] === "leader")?.["Last Log Index"] ?? 0;
   return replicas.map((replica) => ({
     ...replica,
     place,
-    behind: replica["Last Log Index"] === "" || replica["Raft State"] === "leader" ? null : Math.max(0, last - replica["Last Log Index"]),
+    behind:
+      replica["Last Log Index"] === "" || replica["Raft State"] === "leader"
+        ? null
+        : Math.max(0, last - replica["Last Log Index"]),
   }));
 }
 
@@ -185,7 +245,12 @@ function Sections({ vhost, name, queue }) {
   const consumerColumns = useConsumerColumns(queue.consumers > 0);
   useEvents();
   const placed = new Set(replicas.value.data?.map((replica) => replica["Node Name"]));
-  const absent = isAdministrator.value && queue.durable && nodes.value.data && placed.size > 0 ? nodes.value.data.filter((node) => node.running && !placed.has(node.name)).map((node) => node.name) : [];
+  const absent =
+    isAdministrator.value && queue.durable && nodes.value.data && placed.size > 0
+      ? nodes.value.data
+          .filter((node) => node.running && !placed.has(node.name))
+          .map((node) => node.name)
+      : [];
   return html`<${Card} title=${`Consumers (${count(queue.consumer_details.length)})`}>
       <${Table} caption="Consumers" columns=${consumerColumns} rows=${queue.consumer_details} empty="This queue has no consumers."
         keyOf=${consumerKey} />
@@ -194,21 +259,27 @@ function Sections({ vhost, name, queue }) {
     ${may("read", vhost, name) && html`<${QueueTail} vhost=${vhost} name=${name} />`}
     <div class="columns">
       <${Card} title="Bindings">
-        ${bound.value.data
-          ? html`<${Table} caption="Bindings" columns=${bindings(name)} rows=${bound.value.data}
+        ${
+          bound.value.data
+            ? html`<${Table} caption="Bindings" columns=${bindings(name)} rows=${bound.value.data}
               keyOf=${(binding) => `${binding.source}\n${binding.properties_key}`} />`
-          : html`<${Awaiting} state=${bound} />`}
+            : html`<${Awaiting} state=${bound} />`
+        }
       <//>
       <${Card} title="Effective settings">
-        ${settings.value.data
-          ? html`<${Table} caption="Settings" columns=${SETTINGS} rows=${settings.value.data} keyOf=${(setting) => setting.name} />`
-          : html`<${Awaiting} state=${settings} />`}
+        ${
+          settings.value.data
+            ? html`<${Table} caption="Settings" columns=${SETTINGS} rows=${settings.value.data} keyOf=${(setting) => setting.name} />`
+            : html`<${Awaiting} state=${settings} />`
+        }
       <//>
       <${Card} title="Replicas">
-        ${replicas.value.data
-          ? html`<${Table} caption="Replicas" columns=${REPLICAS} rows=${behind(replicas.value.data, place)} keyOf=${(replica) => replica["Node Name"]} />
+        ${
+          replicas.value.data
+            ? html`<${Table} caption="Replicas" columns=${REPLICAS} rows=${behind(replicas.value.data, place)} keyOf=${(replica) => replica["Node Name"]} />
               ${absent.length > 0 && html`<div class="actions"><${Add} place=${place} nodes=${absent} /></div>`}`
-          : html`<${Awaiting} state=${replicas} />`}
+            : html`<${Awaiting} state=${replicas} />`
+        }
       <//>
     </div>`;
 }
@@ -260,9 +331,11 @@ export function Queue({ vhost, name }) {
     ["messages_ready", "Ready", "waiting", true],
     ["messages_unacknowledged", "Unacknowledged", "unacked"],
   ]);
-  const aside = html`${may("read", vhost, name) &&
+  const aside = html`${
+    may("read", vhost, name) &&
     html`<${Link} at=${[...place, "messages"]} class="button main">Messages<//>
-      <button type="button" onClick=${purge}>Purge</button>`}
+      <button type="button" onClick=${purge}>Purge</button>`
+  }
     ${may("configure", vhost, name) && html`<button type="button" class="danger" onClick=${remove}>Delete</button>`}`;
   return html`<${Page} title=${name} above=${above} aside=${aside}>
     <${Failure} error=${error} />
@@ -279,7 +352,10 @@ export function Queue({ vhost, name }) {
             ["Type", queue.type],
             ["Durability", queue.exclusive ? "exclusive" : queue.durable ? "durable" : "transient"],
             ["Leader", queue.leader],
-            ["Oldest message", queue.head_message_age_ms >= 0 && `${duration(queue.head_message_age_ms)} old`],
+            [
+              "Oldest message",
+              queue.head_message_age_ms >= 0 && `${duration(queue.head_message_age_ms)} old`,
+            ],
           ].map(([label, value]) => [label, value === false ? "" : value])}
         />
       <//>

@@ -42,7 +42,13 @@ const COLUMNS = [
         ? html`<${Attention} names=${attention} />`
         : html`<span class="muted">${messages > 0 || incoming > 0 ? "running" : "idle"}</span>`,
   },
-  { name: "messages_ready", title: "Ready", widthEm: 7, isNumber: true, cell: (queue) => metric(queue, "messages_ready") },
+  {
+    name: "messages_ready",
+    title: "Ready",
+    widthEm: 7,
+    isNumber: true,
+    cell: (queue) => metric(queue, "messages_ready"),
+  },
   {
     name: "messages_unacknowledged",
     title: "Unacked",
@@ -51,12 +57,53 @@ const COLUMNS = [
     rank: 2,
     cell: (queue) => metric(queue, "messages_unacknowledged"),
   },
-  { name: "curve", title: "5 minutes", widthEm: 7.2, isSortable: false, rank: 3, cell: ({ curve }) => curve?.some(Boolean) && Spark({ values: curve }) },
-  { name: "rate_in", title: "In", widthEm: 5, isNumber: true, rank: 2, cell: (queue) => rate(queue.rate_in) },
-  { name: "rate_out", title: "Out", widthEm: 5, isNumber: true, rank: 2, cell: (queue) => rate(queue.rate_out) },
-  { name: "consumers", title: "Consumers", widthEm: 7.8, isNumber: true, rank: 2, cell: (queue) => metric(queue, "consumers") },
-  { name: "message_bytes", title: "Size", widthEm: 6, isNumber: true, rank: 3, cell: (queue) => metric(queue, "message_bytes", bytes) },
-  { name: "leader", title: "Leader", widthEm: 6.5, rank: 3, cell: ({ leader }) => h("span", { title: leader }, leader || "–") },
+  {
+    name: "curve",
+    title: "5 minutes",
+    widthEm: 7.2,
+    isSortable: false,
+    rank: 3,
+    cell: ({ curve }) => curve?.some(Boolean) && Spark({ values: curve }),
+  },
+  {
+    name: "rate_in",
+    title: "In",
+    widthEm: 5,
+    isNumber: true,
+    rank: 2,
+    cell: (queue) => rate(queue.rate_in),
+  },
+  {
+    name: "rate_out",
+    title: "Out",
+    widthEm: 5,
+    isNumber: true,
+    rank: 2,
+    cell: (queue) => rate(queue.rate_out),
+  },
+  {
+    name: "consumers",
+    title: "Consumers",
+    widthEm: 7.8,
+    isNumber: true,
+    rank: 2,
+    cell: (queue) => metric(queue, "consumers"),
+  },
+  {
+    name: "message_bytes",
+    title: "Size",
+    widthEm: 6,
+    isNumber: true,
+    rank: 3,
+    cell: (queue) => metric(queue, "message_bytes", bytes),
+  },
+  {
+    name: "leader",
+    title: "Leader",
+    widthEm: 6.5,
+    rank: 3,
+    cell: ({ leader }) => h("span", { title: leader }, leader || "–"),
+  },
 ];
 
 function Chip({ name, number }) {
@@ -79,13 +126,19 @@ function Pager({ from, shown, matched }) {
   </nav>`;
 }
 
-const LIVES = [["durable", "durable: replicated, survives restarts"], ["transient", "transient: on one node, lost when it restarts"]];
+const LIVES = [
+  ["durable", "durable: replicated, survives restarts"],
+  ["transient", "transient: on one node, lost when it restarts"],
+];
 
 /** Declares a queue. */
 function New({ vhosts }) {
   if (vhosts.length === 0) return html`<${Empty}>Your user may not declare queues here.<//>`;
   const argumentsOf = ({ type, settings }) => {
-    const given = Object.entries(settingsFrom(settings)).map(([name, value]) => [name.startsWith("x-") ? name : `x-${name}`, value]);
+    const given = Object.entries(settingsFrom(settings)).map(([name, value]) => [
+      name.startsWith("x-") ? name : `x-${name}`,
+      value,
+    ]);
     return { "x-queue-type": type, ...Object.fromEntries(given) };
   };
   return html`<${Form}
@@ -96,9 +149,23 @@ function New({ vhosts }) {
     fields=${[
       { name: "name", label: "Name", isRequired: true },
       vhostField(vhosts),
-      { name: "type", label: "Type", options: [["quorum", "quorum"], ["classic", "classic"], ["stream", "stream"]] },
+      {
+        name: "type",
+        label: "Type",
+        options: [
+          ["quorum", "quorum"],
+          ["classic", "classic"],
+          ["stream", "stream"],
+        ],
+      },
       { name: "lives", label: "Durability", options: LIVES },
-      { name: "settings", label: "Settings, one per line", type: "lines", isWide: true, hint: "max-length: 100000\ndead-letter-exchange: dead" },
+      {
+        name: "settings",
+        label: "Settings, one per line",
+        type: "lines",
+        isWide: true,
+        hint: "max-length: 100000\ndead-letter-exchange: dead",
+      },
     ]}
     request=${(values) => ["PUT", path(["queues", values.vhost, values.name]), { durable: values.lives === "durable", arguments: argumentsOf(values) }]}
     ctl=${(values) => asUser(values.vhost, "declare_queue", [values.name], { transient: values.lives !== "durable", arguments: argumentsOf(values) })}
@@ -106,13 +173,34 @@ function New({ vhosts }) {
 }
 
 function Queues() {
-  const { search = "", attention = "", sort = "name", reverse = "", vhost = "", from = "" } = route.value.parameters;
-  const state = usePoll(path(["warren", "queues"], { search, attention, sort, reverse, vhost, from, count: SCREEN, curves: true }));
+  const {
+    search = "",
+    attention = "",
+    sort = "name",
+    reverse = "",
+    vhost = "",
+    from = "",
+  } = route.value.parameters;
+  const state = usePoll(
+    path(["warren", "queues"], {
+      search,
+      attention,
+      sort,
+      reverse,
+      vhost,
+      from,
+      count: SCREEN,
+      curves: true,
+    }),
+  );
   const vhosts = shownVhosts.value.filter((name) => canDeclare(name));
   const type = (event) => adjust({ search: event.target.value, from: "" });
   const { data, error } = state.value;
   // Memoized, so that a keystroke does not render the old rows again while the new ones are being fetched.
-  const table = useMemo(() => data && html`<${Table}
+  const table = useMemo(
+    () =>
+      data &&
+      html`<${Table}
     caption="Queues"
     columns=${COLUMNS}
     rows=${data.items}
@@ -122,12 +210,16 @@ function Queues() {
     isReversed=${reverse === "true"}
     onSort=${(name, isReversed) => adjust({ sort: name, reverse: isReversed ? "true" : "", from: "" })}
     empty=${search || attention ? "No queue matches." : "There are no queues yet."}
-  />`, [data]);
+  />`,
+    [data],
+  );
   const number = data && many(data.matched, "queue");
   const isNew = Boolean(route.value.parameters.new);
   const aside = html`${number && html`<span class="muted" role="status">${number}</span>`}
-    ${vhosts.length > 0 &&
-    html`<button type="button" aria-expanded=${isNew} onClick=${() => adjust({ new: isNew ? "" : true })}>New queue</button>`}`;
+    ${
+      vhosts.length > 0 &&
+      html`<button type="button" aria-expanded=${isNew} onClick=${() => adjust({ new: isNew ? "" : true })}>New queue</button>`
+    }`;
   return html`<${Page} title="Queues" aside=${aside}>
     ${isNew && html`<${New} vhosts=${vhosts} />`}
     <form class="filters" role="search" onSubmit=${(event) => event.preventDefault()}>
@@ -136,11 +228,13 @@ function Queues() {
         ${Object.keys(ATTENTION).map((name) => html`<${Chip} key=${name} name=${name} number=${data?.attention[name]} />`)}
       </div>
     </form>
-    ${!data
-      ? html`<${Awaiting} state=${state} />`
-      : html`<${Failure} error=${error} />
+    ${
+      !data
+        ? html`<${Awaiting} state=${state} />`
+        : html`<${Failure} error=${error} />
           ${table}
-          <${Pager} from=${data.from} shown=${data.items.length} matched=${data.matched} />`}
+          <${Pager} from=${data.from} shown=${data.items.length} matched=${data.matched} />`
+    }
   <//>`;
 }
 

@@ -16,23 +16,39 @@ const options = signal({});
 export async function* scanOrigins(vhost, queue, signal) {
   let from = 0;
   while (from !== null) {
-    const part = await get(path(["warren", "queues", vhost, queue, "dead-letters"], { from }), signal);
+    const part = await get(
+      path(["warren", "queues", vhost, queue, "dead-letters"], { from }),
+      signal,
+    );
     yield part;
     from = part.next;
   }
 }
 
-export const sameOrigin = (one, other) => one.reason === other.reason && one.queue === other.queue && one.exchange === other.exchange;
+export const sameOrigin = (one, other) =>
+  one.reason === other.reason && one.queue === other.queue && one.exchange === other.exchange;
 
 /** What would happen to `number` messages sent to the queue `name`: `[tone, text]`. */
 async function predict(vhost, name, number) {
   const messages = many(number, "message");
   if (!name) return ["warn", `${messages} would stay: no original queue is recorded.`];
   try {
-    const [queue, settings] = await Promise.all([get(path(["queues", vhost, name])), get(path(["warren", "queues", vhost, name, "settings"]))]);
-    const room = (settings.find((setting) => setting.name === "max-length")?.value ?? Infinity) - queue.messages_ready;
-    if (number > room) return ["warn", `${messages} would go to ${name}, which has room for only ${count(Math.max(0, room))} and may overflow.`];
-    return ["good", `${messages} would go to ${name}, which has ${many(queue.consumers, "consumer")}.`];
+    const [queue, settings] = await Promise.all([
+      get(path(["queues", vhost, name])),
+      get(path(["warren", "queues", vhost, name, "settings"])),
+    ]);
+    const room =
+      (settings.find((setting) => setting.name === "max-length")?.value ?? Infinity) -
+      queue.messages_ready;
+    if (number > room)
+      return [
+        "warn",
+        `${messages} would go to ${name}, which has room for only ${count(Math.max(0, room))} and may overflow.`,
+      ];
+    return [
+      "good",
+      `${messages} would go to ${name}, which has ${many(queue.consumers, "consumer")}.`,
+    ];
   } catch (error) {
     if (error.status !== 404) throw error;
     return ["bad", `${messages} would stay: the queue ${name} does not exist.`];
@@ -50,16 +66,31 @@ async function dryRun({ vhost, queue, chosen, diedIn }, { to, queue: target, lim
     for (const origin of diedIn) add(origin, 1);
   } else {
     for await (const { groups } of scanOrigins(vhost, queue, signal)) {
-      for (const group of groups) if (!chosen.origin || sameOrigin(chosen.origin, group.origin)) add(group.origin.queue, group.count);
+      for (const group of groups)
+        if (!chosen.origin || sameOrigin(chosen.origin, group.origin))
+          add(group.origin.queue, group.count);
     }
   }
   if (counts.size === 0) return [["", "No message matches."]];
   const max = Number(limit) || Infinity;
-  if (to === "nowhere") return [["bad", `${many(Math.min(max, counts.get(target)), "message")} would be deleted permanently.`]];
-  const lines = await Promise.all([...counts].map(([name, number]) => predict(vhost, name, Math.min(max, number))));
-  if (limit && counts.size > 1) lines.push(["", `The replay stops after ${many(max, "message")} in total.`]);
+  if (to === "nowhere")
+    return [
+      [
+        "bad",
+        `${many(Math.min(max, counts.get(target)), "message")} would be deleted permanently.`,
+      ],
+    ];
+  const lines = await Promise.all(
+    [...counts].map(([name, number]) => predict(vhost, name, Math.min(max, number))),
+  );
+  if (limit && counts.size > 1)
+    lines.push(["", `The replay stops after ${many(max, "message")} in total.`]);
   const { messages_unacknowledged: held } = await get(path(["queues", vhost, queue]), signal);
-  if (held > 0) lines.push(["warn", `Consumers, or an interrupted replay, still hold ${many(held, "message")}. A replay started now skips these.`]);
+  if (held > 0)
+    lines.push([
+      "warn",
+      `Consumers, or an interrupted replay, still hold ${many(held, "message")}. A replay started now skips these.`,
+    ]);
   return lines;
 }
 
@@ -72,7 +103,10 @@ function DryRun({ selection }) {
     if (!isComplete) return undefined;
     const controller = new AbortController();
     const timer = setTimeout(async () => {
-      const result = await dryRun(selection, options.value, controller.signal).then((lines) => ({ lines }), (error) => ({ error }));
+      const result = await dryRun(selection, options.value, controller.signal).then(
+        (lines) => ({ lines }),
+        (error) => ({ error }),
+      );
       if (!controller.signal.aborted) state.value = result;
     }, 150);
     return () => {
@@ -88,7 +122,8 @@ function DryRun({ selection }) {
 }
 
 function Options({ selection }) {
-  const set = (name) => (event) => (options.value = { ...options.value, [name]: event.target.value });
+  const set = (name) => (event) =>
+    (options.value = { ...options.value, [name]: event.target.value });
   const { to, queue, per_second: pace, limit } = options.value;
   const choice = (value, text) =>
     html`<label class="check"><input type="radio" name="to" value=${value} checked=${to === value} onChange=${set("to")} /> ${text}</label>`;
@@ -108,7 +143,8 @@ function Options({ selection }) {
 }
 
 /** A replay consumes from the queue and publishes through the default exchange. */
-export const mayReplay = (vhost, queue) => may("read", vhost, queue) && may("write", vhost, "amq.default");
+export const mayReplay = (vhost, queue) =>
+  may("read", vhost, queue) && may("write", vhost, "amq.default");
 
 /**
  * Opens the replay dialog. `chosen` selects the messages: `{ origin }`, `{ digests }`, or nothing for all. With digests,
@@ -116,7 +152,13 @@ export const mayReplay = (vhost, queue) => may("read", vhost, queue) && may("wri
  */
 export function replay({ vhost, queue, diedIn, chosen = {}, start }) {
   const hasOrigin = diedIn?.some(Boolean) ?? chosen.origin?.queue !== "";
-  options.value = { to: hasOrigin ? "origin" : "queue", queue: "", per_second: "", limit: "", ...start };
+  options.value = {
+    to: hasOrigin ? "origin" : "queue",
+    queue: "",
+    per_second: "",
+    limit: "",
+    ...start,
+  };
   const deletes = () => options.value.to === "nowhere";
   ask({
     title: `Move messages out of ${queue}`,
@@ -126,25 +168,59 @@ export function replay({ vhost, queue, diedIn, chosen = {}, start }) {
     typed: () => deletes() && queue,
     request: () => {
       const { to, queue: target, per_second: pace, limit } = options.value;
-      const body = { ...chosen, to, ...(to === "queue" && { queue: target }), ...(pace && { per_second: Number(pace) }), ...(limit && { limit: Number(limit) }) };
+      const body = {
+        ...chosen,
+        to,
+        ...(to === "queue" && { queue: target }),
+        ...(pace && { per_second: Number(pace) }),
+        ...(limit && { limit: Number(limit) }),
+      };
       return ["POST", path(["warren", "queues", vhost, queue, "replay"]), body];
     },
     ctl: () => {
       const { to, queue: target, per_second: pace, limit } = options.value;
-      const destination = { "to-origin": to === "origin", "to-queue": to === "queue" && target, discard: to === "nowhere" };
-      const filter = { origin: chosen.origin, search: chosen.search, digests: chosen.digests?.join() };
-      return asUser(vhost, "replay_messages", [queue], { ...destination, ...filter, limit, "per-second": pace });
+      const destination = {
+        "to-origin": to === "origin",
+        "to-queue": to === "queue" && target,
+        discard: to === "nowhere",
+      };
+      const filter = {
+        origin: chosen.origin,
+        search: chosen.search,
+        digests: chosen.digests?.join(),
+      };
+      return asUser(vhost, "replay_messages", [queue], {
+        ...destination,
+        ...filter,
+        limit,
+        "per-second": pace,
+      });
     },
   });
 }
 
 function resume({ id, vhost, queue, moved, request: { origin, limit, ...start } }) {
-  replay({ vhost, queue, chosen: { origin, resumes: id }, start: { ...start, limit: limit ? limit - moved : "" } });
+  replay({
+    vhost,
+    queue,
+    chosen: { origin, resumes: id },
+    start: { ...start, limit: limit ? limit - moved : "" },
+  });
 }
 
 /** Whether a replay can be resumed. Hand-picked messages and search results have to be selected again instead. */
-const isResumable = ({ vhost, queue, state, moved, request: { digests, search, limit = Infinity } }) =>
-  !["running", "done"].includes(state) && !digests && !search && moved < limit && mayReplay(vhost, queue);
+const isResumable = ({
+  vhost,
+  queue,
+  state,
+  moved,
+  request: { digests, search, limit = Infinity },
+}) =>
+  !["running", "done"].includes(state) &&
+  !digests &&
+  !search &&
+  moved < limit &&
+  mayReplay(vhost, queue);
 
 const stopRequest = ({ id }) => ["DELETE", path(["warren", "replays", String(id)])];
 const stop = (row) => send(...stopRequest(row)).catch((error) => tell(error.message, "bad"));
@@ -158,30 +234,41 @@ export const endedReplays = signal("");
 export function Replays({ vhost, name }) {
   const isActive = useSignal(false);
   const all = usePoll("warren/replays", isActive.value ? 1000 : 5000).value.data ?? [];
-  const rows = all.filter((row) => (name ? row.vhost === vhost && row.queue === name : isShown(row))).sort((one, other) => other.started_at - one.started_at);
+  const rows = all
+    .filter((row) => (name ? row.vhost === vhost && row.queue === name : isShown(row)))
+    .sort((one, other) => other.started_at - one.started_at);
   useEffect(() => {
     isActive.value = rows.some((row) => row.state === "running");
-    endedReplays.value = rows.filter((row) => row.state !== "running").map((row) => row.id).join();
+    endedReplays.value = rows
+      .filter((row) => row.state !== "running")
+      .map((row) => row.id)
+      .join();
   });
   if (rows.length === 0) return null;
   const resumed = new Set(rows.map((row) => row.request.resumes));
   return html`<${Card} title="Replays">
     <ul class="replays">
-      ${rows.filter((row, at) => at < 5 || row.state === "running").map((row) => {
-        const deletes = row.request.to === "nowhere";
-        const mayStop = row.state === "running" && mayReplay(row.vhost, row.queue);
-        return html`<li key=${row.id}>
+      ${rows
+        .filter((row, at) => at < 5 || row.state === "running")
+        .map((row) => {
+          const deletes = row.request.to === "nowhere";
+          const mayStop = row.state === "running" && mayReplay(row.vhost, row.queue);
+          return html`<li key=${row.id}>
           <span><b>${row.queue}</b>${!deletes && ` to ${row.target}`} <${Badge} tone=${TONES[row.state]}>${row.state}<//></span>
           <span class="number">${count(row.moved)} ${deletes ? "deleted" : "moved"}, ${count(row.looked_at)} of ${count(row.total)} scanned</span>
           <progress value=${row.state === "done" ? 1 : row.looked_at / (row.total || 1)} max="1" aria-label=${`Replay of ${row.queue}`}></progress>
-          ${mayStop ? html`<button type="button" onClick=${() => stop(row)}>Stop</button>`
-            : isResumable(row) && !resumed.has(row.id) ? html`<button type="button" onClick=${() => resume(row)}>Resume …</button>`
-            : html`<span class="muted">${date(row.started_at)}</span>`}
+          ${
+            mayStop
+              ? html`<button type="button" onClick=${() => stop(row)}>Stop</button>`
+              : isResumable(row) && !resumed.has(row.id)
+                ? html`<button type="button" onClick=${() => resume(row)}>Resume …</button>`
+                : html`<span class="muted">${date(row.started_at)}</span>`
+          }
           ${mayStop && html`<${Same} request=${stopRequest(row)} ctl=${["stop_replay", String(row.id)]} />`}
           ${row.state === "interrupted" && html`<p class="muted">Node ${row.node} stopped responding; these are its last metrics. Messages that it had not moved stay in the queue.</p>`}
           ${row.reason && html`<p class="muted">${row.reason}${row.left > 0 && `: ${many(row.left, "message")} stayed`}.</p>`}
         </li>`;
-      })}
+        })}
     </ul>
   <//>`;
 }

@@ -20,15 +20,22 @@ function stepOf(node, start) {
 }
 
 function Step({ node, step, nodes }) {
-  const state = usePoll(step === "drain" ? path(["warren", "nodes", node.name, "loss"]) : null, 3000);
+  const state = usePoll(
+    step === "drain" ? path(["warren", "nodes", node.name, "loss"]) : null,
+    3000,
+  );
   const loss = state.value.data;
   const others = nodes.filter((other) => other !== node);
   const missing = others.filter((other) => !other.running || other.being_drained);
   if (step === "drain") {
     const isSafe = loss?.stopping === 0 && loss.stopping_hidden === 0 && missing.length === 0;
-    return html`<p>${!loss ? "Checking whether all queues keep their quorum …"
-        : isSafe ? html`<${Badge} tone="good">Safe<//> Every replicated queue stays available without ${node.name}.`
-        : html`<${Badge} tone="bad">Wait<//> ${missing.length > 0 ? `${missing.map(({ name }) => name).join(", ")} must be back in service first.` : "Replicas on other nodes are still catching up."}`}</p>
+    return html`<p>${
+      !loss
+        ? "Checking whether all queues keep their quorum …"
+        : isSafe
+          ? html`<${Badge} tone="good">Safe<//> Every replicated queue stays available without ${node.name}.`
+          : html`<${Badge} tone="bad">Wait<//> ${missing.length > 0 ? `${missing.map(({ name }) => name).join(", ")} must be back in service first.` : "Replicas on other nodes are still catching up."}`
+    }</p>
       ${loss && html`<${Loss} loss=${loss} />`}
       <div class="actions"><button type="button" class="main" disabled=${!isSafe} onClick=${() => ask(drain(node.name))}>Drain ${node.name} …</button></div>`;
   }
@@ -48,7 +55,8 @@ export function Restart({ nodes }) {
     else sessionStorage.removeItem(KEY);
   }, [start.value]);
   const above = html`<${Link} at=${["nodes"]}>Nodes<//>`;
-  if (!nodes) return html`<${Page} title="Rolling restart" above=${above}><${Awaiting} state=${{ value: {} }} /><//>`;
+  if (!nodes)
+    return html`<${Page} title="Rolling restart" above=${above}><${Awaiting} state=${{ value: {} }} /><//>`;
   if (!start.value) {
     return html`<${Page} title="Rolling restart" above=${above}>
       <${Card} title="Restart all nodes without downtime">
@@ -58,7 +66,9 @@ export function Restart({ nodes }) {
     <//>`;
   }
   const steps = nodes.map((node) => [node, stepOf(node, start.value)]);
-  const current = steps.find(([, step]) => step !== "done" && step !== "drain") ?? steps.find(([, step]) => step !== "done");
+  const current =
+    steps.find(([, step]) => step !== "done" && step !== "drain") ??
+    steps.find(([, step]) => step !== "done");
   return html`<${Page} title="Rolling restart" above=${above} aside=${html`<button type="button" onClick=${() => (start.value = 0)}>${current ? "Cancel" : "Close"}</button>`}>
     ${!current && html`<${Empty}>All nodes have been restarted and are back in service.<//>`}
     ${steps.map(

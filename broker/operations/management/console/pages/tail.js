@@ -13,7 +13,8 @@ const EXPIRES_MS = 90_000;
 /** The default binding key by exchange type. On other types an extra binding could take messages away from real queues. */
 const KEYS = { topic: "#", fanout: "", headers: "", direct: "" };
 
-const samples = (vhost, queue, from) => get(path(["warren", "queues", vhost, queue, "messages"], { tail: true, from }));
+const samples = (vhost, queue, from) =>
+  get(path(["warren", "queues", vhost, queue, "messages"], { tail: true, from }));
 
 /**
  * A live view of arriving messages. `open()` returns their source, `{ read(from), close() }`. `fields(isOn)` renders
@@ -35,7 +36,10 @@ function Tail({ open, fields, note }) {
         const part = await source.read(from);
         if (isOver) return;
         from = part.next;
-        state.value = { messages: [...part.messages.toReversed(), ...state.value.messages].slice(0, SHOWN_MAX), isListening: true };
+        state.value = {
+          messages: [...part.messages.toReversed(), ...state.value.messages].slice(0, SHOWN_MAX),
+          isListening: true,
+        };
       } catch (error) {
         if (isOver) return;
         state.value = { messages: state.value.messages, error };
@@ -70,7 +74,10 @@ export const QueueTail = ({ vhost, name }) =>
 
 async function hasAlternate({ vhost, policy, arguments: given }) {
   if ("alternate-exchange" in given) return true;
-  return Boolean(policy) && "alternate-exchange" in (await get(path(["policies", vhost, policy]))).definition;
+  return (
+    Boolean(policy) &&
+    "alternate-exchange" in (await get(path(["policies", vhost, policy]))).definition
+  );
 }
 
 /** Binds a temporary queue to the exchange and tails that queue. */
@@ -83,13 +90,25 @@ function bindTemporaryQueue(exchange, key) {
     async read(from) {
       if (Date.now() < renewAt) return samples(vhost, name, from);
       if (await hasAlternate(exchange)) {
-        throw new Error("A tail would keep unroutable messages from reaching this exchange's alternate exchange. Tail one of its queues instead.");
+        throw new Error(
+          "A tail would keep unroutable messages from reaching this exchange's alternate exchange. Tail one of its queues instead.",
+        );
       }
       // Declaring the queue again resets its expiry.
-      await replace(queue, { durable: false, arguments: { "x-queue-type": "classic", "x-expires": EXPIRES_MS, "x-max-length": 1 } });
+      await replace(queue, {
+        durable: false,
+        arguments: { "x-queue-type": "classic", "x-expires": EXPIRES_MS, "x-max-length": 1 },
+      });
       const settings = await get(path(["warren", "queues", vhost, name, "settings"]));
-      const harmful = settings.find((setting) => setting.name === "dead-letter-exchange" || String(setting.value).startsWith("reject-publish"));
-      if (harmful) throw new Error(`The policy ${harmful.policy} would apply its ${harmful.name} setting to the tail's temporary queue. Tail a queue instead.`);
+      const harmful = settings.find(
+        (setting) =>
+          setting.name === "dead-letter-exchange" ||
+          String(setting.value).startsWith("reject-publish"),
+      );
+      if (harmful)
+        throw new Error(
+          `The policy ${harmful.policy} would apply its ${harmful.name} setting to the tail's temporary queue. Tail a queue instead.`,
+        );
       const part = await samples(vhost, name, from);
       await consult(path(["bindings", vhost, "e", exchange.name, "q", name]), { routing_key: key });
       renewAt = Date.now() + EXPIRES_MS / 3;
@@ -101,7 +120,9 @@ function bindTemporaryQueue(exchange, key) {
 
 export function ExchangeTail({ exchange }) {
   const key = useSignal(KEYS[exchange.type]);
-  const isAllowed = ["configure", "write", "read"].every((access) => may(access, exchange.vhost, `${PREFIX}0`));
+  const isAllowed = ["configure", "write", "read"].every((access) =>
+    may(access, exchange.vhost, `${PREFIX}0`),
+  );
   if (key.value === undefined || !isAllowed) return null;
   const fields = (isOn) =>
     html`<input value=${key.value} disabled=${isOn} onInput=${(event) => (key.value = event.target.value)} placeholder="Binding key" aria-label="Binding key of the tail" />`;

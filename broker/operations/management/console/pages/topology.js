@@ -40,7 +40,8 @@ function arranged(boxes, lines) {
   const columns = [];
   for (const box of boxes) (columns[layer.get(box.id)] ??= []).push(box);
   const place = new Map();
-  const settle = () => columns.forEach((column) => column.forEach((box, row) => place.set(box.id, row)));
+  const settle = () =>
+    columns.forEach((column) => column.forEach((box, row) => place.set(box.id, row)));
   settle();
   const neighbours = new Map(boxes.map((box) => [box.id, []]));
   for (const { from, to: end } of lines) {
@@ -49,7 +50,9 @@ function arranged(boxes, lines) {
   }
   const middle = (box) => {
     const rows = neighbours.get(box.id).map((id) => place.get(id));
-    return rows.length > 0 ? rows.reduce((sum, row) => sum + row, 0) / rows.length : place.get(box.id);
+    return rows.length > 0
+      ? rows.reduce((sum, row) => sum + row, 0) / rows.length
+      : place.get(box.id);
   };
   for (let round = 0; round < 4; round += 1) {
     for (const column of columns) {
@@ -62,12 +65,19 @@ function arranged(boxes, lines) {
   const spot = new Map();
   columns.forEach((column, at) => {
     const top = ((tallest - column.length) * (HEIGHT + GAP_Y)) / 2;
-    column.forEach((box, row) => spot.set(box.id, { x: at * (WIDTH + GAP_X), y: top + row * (HEIGHT + GAP_Y) }));
+    column.forEach((box, row) =>
+      spot.set(box.id, { x: at * (WIDTH + GAP_X), y: top + row * (HEIGHT + GAP_Y) }),
+    );
   });
-  return { spot, width: columns.length * (WIDTH + GAP_X) - GAP_X, height: tallest * (HEIGHT + GAP_Y) };
+  return {
+    spot,
+    width: columns.length * (WIDTH + GAP_X) - GAP_X,
+    height: tallest * (HEIGHT + GAP_Y),
+  };
 }
 
-const unroutable = (stats) => (stats?.drop_unroutable_details?.rate ?? 0) + (stats?.return_unroutable_details?.rate ?? 0);
+const unroutable = (stats) =>
+  (stats?.drop_unroutable_details?.rate ?? 0) + (stats?.return_unroutable_details?.rate ?? 0);
 
 /** Builds a virtual host's graph: boxes for exchanges and queues, and lines for the routes between them. */
 function graph(exchanges, bindings, queues) {
@@ -94,8 +104,13 @@ function graph(exchanges, bindings, queues) {
   for (const { name } of queues) queue(name);
   for (const { source, destination, destination_type: kind, routing_key: key } of bindings) {
     if (!source || (kind === "queue" && !shown.has(destination))) continue;
-    const flow = kind === "queue" ? shown.get(destination).rate_in : known.get(source)?.message_stats?.publish_in_details?.rate ?? 0;
-    line(exchange(source), kind === "queue" ? queue(destination) : exchange(destination), key, { rate: flow });
+    const flow =
+      kind === "queue"
+        ? shown.get(destination).rate_in
+        : (known.get(source)?.message_stats?.publish_in_details?.rate ?? 0);
+    line(exchange(source), kind === "queue" ? queue(destination) : exchange(destination), key, {
+      rate: flow,
+    });
   }
   for (const { name, dead_letter_exchange: target, dead_letter_routing_key: key } of queues) {
     if (target === null || target === undefined) continue;
@@ -106,7 +121,8 @@ function graph(exchanges, bindings, queues) {
     // Show an exchange even without bindings if messages that are published to it are unroutable.
     if (unroutable(stats) > 0) exchange(name);
     const alternate = given["alternate-exchange"];
-    if (typeof alternate === "string" && boxes.has(`e ${name}`)) line(exchange(name), exchange(alternate), "alternate", { isDead: true, rate: 0 });
+    if (typeof alternate === "string" && boxes.has(`e ${name}`))
+      line(exchange(name), exchange(alternate), "alternate", { isDead: true, rate: 0 });
   }
   return { boxes: [...boxes.values()], lines: [...lines.values()] };
 }
@@ -122,8 +138,15 @@ function Box({ box, vhost, spot, isLit, isDim }) {
   const published = stats.publish_in_details?.rate ?? 0;
   const note = isQueue
     ? `${short(box.of?.messages)} waiting · ${rate(box.of?.rate_out ?? 0)} out`
-    : box.of ? `${box.of.type}${published > 0 ? ` · ${rate(published)} in` : ""}` : "does not exist";
-  const tone = !isQueue && (!box.of || lost > 0) ? "bad" : isQueue && box.of?.attention?.length > 0 ? "warn" : "";
+    : box.of
+      ? `${box.of.type}${published > 0 ? ` · ${rate(published)} in` : ""}`
+      : "does not exist";
+  const tone =
+    !isQueue && (!box.of || lost > 0)
+      ? "bad"
+      : isQueue && box.of?.attention?.length > 0
+        ? "warn"
+        : "";
   return html`<a href=${to([isQueue ? "queues" : "exchanges", vhost, box.name])} class=${`box ${box.kind} ${tone} ${isLit ? "lit" : ""} ${isDim ? "dim" : ""}`}>
     <title>${box.name}</title>
     <rect x=${x} y=${y} width=${WIDTH} height=${HEIGHT} rx=${isQueue ? 8 : 23} />
@@ -139,7 +162,12 @@ function Line({ line, spots, isDim }) {
   const from = spots.get(line.from);
   const end = spots.get(line.to);
   const isBack = end.x <= from.x;
-  const [x1, y1, x2, y2] = [from.x + WIDTH, from.y + HEIGHT / 2, isBack ? end.x + WIDTH : end.x - 6, end.y + HEIGHT / 2];
+  const [x1, y1, x2, y2] = [
+    from.x + WIDTH,
+    from.y + HEIGHT / 2,
+    isBack ? end.x + WIDTH : end.x - 6,
+    end.y + HEIGHT / 2,
+  ];
   const bend = isBack ? 70 : GAP_X / 2;
   const thickness = Math.min(9, 1.3 + Math.log10(1 + line.rate) * 2);
   return html`<g class=${`line ${line.isDead ? "dead" : ""} ${isDim ? "dim" : ""}`}>
@@ -170,7 +198,10 @@ function Ask({ vhost, exchanges, lit }) {
     let isCurrent = true;
     const timer = setTimeout(async () => {
       try {
-        const queues = await consult(path(["warren", "exchanges", vhost, exchange, "route"]), { routing_key: key, headers: headersFrom(headers) });
+        const queues = await consult(path(["warren", "exchanges", vhost, exchange, "route"]), {
+          routing_key: key,
+          headers: headersFrom(headers),
+        });
         if (!isCurrent) return;
         lit.value = { exchange, queues: queues.map(({ queue }) => queue) };
         error.value = null;
@@ -201,28 +232,53 @@ export default function Topology() {
   const has = vhost !== undefined;
   const { search = "" } = route.value.parameters;
   const exchanges = usePoll(has ? path(["exchanges", vhost]) : null);
-  const queues = usePoll(has ? path(["warren", "queues"], { vhost, search, count: QUEUES_MAX, sort: "rate_in", reverse: true, bindings: true }) : null);
+  const queues = usePoll(
+    has
+      ? path(["warren", "queues"], {
+          vhost,
+          search,
+          count: QUEUES_MAX,
+          sort: "rate_in",
+          reverse: true,
+          bindings: true,
+        })
+      : null,
+  );
   const lit = useSignal(null);
   const [all, bound, some] = [exchanges.value.data, queues.value.data?.bindings, queues.value.data];
-  const drawn = useMemo(() => all && bound && some && graph(all, bound, some.items), [all, bound, some]);
+  const drawn = useMemo(
+    () => all && bound && some && graph(all, bound, some.items),
+    [all, bound, some],
+  );
   // The layout is recomputed only when boxes or lines come or go, not when their numbers change.
-  const shape = drawn && JSON.stringify([drawn.boxes.map(({ id }) => id).sort(), drawn.lines.map((line) => [line.from, line.to]).sort()]);
-  const places = useMemo(() => drawn && drawn.boxes.length > 0 && arranged(drawn.boxes, drawn.lines), [shape]);
+  const shape =
+    drawn &&
+    JSON.stringify([
+      drawn.boxes.map(({ id }) => id).sort(),
+      drawn.lines.map((line) => [line.from, line.to]).sort(),
+    ]);
+  const places = useMemo(
+    () => drawn && drawn.boxes.length > 0 && arranged(drawn.boxes, drawn.lines),
+    [shape],
+  );
   // Boxes below the screen are added after the first paint.
   const screenPx = useMemo(() => innerHeight, []);
   const isPainted = usePainted(places);
   const isDue = (box) => isPainted || places.spot.get(box.id).y < screenPx;
-  const isLit = (box) => lit.value && (box.kind === "queue" ? lit.value.queues.includes(box.name) : lit.value.exchange === box.name);
+  const isLit = (box) =>
+    lit.value &&
+    (box.kind === "queue" ? lit.value.queues.includes(box.name) : lit.value.exchange === box.name);
   return html`<${Page} title="Topology" above=${has && `Virtual host ${vhost}`} aside=${some && html`<span class="muted">${some.matched > QUEUES_MAX ? `The ${QUEUES_MAX} busiest of ${count(some.matched)} queues` : many(some.matched, "queue")}</span>`}>
     <div class="filters">
       <input type="search" value=${search} placeholder="Filter queues by name" aria-label="Search queues by name" onInput=${(event) => adjust({ search: event.target.value })} />
     </div>
     ${all && html`<${Ask} key=${vhost} vhost=${vhost} exchanges=${all} lit=${lit} />`}
-    ${!drawn
-      ? html`<${Awaiting} state=${exchanges.value.error ? exchanges : queues} />`
-      : !places
-        ? html`<${Empty}>${search ? "No queue matches." : "This virtual host has no queues yet."}<//>`
-        : html`<div class="topology card" tabindex="0" role="group" aria-label="Exchanges and queues">
+    ${
+      !drawn
+        ? html`<${Awaiting} state=${exchanges.value.error ? exchanges : queues} />`
+        : !places
+          ? html`<${Empty}>${search ? "No queue matches." : "This virtual host has no queues yet."}<//>`
+          : html`<div class="topology card" tabindex="0" role="group" aria-label="Exchanges and queues">
             <svg style=${{ "--width": `${places.width + 60}px` }} viewBox=${`-10 -20 ${places.width + 60} ${places.height + 30}`}>
               <defs><marker id="arrow" viewBox="0 0 8 8" refX="6" refY="4" markerWidth="9" markerHeight="9" markerUnits="userSpaceOnUse" orient="auto"><path d="M0,0 L8,4 L0,8 Z" /></marker></defs>
               ${drawn.lines.map((line) => html`<${Line} key=${`${line.from}\n${line.to}\n${line.isDead}`} line=${line} spots=${places.spot} isDim=${lit.value !== null} />`)}
@@ -230,6 +286,7 @@ export default function Topology() {
               ${drawn.boxes.filter(isDue).map((box) => html`<${Box} key=${box.id} box=${box} vhost=${vhost} spot=${places.spot.get(box.id)} isLit=${isLit(box)} isDim=${lit.value && !isLit(box)} />`)}
             </svg>
           </div>
-          <p class="muted">Line width shows the message rate. Dashed lines lead to dead-letter and alternate exchanges.</p>`}
+          <p class="muted">Line width shows the message rate. Dashed lines lead to dead-letter and alternate exchanges.</p>`
+    }
   <//>`;
 }

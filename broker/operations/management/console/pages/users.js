@@ -24,18 +24,36 @@ const roleOf = ({ tags }) => TAGS.findLast(([tag]) => tags.includes(tag))?.[0] ?
 
 /** The user's tags, with the console role replaced by `role`. Other tags, such as impersonator, stay. */
 const withRole = (user, role) =>
-  role === roleOf(user) ? user.tags : [role, ...user.tags.filter((tag) => !TAGS.some(([known]) => known === tag))].filter(Boolean);
+  role === roleOf(user)
+    ? user.tags
+    : [role, ...user.tags.filter((tag) => !TAGS.some(([known]) => known === tag))].filter(Boolean);
 
 const USERS = [
-  { name: "name", title: "User", value: ({ name }) => name, cell: ({ name }) => html`<${Link} class="name" at=${["admin", "users", name]}>${name}<//>` },
-  { name: "tags", title: "Tags", value: ({ tags }) => tags.join(), cell: ({ tags }) => tags.map((tag) => html`<${Badge} key=${tag}>${tag}<//> `) },
+  {
+    name: "name",
+    title: "User",
+    value: ({ name }) => name,
+    cell: ({ name }) => html`<${Link} class="name" at=${["admin", "users", name]}>${name}<//>`,
+  },
+  {
+    name: "tags",
+    title: "Tags",
+    value: ({ tags }) => tags.join(),
+    cell: ({ tags }) => tags.map((tag) => html`<${Badge} key=${tag}>${tag}<//> `),
+  },
   {
     name: "vhosts",
     title: "Virtual hosts",
     rank: 2,
-    cell: ({ vhosts }) => (vhosts.length > 0 ? vhosts.join(", ") : html`<${Badge} tone="warn">none<//>`),
+    cell: ({ vhosts }) =>
+      vhosts.length > 0 ? vhosts.join(", ") : html`<${Badge} tone="warn">none<//>`,
   },
-  { name: "password", title: "Password", rank: 2, cell: ({ password_hash: hash }) => (hash ? "set" : html`<${Badge}>none<//>`) },
+  {
+    name: "password",
+    title: "Password",
+    rank: 2,
+    cell: ({ password_hash: hash }) => (hash ? "set" : html`<${Badge}>none<//>`),
+  },
 ];
 
 export function Users() {
@@ -44,7 +62,9 @@ export function Users() {
   if (!users.value.data || !permissions.value.data) return html`<${Awaiting} state=${users} />`;
   const rows = users.value.data.map((user) => ({
     ...user,
-    vhosts: permissions.value.data.filter((permission) => permission.user === user.name).map(({ vhost }) => vhost),
+    vhosts: permissions.value.data
+      .filter((permission) => permission.user === user.name)
+      .map(({ vhost }) => vhost),
   }));
   return html`<${Table} caption="Users" columns=${USERS} rows=${rows} keyOf=${({ name }) => name} />
     <${Form}
@@ -57,7 +77,8 @@ export function Users() {
         { name: "tags", label: "Console role", options: TAGS },
       ]}
       request=${({ name, password, tags }) => {
-        if (rows.some((user) => user.name === name)) throw new Error(`The user ${name} exists already.`);
+        if (rows.some((user) => user.name === name))
+          throw new Error(`The user ${name} exists already.`);
         return ["PUT", path(["users", name]), { password, tags }];
       }}
       ctl=${({ name, tags }) => [["add_user", name], setTags(name, tags)]}
@@ -65,8 +86,17 @@ export function Users() {
 }
 
 const permissions = (user) => [
-  { name: "vhost", title: "Virtual host", value: ({ vhost }) => vhost, cell: ({ vhost }) => html`<span class="name">${vhost}</span>` },
-  { name: "configure", title: "Configure", cell: ({ configure }) => html`<code>${configure || "nothing"}</code>` },
+  {
+    name: "vhost",
+    title: "Virtual host",
+    value: ({ vhost }) => vhost,
+    cell: ({ vhost }) => html`<span class="name">${vhost}</span>`,
+  },
+  {
+    name: "configure",
+    title: "Configure",
+    cell: ({ configure }) => html`<code>${configure || "nothing"}</code>`,
+  },
   { name: "write", title: "Write", cell: ({ write }) => html`<code>${write || "nothing"}</code>` },
   { name: "read", title: "Read", cell: ({ read }) => html`<code>${read || "nothing"}</code>` },
   {
@@ -99,23 +129,36 @@ const clearTopicPermissions = ({ user, vhost, exchange }) =>
   });
 
 const TOPIC_PERMISSIONS = [
-  { name: "vhost", title: "Virtual host", value: ({ vhost }) => vhost, cell: ({ vhost }) => html`<span class="name">${vhost}</span>` },
-  { name: "exchange", title: "Exchange", value: ({ exchange }) => exchange, cell: ({ exchange }) => html`<span class="name">${exchange || "(default)"}</span>` },
+  {
+    name: "vhost",
+    title: "Virtual host",
+    value: ({ vhost }) => vhost,
+    cell: ({ vhost }) => html`<span class="name">${vhost}</span>`,
+  },
+  {
+    name: "exchange",
+    title: "Exchange",
+    value: ({ exchange }) => exchange,
+    cell: ({ exchange }) => html`<span class="name">${exchange || "(default)"}</span>`,
+  },
   { name: "write", title: "Write", cell: ({ write }) => html`<code>${write || "nothing"}</code>` },
   { name: "read", title: "Read", cell: ({ read }) => html`<code>${read || "nothing"}</code>` },
   {
     name: "clear",
     title: html`<span class="hidden">Clear</span>`,
-    cell: (row) => html`<button type="button" class="quiet" onClick=${() => clearTopicPermissions(row)}>Clear</button>`,
+    cell: (row) =>
+      html`<button type="button" class="quiet" onClick=${() => clearTopicPermissions(row)}>Clear</button>`,
   },
 ];
 
 function TopicPermissions({ user }) {
   const state = usePoll(path(["users", user, "topic-permissions"]));
   return html`<${Card} title="Topic permissions">
-    ${state.value.data
-      ? html`<${Table} caption="Topic permissions" columns=${TOPIC_PERMISSIONS} rows=${state.value.data} keyOf=${({ vhost, exchange }) => path([vhost, exchange])} empty="None: routing keys are not restricted." />`
-      : html`<${Awaiting} state=${state} />`}
+    ${
+      state.value.data
+        ? html`<${Table} caption="Topic permissions" columns=${TOPIC_PERMISSIONS} rows=${state.value.data} keyOf=${({ vhost, exchange }) => path([vhost, exchange])} empty="None: routing keys are not restricted." />`
+        : html`<${Awaiting} state=${state} />`
+    }
   <//>`;
 }
 
@@ -153,7 +196,8 @@ export function User({ name }) {
   const limits = usePoll(path(["user-limits", name]));
   const user = state.value.data;
   const above = html`<${Link} at=${["admin", "users"]}>Users<//>`;
-  if (!user || !vhosts.value) return html`<${Page} title=${name} above=${above}><${Awaiting} state=${state} /><//>`;
+  if (!user || !vhosts.value)
+    return html`<${Page} title=${name} above=${above}><${Awaiting} state=${state} /><//>`;
   const remove = () =>
     ask({
       title: `Delete ${name}?`,
@@ -167,20 +211,27 @@ export function User({ name }) {
       then: () => go(["admin", "users"]),
     });
   // A request with neither a password nor a hash would clear the password.
-  const samePassword = { password_hash: user.password_hash, hashing_algorithm: user.hashing_algorithm };
+  const samePassword = {
+    password_hash: user.password_hash,
+    hashing_algorithm: user.hashing_algorithm,
+  };
   const set = Object.entries(limits.value.data?.[0]?.value ?? {});
   return html`<${Page} title=${name} above=${above} aside=${html`<button type="button" class="danger" onClick=${remove}>Delete</button>`}>
     <${Card} title="Permissions">
-      ${granted.value.data
-        ? html`<${Table} caption="Permissions" columns=${permissions(name)} rows=${granted.value.data} keyOf=${({ vhost }) => vhost} empty="None: this user cannot connect to any virtual host." />`
-        : html`<${Awaiting} state=${granted} />`}
+      ${
+        granted.value.data
+          ? html`<${Table} caption="Permissions" columns=${permissions(name)} rows=${granted.value.data} keyOf=${({ vhost }) => vhost} empty="None: this user cannot connect to any virtual host." />`
+          : html`<${Awaiting} state=${granted} />`
+      }
     <//>
     <${TopicPermissions} user=${name} />
-    ${user.tags.length > 0 &&
-    html`<${Card} title="Sign-in link">
+    ${
+      user.tags.length > 0 &&
+      html`<${Card} title="Sign-in link">
       <p class="muted">Fills in the user name; the password is still required. For a read-only guest, use the management tag and set permissions with all three patterns empty.</p>
       <${Copied} label="Link" text=${new URL(to([], { user: name, vhost: "" }), location.href).href} />
-    <//>`}
+    <//>`
+    }
     <div class="columns">
       <${Form}
         title="Set permissions"
@@ -210,7 +261,15 @@ export function User({ name }) {
         request=${({ password, tags }) => ["PUT", path(["users", name]), { ...(password ? { password } : samePassword), tags: withRole(user, tags) }]}
         ctl=${({ password, tags }) => [...(password ? [["change_password", name]] : []), setTags(name, ...withRole(user, tags))]}
       />
-      <${Form} ...${limit("user-limits", name, [["max-connections", "connections"], ["max-channels", "channels"]], ["set_user_limits", name])}>
+      <${Form} ...${limit(
+        "user-limits",
+        name,
+        [
+          ["max-connections", "connections"],
+          ["max-channels", "channels"],
+        ],
+        ["set_user_limits", name],
+      )}>
         ${() => set.length > 0 && html`<p class="muted">Now: ${set.map(([key, value]) => `${key} ${count(value)}`).join(", ")}</p>`}
       <//>
     </div>
@@ -218,12 +277,42 @@ export function User({ name }) {
 }
 
 const VHOSTS = [
-  { name: "name", title: "Virtual host", value: ({ name }) => name, cell: ({ name }) => html`<${Link} class="name" at=${["queues"]} with=${{ vhost: name }}>${name}<//>` },
+  {
+    name: "name",
+    title: "Virtual host",
+    value: ({ name }) => name,
+    cell: ({ name }) =>
+      html`<${Link} class="name" at=${["queues"]} with=${{ vhost: name }}>${name}<//>`,
+  },
   { name: "description", title: "Description", rank: 2, cell: ({ description }) => description },
-  { name: "type", title: "Default queue type", rank: 3, value: (row) => row.default_queue_type, cell: (row) => row.default_queue_type },
-  { name: "messages", title: "Messages", isNumber: true, value: ({ messages = 0 }) => messages, cell: ({ messages = 0 }) => short(messages) },
-  { name: "connections", title: "Connections", rank: 2, isNumber: true, value: ({ connections }) => connections, cell: ({ connections }) => count(connections) },
-  { name: "limits", title: "Limits", rank: 2, cell: ({ limits }) => limits.map(([key, value]) => `${key} ${count(value)}`).join(", ") },
+  {
+    name: "type",
+    title: "Default queue type",
+    rank: 3,
+    value: (row) => row.default_queue_type,
+    cell: (row) => row.default_queue_type,
+  },
+  {
+    name: "messages",
+    title: "Messages",
+    isNumber: true,
+    value: ({ messages = 0 }) => messages,
+    cell: ({ messages = 0 }) => short(messages),
+  },
+  {
+    name: "connections",
+    title: "Connections",
+    rank: 2,
+    isNumber: true,
+    value: ({ connections }) => connections,
+    cell: ({ connections }) => count(connections),
+  },
+  {
+    name: "limits",
+    title: "Limits",
+    rank: 2,
+    cell: ({ limits }) => limits.map(([key, value]) => `${key} ${count(value)}`).join(", "),
+  },
   {
     name: "delete",
     title: html`<span class="hidden">Delete</span>`,
@@ -249,7 +338,8 @@ export function Vhosts() {
   const state = usePoll("vhosts");
   const limits = usePoll("vhost-limits");
   if (!state.value.data || !vhosts.value) return html`<${Awaiting} state=${state} />`;
-  const of = (name) => Object.entries((limits.value.data ?? []).find(({ vhost }) => vhost === name)?.value ?? {});
+  const of = (name) =>
+    Object.entries((limits.value.data ?? []).find(({ vhost }) => vhost === name)?.value ?? {});
   const rows = state.value.data.map((vhost) => ({ ...vhost, limits: of(vhost.name) }));
   return html`<${Table} caption="Virtual hosts" columns=${VHOSTS} rows=${rows} keyOf=${({ name }) => name} />
     <div class="columns">
@@ -260,7 +350,16 @@ export function Vhosts() {
         fields=${[
           { name: "name", label: "Name", isRequired: true },
           { name: "description", label: "Description" },
-          { name: "type", label: "Default queue type", options: [["", "node default"], ["classic", "classic"], ["quorum", "quorum"], ["stream", "stream"]] },
+          {
+            name: "type",
+            label: "Default queue type",
+            options: [
+              ["", "node default"],
+              ["classic", "classic"],
+              ["quorum", "quorum"],
+              ["stream", "stream"],
+            ],
+          },
         ]}
         request=${({ name, description, type }) => ["PUT", path(["vhosts", name]), { description, ...(type && { default_queue_type: type }) }]}
         ctl=${({ name, description, type }) => ["add_vhost", name, ...(description ? ["--description", description] : []), ...(type ? ["--default-queue-type", type] : [])]}
@@ -272,7 +371,14 @@ export function Vhosts() {
         start=${{ limit: "max-connections" }}
         fields=${[
           vhostField(),
-          { name: "limit", label: "Limit", options: [["max-connections", "connections"], ["max-queues", "queues"]] },
+          {
+            name: "limit",
+            label: "Limit",
+            options: [
+              ["max-connections", "connections"],
+              ["max-queues", "queues"],
+            ],
+          },
           { name: "value", label: "Maximum (-1: no limit)", type: "number", isRequired: true },
         ]}
         request=${({ vhost, limit: which, value }) => ["PUT", path(["vhost-limits", vhost, which]), { value: Number(value) }]}

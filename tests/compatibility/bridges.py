@@ -277,7 +277,7 @@ def an_exchange_is_federated(runner, peer):
 
 def two_exchanges_federate_each_other_without_a_loop(runner, peer):
     pairs = ((runner, peer), (peer, runner))
-    for down, up in pairs:
+    for down, _ in pairs:
         down.channel.exchange_declare("events", "direct", durable=True)
         down.declare("q", exchange="events", key="all")
         down.channel.queue_bind("q", "events", down.name)

@@ -384,8 +384,12 @@ def move(source, undo, options, stage):
         applications += shop.applications
     killer, attempts = Killer(stage), 4 if stage else 1
     undo.callback(lambda: killer.has_killed and cluster("start", killer.node))
-    go_on = lambda when: [shop.goes_on(when) for shop in shops]
-    rows = lambda *words: migrate(*words, attempts=attempts).values()
+
+    def go_on(when):
+        return [shop.goes_on(when) for shop in shops]
+
+    def rows(*words):
+        return migrate(*words, attempts=attempts).values()
 
     go_on("with RabbitMQ")
     estimate_ms = max(row["pause_ms"] for row in rows("plan", source.url))
@@ -423,11 +427,14 @@ def move(source, undo, options, stage):
             old.broker._replace(amqp=ADDRESSES[NODES.index(killer.node or 1) - 1]),
         )
         applications.append(Application("archivist", old, shop.worker([ARCHIVE])))
-        lost = lambda: {
-            queue: count
-            for queue, bodies in shop.confirmed.items()
-            if (count := len(bodies - set(shop.received[queue])))
-        }
+
+        def lost():
+            return {
+                queue: count
+                for queue, bodies in shop.confirmed.items()
+                if (count := len(bodies - set(shop.received[queue])))
+            }
+
         with contextlib.suppress(Failed):
             until("all messages arrive", lambda: time.sleep(0.5) or not lost(), 120)
         shovelled = {row["queue"] for row in account["queues"] if "shovel" in row["remark"]}
@@ -458,7 +465,10 @@ def move(source, undo, options, stage):
             if not row["user"].startswith("warren-shovel-")
         }
         expect("the users of RabbitMQ's vhost", users, {"mover"})
-        queues = lambda: source.api("queues/" + old.name, ("mover", source.password))[1]
+
+        def queues():
+            return source.api("queues/" + old.name, ("mover", source.password))[1]
+
         until(
             "RabbitMQ has no messages",
             lambda: time.sleep(0.5) or not any(row["messages"] for row in queues()),

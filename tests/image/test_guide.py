@@ -6,8 +6,7 @@
 import re
 
 import pytest
-
-from engine import *
+from engine import TOP, docker, inside, run, start_three_nodes
 
 BLOCKS = {
     page.stem: "".join(re.findall(r"^```sh\n(.*?)^```", page.read_text(), re.MULTILINE | re.DOTALL))

@@ -10,10 +10,33 @@ from pathlib import Path
 
 import pika
 import pytest
+from engine import (
+    CACHE,
+    COMPOSES,
+    GUEST,
+    PATIENCE,
+    PROGRAM,
+    STARTED,
+    address,
+    attempt,
+    await_start,
+    compose,
+    connect,
+    consume,
+    docker,
+    get,
+    inside,
+    publish,
+    publish_and_consume,
+    run,
+    start_three_nodes,
+    succeeds,
+    three_nodes,
+    until,
+    write,
+)
 from testcontainers.core.config import testcontainers_config
 from testcontainers.rabbitmq import RabbitMqContainer
-
-from engine import *
 
 CONF = "./r.conf:/etc/rabbitmq/rabbitmq.conf:ro"
 

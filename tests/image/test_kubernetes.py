@@ -7,8 +7,7 @@ from pathlib import Path
 import kubernetes_validate
 import pytest
 import yaml
-
-from engine import *
+from engine import TOP, address, attempt, consume, docker, inside, publish, run, until, write
 
 MANIFESTS = {
     manifest["kind"]: manifest

@@ -4,8 +4,19 @@ import json
 import re
 
 import yaml
-
-from engine import *
+from engine import (
+    CACHE,
+    COMPOSES,
+    TOP,
+    docker,
+    get,
+    publish_and_consume,
+    run,
+    start_three_nodes,
+    three_nodes,
+    until,
+    write,
+)
 
 MONITORING = TOP / "deploy" / "monitoring"
 PROMTOOL = CACHE / "prometheus" / "usr" / "bin" / "promtool"
@@ -96,7 +107,10 @@ def test_the_configuration_and_the_queries_are_valid():
 def test_nodes_have_the_metrics_that_are_asked_for():
     names = start_three_nodes()
     publish_and_consume()
-    metrics = lambda: get("http://127.0.0.1:15692/metrics")
+
+    def metrics():
+        return get("http://127.0.0.1:15692/metrics")
+
     asked = set(
         re.findall(
             r"\b(?:warren|rabbitmq)_\w+", " ".join(QUERIES + [rule["expr"] for rule in RULES])

@@ -5,9 +5,9 @@ import json
 import subprocess
 from base64 import b64decode
 
+import pika
 import pytest
-
-from engine import *
+from engine import CACHE, PATIENCE, TOP, WORK, attempt, connect, get, run, until, write
 
 HOME = WORK / "kubernetes"
 KUBECTL = (

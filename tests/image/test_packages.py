@@ -3,9 +3,22 @@
 import os
 import sys
 
+import pika
 import pytest
-
-from engine import *
+from engine import (
+    CACHE,
+    GUEST,
+    TOP,
+    WORK,
+    consume,
+    docker,
+    inside,
+    publish,
+    publish_and_consume,
+    run,
+    succeeds,
+    until,
+)
 
 TUTORIALS = (
     "hello_world",

@@ -1,13 +1,14 @@
 """The files of a release: their names, checksums and licence notices, and what `deploy/package.sh release` refuses."""
 
+import os
 import re
 import shutil
 import sys
 import tomllib
+from pathlib import Path
 
 import pytest
-
-from engine import *
+from engine import CACHE, PROGRAM, TOP, WORK, attempt, docker, run, write
 
 PACKAGES = WORK / "packages"
 VERSION = tomllib.loads((TOP / "Cargo.toml").read_text())["workspace"]["package"]["version"]

@@ -81,7 +81,10 @@ def test_the_requests(broker):
     assert broker.outcome(name, PASSWORD, act=act) == "ok"
     who = {"username": name, "vhost": "/", "tags": "management x"}
     variables = {"variable_map.username": name, "variable_map.vhost": "/"}
-    on = lambda kind, name, permission: dict(who, resource=kind, name=name, permission=permission)
+
+    def on(kind, name, permission):
+        return dict(who, resource=kind, name=name, permission=permission)
+
     assert [
         (path, fields) for _, path, fields in broker.service.seen if fields["username"] == name
     ] == [
@@ -122,9 +125,11 @@ def test_only_the_whole_word_allows(broker):
 
 
 def test_refused_permissions(broker):
-    declare = lambda name: broker.outcome(
-        "cy", PASSWORD, act=lambda channel: channel.queue_declare(name, durable=True)
-    )
+    def declare(name):
+        return broker.outcome(
+            "cy", PASSWORD, act=lambda channel: channel.queue_declare(name, durable=True)
+        )
+
     refusal = "ACCESS_REFUSED - configure access to queue '%s' in vhost '/' refused for user 'cy'"
     assert declare("say:200:deny") == refusal % "say:200:deny"
     assert (
@@ -174,9 +179,10 @@ def test_a_wave_of_reconnects_is_one_request():
 
         async with at_a_time:
             reader, writer = await asyncio.open_connection("127.0.0.1", port)
-            send = lambda payload: writer.write(
-                struct.pack(">BHI", 1, 0, len(payload)) + payload + b"\xce"
-            )
+
+            def send(payload):
+                return writer.write(struct.pack(">BHI", 1, 0, len(payload)) + payload + b"\xce")
+
             writer.write(b"AMQP\0\0\x09\x01")
             await method()
             response = b"\0ann\0" + PASSWORD.encode()

@@ -131,7 +131,10 @@ def slapd():
 
 def log_in(broker, name, queue=None, vhost="/", of=None):
     """With the password of the person `of`. A refused declaration is "denied"."""
-    act = lambda channel: queue and channel.queue_declare(queue, durable=True)
+
+    def act(channel):
+        return queue and channel.queue_declare(queue, durable=True)
+
     return re.sub(
         "^ACCESS_REFUSED.*", "denied", broker.outcome(name, f"hush-{of or name}", vhost, act)
     )
@@ -139,7 +142,10 @@ def log_in(broker, name, queue=None, vhost="/", of=None):
 
 def check(broker, cases):
     """Each case has the arguments of `log_in` and the outcome."""
-    own = lambda outcome: outcome if isinstance(outcome, str) else outcome[not broker.is_warren]
+
+    def own(outcome):
+        return outcome if isinstance(outcome, str) else outcome[not broker.is_warren]
+
     assert [
         (given, got) for given, outcome in cases if (got := log_in(broker, **given)) != own(outcome)
     ] == []
@@ -266,11 +272,14 @@ def test_queries_in_erlang_terms_as_the_user(kind, slapd):
                 for nth, (_, outcome) in enumerate(queries)
             ],
         )
-        publish = lambda key: broker.outcome(
-            "CORP\\ann",
-            "hush-ann",
-            act=lambda channel: channel.basic_publish("amq.topic", key, b""),
-        )
+
+        def publish(key):
+            return broker.outcome(
+                "CORP\\ann",
+                "hush-ann",
+                act=lambda channel: channel.basic_publish("amq.topic", key, b""),
+            )
+
         assert publish("ann.1") == "ok" and "access to topic 'anna'" in publish("anna")
         assert not broker.is_warren or "may enter every virtual host" in broker.log()
 
@@ -425,9 +434,10 @@ def test_servers_that_freeze_end_and_return(slapd):
             OPENLDAP, f"auth_ldap.servers.2 = localhost:{second.port}", "auth_cache.cache_ttl = 0"
         )
         with Warren(conf, env=ENV) as broker:
-            tries_first = lambda: (
-                f"localhost:{first.port}" in broker.ctl("explain_login", "bob", "hush-bob")
-            )
+
+            def tries_first():
+                return f"localhost:{first.port}" in broker.ctl("explain_login", "bob", "hush-bob")
+
             assert log_in(broker, "ann") == "ok"
             first.__exit__()
             first.__enter__()

@@ -1,6 +1,5 @@
 """The Debian command-line tools: declare, publish, get, consume with a command, delete."""
 
-import os
 import subprocess
 import time
 import sys

@@ -1,7 +1,23 @@
 """RabbitMQ's Python client for AMQP 1.0: topics, a filtered stream, and RPC with a server that speaks AMQP 0-9-1."""
 
 import pika
-from rabbitmq_amqp_python_client import *
+from rabbitmq_amqp_python_client import (
+    AMQPMessagingHandler,
+    AddressHelper,
+    ConsumerOptions,
+    ConsumerSettleStrategy,
+    Environment,
+    ExchangeSpecification,
+    ExchangeToQueueBindingSpecification,
+    ExchangeType,
+    Message,
+    OffsetSpecification,
+    OutcomeState,
+    QuorumQueueSpecification,
+    StreamConsumerOptions,
+    StreamFilterOptions,
+    StreamSpecification,
+)
 
 from common import equal, host_and_port, name, url
 
@@ -65,10 +81,10 @@ for number, body in enumerate(bodies):
     )
 equal(management.queue_info(queue).message_count, 30, "ready messages")
 
-options = StreamConsumerOptions(
+one_shard = StreamConsumerOptions(
     OffsetSpecification.first, StreamFilterOptions(application_properties={"shard": 1})
 )
-for source, options, expected in ((queue, None, bodies), (stream, options, bodies[1::3])):
+for source, options, expected in ((queue, None, bodies), (stream, one_shard, bodies[1::3])):
     consumer = connect().consumer(
         AddressHelper.queue_address(source), Inbox(len(expected)), options
     )

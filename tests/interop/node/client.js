@@ -1,4 +1,5 @@
 // Tests amqplib: declarations, confirms, acknowledgements, routing, RPC, errors and closing.
+// biome-ignore lint/suspicious/noRedundantUseStrict: this file is a script, not a module.
 "use strict";
 
 const assert = require("node:assert/strict");
@@ -242,7 +243,7 @@ async function recover(queue, exchange) {
         received.add(message.content.toString());
         try {
           receiving.ack(message);
-        } catch (closed) {
+        } catch {
           // The ack failed because the channel has closed. The broker will redeliver the message.
         }
       });

@@ -4,10 +4,9 @@ recovery.py COMMAND... (which is given a queue and an exchange)
 """
 
 import os
-import subprocess
 import sys
 
-from programs import Program, Scenario, check, name, node_command
+from programs import Program, Scenario, name, node_command
 
 label = os.path.basename(sys.argv[1]) + "." + "".join(sys.argv[2:])[-12:].replace("/", ".")
 queue, exchange = name("recovery." + label), name("recovery.exchange." + label)

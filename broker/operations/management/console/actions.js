@@ -92,7 +92,7 @@ const asked = signal(null);
 
 /**
  * Opens a confirmation dialog, and sends the request if the user confirms. `action` is `{ title, text, content, button,
- * isDangerous, typed, request, ctl, done, then }`. `typed` is a name that the user has to type first; `request` is
+ * isDangerous, typed, request, ctl, done, afterwards }`. `typed` is a name that the user has to type first; `request` is
  * `[method, path, body]`. Where `content` has fields of its own, `request`, `ctl`, `button`, `isDangerous` and `typed`
  * may be functions.
  */
@@ -123,7 +123,7 @@ function Question() {
       const answer = await send(...now(action.request));
       asked.value = null;
       if (action.done) tell(action.done);
-      action.then?.(answer);
+      action.afterwards?.(answer);
     } catch (failure) {
       error.value = failure;
       isBusy.value = false;
@@ -131,7 +131,10 @@ function Question() {
   };
   const expected = now(action?.typed);
   const isReady = !expected || typed.value === expected;
-  return html`<dialog ref=${dialog} aria-labelledby=${title} onClose=${() => dialog.current.open || ((asked.value = null))}>
+  const onClose = () => {
+    if (!dialog.current.open) asked.value = null;
+  };
+  return html`<dialog ref=${dialog} aria-labelledby=${title} onClose=${onClose}>
     ${
       action &&
       html`<form onSubmit=${perform}>

@@ -9,7 +9,10 @@ const waiting = new Set();
 let requests = 0;
 
 const schedule = () =>
-  requestAnimationFrame(() => requests === 0 && waiting.forEach((run) => later(run)));
+  requestAnimationFrame(() => {
+    if (requests > 0) return;
+    for (const run of waiting) later(run);
+  });
 
 /** Runs `work` once, after the work that was deferred before it. */
 export function whenIdle(work) {

@@ -14,6 +14,11 @@ const SCREEN_PX = innerHeight;
 /** The last slot number assigned. A slot is the Preact key of a row's element. */
 let lastSlot = 0;
 
+function newSlot() {
+  lastSlot += 1;
+  return lastSlot;
+}
+
 const compare = (one, other) =>
   typeof one === "number" && typeof other === "number"
     ? one - other
@@ -73,10 +78,7 @@ export function Table({
   const slots = new Map(
     shown
       .map(keyOf)
-      .map((key, at) => [
-        key,
-        (reused ? reused[at] : held.current.slots.get(key)) ?? (lastSlot += 1),
-      ]),
+      .map((key, at) => [key, (reused ? reused[at] : held.current.slots.get(key)) ?? newSlot()]),
   );
   held.current = { order, query, slots, rows: shown };
 

@@ -28,7 +28,9 @@ export function Page({ title, above, aside, children }) {
   }, []);
   useEffect(() => {
     // Set the title after the history entry has been added. Otherwise the previous entry would get it.
-    whenIdle(() => heading.current && (document.title = `${title} · Warren`));
+    whenIdle(() => {
+      if (heading.current) document.title = `${title} · Warren`;
+    });
   }, [title]);
   return html`<header class="page-head">
       <div>
@@ -104,7 +106,8 @@ let noteNumber = 0;
 
 /** Shows a notification for six seconds. */
 export function tell(text, tone = "good") {
-  const note = { text, tone, key: (noteNumber += 1) };
+  noteNumber += 1;
+  const note = { text, tone, key: noteNumber };
   notes.value = [...notes.value, note];
   setTimeout(() => {
     notes.value = notes.value.filter((other) => other !== note);

@@ -288,7 +288,7 @@ function Connection({ name }) {
       request: ["DELETE", path(["connections", name])],
       ctl: ["close_connection", name, "Closed by an operator"],
       done: "The connection was closed.",
-      then: () => go(["connections"]),
+      afterwards: () => go(["connections"]),
     });
   const { capabilities, ...properties } = connection.client_properties;
   const text = (value) => (typeof value === "object" ? JSON.stringify(value) : String(value));

@@ -234,7 +234,7 @@ function Exchange({ vhost, name }) {
       request: ["DELETE", path(place)],
       ctl: asUser(vhost, "delete_exchange", [name]),
       done: `${name} was deleted.`,
-      then: () => go(["exchanges"]),
+      afterwards: () => go(["exchanges"]),
     });
   const isOwn = name && !name.startsWith("amq.") && may("configure", vhost, name);
   return html`<${Page} title=${title} above=${above} aside=${isOwn && html`<button type="button" class="danger" onClick=${remove}>Delete</button>`}>

@@ -318,7 +318,7 @@ export function Queue({ vhost, name }) {
       request: ["DELETE", path(place)],
       ctl: ["-p", vhost, "delete_queue", name],
       done: `${name} was deleted.`,
-      then: () => go(["queues"]),
+      afterwards: () => go(["queues"]),
     });
   const features = badges(queue.features);
   const stats = queue.message_stats ?? {};

@@ -38,11 +38,16 @@ function layersOf(boxes, lines) {
 function arranged(boxes, lines) {
   const layer = layersOf(boxes, lines);
   const columns = [];
-  for (const box of boxes) (columns[layer.get(box.id)] ??= []).push(box);
+  for (const box of boxes) {
+    const at = layer.get(box.id);
+    columns[at] ??= [];
+    columns[at].push(box);
+  }
   const place = new Map();
-  const settle = () =>
-    columns.forEach((column) => column.forEach((box, row) => place.set(box.id, row)));
-  settle();
+  const noteRows = (column) => {
+    for (const [row, box] of column.entries()) place.set(box.id, row);
+  };
+  for (const column of columns) noteRows(column);
   const neighbours = new Map(boxes.map((box) => [box.id, []]));
   for (const { from, to: end } of lines) {
     neighbours.get(from).push(end);
@@ -58,16 +63,16 @@ function arranged(boxes, lines) {
     for (const column of columns) {
       const wished = new Map(column.map((box) => [box.id, middle(box)]));
       column.sort((one, other) => wished.get(one.id) - wished.get(other.id));
-      column.forEach((box, row) => place.set(box.id, row));
+      noteRows(column);
     }
   }
   const tallest = Math.max(...columns.map((column) => column.length));
   const spot = new Map();
   columns.forEach((column, at) => {
     const top = ((tallest - column.length) * (HEIGHT + GAP_Y)) / 2;
-    column.forEach((box, row) =>
-      spot.set(box.id, { x: at * (WIDTH + GAP_X), y: top + row * (HEIGHT + GAP_Y) }),
-    );
+    for (const [row, box] of column.entries()) {
+      spot.set(box.id, { x: at * (WIDTH + GAP_X), y: top + row * (HEIGHT + GAP_Y) });
+    }
   });
   return {
     spot,

@@ -208,7 +208,7 @@ export function User({ name }) {
       request: ["DELETE", path(["users", name])],
       ctl: ["delete_user", name],
       done: `${name} was deleted.`,
-      then: () => go(["admin", "users"]),
+      afterwards: () => go(["admin", "users"]),
     });
   // A request with neither a password nor a hash would clear the password.
   const samePassword = {
@@ -327,7 +327,7 @@ const VHOSTS = [
           request: ["DELETE", path(["vhosts", name])],
           ctl: ["delete_vhost", name],
           done: `${name} was deleted.`,
-          then: () => name === chosenVhost.value && chooseVhost(""),
+          afterwards: () => name === chosenVhost.value && chooseVhost(""),
         });
       return html`<button type="button" class="quiet" onClick=${remove}>Delete</button>`;
     },

@@ -86,7 +86,7 @@ pub(crate) struct Checker {
     offsets: BTreeMap<MessageId, u64>,
     /// Groups whose queue was deleted. A lagging node may recreate a group that the others have
     /// removed.
-    ended: BTreeSet<GroupId>,
+    pub(crate) ended: BTreeSet<GroupId>,
     /// The queues of MQTT sessions that no node is known to have deleted.
     session_queues: BTreeSet<GroupId>,
     /// Queues that went through a forced recovery: their messages may be lost or delivered again.

@@ -14,6 +14,7 @@
 //! SIMULATION_DORMANCY=1 SIMULATION_SEEDS=500 ...      # every seed counts what idle queues cost a failover
 //! SIMULATION_COUNTS=1 SIMULATION_SEEDS=500 ...        # every seed counts what a message costs
 //! SIMULATION_MARKS=1 SIMULATION_SEEDS=500 ...         # prints the marks that each seed reaches
+//! SIMULATION_DIGESTS=1 SIMULATION_SEEDS=500 ...       # prints a digest of each run, to compare two builds
 //! SIMULATION_TRACE=info SIMULATION_SEED=17 ...        # with node logs
 //! SIMULATION_MISTAKE=HidesLoss SIMULATION_SEED=17 ... # with a bug from `mutation.rs`
 //! SIMULATION_MISTAKE=HidesLoss SIMULATION_SEEDS=9000 cargo test ... -- every_injected_bug --nocapture   # one bug
@@ -120,6 +121,11 @@ fn seeds(first: u64, count: u64, limit: Duration) -> (u64, Vec<(u64, Violation)>
                         marks::take()
                             .iter()
                             .for_each(|mark| println!("{seed} reaches: {mark}"));
+                    }
+                    if number("SIMULATION_DIGESTS").is_some()
+                        && let Ok(summary) = &result
+                    {
+                        println!("digest {seed} {} {:016x}", summary.events, summary.trace);
                     }
                     let mut found = found.lock().expect("no panic is let out");
                     match result {
@@ -352,6 +358,20 @@ fn random_seeds_with_gaps_in_stores_violate_no_invariant() {
     );
     assert!(violations.is_empty(), "{violations:?}");
     assert!(done < 20 || sum.gaps > 0, "no store has lost a write");
+}
+
+/// Runs a tenth as many seeds, or for a fiftieth of the time.
+#[test]
+fn random_seeds_with_a_lost_declaration_violate_no_invariant() {
+    let (first, count, limit) = wanted_seeds();
+    let (done, violations, sum) = seeds(
+        world::lost_declaration::SEEDS.start + first,
+        count.div_ceil(10),
+        limit / 50,
+    );
+    println!("with a lost declaration: {done} runs");
+    assert!(violations.is_empty(), "{violations:?}");
+    assert!(sum.gaps > 0, "no store has lost a write");
 }
 
 /// Runs a tenth as many seeds, or for a tenth of the time.

@@ -129,6 +129,9 @@ pub(crate) enum Mutation {
     TrustsStoredTerms,
     /// A replica stores the start of a term only once.
     NeverRepeatsTerms,
+    /// The copy of a store with a gap does not mark a queue's replica as salvaged, so its node
+    /// takes a lost declaration for a deletion.
+    HidesSalvage,
     /// A hole in a log is read as an empty entry.
     FillsHoles,
     /// The entries of messages that are gone stay on the disk.
@@ -269,7 +272,7 @@ pub(crate) enum Mutation {
     SkipsLocally,
 }
 
-pub(crate) const ALL: [Mutation; 116] = [
+pub(crate) const ALL: [Mutation; 117] = [
     Mutation::NeverSyncs,
     Mutation::ForgetsVote,
     Mutation::ForgetsTail,
@@ -319,6 +322,7 @@ pub(crate) const ALL: [Mutation; 116] = [
     Mutation::DiscardsUnmarked,
     Mutation::TrustsStoredTerms,
     Mutation::NeverRepeatsTerms,
+    Mutation::HidesSalvage,
     Mutation::FillsHoles,
     Mutation::KeepsLog,
     Mutation::ClosesEarly,
@@ -507,6 +511,7 @@ impl Mutation {
             Self::ForgetsLag => crate::world::Scenario::FIRST_CLOCKS_SEED + 12,
             Self::TrustsStoredTerms => crate::world::gaps::SEEDS.start + 48,
             Self::NeverRepeatsTerms => crate::world::gaps::SEEDS.start + 5,
+            Self::HidesSalvage => crate::world::lost_declaration::SEEDS.start,
             Self::FailsSingleIds => crate::client::stream::FIRST_SEED + 22,
             Self::ForgetsProducer | Self::SkipsStepDown | Self::SkipsLocally => {
                 crate::client::stream::FIRST_SEED

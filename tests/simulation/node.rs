@@ -532,9 +532,15 @@ impl NodeProcess {
                 !matches!(self.io.store.state(*group), Ok(Some(state)) if state.removed)
             }
             Some(_) => false,
-            None => *group != GROUP,
+            None => *group != GROUP && !self.is_kept_for_adoption(*group),
         });
         groups
+    }
+
+    /// Whether the replica comes from a store that has lost writes, and has not run since. The
+    /// guide on recovery says that such a node "can also name a queue that was deleted on purpose".
+    fn is_kept_for_adoption(&self, group: GroupId) -> bool {
+        matches!(self.io.store.state(group), Ok(Some(state)) if state.is_salvaged)
     }
 
     /// Whether this node has applied all metadata changes that were committed before it started.

@@ -39,6 +39,7 @@ mod features;
 mod foreign;
 pub(crate) mod gaps;
 mod joining;
+pub(crate) mod lost_declaration;
 mod poison;
 mod reads;
 mod redundancy;

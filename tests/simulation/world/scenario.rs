@@ -65,6 +65,8 @@ pub(crate) enum Scenario {
     Space,
     /// Stores lose synced writes from their middle, among random faults.
     Gaps,
+    /// All nodes lose a queue's declaration. An adoption must bring its messages back.
+    LostDeclaration,
     /// A light load, and no fault. A message must cost one entry.
     Counts,
     /// Nodes start with wrong clocks. No message may expire or fall due early.
@@ -87,6 +89,7 @@ impl Scenario {
             _ if seed >= crate::logins::FIRST_SEED => None,
             _ if super::space::SEEDS.contains(&seed) => Some(Self::Space),
             _ if super::gaps::SEEDS.contains(&seed) => Some(Self::Gaps),
+            _ if super::lost_declaration::SEEDS.contains(&seed) => Some(Self::LostDeclaration),
             _ if super::bridges::streams::SEEDS.contains(&seed) => Some(Self::StreamShovel),
             _ if sickness::SEEDS.contains(&seed) => Some(Self::Sickness),
             (None, _) if crate::number("SIMULATION_FEATURES").is_some() => Some(Self::Features),
@@ -203,6 +206,9 @@ impl Scenario {
         options.affinity = None;
         match self {
             Self::Growth => return super::redundancy::grow(options, seed, mutation, verbose),
+            Self::LostDeclaration => {
+                return super::lost_declaration::run(options, seed, mutation, verbose);
+            }
             Self::Dormancy => {
                 return super::dormancy::run(options, &drawn, seed, mutation, verbose);
             }

@@ -35,7 +35,7 @@
 //! This file is the pure part: events in, effects out, no actor, no clock, no disk.
 //! `replicas/owner.rs` performs the effects, `replicas/actor.rs` is the actor around it all.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use warren_cluster::GroupId;
@@ -100,6 +100,59 @@ pub struct Stored {
     pub recovery_epoch: u64,
 }
 
+/// A group that an earlier incarnation has left in the store, and that this one has not started.
+#[derive(Clone, Debug)]
+pub struct Leftover {
+    /// The group's id.
+    pub group: GroupId,
+    /// The group's queue in the metadata; `None` if they have none.
+    pub queue: Option<Arc<Queue>>,
+    /// What the store has of the group.
+    pub record: Record,
+}
+
+/// What the store has of a [`Leftover`].
+#[derive(Clone, Copy, Debug)]
+pub enum Record {
+    /// A replica, which may have messages.
+    Replica {
+        /// The latest placement epoch that the replica knew.
+        placement_epoch: u64,
+        /// Whether the replica was copied from a store that has lost writes, and has not caught up
+        /// since.
+        is_salvaged: bool,
+    },
+    /// What a retired replica leaves behind. It has no messages.
+    Tombstone,
+    /// The replica's state cannot be read.
+    Unreadable,
+}
+
+impl Leftover {
+    /// Whether a lost entry of the metadata may have declared the queue, or moved it to this node.
+    /// The replica may then have the only copy of its messages.
+    ///
+    /// If all nodes lose the last entries of the metadata, the log shows no trace of that. So a
+    /// salvaged replica stays even if its queue was in fact deleted, and the store has forgotten
+    /// only the removal: an operator can still delete it, but nobody could bring it back.
+    fn may_stem_from_lost_entry(&self, has_skipped_entries: bool) -> bool {
+        match self.record {
+            Record::Replica {
+                placement_epoch,
+                is_salvaged,
+            } => {
+                let metadata_know_placement = self
+                    .queue
+                    .as_ref()
+                    .is_some_and(|queue| placement_epoch <= queue.placement_epoch());
+                !metadata_know_placement && (is_salvaged || has_skipped_entries)
+            }
+            Record::Tombstone => false,
+            Record::Unreadable => true,
+        }
+    }
+}
+
 /// An input to [`Replicas`]: a metadata change, or the completed deletion of a replica's data.
 #[derive(Clone, Debug)]
 pub enum Event {
@@ -117,11 +170,10 @@ pub enum Event {
     Deleted(GroupId),
     /// This incarnation has joined its cluster and applied all earlier metadata changes.
     Joined {
-        /// The groups in the store, each with its queue from the metadata; `None` if they have
-        /// none.
-        stored: Vec<(GroupId, Option<Arc<Queue>>)>,
-        /// The groups that a lost entry of the metadata may have declared, or moved to this node.
-        undeclared: BTreeSet<GroupId>,
+        /// The groups in the store for which this incarnation has no [`State`].
+        leftovers: Vec<Leftover>,
+        /// Whether the metadata are known to have gone on without some of their entries.
+        has_skipped_entries: bool,
     },
     /// The data of a removed replica is deleted.
     Retired(GroupId),
@@ -191,7 +243,10 @@ impl Replicas {
                 Some(State::Retiring { .. } | State::Deleting) | None => {}
             },
             Event::Deleted(group) => self.deleted(group, out),
-            Event::Joined { stored, undeclared } => self.joined(stored, &undeclared, out),
+            Event::Joined {
+                leftovers,
+                has_skipped_entries,
+            } => self.joined(leftovers, has_skipped_entries, out),
             Event::Retired(group) => {
                 if let Some(State::Retiring { next }) = self.groups.remove(&group) {
                     match next {
@@ -303,20 +358,21 @@ impl Replicas {
 
     fn joined(
         &mut self,
-        stored: Vec<(GroupId, Option<Arc<Queue>>)>,
-        undeclared: &BTreeSet<GroupId>,
+        leftovers: Vec<Leftover>,
+        has_skipped_entries: bool,
         out: &mut Vec<Effect>,
     ) {
         self.has_joined = true;
-        for (group, queue) in stored {
+        for leftover in leftovers {
+            let group = leftover.group;
             if self.groups.contains_key(&group) {
                 continue;
             }
-            if undeclared.contains(&group) {
+            if leftover.may_stem_from_lost_entry(has_skipped_entries) {
                 out.push(Effect::ReportUndeclared(group));
                 continue;
             }
-            match queue {
+            match leftover.queue {
                 // The queue was deleted while this node was away.
                 None => out.push(Effect::DeleteStored(group)),
                 Some(queue) if queue.replicas().contains(&self.node_incarnation.node) => {}

@@ -13,7 +13,7 @@ use warren_machines::metadata::{NodeIncarnation, Queue};
 use warren_proto::node::{ReplicaStatus, node_message::Kind};
 
 use super::metadata::Decision;
-use super::{Effect, Event, Replicas, Stored};
+use super::{Effect, Event, Leftover, Record, Replicas, Stored};
 use crate::queue::environment::Environment;
 use crate::queue::handle::Handle;
 
@@ -213,32 +213,31 @@ impl Owner {
     }
 
     fn joined(&self) -> Event {
-        let stored = self.groups();
-        let mut undeclared = BTreeSet::new();
-        for (group, queue) in &stored {
-            if self.replicas.state(*group).is_none()
-                && self.may_stem_from_lost_entry(*group, queue.as_deref())
-            {
-                undeclared.insert(*group);
+        let mut leftovers = Vec::new();
+        for group in self.environment.io.stored_groups().unwrap_or_default() {
+            if group != warren_machines::metadata::GROUP && self.replicas.state(group).is_none() {
+                leftovers.push(self.leftover(group));
             }
         }
-        Event::Joined { stored, undeclared }
+        Event::Joined {
+            leftovers,
+            has_skipped_entries: self.has_skipped_entries(),
+        }
     }
 
-    /// Whether a stored replica that does not run may be one that nobody has deleted or moved away.
-    fn may_stem_from_lost_entry(&self, group: GroupId, queue: Option<&Queue>) -> bool {
-        match self.environment.io.stored(group) {
-            Ok(Some(state))
-                if queue.is_some_and(|queue| state.placement_epoch <= queue.placement_epoch()) =>
-            {
-                false
-            }
-            // A salvaged store may have lost the metadata's last entries, which leaves no trace in
-            // their log. A replica keeps that mark until it has run.
-            Ok(Some(state)) => state.is_salvaged || self.has_skipped_entries(),
-            // A tombstone has no messages.
-            Ok(None) => false,
-            Err(_) => true,
+    fn leftover(&self, group: GroupId) -> Leftover {
+        let record = match self.environment.io.stored(group) {
+            Ok(Some(state)) => Record::Replica {
+                placement_epoch: state.placement_epoch,
+                is_salvaged: state.is_salvaged,
+            },
+            Ok(None) => Record::Tombstone,
+            Err(_) => Record::Unreadable,
+        };
+        Leftover {
+            group,
+            queue: self.environment.metadata.view().queue_by_group(group),
+            record,
         }
     }
 
@@ -249,20 +248,5 @@ impl Owner {
             Ok(state) => self.skips_entries || state.is_some_and(|state| state.has_given_up),
             Err(_) => true,
         }
-    }
-
-    fn groups(&self) -> Vec<(GroupId, Option<Arc<Queue>>)> {
-        let groups = self.environment.io.stored_groups().unwrap_or_default();
-        let queues = groups
-            .into_iter()
-            .filter(|group| *group != warren_machines::metadata::GROUP);
-        queues
-            .map(|group| {
-                (
-                    group,
-                    self.environment.metadata.view().queue_by_group(group),
-                )
-            })
-            .collect()
     }
 }

@@ -76,9 +76,32 @@ fn stored(queue: Arc<Queue>, placement_epoch: u64, recovery_epoch: u64) -> Event
 }
 
 fn joined(stored: &[(GroupId, Option<Arc<Queue>>)]) -> Event {
+    let leftovers = stored.iter().map(|(group, queue)| Leftover {
+        group: *group,
+        queue: queue.clone(),
+        record: replica(0, false),
+    });
     Event::Joined {
-        stored: stored.to_vec(),
-        undeclared: BTreeSet::new(),
+        leftovers: leftovers.collect(),
+        has_skipped_entries: false,
+    }
+}
+
+fn replica(placement_epoch: u64, is_salvaged: bool) -> Record {
+    Record::Replica {
+        placement_epoch,
+        is_salvaged,
+    }
+}
+
+fn joined_with(record: Record, queue: Option<Arc<Queue>>, has_skipped_entries: bool) -> Event {
+    Event::Joined {
+        leftovers: vec![Leftover {
+            group: 9,
+            queue,
+            record,
+        }],
+        has_skipped_entries,
     }
 }
 
@@ -187,18 +210,28 @@ fn decisions_that_a_restarted_node_applies_again_do_not_concern_a_later_replica(
 }
 
 #[test]
-fn a_replica_whose_declaration_may_be_lost_stays_until_it_is_adopted() {
-    check(&[
-        (
-            Event::Joined {
-                stored: vec![(9, None)],
-                undeclared: [9].into(),
-            },
-            "report undeclared",
-            "gone",
-        ),
-        (stored(on(&[1, 2, 3], 7), 0, 0), "start", "running"),
-    ]);
+fn a_replica_whose_declaration_or_move_may_be_lost_stays_until_it_is_adopted() {
+    let cases = [
+        joined_with(replica(0, true), None, false),
+        joined_with(replica(0, false), None, true),
+        joined_with(Record::Unreadable, None, false),
+        joined_with(replica(5, true), Some(on(&[2], 4)), false),
+    ];
+    for joined in cases {
+        check(&[
+            (joined, "report undeclared", "gone"),
+            (stored(on(&[1, 2, 3], 7), 0, 0), "start", "running"),
+        ]);
+    }
+}
+
+#[test]
+fn lost_entries_keep_no_tombstone_and_no_replica_that_is_known_to_have_moved() {
+    let tombstone = joined_with(Record::Tombstone, None, true);
+    check(&[(tombstone, "delete stored", "gone")]);
+
+    let moved = joined_with(replica(4, true), Some(on(&[2], 5)), true);
+    check(&[(moved, "retire stored", "retiring")]);
 }
 
 #[test]

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use warren_machines::auth::scopes::Scopes;
 use warren_machines::auth::{BackendKind, Denial, Principal, Question, Remote, Rights};
 use warren_machines::metadata::{Access, Change};
+use warren_session::logins::LoginError;
 use warren_session::session::{Completion, Drive as _, Effect, Phase, Protocol, Purpose};
 
 use crate::mutation::Mutation;
@@ -127,9 +128,9 @@ impl Backends {
         has_revoked
     }
 
-    fn log_in(&mut self) -> Result<Arc<Principal>, String> {
+    fn log_in(&mut self) -> Result<Arc<Principal>, LoginError> {
         if self.fault(200) {
-            return Err("refused".into());
+            return Err(LoginError::UserTable(Denial::Refused("refused".into())));
         }
         // A new token never ends before its predecessor, which stays in force while questions about
         // it are open.

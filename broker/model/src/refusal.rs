@@ -41,6 +41,8 @@ pub enum Reason {
     Undecided,
     /// The cluster cannot perform the request at present.
     InternalError,
+    /// The node ends the session because it stops or drains.
+    Shutdown,
 }
 
 /// A refused request. It has changed nothing.

@@ -3,7 +3,9 @@
 use bytes::BytesMut;
 use tokio::sync::oneshot;
 use warren_cluster::GroupId;
+use warren_machines::auth::Denial;
 use warren_machines::metadata::Change;
+use warren_session::logins::LoginError;
 use warren_session::session::Drive as _;
 
 use super::{Completion, Effect, LimitUsage, Session};
@@ -75,7 +77,10 @@ impl Session {
                     self.complete(Completion::CountConnections(channel, LimitUsage::default()))
                 }
                 // The password is right, so the node does not know the user yet.
-                Effect::LogIn(_) => self.complete(Completion::LogIn(Err("not found".into()))),
+                Effect::LogIn(_) => {
+                    let error = LoginError::UserTable(Denial::Refused("not found".into()));
+                    self.complete(Completion::LogIn(Err(error)));
+                }
                 Effect::Renew(..) | Effect::Ask(_) => {
                     unreachable!("a local user has no other backend")
                 }

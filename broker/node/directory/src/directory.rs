@@ -106,6 +106,8 @@ pub enum SessionEvent {
         /// The reason, as text for the client.
         reason: String,
     },
+    /// The node closes the connection because it stops or drains.
+    Shutdown,
 }
 
 /// A deleted object whose connections must be closed.

@@ -96,7 +96,7 @@ async fn ask(
                         SessionEvent::Leader { leader: new, .. } => leader = new,
                         SessionEvent::QueueGone { .. } => return Err(NoReply::Deleted),
                         SessionEvent::QueueCrashed { .. } => return Err(NoReply::Crashed),
-                        SessionEvent::Close { .. } => return Err(NoReply::Unavailable),
+                        SessionEvent::Close { .. } | SessionEvent::Shutdown => return Err(NoReply::Unavailable),
                         // This session belongs to no user or vhost, and has no channels for direct
                         // replies.
                         _ => continue,

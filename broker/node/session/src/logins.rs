@@ -6,10 +6,11 @@
 //! of either.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use warren_machines::auth::BackendKind::{Internal, OAuth2};
 use warren_machines::auth::{
     BackendKind, BackendPair, Credentials, Denial, Principal, Question, Rights, is_token,
@@ -48,7 +49,8 @@ pub trait Backend: Send + Sync + 'static {
         self.authenticate(credentials, trace)
     }
 
-    /// Answers for a principal to whom it has given [`Rights::Remote`].
+    /// Answers whether a principal has a permission. Only called for principals to whom this
+    /// backend has given [`Rights::Remote`].
     fn ask<'a>(
         &'a self,
         _inquiry: &'a Inquiry,
@@ -58,11 +60,59 @@ pub trait Backend: Send + Sync + 'static {
     }
 }
 
-/// A question about a principal.
+/// One backend's reason for not accepting a login.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{}: {denial}", backend.name())]
+pub struct BackendDenial {
+    pub backend: BackendKind,
+    pub denial: Denial,
+}
+
+/// Why no backend has accepted a login. The text is for the log, and not for the client.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum LoginError {
+    /// The user table is the only backend, so the text does not name it.
+    #[error("{0}")]
+    UserTable(Denial),
+    /// The reason of each entry of the chain, in the order in which they were tried.
+    #[error("{}", join_denials(.0))]
+    Chain(Vec<BackendDenial>),
+}
+
+impl From<BackendDenial> for LoginError {
+    fn from(denial: BackendDenial) -> Self {
+        Self::Chain(vec![denial])
+    }
+}
+
+fn join_denials(denials: &[BackendDenial]) -> String {
+    let texts: Vec<String> = denials.iter().map(ToString::to_string).collect();
+    texts.join("; ")
+}
+
+/// What a backend is asked to do for a login.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum LoginStep {
+    /// Check the credentials, and find the user's tags and rights.
+    Authenticate,
+    /// Only find the tags and rights: another backend has checked the credentials.
+    Authorize,
+}
+
+/// Who needs the answer to a question about a permission.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Urgency {
+    /// A client needs it to go on.
+    Client,
+    /// A session's periodic review needs it, which waits until the backend has time.
+    Review,
+}
+
+/// A question to a backend: whether a user has a permission in a virtual host.
 #[derive(Clone, Debug, Hash)]
 pub struct Inquiry {
     pub user: String,
-    /// From all backends.
+    /// The user's tags from all backends.
     pub tags: Vec<String>,
     pub remote: warren_machines::auth::Remote,
     pub vhost: String,
@@ -74,34 +124,37 @@ pub struct Inquiry {
 pub struct Trace(Option<Arc<Mutex<Vec<String>>>>);
 
 impl Trace {
+    /// A trace that keeps the steps that it is told of.
     pub fn recording() -> Self {
         Self(Some(Arc::default()))
     }
 
-    /// Adds a plain sentence, which must have no secret.
+    fn is_recording(&self) -> bool {
+        self.0.is_some()
+    }
+
+    /// Adds a step, if the trace is recording. `step` returns a plain sentence without secrets.
     pub fn note(&self, step: impl FnOnce() -> String) {
         if let Some(steps) = &self.0 {
-            steps
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .push(step());
+            steps.lock().push(step());
         }
     }
 
-    /// Removes the steps so far.
+    /// Removes and returns the steps that were recorded so far.
     pub fn take(&self) -> Vec<String> {
-        let take = |steps: &Arc<Mutex<_>>| {
-            std::mem::take(&mut *steps.lock().unwrap_or_else(PoisonError::into_inner))
-        };
-        self.0.as_ref().map(take).unwrap_or_default()
+        match &self.0 {
+            Some(steps) => std::mem::take(&mut *steps.lock()),
+            None => Vec::new(),
+        }
     }
 }
 
-/// All logins of a node share one. The default has only the user table.
+/// A node's login backends, which all its clients share. The default has only the user table.
 #[derive(Debug)]
 pub struct Logins {
+    /// The backends for the messaging protocols, in the configured order.
     pub chain: Vec<BackendPair>,
-    /// For the HTTP API.
+    /// The backends for the HTTP API.
     pub http_chain: Vec<BackendPair>,
     pub gates: BTreeMap<BackendKind, Arc<Gate>>,
     pub passwords: Arc<Passwords>,
@@ -123,6 +176,7 @@ impl Default for Logins {
 }
 
 impl Logins {
+    /// The chain that checks these credentials: the HTTP API has one of its own.
     pub fn chain_for(&self, credentials: &Credentials) -> &[BackendPair] {
         if credentials.is_http {
             &self.http_chain
@@ -131,128 +185,164 @@ impl Logins {
         }
     }
 
-    /// The principal, if the user table is first in the chain and accepts the credentials without a
-    /// wait. Otherwise [`Logins::log_in`] decides.
-    pub fn known(&self, catalog: &Catalog, credentials: &Credentials) -> Option<Principal> {
-        let user = catalog
-            .user(&credentials.user)
-            .filter(|_| self.chain_for(credentials).first() == Some(&Internal.into()))?;
-        let attempt = credentials
-            .password
-            .as_ref()
-            .map(|given| catalog.login_attempt(credentials.peer, &credentials.user, &given.0));
-        attempt
-            .is_none_or(|attempt| self.passwords.is_known(&attempt))
-            .then(|| Principal::local(user.name.clone()))
+    /// Returns the principal if the user table is first in the chain and accepts the credentials
+    /// without hashing a password. After `None`, [`Logins::log_in`] has to decide.
+    pub fn accept_at_once(
+        &self,
+        catalog: &Catalog,
+        credentials: &Credentials,
+    ) -> Option<Principal> {
+        let user = catalog.user(&credentials.user)?;
+        if self.chain_for(credentials).first() != Some(&Internal.into()) {
+            return None;
+        }
+        if let Some(password) = &credentials.password {
+            let attempt = catalog.login_attempt(credentials.peer, &credentials.user, &password.0);
+            if !self.passwords.is_known(&attempt) {
+                return None;
+            }
+        }
+        Some(Principal::local(user.name.clone()))
     }
 
-    /// Tries the chain. The error has each backend's reason, for the log. The caller checks
+    /// Tries the entries of the chain until one accepts the credentials. The caller checks
     /// `loopback_users`.
+    ///
+    /// # Errors
+    ///
+    /// Every entry has refused the credentials, or has failed.
     pub async fn log_in(
         &self,
         view: &View,
         credentials: &Credentials,
-    ) -> Result<Principal, String> {
-        let mut chain = self.chain_for(credentials).to_vec();
-        let is_alone = chain == [Internal.into()];
-        // The user table slows down those whom it refuses, so it comes last for the users of other
-        // backends.
-        let has_password = view
-            .user(&credentials.user)
-            .is_some_and(|user| user.password.is_some());
-        let is_token = credentials
-            .password
-            .as_ref()
-            .is_some_and(|given| is_token(&given.0))
-            && chain.iter().any(|pair| pair.authn == OAuth2);
-        if credentials.password.is_some() && (is_token || !has_password) {
-            chain.retain(|pair| pair.authn != Internal || has_password || !is_token);
-            chain.sort_by_key(|pair| pair.authn == Internal);
-        }
-        let mut reasons = Vec::new();
-        for pair in chain {
+    ) -> Result<Principal, LoginError> {
+        let has_only_user_table = self.chain_for(credentials) == [Internal.into()];
+        let mut denials = Vec::new();
+        for pair in self.pairs_to_try(view, credentials) {
             match self
                 .try_pair(view, pair, credentials, &Trace::default())
                 .await
             {
                 Ok(principal) => return Ok(principal),
-                Err((_, denial)) if is_alone => return Err(denial.to_string()),
-                Err((backend, denial)) => reasons.push(format!("{}: {denial}", backend.name())),
+                Err(error) if has_only_user_table => {
+                    return Err(LoginError::UserTable(error.denial));
+                }
+                Err(error) => denials.push(error),
             }
         }
-        Err(reasons.join("; "))
+        Err(LoginError::Chain(denials))
     }
 
-    /// Tries one entry of the chain. The error names the backend that has not accepted the
-    /// credentials.
+    /// The entries of the chain in the order in which these credentials are tried.
+    ///
+    /// The user table slows down those whom it refuses, so it comes last for the users of other
+    /// backends, and is left out for a token of a user without a local password.
+    fn pairs_to_try(&self, view: &View, credentials: &Credentials) -> Vec<BackendPair> {
+        let mut chain = self.chain_for(credentials).to_vec();
+        let Some(password) = &credentials.password else {
+            return chain;
+        };
+        let has_local_password = view
+            .user(&credentials.user)
+            .is_some_and(|user| user.password.is_some());
+        let is_oauth_token = is_token(&password.0) && chain.iter().any(|pair| pair.authn == OAuth2);
+
+        if is_oauth_token && !has_local_password {
+            chain.retain(|pair| pair.authn != Internal);
+        } else if is_oauth_token || !has_local_password {
+            // The sort is stable, so the other entries keep their order.
+            chain.sort_by_key(|pair| pair.authn == Internal);
+        }
+        chain
+    }
+
+    /// Tries one entry of the chain: its first backend authenticates the user, and its second one
+    /// gives the rights.
+    ///
+    /// # Errors
+    ///
+    /// One of the two backends has refused the credentials, or has failed.
     pub async fn try_pair(
         &self,
         view: &View,
-        BackendPair { authn, authz }: BackendPair,
+        pair: BackendPair,
         credentials: &Credentials,
         trace: &Trace,
-    ) -> Result<Principal, (BackendKind, Denial)> {
+    ) -> Result<Principal, BackendDenial> {
+        let BackendPair { authn, authz } = pair;
+        let denied_by = |backend| move |denial| BackendDenial { backend, denial };
+
         let mut principal = self
-            .call(view, authn, credentials, false, trace)
+            .call_backend(view, authn, credentials, LoginStep::Authenticate, trace)
             .await
-            .map_err(|denial| (authn, denial))?;
-        if authn == BackendKind::Ldap
-            && self.chain_for(credentials).contains(&BackendPair {
-                authn,
-                authz: Internal,
-            })
-        {
-            // Another spelling would give the user another account, or the rights of a later entry
-            // of the chain.
-            let is_twin = |name: &str| {
-                name != credentials.user && is_same_in_directory(name, &credentials.user)
-            };
-            if let Some(twin) = view.catalog().users().find(|user| is_twin(&user.name)) {
-                let reason = format!(
-                    "the user table has '{}', which LDAP takes for the same name",
-                    twin.name
-                );
-                return Err((authz, Denial::Refused(reason)));
-            }
+            .map_err(denied_by(authn))?;
+        if authn == BackendKind::Ldap {
+            self.check_ldap_spelling(view, credentials)
+                .map_err(denied_by(authz))?;
         }
-        if authz != authn {
-            trace.note(|| format!("{} says that this is '{}'", authn.name(), principal.name));
-            let credentials = Credentials {
-                user: principal.name.to_string(),
-                ..credentials.clone()
-            };
-            let mut second = self
-                .call(view, authz, &credentials, true, trace)
-                .await
-                .map_err(|denial| (authz, denial))?;
-            second
-                .external_tags
-                .retain(|tag| !principal.external_tags.contains(tag));
-            principal.external_tags.extend(second.external_tags);
-            principal.expires_ms = principal
-                .expires_ms
-                .into_iter()
-                .chain(second.expires_ms)
-                .min();
-            principal.rights = second.rights;
+        if authz == authn {
+            return Ok(principal);
         }
+
+        trace.note(|| format!("{} says that this is '{}'", authn.name(), principal.name));
+        let credentials = Credentials {
+            user: principal.name.to_string(),
+            ..credentials.clone()
+        };
+        let mut authorized = self
+            .call_backend(view, authz, &credentials, LoginStep::Authorize, trace)
+            .await
+            .map_err(denied_by(authz))?;
+
+        // The user gets the tags of both backends, the earlier expiry, and the second one's rights.
+        authorized
+            .external_tags
+            .retain(|tag| !principal.external_tags.contains(tag));
+        principal.external_tags.extend(authorized.external_tags);
+        principal.expires_ms = match (principal.expires_ms, authorized.expires_ms) {
+            (Some(first_ms), Some(second_ms)) => Some(first_ms.min(second_ms)),
+            (first_ms, second_ms) => first_ms.or(second_ms),
+        };
+        principal.rights = authorized.rights;
         Ok(principal)
     }
 
-    async fn call(
+    /// Where the user table authorizes LDAP's users, refuses a name that the table spells
+    /// differently. The other spelling would give the user another account, or the rights of a
+    /// later entry of the chain.
+    fn check_ldap_spelling(&self, view: &View, credentials: &Credentials) -> Result<(), Denial> {
+        let ldap_with_user_table = BackendPair {
+            authn: BackendKind::Ldap,
+            authz: Internal,
+        };
+        if !self.chain_for(credentials).contains(&ldap_with_user_table) {
+            return Ok(());
+        }
+        for user in view.catalog().users() {
+            let name = user.name.as_str();
+            if name != credentials.user && is_same_in_directory(name, &credentials.user) {
+                let reason =
+                    format!("the user table has '{name}', which LDAP takes for the same name");
+                return Err(Denial::Refused(reason));
+            }
+        }
+        Ok(())
+    }
+
+    /// Has one backend perform a step of a login. The user table is consulted here, and any other
+    /// backend through its gate.
+    async fn call_backend(
         &self,
         view: &View,
         backend: BackendKind,
         credentials: &Credentials,
-        is_proven: bool,
+        step: LoginStep,
         trace: &Trace,
     ) -> Result<Principal, Denial> {
         if backend != Internal {
-            return self
-                .gate(backend)?
-                .log_in(credentials, is_proven, trace)
-                .await;
+            return self.gate(backend)?.log_in(credentials, step, trace).await;
         }
+
         trace.note(|| match view.user(&credentials.user) {
             Some(user) if user.password.is_none() => {
                 "the user table has this user, without a password".into()
@@ -260,7 +350,9 @@ impl Logins {
             Some(_) => "the user table has this user".into(),
             None => "the user table has no such user".into(),
         });
-        if let Some(password) = credentials.password.as_ref().filter(|_| !is_proven) {
+        if step == LoginStep::Authenticate
+            && let Some(password) = &credentials.password
+        {
             let attempt =
                 view.catalog()
                     .login_attempt(credentials.peer, &credentials.user, &password.0);
@@ -269,10 +361,10 @@ impl Logins {
                 return Err(Denial::Refused("invalid credentials".into()));
             }
         }
-        let user = view
-            .user(&credentials.user)
-            .ok_or_else(|| Denial::Refused("not found".into()))?;
-        Ok(Principal::local(user.name.clone()))
+        match view.user(&credentials.user) {
+            Some(user) => Ok(Principal::local(user.name.clone())),
+            None => Err(Denial::Refused("not found".into())),
+        }
     }
 
     fn gate(&self, backend: BackendKind) -> Result<&Arc<Gate>, Denial> {
@@ -283,6 +375,10 @@ impl Logins {
 
     /// Checks a permission of any principal, and asks its backend if [`Principal::decide`] cannot
     /// tell.
+    ///
+    /// # Errors
+    ///
+    /// The principal lacks the permission, or its backend has failed.
     pub async fn ask(
         &self,
         view: &View,
@@ -291,21 +387,23 @@ impl Logins {
         question: Question<&str>,
         trace: &Trace,
     ) -> Result<(), Denial> {
-        self.inquire(view, principal, (vhost, question), false, trace)
+        self.inquire(view, principal, vhost, question, Urgency::Client, trace)
             .await
     }
 
-    /// The same. A review waits for as long as it takes until the backend has time for it.
+    /// Checks one permission, asking the principal's backend if necessary. `urgency` decides how
+    /// the question waits for a busy backend.
     pub(crate) async fn inquire(
         &self,
         view: &View,
         principal: &Principal,
-        (vhost, question): (&str, Question<&str>),
-        is_review: bool,
+        vhost: &str,
+        question: Question<&str>,
+        urgency: Urgency,
         trace: &Trace,
     ) -> Result<(), Denial> {
-        let decided = principal.decide(&view.catalog(), vhost, question);
-        match (decided, &principal.rights) {
+        let is_allowed = principal.decide(&view.catalog(), vhost, question);
+        match (is_allowed, &principal.rights) {
             (Some(true), _) => Ok(()),
             (None, Rights::Remote(remote)) => {
                 let inquiry = Inquiry {
@@ -316,22 +414,24 @@ impl Logins {
                     question: question.map(ToString::to_string),
                 };
                 self.gate(remote.backend)?
-                    .ask(inquiry, is_review, trace)
+                    .ask(inquiry, urgency, trace)
                     .await
             }
             _ => Err(Denial::Refused("no permission matches".into())),
         }
     }
 
-    /// For how long the yes of a principal's backend may be used without asking again.
+    /// For how long a permission that this backend has given may be used without asking again.
     pub fn ttl(&self, backend: BackendKind) -> Duration {
         self.gates
             .get(&backend)
             .map_or(Duration::ZERO, |gate| gate.ttl())
     }
 
-    /// Forgets the cached answers.
+    /// Forgets the cached answers of all backends.
     pub fn clear_cache(&self) {
-        self.gates.values().for_each(|gate| gate.clear());
+        for gate in self.gates.values() {
+            gate.clear_cache();
+        }
     }
 }

@@ -107,7 +107,7 @@ impl Admin {
                 .logins
                 .try_pair(&self.view, *pair, &credentials, &trace)
                 .await
-                .map_err(|(_, denial)| denial);
+                .map_err(|error| error.denial);
             backends.push(finding(
                 &pair.to_string(),
                 "accepted",

@@ -74,7 +74,7 @@ impl Api {
         self.admin
             .own_statistics()
             .http_login(peer, counted, outcome.is_ok());
-        let principal = outcome.map_err(|reason| refused_because(peer, &reason))?;
+        let principal = outcome.map_err(|error| refused_because(peer, &error.to_string()))?;
         Ok(Login {
             account: account.filter(|_| principal.is_only_local()),
             user: self.admit(principal, peer)?,
@@ -142,7 +142,7 @@ impl Api {
             {
                 Ok(principal) => return Ok(principal),
                 Err(_) if matches!(last, Some(Denial::Failed(_))) => {}
-                Err((_, denial)) => last = Some(denial),
+                Err(error) => last = Some(error.denial),
             }
         }
         Err(match last {

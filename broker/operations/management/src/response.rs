@@ -137,9 +137,11 @@ impl Response {
             | Reason::NoVhost
             | Reason::NoVhostAccess
             | Reason::ClientLimit => Self::not_authorised("Access refused."),
-            Reason::InternalError | Reason::Exhausted | Reason::Forced | Reason::Undecided => {
-                Self::unavailable(refusal.text)
-            }
+            Reason::InternalError
+            | Reason::Exhausted
+            | Reason::Forced
+            | Reason::Shutdown
+            | Reason::Undecided => Self::unavailable(refusal.text),
             _ if in_full => {
                 let fault = Fault::from(refusal);
                 Self::bad_request(format!("{} {fault}", fault.code.code()))

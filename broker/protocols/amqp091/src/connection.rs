@@ -85,7 +85,7 @@ impl Protocol for Connection {
             } => self.on_logged_in(channel_max, frame_max),
             Event::LoginRefused(refusal) => self.on_login_refused(refusal),
             Event::Opened(result) => self.on_opened(result),
-            Event::Renewed(result) => self.on_renewed(result),
+            Event::Renewed(result) => self.on_renewed(result.map_err(Into::into)),
             Event::Decided => {
                 if let Some((number, message)) = self.client.undecided.take()
                     && let Some(channel) = self

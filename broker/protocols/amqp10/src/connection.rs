@@ -8,7 +8,7 @@ use warren_machines::auth::{BackendKind, Identity, Mechanism};
 use warren_model::amqp10::{Value, Writer, convert};
 use warren_session::session::describe::Details;
 use warren_session::session::{
-    Buffered, End, Event, FrameReader, Measured, Name, Performed, Phase, Protocol, Session,
+    Buffered, End, Event, FrameReader, HandshakeError, Measured, Name, Performed, Phase, Protocol, Session,
     read_frames,
 };
 
@@ -99,8 +99,8 @@ impl Protocol for Connection {
             Event::Opened(Ok(())) => self.send_open(),
             Event::Opened(Err(refusal)) | Event::Close(refusal) => self.close(&refusal.into()),
             Event::Renewed(Ok(())) => self.check_access(),
-            Event::Renewed(Err(refusal)) => {
-                self.close(&Fault::new(UNAUTHORIZED_ACCESS, refusal.text))
+            Event::Renewed(Err(error)) => {
+                self.close(&Fault::new(UNAUTHORIZED_ACCESS, error.to_string()))
             }
             Event::Decided => {
                 if self.has_unchecked_links {
@@ -296,7 +296,8 @@ impl Connection {
         match (session.phase(), &performative) {
             (Phase::Starting, Performative::SaslInit(init)) => {
                 let response = Bytes::copy_from_slice(init.initial_response.unwrap_or_default());
-                session.log_in(Identity::from_sasl(init.mechanism.0, &response));
+                let identity = Identity::from_sasl(init.mechanism.0, &response);
+                session.log_in(identity.map_err(HandshakeError::unreadable));
             }
             (Phase::Tuning, Performative::Open(open)) => self.on_open(open)?,
             (Phase::Closing, Performative::Close(_)) => session.end(End::AfterOutput),

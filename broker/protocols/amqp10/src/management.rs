@@ -335,7 +335,9 @@ impl Call {
             ) => "403",
             (Reason::NotFound, _) => "404",
             (Reason::Conflict, _) => "409",
-            (Reason::Exhausted | Reason::Forced | Reason::InternalError, _) => "503",
+            (Reason::Exhausted | Reason::Forced | Reason::Shutdown | Reason::InternalError, _) => {
+                "503"
+            }
         };
         Ok((status, refusal.text))
     }

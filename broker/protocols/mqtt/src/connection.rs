@@ -12,7 +12,6 @@ use warren_directory::statistics::ClientGauges;
 use warren_machines::client::ChannelId;
 use warren_model::name::{ClientId, RoutingKey};
 use warren_session::session::describe::{Details, DeviceInfo};
-use warren_session::session::life::SHUTDOWN;
 use warren_session::session::{
     Buffered, End, Event, FrameReader, Measured, Name, Parcel, Performed, Protocol, Reason,
     Refusal, Session, read_frames,
@@ -538,7 +537,7 @@ fn fault(refusal: Refusal) -> Fault {
         Reason::NoVhost => Code::BAD_CREDENTIALS,
         Reason::LimitReached | Reason::ClientLimit | Reason::Exhausted => Code::QUOTA_EXCEEDED,
         Reason::Expired => Code::CONNECT_TIME_EXCEEDED,
-        Reason::Forced if refusal.text == SHUTDOWN => Code::SHUTTING_DOWN,
+        Reason::Shutdown => Code::SHUTTING_DOWN,
         Reason::Forced => Code::ADMINISTRATIVE_ACTION,
         Reason::InternalError | Reason::Undecided => Code::UNAVAILABLE,
         Reason::NotFound

@@ -120,7 +120,9 @@ fn code_of(refusal: &Refusal) -> Code {
         Reason::AccessRefused | Reason::Expired => Code::AccessRefused,
         Reason::NotFound => Code::NoStream,
         Reason::NoVhost | Reason::NoVhostAccess => Code::VhostRefused,
-        Reason::InternalError | Reason::Forced | Reason::Undecided => Code::NotAvailable,
+        Reason::InternalError | Reason::Forced | Reason::Shutdown | Reason::Undecided => {
+            Code::NotAvailable
+        }
         Reason::Forbidden
         | Reason::Locked
         | Reason::PreconditionFailed
@@ -562,7 +564,9 @@ impl Connection {
         let peer = self.session.endpoints().peer;
         let reason = &refusal.text;
         match refusal.reason {
-            Reason::Forced => tracing::info!(%peer, ?reason, "a stream connection is closed"),
+            Reason::Forced | Reason::Shutdown => {
+                tracing::info!(%peer, ?reason, "a stream connection is closed")
+            }
             _ => tracing::warn!(%peer, ?reason, "a stream connection has failed"),
         }
         self.confirm();

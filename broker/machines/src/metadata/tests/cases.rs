@@ -206,7 +206,7 @@ fn describe(effect: &Effect) -> Option<String> {
             ..
         } => {
             let code = match refusal.reason() {
-                Reason::Forced | Reason::Expired => 320,
+                Reason::Forced | Reason::Shutdown | Reason::Expired => 320,
                 Reason::AccessRefused | Reason::Forbidden => 403,
                 Reason::NotFound => 404,
                 Reason::Locked => 405,

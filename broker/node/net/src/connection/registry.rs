@@ -13,7 +13,6 @@ use warren_directory::mailbox;
 use warren_model::types::Value;
 use warren_proto::record::SessionId;
 use warren_session::session::describe::ConnectionInfo;
-use warren_session::session::life::SHUTDOWN;
 
 use super::{AlarmsChanged, ConnectionActor, Describe};
 
@@ -161,7 +160,10 @@ impl Registry {
             }
         }
         for session in closing.keys() {
-            self.close(*session, SHUTDOWN);
+            let connection = self.connections().get(session).cloned();
+            if let Some(connection) = connection {
+                mailbox::force_send_to(&connection, SessionEvent::Shutdown);
+            }
         }
         let until = Instant::now() + within;
         loop {

@@ -306,7 +306,7 @@ impl DeadLetterPublisher {
             // vhosts.
             SessionEvent::Deleted(_) => {}
             // The cluster has marked this node as down and ended its sessions.
-            SessionEvent::Close { .. } => session.is_lost = true,
+            SessionEvent::Close { .. } | SessionEvent::Shutdown => session.is_lost = true,
             // Only sessions with channels get direct replies, or subscribe to an inbox.
             SessionEvent::Reply(_)
             | SessionEvent::ReplyQueueStatus { .. }

@@ -8,11 +8,12 @@
 use std::collections::VecDeque;
 use std::hash::{Hash, Hasher};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, WeakShared};
+use parking_lot::Mutex;
 use prometheus::{HistogramOpts, HistogramVec, IntCounterVec, IntGaugeVec, Opts};
 use rustc_hash::FxHashMap;
 use sha2::{Digest as _, Sha256};
@@ -24,7 +25,7 @@ use warren_cluster::metrics::register;
 use warren_directory::contain::contain_future;
 use warren_machines::auth::{BackendKind, Credentials, Denial, Principal};
 
-use super::{Backend, Inquiry, Trace};
+use super::{Backend, Inquiry, LoginStep, Trace, Urgency};
 
 /// The size of each cache: several answers for each of a node's 10,000 connections.
 const ANSWERS_MAX: usize = 50_000;
@@ -32,10 +33,10 @@ const ANSWERS_MAX: usize = 50_000;
 /// For how long a failure is remembered, and a refusal if refusals are not cached.
 const DENIAL_TTL: Duration = Duration::from_secs(1);
 
-/// The line after those that hashes choose.
+/// The waiting line of all reviews. The lines before it are chosen by one byte of a client's hash.
 const REVIEWS_LINE: usize = 256;
 
-/// Reasons may quote what a client or a server has sent.
+/// The length to which a denial's reason is cut. It may quote what a client or a server has sent.
 const REASON_BYTES_MAX: usize = 512;
 
 static METRICS: LazyLock<Metrics> = LazyLock::new(|| {
@@ -77,23 +78,24 @@ pub struct Caching {
     pub ttl: Duration,
     /// Whether `ttl` applies to refusals too.
     pub refusals: bool,
-    /// Whether it applies to accepted logins too.
+    /// Whether `ttl` applies to accepted logins too.
     pub logins: bool,
 }
 
-/// A backend with its limits.
+/// A backend with its limits and caches. All calls of the backend go through its gate.
 pub struct Gate {
     kind: BackendKind,
     backend: Arc<dyn Backend>,
     /// Where the backend's calls run.
     runtime: Handle,
-    /// At most half of it is spent waiting for a permit. Otherwise, under overload, every call
-    /// would begin too late.
+    /// The time limit of a call. At most half of it is spent waiting for a permit. Otherwise, under
+    /// overload, every call would begin too late.
     timeout: Duration,
     caching: Caching,
     salt: [u8; 16],
-    logins: Arc<Lane<Principal>>,
-    permissions: Arc<Lane<()>>,
+    logins: Arc<CheckLane<Principal>>,
+    permissions: Arc<CheckLane<()>>,
+    /// Limits the reviews to a quarter of the permits of `permissions`.
     reviews: Semaphore,
 }
 
@@ -103,22 +105,29 @@ impl std::fmt::Debug for Gate {
     }
 }
 
-/// The calls for one kind of check.
-struct Lane<T> {
+/// A call of the backend, which resolves to its answer.
+type BackendCall<T> = BoxFuture<'static, Result<T, Denial>>;
+
+/// The limit and the cache for one kind of check: logins or permissions.
+struct CheckLane<T> {
+    /// The values of the metrics' labels `backend` and `check`.
     labels: [&'static str; 2],
     /// For how long a yes is remembered.
     ttl: Duration,
+    /// One permit for each call that may be in flight.
     permits: Arc<Semaphore>,
-    /// A client's hash chooses its line, and only the first call of each line waits for `permits`.
+    /// The waiting lines. A client's hash chooses its line, and only the first call of each line
+    /// waits for `permits`, so that clients take turns.
     lines: [Semaphore; REVIEWS_LINE + 1],
     /// How many calls the backend has allowed or refused.
-    answered: AtomicU64,
+    answer_count: AtomicU64,
     cache: Mutex<Cache<T>>,
 }
 
 /// A salted hash of a question.
 type Key = [u8; 32];
 
+/// Feeds what a value's [`Hash`] writes into SHA-256.
 struct KeyHasher(Sha256);
 
 impl Hasher for KeyHasher {
@@ -138,10 +147,22 @@ struct Cache<T> {
 }
 
 enum Entry<T> {
-    /// A call that still waits for its permit is dropped with the last of its clients.
-    Pending(WeakShared<BoxFuture<'static, Result<T, Denial>>>),
-    /// With the time until which it is valid.
-    Answered(Result<T, Denial>, Instant),
+    /// A call that has no answer yet. While it waits for its permit, it is dropped with the last of
+    /// its clients.
+    Pending(WeakShared<BackendCall<T>>),
+    Answered {
+        answer: Result<T, Denial>,
+        valid_until: Instant,
+    },
+}
+
+impl<T> Entry<T> {
+    fn has_expired(&self) -> bool {
+        match self {
+            Self::Pending(_) => false,
+            Self::Answered { valid_until, .. } => *valid_until <= Instant::now(),
+        }
+    }
 }
 
 impl<T> Default for Cache<T> {
@@ -153,82 +174,160 @@ impl<T> Default for Cache<T> {
     }
 }
 
-impl<T> Cache<T> {
+impl<T: Clone + Send + Sync + 'static> Cache<T> {
+    /// The valid answer for this key, or the call in flight that will give it.
+    fn get(&self, key: &Key) -> Option<BackendCall<T>> {
+        let entry = self.entries.get(key)?;
+        match entry {
+            Entry::Pending(call) => Some(call.upgrade()?.boxed()),
+            Entry::Answered { .. } if entry.has_expired() => None,
+            Entry::Answered { answer, .. } => Some(std::future::ready(answer.clone()).boxed()),
+        }
+    }
+
+    /// Adds an entry. First evicts the oldest ones while they have expired or the cache is full.
     fn insert(&mut self, key: Key, entry: Entry<T>) {
-        let is_outdated =
-            |entry: &_| matches!(entry, Entry::Answered(_, until) if *until <= Instant::now());
-        while let Some(oldest) = self.order.front()
-            && (self.order.len() >= ANSWERS_MAX || is_outdated(&self.entries[oldest]))
-        {
+        while let Some(oldest) = self.order.front() {
+            let is_full = self.order.len() >= ANSWERS_MAX;
+            if !is_full && !self.entries[oldest].has_expired() {
+                break;
+            }
             self.entries.remove(oldest);
             self.order.pop_front();
         }
-        if self.entries.insert(key, entry).is_none() {
+
+        let replaced = self.entries.insert(key, entry);
+        if replaced.is_none() {
             self.order.push_back(key);
         }
+        assert_eq!(
+            self.order.len(),
+            self.entries.len(),
+            "each entry is in the order once"
+        );
     }
 }
 
-impl<T> Lane<T> {
+impl<T: Clone + Send + 'static> CheckLane<T> {
     fn new(
         kind: BackendKind,
         check: &'static str,
         in_flight_max: usize,
         ttl: Duration,
     ) -> Arc<Self> {
-        let permits = Arc::new(Semaphore::new(in_flight_max.min(Semaphore::MAX_PERMITS)));
-        let lines = std::array::from_fn(|_| Semaphore::new(1));
         let lane = Self {
             labels: [kind.name(), check],
             ttl,
-            permits,
-            lines,
-            answered: 0.into(),
+            permits: Arc::new(Semaphore::new(in_flight_max.min(Semaphore::MAX_PERMITS))),
+            lines: std::array::from_fn(|_| Semaphore::new(1)),
+            answer_count: AtomicU64::new(0),
             cache: Mutex::default(),
         };
         // A rate needs its counter before the first event.
-        ["allowed", "refused", "failed"]
-            .into_iter()
-            .for_each(|result| lane.count(result, 0));
+        for result in ["allowed", "refused", "failed"] {
+            lane.count_requests(result, 0);
+        }
         Arc::new(lane)
     }
 
-    fn cache(&self) -> MutexGuard<'_, Cache<T>> {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    async fn permit(&self, line: usize, deadline: Instant) -> Result<OwnedSemaphorePermit, Denial> {
-        let answered = self.answered.load(Relaxed);
+    /// Waits in this line for the permit to call the backend, until `deadline` at most.
+    async fn acquire_permit(
+        &self,
+        line: usize,
+        deadline: Instant,
+    ) -> Result<OwnedSemaphorePermit, Denial> {
+        let answers_before = self.answer_count.load(Relaxed);
         let is_review = line == REVIEWS_LINE;
         let line = &self.lines[line];
-        let is_behind_itself = line.available_permits() == 0 && !is_review;
+        let waits_behind_own_call = line.available_permits() == 0 && !is_review;
+
         let wait = async {
-            let _turn = line.acquire().await?;
+            let _first_in_line = line.acquire().await?;
             Arc::clone(&self.permits).acquire_owned().await
         };
-        match timeout_at(deadline, wait).await {
-            Ok(permit) => Ok(permit.expect("the semaphores are never closed")),
-            // A session keeps its permissions after a failure, so a user must not be able to cause
-            // one.
-            Err(_) if is_behind_itself && self.answered.load(Relaxed) > answered => Err(
-                Denial::Refused("the client has more questions than the backend can answer".into()),
-            ),
-            Err(_) => Err(Denial::Failed(
-                "the requests before this one were not answered in time".into(),
-            )),
+        if let Ok(permit) = timeout_at(deadline, wait).await {
+            return Ok(permit.expect("the semaphores are never closed"));
+        }
+
+        // A session keeps its permissions after a failure, so a user must not be able to cause one
+        // by flooding a backend that works.
+        let backend_has_answered = self.answer_count.load(Relaxed) > answers_before;
+        if waits_behind_own_call && backend_has_answered {
+            let reason = "the client has more questions than the backend can answer";
+            Err(Denial::Refused(reason.into()))
+        } else {
+            let reason = "the requests before this one were not answered in time";
+            Err(Denial::Failed(reason.into()))
         }
     }
 
-    fn count(&self, result: &str, requests: u64) {
+    /// Runs a call until `deadline`, and measures it. A panic counts as a failure. `timeout` is the
+    /// whole time limit, for the error's text.
+    async fn measure(
+        &self,
+        call: BackendCall<T>,
+        deadline: Instant,
+        timeout: Duration,
+    ) -> Result<T, Denial> {
+        let in_flight = METRICS.in_flight.with_label_values(&self.labels);
+        let _timer = METRICS
+            .seconds
+            .with_label_values(&self.labels)
+            .start_timer();
+
+        in_flight.inc();
+        let answer = match timeout_at(deadline, contain_future(call)).await {
+            Ok(Ok(answer)) => answer,
+            Ok(Err(_panic)) => Err(crash_denial()),
+            Err(_elapsed) => {
+                let reason = format!("no answer within {} ms", timeout.as_millis());
+                Err(Denial::Failed(reason))
+            }
+        };
+        in_flight.dec();
+        answer.map_err(shorten_reason)
+    }
+
+    /// Counts the backend's answer, and caches it under `key`.
+    fn record_answer(&self, key: Option<Key>, answer: &Result<T, Denial>, caching: Caching) {
+        let short_ttl = caching.ttl.min(DENIAL_TTL);
+        let (result, ttl) = match answer {
+            Ok(_) => ("allowed", self.ttl),
+            Err(Denial::Refused(_) | Denial::Disclosed(_)) if caching.refusals => {
+                ("refused", caching.ttl)
+            }
+            Err(Denial::Refused(_) | Denial::Disclosed(_)) => ("refused", short_ttl),
+            Err(Denial::Failed(_)) => ("failed", short_ttl),
+        };
+        self.count_requests(result, 1);
+        if !matches!(answer, Err(Denial::Failed(_))) {
+            self.answer_count.fetch_add(1, Relaxed);
+        }
+
+        // Without an entry, the cache was cleared after the question was asked.
+        if let Some(key) = key
+            && let Some(entry) = self.cache.lock().entries.get_mut(&key)
+        {
+            *entry = Entry::Answered {
+                answer: answer.clone(),
+                valid_until: Instant::now() + ttl,
+            };
+        }
+    }
+
+    /// Adds to the metric of requests that have ended with this result.
+    fn count_requests(&self, result: &str, requests: u64) {
+        let [backend, check] = self.labels;
         METRICS
             .requests
-            .with_label_values(&[self.labels[0], self.labels[1], result])
+            .with_label_values(&[backend, check, result])
             .inc_by(requests);
     }
 }
 
 impl Gate {
-    /// At most `in_flight_max` logins run at a time, and as many checks of permissions.
+    /// Creates a gate that runs at most `in_flight_max` logins at a time, and as many checks of
+    /// permissions.
     pub fn new(
         kind: BackendKind,
         backend: Arc<dyn Backend>,
@@ -237,17 +336,13 @@ impl Gate {
         in_flight_max: usize,
         caching: Caching,
     ) -> Arc<Self> {
-        let logins = Lane::new(
-            kind,
-            "login",
-            in_flight_max,
-            if caching.logins {
-                caching.ttl
-            } else {
-                Duration::ZERO
-            },
-        );
-        let permissions = Lane::new(kind, "permission", in_flight_max, caching.ttl);
+        let login_ttl = if caching.logins {
+            caching.ttl
+        } else {
+            Duration::ZERO
+        };
+        let logins = CheckLane::new(kind, "login", in_flight_max, login_ttl);
+        let permissions = CheckLane::new(kind, "permission", in_flight_max, caching.ttl);
         let reviews = Semaphore::new(in_flight_max.div_ceil(4).min(Semaphore::MAX_PERMITS));
         Arc::new(Self {
             kind,
@@ -266,176 +361,153 @@ impl Gate {
         self.caching.ttl
     }
 
-    pub(super) fn clear(&self) {
-        *self.logins.cache() = Cache::default();
-        *self.permissions.cache() = Cache::default();
+    pub(super) fn clear_cache(&self) {
+        *self.logins.cache.lock() = Cache::default();
+        *self.permissions.cache.lock() = Cache::default();
     }
 
-    /// `is_proven`: another backend has authenticated the user.
+    /// Has the backend perform a step of a login, unless the answer is cached.
     pub(super) async fn log_in(
         &self,
         credentials: &Credentials,
-        is_proven: bool,
+        step: LoginStep,
         trace: &Trace,
     ) -> Result<Principal, Denial> {
-        // Only the HTTP service is told of a device and a virtual host, so for the others a fleet
-        // with one password is one login.
-        let place = (self.kind == BackendKind::Http)
-            .then_some((&credentials.vhost, &credentials.client_id));
-        let key = self.key(
-            (is_proven, &credentials.user, &credentials.password, place),
+        // Only the HTTP service is told of a device and a virtual host, so for the other backends a
+        // fleet with one password is one login.
+        let device = if self.kind == BackendKind::Http {
+            Some((&credentials.vhost, &credentials.client_id))
+        } else {
+            None
+        };
+        let key = self.cache_key(
+            (step, &credentials.user, &credentials.password, device),
             trace,
         );
-        let line = self.digest(source_of(credentials.peer))[0].into();
+        let line = self.line_of(source_of(credentials.peer));
+
         let backend = Arc::clone(&self.backend);
         let credentials = credentials.clone();
         let trace = trace.clone();
-        let call = async move {
-            if is_proven {
-                backend.authorize(&credentials, &trace)
-            } else {
-                backend.authenticate(&credentials, &trace)
+        let call = Box::pin(async move {
+            match step {
+                LoginStep::Authenticate => backend.authenticate(&credentials, &trace).await,
+                LoginStep::Authorize => backend.authorize(&credentials, &trace).await,
             }
-            .await
-        };
-        self.answer(&self.logins, line, key, Box::pin(call)).await
+        });
+        self.cached_or_call(&self.logins, line, key, call).await
     }
 
+    /// Asks the backend for a permission, unless the answer is cached.
     pub(super) async fn ask(
         &self,
         inquiry: Inquiry,
-        is_review: bool,
+        urgency: Urgency,
         trace: &Trace,
     ) -> Result<(), Denial> {
-        let (_turn, line) = match is_review {
-            true => (self.reviews.acquire().await.ok(), REVIEWS_LINE),
-            false => (None, self.digest(&inquiry.user)[0].into()),
+        let (_review_permit, line) = match urgency {
+            Urgency::Review => (self.reviews.acquire().await.ok(), REVIEWS_LINE),
+            Urgency::Client => (None, self.line_of(&inquiry.user)),
         };
         // A review must not share a call that is refused because its user asks too much.
-        let key = self.key((is_review, &inquiry), trace);
+        let key = self.cache_key((urgency, &inquiry), trace);
+
         let backend = Arc::clone(&self.backend);
         let trace = trace.clone();
-        self.answer(
-            &self.permissions,
-            line,
-            key,
-            Box::pin(async move { backend.ask(&inquiry, &trace).await }),
-        )
-        .await
+        let call = Box::pin(async move { backend.ask(&inquiry, &trace).await });
+        self.cached_or_call(&self.permissions, line, key, call)
+            .await
     }
 
-    /// A traced call has no key, because it must really be made.
-    fn key(&self, question: impl Hash, trace: &Trace) -> Option<Key> {
-        trace.0.is_none().then(|| self.digest(question))
+    /// The key under which a question is cached. A traced call has none, because it must really be
+    /// made.
+    fn cache_key(&self, question: impl Hash, trace: &Trace) -> Option<Key> {
+        if trace.is_recording() {
+            return None;
+        }
+        Some(self.salted_hash(question))
     }
 
-    fn digest(&self, of: impl Hash) -> Key {
+    /// The waiting line of a client, which is given by its address or its user name.
+    fn line_of(&self, client: impl Hash) -> usize {
+        let [first_byte, ..] = self.salted_hash(client);
+        usize::from(first_byte)
+    }
+
+    fn salted_hash(&self, value: impl Hash) -> Key {
         let mut hasher = KeyHasher(Sha256::new_with_prefix(self.salt));
-        of.hash(&mut hasher);
+        value.hash(&mut hasher);
         hasher.0.finalize().into()
     }
 
-    /// The cached answer, or that of the same call in flight, or else that of `call`.
-    fn answer<T: Clone + Send + Sync + 'static>(
+    /// Returns the cached answer, or that of the same call in flight, or else that of `call`.
+    fn cached_or_call<T: Clone + Send + Sync + 'static>(
         &self,
-        lane: &Arc<Lane<T>>,
+        lane: &Arc<CheckLane<T>>,
         line: usize,
         key: Option<Key>,
-        call: BoxFuture<'static, Result<T, Denial>>,
-    ) -> BoxFuture<'static, Result<T, Denial>> {
+        call: BackendCall<T>,
+    ) -> BackendCall<T> {
         let Some(key) = key else {
-            return self.run(Arc::clone(lane), line, None, call);
+            return self.call_with_permit(Arc::clone(lane), line, None, call);
         };
-        let mut cache = lane.cache();
-        let known = cache.entries.get(&key).and_then(|entry| match entry {
-            Entry::Pending(call) => Some(call.upgrade()?.boxed()),
-            Entry::Answered(answer, until) => {
-                (Instant::now() < *until).then(|| std::future::ready(answer.clone()).boxed())
-            }
-        });
-        if let Some(known) = known {
+
+        let mut cache = lane.cache.lock();
+        if let Some(answer) = cache.get(&key) {
             METRICS.hits.with_label_values(&lane.labels).inc();
-            return known;
+            return answer;
         }
-        let call = self.run(Arc::clone(lane), line, Some(key), call).shared();
-        cache.insert(
-            key,
-            Entry::Pending(call.downgrade().expect("the call has not begun")),
-        );
+        let call = self
+            .call_with_permit(Arc::clone(lane), line, Some(key), call)
+            .shared();
+        let weak_call = call.downgrade().expect("the call has not begun");
+        cache.insert(key, Entry::Pending(weak_call));
         call.boxed()
     }
 
-    /// A call that has begun keeps its permit to its end, so a client cannot get more calls by
-    /// disconnecting.
-    fn run<T: Clone + Send + Sync + 'static>(
+    /// Waits for a permit, and then runs `call` as a task on the backend's runtime. The task keeps
+    /// its permit to its end, so a client cannot get more calls by disconnecting.
+    fn call_with_permit<T: Clone + Send + Sync + 'static>(
         &self,
-        lane: Arc<Lane<T>>,
+        lane: Arc<CheckLane<T>>,
         line: usize,
         key: Option<Key>,
-        call: BoxFuture<'static, Result<T, Denial>>,
-    ) -> BoxFuture<'static, Result<T, Denial>> {
+        call: BackendCall<T>,
+    ) -> BackendCall<T> {
         let runtime = self.runtime.clone();
         let timeout = self.timeout;
-        let Caching { ttl, refusals, .. } = self.caching;
+        let caching = self.caching;
         let deadline = Instant::now() + timeout;
-        let late = move |_| {
-            Err(Denial::Failed(format!(
-                "no answer within {} ms",
-                timeout.as_millis()
-            )))
-        };
+
         Box::pin(async move {
-            let permit = lane
-                .permit(line, deadline - timeout / 2)
-                .await
-                .inspect_err(|_| lane.count("failed", 1))?;
-            let task = runtime.spawn(async move {
-                let in_flight = METRICS.in_flight.with_label_values(&lane.labels);
-                let timer = METRICS
-                    .seconds
-                    .with_label_values(&lane.labels)
-                    .start_timer();
-                in_flight.inc();
-                let call =
-                    contain_future(call).map(|outcome| outcome.unwrap_or_else(|_| crashed()));
-                let answer = timeout_at(deadline, call)
-                    .await
-                    .unwrap_or_else(late)
-                    .map_err(printable);
-                in_flight.dec();
-                drop((timer, permit));
-                let (result, ttl) = match &answer {
-                    Ok(_) => ("allowed", lane.ttl),
-                    Err(Denial::Refused(_) | Denial::Disclosed(_)) if refusals => ("refused", ttl),
-                    Err(Denial::Refused(_) | Denial::Disclosed(_)) => {
-                        ("refused", ttl.min(DENIAL_TTL))
-                    }
-                    Err(Denial::Failed(_)) => ("failed", ttl.min(DENIAL_TTL)),
-                };
-                lane.count(result, 1);
-                lane.answered
-                    .fetch_add((!matches!(answer, Err(Denial::Failed(_)))).into(), Relaxed);
-                // Without an entry, the cache was cleared after the question was asked.
-                if let Some(key) = key
-                    && let Some(entry) = lane.cache().entries.get_mut(&key)
-                {
-                    *entry = Entry::Answered(answer.clone(), Instant::now() + ttl);
+            let permit = match lane.acquire_permit(line, deadline - timeout / 2).await {
+                Ok(permit) => permit,
+                Err(denial) => {
+                    lane.count_requests("failed", 1);
+                    return Err(denial);
                 }
+            };
+            let task = runtime.spawn(async move {
+                let answer = lane.measure(call, deadline, timeout).await;
+                drop(permit);
+                lane.record_answer(key, &answer, caching);
                 answer
             });
-            task.await.unwrap_or_else(|_| crashed())
+            task.await.unwrap_or_else(|_| Err(crash_denial()))
         })
     }
 }
 
-fn crashed<T>() -> Result<T, Denial> {
-    Err(Denial::Failed("the check has crashed".into()))
+/// The answer for a call of the backend that has panicked.
+fn crash_denial() -> Denial {
+    Denial::Failed("the check has crashed".into())
 }
 
-/// Makes the reason one short line.
-fn printable(mut denial: Denial) -> Denial {
+/// Makes a denial's reason one short line, which is fit for the log.
+fn shorten_reason(mut denial: Denial) -> Denial {
     let (Denial::Refused(reason) | Denial::Disclosed(reason) | Denial::Failed(reason)) =
         &mut denial;
-    *reason = reason[..reason.floor_char_boundary(REASON_BYTES_MAX)].replace(char::is_control, " ");
+    let end = reason.floor_char_boundary(REASON_BYTES_MAX);
+    *reason = reason[..end].replace(char::is_control, " ");
     denial
 }

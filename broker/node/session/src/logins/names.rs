@@ -15,10 +15,13 @@ pub fn is_same_in_directory(one: &str, other: &str) -> bool {
     }
 }
 
+/// The characters of a name that a directory compares: decomposed, in one case, and without spaces,
+/// accents and invisible characters.
 fn folded(name: &str) -> impl Iterator<Item = char> {
-    let counts = |c: &char| c.is_ascii_graphic() || (c.is_alphanumeric() && !is_combining_mark(*c));
+    let is_significant =
+        |c: &char| c.is_ascii_graphic() || (c.is_alphanumeric() && !is_combining_mark(*c));
     name.nfkd()
         .flat_map(char::to_lowercase)
         .flat_map(char::to_uppercase)
-        .filter(counts)
+        .filter(is_significant)
 }

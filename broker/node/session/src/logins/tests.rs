@@ -127,6 +127,7 @@ impl Node {
                 },
             )
             .await
+            .map_err(|error| error.to_string())
     }
 
     async fn may_read(&self, principal: &Principal, vhost: &str) -> bool {

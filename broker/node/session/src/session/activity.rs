@@ -1,8 +1,8 @@
 //! The events of a client: its login, and the starts and ends of its connection, channels and
 //! consumers.
 //!
-//! A session only notes what has happened, and only if its node publishes events. Its shell makes
-//! events of that at the end of the turn. Clients within the broker have none.
+//! A session only notes what has happened, and only if its node publishes events. Its shell turns
+//! the notes into events at the end of the turn. Clients within the broker cause no events.
 
 use serde_json::{Value as Json, json};
 use warren_directory::clock;
@@ -21,10 +21,18 @@ use super::consume::Consumer;
 use super::describe::{ConnectionInfo, TlsInfo};
 use super::{Drive as _, Protocol, Session};
 
+/// The channel number that stands for the connection itself in a process id.
+const CONNECTION: u16 = 0;
+
+/// Something that has happened in a session, and that the node publishes an event for.
 #[derive(Debug)]
 pub(super) enum Activity {
-    /// With the user's name, and why the login was refused.
-    Login(String, Mechanism, Option<String>),
+    Login {
+        user: String,
+        mechanism: Mechanism,
+        /// Why the login was refused; `None` if it has succeeded.
+        error: Option<String>,
+    },
     Opened,
     Closed,
     ChannelOpened(u16),
@@ -47,77 +55,62 @@ pub(super) struct ConsumerFacts {
 }
 
 impl Session {
+    /// Whether the node publishes events about this session.
     pub(super) fn notes_activity(&self) -> bool {
         self.limits.has_events && !self.login.is_internal
     }
 
+    /// Notes an activity for the turn's end. `activity` is only called if events are published.
     pub(super) fn note(&mut self, activity: impl FnOnce() -> Activity) {
         if self.notes_activity() {
             self.activity.push(activity());
         }
     }
 
+    /// Notes that a queue has accepted the consumer with this id.
     pub(super) fn note_consumer_start(&mut self, id: u32) {
-        if let Some(facts) = self
-            .consumers
-            .get_mut(&id)
-            .and_then(|consumer| consumer.facts.as_mut())
+        if let Some(consumer) = self.consumers.get_mut(&id)
+            && let Some(facts) = &mut consumer.facts
         {
             self.activity.push(Activity::ConsumerStarted(facts.clone()));
             facts.arguments = None;
         }
     }
 
+    /// Notes the end of a consumer, if its start was noted.
     pub(super) fn note_consumer_end(&mut self, consumer: &mut Consumer) {
-        self.activity.extend(
-            consumer
-                .facts
-                .take()
-                .filter(|facts| facts.arguments.is_none())
-                .map(Activity::ConsumerEnded),
-        );
+        let Some(facts) = consumer.facts.take() else {
+            return;
+        };
+        let has_started = facts.arguments.is_none();
+        if has_started {
+            self.activity.push(Activity::ConsumerEnded(facts));
+        }
+    }
+
+    /// The Erlang-style process id by which events name a channel, or the [`CONNECTION`].
+    fn event_pid(&self, channel: u16) -> String {
+        pid(&self.limits.node_name, self.id, channel)
     }
 }
 
-/// Makes events of what the session has noted.
+/// Publishes the node's events for all that the session has noted.
 pub(super) fn report(protocol: &mut dyn Protocol, events: &Events) {
     for activity in std::mem::take(&mut protocol.session_mut().activity) {
         let session = protocol.session();
-        let user = &session.user;
-        let vhost = &session.vhost;
-        let pid = |channel| pid(&session.limits.node_name, session.id, channel);
-        let consumer_fields = |consumer: ConsumerFacts| {
-            let object = json!({
-                "vhost": vhost,
-                "queue": consumer.queue,
-                "consumer_tag": consumer.tag,
-                "channel": pid(if protocol.has_channels() { consumer.channel } else { 0 }),
-                "ack_required": !consumer.no_ack,
-                "exclusive": consumer.exclusive,
-                "prefetch_count": consumer.prefetch,
-                AUTHOR: user,
-            });
-            match consumer.arguments {
-                Some(arguments) => fields_with(object, "arguments", arguments.unpack()),
-                None => fields(object),
-            }
-        };
-        let channel_fields = |number| {
-            let name = format!("{} ({number})", session.endpoints);
-            fields(json!({
-                "pid": pid(number), "connection": pid(0), "name": name, "number": number, "consumer_count": 0,
-                "user": user, "vhost": vhost, AUTHOR: user,
-            }))
-        };
         match activity {
-            Activity::Login(name, mechanism, error) => {
+            Activity::Login {
+                user,
+                mechanism,
+                error,
+            } => {
                 let key = if error.is_none() {
                     "user.authentication.success"
                 } else {
                     "user.authentication.failure"
                 };
                 events.publish(key, || {
-                    login_fields(&protocol.describe(), &name, mechanism, error)
+                    login_fields(&protocol.describe(), &user, mechanism, error)
                 });
             }
             Activity::Opened
@@ -135,16 +128,16 @@ pub(super) fn report(protocol: &mut dyn Protocol, events: &Events) {
                 ));
             }
             Activity::ChannelOpened(number) if protocol.has_channels() => {
-                events.publish("channel.created", || channel_fields(number));
+                events.publish("channel.created", || channel_fields(session, number));
             }
             Activity::ChannelClosed(number) if protocol.has_channels() => {
-                events.publish("channel.closed", || channel_fields(number));
+                events.publish("channel.closed", || channel_fields(session, number));
             }
             Activity::ConsumerStarted(consumer) => {
-                events.publish("consumer.created", || consumer_fields(*consumer))
+                events.publish("consumer.created", || consumer_fields(protocol, *consumer));
             }
             Activity::ConsumerEnded(consumer) => {
-                events.publish("consumer.deleted", || consumer_fields(*consumer))
+                events.publish("consumer.deleted", || consumer_fields(protocol, *consumer));
             }
             Activity::Opened => events.note_gap(),
             Activity::Closed | Activity::ChannelOpened(_) | Activity::ChannelClosed(_) => {}
@@ -155,18 +148,18 @@ pub(super) fn report(protocol: &mut dyn Protocol, events: &Events) {
 impl ConnectionInfo {
     /// What the metadata keep of the connection, for the case that its node dies.
     pub fn to_tracked(&self) -> TrackedConnection {
-        let property = |key: &str| {
+        let mut properties = Vec::new();
+        for key in ["connection_name", "client_id"] {
             let text = self
                 .client_properties
-                .get(key)?
-                .as_str()
-                .filter(|text| text.len() <= LEN_MAX)?;
-            Some((key.to_owned(), text.to_owned()))
-        };
-        let properties = ["connection_name", "client_id"]
-            .into_iter()
-            .filter_map(property)
-            .collect();
+                .get(key)
+                .and_then(|value| value.as_str());
+            if let Some(text) = text
+                && text.len() <= LEN_MAX
+            {
+                properties.push((key.to_owned(), text.to_owned()));
+            }
+        }
         TrackedConnection {
             name: self.name.clone(),
             user: self.user.clone(),
@@ -176,8 +169,47 @@ impl ConnectionInfo {
     }
 }
 
-/// The fields that logins and connections have in common, and those of `own`.
-fn socket_fields(connection: &ConnectionInfo, own: Json) -> Table {
+/// The fields of an event about a consumer.
+fn consumer_fields(protocol: &dyn Protocol, consumer: ConsumerFacts) -> Table {
+    let session = protocol.session();
+    let channel = if protocol.has_channels() {
+        consumer.channel
+    } else {
+        CONNECTION
+    };
+    let object = json!({
+        "vhost": session.vhost,
+        "queue": consumer.queue,
+        "consumer_tag": consumer.tag,
+        "channel": session.event_pid(channel),
+        "ack_required": !consumer.no_ack,
+        "exclusive": consumer.exclusive,
+        "prefetch_count": consumer.prefetch,
+        AUTHOR: session.user,
+    });
+    match consumer.arguments {
+        Some(arguments) => fields_with(object, "arguments", arguments.unpack()),
+        None => fields(object),
+    }
+}
+
+/// The fields of an event about the channel with this number.
+fn channel_fields(session: &Session, number: u16) -> Table {
+    fields(json!({
+        "pid": session.event_pid(number),
+        "connection": session.event_pid(CONNECTION),
+        "name": format!("{} ({number})", session.endpoints),
+        "number": number,
+        "consumer_count": 0,
+        "user": session.user,
+        "vhost": session.vhost,
+        AUTHOR: session.user,
+    }))
+}
+
+/// The fields that describe a connection's socket and its TLS session, followed by `extra`.
+fn socket_fields(connection: &ConnectionInfo, extra: Json) -> Table {
+    // A part of the TLS session that does not exist is an empty string.
     let tls = |part: fn(&TlsInfo) -> Option<&String>| {
         connection
             .tls
@@ -185,7 +217,7 @@ fn socket_fields(connection: &ConnectionInfo, own: Json) -> Table {
             .and_then(part)
             .map_or("", String::as_str)
     };
-    let mut all = fields(json!({
+    let mut table = fields(json!({
         "protocol": connection.protocol_version.replace(' ', ""),
         "host": connection.local.ip(),
         "port": connection.local.port(),
@@ -200,44 +232,61 @@ fn socket_fields(connection: &ConnectionInfo, own: Json) -> Table {
         "peer_cert_issuer": tls(|tls| Some(&tls.peer.as_ref()?.issuer)),
         "peer_cert_validity": tls(|tls| Some(&tls.peer.as_ref()?.validity)),
     }));
-    all.0.extend(fields(own).0);
-    all
+    table.0.extend(fields(extra).0);
+    table
 }
 
+/// The fields of an event about a login.
 fn login_fields(
     connection: &ConnectionInfo,
-    name: &str,
+    user: &str,
     mechanism: Mechanism,
     error: Option<String>,
 ) -> Table {
-    let own = json!({
-        "name": name,
+    let extra = json!({
+        "name": user,
         "connection_name": connection.name,
         "connection_type": "network",
         "auth_mechanism": mechanism.name(),
         "error": error,
     });
-    socket_fields(connection, own)
+    socket_fields(connection, extra)
 }
 
+/// The event with this routing key about the start or the end of a connection.
 fn connection_event(key: &str, connection: ConnectionInfo, transition: Transition) -> Event {
-    let own = json!({
-        "pid": pid(&connection.node, connection.session, 0),
+    let auth_mechanism = if connection.device.is_some() {
+        "none"
+    } else {
+        &connection.auth_mechanism
+    };
+    let container_id = if connection.container_id.is_empty() {
+        None
+    } else {
+        Some(&connection.container_id)
+    };
+    let user_provided_name = connection
+        .client_properties
+        .get("connection_name")
+        .and_then(|name| name.as_str());
+    let extra = json!({
+        "pid": pid(&connection.node, connection.session, CONNECTION),
         "name": connection.name,
         "node": connection.node,
         "type": "network",
         "user": connection.user,
         "vhost": connection.vhost,
-        "auth_mechanism": if connection.device.is_some() { "none" } else { &connection.auth_mechanism },
+        "auth_mechanism": auth_mechanism,
         "connected_at": connection.connected_at_ms,
         "timeout": connection.timeout_s,
         "frame_max": connection.frame_max,
         "channel_max": connection.channel_max,
-        "container_id": (!connection.container_id.is_empty()).then_some(&connection.container_id),
-        "user_provided_name": connection.client_properties.get("connection_name").and_then(|name| name.as_str()),
+        "container_id": container_id,
+        "user_provided_name": user_provided_name,
         AUTHOR: connection.user,
     });
-    let mut fields = socket_fields(&connection, own);
+
+    let mut fields = socket_fields(&connection, extra);
     fields.insert("client_properties", connection.client_properties);
     Event {
         transition: Some(transition),

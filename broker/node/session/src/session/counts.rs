@@ -8,9 +8,10 @@
 //! other, but both may be refused when one more would have been allowed. Connections of unreachable
 //! nodes are not counted. A new limit closes no existing connections, but counts them.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use futures_util::future::LocalBoxFuture;
+use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 use serde::{Deserialize, Serialize};
 use warren_model::name::{UserName, VhostName};
@@ -49,8 +50,14 @@ pub trait OtherNodes: Send + Sync {
 #[derive(Debug, Default)]
 struct Counts {
     vhosts: FxHashMap<VhostName, u64>,
-    /// The number of connections and of channels, by user.
-    users: FxHashMap<UserName, (u64, u64)>,
+    users: FxHashMap<UserName, UserCounts>,
+}
+
+/// What one user has open on this node.
+#[derive(Clone, Copy, Debug, Default)]
+struct UserCounts {
+    connections: u64,
+    channels: u64,
 }
 
 /// This node's connection and channel counts by vhost and user, for checking their limits.
@@ -60,36 +67,30 @@ pub struct ConnectionCounts {
 }
 
 impl ConnectionCounts {
-    fn counts(&self) -> MutexGuard<'_, Counts> {
-        self.counts.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// This node's counts for a virtual host and a user.
     pub fn count(&self, vhost: &str, user: &str) -> LimitUsage {
-        let counts = self.counts();
-        let (connections, channels) = counts.users.get(user).copied().unwrap_or_default();
+        let counts = self.counts.lock();
+        let of_user = counts.users.get(user).copied().unwrap_or_default();
         LimitUsage {
             vhost: counts.vhosts.get(vhost).copied().unwrap_or_default(),
-            user: connections,
-            channels,
+            user: of_user.connections,
+            channels: of_user.channels,
         }
     }
 
     /// The number of channels on this node.
     pub fn channels(&self) -> u64 {
-        self.counts()
-            .users
-            .values()
-            .map(|(_, channels)| channels)
-            .sum()
+        let counts = self.counts.lock();
+        counts.users.values().map(|user| user.channels).sum()
     }
 
     /// Counts a connection until the returned value is dropped.
     pub fn add(self: &Arc<Self>, vhost: VhostName, user: UserName) -> CountedConnection {
-        let mut counts = self.counts();
+        let mut counts = self.counts.lock();
         *counts.vhosts.entry(vhost.clone()).or_default() += 1;
-        counts.users.entry(user.clone()).or_default().0 += 1;
+        counts.users.entry(user.clone()).or_default().connections += 1;
         drop(counts);
+
         CountedConnection {
             node: Arc::clone(self),
             vhost,
@@ -117,9 +118,9 @@ impl CountedConnection {
     pub fn set_channels(&mut self, channels: usize) {
         let channels = channels as u64;
         if channels != self.channels {
-            let mut counts = self.node.counts();
-            if let Some((_, all)) = counts.users.get_mut(&self.user) {
-                *all = *all + channels - self.channels;
+            let mut counts = self.node.counts.lock();
+            if let Some(user) = counts.users.get_mut(&self.user) {
+                user.channels = user.channels + channels - self.channels;
             }
             self.channels = channels;
         }
@@ -129,16 +130,17 @@ impl CountedConnection {
 impl Drop for CountedConnection {
     fn drop(&mut self) {
         self.set_channels(0);
-        let mut counts = self.node.counts();
-        if let Some(all) = counts.vhosts.get_mut(&self.vhost) {
-            *all -= 1;
-            if *all == 0 {
+
+        let mut counts = self.node.counts.lock();
+        if let Some(connections) = counts.vhosts.get_mut(&self.vhost) {
+            *connections -= 1;
+            if *connections == 0 {
                 counts.vhosts.remove(&self.vhost);
             }
         }
-        if let Some((all, _)) = counts.users.get_mut(&self.user) {
-            *all -= 1;
-            if *all == 0 {
+        if let Some(user) = counts.users.get_mut(&self.user) {
+            user.connections -= 1;
+            if user.connections == 0 {
                 counts.users.remove(&self.user);
             }
         }
@@ -180,6 +182,7 @@ mod tests {
         );
         drop(one);
         assert_eq!(node.count("v", "u"), LimitUsage::default());
-        assert!(node.counts().vhosts.is_empty() && node.counts().users.is_empty());
+        let counts = node.counts.lock();
+        assert!(counts.vhosts.is_empty() && counts.users.is_empty());
     }
 }

@@ -15,9 +15,13 @@ use warren_proto::record::{Delivery, Events, Outcome as Settlement, Stored};
 
 use super::counts::LimitUsage;
 use super::ledger::PublishOutcome;
+use super::life::SHUTDOWN_TEXT;
 use super::operation::Asked;
 use super::publish::Message;
-use super::{Answer, Asking, Operation, OutputBacklog, Parcel, Reason, Refusal, Session};
+use super::{
+    Answer, Asking, Operation, OutputBacklog, Parcel, Reason, Refusal, RenewalError, Session,
+};
+use crate::logins::LoginError;
 
 /// What a session tells its protocol. An event for a channel that has closed meanwhile is ignored.
 #[derive(Debug)]
@@ -35,7 +39,7 @@ pub enum Event {
     /// The result of [`Session::renew`]. After a refusal the protocol closes the connection.
     /// Otherwise it [checks](Session::check) its links again, including the consumers with link
     /// credit.
-    Renewed(Result<(), Refusal>),
+    Renewed(Result<(), RenewalError>),
     /// The protocol [reviews](Session::review) what it holds other than consumers, and ends what is
     /// refused.
     Review,
@@ -114,9 +118,8 @@ pub enum Completion {
     Submit(ChannelId, Option<Outcome>),
     EndExclusive,
     CountConnections(Option<ChannelId>, LimitUsage),
-    /// The errors of these two are for the log.
-    LogIn(Result<Arc<Principal>, String>),
-    Renew(Result<Arc<Principal>, String>),
+    LogIn(Result<Arc<Principal>, LoginError>),
+    Renew(Result<Arc<Principal>, LoginError>),
     /// With the milliseconds after which a grant has to be asked for again.
     Ask(Box<Asking>, Result<(), Denial>, u64),
     CatchUp(ChannelId),
@@ -169,6 +172,7 @@ impl Session {
             }
             SessionEvent::Deleted(_) => {}
             SessionEvent::Close { reason } => self.fail(Refusal::new(Reason::Forced, reason)),
+            SessionEvent::Shutdown => self.fail(Refusal::new(Reason::Shutdown, SHUTDOWN_TEXT)),
             // A direct reply is delivered at most once, and cannot be fetched from a log later.
             SessionEvent::Reply(_) if self.backlog().is_overflowing() => {}
             SessionEvent::Reply(reply) => self

@@ -1,7 +1,6 @@
 //! What every shell of a session does, with or without a socket: registers it with the node, keeps
 //! its clock, performs its effects and reports its statistics.
 
-use super::grants::Purpose;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -15,20 +14,24 @@ use warren_directory::alarms::Alarms;
 use warren_directory::directory::{Directory, SessionEvent};
 use warren_directory::mailbox::Mailbox;
 use warren_directory::metadata::MetadataClient;
-use warren_machines::auth::Denial;
-use warren_machines::metadata::Change;
+use warren_machines::auth::{BackendPair, Credentials, Denial};
+use warren_machines::metadata::{Change, Outcome};
 use warren_proto::record::SessionId;
 
 use super::counts::OtherNodes;
-use super::renewal::backends;
+use super::grants::{Asking, Purpose};
+use super::renewal::accepting_backends;
 use super::{
     Completion, Drive as _, Effect, Endpoints, Leaders, Limits, Neighbours, Protocol, Session,
     activity, catch_up,
 };
-use crate::logins::Trace;
+use crate::logins::{LoginError, Trace, Urgency};
 
 /// How long a backend can hold up a publisher that has an old grant to go on with.
-const PATIENCE: Duration = Duration::from_secs(1);
+const BRIEF_WAIT: Duration = Duration::from_secs(1);
+
+/// An effect in progress. It resolves to what the session has to be told.
+type PendingEffect = LocalBoxFuture<'static, Completion>;
 
 /// The parts of a node that its sessions use.
 #[derive(Clone)]
@@ -43,7 +46,7 @@ pub struct Shared {
     pub threads: Arc<[ArbiterHandle]>,
 }
 
-/// One session's place in its node.
+/// Connects one session to its node.
 pub struct Host {
     shared: Arc<Shared>,
     id: SessionId,
@@ -81,7 +84,7 @@ impl Host {
         self.id
     }
 
-    /// The session as it begins.
+    /// Creates the session that this host has registered.
     pub fn session(&self) -> Session {
         let Shared {
             limits,
@@ -102,126 +105,140 @@ impl Host {
         )
     }
 
-    /// The session's time. It starts at 1, so that 0 can mean never.
+    /// The session's time: milliseconds since its start. It starts at 1, so that 0 can mean never.
     pub fn now_ms(&self) -> u64 {
         self.started.elapsed().as_millis() as u64 + 1
     }
 
     /// Performs the session's effects. The shell polls the futures, and passes their results to
     /// [`Session::complete`].
-    pub fn perform(&self, session: &mut Session) -> Vec<LocalBoxFuture<'static, Completion>> {
-        let effects = session.take_effects().into_iter();
-        effects
-            .filter_map(|effect| self.start(session, effect))
-            .collect()
+    pub fn perform(&self, session: &mut Session) -> Vec<PendingEffect> {
+        let mut pending = Vec::new();
+        for effect in session.take_effects() {
+            if let Some(future) = self.start_effect(session, effect) {
+                pending.push(future);
+            }
+        }
+        pending
     }
 
-    fn start(
-        &self,
-        session: &Session,
-        effect: Effect,
-    ) -> Option<LocalBoxFuture<'static, Completion>> {
+    /// Starts an effect. Returns `None` if it is done at once and has no completion.
+    fn start_effect(&self, session: &Session, effect: Effect) -> Option<PendingEffect> {
         let shared = &self.shared;
-        let directory = &self.shared.directory;
-        let submit = |change, user: &str| {
-            let metadata = shared.metadata.on_behalf_of(user);
-            async move {
-                let warn = |error: &_| tracing::warn!(%error, "a client's change of the metadata has no known outcome");
-                metadata.submit(change).await.inspect_err(warn).ok()
+        match effect {
+            Effect::Submit(channel, change) => {
+                let outcome = self.submit(*change, &session.user);
+                Some(Box::pin(
+                    outcome.map(move |outcome| Completion::Submit(channel, outcome)),
+                ))
             }
-        };
-        let logins = || {
-            (
-                Arc::clone(&shared.limits.logins),
-                shared.metadata.view().clone(),
-            )
-        };
-        Some(match effect {
-            Effect::Submit(channel, change) => Box::pin(
-                submit(*change, &session.user)
-                    .map(move |outcome| Completion::Submit(channel, outcome)),
-            ),
-            Effect::PutInForce(channel) => Box::pin(
-                shared
-                    .metadata
-                    .put_in_force()
-                    .map(move |outcome| Completion::Submit(channel, outcome.ok())),
-            ),
-            // If this fails, the periodic search for orphans deletes the exclusive queues later.
-            Effect::EndExclusive => Box::pin(
-                submit(Change::SessionEnded { session: self.id }, "")
-                    .map(|_| Completion::EndExclusive),
-            ),
+            Effect::PutInForce(channel) => {
+                let outcome = shared.metadata.put_in_force();
+                Some(Box::pin(outcome.map(move |outcome| {
+                    Completion::Submit(channel, outcome.ok())
+                })))
+            }
+            Effect::EndExclusive => {
+                // If this fails, the periodic search for orphans deletes the exclusive queues
+                // later.
+                let outcome = self.submit(Change::SessionEnded { session: self.id }, "");
+                Some(Box::pin(outcome.map(|_| Completion::EndExclusive)))
+            }
             Effect::CountConnections(channel) => {
                 let count = shared
                     .other_nodes
                     .count(session.vhost.clone(), session.account_name());
-                Box::pin(count.map(move |count| Completion::CountConnections(channel, count)))
+                Some(Box::pin(count.map(move |count| {
+                    Completion::CountConnections(channel, count)
+                })))
             }
-            Effect::LogIn(credentials) => {
-                let (logins, view) = logins();
-                Box::pin(async move {
-                    Completion::LogIn(logins.log_in(&view, &credentials).await.map(Arc::new))
-                })
-            }
-            Effect::Renew(pair, credentials) => {
-                let (logins, view) = logins();
-                Box::pin(async move {
-                    let result = logins
-                        .try_pair(&view, pair, &credentials, &Trace::default())
-                        .await;
-                    Completion::Renew(
-                        result
-                            .map(Arc::new)
-                            .map_err(|(by, denial)| format!("{}: {denial}", by.name())),
-                    )
-                })
-            }
-            Effect::Ask(asking) => {
-                let (logins, view) = logins();
-                let principal = Arc::clone(&session.principal);
-                let vhost = session.vhost.clone();
-                Box::pin(async move {
-                    let question = asking.question.map(String::as_str);
-                    let trace = &Trace::default();
-                    let is_review = asking.purpose == Purpose::Review;
-                    let patience = if asking.purpose == Purpose::Brief {
-                        PATIENCE
-                    } else {
-                        Duration::MAX
-                    };
-                    let asked =
-                        logins.inquire(&view, &principal, (&vhost, question), is_review, trace);
-                    let answer = timeout(patience, asked).await;
-                    let answer =
-                        answer.unwrap_or_else(|_| Err(Denial::Failed("no answer yet".into())));
-                    Completion::Ask(
-                        asking,
-                        answer,
-                        logins.ttl(backends(&principal).authz).as_millis() as u64,
-                    )
-                })
-            }
+            Effect::LogIn(credentials) => Some(self.check_login(credentials)),
+            Effect::Renew(backends, credentials) => Some(self.check_token(backends, credentials)),
+            Effect::Ask(asking) => Some(self.ask_backend(session, asking)),
             Effect::CatchUp(channel) => {
                 let have_read = catch_up::all_connections_have_read(Arc::clone(&shared.threads));
-                Box::pin(have_read.map(move |()| Completion::CatchUp(channel)))
+                Some(Box::pin(
+                    have_read.map(move |()| Completion::CatchUp(channel)),
+                ))
             }
             Effect::Reply(reply) => {
-                directory.send_reply(*reply);
-                return None;
+                shared.directory.send_reply(*reply);
+                None
             }
             Effect::AskReply(channel, token) => {
-                directory.ask_reply(self.id, channel, &session.vhost, &token);
-                return None;
+                shared
+                    .directory
+                    .ask_reply(self.id, channel, &session.vhost, &token);
+                None
             }
             Effect::EndSession(groups) => {
-                directory.end_session(groups, self.id);
-                return None;
+                shared.directory.end_session(groups, self.id);
+                None
             }
+        }
+    }
+
+    /// Proposes a change to the metadata group on behalf of `user`. The future resolves to `None`
+    /// if the outcome is unknown.
+    fn submit(&self, change: Change, user: &str) -> impl Future<Output = Option<Outcome>> + use<> {
+        let metadata = self.shared.metadata.on_behalf_of(user);
+        async move {
+            let result = metadata.submit(change).await;
+            if let Err(error) = &result {
+                tracing::warn!(%error, "a client's change of the metadata has no known outcome");
+            }
+            result.ok()
+        }
+    }
+
+    /// Checks a client's credentials with the whole chain of backends.
+    fn check_login(&self, credentials: Box<Credentials>) -> PendingEffect {
+        let logins = Arc::clone(&self.shared.limits.logins);
+        let view = self.shared.metadata.view().clone();
+        Box::pin(async move {
+            let result = logins.log_in(&view, &credentials).await;
+            Completion::LogIn(result.map(Arc::new))
         })
     }
 
-    /// Passes the session's events to the node, and its counters if that is due.
+    /// Checks a client's new token with the backends that have accepted its login.
+    fn check_token(&self, backends: BackendPair, credentials: Box<Credentials>) -> PendingEffect {
+        let logins = Arc::clone(&self.shared.limits.logins);
+        let view = self.shared.metadata.view().clone();
+        Box::pin(async move {
+            let result = logins
+                .try_pair(&view, backends, &credentials, &Trace::default())
+                .await;
+            Completion::Renew(result.map(Arc::new).map_err(LoginError::from))
+        })
+    }
+
+    /// Asks the backend of the session's user for a permission.
+    fn ask_backend(&self, session: &Session, asking: Box<Asking>) -> PendingEffect {
+        let logins = Arc::clone(&self.shared.limits.logins);
+        let view = self.shared.metadata.view().clone();
+        let principal = Arc::clone(&session.principal);
+        let vhost = session.vhost.clone();
+        let (urgency, wait_max) = match asking.purpose {
+            Purpose::Step | Purpose::Refresh => (Urgency::Client, Duration::MAX),
+            Purpose::Brief => (Urgency::Client, BRIEF_WAIT),
+            Purpose::Review => (Urgency::Review, Duration::MAX),
+        };
+
+        Box::pin(async move {
+            let question = asking.question.map(String::as_str);
+            let trace = Trace::default();
+            let inquiry = logins.inquire(&view, &principal, &vhost, question, urgency, &trace);
+            let answer = match timeout(wait_max, inquiry).await {
+                Ok(answer) => answer,
+                Err(_elapsed) => Err(Denial::Failed("no answer yet".into())),
+            };
+            let ttl = logins.ttl(accepting_backends(&principal).authz);
+            Completion::Ask(asking, answer, ttl.as_millis() as u64)
+        })
+    }
+
+    /// Passes the session's events to the node, and its counters if a report is due.
     pub fn report(&self, protocol: &mut dyn Protocol) {
         activity::report(protocol, self.shared.directory.events());
         if let Some(report) = protocol.take_report() {
@@ -235,6 +252,7 @@ impl Host {
         self.shared.directory.end_failed_session(self.id);
     }
 
+    /// Removes the session from the node's directory and statistics.
     pub fn close(&self) {
         self.shared.directory.close_session(self.id);
         self.shared

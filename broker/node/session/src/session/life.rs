@@ -8,7 +8,7 @@ use super::events::Event;
 use super::{Effect, Refusal, Session};
 
 /// What a client is told when its node stops or drains.
-pub const SHUTDOWN: &str = "broker forced connection closure with reason 'shutdown'";
+pub(super) const SHUTDOWN_TEXT: &str = "broker forced connection closure with reason 'shutdown'";
 
 /// Maximum wait for each step of a session's end.
 pub const LINGER_MS: u64 = 10_000;

@@ -8,78 +8,88 @@ use warren_machines::metadata::migration::{COPIER, Stage};
 
 use super::{Phase, Reason, Refusal, Session};
 
-/// How long a client may wait: twice the default for the longest pause.
+/// How long a client may wait for the switch: twice the default for a migration's longest pause.
 const WAIT_MS_MAX: u64 = 60_000;
+
+/// Whether a vhost's migration lets a session open the vhost on this cluster now.
+pub(super) enum VhostEntry {
+    Allowed,
+    /// The session has entered [`Phase::Dialing`] or [`Phase::Switching`] instead.
+    Deferred,
+}
+
+/// The stricter of two limits, where zero means no limit.
+fn stricter_limit<T: Ord + Default>(one: T, other: T) -> T {
+    let unlimited = T::default();
+    if one == unlimited {
+        other
+    } else if other == unlimited {
+        one
+    } else {
+        one.min(other)
+    }
+}
 
 impl Session {
     /// The `channel_max` and `frame_max` to offer. The client has not named its vhost yet, so every
     /// broker that it may be relayed to must accept them.
     pub(super) fn offered_limits(&mut self) -> (u16, u32) {
-        fn lower<T: Ord + Default>(one: T, other: T) -> T {
-            [one, other]
-                .into_iter()
-                .filter(|limit| *limit != T::default())
-                .min()
-                .unwrap_or_default()
+        let mut channel_max = self.limits.channel_max;
+        let mut frame_max = self.limits.frame_max;
+        for (_, migration) in self.catalog().migrations() {
+            if !migration.stage.has_moved() {
+                channel_max = stricter_limit(channel_max, migration.source.channel_max);
+                frame_max = stricter_limit(frame_max, migration.source.frame_max);
+            }
         }
-        let catalog = self.catalog();
-        let pending = catalog
-            .migrations()
-            .filter(|(_, migration)| !migration.stage.has_moved());
-        pending.fold(
-            (self.limits.channel_max, self.limits.frame_max),
-            |(channels, frame), (_, migration)| {
-                (
-                    lower(channels, migration.source.channel_max),
-                    lower(frame, migration.source.frame_max),
-                )
-            },
-        )
+        (channel_max, frame_max)
     }
 
-    /// Returns whether the vhost's migration keeps the session from opening it now.
-    pub(super) fn awaits_migration(&mut self, vhost: &str) -> Result<bool, Refusal> {
+    /// Decides whether the vhost's migration lets the session open it now. If not, the session
+    /// begins to be relayed, or to wait for the switch.
+    pub(super) fn check_migration(&mut self, vhost: &str) -> Result<VhostEntry, Refusal> {
         let catalog = self.catalog();
         let stage = catalog.stage(vhost);
+
         if self.login.is_internal {
             let is_copier =
                 self.principal.rights == Rights::All && self.principal.name.as_str() == COPIER;
-            let may_enter = stage.has_moved() || (stage == Stage::Moving && is_copier);
-            return if may_enter {
-                Ok(false)
-            } else {
-                Err(metadata::Refusal::Migrating(vhost.into()).into())
-            };
+            if stage.has_moved() || (stage == Stage::Moving && is_copier) {
+                return Ok(VhostEntry::Allowed);
+            }
+            return Err(metadata::Refusal::Migrating(vhost.into()).into());
         }
-        // The switch copies the users again.
-        if self
+
+        // The switch copies the users again, so the password may change while the client waits.
+        let has_waited = self.phase != Phase::Opening;
+        let has_new_password = self
             .principal
             .account(&catalog)
-            .is_some_and(|user| user.password_epoch != self.login.password_epoch)
-            && self.phase != Phase::Opening
-        {
-            return Err(Refusal::new(
-                Reason::Forced,
-                format!("the password of user '{}' has changed", self.user),
-            ));
+            .is_some_and(|user| user.password_epoch != self.login.password_epoch);
+        if has_waited && has_new_password {
+            let text = format!("the password of user '{}' has changed", self.user);
+            return Err(Refusal::new(Reason::Forced, text));
         }
-        if !stage.is_open() {
+
+        if stage.is_open() {
+            return Ok(VhostEntry::Allowed);
+        }
+
+        if !has_waited {
             // The old broker checks the client's credentials itself, but its backends only see this
             // node's address.
-            if self.phase == Phase::Opening && self.principal.rights != Rights::Local {
+            if self.principal.rights != Rights::Local {
                 self.check_vhost(vhost)?;
             }
-            if self.phase == Phase::Opening {
-                self.vhost = vhost.into();
-                self.deadline_ms = Some(self.now_ms + WAIT_MS_MAX);
-            }
-            self.phase = if stage.is_locked() {
-                Phase::Switching
-            } else {
-                Phase::Dialing
-            };
+            self.vhost = vhost.into();
+            self.deadline_ms = Some(self.now_ms + WAIT_MS_MAX);
         }
-        Ok(!stage.is_open())
+        self.phase = if stage.is_locked() {
+            Phase::Switching
+        } else {
+            Phase::Dialing
+        };
+        Ok(VhostEntry::Deferred)
     }
 
     /// The password that the client has logged in with; `None` after a login by certificate.
@@ -87,24 +97,33 @@ impl Session {
         self.login.password.clone()
     }
 
-    /// Ends [`Phase::Dialing`].
+    /// Ends [`Phase::Dialing`] with the result of the shell's login to the old broker.
     pub fn on_dialed(&mut self, result: Result<(), Refusal>) {
         let stage = self.catalog().stage(&self.vhost);
-        match result {
-            _ if self.phase != Phase::Dialing => {}
-            // The client must not learn of the lock: many give up for good when they are refused.
-            _ if stage.is_locked() || (result.is_err() && !stage.is_relayed()) => {
-                self.phase = Phase::Switching
-            }
-            Ok(()) => {
-                tracing::info!(peer = %self.endpoints.peer, user = %self.user, vhost = %self.vhost, "connection relayed");
-                self.phase = Phase::Relayed;
-                self.deadline_ms = None;
-                self.login.password = None;
-                // Only the old broker sees the client's new tokens, so it enforces the expiry.
-                self.login.expires_ms = None;
-            }
-            refused => self.on_opened(refused),
+        if self.phase != Phase::Dialing {
+            return;
         }
+
+        // The client must not learn of the lock: many give up for good when they are refused.
+        if stage.is_locked() || (result.is_err() && !stage.is_relayed()) {
+            self.phase = Phase::Switching;
+            return;
+        }
+        if result.is_err() {
+            self.on_opened(result);
+            return;
+        }
+
+        tracing::info!(
+            peer = %self.endpoints.peer,
+            user = %self.user,
+            vhost = %self.vhost,
+            "connection relayed"
+        );
+        self.phase = Phase::Relayed;
+        self.deadline_ms = None;
+        self.login.password = None;
+        // Only the old broker sees the client's new tokens, so it enforces the expiry.
+        self.login.expires_ms = None;
     }
 }

@@ -1,4 +1,4 @@
-//! Who may log in, open a virtual host, and open a channel in it.
+//! The start of a session: who may log in, open a virtual host, and open a channel in it.
 
 use std::sync::Arc;
 
@@ -17,24 +17,28 @@ use super::activity::Activity;
 use super::counts::LimitUsage;
 use super::describe::TlsInfo;
 use super::events::Event;
-use super::{DONE, Effect, End, Operation, Phase, Reason, Refusal, Session};
+use super::migration::VhostEntry;
+use super::{DONE, Effect, End, Operation, Phase, Reason, Refusal, Session, Step};
+use crate::logins::LoginError;
 
 /// Maximum length of a refused user name in the log. No valid name is longer.
 const LOGGED_NAME_MAX: usize = 255;
-/// The shortest header and signature of a token have this many characters.
+/// Every JSON Web Token begins with these characters: they are `{"` in base64.
+const TOKEN_PREFIX: &str = "eyJ";
+/// The shortest header and signature of a JSON Web Token have this many characters.
 const TOKEN_LEN_MIN: usize = 64;
 /// The cost of opening a channel, in steps of a turn's work.
 const CHANNEL_OPEN_STEPS: usize = 200;
 
-/// What a client has shown to log in.
+/// What the session knows of its client's login.
 #[derive(Default)]
 pub(super) struct Login {
     /// The result of the TLS handshake; `None` without TLS and before the handshake is complete.
     pub(super) tls: Option<TlsInfo>,
     pub(super) client_properties: PackedTable,
-    /// Who the client claims to be, as the log shows it, while that is being checked.
-    claimed: Option<(String, Mechanism)>,
-    /// Kept until the vhost is open, because the client may have to be relayed.
+    /// The login that the backends are checking.
+    attempt: Option<LoginAttempt>,
+    /// The password is kept until the vhost is open, because the client may have to be relayed.
     pub(super) password: Option<Bytes>,
     /// The user's [`password_epoch`](warren_machines::metadata::User) at the login.
     pub(super) password_epoch: u64,
@@ -42,12 +46,19 @@ pub(super) struct Login {
     pub(super) mechanism: &'static str,
     /// The answer to [`Session::open`], if the socket was accepted only to give it.
     refusal: Option<Refusal>,
-    /// See [`End::AnswerLate`].
+    /// The protocol has ended the session with [`End::AnswerLate`], and has not answered yet.
     pub(super) is_answered_late: bool,
     /// The client is part of the broker, and has no socket.
     pub(super) is_internal: bool,
     /// When the session has to end, on the wall clock. `None` also once it is ending or relayed.
     pub(super) expires_ms: Option<u64>,
+}
+
+/// Who a client claims to be, for the log in case the backends refuse it.
+struct LoginAttempt {
+    /// The user name, cut to [`LOGGED_NAME_MAX`] characters.
+    user: String,
+    mechanism: Mechanism,
 }
 
 /// What the broker says of itself to a new client.
@@ -57,11 +68,74 @@ pub struct Greeting {
     pub cluster_name: String,
     /// Whether the client has come with TLS.
     pub is_encrypted: bool,
-    /// Client libraries enable features by product and version, so those are of the RabbitMQ that
-    /// it is compatible with.
+    /// The server properties. Client libraries enable features by product and version, so those
+    /// two name the RabbitMQ release that the broker is compatible with.
     pub properties: [(&'static str, String); 6],
 }
 
+/// Why a client's handshake ends before any backend has seen its credentials. The text is for the
+/// log; the client is not told.
+#[derive(Debug, thiserror::Error)]
+pub enum HandshakeError {
+    /// The protocol could not read the client's SASL response, for this reason.
+    #[error("{0}")]
+    Unreadable(String),
+    /// [`Session::introduce`] has refused the client's properties.
+    #[error(transparent)]
+    ClientProperties(Refusal),
+    /// The client has chosen a mechanism that the [`Greeting`] did not offer.
+    #[error("unsupported authentication mechanism '{}'", .0.name())]
+    MechanismNotOffered(Mechanism),
+}
+
+impl HandshakeError {
+    /// Wraps the error of [`Identity::from_sasl`].
+    pub fn unreadable(error: impl std::fmt::Display) -> Self {
+        Self::Unreadable(error.to_string())
+    }
+}
+
+/// Why a login is refused. The text is for the log and the node's events; the client is not told.
+#[derive(Debug, thiserror::Error)]
+enum LoginFailure<'a> {
+    #[error("the client's certificate names nobody")]
+    NamelessCertificate,
+    #[error("user '{user}' - {error}")]
+    Backends { user: &'a str, error: LoginError },
+    #[error("user '{user}' - not found")]
+    UnknownUser { user: &'a str },
+    #[error("user '{user}' - the token has expired")]
+    TokenExpired { user: &'a str },
+    #[error("user '{user}' can only connect via localhost")]
+    LoopbackOnly { user: &'a str },
+}
+
+impl LoginFailure<'_> {
+    /// The name of the user who is refused; empty if the client has named none.
+    fn user(&self) -> &str {
+        match self {
+            Self::NamelessCertificate => "",
+            Self::Backends { user, .. }
+            | Self::UnknownUser { user }
+            | Self::TokenExpired { user }
+            | Self::LoopbackOnly { user } => user,
+        }
+    }
+}
+
+/// The maximum numbers of connections that apply to a session. `None` means no limit.
+struct ConnectionLimits {
+    vhost: Option<u64>,
+    user: Option<u64>,
+}
+
+impl ConnectionLimits {
+    fn is_any_set(&self) -> bool {
+        self.vhost.is_some() || self.user.is_some()
+    }
+}
+
+/// Refuses a client that has reached one of its limits.
 fn over_limit<T>(text: String) -> Result<T, Refusal> {
     Err(Refusal::new(Reason::ClientLimit, text))
 }
@@ -69,22 +143,26 @@ fn over_limit<T>(text: String) -> Result<T, Refusal> {
 /// Makes a client's or a backend's text fit for the log: one line, without the JSON Web Tokens that
 /// some clients send as their user name.
 pub(super) fn printable(mut text: &str) -> String {
+    let is_token_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.' | '=');
+
     let mut shown = String::new();
-    while let Some(start) = text.find("eyJ") {
-        let rest = text[start..]
-            .trim_start_matches(|c: char| c.is_ascii_alphanumeric() || "-_.=".contains(c));
-        let word = &text[start..text.len() - rest.len()];
-        shown.extend([
-            &text[..start],
-            if word.len() < TOKEN_LEN_MIN {
-                word
-            } else {
-                "(a token)"
-            },
-        ]);
-        text = rest;
+    while let Some(start) = text.find(TOKEN_PREFIX) {
+        let (before, candidate) = text.split_at(start);
+        let word_len = candidate
+            .find(|c| !is_token_char(c))
+            .unwrap_or(candidate.len());
+        let (word, after) = candidate.split_at(word_len);
+
+        shown.push_str(before);
+        if word.len() < TOKEN_LEN_MIN {
+            shown.push_str(word);
+        } else {
+            shown.push_str("(a token)");
+        }
+        text = after;
     }
-    (shown + text).replace(char::is_control, " ")
+    shown.push_str(text);
+    shown.replace(char::is_control, " ")
 }
 
 impl Session {
@@ -93,40 +171,39 @@ impl Session {
         self.deadline_ms = Some(self.now_ms + self.limits.tls_handshake_timeout_ms);
     }
 
+    /// Records the result of the TLS handshake, and starts the timeout of the protocol's handshake.
     pub fn on_tls_established(&mut self, info: TlsInfo) {
-        self.deadline_ms = self
-            .deadline_ms
-            .map(|_| self.now_ms + self.limits.handshake_timeout_ms);
+        if self.deadline_ms.is_some() {
+            self.deadline_ms = Some(self.now_ms + self.limits.handshake_timeout_ms);
+        }
         self.login.tls = Some(info);
     }
 
-    /// Makes [`Session::open`] fail.
+    /// Makes the later call of [`Session::open`] fail with this refusal.
     pub fn refuse_open(&mut self, refusal: Refusal) {
         self.login.refusal = Some(refusal);
     }
 
     /// The SASL mechanisms that this client can use.
     fn mechanisms(&self) -> impl Iterator<Item = Mechanism> {
-        let usable = Mechanism::offer(
-            self.certificate().is_some(),
-            self.limits.anonymous.is_some(),
-        );
-        usable.filter(|mechanism| self.limits.mechanisms.contains(mechanism))
+        let has_certificate = self.certificate().is_some();
+        let allows_anonymous = self.limits.anonymous.is_some();
+        Mechanism::offer(has_certificate, allows_anonymous)
+            .filter(|mechanism| self.limits.mechanisms.contains(mechanism))
     }
 
+    /// What the protocol tells the client about the broker before the login.
     pub fn greeting(&mut self) -> Greeting {
         let cluster_name = self
             .catalog()
             .cluster_name()
             .unwrap_or_else(|| self.limits.cluster_name.clone());
         let platform = concat!("Warren ", env!("CARGO_PKG_VERSION"));
+        let information = format!("{platform}, an AMQP broker; Apache-2.0");
         let properties = [
             ("cluster_name", cluster_name.clone()),
             ("copyright", "The Warren authors".to_owned()),
-            (
-                "information",
-                format!("{platform}, an AMQP broker; Apache-2.0"),
-            ),
+            ("information", information),
             ("platform", platform.to_owned()),
             ("product", "RabbitMQ".to_owned()),
             ("version", warren_model::RABBITMQ_VERSION.to_owned()),
@@ -139,7 +216,11 @@ impl Session {
         }
     }
 
-    /// Keeps what the client says of itself, for listings.
+    /// Keeps the client's properties, for listings.
+    ///
+    /// # Errors
+    ///
+    /// [`Reason::ClientLimit`] if the table has too many values.
     pub fn introduce(&mut self, properties: &Table) -> Result<(), Refusal> {
         if properties.count_values() > VALUES_MAX {
             return over_limit(format!(
@@ -155,109 +236,124 @@ impl Session {
         !self.login.mechanism.is_empty()
     }
 
-    /// Logs the client in. [`Event::LoggedIn`] or [`Event::LoginRefused`] follows, unless the
-    /// protocol passes why the attempt is malformed, or its mechanism was not offered. The reasons
-    /// go to the log and not to the client.
-    pub fn log_in(&mut self, identity: Result<Identity, String>) {
-        if let Err(reason) = identity.and_then(|identity| self.identify(identity)) {
+    /// Logs the client in. [`Event::LoggedIn`] or [`Event::LoginRefused`] follows.
+    ///
+    /// If `identity` is an error, or its mechanism was not offered, the session logs the reason and
+    /// ends with [`End::Refuse`] instead.
+    pub fn log_in(&mut self, identity: Result<Identity, HandshakeError>) {
+        let started = identity.and_then(|identity| self.start_login(identity));
+        if let Err(reason) = started {
             tracing::warn!(peer = %self.endpoints.peer, %reason, "a handshake was refused");
             self.end(End::Refuse);
         }
     }
 
-    fn identify(&mut self, identity: Identity) -> Result<(), String> {
+    /// Finds out which user the client claims to be, and has the claim checked.
+    fn start_login(&mut self, identity: Identity) -> Result<(), HandshakeError> {
         let (mechanism, credentials) = match identity {
             Identity::Password(mechanism, credentials) => (mechanism, Some(credentials)),
             Identity::Certificate => (Mechanism::External, None),
             Identity::Anonymous => (Mechanism::Anonymous, self.limits.anonymous.clone()),
         };
         if !self.mechanisms().any(|offered| offered == mechanism) {
-            return Err(format!(
-                "unsupported authentication mechanism '{}'",
-                mechanism.name()
-            ));
+            return Err(HandshakeError::MechanismNotOffered(mechanism));
         }
-        let certified = || {
-            Some((
-                self.certificate()?.login(self.limits.cert_name)?.to_owned(),
-                None,
-            ))
-        };
-        let given = credentials.map(|PlainCredentials { user, password }| (user, Some(password)));
-        let Some((user, password)) = given.or_else(certified) else {
-            self.refuse_login(mechanism, "", "the client's certificate names nobody");
-            return Ok(());
-        };
-        self.login.password.clone_from(&password);
-        self.login.claimed = Some((user.chars().take(LOGGED_NAME_MAX).collect(), mechanism));
-        self.phase = Phase::CheckingLogin;
-        let password = password.map(|password| Password(password.into()));
-        let catalog = self.catalog();
-        let credentials = Credentials {
-            peer: self.endpoints.peer.ip(),
-            user,
-            password,
-            is_http: false,
-            vhost: self
-                .permissions
-                .device
-                .as_ref()
-                .map(|device| device.vhost.clone()),
-            client_id: self
-                .permissions
-                .device
-                .as_ref()
-                .map(|device| device.client_id.clone()),
-        };
-        match self.limits.logins.known(&catalog, &credentials) {
-            Some(principal) => self.on_login_checked(Ok(Arc::new(principal))),
-            None => self.effects.push(Effect::LogIn(Box::new(credentials))),
+
+        if let Some(PlainCredentials { user, password }) = credentials {
+            self.check_login(mechanism, user, Some(password));
+        } else if let Some(user) = self.certified_user() {
+            self.check_login(mechanism, user, None);
+        } else {
+            self.refuse_login(mechanism, &LoginFailure::NamelessCertificate);
         }
         Ok(())
     }
 
-    pub(super) fn on_login_checked(&mut self, result: Result<Arc<Principal>, String>) {
-        let (Some((claimed, mechanism)), Phase::CheckingLogin) =
-            (self.login.claimed.take(), self.phase)
-        else {
+    /// The user whom the client's certificate names.
+    fn certified_user(&self) -> Option<String> {
+        let user = self.certificate()?.login(self.limits.cert_name)?;
+        Some(user.to_owned())
+    }
+
+    /// Checks a login: at once if the user table can accept it without a wait, otherwise through
+    /// the shell. `password` is `None` if a certificate has proved the name.
+    fn check_login(&mut self, mechanism: Mechanism, user: String, password: Option<Bytes>) {
+        self.login.password.clone_from(&password);
+        self.login.attempt = Some(LoginAttempt {
+            user: user.chars().take(LOGGED_NAME_MAX).collect(),
+            mechanism,
+        });
+        self.phase = Phase::CheckingLogin;
+
+        let password = password.map(|password| Password(password.into()));
+        let credentials = self.credentials(user, password);
+        let catalog = self.catalog();
+        match self.limits.logins.accept_at_once(&catalog, &credentials) {
+            Some(principal) => self.on_login_checked(Ok(Arc::new(principal))),
+            None => self.effects.push(Effect::LogIn(Box::new(credentials))),
+        }
+    }
+
+    /// Adds what the backends may need to know of this client to a user name and a password.
+    pub(super) fn credentials(&self, user: String, password: Option<Password>) -> Credentials {
+        let device = self.permissions.device.as_deref();
+        Credentials {
+            peer: self.endpoints.peer.ip(),
+            user,
+            password,
+            is_http: false,
+            vhost: device.map(|device| device.vhost.clone()),
+            client_id: device.map(|device| device.client_id.clone()),
+        }
+    }
+
+    /// Ends the login with the backends' verdict, unless the session has ended meanwhile.
+    pub(super) fn on_login_checked(&mut self, result: Result<Arc<Principal>, LoginError>) {
+        let Some(LoginAttempt { user, mechanism }) = self.login.attempt.take() else {
             return;
         };
+        if self.phase != Phase::CheckingLogin {
+            return;
+        }
         match result {
             Ok(principal) => self.admit(principal, mechanism),
-            Err(why) => {
-                self.refuse_login(mechanism, &claimed, &format!("user '{claimed}' - {why}"))
+            Err(error) => {
+                self.refuse_login(mechanism, &LoginFailure::Backends { user: &user, error });
             }
         }
     }
 
-    /// Decides whether somebody whom the backends have accepted may connect, from here and now.
+    /// Completes the login of a user whom the backends have accepted, unless the user may not
+    /// connect from this address or at this time.
     fn admit(&mut self, principal: Arc<Principal>, mechanism: Mechanism) {
         let catalog = self.catalog();
-        let name = &principal.name;
+        let user = principal.name.as_str();
         let account = principal.account(&catalog);
         if principal.is_local() && account.is_none() {
-            return self.refuse_login(mechanism, name, &format!("user '{name}' - not found"));
+            self.refuse_login(mechanism, &LoginFailure::UnknownUser { user });
+            return;
         }
         if principal.has_expired((self.limits.wall_ms)()) {
-            return self.refuse_login(
-                mechanism,
-                name,
-                &format!("user '{name}' - the token has expired"),
-            );
+            self.refuse_login(mechanism, &LoginFailure::TokenExpired { user });
+            return;
         }
-        if !may_connect_from(name, self.endpoints.peer.ip(), &self.limits.loopback_users) {
-            return self.refuse_login(
-                mechanism,
-                name,
-                &format!("user '{name}' can only connect via localhost"),
-            );
+        if !may_connect_from(user, self.endpoints.peer.ip(), &self.limits.loopback_users) {
+            self.refuse_login(mechanism, &LoginFailure::LoopbackOnly { user });
+            return;
         }
+
         self.tally.report().logins.succeeded += 1;
-        self.note(|| Activity::Login(printable(name), mechanism, None));
+        self.note(|| Activity::Login {
+            user: printable(user),
+            mechanism,
+            error: None,
+        });
+
         self.login.mechanism = mechanism.name();
-        self.login.password_epoch = account.map_or(0, |user| user.password_epoch);
+        self.login.password_epoch = account.map_or(0, |account| account.password_epoch);
         self.set_principal(principal);
         self.phase = Phase::Tuning;
+
         let (channel_max, frame_max) = self.offered_limits();
         self.events.push_back(Event::LoggedIn {
             channel_max,
@@ -265,7 +361,7 @@ impl Session {
         });
     }
 
-    /// Forgets all that was allowed before.
+    /// Makes the session act for this principal, and forgets all that the previous one was allowed.
     pub(super) fn set_principal(&mut self, principal: Arc<Principal>) {
         self.user = if principal.is_local() {
             principal.name.clone()
@@ -274,14 +370,15 @@ impl Session {
         };
         self.login.expires_ms = principal.expires_ms;
         self.principal = principal;
+
         self.permissions.granted.clear();
         self.permissions.grants.forget_grants();
         self.permissions.grants.end_step();
         self.routes.trim(0);
     }
 
-    /// The name under which the session counts for a user's limits. Empty for all who are not in
-    /// the user table.
+    /// The name under which the session counts for a user's limits. It is empty for users who are
+    /// not in the user table.
     pub(super) fn account_name(&self) -> UserName {
         if self.principal.is_local() {
             self.principal.name.clone()
@@ -290,10 +387,17 @@ impl Session {
         }
     }
 
-    fn refuse_login(&mut self, mechanism: Mechanism, name: &str, reason: &str) {
-        self.note(|| Activity::Login(printable(name), mechanism, Some(printable(reason))));
+    /// Logs and counts a failed login, and ends the session. The client does not learn the reason.
+    fn refuse_login(&mut self, mechanism: Mechanism, failure: &LoginFailure<'_>) {
+        let reason = printable(&failure.to_string());
+        self.note(|| Activity::Login {
+            user: printable(failure.user()),
+            mechanism,
+            error: Some(reason.clone()),
+        });
         self.tally.report().logins.failed += 1;
-        tracing::warn!(peer = %self.endpoints.peer, reason = %printable(reason), "a login was refused");
+        tracing::warn!(peer = %self.endpoints.peer, %reason, "a login was refused");
+
         self.end(End::Refuse);
         let text = format!(
             "Login was refused using authentication mechanism {}. For details see the broker \
@@ -304,8 +408,8 @@ impl Session {
         self.events.push_back(Event::LoginRefused(refusal));
     }
 
-    /// For a client within the broker, which has checked the user itself: takes the place of the
-    /// login and the tuning.
+    /// Replaces the login and the tuning for a client within the broker, which has checked the user
+    /// itself.
     pub(crate) fn act_for(&mut self, principal: Arc<Principal>) {
         self.login.is_internal = true;
         self.queues.speculates = false;
@@ -313,32 +417,42 @@ impl Session {
         self.phase = Phase::Opening;
     }
 
-    /// Sets the intervals in which the broker and the client expect to hear from each other; 0:
-    /// never. Panics unless the client has just logged in.
+    /// Sets the heartbeat intervals: the broker expects to hear from the client every
+    /// `heartbeat_ms`, and the client from the broker every `client_heartbeat_ms`. 0 means never.
+    ///
+    /// # Panics
+    ///
+    /// Unless the client has just logged in.
     pub fn tune(&mut self, heartbeat_ms: u64, client_heartbeat_ms: u64) {
-        assert_eq!(self.phase, Phase::Tuning);
+        assert_eq!(self.phase, Phase::Tuning, "tuning follows the login");
         self.io.heartbeat_ms = heartbeat_ms;
         self.io.client_heartbeat_ms = client_heartbeat_ms;
         self.phase = Phase::Opening;
     }
 
-    /// Opens a virtual host. [`Event::Opened`] follows, unless the client is relayed. Panics unless
-    /// the phase is [`Phase::Opening`].
+    /// Opens a virtual host. [`Event::Opened`] follows, unless the client is relayed.
+    ///
+    /// # Panics
+    ///
+    /// Unless the phase is [`Phase::Opening`].
     pub fn open(&mut self, vhost: &str) {
-        assert_eq!(self.phase, Phase::Opening);
+        assert_eq!(self.phase, Phase::Opening, "opening follows the tuning");
         match self.login.refusal.take() {
             Some(refusal) => self.on_opened(Err(refusal)),
             None => self.try_open(vhost),
         }
     }
 
+    /// Opens the virtual host, or begins to wait: for its migration, for the user's backend, or for
+    /// the other nodes' connection counts. After the first two waits it is called again.
     pub(super) fn try_open(&mut self, vhost: &str) {
-        let awaits = self.awaits_migration(vhost);
-        if awaits == Ok(true) {
-            return;
-        }
-        match awaits.and_then(|_| self.enter(vhost)) {
-            Ok(()) if self.counted.is_some() && self.connections_max() != (None, None) => {
+        let entered = match self.check_migration(vhost) {
+            Ok(VhostEntry::Deferred) => return,
+            Ok(VhostEntry::Allowed) => self.enter_vhost(vhost),
+            Err(refusal) => Err(refusal),
+        };
+        match entered {
+            Ok(()) if self.counted.is_some() && self.connection_limits().is_any_set() => {
                 self.phase = Phase::CheckingLimits;
                 self.effects.push(Effect::CountConnections(None));
             }
@@ -347,7 +461,8 @@ impl Session {
         }
     }
 
-    fn enter(&mut self, vhost: &str) -> Result<(), Refusal> {
+    /// Checks the user's access to the virtual host, and counts the connection on this node.
+    fn enter_vhost(&mut self, vhost: &str) -> Result<(), Refusal> {
         self.check_vhost(vhost)?;
         // The broker's own work must not take the connections that clients are allowed.
         if self.principal.rights == Rights::All {
@@ -359,6 +474,7 @@ impl Session {
         Ok(())
     }
 
+    /// Ends the opening of the virtual host, and tells the protocol the result.
     pub(super) fn on_opened(&mut self, result: Result<(), Refusal>) {
         self.login.password = None;
         if result.is_ok() {
@@ -367,98 +483,129 @@ impl Session {
             self.permissions.review.renew(self.now_ms);
             self.note(|| Activity::Opened);
             if !self.login.is_internal {
-                tracing::info!(peer = %self.endpoints.peer, user = %self.user, vhost = %self.vhost, "connection opened");
+                tracing::info!(
+                    peer = %self.endpoints.peer,
+                    user = %self.user,
+                    vhost = %self.vhost,
+                    "connection opened"
+                );
             }
         }
         self.events.push_back(Event::Opened(result));
     }
 
-    /// Makes this the session's virtual host, unless the user is refused there.
+    /// Makes `vhost` the session's virtual host, unless it does not exist or the user is refused
+    /// there.
     pub(super) fn check_vhost(&mut self, vhost: &str) -> Result<(), Refusal> {
         let catalog = self.catalog();
-        let known = catalog
-            .vhost(vhost)
-            .ok_or_else(|| metadata::Refusal::NoVhost(vhost.into()))?;
-        self.vhost = known.name.clone();
+        let Some(existing) = catalog.vhost(vhost) else {
+            return Err(metadata::Refusal::NoVhost(vhost.into()).into());
+        };
+        self.vhost = existing.name.clone();
         self.permissions.is_current = false;
-        self.allow(Question::Vhost(self.endpoints.peer.ip()))
-            .inspect_err(|refusal| {
-                if refusal.reason != Reason::Undecided && self.phase != Phase::Running {
-                    self.vhost = Default::default();
-                }
-            })
+
+        let result = self.allow(Question::Vhost(self.endpoints.peer.ip()));
+        // An undecided check is repeated with the name, and an open session keeps it to its end.
+        if let Err(refusal) = &result
+            && refusal.reason != Reason::Undecided
+            && self.phase != Phase::Running
+        {
+            self.vhost = Default::default();
+        }
+        result
     }
 
-    /// Opens a channel, in confirm mode if `confirms`. It then waits as after a
-    /// [request](Session::request). Panics unless the phase is [`Phase::Running`].
+    /// Opens a channel, in confirm mode if `confirms`. The channel then waits for
+    /// [`Event::Answered`], as after a [request](Session::request).
+    ///
+    /// # Errors
+    ///
+    /// The node has as many channels as it may, or the session holds too much memory.
+    ///
+    /// # Panics
+    ///
+    /// Unless the phase is [`Phase::Running`].
     pub fn open_channel(&mut self, number: u16, confirms: bool) -> Result<ChannelId, Refusal> {
-        assert_eq!(self.phase, Phase::Running);
-        let node = &self.limits.node_name;
+        assert_eq!(self.phase, Phase::Running, "a channel needs an open vhost");
         let max = self.limits.channels_max;
         if max > 0 && self.counts.channels() >= max {
+            let node = &self.limits.node_name;
             return over_limit(format!(
                 "number of channels opened on node '{node}' has reached the maximum allowed limit \
                  of {max}"
             ));
         }
         self.count_declared()?;
+
         self.add_work(CHANNEL_OPEN_STEPS);
         let channel = self.ledgers.add(number, confirms.then(Default::default));
         self.tally.report().churn.channel_created += 1;
         self.note(|| Activity::ChannelOpened(number));
         self.count_channels();
-        let is_limited = self.channels_max().is_some();
-        self.effects
-            .extend(is_limited.then_some(Effect::CountConnections(Some(channel))));
-        self.proceed(
-            channel,
-            if is_limited {
-                Operation::OpenChannel.wait()
-            } else {
-                DONE
-            },
-        );
+
+        if self.user_channels_max().is_some() {
+            self.effects.push(Effect::CountConnections(Some(channel)));
+            self.proceed(channel, Operation::OpenChannel.wait());
+        } else {
+            self.proceed(channel, DONE);
+        }
         Ok(channel)
     }
 
+    /// Updates the node's count of this connection's channels.
     pub(super) fn count_channels(&mut self) {
         if let Some(counted) = &mut self.counted {
             counted.set_channels(self.ledgers.by_number.len());
         }
     }
 
-    /// Checks the limits for a new connection or channel with the other nodes' counts.
+    /// Finishes opening the connection (`None`) or a channel, now that the other nodes have sent
+    /// their counts.
     pub(super) fn on_other_counts(&mut self, channel: Option<ChannelId>, others: LimitUsage) {
-        let Some(counted) = &self.counted else { return };
-        let count = counted.count() + others;
+        let Some(counted) = &self.counted else {
+            return;
+        };
+        let usage = counted.count() + others;
         match channel {
             None => {
-                let result = self.check_connection_limits(count);
+                let result = self.check_connection_limits(usage);
                 self.on_opened(result);
             }
-            Some(channel) => self.resume(channel, |session, _| match session.channels_max() {
-                Some(max) if count.channels > max => over_limit(format!(
-                    "number of channels opened for user '{}' has reached the maximum allowed user \
-                     limit of {max}",
-                    session.user
-                )),
-                _ => DONE,
-            }),
+            Some(channel) => self.resume(channel, |session, _| session.check_channel_limit(usage)),
         }
     }
 
-    /// `count` includes the new connection.
-    fn check_connection_limits(&mut self, count: LimitUsage) -> Result<(), Refusal> {
-        let (of_vhost, of_user) = self.connections_max();
+    /// Refuses a new channel if the user has too many. `usage` includes the new one.
+    fn check_channel_limit(&mut self, usage: LimitUsage) -> Step {
+        if let Some(max) = self.user_channels_max()
+            && usage.channels > max
+        {
+            return over_limit(format!(
+                "number of channels opened for user '{}' has reached the maximum allowed user \
+                 limit of {max}",
+                self.user
+            ));
+        }
+        DONE
+    }
+
+    /// Refuses a new connection if its virtual host or its user has too many. `usage` includes the
+    /// new one.
+    fn check_connection_limits(&mut self, usage: LimitUsage) -> Result<(), Refusal> {
+        let limits = self.connection_limits();
         let user = &self.user;
         let vhost = &self.vhost;
-        if let Some(max) = of_vhost.filter(|max| count.vhost > *max) {
+        if let Some(max) = limits.vhost
+            && usage.vhost > max
+        {
             return over_limit(format!(
                 "access to vhost '{vhost}' refused for user '{user}': connection limit ({max}) is \
                  reached"
             ));
         }
-        if let Some(max) = of_user.filter(|max| count.user > *max) {
+        if let Some(max) = limits.user
+            && usage.user > max
+        {
             return over_limit(format!(
                 "connection refused for user '{user}': user connection limit ({max}) is reached"
             ));
@@ -466,20 +613,18 @@ impl Session {
         Ok(())
     }
 
-    /// The maximum number of connections of the virtual host and of the user.
-    fn connections_max(&mut self) -> (Option<u64>, Option<u64>) {
+    fn connection_limits(&mut self) -> ConnectionLimits {
         let catalog = self.catalog();
-        let of_vhost = catalog
-            .vhost(&self.vhost)
-            .and_then(|vhost| vhost.limits.connections_max());
-        let of_user = self
-            .principal
-            .account(&catalog)
-            .and_then(|user| user.limits.connections_max());
-        (of_vhost, of_user)
+        let vhost = catalog.vhost(&self.vhost);
+        let account = self.principal.account(&catalog);
+        ConnectionLimits {
+            vhost: vhost.and_then(|vhost| vhost.limits.connections_max()),
+            user: account.and_then(|account| account.limits.connections_max()),
+        }
     }
 
-    fn channels_max(&mut self) -> Option<u64> {
+    /// How many channels the user may have in the whole cluster; `None` means no limit.
+    fn user_channels_max(&mut self) -> Option<u64> {
         let catalog = self.catalog();
         self.principal.account(&catalog)?.limits.channels_max()
     }

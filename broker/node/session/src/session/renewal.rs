@@ -3,33 +3,60 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use warren_machines::auth::{
-    BackendKind, BackendPair, Credentials, Password, Principal, Question, Rights,
-};
+use warren_machines::auth::{BackendKind, BackendPair, Password, Principal, Question, Rights};
 use warren_machines::metadata::Access;
 
 use super::opening::printable;
 use super::undecided::decided;
 use super::{Effect, Event, Reason, Refusal, Session};
+use crate::logins::LoginError;
 
 /// The wall clock may be corrected while a timer runs, so an idle session reads it this often.
 const CLOCK_POLL_MS: u64 = 15_000;
 
-/// The text of [`Event::Renewed`] if the secret itself is refused, and not the virtual host.
-pub const SECRET_REFUSED: &str = "New secret was refused by one of the backends";
+/// Why [`Session::renew`] has failed. The text is for the client.
+#[derive(Debug, thiserror::Error)]
+pub enum RenewalError {
+    /// The new secret is invalid, has expired, or belongs to another user.
+    #[error("New secret was refused by one of the backends")]
+    SecretRefused,
+    /// The new secret is valid, but the user can no longer use the session's virtual host.
+    #[error(transparent)]
+    VhostRefused(Refusal),
+}
 
-/// The steps of a renewal. Input waits meanwhile.
+impl From<RenewalError> for Refusal {
+    fn from(error: RenewalError) -> Self {
+        match error {
+            RenewalError::SecretRefused => Self::new(Reason::NoVhostAccess, error.to_string()),
+            RenewalError::VhostRefused(refusal) => refusal,
+        }
+    }
+}
+
+/// The steps of a renewal. The client's input waits meanwhile.
 pub(super) enum Renewal {
     /// The backends check the token.
-    Token,
+    CheckingToken,
     /// This principal takes over once no question about its predecessor is awaited.
     Accepted(Arc<Principal>),
     /// The virtual host and the consumers are checked again.
-    Access,
+    CheckingAccess,
 }
 
-/// The entry of the chain that has accepted the principal.
-pub(super) fn backends(principal: &Principal) -> BackendPair {
+/// The occasion on which a session checks the permissions of its consumers again.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Recheck {
+    /// The client has a new token. The protocol checks the consumers with link credit itself, and
+    /// the client can still settle the deliveries of a consumer that is ended.
+    Renewal,
+    /// The user's permissions may have changed. All consumers are checked, and one that is ended
+    /// loses its unsettled deliveries.
+    Review,
+}
+
+/// The entry of the chain of backends that has accepted the principal.
+pub(super) fn accepting_backends(principal: &Principal) -> BackendPair {
     let authz = match &principal.rights {
         Rights::All | Rights::Local => BackendKind::Internal,
         Rights::Scopes(_) => BackendKind::OAuth2,
@@ -42,6 +69,7 @@ pub(super) fn backends(principal: &Principal) -> BackendPair {
 }
 
 impl Session {
+    /// Whether the client's token has expired.
     #[inline]
     pub(super) fn has_expired(&self) -> bool {
         self.login
@@ -49,117 +77,120 @@ impl Session {
             .is_some_and(|expires_ms| (self.limits.wall_ms)() >= expires_ms)
     }
 
+    /// Closes the connection because the client's token has expired.
     pub(super) fn expire(&mut self) {
         self.login.expires_ms = None;
         self.permissions.review.is_revoked = true;
         self.fail(Refusal::new(Reason::Expired, "credential expired"));
     }
 
-    /// When the session needs a turn to notice its expiry.
+    /// When the session needs a turn to notice that its token has expired.
     pub(super) fn expiry_check_ms(&self) -> Option<u64> {
-        Some(
-            self.now_ms
-                + self
-                    .login
-                    .expires_ms?
-                    .saturating_sub((self.limits.wall_ms)())
-                    .min(CLOCK_POLL_MS),
-        )
+        let expires_ms = self.login.expires_ms?;
+        let remaining_ms = expires_ms.saturating_sub((self.limits.wall_ms)());
+        Some(self.now_ms + remaining_ms.min(CLOCK_POLL_MS))
     }
 
     /// Replaces the client's token, and checks the virtual host and the consumers again.
-    /// [`Event::Renewed`] follows. A user who has a password may pass any secret, unless the
-    /// protocol `checks_password`.
+    /// [`Event::Renewed`] follows.
+    ///
+    /// For a user who has logged in with a password, `secret` is ignored unless `checks_password`.
     pub fn renew(&mut self, secret: &[u8], checks_password: bool) {
-        let pair = backends(&self.principal);
-        if checks_password || [pair.authn, pair.authz].contains(&BackendKind::OAuth2) {
+        let backends = accepting_backends(&self.principal);
+        let uses_token =
+            backends.authn == BackendKind::OAuth2 || backends.authz == BackendKind::OAuth2;
+
+        if checks_password || uses_token {
             let user = self.principal.name.to_string();
-            let password = Some(Password(secret.to_vec()));
-            let credentials = Credentials {
-                peer: self.endpoints.peer.ip(),
-                user,
-                password,
-                is_http: false,
-                vhost: self
-                    .permissions
-                    .device
-                    .as_ref()
-                    .map(|device| device.vhost.clone()),
-                client_id: self
-                    .permissions
-                    .device
-                    .as_ref()
-                    .map(|device| device.client_id.clone()),
-            };
+            let credentials = self.credentials(user, Some(Password(secret.to_vec())));
             self.effects
-                .push(Effect::Renew(pair, Box::new(credentials)));
-            self.renewal = Some(Renewal::Token);
+                .push(Effect::Renew(backends, Box::new(credentials)));
+            self.renewal = Some(Renewal::CheckingToken);
         } else {
             self.renewal = Some(Renewal::Accepted(Arc::clone(&self.principal)));
             self.repeat_undecided();
         }
     }
 
-    pub(super) fn on_token_checked(&mut self, result: Result<Arc<Principal>, String>) {
-        let Some(Renewal::Token) = self.renewal else {
+    /// Continues or ends the renewal with the backends' verdict on the new token.
+    pub(super) fn on_token_checked(&mut self, result: Result<Arc<Principal>, LoginError>) {
+        let Some(Renewal::CheckingToken) = self.renewal else {
             return;
         };
-        let reason = match result {
-            Ok(new) if new.name != self.principal.name => {
-                format!("the token is for user '{}'", new.name)
+        match result {
+            Ok(principal) if principal.name != self.principal.name => {
+                self.refuse_token(&format!("the token is for user '{}'", principal.name));
             }
-            Ok(new) if new.has_expired((self.limits.wall_ms)()) => {
-                "the token has expired".to_owned()
+            Ok(principal) if principal.has_expired((self.limits.wall_ms)()) => {
+                self.refuse_token("the token has expired");
             }
-            Ok(new) => {
-                self.renewal = Some(Renewal::Accepted(new));
-                return self.repeat_undecided();
+            Ok(principal) => {
+                self.renewal = Some(Renewal::Accepted(principal));
+                self.repeat_undecided();
             }
-            Err(reason) => reason,
-        };
-        tracing::warn!(peer = %self.endpoints.peer, user = %self.user, reason = %printable(&reason), "a new token was refused");
-        self.end_renewal(Err(Refusal::new(Reason::NoVhostAccess, SECRET_REFUSED)));
+            Err(error) => self.refuse_token(&error.to_string()),
+        }
     }
 
+    /// Fails the renewal. `reason` goes to the log, and not to the client.
+    fn refuse_token(&mut self, reason: &str) {
+        tracing::warn!(
+            peer = %self.endpoints.peer,
+            user = %self.user,
+            reason = %printable(reason),
+            "a new token was refused"
+        );
+        self.end_renewal(Err(RenewalError::SecretRefused));
+    }
+
+    /// Lets an accepted token take over, and checks the virtual host and the consumers with it. If
+    /// a check has to wait for the backend, this is called again after the answer.
     pub(super) fn continue_renewal(&mut self) {
         if let Some(Renewal::Accepted(principal)) = &self.renewal {
             self.set_principal(Arc::clone(principal));
-            self.renewal = Some(Renewal::Access);
+            self.renewal = Some(Renewal::CheckingAccess);
         }
-        let Some(Renewal::Access) = self.renewal else {
+        let Some(Renewal::CheckingAccess) = self.renewal else {
             return;
         };
-        let Some(result) = decided(self.check_vhost(&self.vhost.clone())).transpose() else {
-            return;
+
+        let result = match self.check_vhost(&self.vhost.clone()) {
+            Ok(()) => {
+                self.end_unreadable_consumers(Recheck::Renewal);
+                Ok(())
+            }
+            Err(refusal) if refusal.reason == Reason::Undecided => return,
+            Err(refusal) => Err(RenewalError::VhostRefused(refusal)),
         };
-        if result.is_ok() {
-            self.end_unreadable_consumers(false);
-        }
         if !self.permissions.grants.is_awaiting() {
             self.end_renewal(result);
         }
     }
 
-    fn end_renewal(&mut self, result: Result<(), Refusal>) {
+    fn end_renewal(&mut self, result: Result<(), RenewalError>) {
         self.renewal = None;
         self.events.push_back(Event::Renewed(result));
     }
 
-    /// After a renewal the protocol checks its links, and the client can still settle what it has.
-    /// A review leaves it nothing.
-    pub(super) fn end_unreadable_consumers(&mut self, is_review: bool) {
+    /// Ends the consumers whose queue the user may no longer read.
+    pub(super) fn end_unreadable_consumers(&mut self, recheck: Recheck) {
+        let is_review = recheck == Recheck::Review;
         let catalog = self.catalog();
-        let mut checked = BTreeMap::new();
         self.add_work(self.consumers.len());
+
+        // Each queue is checked once, however many consumers it has.
+        let mut verdicts = BTreeMap::new();
         for (id, group) in self.consumer_queues(None) {
-            let Some(queue) = catalog
-                .queue_by_group(group)
-                .filter(|_| is_review || !self.consumers[&id].is_link)
-            else {
+            let Some(queue) = catalog.queue_by_group(group) else {
                 continue;
             };
-            let check = || decided(self.allow(Question::Queue(Access::Read, &queue.name)));
-            if let Err(refusal) = checked.entry(group).or_insert_with(check) {
+            if !is_review && self.consumers[&id].is_link {
+                continue;
+            }
+            let verdict = verdicts
+                .entry(group)
+                .or_insert_with(|| decided(self.allow(Question::Queue(Access::Read, &queue.name))));
+            if let Err(refusal) = verdict {
                 self.end_consumer(id, refusal.clone(), is_review);
             }
         }

@@ -15,6 +15,7 @@ use warren_machines::auth::{Access, Denial, Question, Rights};
 use warren_proto::record::Outcome;
 
 use super::grants::{Asking, Purpose};
+use super::renewal::Recheck;
 use super::{Effect, Event, Need, Phase, Reason, Refusal, Session};
 
 /// The shortest time from the end of one review by a server to the next one.
@@ -184,7 +185,7 @@ impl Session {
                 self.fail(refusal);
             }
             _ => {
-                self.reviewing(|session| session.end_unreadable_consumers(true));
+                self.reviewing(|session| session.end_unreadable_consumers(Recheck::Review));
                 self.reviewing(Self::requeue_unreadable);
                 self.events.push_back(Event::Review);
             }

@@ -48,7 +48,7 @@ impl From<Refusal> for Fault {
             Reason::NoVhost | Reason::NoVhostAccess | Reason::ClientLimit => ReplyCode::NotAllowed,
             Reason::NotSupported => ReplyCode::NotImplemented,
             Reason::Exhausted => ReplyCode::ResourceError,
-            Reason::Forced | Reason::Expired => ReplyCode::ConnectionForced,
+            Reason::Forced | Reason::Shutdown | Reason::Expired => ReplyCode::ConnectionForced,
             Reason::InternalError | Reason::Undecided => ReplyCode::InternalError,
         };
         Self::new(code, refusal.text)

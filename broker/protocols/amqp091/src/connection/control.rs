@@ -6,7 +6,7 @@ use warren_codec::amqp091::method::peek_id;
 use warren_codec::amqp091::{Fault, Method, ReplyCode};
 use warren_machines::auth::Identity;
 use warren_session::session::life::LINGER_MS;
-use warren_session::session::{End, Phase, Refusal};
+use warren_session::session::{End, HandshakeError, Phase, Refusal};
 
 use super::{Connection, handshake};
 use crate::OLD_HEADER;
@@ -74,9 +74,10 @@ impl Connection {
                 self.client.capabilities = Capabilities::of(&client_properties);
                 let introduced = session
                     .introduce(&client_properties)
-                    .map_err(|refusal| refusal.text);
-                session
-                    .log_in(introduced.and_then(|()| Identity::from_sasl(&mechanism, &response)));
+                    .map_err(HandshakeError::ClientProperties);
+                session.log_in(introduced.and_then(|()| {
+                    Identity::from_sasl(&mechanism, &response).map_err(HandshakeError::unreadable)
+                }));
             }
             (
                 Phase::Tuning,

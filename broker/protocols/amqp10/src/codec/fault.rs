@@ -73,7 +73,7 @@ impl From<Refusal> for Fault {
             Reason::Exhausted => RESOURCE_LIMIT_EXCEEDED,
             Reason::InternalError | Reason::Undecided => INTERNAL_ERROR,
             // RabbitMQ's clients reconnect if they see this text.
-            Reason::Forced => {
+            Reason::Forced | Reason::Shutdown => {
                 return Self::new(INTERNAL_ERROR, format!("Connection forced: \"{text}\""));
             }
         };

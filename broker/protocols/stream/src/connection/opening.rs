@@ -8,7 +8,7 @@
 use bytes::Bytes;
 use warren_machines::auth::Identity;
 use warren_proto::version;
-use warren_session::session::{ConnectRequest, End, Event, Phase, SECRET_REFUSED};
+use warren_session::session::{ConnectRequest, End, Event, Phase, RenewalError};
 
 use super::{Awaits, Connection};
 use crate::arguments::table;
@@ -202,7 +202,7 @@ impl Connection {
                 self.respond_with(asked, Code::Ok);
                 self.review();
             }
-            Event::Renewed(Err(refusal)) if refusal.text != SECRET_REFUSED => {
+            Event::Renewed(Err(RenewalError::VhostRefused(refusal))) => {
                 self.refuse_login(asked, Code::VhostRefused, &refusal.text);
             }
             _ => {

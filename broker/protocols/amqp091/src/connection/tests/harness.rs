@@ -33,7 +33,7 @@ use warren_machines::queue::QueueMachine;
 use warren_proto::queue::Resync;
 use warren_proto::record::{Command, Events, SessionId, system};
 use warren_replicas::queue;
-use warren_session::logins::Logins;
+use warren_session::logins::{LoginError, Logins};
 use warren_session::session::catch_up::PublishCounts;
 use warren_session::session::counts::{ConnectionCounts, LimitUsage};
 use warren_session::session::{
@@ -648,11 +648,11 @@ impl Broker {
         core.act(|session| session.complete(completion));
     }
 
-    fn login(&self) -> Result<Arc<Principal>, String> {
+    fn login(&self) -> Result<Arc<Principal>, LoginError> {
         self.accepted
             .clone()
             .map(Arc::new)
-            .ok_or_else(|| "refused".into())
+            .ok_or_else(|| LoginError::UserTable(Denial::Refused("refused".into())))
     }
 
     /// Takes the user table out of the chain of backends.

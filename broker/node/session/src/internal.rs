@@ -17,6 +17,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout_at};
+use warren_cluster::GroupId;
 use warren_directory::alarms::Alarms;
 use warren_machines::auth::Principal;
 use warren_machines::metadata::Kind;
@@ -56,6 +57,7 @@ pub struct Received {
 }
 
 impl Received {
+    /// The message's properties and body.
     pub fn content(&self) -> Content<'_> {
         Content::of(&self.delivery, self.kind, None).expect("the ledger has read it")
     }
@@ -73,13 +75,16 @@ pub struct Outgoing {
     pub forwarded: Option<Forwarded>,
 }
 
+/// How a message that a shovel or a federation link passes on differs from a client's publish.
 #[derive(Clone, Debug, Default)]
 pub struct Forwarded {
     /// The only queue that gets the message, whatever its exchange and routing keys are.
     pub queue: Option<ShortStr>,
-    /// See [`Publish`] for these two.
+    /// Becomes the message's [`Publish::origin`].
     pub origin: Option<Origin>,
+    /// Becomes the message's [`Publish::is_repeat`].
     pub is_repeat: bool,
+    /// What the bridge adds to the message's annotations.
     pub note: Option<Box<BridgeNote>>,
     pub queues: Queues,
 }
@@ -87,12 +92,13 @@ pub struct Forwarded {
 /// Which queues get a forwarded message, by their group ids.
 #[derive(Clone, Debug, Default)]
 pub enum Queues {
-    /// All that it is routed to.
+    /// All queues that the message is routed to.
     #[default]
     All,
-    /// These are left out, and reported as full.
-    Except(Vec<u64>),
-    Only(u64),
+    /// The queues that the message is routed to, except these. They are reported as full.
+    Except(Vec<GroupId>),
+    /// Only this queue, which has not taken the message at an earlier attempt.
+    Only(GroupId),
 }
 
 impl Client {
@@ -100,61 +106,63 @@ impl Client {
     /// that login expires. For limits, it counts as one connection with one channel.
     pub async fn open(
         shared: &Arc<Shared>,
-        (user, peer): (Arc<Principal>, IpAddr),
+        login: (Arc<Principal>, IpAddr),
         vhost: &str,
         permit: Option<OwnedSemaphorePermit>,
     ) -> Result<Self, Refusal> {
         shared.metadata.catch_up().await;
-        let alarms = Some(Arc::clone(&shared.alarms));
-        Self {
+        let (user, peer) = login;
+        let client = Self {
             handle: Handle::start(shared, user, peer),
-            alarms,
+            alarms: Some(Arc::clone(&shared.alarms)),
             _permit: permit,
-        }
-        .enter(vhost, false)
-        .await
+        };
+        client.open_vhost(vhost, false).await?;
+        Ok(client)
     }
 
     /// Opens the session that publishes the node's events. Its owner decides what may be published
     /// during an alarm.
     pub async fn open_for_events(shared: &Arc<Shared>, vhost: &str) -> Result<Self, Refusal> {
-        let handle = Handle::start(
-            shared,
-            Arc::new(Principal::broker()),
-            Ipv4Addr::LOCALHOST.into(),
-        );
-        Self {
-            handle,
+        let user = Arc::new(Principal::broker());
+        let client = Self {
+            handle: Handle::start(shared, user, Ipv4Addr::LOCALHOST.into()),
             alarms: None,
             _permit: None,
-        }
-        .enter(vhost, true)
-        .await
+        };
+        client.open_vhost(vhost, true).await?;
+        Ok(client)
     }
 
-    async fn enter(self, vhost: &str, is_event_source: bool) -> Result<Self, Refusal> {
+    /// Opens the virtual host, and waits until the session's channel is open too.
+    async fn open_vhost(&self, vhost: &str, is_event_source: bool) -> Result<(), Refusal> {
         self.update(|state| {
             state.session.is_event_source = is_event_source;
             state.session.open(vhost);
             Ok(())
         })?;
-        self.wait(State::take_reply).await??;
-        Ok(self)
+        self.wait_for_reply().await?;
+        Ok(())
+    }
+
+    /// Waits for the result of the request that was started last.
+    async fn wait_for_reply(&self) -> Result<Reply, Refusal> {
+        self.wait(State::take_reply).await?
     }
 
     /// Makes a request to the session and waits for its answer.
     pub async fn ask(&mut self, request: Request<'_>) -> Result<Answer, Refusal> {
         self.update(|state| state.start(request))?;
-        match self.wait(State::take_reply).await?? {
+        match self.wait_for_reply().await? {
             Reply::Answer(answer) => Ok(answer),
             Reply::Message(_) => Err(unavailable("the queue answered with an unexpected message")),
         }
     }
 
-    /// Takes the next message; `None` if there is none.
+    /// Takes the next message from a queue; `None` if the queue is empty.
     pub async fn get(&mut self, queue: &str, no_ack: bool) -> Result<Option<Received>, Refusal> {
         self.update(|state| state.start(Request::Get { queue, no_ack }))?;
-        match self.wait(State::take_reply).await?? {
+        match self.wait_for_reply().await? {
             Reply::Message(received) => Ok(Some(*received)),
             Reply::Answer(_) => Ok(None),
         }
@@ -167,36 +175,41 @@ impl Client {
         self.update(|state| state.session.check_body_size(message.body.len() as u64))?;
         self.wait_for_room(message.body.len()).await?;
         self.update(|state| state.publish(message))?;
-        self.sent().await?;
-        self.handle.with(|state| !state.take_unrouted())
+        self.wait_until_sent().await?;
+        let is_unrouted = self.handle.with(State::take_unrouted)?;
+        Ok(!is_unrouted)
     }
 
-    /// Like [`Client::publish`], but writes a message from another queue straight into `queue`.
+    /// Waits until memory limits and alarms allow it, and writes a message from another queue
+    /// straight into `queue`. The message is only safe once [`Client::confirm`] has confirmed it.
     pub async fn put(&mut self, queue: &str, message: Publish<'_>) -> Result<(), Refusal> {
         self.wait_for_room(message.payload_len()).await?;
         self.update(|state| state.put(queue, message))?;
-        self.sent().await
+        self.wait_until_sent().await
     }
 
-    /// Waits while the last message waits for the user's backend or the node's lease.
-    async fn sent(&self) -> Result<(), Refusal> {
-        self.wait(State::take_sent).await?
+    /// Waits until the last message no longer waits for the user's backend or the node's lease.
+    async fn wait_until_sent(&self) -> Result<(), Refusal> {
+        self.wait(State::take_send_result).await?
     }
 
-    /// Whether memory limits and alarms allow the next message, of `size` bytes. If not, ask again
-    /// after a [turn](Client::turned).
+    /// Announces the next message, of `size` bytes, and returns whether memory limits and alarms
+    /// allow it. If not, ask again after the [next turn](Client::next_turn).
     pub fn has_room(&self, size: usize) -> Result<bool, Refusal> {
         self.handle.with(|state| {
-            if state.announce(size) {
+            if !state.is_announced() {
+                state.announce(size);
                 self.handle.wake_task.notify_one();
             }
             state.has_room() && self.alarm().is_none()
         })
     }
 
+    /// Announces the next message, of `size` bytes, and waits until memory limits and alarms allow
+    /// it.
     async fn wait_for_room(&self, size: usize) -> Result<(), Refusal> {
         self.has_room(size)?;
-        self.wait(|state| (state.has_room() && self.alarm().is_none()).then_some(()))
+        self.wait_until(|state| state.has_room() && self.alarm().is_none())
             .await
     }
 
@@ -208,7 +221,7 @@ impl Client {
 
     /// Waits for the session's next turn, in which confirms, deliveries, room or a failure may
     /// arrive.
-    pub async fn turned(&self) {
+    pub async fn next_turn(&self) {
         self.handle.wake_owner.notified().await;
     }
 
@@ -226,7 +239,8 @@ impl Client {
     /// prefetch limit, but the queue sends more only as they are taken.
     pub async fn consume(&mut self, queue: &str, tag: &str) -> Result<(), Refusal> {
         self.update(|state| state.consume(queue, tag, Default::default(), true, None))?;
-        self.wait(State::take_reply).await?.map(drop)
+        self.wait_for_reply().await?;
+        Ok(())
     }
 
     /// Waits for the consumer's next delivery; `None` if none arrives in time.
@@ -243,8 +257,7 @@ impl Client {
     /// close, this does not count as a failed delivery of those messages.
     pub async fn requeue_and_close(self) -> Result<(), Refusal> {
         self.update(State::requeue_all)?;
-        self.wait(|state| state.session.is_drained().then_some(()))
-            .await?;
+        self.wait_until(|state| state.session.is_drained()).await?;
         self.close().await
     }
 
@@ -255,16 +268,17 @@ impl Client {
             state.close();
             Ok(())
         })?;
-        self.wait(|state| state.session.is_over().then_some(()))
-            .await
+        self.wait_until(|state| state.session.is_over()).await
     }
 
-    /// Takes what has arrived in the session's [`State`], also after a failure.
+    /// Lets `take` remove something that has arrived in the session's [`State`], also after a
+    /// failure. If it finds something, the background task is woken.
     pub fn take<T>(&self, take: impl FnOnce(&mut State) -> Option<T>) -> Option<T> {
-        self.handle
-            .with(take)
-            .ok()?
-            .inspect(|_| self.handle.wake_task.notify_one())
+        let Ok(Some(taken)) = self.handle.with(take) else {
+            return None;
+        };
+        self.handle.wake_task.notify_one();
+        Some(taken)
     }
 
     /// Applies `change` to the session's [`State`] and wakes the background task. Fails if the
@@ -280,6 +294,12 @@ impl Client {
         })?
     }
 
+    /// Waits until `condition` holds. Fails after [`REPLY_TIMEOUT`], or if the session fails.
+    async fn wait_until(&self, condition: impl Fn(&State) -> bool) -> Result<(), Refusal> {
+        self.wait(|state| condition(state).then_some(())).await
+    }
+
+    /// Waits until `poll` returns `Some`. Fails after [`REPLY_TIMEOUT`], or if the session fails.
     async fn wait<T>(&self, poll: impl FnMut(&mut State) -> Option<T>) -> Result<T, Refusal> {
         let found = self.wait_within(REPLY_TIMEOUT, poll).await?;
         found.ok_or_else(|| unavailable("the cluster does not answer in time"))
@@ -300,11 +320,9 @@ impl Client {
                 self.handle.wake_task.notify_one();
                 return Ok(Some(found));
             }
-            self.handle.with(|state| state.check_failure())??;
-            if timeout_at(deadline, self.handle.wake_owner.notified())
-                .await
-                .is_err()
-            {
+            self.check()?;
+            let next_turn = timeout_at(deadline, self.next_turn()).await;
+            if next_turn.is_err() {
                 return Ok(None);
             }
         }
@@ -319,6 +337,7 @@ impl Drop for Client {
     }
 }
 
+/// The refusal for a request that the cluster cannot perform at present.
 fn unavailable(text: impl Into<String>) -> Refusal {
     Refusal::new(Reason::InternalError, text)
 }

@@ -12,9 +12,10 @@
 //!   that same pause.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rustc_hash::{FxHashMap, FxHashSet};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::{Notify, Semaphore};
@@ -31,7 +32,9 @@ const CHECK_TIME: Duration = Duration::from_millis(20);
 /// More different passwords than this in one line are guesses, until no new one has come for
 /// [`GUESSES_KEPT`].
 const MISTAKES_MAX: usize = 3;
+/// A line forgets its passwords when no login has entered it for this long.
 const GUESSES_KEPT: Duration = Duration::from_secs(10);
+/// The shortest time that a login takes while somebody is guessing in its line.
 const GUESS_PAUSE: Duration = Duration::from_millis(500);
 
 /// A salted hash of parts of a login, which alone reveals nothing.
@@ -46,46 +49,50 @@ pub struct Passwords {
     checks: Semaphore,
 }
 
+/// What the node remembers of recent logins.
 #[derive(Debug)]
 struct State {
     /// The [`Digests::password`] of successful logins with a slow hash.
-    right: Recent,
+    right: RecentDigests,
     /// The [`Digests::from_address`] of all successful logins. Clients that roam do not push
     /// anything out of `right`.
-    right_from: Recent,
-    wrong: Recent,
-    lines: FxHashMap<Digest, Line>,
+    right_from_address: RecentDigests,
+    /// The [`Digests::password`] of refused logins.
+    wrong: RecentDigests,
+    /// The waiting lines, by [`Digests::line`].
+    lines: FxHashMap<Digest, LoginLine>,
     /// When unused lines were last removed.
     swept_at: Instant,
     /// How long the last check took.
     check_time: Duration,
 }
 
+/// The keys under which one login attempt is remembered.
 struct Digests {
-    /// Of the address and the user.
+    /// Identifies the address and the user.
     line: Digest,
-    /// Of the user, the stored hash and the password.
+    /// Identifies the user, the stored hash and the given password.
     password: Digest,
-    /// Of all of these.
+    /// Identifies the address, the user, the stored hash and the given password.
     from_address: Digest,
 }
 
-/// The logins of one user from one address.
+/// The logins of one user from one address. They are checked one at a time.
 #[derive(Debug)]
-struct Line {
-    /// Holds one permit while no login has its [`Turn`].
-    turns: Arc<Notify>,
+struct LoginLine {
+    /// Holds one permit while no login has the [`LinePermit`].
+    permit: Arc<Notify>,
     /// The different passwords that have entered the line; at most one more than [`MISTAKES_MAX`].
     tried: Vec<Digest>,
     tried_at: Instant,
 }
 
-impl Line {
+impl LoginLine {
     fn new() -> Self {
-        let turns = Arc::new(Notify::new());
-        turns.notify_one();
+        let permit = Arc::new(Notify::new());
+        permit.notify_one();
         Self {
-            turns,
+            permit,
             tried: Vec::new(),
             tried_at: Instant::now(),
         }
@@ -94,71 +101,93 @@ impl Line {
     fn is_outdated(&self) -> bool {
         self.tried_at.elapsed() > GUESSES_KEPT
     }
+
+    /// Whether a login waits in the line, or is being checked.
+    fn is_in_use(&self) -> bool {
+        Arc::strong_count(&self.permit) > 1
+    }
 }
 
-/// A login's turn in its line. It passes to the newest login, so that a backlog of guesses does not
-/// hold up its owner.
-struct Turn(Arc<Notify>);
+/// A login's right to be checked before the others in its line. When it is dropped, it passes to
+/// the newest login, so that a backlog of guesses does not hold up the real user.
+struct LinePermit(Arc<Notify>);
 
-impl Drop for Turn {
+impl Drop for LinePermit {
     fn drop(&mut self) {
         self.0.notify_last();
     }
 }
 
-/// A set that forgets its oldest members.
+/// A set of digests that forgets its oldest members.
 #[derive(Debug, Default)]
-struct Recent {
+struct RecentDigests {
     all: FxHashSet<Digest>,
+    /// The members of `all`, oldest first.
     order: VecDeque<Digest>,
     /// Room beyond [`REMEMBERED_MAX`].
-    extra: usize,
+    extra_room: usize,
 }
 
-impl Recent {
+impl RecentDigests {
+    fn contains(&self, digest: &Digest) -> bool {
+        self.all.contains(digest)
+    }
+
     fn insert(&mut self, digest: Digest) {
-        if self.all.insert(digest) {
+        let is_new = self.all.insert(digest);
+        if is_new {
             self.order.push_back(digest);
         }
-        while self.order.len() > REMEMBERED_MAX + self.extra
+        while self.order.len() > REMEMBERED_MAX + self.extra_room
             && let Some(oldest) = self.order.pop_front()
         {
             self.all.remove(&oldest);
         }
+        assert_eq!(
+            self.all.len(),
+            self.order.len(),
+            "each member is in the order once"
+        );
     }
 }
 
 impl State {
+    /// Whether too many different passwords have lately entered this login's line.
     fn is_guessing(&self, digests: &Digests) -> bool {
         let line = self.lines.get(&digests.line);
         line.is_some_and(|line| line.tried.len() > MISTAKES_MAX && !line.is_outdated())
     }
 
-    /// Whether the password is right, as far as that can be told without a slow hash.
-    fn accept(&mut self, attempt: &LoginAttempt, digests: &Digests) -> bool {
-        let is_right = attempt
-            .hash
-            .as_ref()
-            .is_some_and(|hash| match hash.algorithm() {
-                Algorithm::Argon2id => self.right.all.contains(&digests.password),
-                Algorithm::Sha256 | Algorithm::Sha512 | Algorithm::Md5 => {
-                    hash.verify(&attempt.password)
-                }
-            });
+    /// Whether the password is right, as far as that can be told without a slow hash. If so, the
+    /// login's address is remembered.
+    fn verify_quickly(&mut self, attempt: &LoginAttempt, digests: &Digests) -> bool {
+        let Some(hash) = &attempt.hash else {
+            return false;
+        };
+        let is_right = match hash.algorithm() {
+            Algorithm::Argon2id => self.right.contains(&digests.password),
+            Algorithm::Sha256 | Algorithm::Sha512 | Algorithm::Md5 => {
+                hash.verify(&attempt.password)
+            }
+        };
         if is_right {
-            self.right_from.insert(digests.from_address);
+            self.right_from_address.insert(digests.from_address);
         }
         is_right
     }
 
-    /// Notes a password in its line, and returns the line's turns.
-    fn enter(&mut self, digests: &Digests) -> Arc<Notify> {
+    /// Notes a password in its line, and returns the line's permit to wait for.
+    fn enter_line(&mut self, digests: &Digests) -> Arc<Notify> {
         if self.swept_at.elapsed() > GUESSES_KEPT {
             self.swept_at = Instant::now();
             self.lines
-                .retain(|_, line| !line.is_outdated() || Arc::strong_count(&line.turns) > 1);
+                .retain(|_, line| !line.is_outdated() || line.is_in_use());
         }
-        let line = self.lines.entry(digests.line).or_insert_with(Line::new);
+
+        let line = self
+            .lines
+            .entry(digests.line)
+            .or_insert_with(LoginLine::new);
         if line.is_outdated() {
             line.tried.clear();
         }
@@ -166,7 +195,17 @@ impl State {
             line.tried.push(digests.password);
         }
         line.tried_at = Instant::now();
-        Arc::clone(&line.turns)
+        Arc::clone(&line.permit)
+    }
+
+    /// How long the refusal of a newly checked password must take.
+    fn refusal_time(&self, digests: &Digests) -> Duration {
+        let usual = self.check_time * REFUSAL_FACTOR;
+        if self.is_guessing(digests) {
+            usual.max(GUESS_PAUSE)
+        } else {
+            usual
+        }
     }
 }
 
@@ -176,9 +215,9 @@ impl Default for Passwords {
         Self {
             salt: rand::random(),
             state: Mutex::new(State {
-                right: Recent::default(),
-                right_from: Recent::default(),
-                wrong: Recent::default(),
+                right: RecentDigests::default(),
+                right_from_address: RecentDigests::default(),
+                wrong: RecentDigests::default(),
                 lines: FxHashMap::default(),
                 swept_at: Instant::now(),
                 check_time: CHECK_TIME,
@@ -189,129 +228,144 @@ impl Default for Passwords {
 }
 
 impl Passwords {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    /// The salted hash of these parts. Their lengths are included, so that they cannot run into
+    /// each other.
+    fn digest(&self, parts: &[&[u8]]) -> Digest {
+        let mut hasher = Sha256::new_with_prefix(self.salt);
+        for part in parts {
+            hasher.update(part.len().to_le_bytes());
+            hasher.update(part);
+        }
+        hasher.finalize().into()
     }
 
     fn digests(&self, attempt: &LoginAttempt) -> Digests {
-        let of = |parts: &[&[u8]]| -> Digest {
-            let add = |digest: Sha256, part: &&[u8]| {
-                digest
-                    .chain_update(part.len().to_le_bytes())
-                    .chain_update(part)
-            };
-            let salted = Sha256::new_with_prefix(self.salt);
-            parts.iter().fold(salted, add).finalize().into()
-        };
         let user = attempt.user.as_bytes();
         let source = source_of(attempt.peer).to_string();
-        let hash = attempt
-            .hash
-            .as_ref()
-            .map_or(&[][..], |hash| hash.as_bytes());
-        let line = of(&[source.as_bytes(), user]);
-        let password = of(&[user, hash, &attempt.password]);
+        let stored_hash: &[u8] = match &attempt.hash {
+            Some(hash) => hash.as_bytes(),
+            None => &[],
+        };
+        let line = self.digest(&[source.as_bytes(), user]);
+        let password = self.digest(&[user, stored_hash, &attempt.password]);
         Digests {
             line,
             password,
-            from_address: of(&[&line, &password]),
+            from_address: self.digest(&[&line, &password]),
         }
     }
 
-    /// Makes room for the passwords of so many users, so that a fleet of devices that returns needs
-    /// no slow hashes.
+    /// Makes room to remember the passwords of `count` users, so that a fleet of devices that
+    /// returns needs no slow hashes.
     pub fn expect_users(&self, count: usize) {
-        self.state().right.extra = count;
+        self.state.lock().right.extra_room = count;
     }
 
     /// Whether the login may be accepted at once. If not, [`Passwords::check`] decides.
     pub fn is_known(&self, attempt: &LoginAttempt) -> bool {
         let digests = self.digests(attempt);
-        let mut state = self.state();
-        !state.is_guessing(&digests) && state.accept(attempt, &digests)
+        let mut state = self.state.lock();
+        if state.is_guessing(&digests) {
+            return false;
+        }
+        state.verify_quickly(attempt, &digests)
+    }
+
+    /// Whether this password was refused lately.
+    fn is_known_wrong(&self, digests: &Digests) -> bool {
+        self.state.lock().wrong.contains(&digests.password)
     }
 
     /// Whether the password is right.
     ///
     /// If the future is dropped while it waits in line, there is no check. A check that has begun
-    /// runs to completion and keeps its turn, so a client cannot get extra checks by disconnecting.
+    /// runs to completion and holds up its line, so a client cannot get extra checks by
+    /// disconnecting.
     pub async fn check(self: &Arc<Self>, attempt: LoginAttempt) -> bool {
         if self.is_known(&attempt) {
             return true;
         }
         let digests = self.digests(&attempt);
-        if self.state().right_from.all.contains(&digests.from_address) {
+        let has_worked_before = self
+            .state
+            .lock()
+            .right_from_address
+            .contains(&digests.from_address);
+        if has_worked_before {
             sleep(GUESS_PAUSE).await;
             return true;
         }
-        let is_wrong = || self.state().wrong.all.contains(&digests.password);
-        if !is_wrong() {
-            let turns = self.state().enter(&digests);
-            turns.notified().await;
-            let turn = Turn(turns);
+
+        if !self.is_known_wrong(&digests) {
+            let line = self.state.lock().enter_line(&digests);
+            line.notified().await;
+            let permit = LinePermit(line);
             // Another login may have tried the same password while this one waited.
-            if !is_wrong() {
-                let check = tokio::spawn(Arc::clone(self).check_in_turn(attempt, digests, turn));
-                return check.await.unwrap_or(false);
+            if !self.is_known_wrong(&digests) {
+                let task =
+                    tokio::spawn(Arc::clone(self).check_first_in_line(attempt, digests, permit));
+                return task.await.unwrap_or(false);
             }
         }
-        let check_time = self.state().check_time;
+
+        let check_time = self.state.lock().check_time;
         sleep(check_time * REFUSAL_FACTOR).await;
         false
     }
 
-    async fn check_in_turn(
+    /// Checks the password of the login that has its line's permit, and remembers the verdict. A
+    /// refusal keeps the permit during its delay.
+    async fn check_first_in_line(
         self: Arc<Self>,
         attempt: LoginAttempt,
         digests: Digests,
-        _turn: Turn,
+        _permit: LinePermit,
     ) -> bool {
         let started = Instant::now();
-        if self.state().accept(&attempt, &digests) {
+        if self.state.lock().verify_quickly(&attempt, &digests) {
             return true;
         }
-        if let Some(hash) = attempt
-            .hash
-            .clone()
-            .filter(|hash| hash.algorithm() == Algorithm::Argon2id)
+
+        if let Some(hash) = attempt.hash.clone()
+            && hash.algorithm() == Algorithm::Argon2id
         {
-            let _permit = self.checks.acquire().await;
+            let _processor = self.checks.acquire().await;
             // Meanwhile, a login from another address may have proved the same password.
-            if self.state().accept(&attempt, &digests) {
+            if self.state.lock().verify_quickly(&attempt, &digests) {
                 return true;
             }
-            let began = Instant::now();
+
+            let hash_started = Instant::now();
             let password = attempt.password;
-            let Ok(is_right) = tokio::task::spawn_blocking(move || hash.verify(&password)).await
-            else {
+            let verification = tokio::task::spawn_blocking(move || hash.verify(&password));
+            let Ok(is_right) = verification.await else {
                 return false;
             };
-            let mut state = self.state();
-            state.check_time = began.elapsed();
+
+            let mut state = self.state.lock();
+            state.check_time = hash_started.elapsed();
             if is_right {
                 state.right.insert(digests.password);
-                state.right_from.insert(digests.from_address);
+                state.right_from_address.insert(digests.from_address);
                 return true;
             }
         }
-        let pause = {
-            let state = self.state();
-            let least = state.is_guessing(&digests).then_some(GUESS_PAUSE);
-            (state.check_time * REFUSAL_FACTOR).max(least.unwrap_or_default())
-        };
-        tokio::time::sleep_until(started + pause).await;
-        self.state().wrong.insert(digests.password);
+
+        let refusal_time = self.state.lock().refusal_time(&digests);
+        tokio::time::sleep_until(started + refusal_time).await;
+        self.state.lock().wrong.insert(digests.password);
         false
     }
 
-    /// The hash of a new password.
+    /// Hashes a new password with a random salt. A slow algorithm runs on another thread.
     pub async fn hash(algorithm: Algorithm, password: Vec<u8>) -> PasswordHash {
-        let hash = move || PasswordHash::new(algorithm, rand::random(), &password);
-        match algorithm {
-            Algorithm::Argon2id => tokio::task::spawn_blocking(hash)
+        let compute = move || PasswordHash::new(algorithm, rand::random(), &password);
+        if algorithm == Algorithm::Argon2id {
+            tokio::task::spawn_blocking(compute)
                 .await
-                .expect("hashing a password cannot fail"),
-            _ => hash(),
+                .expect("hashing a password cannot fail")
+        } else {
+            compute()
         }
     }
 }
@@ -401,7 +455,7 @@ mod tests {
             guess(&passwords, &hash, 0..200).await;
             assert!(!passwords.is_known(&attempt(Some(&hash), b"secret")));
             assert!(check(&passwords, Some(&hash), b"secret").await);
-            assert!(passwords.state().wrong.all.len() <= 3);
+            assert!(passwords.state.lock().wrong.all.len() <= 3);
             let mut elsewhere = attempt(Some(&hash), b"secret");
             elsewhere.peer = Ipv4Addr::new(192, 0, 2, 1).into();
             assert!(passwords.is_known(&elsewhere));
@@ -416,27 +470,27 @@ mod tests {
         for number in 0..users {
             let mut digest = Digest::default();
             digest[..size_of::<usize>()].copy_from_slice(&number.to_le_bytes());
-            passwords.state().right.insert(digest);
+            passwords.state.lock().right.insert(digest);
         }
-        assert_eq!(passwords.state().right.all.len(), users);
+        assert_eq!(passwords.state.lock().right.all.len(), users);
     }
 
     #[test]
     fn what_is_kept_in_memory_is_bounded() {
         let passwords = Passwords::default();
-        let mut state = passwords.state();
+        let mut state = passwords.state.lock();
         for number in 0..REMEMBERED_MAX + 10 {
             let mut attempt = attempt(None, b"");
             attempt.user = number.to_string();
             let digests = passwords.digests(&attempt);
             state.wrong.insert(digests.password);
-            state.enter(&digests);
+            state.enter_line(&digests);
         }
         state.swept_at -= 2 * GUESSES_KEPT;
         for line in state.lines.values_mut() {
             line.tried_at -= 2 * GUESSES_KEPT;
         }
-        state.enter(&passwords.digests(&attempt(None, b"")));
+        state.enter_line(&passwords.digests(&attempt(None, b"")));
         assert_eq!(
             (state.wrong.all.len(), state.lines.len()),
             (REMEMBERED_MAX, 1)

@@ -38,6 +38,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use rand::RngCore as _;
 use rand::rngs::StdRng;
 use rustc_hash::FxHashMap;
+use warren_cluster::GroupId;
 use warren_directory::direct_reply::{Registry, RegistryHandle, Reply, Token};
 use warren_directory::statistics::SessionTally;
 use warren_machines::auth::{BackendPair, Credentials, Principal, Rights};
@@ -61,6 +62,7 @@ pub use self::grants::{Asking, Purpose};
 use self::history::HistoryReads;
 pub use self::input::{FrameReader, InputLeft, Measured, Performed, read_frames};
 pub use self::io::{Framing, Payload, Upgrade};
+pub use self::leaders::Leaders;
 pub use self::ledger::Parcel;
 pub use self::life::{End, Phase};
 pub use self::limits::Limits;
@@ -68,7 +70,7 @@ pub use self::memory::Buffered;
 pub use self::opening::{Greeting, HandshakeError};
 use self::operation::{DONE, Operation, Progress, Step};
 pub use self::protocol::{Drive, Name, Offer, Protocol};
-pub use self::queues::{BatchSender, Leaders, OutputBacklog, Queues};
+pub use self::queues::{BatchSender, CrashImpact, OutputBacklog, Queues};
 pub use self::renewal::RenewalError;
 use self::replies::RepliesInTransit;
 pub use self::request::{Answer, Request};
@@ -96,6 +98,7 @@ pub mod hold;
 pub mod host;
 mod input;
 mod io;
+mod leaders;
 mod ledger;
 pub mod life;
 pub mod limits;
@@ -125,6 +128,9 @@ mod undecided;
 /// The capacity that a session's buffers keep between turns.
 const KEPT_SLOTS: usize = 64;
 
+/// The consumer id of a message that the client has fetched with a get. Consumers count from 1.
+const NO_CONSUMER: u32 = 0;
+
 /// Where and when a client has connected.
 #[derive(Clone, Copy, Debug)]
 pub struct Endpoints {
@@ -143,10 +149,12 @@ impl std::fmt::Display for Endpoints {
     }
 }
 
-/// What the sessions of a node know of each other.
+/// The state that the sessions of a node share with each other.
 #[derive(Clone, Default)]
 pub struct Neighbours {
+    /// The connections and channels of each virtual host and user.
     pub counts: Arc<ConnectionCounts>,
+    /// The channels that consume direct replies.
     pub replies: Arc<Registry>,
     pub publish_counts: Arc<catch_up::PublishCounts>,
 }
@@ -156,12 +164,11 @@ pub struct Neighbours {
 pub enum Effect {
     /// Propose a change to the metadata group, for this channel.
     Submit(ChannelId, Box<Change>),
-    /// Wait until all nodes route by what this node's catalog has. It is completed as a `Submit`
-    /// is.
+    /// Wait until all nodes route by what this node's catalog has. [`Completion::Submit`] follows.
     PutInForce(ChannelId),
     /// Tell these queues (by group id) that the session has ended. Nothing may be sent to them
     /// after that.
-    EndSession(Vec<u64>),
+    EndSession(Vec<GroupId>),
     /// Delete the session's exclusive queues.
     EndExclusive,
     /// Send a direct reply to its requester.
@@ -183,7 +190,7 @@ pub enum Effect {
     AskReply(ChannelId, Token),
 }
 
-/// One client's state, but for that of its protocol.
+/// The state of one client, except for what its protocol keeps.
 pub struct Session {
     limits: Arc<Limits>,
     id: SessionId,
@@ -198,7 +205,7 @@ pub struct Session {
     pending_connect: Option<Box<connect::PendingConnect>>,
     /// Why the shell has to end the relay, in [`Phase::Relayed`].
     pub relay_end: Option<String>,
-    /// Has no permissions before the login.
+    /// The user for whom the session acts. Before the login it has no permissions.
     principal: Arc<Principal>,
     /// The principal's name as logs, errors and listings show it. Nothing is looked up by it.
     user: UserName,
@@ -217,13 +224,13 @@ pub struct Session {
     operations: FxHashMap<ChannelId, Operation>,
     /// When the first [`Operation::FindRequester`] times out.
     requester_deadline_ms: Option<u64>,
-    /// What the protocol has not got yet: these events, then those of `arrived`.
+    /// The events that the protocol has not got yet. The deliveries in `arrived` follow them.
     events: VecDeque<Event>,
-    arrived: Option<events::Arrived>,
-    /// A reusable buffer.
+    arrived: Option<events::ArrivedEvents>,
+    /// A reusable buffer for what the queue clients report.
     notices: Vec<QueueNotice>,
     queues: Queues,
-    /// By their ids, which the session assigns.
+    /// The consumers by their ids, which the session assigns.
     consumers: FxHashMap<u32, Consumer>,
     effects: Vec<Effect>,
     /// Number of changes that were proposed to the metadata group and have no outcome yet.
@@ -250,7 +257,7 @@ pub struct Session {
     routes: Routes,
     /// Queues that this session knows are deleted, because it had a consumer on them. Routing skips
     /// them while the metadata still contain them.
-    ended_queues: Vec<u64>,
+    ended_queues: Vec<GroupId>,
     view: View,
     catalog: Option<Arc<Catalog>>,
     rng: StdRng,
@@ -275,6 +282,11 @@ impl Session {
         let mut queues = Queues::new(id);
         queues.speculates = true;
         queues.publish_counts = Arc::clone(&neighbours.publish_counts);
+        let without_permissions = Principal {
+            rights: Rights::Scopes(Default::default()),
+            ..Principal::broker()
+        };
+
         Self {
             deadline_ms: Some(now_ms + limits.handshake_timeout_ms),
             memory: memory::Memory::new(&limits),
@@ -287,10 +299,7 @@ impl Session {
             login: opening::Login::default(),
             pending_connect: None,
             relay_end: None,
-            principal: Arc::new(Principal {
-                rights: Rights::Scopes(Default::default()),
-                ..Principal::broker()
-            }),
+            principal: Arc::new(without_permissions),
             user: UserName::default(),
             renewal: None,
             vhost: VhostName::default(),
@@ -352,7 +361,7 @@ impl Session {
         self.now_ms
     }
 
-    /// The effects that the shell has to perform.
+    /// Removes and returns the effects that the shell has to perform.
     pub fn take_effects(&mut self) -> Vec<Effect> {
         std::mem::take(&mut self.effects)
     }
@@ -394,11 +403,11 @@ impl Session {
         }
     }
 
-    /// Adds to the cost of this turn.
+    /// Adds to the cost of this turn. A turn that has cost too much takes no further input, so that
+    /// the thread's other clients are served.
     pub fn add_work(&mut self, steps: usize) {
-        self.work = self
-            .work
-            .saturating_add(u32::try_from(steps).unwrap_or(u32::MAX));
+        let steps = u32::try_from(steps).unwrap_or(u32::MAX);
+        self.work = self.work.saturating_add(steps);
     }
 
     /// The cost of this turn so far.
@@ -429,31 +438,30 @@ impl Session {
         bytes
     }
 
-    /// Sends a basic.get, or else asks for the queue's counts. A durable queue may answer without a
-    /// write.
-    fn read(&mut self, queue: &Queue, channel: ChannelId, get: Option<Get>) {
-        match get {
-            _ if !queue.is_transient() => {
-                self.queues
-                    .client(queue.group)
-                    .read(channel, get, self.now_ms)
-            }
-            Some(get) => self.ask(queue.group, channel, RequestKind::Get, &Command::Get(get)),
-            None => self.ask(queue.group, channel, RequestKind::Stat, &Command::Stat),
+    /// Sends `get` to a queue, or asks for the queue's counts if it is `None`. A durable queue may
+    /// answer without a write.
+    fn read_queue(&mut self, queue: &Queue, channel: ChannelId, get: Option<Get>) {
+        let group = queue.group;
+        if !queue.is_transient() {
+            self.queues.client(group).read(channel, get, self.now_ms);
+        } else if let Some(get) = get {
+            self.ask_queue(group, channel, RequestKind::Get, &Command::Get(get));
+        } else {
+            self.ask_queue(group, channel, RequestKind::Stat, &Command::Stat);
         }
     }
 
     /// Sends a command that expects a reply to a queue. The reply is passed to `channel`.
-    pub(crate) fn ask(
+    pub(crate) fn ask_queue(
         &mut self,
-        group: u64,
+        group: GroupId,
         channel: ChannelId,
-        asked: RequestKind,
+        kind: RequestKind,
         command: &Command<'_>,
     ) {
         self.queues
             .client(group)
-            .ask(channel, asked, command, self.now_ms);
+            .ask(channel, kind, command, self.now_ms);
     }
 }
 

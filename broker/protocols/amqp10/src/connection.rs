@@ -8,8 +8,8 @@ use warren_machines::auth::{BackendKind, Identity, Mechanism};
 use warren_model::amqp10::{Value, Writer, convert};
 use warren_session::session::describe::Details;
 use warren_session::session::{
-    Buffered, End, Event, FrameReader, HandshakeError, Measured, Name, Performed, Phase, Protocol, Session,
-    read_frames,
+    Buffered, End, Event, FrameReader, HandshakeError, Measured, Name, Performed, Phase, Protocol,
+    Session, read_frames,
 };
 
 use crate::OFFER;

@@ -430,7 +430,7 @@ impl Connection {
             (Event::Copies(deliveries), _) => deliveries
                 .into_iter()
                 .for_each(|delivery| self.on_stored(delivery)),
-            (Event::Told(notice), _) => match Answer::from_bytes(&notice) {
+            (Event::MachineNotice(notice), _) => match Answer::from_bytes(&notice) {
                 Some(Answer::Forwarded(forwarded)) => self.on_forwarded(forwarded)?,
                 Some(answer) if answer == Status::Ousted.into() => return Err(taken_over()),
                 _ => {}

@@ -159,7 +159,7 @@ impl Protocol for Connection {
             Event::ConfirmsDue(_) => self.confirm(),
             Event::Answered(_, result) => self.on_answer(result.map(drop)),
             Event::Replied(_, number, reply) => self.on_reply(number, *reply),
-            Event::Told(turn) => self.on_turn(&turn),
+            Event::MachineNotice(turn) => self.on_turn(&turn),
             Event::Granted(_, consumer, _) => self.end_probe(consumer, None),
             Event::QueueGone(group) => self.leave_stream(group),
             Event::ConsumerEnded(_, consumer, ..) => self.on_consumer_ended(consumer),

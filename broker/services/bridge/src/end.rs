@@ -232,7 +232,7 @@ impl End {
     /// Waits until there may be new events, room or a failure.
     pub(crate) async fn changed(&self) {
         match &self.side {
-            Side::Local { client, .. } => client.turned().await,
+            Side::Local { client, .. } => client.next_turn().await,
             Side::Remote(remote) => remote.changed().await,
         }
     }

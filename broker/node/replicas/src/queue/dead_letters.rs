@@ -33,7 +33,7 @@ use warren_machines::metadata::arguments::DeadLetterStrategy;
 use warren_machines::metadata::{Catalog, Lease, Purpose, Queue, View};
 use warren_model::exchange::TURN_STEPS_MAX;
 use warren_proto::record::{BatchWriter, Command, Exit, NumberRange, Origin, SessionId};
-use warren_session::session::{Leaders, OutputBacklog, Queues};
+use warren_session::session::{CrashImpact, Leaders, OutputBacklog, Queues};
 
 use self::lanes::{Answer, Lanes};
 pub use self::outgoing::Revived;
@@ -285,21 +285,24 @@ impl DeadLetterPublisher {
         let mut notices = Vec::new();
         match event {
             SessionEvent::Events(events) => {
-                if let Some(client) = session.clients.known(events.group) {
+                if let Some(client) = session.clients.existing_client(events.group) {
                     client.apply(&events, now_ms, &mut notices);
                     client.finish(&events, now_ms, &mut notices);
                 }
                 session.on_notices(events.group, notices, now_ms);
             }
             SessionEvent::Leader { group, leader } => {
-                session.leaders.moved(group, leader);
-                if let Some(client) = session.clients.known(group) {
+                session.leaders.set_leader(group, leader);
+                if let Some(client) = session.clients.existing_client(group) {
                     client.rewind(now_ms);
                 }
             }
             SessionEvent::QueueGone { group } => session.target_deleted(group, now_ms),
             SessionEvent::QueueCrashed { group } => {
-                session.is_lost |= session.clients.crashed(group, &mut notices);
+                let impact = session.clients.on_crashed(group, &mut notices);
+                if impact == CrashImpact::SessionMustEnd {
+                    session.is_lost = true;
+                }
                 session.on_notices(group, notices, now_ms);
             }
             // The dead-letter session belongs to no user, so it ignores deletions of users and

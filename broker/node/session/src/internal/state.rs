@@ -4,6 +4,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use warren_directory::statistics::ClientGauges;
 use warren_machines::auth::Principal;
 use warren_machines::client::ChannelId;
@@ -15,12 +16,12 @@ use warren_model::types::{Table, peek_properties};
 use warren_proto::queue::LeaseHolder;
 use warren_proto::record::{Delivery, Outcome as Settlement, Publish};
 
-use super::{Outgoing, Queues, Received, unavailable};
+use super::{Forwarded, Outgoing, Queues, Received, unavailable};
 use crate::session::consume::Consume;
 use crate::session::deferred::OwnedPublish;
 use crate::session::describe::Details;
 use crate::session::limits::{ADMISSION_POLL_MS, LARGE_MESSAGE_BYTES};
-use crate::session::publish::Message;
+use crate::session::publish::{Message, Targets};
 use crate::session::replies::{no_reply_consumer, wants_reply};
 use crate::session::{
     Answer, Buffered, Confirm, End, Event, NackCause, Name, Parcel, Protocol, Reason, Refusal,
@@ -40,13 +41,13 @@ pub struct State {
     failure: Option<Refusal>,
     /// The owner has ended the session.
     is_closed: bool,
+    /// The result of the last request, until the owner takes it.
     reply: Option<Result<Reply, Refusal>>,
     /// Confirms that the owner has not taken: at most one for each publish that it still waits for.
     confirms: VecDeque<Confirm>,
-    /// The number of publishes so far, if they are forwarded ones.
-    forwarded: u64,
-    /// The consumer's id and the kind of its queue, if there is one.
-    consumer: Option<(u32, Kind)>,
+    /// The number of forwarded messages so far, which is the sequence number of the last one.
+    forwarded_count: u64,
+    consumer: Option<StartedConsumer>,
     /// Deliveries that the owner has not taken. They are not in the ledger yet.
     deliveries: VecDeque<Delivery>,
     /// Untaken deliveries that are in the ledger, because their consumer is cancelled. They precede
@@ -59,13 +60,23 @@ pub struct State {
     /// The last message, if it was not sent at once. No other can follow it.
     unsent: Option<Unsent>,
     /// The number of unroutable publishes that the owner has not taken.
-    unrouted: u64,
+    unrouted_count: u64,
 }
 
+/// The session's only consumer.
+#[derive(Clone, Copy)]
+struct StartedConsumer {
+    id: u32,
+    queue_kind: Kind,
+}
+
+/// A message that could not be sent at once.
 enum Unsent {
-    /// These two wait for the user's backend.
+    /// A publish that waits for the user's backend or the node's lease.
     Publish(Box<Outgoing>),
+    /// A write into the queue with this name that waits for the user's backend.
     Put(String, OwnedPublish),
+    /// The message was refused after its wait, and the owner has not been told.
     Refused(Refusal),
 }
 
@@ -97,11 +108,11 @@ impl Protocol for State {
 
     fn on_event(&mut self, event: Event) {
         match event {
-            Event::Opened(result) => match result.and_then(|()| self.session.open_channel(1, true))
-            {
+            Event::Opened(Ok(())) => match self.session.open_channel(1, true) {
                 Ok(channel) => self.channel = Some(channel),
                 Err(refusal) => self.fail(refusal),
             },
+            Event::Opened(Err(refusal)) => self.fail(refusal),
             Event::Answered(_, result) => self.reply = Some(result.map(Reply::Answer)),
             Event::ConfirmsDue(channel) => {
                 let mut confirms = Vec::new();
@@ -113,28 +124,16 @@ impl Protocol for State {
                 self.deliveries.push_back(delivery);
                 self.record_if_cancelling();
             }
-            Event::Deliver(_, got) => {
-                self.reply = self
-                    .record(got)
-                    .map(|got| Ok(Reply::Message(Box::new(got))))
+            // Any other message is the answer to a get.
+            Event::Deliver(_, parcel) => {
+                let received = self.record_in_ledger(parcel);
+                self.reply = received.map(|received| Ok(Reply::Message(Box::new(received))));
             }
-            Event::ConsumerEnded(.., error) => {
-                self.fail(
-                    error
-                        .unwrap_or_else(|| Refusal::new(Reason::NotFound, "the queue was deleted")),
-                );
+            Event::ConsumerEnded(.., Some(refusal)) => self.fail(refusal),
+            Event::ConsumerEnded(.., None) => {
+                self.fail(Refusal::new(Reason::NotFound, "the queue was deleted"));
             }
-            Event::Decided => {
-                let result = match self.unsent.take() {
-                    Some(Unsent::Publish(outgoing)) => self.send(&outgoing),
-                    Some(Unsent::Put(queue, message)) => self.put(&queue, message.as_publish()),
-                    Some(Unsent::Refused(refusal)) => Err(refusal),
-                    None => Ok(()),
-                };
-                if let Err(refusal) = result {
-                    self.unsent = Some(Unsent::Refused(refusal));
-                }
-            }
+            Event::Decided => self.retry_unsent(),
             Event::Close(refusal) => self.fail(refusal),
             Event::Ended => {
                 self.channel = None;
@@ -142,7 +141,7 @@ impl Protocol for State {
                 self.drop_deliveries();
                 self.fail(unavailable("the cluster does not answer in time"));
             }
-            // It has no login, no socket, no link credit and no transactions.
+            // An internal client has no login, no socket, no link credit and no transactions.
             _ => {}
         }
     }
@@ -155,15 +154,17 @@ impl Protocol for State {
         false
     }
 
-    /// No event reports freed memory or the end of an alarm.
+    /// An announced message polls for room, because no event reports freed memory or the end of an
+    /// alarm.
     fn poll_ms(&self) -> Option<u64> {
         self.is_announced.then_some(ADMISSION_POLL_MS)
     }
 
-    /// An announced message has begun. The owner counts its bytes.
+    /// An announced message counts as one unfinished byte, which keeps its reservation. The owner
+    /// counts its real bytes.
     fn buffered(&self) -> Buffered {
         Buffered {
-            unfinished: self.is_announced.into(),
+            unfinished: usize::from(self.is_announced),
             ..Buffered::default()
         }
     }
@@ -178,6 +179,7 @@ impl Protocol for State {
 }
 
 impl State {
+    /// Wraps a new session, which acts for `user` without a login.
     pub fn new(mut session: Session, user: Arc<Principal>) -> Self {
         session.act_for(user);
         Self {
@@ -187,7 +189,7 @@ impl State {
             is_closed: false,
             reply: None,
             confirms: VecDeque::new(),
-            forwarded: 0,
+            forwarded_count: 0,
             consumer: None,
             deliveries: VecDeque::new(),
             recorded: VecDeque::new(),
@@ -195,17 +197,22 @@ impl State {
             is_announced: false,
             unflushed_bytes: 0,
             unsent: None,
-            unrouted: 0,
+            unrouted_count: 0,
         }
     }
 
+    /// Fails if the broker has ended the session, or has refused the last message after a wait.
     pub fn check_failure(&self) -> Result<(), Refusal> {
-        match (&self.failure, &self.unsent) {
-            (Some(refusal), _) | (_, Some(Unsent::Refused(refusal))) => Err(refusal.clone()),
-            _ => Ok(()),
+        if let Some(refusal) = &self.failure {
+            return Err(refusal.clone());
         }
+        if let Some(Unsent::Refused(refusal)) = &self.unsent {
+            return Err(refusal.clone());
+        }
+        Ok(())
     }
 
+    /// The session's channel. Fails if the session has ended.
     fn channel(&self) -> Result<ChannelId, Refusal> {
         self.channel
             .ok_or_else(|| unavailable("the session has ended"))
@@ -213,25 +220,29 @@ impl State {
 
     /// Starts a request. [`State::take_reply`] returns its result.
     pub fn start(&mut self, request: Request<'_>) -> Result<(), Refusal> {
-        self.channel()
-            .map(|channel| self.session.request(channel, request))
+        let channel = self.channel()?;
+        self.session.request(channel, request);
+        Ok(())
     }
 
+    /// Takes the result of the last request, once it has arrived.
     pub fn take_reply(&mut self) -> Option<Result<Reply, Refusal>> {
         self.reply.take()
     }
 
-    /// Records the size of the next message to publish, and returns true, unless that was done. A
-    /// large one waits for a turn, which decides whether it has room.
-    pub(super) fn announce(&mut self, size: usize) -> bool {
-        if std::mem::replace(&mut self.is_announced, true) {
-            return false;
-        }
+    /// Whether the size of the next message was given to [`State::announce`].
+    pub(super) fn is_announced(&self) -> bool {
+        self.is_announced
+    }
+
+    /// Records the size of the next message to publish. A large one has no room before the next
+    /// flush, which decides whether the node admits it.
+    pub(super) fn announce(&mut self, size: usize) {
+        self.is_announced = true;
         self.session.expect_body(size as u64);
         if size as u64 > LARGE_MESSAGE_BYTES {
             self.unflushed_bytes = UNFLUSHED_BYTES_MAX;
         }
-        true
     }
 
     /// Whether the last message still waits, so that no other may be published.
@@ -247,113 +258,120 @@ impl State {
             && self.unflushed_bytes < UNFLUSHED_BYTES_MAX
     }
 
-    /// Publishes the message whose size was given to [`State::announce`]. If it is undecided,
-    /// there is no room meanwhile, and [`State::check_failure`] reports a refusal.
+    /// Publishes the message whose size was given to [`State::announce`]. If it has to wait for the
+    /// user's backend or the node's lease, there is no room meanwhile, and
+    /// [`State::check_failure`] reports a later refusal.
+    ///
+    /// # Panics
+    ///
+    /// If the last message still waits.
     pub fn publish(&mut self, outgoing: &Outgoing) -> Result<(), Refusal> {
         assert!(self.unsent.is_none(), "the owner has waited for room");
         self.is_announced = false;
         self.send(outgoing)
     }
 
+    /// Routes and sends a message, or keeps it in `unsent` if its checks are undecided.
     fn send(&mut self, outgoing: &Outgoing) -> Result<(), Refusal> {
         self.session.check_body_size(outgoing.body.len() as u64)?;
-        let (mut head, body) = match &outgoing.properties {
-            Some(properties) => {
-                let summary = peek_properties(properties).map_err(Invalid::from)?;
-                if wants_reply(&summary) {
-                    return Err(no_reply_consumer());
-                }
-                (
-                    Head::of_properties(properties.clone(), summary)?,
-                    outgoing.body.clone(),
-                )
-            }
-            None => {
-                let read = Incoming::read(&outgoing.body);
-                let read = read
-                    .map_err(|error| Refusal::new(Reason::PreconditionFailed, error.to_string()))?;
-                (read.head, read.body)
-            }
-        };
-        let mut address = (outgoing.exchange.as_str(), outgoing.routing_key.as_str());
-        if let Some(forwarded) = &outgoing.forwarded {
-            head.attributes.origin = forwarded.origin;
-            head.attributes.is_repeat = forwarded.is_repeat;
-            head.attributes.note.clone_from(&forwarded.note);
-            head.user_id = None;
-            if let Some(queue) = &forwarded.queue {
-                address = ("", queue.as_str());
-                head.attributes.copies = None;
-            }
-        }
+        let (head, body) = read_content(outgoing)?;
         self.unflushed_bytes += head.properties.len() + body.len();
-        let exchange = address.0.into();
-        let routing_key = address.1.into();
-        let body = std::slice::from_ref(&body).into();
+
+        // A message for one queue is routed by the queue's name, but stored with its own address.
+        let forwarded = outgoing.forwarded.as_ref();
+        let (exchange, routing_key) = match forwarded.and_then(|forwarded| forwarded.queue.as_ref())
+        {
+            Some(queue) => ("", queue.as_str()),
+            None => (outgoing.exchange.as_str(), outgoing.routing_key.as_str()),
+        };
         let mut message = Message {
-            exchange,
-            routing_key,
+            exchange: exchange.into(),
+            routing_key: routing_key.into(),
             head,
-            body,
+            body: std::slice::from_ref(&body).into(),
             is_mandatory: true,
             is_settled: false,
         };
-        let Some(mut targets) = decided(self.session.route_on(self.channel()?, &message))? else {
+        let channel = self.channel()?;
+        let Some(mut targets) = decided(self.session.route_for_channel(channel, &message))? else {
             self.unsent = Some(Unsent::Publish(Box::new(outgoing.clone())));
             return Ok(());
         };
-        if let Some(forwarded) = &outgoing.forwarded {
-            self.forwarded += 1;
-            let misses = self.session.misses.get_or_insert_default();
-            match &forwarded.queues {
-                Queues::All => {}
-                Queues::Except(full) => {
-                    let (missed, others): (Vec<u64>, _) = targets
-                        .groups
-                        .iter()
-                        .partition(|group| full.contains(group));
-                    misses.extend(
-                        missed
-                            .into_iter()
-                            .map(|group| (self.forwarded, NackCause::Full(group))),
-                    );
-                    targets.groups = others.into();
-                }
-                Queues::Only(group) => {
-                    targets.groups = [*group].into();
-                    targets.requesters = Vec::new();
-                    targets.is_unknown = false;
-                    self.session.drop_deleted(&mut targets);
-                }
-            }
-        }
         message.exchange = outgoing.exchange.as_str().into();
         message.routing_key = outgoing.routing_key.as_str().into();
-        let is_routed = self.session.send(self.channel()?, &message, &targets, None);
-        let is_retry = outgoing
-            .forwarded
-            .as_ref()
-            .is_some_and(|it| matches!(it.queues, Queues::Only(_)));
-        self.unrouted += u64::from(!is_routed && !is_retry);
+
+        if let Some(forwarded) = forwarded {
+            self.forwarded_count += 1;
+            self.restrict_targets(&forwarded.queues, &mut targets);
+        }
+        let is_routed = self.session.send_routed(channel, &message, &targets, None);
+        let is_retry =
+            forwarded.is_some_and(|forwarded| matches!(forwarded.queues, Queues::Only(_)));
+        if !is_routed && !is_retry {
+            self.unrouted_count += 1;
+        }
         Ok(())
     }
 
-    /// Whether a publish had no queue. Each is reported once.
-    pub fn take_unrouted(&mut self) -> bool {
-        self.unrouted
-            .checked_sub(1)
-            .map(|rest| self.unrouted = rest)
-            .is_some()
+    /// Limits the targets of the latest forwarded message to `queues`. A queue that is left out as
+    /// full is reported as a miss.
+    fn restrict_targets(&mut self, queues: &Queues, targets: &mut Targets) {
+        // From the first forwarded message on, the session records refusals instead of nacking.
+        let misses = self.session.misses.get_or_insert_default();
+        match queues {
+            Queues::All => {}
+            Queues::Except(full) => {
+                let mut remaining = Vec::new();
+                for &group in targets.groups.iter() {
+                    if full.contains(&group) {
+                        misses.push_back((self.forwarded_count, NackCause::Full(group)));
+                    } else {
+                        remaining.push(group);
+                    }
+                }
+                targets.groups = remaining.into();
+            }
+            Queues::Only(group) => {
+                targets.groups = [*group].into();
+                targets.requesters = Vec::new();
+                targets.is_unknown = false;
+                self.session.drop_deleted_queues(targets);
+            }
+        }
     }
 
-    /// What has become of the last message; `None` while it is undecided.
-    pub(super) fn take_sent(&mut self) -> Option<Result<(), Refusal>> {
-        match self
-            .unsent
-            .take_if(|unsent| matches!(unsent, Unsent::Refused(_)))
-        {
+    /// Tries again to send the message that has waited, now that its checks are decided.
+    fn retry_unsent(&mut self) {
+        let result = match self.unsent.take() {
+            Some(Unsent::Publish(outgoing)) => self.send(&outgoing),
+            Some(Unsent::Put(queue, message)) => self.put(&queue, message.as_publish()),
+            Some(Unsent::Refused(refusal)) => Err(refusal),
+            None => Ok(()),
+        };
+        if let Err(refusal) = result {
+            self.unsent = Some(Unsent::Refused(refusal));
+        }
+    }
+
+    /// Whether a publish had no queue. Each such publish is reported once.
+    pub fn take_unrouted(&mut self) -> bool {
+        if self.unrouted_count == 0 {
+            return false;
+        }
+        self.unrouted_count -= 1;
+        true
+    }
+
+    /// Whether the last message was sent or refused; `None` while it still waits. A refusal is
+    /// reported once.
+    pub(super) fn take_send_result(&mut self) -> Option<Result<(), Refusal>> {
+        match self.unsent.take() {
+            None => Some(Ok(())),
             Some(Unsent::Refused(refusal)) => Some(Err(refusal)),
-            _ => self.unsent.is_none().then_some(Ok(())),
+            Some(waiting) => {
+                self.unsent = Some(waiting);
+                None
+            }
         }
     }
 
@@ -361,7 +379,8 @@ impl State {
     pub(super) fn put(&mut self, queue: &str, message: Publish<'_>) -> Result<(), Refusal> {
         self.is_announced = false;
         self.unflushed_bytes += message.payload_len();
-        if decided(self.session.put(self.channel()?, queue, message))?.is_none() {
+        let result = self.session.put(self.channel()?, queue, message);
+        if decided(result)?.is_none() {
             self.unsent = Some(Unsent::Put(queue.to_owned(), OwnedPublish::of(&message)));
         }
         Ok(())
@@ -374,11 +393,13 @@ impl State {
         self.session.misses.as_mut()?.pop_front()
     }
 
+    /// Takes the oldest confirm that has arrived.
     pub fn take_confirm(&mut self) -> Option<Confirm> {
         self.confirms.pop_front()
     }
 
-    /// Starts the consumer, and returns its queue.
+    /// Starts the consumer, and returns its queue. `options` are its prefetch limit and its
+    /// arguments; `is_mover` and `holder` are as in [`Consume`].
     pub fn consume(
         &mut self,
         queue: &str,
@@ -387,76 +408,93 @@ impl State {
         is_mover: bool,
         holder: Option<LeaseHolder>,
     ) -> Result<Arc<Queue>, Refusal> {
+        let (prefetch, arguments) = options;
         let consume = Consume {
-            prefetch: options.0,
+            prefetch,
             is_mover,
-            arguments: options.1,
+            arguments,
             holder,
             ..Consume::default()
         };
         let id = self.session.consume(self.channel()?, queue, tag, consume)?;
-        let queue = Arc::clone(
-            self.session
-                .catalog()
-                .expect_queue(self.session.vhost(), queue)?,
-        );
-        self.consumer = Some((id, queue.kind));
+
+        let catalog = self.session.catalog();
+        let source = catalog.expect_queue(self.session.vhost(), queue)?;
+        self.consumer = Some(StartedConsumer {
+            id,
+            queue_kind: source.kind,
+        });
         self.is_cancelling = false;
-        Ok(queue)
+        Ok(Arc::clone(source))
     }
 
     /// Ends the consumer. The deliveries that have arrived can still be taken and settled.
     pub fn cancel(&mut self) -> Result<(), Refusal> {
         self.is_cancelling = true;
         self.record_if_cancelling();
-        self.start(Request::Cancel(self.consumer.map_or(0, |(id, _)| id)))
+        // No consumer has the id 0, so without one the request succeeds at once.
+        let id = self.consumer.map_or(0, |consumer| consumer.id);
+        self.start(Request::Cancel(id))
     }
 
-    /// The ledger only takes the deliveries of a consumer that exists.
+    /// While the consumer is being cancelled, enters its waiting deliveries into the ledger at
+    /// once: the ledger only takes the deliveries of a consumer that exists.
     fn record_if_cancelling(&mut self) {
-        while self.is_cancelling
-            && let Some(received) = self.record_next()
-        {
+        if !self.is_cancelling {
+            return;
+        }
+        while let Some(received) = self.record_next() {
             self.recorded.push_back(received);
         }
     }
 
+    /// Takes the consumer's oldest delivery that has arrived.
     pub fn take_delivery(&mut self) -> Option<Received> {
         self.recorded.pop_front().or_else(|| self.record_next())
     }
 
+    /// Enters the oldest waiting delivery into the ledger, and returns it. Skips those that the
+    /// ledger does not take.
     fn record_next(&mut self) -> Option<Received> {
-        loop {
-            let delivery = self.deliveries.pop_front()?;
+        while let Some(delivery) = self.deliveries.pop_front() {
             self.session.count_untaken(0, delivery.payload.len());
-            if let Some(received) = self.record(Parcel::Delivery(delivery)) {
+            if let Some(received) = self.record_in_ledger(Parcel::Delivery(delivery)) {
                 return Some(received);
             }
         }
+        None
     }
 
-    fn record(&mut self, parcel: Parcel) -> Option<Received> {
-        let (delivery, message_count, kind) = match &parcel {
-            Parcel::Delivery(delivery) => (delivery.clone(), 0, self.consumer?.1),
+    /// Enters a message into the channel's ledger, which assigns its delivery tag. `None` if its
+    /// consumer or the channel has ended, or the message is unreadable.
+    fn record_in_ledger(&mut self, parcel: Parcel) -> Option<Received> {
+        let mut received = match &parcel {
+            Parcel::Delivery(delivery) => Received {
+                delivery_tag: 0,
+                message_count: 0,
+                delivery: delivery.clone(),
+                kind: self.consumer?.queue_kind,
+            },
             Parcel::Got {
                 delivery,
                 ready,
                 kind,
                 ..
-            } => (delivery.clone(), *ready, *kind),
+            } => Received {
+                delivery_tag: 0,
+                message_count: *ready,
+                delivery: delivery.clone(),
+                kind: *kind,
+            },
             Parcel::Reply(_) => return None,
         };
-        let delivery_tag = self
+        received.delivery_tag = self
             .session
             .deliver(self.channel?, parcel, |_, _, tag, _| tag)?;
-        Some(Received {
-            delivery_tag,
-            message_count,
-            delivery,
-            kind,
-        })
+        Some(received)
     }
 
+    /// Settles deliveries without waiting for their queue.
     pub fn settle(&mut self, tags: Tags, outcome: Settlement) -> Result<(), Refusal> {
         self.session.settle(self.channel()?, tags, outcome, None)
     }
@@ -476,6 +514,7 @@ impl State {
         self.session.end(End::HangUp);
     }
 
+    /// Closes the session with an error for the owner, unless it is closed already.
     fn fail(&mut self, refusal: Refusal) {
         if !self.is_closed {
             self.failure = Some(refusal);
@@ -483,15 +522,51 @@ impl State {
         }
     }
 
+    /// Forgets the deliveries that the owner has not taken.
     fn drop_deliveries(&mut self) {
-        self.session.count_untaken(
-            0,
-            self.deliveries
-                .drain(..)
-                .map(|delivery| delivery.payload.len())
-                .sum(),
-        );
+        let bytes = self
+            .deliveries
+            .iter()
+            .map(|delivery| delivery.payload.len())
+            .sum();
+        self.session.count_untaken(0, bytes);
+        self.deliveries.clear();
         self.recorded.clear();
+    }
+}
+
+/// Decodes the head of a message to publish, and returns it with the body.
+fn read_content(outgoing: &Outgoing) -> Result<(Head, Bytes), Refusal> {
+    let (mut head, body) = match &outgoing.properties {
+        Some(properties) => {
+            let summary = peek_properties(properties).map_err(Invalid::from)?;
+            if wants_reply(&summary) {
+                return Err(no_reply_consumer());
+            }
+            let head = Head::of_properties(properties.clone(), summary)?;
+            (head, outgoing.body.clone())
+        }
+        None => {
+            let amqp10 = Incoming::read(&outgoing.body)
+                .map_err(|error| Refusal::new(Reason::PreconditionFailed, error.to_string()))?;
+            (amqp10.head, amqp10.body)
+        }
+    };
+    if let Some(forwarded) = &outgoing.forwarded {
+        mark_forwarded(&mut head, forwarded);
+    }
+    Ok((head, body))
+}
+
+/// Adds to a message's head what a bridge says of it. Its user id is no longer checked, and a
+/// message for one queue is not routed by its headers CC and BCC.
+fn mark_forwarded(head: &mut Head, forwarded: &Forwarded) {
+    head.attributes.origin = forwarded.origin;
+    head.attributes.is_repeat = forwarded.is_repeat;
+    head.attributes.note.clone_from(&forwarded.note);
+    head.user_id = None;
+    if forwarded.queue.is_some() {
+        head.attributes.copies = None;
     }
 }
 
@@ -598,7 +673,7 @@ mod tests {
             let channel = state.channel.expect("it is open");
             state
                 .session
-                .ask(GROUP, channel, RequestKind::Purge, &Command::Purge);
+                .ask_queue(GROUP, channel, RequestKind::Purge, &Command::Purge);
             state.close();
             state.end_turn(&mut Discard);
             assert!(!state.session.is_over() && state.session.take_effects().is_empty());
@@ -648,7 +723,11 @@ mod tests {
                 ..Outgoing::default()
             };
             assert_eq!(
-                (state.publish(&message), state.has_room(), state.take_sent()),
+                (
+                    state.publish(&message),
+                    state.has_room(),
+                    state.take_send_result()
+                ),
                 (Ok(()), false, None)
             );
             answer(&mut state, &given);

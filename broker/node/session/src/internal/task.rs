@@ -8,9 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
+use futures_util::future::LocalBoxFuture;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::Notify;
 use tokio::sync::mpsc::{self, UnboundedReceiver};
+use tokio::time::sleep;
 use warren_directory::contain::contain;
 use warren_directory::directory::SessionEvent;
 use warren_machines::auth::Principal;
@@ -18,17 +20,83 @@ use warren_machines::auth::Principal;
 use super::state::State;
 use super::unavailable;
 use crate::session::host::{Host, Shared};
-use crate::session::{Drive as _, Endpoints, Refusal, Session};
+use crate::session::{Completion, Drive as _, Endpoints, Refusal, Session};
 
 /// Maximum number of events in one turn.
 const TURN_EVENTS_MAX: usize = 64;
 
 /// What the owner and its task share.
 pub(super) struct Handle {
-    /// The state is `None` after a panic, which may have left it half-changed.
-    parts: RefCell<(Option<State>, Host)>,
+    parts: RefCell<SessionParts>,
     pub(super) wake_task: Notify,
     pub(super) wake_owner: Notify,
+}
+
+/// An internal session with its connection to the node.
+struct SessionParts {
+    /// `None` after a panic, which may have left it half-changed.
+    state: Option<State>,
+    host: Host,
+}
+
+/// What the task keeps from one of its turns to the next.
+#[derive(Default)]
+struct TaskWork {
+    /// The events for the next turn.
+    events: Vec<SessionEvent>,
+    /// The result of an effect, for the next turn.
+    completion: Option<Completion>,
+    /// The effects in progress.
+    effects: FuturesUnordered<LocalBoxFuture<'static, Completion>>,
+    /// When the next tick is due, on the session's clock.
+    tick_ms: Option<u64>,
+}
+
+/// What the task does after a turn, unless something arrives first.
+enum NextStep {
+    TickIn(Duration),
+    Wait,
+    /// The session is over.
+    Stop,
+}
+
+impl TaskWork {
+    /// Gives the session what has arrived and a tick if one is due, and starts its effects.
+    fn run_turn(&mut self, state: &mut State, host: &mut Host) -> NextStep {
+        for event in self.events.drain(..) {
+            host.leaders.observe(&event);
+            state.act(|session| session.on_event(event));
+        }
+        if let Some(completion) = self.completion.take() {
+            state.act(|session| session.complete(completion));
+        }
+        let now_ms = state.session.now_ms();
+        if self.tick_ms.is_some_and(|due_ms| due_ms <= now_ms) {
+            self.tick_ms = None;
+            host.leaders.on_tick(now_ms);
+            state.act(Session::on_tick);
+        }
+
+        state.end_turn(&mut host.leaders);
+        self.effects.extend(host.perform(&mut state.session));
+        for group in host.leaders.end_turn() {
+            self.events.push(SessionEvent::QueueGone { group });
+        }
+        host.report(state);
+
+        // A tick that is scheduled is never put off, or a busy session would get none.
+        self.tick_ms = [self.tick_ms, state.next_tick_ms()]
+            .into_iter()
+            .flatten()
+            .min();
+        if state.session.is_over() {
+            return NextStep::Stop;
+        }
+        match self.tick_ms {
+            Some(due_ms) => NextStep::TickIn(Duration::from_millis(due_ms.saturating_sub(now_ms))),
+            None => NextStep::Wait,
+        }
+    }
 }
 
 impl Handle {
@@ -37,16 +105,17 @@ impl Handle {
         // The mailbox needs no bound of its own: credit bounds deliveries, and the unapplied
         // commands bound the rest.
         let (events_tx, events_rx) = mpsc::unbounded_channel();
-        // Statistics and the firehose name a client by two socket addresses, of which only this
-        // much exists.
+        // Statistics and the firehose name a client by two socket addresses. Of those, an internal
+        // client has only its peer's IP address.
         let endpoints = Endpoints {
             peer: SocketAddr::new(peer, 0),
             local: SocketAddr::new(Ipv4Addr::LOCALHOST.into(), 0),
             connected_at_ms: 0,
         };
         let host = Host::open(Arc::clone(shared), events_tx, endpoints);
+        let state = Some(State::new(host.session(), user));
         let handle = Rc::new(Self {
-            parts: RefCell::new((Some(State::new(host.session(), user)), host)),
+            parts: RefCell::new(SessionParts { state, host }),
             wake_task: Notify::new(),
             wake_owner: Notify::new(),
         });
@@ -59,64 +128,56 @@ impl Handle {
         self.turn(|state, _| act(state))
     }
 
+    /// Runs `act` as one turn, with the session and its host. Fails if the session panics, or has
+    /// panicked before.
     fn turn<T>(&self, act: impl FnOnce(&mut State, &mut Host) -> T) -> Result<T, Refusal> {
-        let (slot, host) = &mut *self.parts.borrow_mut();
-        if let Some(state) = slot {
-            let result = contain(|| {
-                state.begin(host.now_ms());
-                let result = act(state, host);
-                state.act(Session::end_turn);
-                result
-            });
-            match result {
-                Ok(result) => return Ok(result),
-                Err(panic) => tracing::error!(%panic, "an internal session has crashed"),
+        let crashed = || unavailable("the session has crashed");
+        let parts = &mut *self.parts.borrow_mut();
+        let Some(state) = &mut parts.state else {
+            return Err(crashed());
+        };
+        let host = &mut parts.host;
+
+        let outcome = contain(|| {
+            state.begin(host.now_ms());
+            let result = act(state, host);
+            state.act(Session::end_turn);
+            result
+        });
+        match outcome {
+            Ok(result) => Ok(result),
+            Err(panic) => {
+                tracing::error!(%panic, "an internal session has crashed");
+                host.on_crashed();
+                parts.state = None;
+                Err(crashed())
             }
-            host.on_crashed();
         }
-        *slot = None;
-        Err(unavailable("the session has crashed"))
     }
 
+    /// The task: runs a turn whenever an event or a completion arrives, the owner wakes it, or a
+    /// tick is due. Ends when the session is over or has crashed.
     async fn run(self: Rc<Self>, mut events_rx: UnboundedReceiver<SessionEvent>) {
-        let mut events = Vec::new();
-        let mut completed = None;
-        let mut effects = FuturesUnordered::new();
-        let mut tick_ms: Option<u64> = None;
+        let mut work = TaskWork::default();
         loop {
-            let turned = self.turn(|state, host| {
-                for event in events.drain(..) {
-                    host.leaders.observe(&event);
-                    state.act(|session| session.on_event(event));
-                }
-                if let Some(completion) = completed.take() {
-                    state.act(|session| session.complete(completion));
-                }
-                let now_ms = state.session.now_ms();
-                if tick_ms.take_if(|due_ms| *due_ms <= now_ms).is_some() {
-                    host.leaders.on_tick(now_ms);
-                    state.act(Session::on_tick);
-                }
-                state.end_turn(&mut host.leaders);
-                effects.extend(host.perform(&mut state.session));
-                let gone = host.leaders.end_turn().into_iter();
-                events.extend(gone.map(|group| SessionEvent::QueueGone { group }));
-                host.report(state);
-                tick_ms = tick_ms.into_iter().chain(state.next_tick_ms()).min();
-                (!state.session.is_over()).then(|| tick_ms.unwrap_or(0).saturating_sub(now_ms))
-            });
+            let next_step = self.turn(|state, host| work.run_turn(state, host));
             self.wake_owner.notify_one();
-            let Ok(Some(delay_ms)) = turned else { break };
-            if !events.is_empty() {
+            let tick_delay = match next_step {
+                Ok(NextStep::TickIn(delay)) => Some(delay),
+                Ok(NextStep::Wait) => None,
+                Ok(NextStep::Stop) | Err(_) => break,
+            };
+            if !work.events.is_empty() {
                 continue;
             }
+
             tokio::select! {
-                _ = events_rx.recv_many(&mut events, TURN_EVENTS_MAX) => {}
-                Some(completion) = effects.next() => completed = Some(completion),
+                _ = events_rx.recv_many(&mut work.events, TURN_EVENTS_MAX) => {}
+                Some(completion) = work.effects.next() => work.completion = Some(completion),
                 () = self.wake_task.notified() => {}
-                () = tokio::time::sleep(Duration::from_millis(delay_ms)), if tick_ms.is_some() => {}
+                () = sleep(tick_delay.unwrap_or_default()), if tick_delay.is_some() => {}
             }
         }
-        self.parts.borrow().1.close();
+        self.parts.borrow().host.close();
     }
 }

@@ -1,6 +1,5 @@
 //! Checks of the user's permissions.
 
-use super::review::Review;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
@@ -11,16 +10,17 @@ use warren_machines::metadata::{
 };
 use warren_model::exchange;
 
-use super::grants::Grants;
+use super::grants::{Decision, Grants};
 use super::life::Ending;
 use super::opening::printable;
+use super::review::Review;
 use super::{Reason, Refusal, Session, precondition};
 
 /// Maximum number of remembered successful checks.
 const GRANTED_MAX: usize = 12;
 
-/// What a protocol can have checked ahead of its use, or again. Requests and publishes make their
-/// own checks.
+/// A permission that a protocol has the session check: before the client uses it, or again later.
+/// Requests and publishes make their own checks.
 #[derive(Clone, Copy)]
 pub enum Need<'a> {
     Queue(Access, &'a str),
@@ -43,10 +43,10 @@ pub(super) struct Permissions {
     pub(super) is_current: bool,
     /// A local user's permissions for topic exchanges; `None`: every routing key is allowed.
     topics: Option<Arc<TopicPermissions>>,
-    /// What a client with an id has said of itself, and `topics` with that filled in if they depend
-    /// on it.
+    /// What a client with a client id, such as an MQTT client, has said of itself.
     pub(super) device: Option<Box<Device>>,
-    own_topics: Option<Box<TopicPermissions>>,
+    /// `topics` with the device's client id filled in; `None` unless they depend on it.
+    device_topics: Option<Box<TopicPermissions>>,
     /// Recent successful checks of queues and exchanges, to save matching regular expressions or
     /// scopes again.
     pub(super) granted: VecDeque<Question>,
@@ -70,53 +70,74 @@ impl Session {
         }
     }
 
-    /// Refuses unless the user is known to have this permission.
+    /// Refuses unless the user is known to have this permission. The reason is
+    /// [`Reason::Undecided`] while the user's backend is being asked.
     pub(super) fn allow(&mut self, mut question: Question<&str>) -> Result<(), Refusal> {
+        // Permissions call the default exchange by this name, as in RabbitMQ.
         if let Question::Exchange(_, name @ "") = &mut question {
             *name = "amq.default";
         }
-        if !std::mem::replace(&mut self.permissions.is_current, true) {
+        if !self.permissions.is_current {
+            self.permissions.is_current = true;
             self.read_permissions();
         }
-        if self
-            .permissions
-            .granted
+
+        let recent = &self.permissions.granted;
+        if recent
             .iter()
             .any(|granted| granted.map(String::as_str) == question)
         {
             return Ok(());
         }
-        let undecided =
-            || Refusal::new(Reason::Undecided, "the user's backend has not answered yet");
-        self.decide(question)
-            .ok_or_else(undecided)?
-            .map_err(|denial| self.refusal(question, &denial))?;
-        if matches!(question, Question::Queue(..) | Question::Exchange(..))
-            && !matches!(self.principal.rights, Rights::Remote(_))
-        {
-            let granted = &mut self.permissions.granted;
-            if granted.len() == GRANTED_MAX {
-                granted.pop_front();
+        match self.decide(question) {
+            Decision::Allowed => {
+                self.remember_granted(question);
+                Ok(())
             }
-            granted.push_back(question.map(ToString::to_string));
+            Decision::Denied(denial) => Err(self.refusal_for(question, &denial)),
+            Decision::Awaited => Err(Refusal::new(
+                Reason::Undecided,
+                "the user's backend has not answered yet",
+            )),
         }
-        Ok(())
     }
 
-    /// Refuses unless the user has at least one permission for a queue or exchange.
+    /// Remembers a successful check of a queue or exchange. A remote backend's answers expire, so
+    /// only [`Grants`] keeps those.
+    fn remember_granted(&mut self, question: Question<&str>) {
+        let is_about_resource = matches!(question, Question::Queue(..) | Question::Exchange(..));
+        if !is_about_resource || matches!(self.principal.rights, Rights::Remote(_)) {
+            return;
+        }
+        let granted = &mut self.permissions.granted;
+        if granted.len() == GRANTED_MAX {
+            granted.pop_front();
+        }
+        granted.push_back(question.map(ToString::to_string));
+    }
+
+    /// Refuses unless the user has at least one permission for a queue or exchange. `question_for`
+    /// makes the question for one kind of access.
     pub(super) fn allow_any<'a>(
         &mut self,
-        question: impl Fn(Access) -> Question<&'a str>,
+        question_for: impl Fn(Access) -> Question<&'a str>,
     ) -> Result<(), Refusal> {
-        let mut questions = [Access::Configure, Access::Write, Access::Read].map(&question);
-        // Refusals are not remembered, and would be asked for again each time.
-        questions.sort_by_key(|question| !self.permissions.grants.has(*question));
-        let is_refused =
-            |answer| matches!(answer, Some(Err(Denial::Refused(_) | Denial::Disclosed(_))));
-        let open = questions
-            .into_iter()
-            .find(|question| !is_refused(self.decide(*question)));
-        self.allow(open.unwrap_or_else(|| question(Access::Configure)))
+        // Questions with a grant come first: refusals are not remembered, so the backend would be
+        // asked for them again each time.
+        let mut questions = [Access::Configure, Access::Write, Access::Read].map(&question_for);
+        questions.sort_by_key(|question| !self.permissions.grants.has_grant(*question));
+
+        for question in questions {
+            let decision = self.decide(question);
+            if !matches!(
+                decision,
+                Decision::Denied(Denial::Refused(_) | Denial::Disclosed(_))
+            ) {
+                return self.allow(question);
+            }
+        }
+        // All three are refused. The client is told of the first.
+        self.allow(question_for(Access::Configure))
     }
 
     /// For topic exchanges: refuses unless the user may publish (or bind) with this routing key. To
@@ -127,11 +148,12 @@ impl Session {
         exchange: &str,
         routing_key: &str,
     ) -> Result<(), Refusal> {
-        let topics = self
-            .permissions
-            .own_topics
+        // Most keys are allowed without a look at the exchange's type.
+        let permissions = &self.permissions;
+        let topics = permissions
+            .device_topics
             .as_deref()
-            .or(self.permissions.topics.as_deref());
+            .or(permissions.topics.as_deref());
         let is_allowed = match &self.principal.rights {
             Rights::All | Rights::Local => {
                 topics.is_none_or(|topics| topics.allows(access, exchange, routing_key))
@@ -141,16 +163,15 @@ impl Session {
         if is_allowed {
             return Ok(());
         }
-        match self
-            .catalog
-            .get_or_insert_with(|| self.view.catalog())
+
+        let catalog = self.catalog.get_or_insert_with(|| self.view.catalog());
+        let is_topic_exchange = catalog
             .exchange(&self.vhost, exchange)
-        {
-            Some(known) if known.kind == exchange::Kind::Topic => {
-                self.allow(Question::Topic(access, exchange, routing_key))
-            }
-            _ => Ok(()),
+            .is_some_and(|exchange| exchange.kind == exchange::Kind::Topic);
+        if !is_topic_exchange {
+            return Ok(());
         }
+        self.allow(Question::Topic(access, exchange, routing_key))
     }
 
     /// Refuses unless the user may have the broker publish to this exchange later: with this key,
@@ -161,41 +182,47 @@ impl Session {
         key: Option<&str>,
     ) -> Result<(), Refusal> {
         let catalog = self.catalog();
-        let question = Question::Topic(Access::Write, exchange, key.unwrap_or("#"));
         // An exchange that does not exist yet may become a topic exchange.
-        if catalog
+        let has_other_type = catalog
             .exchange(&self.vhost, exchange)
-            .is_some_and(|it| it.kind != exchange::Kind::Topic)
-            || exchange.is_empty()
-        {
+            .is_some_and(|exchange| exchange.kind != exchange::Kind::Topic);
+        if has_other_type || exchange.is_empty() {
             return Ok(());
         }
-        match key.is_none()
+
+        let question = Question::Topic(Access::Write, exchange, key.unwrap_or("#"));
+        if key.is_none()
             && self
                 .principal
                 .has_key_limit(&catalog, &self.vhost, exchange)
         {
-            true => Err(self.refusal(question, &Denial::Refused(String::new()))),
-            false => self.allow(question),
+            return Err(self.refusal_for(question, &Denial::Refused(String::new())));
         }
+        self.allow(question)
     }
 
     /// Refuses a message whose `user_id` property names another user, unless the session's user has
     /// the tag `impersonator`.
     pub(super) fn allow_user_id(&mut self, user_id: &str) -> Result<(), Refusal> {
-        let is_own = self.principal.name == *user_id;
-        if is_own && self.principal.is_local() {
+        let is_same_name = self.principal.name == *user_id;
+        if is_same_name && self.principal.is_local() {
             return Ok(());
         }
+        // Another backend's user may only use a name that no local user has: consumers could not
+        // tell the two apart.
         let catalog = self.catalog();
-        // Consumers could not tell a namesake from the local user.
-        if is_own && catalog.user(user_id).is_none() {
+        if is_same_name && catalog.user(user_id).is_none() {
             return Ok(());
         }
         if self.principal.has_tag(&catalog, "impersonator") {
             return Ok(());
         }
-        let realm = if is_own { " of another backend" } else { "" };
+
+        let realm = if is_same_name {
+            " of another backend"
+        } else {
+            ""
+        };
         precondition(format!(
             "user_id property set to '{user_id}' but authenticated user was '{}'{realm}",
             self.user
@@ -225,71 +252,95 @@ impl Session {
         self.allow_topic(Access::Read, source, key)
     }
 
+    /// Reads a local user's permissions from the metadata. If they have changed, a review is due.
     pub(super) fn read_permissions(&mut self) {
         let Rights::Local = self.principal.rights else {
             return;
         };
         let catalog = self.catalog();
-        let known = &mut self.permissions;
-        let permission = catalog.permission(&self.principal.name, &self.vhost);
-        let topics = catalog.topic_permissions(&self.principal.name, &self.vhost);
-        if topics.map(Arc::as_ptr) != known.topics.as_ref().map(Arc::as_ptr) {
-            let own =
-                || topics?.of_client(&self.principal.name, &self.vhost, known.device.as_ref()?);
-            known.own_topics = own().map(Box::new);
-            known.topics = topics.cloned();
-            known.review.is_outdated = true;
+        let user = &self.principal.name;
+        let cached = &mut self.permissions;
+
+        // The metadata replace an entry when it changes, so comparing addresses is enough.
+        let topics = catalog.topic_permissions(user, &self.vhost);
+        if topics.map(Arc::as_ptr) != cached.topics.as_ref().map(Arc::as_ptr) {
+            cached.device_topics = match (topics, &cached.device) {
+                (Some(topics), Some(device)) => {
+                    topics.of_client(user, &self.vhost, device).map(Box::new)
+                }
+                _ => None,
+            };
+            cached.topics = topics.cloned();
+            cached.review.is_outdated = true;
         }
-        if permission.map(Arc::as_ptr) != known.permission.as_ref().map(Arc::as_ptr) {
-            known.granted.clear();
-            known.review.is_outdated |= known.permission.is_some();
-            known.permission = permission.cloned();
+
+        let permission = catalog.permission(user, &self.vhost);
+        if permission.map(Arc::as_ptr) != cached.permission.as_ref().map(Arc::as_ptr) {
+            cached.granted.clear();
+            if cached.permission.is_some() {
+                cached.review.is_outdated = true;
+            }
+            cached.permission = permission.cloned();
         }
     }
 
-    /// `None`: the backend is being asked.
-    fn decide(&mut self, question: Question<&str>) -> Option<Result<(), Denial>> {
-        if let (Rights::Scopes(scopes), Question::Topic(..)) = (&self.principal.rights, question) {
+    /// Decides whether the user has a permission: from the metadata, the token's scopes or the
+    /// backend's earlier answers. If none of them tells, the backend is asked.
+    fn decide(&mut self, question: Question<&str>) -> Decision {
+        if let Rights::Scopes(scopes) = &self.principal.rights
+            && let Question::Topic(..) = question
+        {
             let escapes = self
                 .permissions
                 .device
                 .as_ref()
                 .is_some_and(|device| device.escapes);
-            let Some(at) =
-                scopes.find(&self.vhost, question, escapes, self.permissions.topic_scope)
+            let likely_position = self.permissions.topic_scope;
+            let Some(position) = scopes.find(&self.vhost, question, escapes, likely_position)
             else {
-                return Some(Err(Denial::Refused(String::new())));
+                return Decision::refused();
             };
-            let likely = std::mem::replace(&mut self.permissions.topic_scope, at);
-            self.add_work(if at == likely { 0 } else { at });
-            return Some(Ok(()));
+            if position != likely_position {
+                // The search has tried all scopes before this one.
+                self.add_work(position);
+                self.permissions.topic_scope = position;
+            }
+            return Decision::Allowed;
         }
+
         let catalog = self.catalog.get_or_insert_with(|| self.view.catalog());
-        let decision = match (&self.permissions.own_topics, question) {
+        let is_allowed = match (&self.permissions.device_topics, question) {
             (Some(topics), Question::Topic(access, exchange, key)) => {
                 Some(topics.allows(access, exchange, key))
             }
             _ => self.principal.decide(catalog, &self.vhost, question),
         };
-        match decision {
-            Some(true) => Some(Ok(())),
-            Some(false) => Some(Err(Denial::Refused(String::new()))),
-            // Nobody would hear the backend's answer.
-            None if self.ending != Ending::No => None,
-            None => self.permissions.review.decide(question).or_else(|| {
-                self.permissions.grants.decide(
-                    question,
-                    (self.now_ms, self.limits.logins.grace_ms),
-                    &mut self.effects,
-                )
-            }),
+        match is_allowed {
+            Some(true) => Decision::Allowed,
+            Some(false) => Decision::refused(),
+            None => self.decide_by_backend(question),
         }
     }
 
-    /// Logs a backend's reason, and returns what the client is told.
+    /// Decides a question that only the user's backend can answer.
+    fn decide_by_backend(&mut self, question: Question<&str>) -> Decision {
+        if self.ending != Ending::No {
+            // The backend is not asked, because nobody would get its answer.
+            return Decision::Awaited;
+        }
+        if self.permissions.review.is_checking {
+            return self.permissions.review.decide(question);
+        }
+        let grace_ms = self.limits.logins.grace_ms;
+        self.permissions
+            .grants
+            .decide(question, self.now_ms, grace_ms, &mut self.effects)
+    }
+
+    /// Makes the refusal that the client gets for a denied permission, and logs a backend's reason.
     #[cold]
-    fn refusal(&self, question: Question<&str>, denial: &Denial) -> Refusal {
-        let (reason, what) = match question {
+    fn refusal_for(&self, question: Question<&str>, denial: &Denial) -> Refusal {
+        let (reason, access_to) = match question {
             Question::Vhost(_) => (Reason::NoVhostAccess, "access to".to_owned()),
             Question::Queue(access, name) => (
                 Reason::AccessRefused,
@@ -305,21 +356,22 @@ impl Session {
             ),
         };
         let mut text = format!(
-            "{what} vhost '{}' refused for user '{}'",
+            "{access_to} vhost '{}' refused for user '{}'",
             self.vhost, self.user
         );
+
         if let Rights::Remote(remote) = &self.principal.rights {
             let peer = self.endpoints.peer;
             let backend = remote.backend.name();
-            let why = printable(&format!("{text}: {denial}"));
-            tracing::warn!(%peer, backend, reason = %why, "a permission was refused");
+            let logged = printable(&format!("{text}: {denial}"));
+            tracing::warn!(%peer, backend, reason = %logged, "a permission was refused");
             match denial {
                 Denial::Refused(_) => {}
                 Denial::Disclosed(why) => {
-                    text += &format!(" by backend rabbit_auth_backend_{backend}: {why}")
+                    text += &format!(" by backend rabbit_auth_backend_{backend}: {why}");
                 }
                 Denial::Failed(_) => {
-                    text += &format!(", backend rabbit_auth_backend_{backend} returned an error")
+                    text += &format!(", backend rabbit_auth_backend_{backend} returned an error");
                 }
             }
         }

@@ -50,6 +50,51 @@ enum LargeMessage {
     },
 }
 
+impl LargeMessage {
+    /// The state after a turn that ends with `unfinished_bytes` in partly received messages.
+    /// `room_bytes` is what the connection may add to its publishes in flight; `None` means any
+    /// amount.
+    fn advance(self, unfinished_bytes: usize, room_bytes: Option<usize>, now_ms: u64) -> Self {
+        if unfinished_bytes == 0 {
+            return Self::None;
+        }
+        let admitted = |size| Self::Admitted {
+            size,
+            received: unfinished_bytes,
+            until_ms: now_ms + RESERVATION_MS,
+        };
+
+        match self {
+            Self::Waiting {
+                size,
+                since_ms,
+                check_ms,
+            } if now_ms >= check_ms => {
+                let has_room = room_bytes.is_none_or(|room_bytes| size <= room_bytes);
+                if has_room || now_ms >= since_ms + ADMISSION_WAIT_MS {
+                    return admitted(size);
+                }
+                Self::Waiting {
+                    size,
+                    since_ms,
+                    check_ms: now_ms + ADMISSION_POLL_MS,
+                }
+            }
+            Self::Admitted { size, received, .. } | Self::Stalled { size, received }
+                if unfinished_bytes >= received + RESERVATION_BYTES_MIN =>
+            {
+                admitted(size)
+            }
+            Self::Admitted {
+                size,
+                received,
+                until_ms,
+            } if now_ms >= until_ms => Self::Stalled { size, received },
+            unchanged => unchanged,
+        }
+    }
+}
+
 impl BackPressure {
     pub(super) fn new(node: NodeMemory) -> Self {
         Self {
@@ -73,65 +118,36 @@ impl BackPressure {
     /// Updates the connection's bytes in flight, and decides whether to pause it. Must be called at
     /// the end of each turn. `unfinished_bytes` are those of partly received messages.
     pub(super) fn update(&mut self, unapplied_bytes: usize, unfinished_bytes: usize, now_ms: u64) {
-        let before = std::mem::replace(&mut self.unapplied_bytes, unapplied_bytes);
-        if before == 0 || unapplied_bytes < before {
+        if self.unapplied_bytes == 0 || unapplied_bytes < self.unapplied_bytes {
             self.progress_ms = now_ms;
         }
-        // Stalled publishes, such as those to a queue without a majority, do not count as in
-        // flight: they must not slow down publishes to other queues.
-        let is_stalled = now_ms >= self.progress_ms + STALLED_MS;
-        let counted = if is_stalled { 0 } else { unapplied_bytes };
+        self.unapplied_bytes = unapplied_bytes;
+
         // Compute the share while this connection's previous reservation still counts as in flight.
         // Otherwise a client could keep its reservation forever, by announcing one large message
         // after the other.
         let share = self.in_flight.share();
-        let admitted = |size| LargeMessage::Admitted {
-            size,
-            received: unfinished_bytes,
-            until_ms: now_ms + RESERVATION_MS,
-        };
-        self.large_message = match self.large_message {
-            _ if unfinished_bytes == 0 => LargeMessage::None,
-            LargeMessage::Waiting {
-                size,
-                since_ms,
-                check_ms,
-            } if now_ms >= check_ms => {
-                if share.is_none_or(|share| unapplied_bytes + size <= share)
-                    || now_ms >= since_ms + ADMISSION_WAIT_MS
-                {
-                    admitted(size)
-                } else {
-                    let check_ms = now_ms + ADMISSION_POLL_MS;
-                    LargeMessage::Waiting {
-                        size,
-                        since_ms,
-                        check_ms,
-                    }
-                }
-            }
-            LargeMessage::Admitted { size, received, .. }
-            | LargeMessage::Stalled { size, received }
-                if unfinished_bytes >= received + RESERVATION_BYTES_MIN =>
-            {
-                admitted(size)
-            }
-            LargeMessage::Admitted {
-                size,
-                received,
-                until_ms,
-            } if now_ms >= until_ms => LargeMessage::Stalled { size, received },
-            unchanged => unchanged,
-        };
-        let (reserved, is_paused) = match self.large_message {
+        let room_bytes = share.map(|share| share.saturating_sub(unapplied_bytes));
+        self.large_message = self
+            .large_message
+            .advance(unfinished_bytes, room_bytes, now_ms);
+
+        self.is_paused = match self.large_message {
             LargeMessage::None | LargeMessage::Stalled { .. } => {
-                (0, share.is_some_and(|share| unapplied_bytes > share))
+                share.is_some_and(|share| unapplied_bytes > share)
             }
-            LargeMessage::Waiting { .. } => (0, true),
-            LargeMessage::Admitted { size, .. } => (size, false),
+            LargeMessage::Waiting { .. } => true,
+            LargeMessage::Admitted { .. } => false,
         };
-        self.in_flight.set(counted + reserved);
-        self.is_paused = is_paused;
+
+        // Stalled publishes, such as those to a queue without a majority, do not count as in
+        // flight: they must not slow down publishes to other queues.
+        let is_stalled = now_ms >= self.progress_ms + STALLED_MS;
+        let mut in_flight_bytes = if is_stalled { 0 } else { unapplied_bytes };
+        if let LargeMessage::Admitted { size, .. } = self.large_message {
+            in_flight_bytes += size;
+        }
+        self.in_flight.set(in_flight_bytes);
     }
 
     /// Whether the socket must not be read.

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use actix::ArbiterHandle;
 use tokio::sync::{Semaphore, mpsc};
+use warren_cluster::GroupId;
 
 /// How many counters of published batches the node has. Queues share them, by group id modulo this
 /// number.
@@ -43,28 +44,30 @@ impl Default for PublishCounts {
 }
 
 impl PublishCounts {
-    fn counter(&self, group: u64) -> &AtomicU64 {
-        &self.0[group as usize % COUNTERS].0
+    fn counter(&self, group: GroupId) -> &AtomicU64 {
+        let Counter(counter) = &self.0[group as usize % COUNTERS];
+        counter
     }
 
     /// Counts a batch of publishes for the queue. To be called after it was sent: a get that reads
     /// the old count will then reach the queue after the batch.
-    pub(crate) fn increment(&self, group: u64) {
+    pub(crate) fn increment(&self, group: GroupId) {
         self.counter(group).fetch_add(1, Ordering::Release);
     }
 
     /// The queue's publish counter. Changes when publishes are sent to the queue. May also change
     /// for other queues, which costs a needless second get.
-    pub(crate) fn count(&self, group: u64) -> u64 {
+    pub(crate) fn count(&self, group: GroupId) -> u64 {
         self.counter(group).load(Ordering::Acquire)
     }
 }
 
 /// Waits until all connections on these threads have read what their clients have sent so far.
 pub async fn all_connections_have_read(threads: Arc<[ArbiterHandle]>) {
-    let (polling, mut polled) = mpsc::channel::<()>(1);
+    // Nothing is ever sent: the channel closes when each thread's task has dropped its sender.
+    let (done_tx, mut done_rx) = mpsc::channel::<()>(1);
     for thread in threads.iter() {
-        let polling = polling.clone();
+        let done_tx = done_tx.clone();
         // A failed spawn can be ignored: a thread that has ended has no connections.
         thread.spawn(async move {
             for _ in 0..POLLS {
@@ -74,9 +77,9 @@ pub async fn all_connections_have_read(threads: Arc<[ArbiterHandle]>) {
             // task.
             let busy_turn = BUSY_TURN.with(Arc::clone);
             drop(busy_turn.acquire().await);
-            drop(polling);
+            drop(done_tx);
         });
     }
-    drop(polling);
-    polled.recv().await;
+    drop(done_tx);
+    done_rx.recv().await;
 }

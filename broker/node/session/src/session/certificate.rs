@@ -10,7 +10,6 @@ use x509_cert::der::{Any, Decode as _, Tag, Tagged as _};
 use x509_cert::ext::pkix::SubjectAltName;
 use x509_cert::ext::pkix::name::GeneralName;
 use x509_cert::name::Name;
-use x509_cert::time::Time;
 
 /// The object identifier of the commonName attribute (X.520).
 const COMMON_NAME: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.4.3");
@@ -37,29 +36,35 @@ impl Certificate {
     /// Decodes a certificate in DER; `None` if it is malformed.
     pub fn parse(der: &[u8]) -> Option<Self> {
         let certificate = x509_cert::Certificate::from_der(der).ok()?.tbs_certificate;
-        let attributes = certificate
-            .subject
-            .0
-            .iter()
-            .flat_map(|names| names.0.iter());
-        let names = attributes.filter(|attribute| attribute.oid == COMMON_NAME);
-        // Skipping an unreadable name could leave that of another user.
-        let names: Option<Vec<_>> = names.map(|attribute| text(&attribute.value)).collect();
-        // A malformed extension counts as missing.
-        let alternative = certificate.get::<SubjectAltName>().ok().flatten();
-        let alternative_names =
-            alternative.map(|(_, names)| names.0.iter().filter_map(alternative_name).collect());
+
+        // Skipping an unreadable common name could leave that of another user, so then none counts.
+        let attributes = certificate.subject.0.iter().flat_map(|set| set.0.iter());
+        let common_names: Option<Vec<String>> = attributes
+            .filter(|attribute| attribute.oid == COMMON_NAME)
+            .map(|attribute| decode_string(&attribute.value))
+            .collect();
+
+        let alternative_names = match certificate.get::<SubjectAltName>() {
+            Ok(Some((_is_critical, names))) => {
+                names.0.iter().filter_map(alternative_name).collect()
+            }
+            // A malformed extension counts as missing.
+            Ok(None) | Err(_) => Vec::new(),
+        };
+
+        let not_before = certificate.validity.not_before;
+        let not_after = certificate.validity.not_after;
         Some(Self {
-            subject: distinguished(&certificate.subject),
-            issuer: distinguished(&certificate.issuer),
+            subject: format_name(&certificate.subject),
+            issuer: format_name(&certificate.issuer),
             validity: format!(
                 "{} - {}",
-                moment(certificate.validity.not_before),
-                moment(certificate.validity.not_after)
+                not_before.to_date_time(),
+                not_after.to_date_time()
             ),
-            valid_until: certificate.validity.not_after.to_unix_duration().as_secs(),
-            common_name: names.unwrap_or_default().join(","),
-            alternative_names: alternative_names.unwrap_or_default(),
+            valid_until: not_after.to_unix_duration().as_secs(),
+            common_name: common_names.unwrap_or_default().join(","),
+            alternative_names,
         })
     }
 
@@ -69,17 +74,19 @@ impl Certificate {
             CertLogin::DistinguishedName => &self.subject,
             CertLogin::CommonName => &self.common_name,
             CertLogin::SubjectAlternativeName => {
-                let mut of_type = self
+                let (_, name) = self
                     .alternative_names
                     .iter()
-                    .filter(|(of, _)| *of == wanted.san_type);
-                &of_type.nth(wanted.san_index)?.1
+                    .filter(|(san_type, _)| *san_type == wanted.san_type)
+                    .nth(wanted.san_index)?;
+                name
             }
         };
-        Some(name.as_str()).filter(|name| !name.is_empty())
+        if name.is_empty() { None } else { Some(name) }
     }
 }
 
+/// The type and the text of a subject alternative name, if it can be a user name.
 fn alternative_name(name: &GeneralName) -> Option<(SanType, String)> {
     #[expect(
         clippy::wildcard_enum_match_arm,
@@ -91,54 +98,55 @@ fn alternative_name(name: &GeneralName) -> Option<(SanType, String)> {
         GeneralName::UniformResourceIdentifier(name) => {
             Some((SanType::Uri, name.as_str().to_owned()))
         }
-        GeneralName::IpAddress(bytes) => {
-            let bytes = bytes.as_bytes();
-            let four = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
-            let address = four
-                .or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from))
-                .ok()?;
+        GeneralName::IpAddress(octets) => {
+            let address = match <[u8; 4]>::try_from(octets.as_bytes()) {
+                Ok(v4) => IpAddr::from(v4),
+                Err(_) => IpAddr::from(<[u8; 16]>::try_from(octets.as_bytes()).ok()?),
+            };
             Some((SanType::Ip, address.to_string()))
         }
         _ => None,
     }
 }
 
-/// Formats a name as RabbitMQ does, because users are named after it.
-fn distinguished(name: &Name) -> String {
-    let parts = name
-        .0
-        .iter()
-        .rev()
-        .map(|set| set.0.iter().map(attribute).collect::<Vec<_>>().join("+"));
-    parts.collect::<Vec<_>>().join(",")
-}
-
-fn attribute(attribute: &AttributeTypeAndValue) -> String {
-    let value =
-        text(&attribute.value).and_then(|text| Any::new(Tag::Utf8String, text.into_bytes()).ok());
-    let value = value.unwrap_or_else(|| attribute.value.clone());
-    let plain = AttributeTypeAndValue {
-        oid: attribute.oid,
-        value,
+/// Formats a distinguished name as RabbitMQ does, because users are named after it.
+fn format_name(name: &Name) -> String {
+    let mut parts = Vec::new();
+    for set in name.0.iter().rev() {
+        let attributes: Vec<String> = set.0.iter().map(format_attribute).collect();
+        parts.push(attributes.join("+"));
     }
-    .to_string();
-    let plain = plain
-        .strip_prefix("EMAIL=")
-        .map(|address| format!("EMAILADDRESS={address}"))
-        .unwrap_or(plain);
-    plain
-        .bytes()
-        .map(|byte| {
-            if byte < b'~' {
-                char::from(byte).to_string()
-            } else {
-                format!("\\{byte:02X}")
-            }
-        })
-        .collect()
+    parts.join(",")
 }
 
-fn text(value: &Any) -> Option<String> {
+/// Formats one attribute of a distinguished name, such as `CN=orders`. Bytes from `~` on are
+/// escaped in hexadecimal.
+fn format_attribute(attribute: &AttributeTypeAndValue) -> String {
+    // The library formats only some types of string as text, so the value becomes UTF-8 first.
+    let as_utf8 = decode_string(&attribute.value)
+        .and_then(|text| Any::new(Tag::Utf8String, text.into_bytes()).ok());
+    let converted = AttributeTypeAndValue {
+        oid: attribute.oid,
+        value: as_utf8.unwrap_or_else(|| attribute.value.clone()),
+    };
+    let mut text = converted.to_string();
+    if let Some(address) = text.strip_prefix("EMAIL=") {
+        text = format!("EMAILADDRESS={address}");
+    }
+
+    let mut escaped = String::new();
+    for byte in text.bytes() {
+        if byte < b'~' {
+            escaped.push(char::from(byte));
+        } else {
+            escaped.push_str(&format!("\\{byte:02X}"));
+        }
+    }
+    escaped
+}
+
+/// Decodes an ASN.1 string; `None` if it is invalid, or of a type that is not supported.
+fn decode_string(value: &Any) -> Option<String> {
     let bytes = value.value();
     match value.tag() {
         Tag::Utf8String | Tag::PrintableString | Tag::Ia5String => {
@@ -146,18 +154,16 @@ fn text(value: &Any) -> Option<String> {
         }
         // In practice this is Latin-1.
         Tag::TeletexString => Some(bytes.iter().copied().map(char::from).collect()),
-        Tag::BmpString => bytes
-            .as_chunks()
-            .0
-            .iter()
-            .map(|pair| char::from_u32(u16::from_be_bytes(*pair).into()))
-            .collect(),
+        // Each character has two bytes, big-endian.
+        Tag::BmpString => {
+            let (pairs, _odd_byte) = bytes.as_chunks();
+            pairs
+                .iter()
+                .map(|pair| char::from_u32(u16::from_be_bytes(*pair).into()))
+                .collect()
+        }
         _ => None,
     }
-}
-
-fn moment(time: Time) -> String {
-    time.to_date_time().to_string()
 }
 
 #[cfg(test)]
@@ -169,7 +175,7 @@ mod tests {
     use openssl::x509::extension::SubjectAlternativeName;
     use openssl::x509::{X509, X509Name};
 
-    use super::{Any, CertLogin, CertName, Certificate, Tag, text};
+    use super::{Any, CertLogin, CertName, Certificate, Tag, decode_string};
 
     /// Makes and parses a certificate. It has version 1 if there are no alternative names.
     fn make(
@@ -270,7 +276,7 @@ mod tests {
             (Tag::TeletexString, b"_\xf6"),
         ] {
             assert_eq!(
-                text(&Any::new(tag, bytes).expect("it is short")).as_deref(),
+                decode_string(&Any::new(tag, bytes).expect("it is short")).as_deref(),
                 Some("_ö")
             );
         }

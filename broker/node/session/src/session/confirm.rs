@@ -29,6 +29,7 @@ pub enum Confirm {
     },
 }
 
+/// The state of one publish.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Slot {
     /// The publish still waits for the answers of this many queues.
@@ -88,7 +89,7 @@ impl Confirms {
     /// Adds a publish that is nacked at once, and returns its sequence number.
     pub(super) fn publish_refused(&mut self, cause: NackCause) -> u64 {
         let tag = self.publish(1);
-        self.refused(tag, cause);
+        self.on_refused(tag, cause);
         tag
     }
 
@@ -98,38 +99,43 @@ impl Confirms {
     }
 
     /// Records that one queue has confirmed the publish.
-    pub(super) fn confirmed(&mut self, tag: u64) {
-        self.answered(tag, true);
+    pub(super) fn on_confirmed(&mut self, tag: u64) {
+        if let Some(Slot::Waiting { is_held, .. }) = self.slot_mut(tag) {
+            *is_held = true;
+        }
+        self.count_answer(tag);
     }
 
     /// Records that one of the target queues has ended, and may not have received the publish.
-    pub(super) fn lost(&mut self, tag: u64) {
-        self.answered(tag, false);
+    pub(super) fn on_lost(&mut self, tag: u64) {
+        self.count_answer(tag);
     }
 
-    fn answered(&mut self, tag: u64, holds: bool) {
-        if let Some(slot) = Self::slot(&mut self.slots, self.lowest, tag)
-            && let Slot::Waiting { queues, is_held } = slot
-        {
-            *queues -= 1;
-            *is_held |= holds;
-            match (*queues, *is_held) {
-                (0, true) => {
-                    *slot = Slot::Acked;
-                    self.acked.push(tag);
-                }
-                (0, false) => {
-                    *slot = Slot::Done;
-                    self.refused.push((tag, NackCause::Deleted));
-                }
-                _ => {}
-            }
+    /// Counts one queue's answer for a publish. After the last one, the publish is acked if any
+    /// queue has it, and nacked otherwise.
+    fn count_answer(&mut self, tag: u64) {
+        let Some(slot) = self.slot_mut(tag) else {
+            return;
+        };
+        let Slot::Waiting { queues, is_held } = slot else {
+            return;
+        };
+        *queues -= 1;
+        if *queues > 0 {
+            return;
+        }
+        if *is_held {
+            *slot = Slot::Acked;
+            self.acked.push(tag);
+        } else {
+            *slot = Slot::Done;
+            self.refused.push((tag, NackCause::Deleted));
         }
     }
 
     /// Records that one queue has refused the publish. The answers of the others no longer matter.
-    pub(super) fn refused(&mut self, tag: u64, cause: NackCause) {
-        if let Some(slot) = Self::slot(&mut self.slots, self.lowest, tag)
+    pub(super) fn on_refused(&mut self, tag: u64, cause: NackCause) {
+        if let Some(slot) = self.slot_mut(tag)
             && matches!(slot, Slot::Waiting { .. })
         {
             *slot = Slot::Done;
@@ -157,34 +163,34 @@ impl Confirms {
     /// that an ack with `multiple` can cover their numbers.
     pub(super) fn drain(&mut self, out: &mut Vec<Confirm>) {
         self.refused.sort_unstable_by_key(|(tag, _)| *tag);
-        out.extend(
-            self.refused
-                .drain(..)
-                .map(|(tag, cause)| Confirm::Nack { tag, cause }),
-        );
-        let mut covered = None;
-        let mut count = 0;
+        for (tag, cause) in self.refused.drain(..) {
+            out.push(Confirm::Nack { tag, cause });
+        }
+
+        // One ack covers all publishes before the oldest one that still waits.
+        let mut last_acked = None;
+        let mut acked_count = 0;
         while let Some(slot) = self.slots.front()
             && !matches!(slot, Slot::Waiting { .. })
         {
             if *slot == Slot::Acked {
-                covered = Some(self.lowest);
-                count += 1;
+                last_acked = Some(self.lowest);
+                acked_count += 1;
             }
             self.slots.pop_front();
             self.lowest += 1;
         }
-        if let Some(tag) = covered {
-            out.push(Confirm::Ack {
-                tag,
-                multiple: count > 1,
-            });
+        if let Some(tag) = last_acked {
+            let multiple = acked_count > 1;
+            out.push(Confirm::Ack { tag, multiple });
         }
+
+        // Each publish behind that one needs an ack of its own.
         let mut acked = std::mem::take(&mut self.acked);
         acked.retain(|&tag| tag >= self.lowest);
         acked.sort_unstable();
         for tag in acked.drain(..) {
-            if let Some(slot) = Self::slot(&mut self.slots, self.lowest, tag) {
+            if let Some(slot) = self.slot_mut(tag) {
                 assert_eq!(
                     *slot,
                     Slot::Acked,
@@ -197,12 +203,14 @@ impl Confirms {
                 });
             }
         }
+        // The empty list keeps its capacity.
         self.acked = acked;
     }
 
-    fn slot(slots: &mut VecDeque<Slot>, lowest: u64, tag: u64) -> Option<&mut Slot> {
-        let at = usize::try_from(tag.checked_sub(lowest)?).ok()?;
-        slots.get_mut(at)
+    /// The slot of the publish with this sequence number, unless it was removed.
+    fn slot_mut(&mut self, tag: u64) -> Option<&mut Slot> {
+        let position = usize::try_from(tag.checked_sub(self.lowest)?).ok()?;
+        self.slots.get_mut(position)
     }
 }
 

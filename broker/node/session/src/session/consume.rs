@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use warren_cluster::GroupId;
 use warren_machines::auth::Question;
 use warren_machines::base::UNWRITTEN_BYTES_MAX;
 use warren_machines::client::{ChannelId, RequestKind};
@@ -18,7 +19,7 @@ use warren_proto::record::{Command, Outcome};
 use super::activity::ConsumerFacts;
 use super::io::SentDelivery;
 use super::limits::CONSUMER_BYTES;
-use super::operation::Asked;
+use super::operation::QueueRequest;
 pub use super::stream::StreamOptions;
 use super::topology::check_arguments;
 use super::undecided::{Retry, decided};
@@ -40,16 +41,26 @@ pub struct Consume {
     /// The consumer gets only what [`Session::grant`] allows, so nothing at first. Its `prefetch`
     /// must be 0.
     pub has_link_credit: bool,
-    /// See [`queue::Attach::is_mover`].
+    /// The consumer moves messages for an operator, and is not counted or listed: see
+    /// [`queue::Attach::is_mover`].
     pub is_mover: bool,
     pub arguments: Table,
-    /// See [`queue::Attach::expressions`].
+    /// The encoded filter expressions of an AMQP 1.0 link: see [`queue::Attach::expressions`].
     pub expressions: Bytes,
     /// Set for the consumer of a bridge.
     pub holder: Option<queue::LeaseHolder>,
-    /// For a consumer of a stream that gets [chunks](Session::deliver_chunk). Its `arguments` are
-    /// then only shown.
+    /// Set for a consumer of a stream that gets [chunks](Session::deliver_chunk). Its `arguments`
+    /// are then only shown in listings.
     pub chunks: Option<Box<StreamOptions>>,
+}
+
+/// What becomes of the unsettled deliveries of a consumer that the session ends.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Unsettled {
+    /// The client can still settle them, unless the consumer has link credit.
+    Keep,
+    /// The queue takes them back.
+    Requeue,
 }
 
 /// One consumer of a session.
@@ -59,7 +70,7 @@ pub(super) struct Consumer {
     /// The consumer tag.
     pub(super) tag: String,
     /// Group id of its queue.
-    pub(super) group: u64,
+    pub(super) group: GroupId,
     pub(super) kind: Kind,
     /// A message counts as acknowledged as soon as it is written to the client's socket.
     pub(super) no_ack: bool,
@@ -96,8 +107,8 @@ impl Consumer {
     fn must_report(&self) -> bool {
         let unreported = self.sent - self.reported;
         let is_unlimited = self.no_ack || self.prefetch == 0;
-        (is_unlimited && unreported >= REPORT_STEP)
-            || unreported * self.largest >= UNWRITTEN_BYTES_MAX / 4
+        let has_many_unreported = is_unlimited && unreported >= REPORT_STEP;
+        has_many_unreported || unreported * self.largest >= UNWRITTEN_BYTES_MAX / 4
     }
 }
 
@@ -113,51 +124,85 @@ impl Session {
         consume: Consume,
     ) -> Result<u32, Refusal> {
         let max = self.limits.consumers_max;
-        let Some(ledger) = self.ledgers.get(channel) else {
+        let Some(ledger) = self.ledgers.get_mut(channel) else {
             return precondition("the channel is closed");
         };
         if max > 0 && ledger.consumers.len() >= max {
             let text = format!("reached maximum ({max}) of consumers per channel");
             return Err(Refusal::new(Reason::ClientLimit, text));
         }
+
         let id = self.next_consumer;
         let group = self
             .catalog()
             .queue(&self.vhost, queue)
             .map(|queue| queue.group);
-        let progress = self.attach(channel, id, (queue, group), tag, consume)?;
+        let progress = self.attach(channel, id, queue, group, tag, consume)?;
+        // Ids wrap around, and skip 0, which stands for a get.
         self.next_consumer = id.wrapping_add(1).max(1);
         self.proceed(channel, Ok(progress));
         Ok(id)
     }
 
+    /// Asks the queue with this name to start the consumer `id`.
+    ///
+    /// `expected_group` is the group id that the queue had when the protocol chose the consumer's
+    /// settings. A queue that was declared anew since then counts as missing.
     pub(super) fn attach(
         &mut self,
         channel: ChannelId,
         id: u32,
-        (name, group): (&str, Option<u64>),
+        name: &str,
+        expected_group: Option<GroupId>,
         tag: &str,
         consume: Consume,
     ) -> Step {
-        let Some(queue) = decided(self.readable(name))? else {
+        let Some(queue) = decided(self.readable_queue(name))? else {
             check_arguments(&consume.arguments)?;
-            return Retry::Consume {
+            let retry = Retry::Consume {
                 id,
                 queue: name.into(),
-                group,
+                group: expected_group,
                 tag: tag.into(),
                 consume,
-            }
-            .wait();
+            };
+            return retry.wait();
         };
-        if group != Some(queue.group) {
+        if expected_group != Some(queue.group) {
             return Err(self.no_queue(name));
         }
+
+        let mut attach = self.attach_command(channel, id, &queue, tag, &consume)?;
+        let consumer = self.new_consumer(channel, &queue, &consume, &attach);
+
+        let ledger = self.ledgers.expect_mut(channel);
+        ledger.consumers.insert(id);
+        if consumer.is_limited() && ledger.prefetch.limit() > 0 {
+            attach.allowance = Some(ledger.prefetch.add_consumer(id, queue.group));
+        }
+        self.memory.consumers += consumer.bytes;
+        self.consumers.insert(id, consumer);
+
+        let command = Command::Attach(attach);
+        self.ask_queue(queue.group, channel, RequestKind::Attach(id), &command);
+        Operation::Queue(queue, QueueRequest::Attach(id)).wait()
+    }
+
+    /// Checks a new consumer's arguments, and makes the command that starts it in its queue.
+    fn attach_command(
+        &self,
+        channel: ChannelId,
+        id: u32,
+        queue: &Queue,
+        tag: &str,
+        consume: &Consume,
+    ) -> Result<queue::Attach, Refusal> {
         check_arguments(&consume.arguments)?;
-        let stream = StreamOptions::of(&queue, &consume)?;
-        let priority = integer(&queue, &consume, "x-priority")?.unwrap_or(0);
-        let timeout_ms = self.consumer_timeout_ms(&queue, &consume)?;
-        let mut attach = queue::Attach {
+        let stream = StreamOptions::for_consumer(queue, consume)?;
+        let priority = integer_argument(queue, consume, "x-priority")?.unwrap_or(0);
+        let timeout_ms = self.consumer_timeout_ms(queue, consume)?;
+
+        Ok(queue::Attach {
             consumer: id,
             channel: u32::from(channel.number),
             tag: tag.to_owned(),
@@ -174,69 +219,69 @@ impl Session {
             match_unfiltered: stream.match_unfiltered,
             chunk_bytes: stream.chunk_bytes,
             member: stream.member,
-            expressions: consume.expressions,
+            expressions: consume.expressions.clone(),
             upto: consume.has_link_credit.then_some(0),
             is_mover: consume.is_mover,
             holder: consume.holder,
             speculates: self.queues.speculates,
             ..queue::Attach::default()
-        };
+        })
+    }
+
+    /// The session's record of the consumer that `attach` starts.
+    fn new_consumer(
+        &self,
+        channel: ChannelId,
+        queue: &Queue,
+        consume: &Consume,
+        attach: &queue::Attach,
+    ) -> Consumer {
         // The tag, arguments and filters count twice per replica: in its state machine and in its
         // log.
-        let stored = tag.len()
-            + attach.filter.iter().map(String::len).sum::<usize>()
-            + attach.arguments.len()
-            + attach.expressions.len();
-        let parsed = attach.expressions.len() * filter::MEMORY_PER_BYTE;
-        let bytes = CONSUMER_BYTES + 2 * self.limits.group_size * stored + parsed;
-        let facts = (self.notes_activity() && !consume.is_mover).then(|| ConsumerFacts {
-            channel: channel.number,
-            tag: tag.to_owned(),
-            queue: queue.name.clone(),
-            no_ack: consume.no_ack,
-            exclusive: attach.exclusive,
-            prefetch: consume.prefetch,
-            arguments: Some((&consume.arguments).into()),
-        });
-        let consumer = Consumer {
-            facts: facts.map(Box::new),
+        let filter_bytes: usize = attach.filter.iter().map(String::len).sum();
+        let stored_bytes =
+            attach.tag.len() + filter_bytes + attach.arguments.len() + attach.expressions.len();
+        let parsed_bytes = attach.expressions.len() * filter::MEMORY_PER_BYTE;
+        let bytes = CONSUMER_BYTES + 2 * self.limits.group_size * stored_bytes + parsed_bytes;
+
+        let facts = if self.notes_activity() && !consume.is_mover {
+            Some(Box::new(ConsumerFacts {
+                channel: channel.number,
+                tag: attach.tag.clone(),
+                queue: queue.name.clone(),
+                no_ack: consume.no_ack,
+                exclusive: attach.exclusive,
+                prefetch: consume.prefetch,
+                arguments: Some((&consume.arguments).into()),
+            }))
+        } else {
+            None
+        };
+        Consumer {
             channel,
-            tag: tag.to_owned(),
+            tag: attach.tag.clone(),
             group: queue.group,
             kind: queue.kind,
             no_ack: consume.no_ack,
             is_link: consume.has_link_credit,
             prefetch: consume.prefetch,
-            timeout_ms,
+            timeout_ms: attach.timeout_ms,
             sent: 0,
             reported: 0,
             largest: 0,
             timed_out: 0,
             bytes,
-        };
-        let ledger = self.ledgers.requesting(channel);
-        ledger.consumers.insert(id);
-        if consumer.is_limited() && ledger.prefetch.limit() > 0 {
-            attach.allowance = Some(ledger.prefetch.add_consumer(id, queue.group));
+            facts,
         }
-        self.memory.consumers += bytes;
-        self.consumers.insert(id, consumer);
-        self.ask(
-            queue.group,
-            channel,
-            RequestKind::Attach(id),
-            &Command::Attach(attach),
-        );
-        Operation::Queue(queue, Asked::Attach(id)).wait()
     }
 
-    /// The ids of the consumers of one queue or of all, each with the group id of its queue.
-    pub(super) fn consumer_queues(&self, only: Option<u64>) -> BTreeMap<u32, u64> {
-        let all = self
-            .consumers
+    /// Maps the ids of consumers to the group ids of their queues: for the consumers of
+    /// `only_group`, or for all.
+    pub(super) fn consumer_queues(&self, only_group: Option<GroupId>) -> BTreeMap<u32, GroupId> {
+        self.consumers
             .iter()
-            .map(|(id, consumer)| (*id, consumer.group));
-        all.filter(|(_, group)| only.is_none_or(|only| only == *group))
+            .filter(|(_, consumer)| only_group.is_none_or(|group| consumer.group == group))
+            .map(|(id, consumer)| (*id, consumer.group))
             .collect()
     }
 
@@ -246,12 +291,13 @@ impl Session {
         let mut consumer = self.consumers.remove(&id)?;
         self.note_consumer_end(&mut consumer);
         self.memory.consumers -= consumer.bytes;
-        let ledger = self.ledgers.get(consumer.channel)?;
+        let ledger = self.ledgers.get_mut(consumer.channel)?;
         ledger.consumers.remove(&id);
         ledger.prefetch.remove(id);
         Some(consumer)
     }
 
+    /// Asks a consumer's queue to end it. The client may still settle its messages.
     pub(super) fn cancel(&mut self, consumer: u32) -> Step {
         let Some(&Consumer { channel, group, .. }) = self.consumers.get(&consumer) else {
             return DONE;
@@ -260,68 +306,63 @@ impl Session {
             consumer,
             requeue: false,
         });
-        self.ask(group, channel, RequestKind::Cancel(consumer), &cancel);
+        self.ask_queue(group, channel, RequestKind::Cancel(consumer), &cancel);
         Operation::Cancel(consumer).wait()
     }
 
-    /// Ends a consumer whose user may no longer read from its queue. One that is still starting
-    /// gets the refusal.
-    pub(super) fn end_consumer(&mut self, id: u32, refusal: Refusal, requeues: bool) {
-        let is_starting = match self
-            .consumers
-            .get(&id)
-            .and_then(|known| self.operations.get(&known.channel))
-        {
-            Some(Operation::Cancel(of)) if *of == id => return,
-            operation => {
-                matches!(operation, Some(Operation::Queue(_, Asked::Attach(of))) if *of == id)
-            }
-        };
-        let Some(consumer) = self.stop_consumer(id, is_starting || requeues) else {
+    /// Ends a consumer whose user may no longer read from its queue. If it is still starting, its
+    /// request is answered with the refusal.
+    pub(super) fn end_consumer(&mut self, id: u32, refusal: Refusal, unsettled: Unsettled) {
+        let Some(consumer) = self.consumers.get(&id) else {
             return;
         };
-        match is_starting {
-            true => self.resume(consumer.channel, |_, _| Err(refusal)),
-            false => self.events.push_back(Event::ConsumerEnded(
-                consumer.channel,
-                id,
-                consumer.tag,
-                Some(refusal),
-            )),
+        let is_starting = match self.operations.get(&consumer.channel) {
+            // The client is ending the consumer already.
+            Some(Operation::Cancel(cancelled)) if *cancelled == id => return,
+            Some(Operation::Queue(_, QueueRequest::Attach(starting))) => *starting == id,
+            _ => false,
+        };
+
+        let unsettled = if is_starting {
+            Unsettled::Requeue
+        } else {
+            unsettled
+        };
+        let Some(consumer) = self.stop_consumer(id, unsettled) else {
+            return;
+        };
+        if is_starting {
+            self.resume(consumer.channel, |_, _| Err(refusal));
+        } else {
+            let event = Event::ConsumerEnded(consumer.channel, id, consumer.tag, Some(refusal));
+            self.events.push_back(event);
         }
     }
 
-    /// Removes a consumer and tells its queue, without waiting. With `requeue`, and for a link, the
-    /// queue takes back all that the consumer holds.
-    pub(super) fn stop_consumer(&mut self, id: u32, requeue: bool) -> Option<Consumer> {
+    /// Removes a consumer and tells its queue, without waiting for the reply.
+    pub(super) fn stop_consumer(&mut self, id: u32, unsettled: Unsettled) -> Option<Consumer> {
         let consumer = self.remove_consumer(id)?;
         self.ack_unwritten(id, &consumer);
         let cancel = Command::Cancel(queue::Cancel {
             consumer: id,
-            requeue: requeue || consumer.is_link,
+            requeue: unsettled == Unsettled::Requeue || consumer.is_link,
         });
-        if let Some(queue) = self.queues.known(consumer.group) {
+        if let Some(queue) = self.queues.existing_client(consumer.group) {
             // The reply goes to no channel, because the consumer's may wait for another request by
             // then.
-            queue.ask(
-                ChannelId::default(),
-                RequestKind::Cancel(id),
-                &cancel,
-                self.now_ms,
-            );
+            let no_channel = ChannelId::default();
+            queue.ask(no_channel, RequestKind::Cancel(id), &cancel, self.now_ms);
         }
         Some(consumer)
     }
 
     /// Sets how many unsettled messages a consumer may hold, within its own prefetch limit; `None`:
     /// no further limit.
-    pub(super) fn set_allowance(&mut self, consumer: u32, allowance: Option<u32>) {
-        if let Some(queue) = self
-            .consumers
-            .get(&consumer)
-            .and_then(|known| self.queues.known(known.group))
+    pub(super) fn set_allowance(&mut self, id: u32, allowance: Option<u32>) {
+        if let Some(consumer) = self.consumers.get(&id)
+            && let Some(queue) = self.queues.existing_client(consumer.group)
         {
-            queue.set_allowance(consumer, allowance, self.now_ms);
+            queue.set_allowance(id, allowance, self.now_ms);
         }
     }
 
@@ -331,55 +372,46 @@ impl Session {
     /// With `drain` or `echo`, [`Event::Granted`] follows those deliveries, unless the consumer
     /// ends or gets another grant first. A drain is answered once the credit is used or nothing is
     /// ready, and leaves no credit.
-    pub fn grant(&mut self, consumer: u32, upto: u64, drain: bool, echo: bool) {
-        if let Some(queue) = self
-            .consumers
-            .get(&consumer)
-            .and_then(|known| self.queues.known(known.group))
+    pub fn grant(&mut self, id: u32, upto: u64, drain: bool, echo: bool) {
+        if let Some(consumer) = self.consumers.get(&id)
+            && let Some(queue) = self.queues.existing_client(consumer.group)
         {
-            queue.grant(consumer, upto, drain, echo, self.now_ms);
+            queue.grant(id, upto, drain, echo, self.now_ms);
         }
     }
 
     /// Records that a delivery was written to the client: settles it if it needs no ack, and lets
     /// its queue send more.
-    pub(super) fn delivered(
-        &mut self,
-        SentDelivery {
-            consumer,
-            group,
-            message,
-            len,
-        }: SentDelivery,
-    ) {
-        if let Some(message) = message {
+    pub(super) fn delivered(&mut self, sent: SentDelivery) {
+        let id = sent.consumer;
+        if let Some(message) = sent.message {
             self.queues
-                .settle(Outcome::Ack, group, message, consumer, self.now_ms);
+                .settle(Outcome::Ack, sent.group, message, id, self.now_ms);
         }
-        let Some(known) = self.consumers.get_mut(&consumer) else {
+
+        let Some(consumer) = self.consumers.get_mut(&id) else {
             return;
         };
-        (known.sent, known.largest) = (known.sent + 1, known.largest.max(u64::from(len)));
-        if (known.kind == Kind::Stream || known.must_report())
-            && let Some(queue) = self.queues.known(group)
-        {
-            known.reported = known.sent;
-            match known.kind {
-                Kind::Stream => queue.wrote(consumer),
+        consumer.sent += 1;
+        consumer.largest = consumer.largest.max(u64::from(sent.len));
+
+        let must_report = consumer.kind == Kind::Stream || consumer.must_report();
+        if must_report && let Some(queue) = self.queues.existing_client(sent.group) {
+            consumer.reported = consumer.sent;
+            match consumer.kind {
+                Kind::Stream => queue.wrote(id),
                 Kind::Classic | Kind::Quorum => {
-                    queue.report_written(consumer, known.sent, self.now_ms)
+                    queue.report_written(id, consumer.sent, self.now_ms);
                 }
             }
         }
     }
 
-    pub(super) fn get(&mut self, channel: ChannelId, queue: &str, no_ack: bool) -> Step {
-        let Some(queue) = decided(self.readable(queue))? else {
-            return Retry::Get {
-                queue: queue.into(),
-                no_ack,
-            }
-            .wait();
+    /// Checks a client's basic.get, and asks the queue with this name for one message.
+    pub(super) fn get(&mut self, channel: ChannelId, name: &str, no_ack: bool) -> Step {
+        let Some(queue) = decided(self.readable_queue(name))? else {
+            let queue = name.into();
+            return Retry::Get { queue, no_ack }.wait();
         };
         refuse_stream("basic.get", &queue)?;
         if queue.kind == Kind::Quorum && queue.settings.single_active_consumer {
@@ -390,37 +422,39 @@ impl Session {
             );
             return Err(Refusal::new(Reason::Locked, text));
         }
-        let publish_count = Some(self.queues.publish_counts.count(queue.group));
-        self.ask_for_one(channel, queue, no_ack, publish_count)
+
+        let publish_count = self.queues.publish_counts.count(queue.group);
+        self.send_get(channel, queue, no_ack, Some(publish_count))
     }
 
-    pub(super) fn ask_for_one(
+    /// Asks a queue for one message. `publish_count` is `None` for the second attempt: see
+    /// [`QueueRequest::Get`].
+    pub(super) fn send_get(
         &mut self,
         channel: ChannelId,
         queue: Arc<Queue>,
         no_ack: bool,
         publish_count: Option<u64>,
     ) -> Step {
+        // A durable queue keeps even a no-ack message until the session has received it.
         let is_acked_by_session = no_ack && !queue.is_transient();
         let get = queue::Get {
             no_ack: no_ack && !is_acked_by_session,
             peek_position: 0,
             is_acked_by_session,
         };
-        self.read(&queue, channel, Some(get));
-        Operation::Queue(
-            queue,
-            Asked::Get {
-                no_ack,
-                publish_count,
-            },
-        )
-        .wait()
+        self.read_queue(&queue, channel, Some(get));
+
+        let request = QueueRequest::Get {
+            no_ack,
+            publish_count,
+        };
+        Operation::Queue(queue, request).wait()
     }
 
-    /// The queue, unless the user may not read from it, or it does not exist or is exclusive to
-    /// another session.
-    pub(super) fn readable(&mut self, name: &str) -> Result<Arc<Queue>, Refusal> {
+    /// The queue with this name. Refuses if the user may not read from it, or if it does not exist
+    /// or is exclusive to another session.
+    pub(super) fn readable_queue(&mut self, name: &str) -> Result<Arc<Queue>, Refusal> {
         self.allow(Question::Queue(Access::Read, name))?;
         let catalog = self.catalog();
         let queue = catalog.expect_queue(&self.vhost, name)?;
@@ -439,30 +473,34 @@ impl Session {
         if queue.kind != Kind::Quorum || consume.no_ack || consume.is_mover {
             return Ok(0);
         }
-        let of_node = self.limits.consumer_timeout_ms.load(Ordering::Relaxed);
-        match integer(queue, consume, KEY)? {
-            None => Ok(queue.settings.consumer_timeout_ms.unwrap_or(of_node)),
-            Some(own @ 0..) => Ok(own.unsigned_abs()),
-            Some(own) => precondition(format!(
-                "invalid arg '{KEY}' for {}: {{value_negative,{own}}}",
+
+        let node_timeout_ms = self.limits.consumer_timeout_ms.load(Ordering::Relaxed);
+        match integer_argument(queue, consume, KEY)? {
+            None => Ok(queue
+                .settings
+                .consumer_timeout_ms
+                .unwrap_or(node_timeout_ms)),
+            Some(timeout_ms @ 0..) => Ok(timeout_ms.unsigned_abs()),
+            Some(negative) => precondition(format!(
+                "invalid arg '{KEY}' for {}: {{value_negative,{negative}}}",
                 queue.resource()
             )),
         }
     }
 }
 
-/// A consumer's argument that must be an integer.
-fn integer(queue: &Queue, consume: &Consume, key: &str) -> Result<Option<i64>, Refusal> {
+/// The consumer's argument `key`, if it has one. Refuses a value that is not an integer.
+fn integer_argument(queue: &Queue, consume: &Consume, key: &str) -> Result<Option<i64>, Refusal> {
     let Some(value) = consume.arguments.get(key) else {
         return Ok(None);
     };
-    let resource = queue.resource();
-    let kind = value.type_name();
     match value.as_i64() {
+        Some(number) => Ok(Some(number)),
         None => precondition(format!(
-            "invalid arg '{key}' for {resource}: \"expected integer, got {kind}\""
+            "invalid arg '{key}' for {}: \"expected integer, got {}\"",
+            queue.resource(),
+            value.type_name()
         )),
-        number => Ok(number),
     }
 }
 

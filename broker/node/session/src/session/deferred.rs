@@ -20,7 +20,7 @@ use super::{BatchSender, Session};
 pub(super) struct Deferred {
     /// Oldest first. One channel can have several of them, from a transaction.
     messages: VecDeque<DeferredPublish>,
-    /// Their total size.
+    /// The total size of `messages`.
     pub(super) bytes: usize,
     /// The total size of the copies made since the last flush: of messages that were routed to
     /// several queues, of histories, and for the firehose.
@@ -34,12 +34,12 @@ struct DeferredPublish {
     /// The channel and the sequence number under which each queue confirms the message.
     confirm: Option<(ChannelId, u64)>,
     /// How many of the target queues the message has been sent to so far.
-    done: usize,
+    sent_count: usize,
     /// The message's number as a broadcast, if its queues share it.
     broadcast: Option<u64>,
 }
 
-/// Like [`Publish`], but owns its data.
+/// A [`Publish`] that owns its data, so that it can be sent in a later turn.
 #[derive(Debug)]
 pub struct OwnedPublish {
     /// The publish payload up to the body.
@@ -48,6 +48,7 @@ pub struct OwnedPublish {
 }
 
 impl OwnedPublish {
+    /// Copies a publish. The body's bytes are shared.
     pub fn of(publish: &Publish<'_>) -> Self {
         let without_body = Publish {
             body: &[],
@@ -85,35 +86,36 @@ impl Session {
         is_copied: bool,
     ) {
         let groups = &targets.groups;
-        let own_ttl_ms = publish.ttl_ms;
         if groups.is_empty() {
             return;
         }
         let broadcast = self.queues.next_broadcast(&publish, groups.len());
-        let is_large = is_copied && {
+
+        let mut exceeds_limit = false;
+        if is_copied {
             self.deferred.copied_bytes += publish.payload_len() * groups.len();
-            self.queues.unapplied_bytes() + self.deferred.copied_bytes
-                > self.limits.unapplied_bytes_max
-        };
+            let unapplied_bytes = self.queues.unapplied_bytes() + self.deferred.copied_bytes;
+            exceeds_limit = unapplied_bytes > self.limits.unapplied_bytes_max;
+        }
         // A message must not overtake earlier deferred ones.
-        if is_large || self.has_deferred_publishes() {
-            let message = OwnedPublish::of(&publish);
-            let targets = targets.clone();
+        if exceeds_limit || self.has_deferred_publishes() {
             self.deferred.bytes += publish.payload_len();
             self.deferred.messages.push_back(DeferredPublish {
-                message,
-                targets,
+                message: OwnedPublish::of(&publish),
+                targets: targets.clone(),
                 confirm,
-                done: 0,
+                sent_count: 0,
                 broadcast,
             });
             return;
         }
+
         self.add_work(groups.len());
-        for group in groups.iter() {
-            publish.ttl_ms = targets.ttl_ms(*group, own_ttl_ms);
+        let message_ttl_ms = publish.ttl_ms;
+        for &group in groups.iter() {
+            publish.ttl_ms = targets.ttl_ms(group, message_ttl_ms);
             self.queues
-                .client(*group)
+                .client(group)
                 .publish_copy(&publish, broadcast, confirm, self.now_ms);
         }
     }
@@ -121,42 +123,50 @@ impl Session {
     /// Sends waiting batches to the queues' leaders. Then sends deferred copies of large messages
     /// and requests for exchange histories, up to the session's limit on unapplied bytes.
     pub(super) fn flush(&mut self, sender: &mut impl BatchSender) {
-        let max = self.limits.unapplied_bytes_max;
         let now_ms = self.now_ms;
-        let unwritten = self.backlog();
-        self.queues.flush(unwritten, now_ms, sender);
+        let backlog = self.backlog();
+        self.queues.flush(backlog, now_ms, sender);
         self.deferred.copied_bytes = 0;
-        while let Some(next) = self.deferred.messages.front_mut()
-            && self.queues.unapplied_bytes() < max
-        {
-            let mut publish = next.message.as_publish();
-            let own_ttl_ms = publish.ttl_ms;
-            let len = publish.payload_len();
-            // Send at least one copy, or a message larger than `unapplied_bytes_max` would never be
-            // sent.
-            let count = ((max - self.queues.unapplied_bytes()) / len).max(1);
-            for group in next.targets.groups[next.done..].iter().take(count) {
-                publish.ttl_ms = next.targets.ttl_ms(*group, own_ttl_ms);
-                self.queues.client(*group).publish_copy(
-                    &publish,
-                    next.broadcast,
-                    next.confirm,
-                    now_ms,
-                );
-                next.done += 1;
-            }
-            if next.done == next.targets.groups.len() {
-                self.deferred.messages.pop_front();
-                self.deferred.bytes -= len;
-            }
+
+        let bytes_max = self.limits.unapplied_bytes_max;
+        while self.has_deferred_publishes() && self.queues.unapplied_bytes() < bytes_max {
+            self.send_deferred_copies(bytes_max - self.queues.unapplied_bytes());
             self.history_reads.progress_ms = now_ms;
             // Flush now, so that `unapplied_bytes` includes the copies that were just added.
-            self.queues.flush(unwritten, now_ms, sender);
+            self.queues.flush(backlog, now_ms, sender);
         }
-        if self.start_history_read() {
-            self.queues.flush(unwritten, now_ms, sender);
+
+        let has_started_read = self.start_history_read();
+        if has_started_read {
+            self.queues.flush(backlog, now_ms, sender);
         }
         self.continue_ending();
+    }
+
+    /// Sends the oldest deferred message to as many further queues as fit into `room_bytes`.
+    fn send_deferred_copies(&mut self, room_bytes: usize) {
+        let Some(oldest) = self.deferred.messages.front_mut() else {
+            return;
+        };
+        let mut publish = oldest.message.as_publish();
+        let message_ttl_ms = publish.ttl_ms;
+        let len = publish.payload_len();
+
+        // Send at least one copy, or a message larger than `unapplied_bytes_max` would never be
+        // sent.
+        let copy_count = (room_bytes / len).max(1);
+        let remaining_groups = &oldest.targets.groups[oldest.sent_count..];
+        for &group in remaining_groups.iter().take(copy_count) {
+            publish.ttl_ms = oldest.targets.ttl_ms(group, message_ttl_ms);
+            let client = self.queues.client(group);
+            client.publish_copy(&publish, oldest.broadcast, oldest.confirm, self.now_ms);
+            oldest.sent_count += 1;
+        }
+
+        if oldest.sent_count == oldest.targets.groups.len() {
+            self.deferred.messages.pop_front();
+            self.deferred.bytes -= len;
+        }
     }
 
     /// Whether any message was not yet sent to all its queues.

@@ -11,7 +11,7 @@ use warren_model::types::Table;
 use warren_proto::record::SessionId;
 
 use super::hold::Hold;
-use super::{Certificate, Name, Session};
+use super::{Certificate, Name, Phase, Session};
 
 /// What only the protocol knows of a connection.
 #[derive(Debug, Default)]
@@ -22,7 +22,7 @@ pub struct Details {
     pub container_id: String,
     pub channels: Vec<ChannelInfo>,
     pub device: Option<Box<DeviceInfo>>,
-    /// See [`ConnectionInfo::own`].
+    /// What only the protocol's own listings show, or null.
     pub own: serde_json::Value,
 }
 
@@ -63,9 +63,11 @@ pub struct ConnectionInfo {
     pub channel_count: u64,
     /// Its channels, ordered by number. Between nodes, they are left out unless they are asked for.
     pub channels: Vec<ChannelInfo>,
-    /// The parts of the protocol's [`Name`].
+    /// The protocol's name in metrics: [`Name::label`].
     pub protocol_label: String,
+    /// The protocol's name in the HTTP API: [`Name::title`].
     pub protocol_title: String,
+    /// The protocol's version as an Erlang term: [`Name::version`].
     pub protocol_version: String,
     /// Empty unless the client speaks AMQP 1.0.
     pub container_id: String,
@@ -87,7 +89,7 @@ pub struct ConnectionInfo {
     /// The client-properties of connection.start-ok.
     #[serde(with = "warren_machines::metadata::serde_table")]
     pub client_properties: Table,
-    /// The node's statistics add the history.
+    /// The bytes and frames received and sent. The node's statistics add their history.
     pub traffic: Reading<Traffic>,
     /// Number of bytes that wait to be written.
     pub send_pend: u64,
@@ -110,9 +112,9 @@ pub struct ChannelInfo {
     /// Whether the channel is in confirm mode.
     pub confirm: bool,
     pub transactional: bool,
-    /// The node's statistics add this field and the next one.
+    /// The channel's message counters. The node's statistics fill them in.
     pub messages: Reading<Messages>,
-    /// When the channel became idle, in milliseconds since 1970.
+    /// When the channel became idle, in milliseconds since 1970. The node's statistics fill it in.
     pub idle_since_ms: Option<u64>,
     /// Set if the channel is an AMQP 1.0 session.
     #[serde(skip)]
@@ -146,14 +148,15 @@ pub struct LinkInfo {
     pub max_message_size: Option<u64>,
     pub delivery_count: u32,
     pub credit: u32,
-    /// Of an incoming link: the messages that have no outcome yet.
+    /// For an incoming link: the number of messages that have no outcome yet.
     pub unconfirmed: u32,
-    /// Of an outgoing link: its queue, the encoded map of its filters (or nothing), and whether it
-    /// is paused because it has exceeded its consumer timeout.
+    /// For an outgoing link: its queue.
     pub queue: Option<QueueName>,
+    /// For an outgoing link: the encoded map of its filters, or nothing.
     pub filter: Bytes,
+    /// For an outgoing link: whether it is paused because it has exceeded its consumer timeout.
     pub has_timed_out: bool,
-    /// The id of its consumer, by which the session finds that out.
+    /// For an outgoing link: the id of its consumer, by which the session sets `has_timed_out`.
     pub consumer: Option<u32>,
 }
 
@@ -173,21 +176,31 @@ pub struct TlsInfo {
 }
 
 impl Session {
+    /// Describes the connection for listings, from the session's state and its protocol's
+    /// `details`.
     pub(super) fn describe(&self, protocol: &'static Name, mut details: Details) -> ConnectionInfo {
         details
             .channels
             .sort_unstable_by_key(|channel| channel.number);
-        details
-            .channels
-            .iter_mut()
-            .for_each(|channel| self.describe_channel(channel));
+        for channel in &mut details.channels {
+            self.describe_channel(channel);
+        }
+
         let hold = self.io.holding.get();
-        let memory = &self.memory;
-        let state = match self.phase.name() {
-            _ if self.is_blocked() => "blocked",
-            "running" if hold.is_some() => "flow",
-            phase => phase,
+        let state = if self.is_blocked() {
+            "blocked"
+        } else if self.phase == Phase::Running && hold.is_some() {
+            "flow"
+        } else {
+            self.phase.name()
         };
+        let timeout_s = match &details.device {
+            Some(device) => device.keep_alive_s,
+            None => (self.io.heartbeat_ms / 1_000) as u16,
+        };
+        let memory = &self.memory;
+        let memory_bytes = memory.buffers.bytes() + memory.unread.bytes() + memory.declared.bytes();
+
         ConnectionInfo {
             session: self.id,
             name: self.endpoints.to_string(),
@@ -207,12 +220,7 @@ impl Session {
             container_id: details.container_id,
             auth_mechanism: self.login.mechanism.to_owned(),
             tls: self.login.tls.clone(),
-            timeout_s: details
-                .device
-                .as_ref()
-                .map_or((self.io.heartbeat_ms / 1_000) as u16, |device| {
-                    device.keep_alive_s
-                }),
+            timeout_s,
             device: details.device,
             own: details.own,
             frame_max: details.frame_max,
@@ -222,8 +230,7 @@ impl Session {
             send_pend: self.io.output.len() as u64,
             unapplied_bytes: self.queues.unapplied_bytes() as u64,
             unapplied_commands: self.queues.unapplied_commands(),
-            memory: (memory.buffers.bytes() + memory.unread.bytes() + memory.declared.bytes())
-                as u64,
+            memory: memory_bytes as u64,
             connected_at_ms: self.endpoints.connected_at_ms,
         }
     }
@@ -236,28 +243,31 @@ impl Session {
         info.gauges = ledger.gauges(info.gauges);
         info.confirm = ledger.confirms.is_some();
         info.transactional = ledger.transaction.is_some();
-        for link in info
-            .amqp10
-            .iter_mut()
-            .flat_map(|session| &mut session.outgoing_links)
-        {
+
+        let Some(amqp10) = &mut info.amqp10 else {
+            return;
+        };
+        for link in &mut amqp10.outgoing_links {
             let consumer = link.consumer.and_then(|id| self.consumers.get(&id));
             link.has_timed_out = consumer.is_some_and(|consumer| consumer.timed_out > 0);
         }
     }
 
+    /// Whether the session has to report its counters to the node's statistics now.
     pub(super) fn is_report_due(&mut self) -> bool {
-        let is_due = self.tally.pace.is_due(self.now_ms) || self.is_over();
+        let is_time = self.tally.pace.is_due(self.now_ms) || self.is_over();
+        if !is_time || self.is_event_source {
+            return false;
+        }
         // Without a socket, the traffic does not show whether anything has happened.
-        is_due
-            && !self.is_event_source
-            && (self.login.is_internal
-                || self
-                    .tally
-                    .has_changed(self.io.traffic, self.io.output.len() as u64))
+        self.login.is_internal
+            || self
+                .tally
+                .has_changed(self.io.traffic, self.io.output.len() as u64)
     }
 
-    /// `of_protocol` has the gauges of each channel, in the order of the ledgers.
+    /// Takes the counters since the last report. `of_protocol` has the protocol's gauges for each
+    /// channel, in the order of the ledgers.
     pub(super) fn take_report(&mut self, of_protocol: Vec<ClientGauges>) -> SessionReport {
         for (ledger, gauges) in self.ledgers.by_number.values_mut().zip(of_protocol) {
             let gauges = ledger.gauges(gauges);

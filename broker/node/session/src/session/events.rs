@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use warren_cluster::GroupId;
 use warren_directory::directory::{Deleted, Round, SessionEvent};
 use warren_directory::metrics::METRICS;
 use warren_machines::auth::{Denial, Principal};
@@ -13,13 +14,15 @@ use warren_machines::metadata::Outcome;
 use warren_proto::queue::reply::Kind as Reply;
 use warren_proto::record::{Delivery, Events, Outcome as Settlement, Stored};
 
+use super::consume::Unsettled;
 use super::counts::LimitUsage;
 use super::ledger::PublishOutcome;
 use super::life::SHUTDOWN_TEXT;
-use super::operation::Asked;
+use super::operation::QueueRequest;
 use super::publish::Message;
 use super::{
-    Answer, Asking, Operation, OutputBacklog, Parcel, Reason, Refusal, RenewalError, Session,
+    Answer, Asking, CrashImpact, NO_CONSUMER, Operation, OutputBacklog, Parcel, Reason, Refusal,
+    RenewalError, Session,
 };
 use crate::logins::LoginError;
 
@@ -54,9 +57,9 @@ pub enum Event {
     Returned(ChannelId, Box<Message<'static>>),
     /// A message for the client.
     Deliver(ChannelId, Parcel),
-    /// The consumer with this id and tag has ended, because of its queue, or with this error
-    /// because of its user's permissions or because it has not settled a message in time. The
-    /// client can still settle what it has.
+    /// The consumer with this id and tag has ended. Without a refusal, its queue was deleted. With
+    /// one, its user has lost the permission, or it has not settled a message in time. The client
+    /// can still settle what it has.
     ConsumerEnded(ChannelId, u32, String, Option<Refusal>),
     /// A consumer with link credit has held the deliveries with these tags for too long, and their
     /// messages are requeued. It is paused until the client has settled them.
@@ -74,8 +77,8 @@ pub enum Event {
     /// The inbox has the messages at these positions for the client. The protocol must not keep the
     /// round.
     Round(Arc<Round>, Vec<u32>),
-    /// A protocol's machine tells the session something that it has not asked for.
-    Told(Bytes),
+    /// A protocol's machine sends this notice unasked. Only the protocol can decode it.
+    MachineNotice(Bytes),
     /// The alarm that has [blocked](Session::block) the client is over.
     Unblocked,
     /// The protocol must send a heartbeat.
@@ -83,7 +86,7 @@ pub enum Event {
     /// The client has missed its heartbeats. The protocol must end the connection.
     Silent,
     /// The queue with this group id, which the session has used, was deleted.
-    QueueGone(u64),
+    QueueGone(GroupId),
     /// The protocol must [close](super::End::Fault) the connection with this error.
     Close(Refusal),
     /// The session is ending, and has dropped all channels.
@@ -120,14 +123,15 @@ pub enum Completion {
     CountConnections(Option<ChannelId>, LimitUsage),
     LogIn(Result<Arc<Principal>, LoginError>),
     Renew(Result<Arc<Principal>, LoginError>),
-    /// With the milliseconds after which a grant has to be asked for again.
+    /// The question, the backend's answer, and the milliseconds after which a grant has to be asked
+    /// for again.
     Ask(Box<Asking>, Result<(), Denial>, u64),
     CatchUp(ChannelId),
 }
 
 /// A queue's events whose deliveries are being passed on. They are accepted one at a time, because
 /// each fills the output.
-pub(super) struct Arrived {
+pub(super) struct ArrivedEvents {
     events: Events,
     deliveries: std::vec::IntoIter<Delivery>,
     backlog: OutputBacklog,
@@ -142,47 +146,44 @@ impl Session {
             SessionEvent::Round(round, picks) => self.events.push_back(Event::Round(round, picks)),
             // Commands to the old leader, or its events, may have been lost.
             SessionEvent::Leader { group, .. } => {
-                if let Some(client) = self.queues.known(group) {
+                if let Some(client) = self.queues.existing_client(group) {
                     client.rewind(self.now_ms);
                 }
             }
             SessionEvent::QueueGone { group } => self.on_queue_gone(group),
             SessionEvent::QueueCrashed { group } => {
-                if self.notify(|session, out| session.queues.crashed(group, out)) {
-                    self.fail(Refusal::new(
-                        Reason::InternalError,
-                        self.crashed_text(group),
-                    ));
+                let impact =
+                    self.with_notices(|session, notices| session.queues.on_crashed(group, notices));
+                if impact == CrashImpact::SessionMustEnd {
+                    self.fail(self.crash_refusal(group));
                 }
             }
             SessionEvent::Deleted(Deleted::User(name))
                 if name == self.principal.name && self.principal.is_local() =>
             {
                 self.permissions.review.is_revoked = true;
-                self.fail(Refusal::new(
-                    Reason::Forced,
-                    format!("user '{name}' is deleted"),
-                ));
+                let text = format!("user '{name}' is deleted");
+                self.fail(Refusal::new(Reason::Forced, text));
             }
             SessionEvent::Deleted(Deleted::Vhost(name)) if name == self.vhost => {
-                self.fail(Refusal::new(
-                    Reason::Forced,
-                    format!("vhost '{name}' is deleted"),
-                ));
+                let text = format!("vhost '{name}' is deleted");
+                self.fail(Refusal::new(Reason::Forced, text));
             }
             SessionEvent::Deleted(_) => {}
             SessionEvent::Close { reason } => self.fail(Refusal::new(Reason::Forced, reason)),
             SessionEvent::Shutdown => self.fail(Refusal::new(Reason::Shutdown, SHUTDOWN_TEXT)),
             // A direct reply is delivered at most once, and cannot be fetched from a log later.
             SessionEvent::Reply(_) if self.backlog().is_overflowing() => {}
-            SessionEvent::Reply(reply) => self
-                .events
-                .push_back(Event::Deliver(reply.channel, Parcel::Reply(reply))),
+            SessionEvent::Reply(reply) => {
+                let channel = reply.channel;
+                self.events
+                    .push_back(Event::Deliver(channel, Parcel::Reply(reply)));
+            }
             SessionEvent::ReplyQueueStatus {
                 channel,
                 queue,
                 exists,
-            } => self.on_requester(channel, &queue, exists),
+            } => self.on_requester_status(channel, &queue, exists),
         }
     }
 
@@ -199,7 +200,9 @@ impl Session {
             Completion::CountConnections(channel, others) => self.on_other_counts(channel, others),
             Completion::LogIn(result) => self.on_login_checked(result),
             Completion::Renew(result) => self.on_token_checked(result),
-            Completion::Ask(asking, answer, ttl_ms) => self.on_asked(*asking, answer, ttl_ms),
+            Completion::Ask(asking, answer, ttl_ms) => {
+                self.on_backend_answer(*asking, answer, ttl_ms);
+            }
             Completion::CatchUp(channel) => {
                 self.resume(channel, |session, operation| {
                     session.on_caught_up(channel, operation)
@@ -208,12 +211,14 @@ impl Session {
         }
     }
 
+    /// Handles what a queue's leader has sent: confirms and replies at once, and the deliveries as
+    /// the protocol takes its events.
     fn on_queue_events(&mut self, mut events: Events) {
         assert!(
             self.arrived.is_none(),
             "the protocol has not had the last events"
         );
-        let Some(client) = self.queues.known(events.group) else {
+        let Some(client) = self.queues.existing_client(events.group) else {
             return;
         };
         if let Some(published_ms) = client.oldest_confirmed_ms(&events) {
@@ -221,28 +226,33 @@ impl Session {
             METRICS.confirm.observe(Duration::from_millis(waited_ms));
         }
         client.apply(&events, self.now_ms, &mut self.notices);
-        if events
+
+        let are_copies = events
             .deliveries
             .first()
-            .is_some_and(|delivery| delivery.consumer == COPIES)
-        {
-            self.events
-                .push_back(Event::Copies(std::mem::take(&mut events.deliveries)));
+            .is_some_and(|delivery| delivery.consumer == COPIES);
+        if are_copies {
+            let copies = std::mem::take(&mut events.deliveries);
+            self.events.push_back(Event::Copies(copies));
         }
         for (_, reply) in &events.replies {
-            if matches!(&reply.kind, Some(Reply::Cancelled(cancelled)) if cancelled.queue_ended) {
+            if let Some(Reply::Cancelled(cancelled)) = &reply.kind
+                && cancelled.queue_ended
+            {
                 self.stop_routing_to(events.group);
             }
         }
-        self.notify(|_, _| {});
-        self.arrived = Some(Arrived {
+        self.handle_notices();
+
+        self.arrived = Some(ArrivedEvents {
             deliveries: std::mem::take(&mut events.deliveries).into_iter(),
             events,
             backlog: self.backlog(),
         });
     }
 
-    fn stop_routing_to(&mut self, group: u64) {
+    /// Keeps further messages from a queue that has ended, but may still be in the metadata.
+    fn stop_routing_to(&mut self, group: GroupId) {
         let catalog = self.catalog();
         self.ended_queues
             .retain(|other| *other != group && catalog.has_queue(*other));
@@ -250,6 +260,7 @@ impl Session {
         self.routes.trim(0);
     }
 
+    /// Takes the next event for the protocol. The deliveries that have arrived come last.
     #[inline]
     pub(super) fn next_event(&mut self) -> Option<Event> {
         while self.events.is_empty() && self.arrived.is_some() {
@@ -260,184 +271,231 @@ impl Session {
         self.events.pop_front()
     }
 
-    /// Decides what becomes of the next delivery that has arrived. If the output has no room, it is
-    /// fetched again later.
+    /// Handles the next delivery that has arrived, and returns its event if the client is to get
+    /// it. If the output has no room, the delivery is skipped, and fetched again later.
     fn next_delivery(&mut self) -> Option<Event> {
-        let bytes = self.unread_bytes();
-        let now_ms = self.now_ms;
+        let unread_bytes = self.unread_bytes();
         let arrived = self.arrived.as_mut()?;
         let Some(mut delivery) = arrived.deliveries.next() else {
-            // Some replies, such as the one to a consumer's cancellation, come after the
-            // deliveries.
-            if let Some(client) = self.queues.known(arrived.events.group) {
-                client.finish(&arrived.events, now_ms, &mut self.notices);
-            }
-            self.arrived = None;
-            self.notify(|session, _| session.count_unread());
+            self.finish_arrived();
             return None;
         };
-        delivery.redelivered |= Stored::peek_repeat(&delivery.payload);
+        if Stored::peek_repeat(&delivery.payload) {
+            delivery.redelivered = true;
+        }
+
         let events = &arrived.events;
-        let group = arrived.events.group;
-        if self.queues.skip(
-            events,
-            &delivery,
-            OutputBacklog {
-                bytes,
-                ..arrived.backlog
-            },
-        ) {
+        let group = events.group;
+        let backlog = OutputBacklog {
+            bytes: unread_bytes,
+            ..arrived.backlog
+        };
+        let is_skipped = self.queues.skip_if_full(events, &delivery, backlog);
+        if is_skipped {
             return None;
         }
-        match self.queues.known(group)?.accept(events, &delivery, now_ms) {
-            // If the consumer has ended, its queue takes the message back.
+
+        let client = self.queues.existing_client(group)?;
+        match client.accept(events, &delivery, self.now_ms) {
             Accepted::Deliver => {
-                return Some(Event::Deliver(
-                    self.consumers.get(&delivery.consumer)?.channel,
-                    Parcel::Delivery(delivery),
-                ));
+                // If the consumer has ended, its queue takes the message back.
+                let consumer = self.consumers.get(&delivery.consumer)?;
+                Some(Event::Deliver(consumer.channel, Parcel::Delivery(delivery)))
             }
-            Accepted::Got(channel, ready) => match self.operations.remove(&channel) {
-                Some(Operation::Queue(queue, Asked::Get { no_ack, .. })) => {
-                    if no_ack && !queue.is_transient() {
-                        self.queues
-                            .settle(Settlement::Ack, group, delivery.seq, 0, self.now_ms);
-                    }
-                    let got = Parcel::Got {
-                        delivery,
-                        ready,
+            Accepted::Got(channel, ready) => self.on_get_answer(channel, group, delivery, ready),
+            Accepted::Return => {
+                self.give_back(group, &delivery);
+                None
+            }
+            Accepted::Drop => None,
+        }
+    }
+
+    /// Ends the handling of a queue's events after their last delivery. Some replies, such as the
+    /// one to a consumer's cancellation, must come after the deliveries.
+    fn finish_arrived(&mut self) {
+        if let Some(arrived) = self.arrived.take()
+            && let Some(client) = self.queues.existing_client(arrived.events.group)
+        {
+            client.finish(&arrived.events, self.now_ms, &mut self.notices);
+        }
+        self.count_unread();
+        self.handle_notices();
+    }
+
+    /// Passes a message that answers a get to the channel's operation. `ready` is the number of
+    /// messages left in the queue. Returns the event if the client has asked for the message.
+    fn on_get_answer(
+        &mut self,
+        channel: ChannelId,
+        group: GroupId,
+        delivery: Delivery,
+        ready: u64,
+    ) -> Option<Event> {
+        match self.operations.remove(&channel) {
+            Some(Operation::Queue(queue, QueueRequest::Get { no_ack, .. })) => {
+                if no_ack && !queue.is_transient() {
+                    self.queues.settle(
+                        Settlement::Ack,
                         group,
-                        kind: queue.kind,
-                        no_ack,
-                    };
-                    return Some(Event::Deliver(channel, got));
+                        delivery.seq,
+                        NO_CONSUMER,
+                        self.now_ms,
+                    );
                 }
-                Some(Operation::CopyHistory(history)) => {
-                    let progress = self.copy_history(channel, history, &delivery);
-                    self.proceed(channel, progress);
-                }
-                other => {
-                    self.operations
-                        .extend(other.map(|operation| (channel, operation)));
-                    self.give_back(group, &delivery);
-                }
-            },
-            Accepted::Return => self.give_back(group, &delivery),
-            Accepted::Drop => {}
+                let parcel = Parcel::Got {
+                    delivery,
+                    ready,
+                    group,
+                    kind: queue.kind,
+                    no_ack,
+                };
+                return Some(Event::Deliver(channel, parcel));
+            }
+            Some(Operation::CopyHistory(history)) => {
+                let step = self.on_history_message(channel, history, &delivery);
+                self.proceed(channel, step);
+            }
+            Some(unrelated) => {
+                self.operations.insert(channel, unrelated);
+                self.give_back(group, &delivery);
+            }
+            None => self.give_back(group, &delivery),
         }
         None
     }
 
     /// Requeues a message that nobody waits for any more. That does not count as a failed delivery.
-    pub(super) fn give_back(&mut self, group: u64, delivery: &Delivery) {
-        self.queues.settle(
-            Settlement::Release,
-            group,
-            delivery.seq,
-            delivery.consumer,
-            self.now_ms,
-        );
+    pub(super) fn give_back(&mut self, group: GroupId, delivery: &Delivery) {
+        let Delivery { seq, consumer, .. } = *delivery;
+        self.queues
+            .settle(Settlement::Release, group, seq, consumer, self.now_ms);
     }
 
-    fn on_queue_gone(&mut self, group: u64) {
-        self.notify(|session, out| session.queues.remove(group, out));
+    /// Fails all that waits for a deleted queue, and ends its consumers.
+    fn on_queue_gone(&mut self, group: GroupId) {
+        self.with_notices(|session, notices| session.queues.remove(group, notices));
         self.events.push_back(Event::QueueGone(group));
         for (id, _) in self.consumer_queues(Some(group)) {
-            let ended = self.remove_consumer(id);
-            self.events
-                .extend(ended.map(|consumer| {
-                    Event::ConsumerEnded(consumer.channel, id, consumer.tag, None)
-                }));
+            if let Some(consumer) = self.remove_consumer(id) {
+                let event = Event::ConsumerEnded(consumer.channel, id, consumer.tag, None);
+                self.events.push_back(event);
+            }
         }
     }
 
-    /// Handles the notices of queue clients that are waiting, and those that `act` adds.
-    pub(super) fn notify<T>(
+    /// Handles the waiting notices of the queue clients.
+    fn handle_notices(&mut self) {
+        self.with_notices(|_, _| {});
+    }
+
+    /// Lets `act` add notices of queue clients, and then handles all that are waiting.
+    pub(super) fn with_notices<T>(
         &mut self,
         act: impl FnOnce(&mut Self, &mut Vec<QueueNotice>) -> T,
     ) -> T {
         let mut notices = std::mem::take(&mut self.notices);
         let result = act(self, &mut notices);
         for notice in notices.drain(..) {
-            let event = self.on_notice(notice);
-            self.events.extend(event);
+            if let Some(event) = self.on_notice(notice) {
+                self.events.push_back(event);
+            }
         }
         self.notices = notices;
         result
     }
 
+    /// Handles one notice of a queue client, and returns the event for the protocol if there is
+    /// one. Notices for consumers and channels that have ended are ignored.
     fn on_notice(&mut self, notice: QueueNotice) -> Option<Event> {
-        let channel_of = |id| self.consumers.get(&id).map(|consumer| consumer.channel);
         match notice {
             QueueNotice::Confirmed(channel, range) => {
-                self.on_published(channel, range, PublishOutcome::Stored)
+                self.on_published(channel, range, PublishOutcome::Stored);
+                None
             }
-            QueueNotice::Refused(channel, range, why) => {
-                self.on_published(channel, range, PublishOutcome::Refused(why))
+            QueueNotice::Refused(channel, range, cause) => {
+                self.on_published(channel, range, PublishOutcome::Refused(cause));
+                None
             }
             QueueNotice::Lost(channel, range) => {
-                self.on_published(channel, range, PublishOutcome::Lost)
+                self.on_published(channel, range, PublishOutcome::Lost);
+                None
             }
-            QueueNotice::Granted(id, ready) if self.consumers.get(&id)?.is_link => {
-                return Some(Event::Granted(channel_of(id)?, id, ready));
-            }
-            QueueNotice::Granted(id, _) => {
-                self.ledgers.get(channel_of(id)?)?.prefetch.on_applied(id)
+            QueueNotice::Granted(id, ready) => {
+                let consumer = self.consumers.get(&id)?;
+                if consumer.is_link {
+                    return Some(Event::Granted(consumer.channel, id, ready));
+                }
+                self.ledgers
+                    .get_mut(consumer.channel)?
+                    .prefetch
+                    .on_applied(id);
+                None
             }
             QueueNotice::MoreWaits(id) => {
-                self.ledgers.get(channel_of(id)?)?.prefetch.on_backlog(id)
+                let consumer = self.consumers.get(&id)?;
+                self.ledgers
+                    .get_mut(consumer.channel)?
+                    .prefetch
+                    .on_backlog(id);
+                None
             }
             QueueNotice::Active(id, is_active) => {
-                return Some(Event::Active(channel_of(id)?, id, is_active));
+                let consumer = self.consumers.get(&id)?;
+                Some(Event::Active(consumer.channel, id, is_active))
             }
-            QueueNotice::Overdue(id, seqs) => return self.time_out(id, &seqs),
-            QueueNotice::ConsumerTimedOut(id) => {
-                // The queue has only requeued the messages that have timed out, and a link can
-                // settle no others.
-                let is_link = self.consumers.get(&id)?.is_link;
-                let consumer = if is_link {
-                    self.stop_consumer(id, true)
-                } else {
-                    self.remove_consumer(id)
-                }?;
-                let text = format!(
-                    "delivery acknowledgement on channel {} timed out. Timeout value used: {} ms. \
-                     This timeout value can be configured, see consumers doc guide to learn more",
-                    consumer.channel.number, consumer.timeout_ms
-                );
-                let refusal = Refusal::new(Reason::PreconditionFailed, text);
-                return Some(Event::ConsumerEnded(
-                    consumer.channel,
-                    id,
-                    consumer.tag,
-                    Some(refusal),
-                ));
+            QueueNotice::Overdue(id, seqs) => self.time_out_deliveries(id, &seqs),
+            QueueNotice::ConsumerTimedOut(id) => self.on_consumer_timed_out(id),
+            QueueNotice::Forgotten => {
+                let text = "the node was cut off from a queue's leader";
+                self.fail(Refusal::new(Reason::Forced, text));
+                None
             }
-            QueueNotice::Forgotten => self.fail(Refusal::new(
-                Reason::Forced,
-                "the node was cut off from a queue's leader",
-            )),
-            QueueNotice::Told(notice) => return Some(Event::Told(notice)),
+            QueueNotice::Told(notice) => Some(Event::MachineNotice(notice)),
             QueueNotice::Reply(channel, RequestKind::Call(number), reply) => {
-                return Some(Event::Replied(channel, number, Box::new(Ok(reply))));
+                Some(Event::Replied(channel, number, Box::new(Ok(reply))))
             }
-            QueueNotice::Reply(channel, asked, _)
-            | QueueNotice::Ended(channel, asked)
-            | QueueNotice::Crashed(channel, asked)
-            | QueueNotice::TimedOut(channel, asked) => match asked {
-                RequestKind::Use => {}
+            QueueNotice::Reply(channel, kind, _)
+            | QueueNotice::Ended(channel, kind)
+            | QueueNotice::Crashed(channel, kind)
+            | QueueNotice::TimedOut(channel, kind) => match kind {
+                // Nobody waits for a command that only restarts the queue's expiry.
+                RequestKind::Use => None,
                 RequestKind::Call(number) => {
-                    let refusal = Refusal::new(
-                        Reason::InternalError,
-                        "a queue or the sessions' store has no available leader",
-                    );
-                    return Some(Event::Replied(channel, number, Box::new(Err(refusal))));
+                    let text = "a queue or the sessions' store has no available leader";
+                    let refusal = Refusal::new(Reason::InternalError, text);
+                    Some(Event::Replied(channel, number, Box::new(Err(refusal))))
                 }
-                _ => self.resume(channel, |session, operation| {
-                    session.on_queue_notice(channel, operation, &notice)
-                }),
+                _ => {
+                    self.resume(channel, |session, operation| {
+                        session.on_queue_notice(channel, operation, &notice)
+                    });
+                    None
+                }
             },
         }
-        None
+    }
+
+    /// Ends a consumer that its queue has cancelled because it held a message for too long.
+    fn on_consumer_timed_out(&mut self, id: u32) -> Option<Event> {
+        let consumer = if self.consumers.get(&id)?.is_link {
+            // The queue has only requeued the messages that have timed out, and an ended link can
+            // settle no others.
+            self.stop_consumer(id, Unsettled::Requeue)?
+        } else {
+            self.remove_consumer(id)?
+        };
+        let text = format!(
+            "delivery acknowledgement on channel {} timed out. Timeout value used: {} ms. This \
+             timeout value can be configured, see consumers doc guide to learn more",
+            consumer.channel.number, consumer.timeout_ms
+        );
+        let refusal = Refusal::new(Reason::PreconditionFailed, text);
+        Some(Event::ConsumerEnded(
+            consumer.channel,
+            id,
+            consumer.tag,
+            Some(refusal),
+        ))
     }
 }

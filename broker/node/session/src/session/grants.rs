@@ -1,11 +1,14 @@
 //! What a session knows of the permissions that only its user's backend can give, and which
 //! questions it asks.
 //!
-//! A question without a grant is *awaited*, and its answer is kept until the step that needs it is
-//! done. So a step ends even if it has more questions than there is room for grants. An outdated
-//! grant is *refreshed* while it stays in use. One that has long been unused is awaited again, by a
-//! publisher only briefly. A refusal revokes a grant. A backend that fails does not renew it, but
-//! it stays in use for a grace.
+//! A *grant* is a yes of the backend that the session remembers.
+//!
+//! - A question without a grant is *awaited*, and its answer is kept until the step that needs it
+//!   is done. So a step ends even if it has more questions than there is room for grants.
+//! - A grant that is older than its TTL is *refreshed*, and stays in use meanwhile.
+//! - A grant that is older than twice its TTL is awaited again, but by a publisher only briefly.
+//! - A refusal revokes a grant. A backend that fails does not renew it, but the grant stays in use
+//!   for a grace period.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -15,15 +18,15 @@ use warren_machines::metadata::Access;
 
 use super::Effect;
 
-/// Room for about 1,000 routing keys.
+/// The memory for a session's grants. It has room for about 1,000 routing keys.
 const GRANT_BYTES_MAX: usize = 128 << 10;
-/// Room for the routing keys that fit into a frame of the default size. Further questions of a step
-/// are refused.
+/// The memory for the answers of one step. It has room for the routing keys that fit into a frame
+/// of the default size. Further questions of a step are refused.
 const ANSWER_BYTES_MAX: usize = 4 << 20;
 /// The memory of an entry in addition to its key.
 const ENTRY_BYTES: usize = 80;
-/// For awaited questions and for refreshes each, so that one client takes only a part of its
-/// backend's connections.
+/// How many awaited questions may be in flight, and how many refreshes. So one client takes only a
+/// part of its backend's connections.
 const IN_FLIGHT_MAX: usize = 4;
 
 /// For this long after a failure, a publisher with a grant does not wait for the backend at all.
@@ -36,46 +39,93 @@ pub struct Asking {
     pub purpose: Purpose,
 }
 
+/// Why a session asks its user's backend for a permission.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
     /// A step waits for the answer.
     Step,
-    /// The same, but the shell gives up early, because the client has an old grant to go on with. A
-    /// refresh gets the answer all the same.
+    /// A publish waits for the answer, but the shell gives up early, because the client has an old
+    /// grant to go on with. A refresh of that grant gets the answer all the same.
     Brief,
+    /// A grant has outlived its TTL. It stays in use until the answer comes.
     Refresh,
-    /// See `review.rs`. Nobody waits for it, and there may be one for each client of a fleet.
+    /// The session's periodic [review](super::review) checks a permission that is in use. Nobody
+    /// waits for it, and there may be one for each client of a fleet.
     Review,
 }
 
+/// Whether the session's user has a permission.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Decision {
+    Allowed,
+    Denied(Denial),
+    /// The user's backend has not answered yet.
+    Awaited,
+}
+
+impl Decision {
+    /// A refusal that no backend has given a reason for.
+    pub(super) fn refused() -> Self {
+        Self::Denied(Denial::Refused(String::new()))
+    }
+}
+
+/// The answers of the user's backend, and the questions that it has yet to answer.
 #[derive(Default)]
 pub(super) struct Grants {
-    /// By encoded question.
+    /// The grants by encoded question.
     grants: FxHashMap<Box<[u8]>, Grant>,
+    /// The estimated memory of `grants`.
     pub(super) grant_bytes: usize,
+    /// For how long a grant may be used without a refresh, according to the last answer.
     pub(super) ttl_ms: u64,
     /// When the backend has failed, unless it has answered since.
     failed_ms: Option<u64>,
-    /// For each awaited question; `None` until it is answered.
-    answers: BTreeMap<Box<[u8]>, Option<Result<(), Denial>>>,
+    /// The decision on each question that the current step has awaited, by encoded question.
+    answers: BTreeMap<Box<[u8]>, Decision>,
+    /// The estimated memory of `answers` and of the awaited questions.
     pub(super) answer_bytes: usize,
-    awaited: Lane,
-    refreshes: Lane,
+    awaited: PendingQuestions,
+    refreshes: PendingQuestions,
     /// Buffer for the encoded question, to save allocations.
     key: Vec<u8>,
 }
 
 struct Grant {
-    /// When the backend has last said yes, and when it has done that or has failed.
+    /// When the backend has last said yes.
     allowed_ms: u64,
+    /// When the backend has last said yes, or has failed to answer.
     answered_ms: u64,
     is_refreshing: bool,
 }
 
+impl Grant {
+    fn new(now_ms: u64) -> Self {
+        Self {
+            allowed_ms: now_ms,
+            answered_ms: now_ms,
+            is_refreshing: false,
+        }
+    }
+}
+
+/// Questions without an answer. At most [`IN_FLIGHT_MAX`] of them are with the backend.
 #[derive(Default)]
-struct Lane {
+struct PendingQuestions {
     unasked: VecDeque<Question>,
     in_flight: usize,
+}
+
+impl PendingQuestions {
+    /// Takes the next question that may be sent now, and counts it as in flight.
+    fn start_next(&mut self) -> Option<Question> {
+        if self.in_flight >= IN_FLIGHT_MAX {
+            return None;
+        }
+        let question = self.unasked.pop_front()?;
+        self.in_flight += 1;
+        Some(question)
+    }
 }
 
 impl Grants {
@@ -85,33 +135,36 @@ impl Grants {
         self.awaited.in_flight > 0
     }
 
-    pub(super) fn has(&mut self, question: Question<&str>) -> bool {
+    /// Whether the backend has allowed this before, however long ago.
+    pub(super) fn has_grant(&mut self, question: Question<&str>) -> bool {
         encode(question, &mut self.key);
         self.grants.contains_key(&self.key[..])
     }
 
-    /// `None`: the question is awaited.
+    /// Decides a question from the current step's answers or from a grant. Otherwise the question
+    /// is awaited. `effects` gets the questions for the backend.
     pub(super) fn decide(
         &mut self,
         question: Question<&str>,
-        (now_ms, grace_ms): (u64, u64),
-        out: &mut Vec<Effect>,
-    ) -> Option<Result<(), Denial>> {
+        now_ms: u64,
+        grace_ms: u64,
+        effects: &mut Vec<Effect>,
+    ) -> Decision {
         encode(question, &mut self.key);
-        if let Some(answer) = self.answers.get(&self.key[..]) {
-            return answer.clone();
+        if let Some(decision) = self.answers.get(&self.key[..]) {
+            return decision.clone();
         }
-        if self
-            .grants
-            .get(&self.key[..])
-            .is_some_and(|grant| now_ms - grant.allowed_ms > 2 * self.ttl_ms + grace_ms)
+
+        if let Some(grant) = self.grants.get(&self.key[..])
+            && now_ms - grant.allowed_ms > 2 * self.ttl_ms + grace_ms
         {
             self.revoke(question);
         }
+
         if let Some(grant) = self.grants.get_mut(&self.key[..]) {
             let age_ms = now_ms - grant.answered_ms;
             if age_ms < self.ttl_ms || grant.is_refreshing {
-                return Some(Ok(()));
+                return Decision::Allowed;
             }
             let is_recent = age_ms / 2 < self.ttl_ms;
             if is_recent || is_publish(&question) {
@@ -119,139 +172,167 @@ impl Grants {
                 self.refreshes
                     .unasked
                     .push_back(question.map(ToString::to_string));
-                self.ask(out);
-                if is_recent
-                    || self
-                        .failed_ms
-                        .is_some_and(|failed_ms| now_ms - failed_ms < OUTAGE_MS)
-                {
-                    return Some(Ok(()));
+                self.send_questions(effects);
+                if is_recent || self.is_backend_down(now_ms) {
+                    return Decision::Allowed;
                 }
             }
         }
+
         if self.answer_bytes >= ANSWER_BYTES_MAX {
-            return Some(Err(Denial::Refused(
-                "the client needs too many permissions at once".into(),
-            )));
+            let reason = "the client needs too many permissions at once";
+            return Decision::Denied(Denial::Refused(reason.into()));
         }
+        // The question is kept twice: in `answers` and in `awaited`.
         self.answer_bytes += 2 * (ENTRY_BYTES + self.key.len());
-        self.answers.insert(self.key[..].into(), None);
+        self.answers.insert(self.key[..].into(), Decision::Awaited);
         self.awaited
             .unasked
             .push_back(question.map(ToString::to_string));
-        self.ask(out);
-        None
+        self.send_questions(effects);
+        Decision::Awaited
     }
 
-    /// Records an answer that may be used for `ttl_ms`. Returns whether it was awaited.
+    /// Whether the backend's last answer was a failure, less than [`OUTAGE_MS`] ago.
+    fn is_backend_down(&self, now_ms: u64) -> bool {
+        self.failed_ms
+            .is_some_and(|failed_ms| now_ms - failed_ms < OUTAGE_MS)
+    }
+
+    /// Records the backend's answer, which may be used for `ttl_ms`. `effects` gets the next
+    /// questions for the backend.
     pub(super) fn on_answer(
         &mut self,
-        Asking { question, purpose }: Asking,
-        (mut answer, ttl_ms): (Result<(), Denial>, u64),
+        asking: &Asking,
+        answer: Result<(), Denial>,
+        ttl_ms: u64,
         now_ms: u64,
-        out: &mut Vec<Effect>,
-    ) -> bool {
-        let is_awaited = purpose != Purpose::Refresh;
-        if is_awaited && matches!(answer, Err(Denial::Failed(_))) {
-            // Otherwise each of them could take the backend's whole time limit.
-            for unasked in std::mem::take(&mut self.awaited.unasked) {
-                let is_granted = self.has(unasked.map(String::as_str));
-                let answer = if is_granted {
-                    Ok(())
-                } else {
-                    Err(Denial::Failed("it was not asked".into()))
-                };
-                self.answers.insert(self.key[..].into(), Some(answer));
-            }
+        effects: &mut Vec<Effect>,
+    ) {
+        let question = asking.question.map(String::as_str);
+        let is_awaited = asking.purpose != Purpose::Refresh;
+        let has_failed = matches!(answer, Err(Denial::Failed(_)));
+        if is_awaited && has_failed {
+            self.give_up_unasked();
         }
         self.ttl_ms = ttl_ms;
-        self.failed_ms = matches!(answer, Err(Denial::Failed(_))).then_some(now_ms);
-        encode(question.map(String::as_str), &mut self.key);
-        let new = Grant {
-            allowed_ms: now_ms,
-            answered_ms: now_ms,
-            is_refreshing: false,
-        };
-        let bytes = ENTRY_BYTES + self.key.len();
-        match (&answer, self.grants.get_mut(&self.key[..])) {
-            (Ok(()), Some(grant)) => *grant = new,
-            (Err(Denial::Failed(_)), Some(grant)) => {
-                (*grant, answer) = (
-                    Grant {
-                        allowed_ms: grant.allowed_ms,
-                        ..new
-                    },
-                    Ok(()),
-                )
+        self.failed_ms = has_failed.then_some(now_ms);
+
+        encode(question, &mut self.key);
+        let decision = match (answer, self.grants.get_mut(&self.key[..])) {
+            (Ok(()), Some(grant)) => {
+                *grant = Grant::new(now_ms);
+                Decision::Allowed
             }
-            (Err(_), Some(_)) => self.revoke(question.map(String::as_str)),
-            (Ok(()), None) if is_awaited => {
-                if self.grant_bytes >= GRANT_BYTES_MAX {
-                    self.forget_grants();
+            (Ok(()), None) => {
+                // A refresh must not bring back a grant that was revoked or forgotten meanwhile.
+                if is_awaited {
+                    self.add_grant(question, now_ms);
                 }
-                self.grants.insert(self.key[..].into(), new);
-                self.grant_bytes += bytes;
+                Decision::Allowed
             }
-            (_, None) => {}
-        }
+            // The grant stays in use, but its grace period keeps running.
+            (Err(Denial::Failed(_)), Some(grant)) => {
+                grant.answered_ms = now_ms;
+                grant.is_refreshing = false;
+                Decision::Allowed
+            }
+            (Err(denial), _) => {
+                self.revoke(question);
+                Decision::Denied(denial)
+            }
+        };
+
         if is_awaited {
-            self.answers.insert(self.key[..].into(), Some(answer));
+            self.answers.insert(self.key[..].into(), decision);
             self.awaited.in_flight -= 1;
         } else {
             // A step that still waits for other answers must not go on with a grant that is
             // revoked.
-            if let (Err(Denial::Refused(_) | Denial::Disclosed(_)), Some(Some(kept))) =
-                (&answer, self.answers.get_mut(&self.key[..]))
+            if matches!(
+                decision,
+                Decision::Denied(Denial::Refused(_) | Denial::Disclosed(_))
+            ) && let Some(earlier) = self.answers.get_mut(&self.key[..])
+                && *earlier != Decision::Awaited
             {
-                *kept = answer;
+                *earlier = decision;
             }
             self.refreshes.in_flight -= 1;
         }
-        self.ask(out);
-        is_awaited
+        self.send_questions(effects);
     }
 
-    pub(super) fn revoke(&mut self, question: Question<&str>) {
-        encode(question, &mut self.key);
-        self.grant_bytes -= self
-            .grants
-            .remove(&self.key[..])
-            .map_or(0, |_| ENTRY_BYTES + self.key.len());
-    }
-
-    pub(super) fn forget_grants(&mut self) {
-        (self.grants, self.grant_bytes, self.refreshes.unasked) = Default::default();
-    }
-
-    /// Forgets the answers, unless a step still waits.
-    #[inline]
-    pub(super) fn end_step(&mut self) {
-        if self.answer_bytes > 0 && !self.is_awaiting() {
-            (self.answers, self.answer_bytes, self.awaited) = Default::default();
+    /// After a failure of the backend, decides the awaited questions that were not sent yet by
+    /// their old grants. Otherwise each of them could take the backend's whole time limit.
+    fn give_up_unasked(&mut self) {
+        for question in std::mem::take(&mut self.awaited.unasked) {
+            encode(question.map(String::as_str), &mut self.key);
+            let decision = if self.grants.contains_key(&self.key[..]) {
+                Decision::Allowed
+            } else {
+                Decision::Denied(Denial::Failed("it was not asked".into()))
+            };
+            self.answers.insert(self.key[..].into(), decision);
         }
     }
 
-    fn ask(&mut self, out: &mut Vec<Effect>) {
+    /// Adds the grant for a question that has none. If there is no room, all others are forgotten.
+    fn add_grant(&mut self, question: Question<&str>, now_ms: u64) {
+        if self.grant_bytes >= GRANT_BYTES_MAX {
+            self.forget_grants();
+        }
+        encode(question, &mut self.key);
+        self.grants.insert(self.key[..].into(), Grant::new(now_ms));
+        self.grant_bytes += ENTRY_BYTES + self.key.len();
+    }
+
+    /// Removes the grant for a question, if there is one.
+    pub(super) fn revoke(&mut self, question: Question<&str>) {
+        encode(question, &mut self.key);
+        let removed = self.grants.remove(&self.key[..]);
+        if removed.is_some() {
+            self.grant_bytes -= ENTRY_BYTES + self.key.len();
+        }
+    }
+
+    /// Removes all grants, and the refreshes that were not sent yet.
+    pub(super) fn forget_grants(&mut self) {
+        self.grants = FxHashMap::default();
+        self.grant_bytes = 0;
+        self.refreshes.unasked = VecDeque::new();
+    }
+
+    /// Forgets the answers that were kept for the current step, unless the step still waits.
+    #[inline]
+    pub(super) fn end_step(&mut self) {
+        if self.answer_bytes > 0 && !self.is_awaiting() {
+            self.answers = BTreeMap::new();
+            self.answer_bytes = 0;
+            self.awaited = PendingQuestions::default();
+        }
+    }
+
+    /// Sends as many of the unasked questions to the backend as may be in flight.
+    fn send_questions(&mut self, effects: &mut Vec<Effect>) {
+        // The callers still need `self.key`.
         let mut key = Vec::new();
-        for (lane, is_awaited) in [(&mut self.awaited, true), (&mut self.refreshes, false)] {
-            while lane.in_flight < IN_FLIGHT_MAX
-                && let Some(question) = lane.unasked.pop_front()
-            {
-                lane.in_flight += 1;
-                encode(question.map(String::as_str), &mut key);
-                let purpose = match is_awaited {
-                    true if is_publish(&question) && self.grants.contains_key(&key[..]) => {
-                        Purpose::Brief
-                    }
-                    true => Purpose::Step,
-                    false => Purpose::Refresh,
-                };
-                out.push(Effect::Ask(Box::new(Asking { question, purpose })));
-            }
+        while let Some(question) = self.awaited.start_next() {
+            encode(question.map(String::as_str), &mut key);
+            let purpose = if is_publish(&question) && self.grants.contains_key(&key[..]) {
+                Purpose::Brief
+            } else {
+                Purpose::Step
+            };
+            effects.push(Effect::Ask(Box::new(Asking { question, purpose })));
+        }
+        while let Some(question) = self.refreshes.start_next() {
+            let purpose = Purpose::Refresh;
+            effects.push(Effect::Ask(Box::new(Asking { question, purpose })));
         }
     }
 }
 
+/// Whether the question is about writing to an exchange.
 fn is_publish<S>(question: &Question<S>) -> bool {
     matches!(
         question,
@@ -259,7 +340,11 @@ fn is_publish<S>(question: &Question<S>) -> bool {
     )
 }
 
+/// Replaces the contents of `key` with bytes that identify the question within a session.
 fn encode(question: Question<&str>, key: &mut Vec<u8>) {
+    /// UTF-8 never has this byte.
+    const SEPARATOR: u8 = 0xff;
+
     let (kind, access, name, routing_key) = match question {
         // A session has one address and one virtual host.
         Question::Vhost(_) => (0, Access::Read, "", ""),
@@ -268,15 +353,10 @@ fn encode(question: Question<&str>, key: &mut Vec<u8>) {
         Question::Topic(access, exchange, routing_key) => (3, access, exchange, routing_key),
     };
     key.clear();
-    // UTF-8 never has the byte 0xff.
-    for part in [
-        &[kind, access as u8],
-        name.as_bytes(),
-        &[0xff],
-        routing_key.as_bytes(),
-    ] {
-        key.extend_from_slice(part);
-    }
+    key.extend_from_slice(&[kind, access as u8]);
+    key.extend_from_slice(name.as_bytes());
+    key.push(SEPARATOR);
+    key.extend_from_slice(routing_key.as_bytes());
 }
 
 #[cfg(test)]
@@ -290,7 +370,7 @@ mod tests {
         let Effect::Ask(asking) = effect else {
             panic!("grants only ask")
         };
-        grants.on_answer(*asking, (answer, TTL_MS), now_ms, &mut Vec::new());
+        grants.on_answer(&asking, answer, TTL_MS, now_ms, &mut Vec::new());
     }
 
     #[test]
@@ -304,13 +384,13 @@ mod tests {
             } else {
                 Err(Denial::Failed("down".into()))
             };
-            grants.decide(question, (now_ms, GRACE_MS), &mut asked);
-            asked
-                .drain(..)
-                .for_each(|effect| answer(&mut grants, effect, said.clone(), now_ms));
-            let decision = grants.decide(question, (now_ms, GRACE_MS), &mut asked);
+            grants.decide(question, now_ms, GRACE_MS, &mut asked);
+            for effect in asked.drain(..) {
+                answer(&mut grants, effect, said.clone(), now_ms);
+            }
+            let decision = grants.decide(question, now_ms, GRACE_MS, &mut asked);
             grants.end_step();
-            decision == Some(Ok(()))
+            decision == Decision::Allowed
         });
         assert_eq!(last_allowed_ms.last(), Some(2 * TTL_MS + GRACE_MS));
     }
@@ -321,26 +401,25 @@ mod tests {
         let other = Question::Exchange(Access::Write, "b");
         let mut grants = Grants::default();
         let mut asked = Vec::new();
-        assert_eq!(grants.decide(question, (0, GRACE_MS), &mut asked), None);
+        assert_eq!(
+            grants.decide(question, 0, GRACE_MS, &mut asked),
+            Decision::Awaited
+        );
         answer(&mut grants, asked.remove(0), Ok(()), 0);
         grants.end_step();
 
         // The grant is so old that it is both refreshed and awaited.
         let now_ms = 3 * TTL_MS;
         assert_eq!(
-            [question, other].map(|question| grants.decide(
-                question,
-                (now_ms, GRACE_MS),
-                &mut asked
-            )),
-            [None, None]
+            [question, other].map(|question| grants.decide(question, now_ms, GRACE_MS, &mut asked)),
+            [Decision::Awaited, Decision::Awaited]
         );
-        let refusal = Err(Denial::Refused("no".into()));
+        let refusal = Denial::Refused("no".into());
         answer(&mut grants, asked.remove(1), Ok(()), now_ms);
-        answer(&mut grants, asked.remove(0), refusal.clone(), now_ms);
+        answer(&mut grants, asked.remove(0), Err(refusal.clone()), now_ms);
         assert_eq!(
-            grants.decide(question, (now_ms, GRACE_MS), &mut asked),
-            Some(refusal)
+            grants.decide(question, now_ms, GRACE_MS, &mut asked),
+            Decision::Denied(refusal)
         );
     }
 }

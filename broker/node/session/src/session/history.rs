@@ -1,10 +1,11 @@
 //! Binding to an exchange of type `x-recent-history`: the new target gets the last messages of the
 //! exchange, oldest first.
 //!
-//! ```text
-//!   bind ──▶ metadata ──▶ Stat ──▶ Get for each message ──▶ publish to the target's queues ──▶ Stat ──▶ done
-//!                         '── the hidden queue with the history ──'                  waits until they have applied it
-//! ```
+//! 1. The metadata group adds the binding.
+//! 2. The hidden queue with the history is asked for its length (`Stat`), and for each message
+//!    (`Get`).
+//! 3. The messages are published to the target's queues.
+//! 4. Those queues are asked for their counts (`Stat`), to wait until they have applied the copies.
 //!
 //! Messages that are published after the binding was made are routed as usual. A message that is
 //! published at the same time as the binding may arrive twice.
@@ -15,8 +16,9 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use warren_cluster::GroupId;
 use warren_machines::client::{ChannelId, QueueNotice, RequestKind};
-use warren_machines::metadata::{Bind, Destination, Queue};
+use warren_machines::metadata::{Bind, Catalog, Destination, Queue};
 use warren_model::exchange::{RoutingInput, Work};
 use warren_model::message::{Message, expiration_ms};
 use warren_proto::queue::{self, reply::Kind as Reply};
@@ -33,7 +35,7 @@ const REQUESTS_MAX: u64 = 64;
 #[derive(Debug)]
 pub(super) struct History {
     /// Group id of the hidden queue with the history.
-    group: u64,
+    group: GroupId,
     target: Destination,
     /// Number of messages in the history when copying began; `None`: not known yet.
     count: Option<u64>,
@@ -46,7 +48,7 @@ pub(super) struct History {
     /// Number of requests without an answer.
     unanswered: u64,
     /// Group ids of the queues that got copies.
-    copied_to: BTreeSet<u64>,
+    copied_to: BTreeSet<GroupId>,
 }
 
 /// A session's batches of requests for exchange histories. They wait until the session may send
@@ -55,18 +57,19 @@ pub(super) struct History {
 pub(super) struct HistoryReads {
     waiting: VecDeque<(ChannelId, Vec<Read>)>,
     /// Group id of the history queue that the latest batch of requests reads from.
-    reading: Option<u64>,
+    reading: Option<GroupId>,
     /// When the session last sent a waiting batch or a deferred copy, or when `waiting` became
     /// non-empty. The timeout of the waiting batches counts from here.
     pub(super) progress_ms: u64,
 }
 
+/// One request to a queue while a history is copied.
 #[derive(Clone, Copy, Debug)]
 enum Read {
     /// Read the message at this position of a history, counted from 1.
-    Get { group: u64, position: u64 },
+    Get { group: GroupId, position: u64 },
     /// Wait until a target queue has applied its copies.
-    Stat { group: u64 },
+    Stat { group: GroupId },
 }
 
 impl HistoryReads {
@@ -85,8 +88,7 @@ impl HistoryReads {
 impl History {
     /// Prepares to copy the source exchange's history to a binding's target; `None` if it keeps no
     /// history.
-    pub(super) fn of(session: &mut Session, bind: &Bind) -> Option<Box<Self>> {
-        let catalog = session.catalog();
+    pub(super) fn for_binding(catalog: &Catalog, bind: &Bind) -> Option<Box<Self>> {
         let source = catalog.exchange(&bind.vhost, &bind.source)?;
         Some(Box::new(Self {
             group: source.history_group()?,
@@ -121,7 +123,8 @@ impl History {
         let Some(largest) = self.largest else {
             return vec![Read::Get { group, position: 1 }];
         };
-        let len = ((bytes_max / largest.max(1)) as u64).clamp(1, REQUESTS_MAX);
+        let fitting = bytes_max / largest.max(1);
+        let len = (fitting as u64).clamp(1, REQUESTS_MAX);
         let first = self.requested + 1;
         self.requested = count.min(self.requested + len);
         (first..=self.requested)
@@ -142,7 +145,7 @@ impl Session {
             match history.count {
                 None => {
                     history.unanswered = 1;
-                    self.ask(history.group, channel, RequestKind::Stat, &Command::Stat);
+                    self.ask_queue(history.group, channel, RequestKind::Stat, &Command::Stat);
                 }
                 Some(count) => {
                     let requests = history.next_reads(count, self.limits.unapplied_bytes_max);
@@ -163,18 +166,18 @@ impl Session {
     /// Sends the oldest waiting batch of history requests, if the session may send more to its
     /// queues and no earlier batch still waits for messages. Returns whether it sent a batch.
     pub(super) fn start_history_read(&mut self) -> bool {
-        let reads = &self.history_reads;
-        if reads.waiting.is_empty()
-            || !self.has_room()
-            || reads
-                .reading
-                .is_some_and(|group| self.queues.has_requests(group))
+        if self.history_reads.waiting.is_empty() || !self.has_room() {
+            return false;
+        }
+        if let Some(group) = self.history_reads.reading
+            && self.queues.has_requests(group)
         {
             return false;
         }
         let Some((channel, requests)) = self.history_reads.waiting.pop_front() else {
             return false;
         };
+
         self.history_reads.progress_ms = self.now_ms;
         for request in requests {
             match request {
@@ -185,9 +188,11 @@ impl Session {
                         is_acked_by_session: false,
                     });
                     self.history_reads.reading = Some(group);
-                    self.ask(group, channel, RequestKind::Get, &get);
+                    self.ask_queue(group, channel, RequestKind::Get, &get);
                 }
-                Read::Stat { group } => self.ask(group, channel, RequestKind::Stat, &Command::Stat),
+                Read::Stat { group } => {
+                    self.ask_queue(group, channel, RequestKind::Stat, &Command::Stat);
+                }
             }
         }
         true
@@ -196,23 +201,25 @@ impl Session {
     /// Times out the waiting history requests if back-pressure from the session's queues has
     /// blocked them for too long.
     pub(super) fn time_out_history_reads(&mut self, out: &mut Vec<QueueNotice>) {
-        if self.has_room()
-            || self.now_ms < self.history_reads.progress_ms + self.limits.publish_timeout_ms
-        {
+        let deadline_ms = self.history_reads.progress_ms + self.limits.publish_timeout_ms;
+        if self.has_room() || self.now_ms < deadline_ms {
             return;
         }
         for (channel, requests) in self.history_reads.waiting.drain(..) {
-            out.extend(requests.into_iter().map(|request| match request {
-                Read::Get { .. } => QueueNotice::TimedOut(channel, RequestKind::Get),
-                Read::Stat { .. } => QueueNotice::TimedOut(channel, RequestKind::Stat),
-            }));
+            for request in requests {
+                let kind = match request {
+                    Read::Get { .. } => RequestKind::Get,
+                    Read::Stat { .. } => RequestKind::Stat,
+                };
+                out.push(QueueNotice::TimedOut(channel, kind));
+            }
         }
     }
 
     /// Handles a reply that carries no message, for a request made by
     /// [`Session::continue_history`]. `reply` is `None` if the queue was deleted or did not answer
     /// in time.
-    pub(super) fn history_answered(
+    pub(super) fn on_history_reply(
         &mut self,
         channel: ChannelId,
         mut history: Box<History>,
@@ -222,7 +229,7 @@ impl Session {
         match reply {
             None => history.has_failed = true,
             Some(Reply::Stats(stats)) if history.count.is_none() => {
-                history.count = Some(stats.ready)
+                history.count = Some(stats.ready);
             }
             // The history has become shorter.
             Some(Reply::GetEmpty(_)) => history.count = Some(history.requested),
@@ -231,8 +238,8 @@ impl Session {
         self.continue_history(channel, history)
     }
 
-    /// Copies a message of the history to the target's queues.
-    pub(super) fn copy_history(
+    /// Handles a message of the history that has arrived: copies it, and continues the operation.
+    pub(super) fn on_history_message(
         &mut self,
         channel: ChannelId,
         mut history: Box<History>,
@@ -245,18 +252,25 @@ impl Session {
         if history.requested > 0
             && let Ok(message) = Message::read(&delivery.payload)
         {
-            self.copy(&mut history, &message, delivery);
+            self.copy_to_target(&mut history, &message, delivery);
         }
         self.continue_history(channel, history)
     }
 
-    fn copy(&mut self, history: &mut History, message: &Message<'_>, delivery: &Delivery) {
+    /// Sends a message of the history to the new binding's queue, or routes it through the new
+    /// binding's exchange.
+    fn copy_to_target(
+        &mut self,
+        history: &mut History,
+        message: &Message<'_>,
+        delivery: &Delivery,
+    ) {
         let Some(properties) = message.properties() else {
             return;
         };
         let stored = message.stored;
         let routing_key = String::from_utf8_lossy(stored.routing_key);
-        let arrival = RoutingInput {
+        let input = RoutingInput {
             routing_keys: &[&routing_key],
             headers: properties.headers.as_ref(),
             properties: &message.published(&delivery.payload),
@@ -265,25 +279,25 @@ impl Session {
             work: Work::default(),
         };
         let catalog = self.catalog();
-        let queues: Vec<Arc<Queue>> = match &history.target {
-            Destination::Queue(name) => catalog
-                .queue(&self.vhost, name)
-                .cloned()
-                .into_iter()
-                .collect(),
-            Destination::Exchange(name) => catalog
-                .route(&self.vhost, name, &arrival)
-                .unwrap_or_default(),
+        let queues = match &history.target {
+            Destination::Queue(name) => match catalog.queue(&self.vhost, name) {
+                Some(queue) => vec![Arc::<Queue>::clone(queue)],
+                None => Vec::new(),
+            },
+            Destination::Exchange(name) => {
+                catalog.route(&self.vhost, name, &input).unwrap_or_default()
+            }
         };
-        let targets = Targets::of(&queues, &arrival);
+        let targets = Targets::from_queues(&queues, &input);
+
+        // Encoding them anew leaves out what was meant for the history alone, such as a
+        // de-duplication key.
+        let annotations = prost::Message::encode_to_vec(&message.annotations);
+        let expiration = properties.expiration.as_ref();
         let body = [delivery.payload.slice_ref(stored.body)];
         let copy = Publish {
-            // Without what was said to the history alone, such as a de-duplication key.
-            annotations: &prost::Message::encode_to_vec(&message.annotations),
-            ttl_ms: properties
-                .expiration
-                .as_ref()
-                .and_then(|text| expiration_ms(text).ok()),
+            annotations: &annotations,
+            ttl_ms: expiration.and_then(|text| expiration_ms(text).ok()),
             origin: None,
             is_moved: false,
             is_repeat: false,

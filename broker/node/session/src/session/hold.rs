@@ -7,27 +7,30 @@ use warren_directory::metrics::METRICS;
 /// A reason to hold a client back. `deploy/guide/monitoring.md` says what to do about each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hold {
-    /// It has published during a memory or disk alarm.
+    /// The client has published during a memory or disk alarm.
     Alarm,
-    /// Its queues have yet to store what it has sent.
+    /// The client's queues have yet to store what it has sent.
     Commit,
-    /// Its node has yet to apply changes of the metadata that other nodes have answered, or may
+    /// This node has yet to apply changes of the metadata that other nodes have answered, or may
     /// have answered.
     Metadata,
-    /// Its user's backend has yet to check a permission or a new token.
+    /// The user's backend has yet to check a permission or a new token.
     AuthBackend,
-    /// It does not read what it is sent.
+    /// The client does not read what it is sent.
     UnreadOutput,
-    /// It has sent much on channels that wait for an answer, or a packet behind one that waits.
+    /// The client has sent much on channels that wait for an answer, or a packet behind one that
+    /// waits.
     WaitingChannel,
-    /// Its direct replies are still on their way.
+    /// The client's direct replies are still on their way.
     DirectReplies,
-    /// It has more than its share of [`Budget::Input`](warren_directory::budget::Budget::Input).
+    /// The client has more than its share of
+    /// [`Budget::Input`](warren_directory::budget::Budget::Input).
     InputBudget,
-    /// It has more than its share of
+    /// The client has more than its share of
     /// [`Budget::InFlight`](warren_directory::budget::Budget::InFlight).
     InFlightBudget,
-    /// It has more than its share of [`Budget::Output`](warren_directory::budget::Budget::Output).
+    /// The client has more than its share of
+    /// [`Budget::Output`](warren_directory::budget::Budget::Output).
     OutputBudget,
 }
 
@@ -66,6 +69,7 @@ impl Hold {
 #[derive(Debug)]
 pub(crate) struct Holding {
     hold: Option<Hold>,
+    /// The time up to which the metric of held seconds was updated.
     counted_ms: u64,
 }
 
@@ -91,23 +95,34 @@ impl Holding {
         self.hold
     }
 
+    /// Sets the reason, or `None` if the client is read. Adds the time since the last call to the
+    /// metric of the previous reason.
     pub(crate) fn set(&mut self, hold: Option<Hold>, now_ms: u64) {
-        let held_ms = now_ms.saturating_sub(std::mem::replace(&mut self.counted_ms, now_ms));
-        if let Some(before) = self.hold.filter(|_| held_ms > 0) {
-            let seconds = METRICS.held_seconds.with_label_values(&[before.name()]);
+        let held_ms = now_ms.saturating_sub(self.counted_ms);
+        self.counted_ms = now_ms;
+        if let Some(previous) = self.hold
+            && held_ms > 0
+        {
+            let seconds = METRICS.held_seconds.with_label_values(&[previous.name()]);
             seconds.inc_by(held_ms as f64 / 1_000.0);
         }
-        if hold != self.hold {
-            for (hold, change) in [(self.hold, -1), (hold, 1)] {
-                if let Some(hold) = hold {
-                    METRICS
-                        .held_connections
-                        .with_label_values(&[hold.name()])
-                        .add(change);
-                }
-            }
-            self.hold = hold;
+
+        if hold == self.hold {
+            return;
         }
+        if let Some(previous) = self.hold {
+            METRICS
+                .held_connections
+                .with_label_values(&[previous.name()])
+                .dec();
+        }
+        if let Some(new) = hold {
+            METRICS
+                .held_connections
+                .with_label_values(&[new.name()])
+                .inc();
+        }
+        self.hold = hold;
     }
 }
 

@@ -110,7 +110,7 @@ impl Host {
         self.started.elapsed().as_millis() as u64 + 1
     }
 
-    /// Performs the session's effects. The shell polls the futures, and passes their results to
+    /// Starts the session's effects. The shell polls the futures, and passes their results to
     /// [`Session::complete`].
     pub fn perform(&self, session: &mut Session) -> Vec<PendingEffect> {
         let mut pending = Vec::new();

@@ -6,8 +6,9 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use rustc_hash::FxHashMap;
+use warren_cluster::GroupId;
 use warren_directory::direct_reply::AcceptedReply;
-use warren_directory::statistics::{ChannelTally, ClientGauges};
+use warren_directory::statistics::{ChannelTally, ClientGauges, SessionTally};
 use warren_machines::client::ChannelId;
 use warren_machines::metadata::Kind;
 use warren_model::message::content::Content;
@@ -16,11 +17,12 @@ use warren_proto::record::{ChunkHead, Delivery, NumberRange, Outcome};
 
 use super::activity::Activity;
 use super::confirm::{Confirm, Confirms};
+use super::consume::Unsettled;
 use super::io::SentDelivery;
 use super::prefetch::SharedPrefetch;
 use super::transaction::Transaction;
 use super::unacked::{Unacked, UnackedMessage};
-use super::{DONE, Event, KEPT_SLOTS, NackCause, Operation, Session, Tags};
+use super::{DONE, Event, KEPT_SLOTS, NO_CONSUMER, NackCause, Operation, Session, Tags};
 
 /// What the session knows of one channel.
 #[derive(Debug, Default)]
@@ -59,43 +61,49 @@ pub(super) struct Ledgers {
 }
 
 impl Ledgers {
+    /// Adds the ledger of a new channel, and returns the channel's id. The number must be unused.
     pub(super) fn add(&mut self, number: u16, confirms: Option<Confirms>) -> ChannelId {
         self.openings = self.openings.wrapping_add(1);
         let channel = ChannelId {
             number,
             opening: self.openings,
         };
-        let before = self.by_number.insert(
-            number,
-            Box::new(Ledger {
-                channel,
-                confirms,
-                ..Ledger::default()
-            }),
-        );
+        let ledger = Ledger {
+            channel,
+            confirms,
+            ..Ledger::default()
+        };
+        let replaced = self.by_number.insert(number, Box::new(ledger));
         assert!(
-            before.is_none(),
+            replaced.is_none(),
             "a channel is dropped before its number is used again"
         );
         channel
     }
 
-    /// The ledger of a channel, to change it; `None` if the channel was dropped.
+    /// The ledger of a channel; `None` if the channel was dropped. The channel counts as changed,
+    /// so [`Session::finish_channels`] looks at it when the turn ends.
     #[inline]
-    pub(super) fn get(&mut self, channel: ChannelId) -> Option<&mut Ledger> {
-        let ledger = self
-            .by_number
-            .get_mut(&channel.number)
-            .filter(|ledger| ledger.channel == channel)?;
-        if !std::mem::replace(&mut ledger.is_touched, true) {
+    pub(super) fn get_mut(&mut self, channel: ChannelId) -> Option<&mut Ledger> {
+        let ledger = self.by_number.get_mut(&channel.number)?;
+        if ledger.channel != channel {
+            // A later channel has the same number.
+            return None;
+        }
+        if !ledger.is_touched {
+            ledger.is_touched = true;
             self.touched.push(channel);
         }
         Some(ledger)
     }
 
     /// The ledger of a channel that is making a request.
-    pub(super) fn requesting(&mut self, channel: ChannelId) -> &mut Ledger {
-        self.get(channel)
+    ///
+    /// # Panics
+    ///
+    /// If the channel was dropped.
+    pub(super) fn expect_mut(&mut self, channel: ChannelId) -> &mut Ledger {
+        self.get_mut(channel)
             .expect("the requests of a dropped channel are ignored")
     }
 }
@@ -121,7 +129,7 @@ pub enum Parcel {
     Got {
         delivery: Delivery,
         ready: u64,
-        group: u64,
+        group: GroupId,
         kind: Kind,
         no_ack: bool,
     },
@@ -129,9 +137,20 @@ pub enum Parcel {
     Reply(Box<AcceptedReply>),
 }
 
+/// Where a delivery comes from, and how it is settled.
+struct DeliverySource<'a> {
+    /// Empty for the answer to a get.
+    consumer_tag: &'a str,
+    group: GroupId,
+    kind: Kind,
+    no_ack: bool,
+}
+
 impl Session {
-    /// Records that the client gets a message, and calls `write` with the consumer tag, if there is
-    /// a consumer, the delivery tag and the content. `None` if the consumer has ended or the
+    /// Records that the client gets a message, and has `write` put it into the output. `write` gets
+    /// the consumer tag (empty without a consumer), the delivery tag and the content.
+    ///
+    /// Returns the result of `write`; `None` if the channel or the consumer has ended, or the
     /// message is unreadable.
     #[inline]
     pub fn deliver<T>(
@@ -140,18 +159,18 @@ impl Session {
         parcel: Parcel,
         write: impl FnOnce(&mut Output, &str, u64, &Content<'_>) -> T,
     ) -> Option<T> {
-        let ledger = self.ledgers.get(channel)?;
+        let ledger = self.ledgers.get_mut(channel)?;
         let sent_ms = self.limits.interceptors.sent_time.then(self.limits.wall_ms);
-        let (delivery, consumer_tag, group, kind, no_ack) = match parcel {
+        let (delivery, source) = match parcel {
             Parcel::Delivery(delivery) => {
                 let consumer = self.consumers.get(&delivery.consumer)?;
-                (
-                    delivery,
-                    &*consumer.tag,
-                    consumer.group,
-                    consumer.kind,
-                    consumer.no_ack,
-                )
+                let source = DeliverySource {
+                    consumer_tag: &consumer.tag,
+                    group: consumer.group,
+                    kind: consumer.kind,
+                    no_ack: consumer.no_ack,
+                };
+                (delivery, source)
             }
             Parcel::Got {
                 delivery,
@@ -159,7 +178,15 @@ impl Session {
                 kind,
                 no_ack,
                 ..
-            } => (delivery, "", group, kind, no_ack),
+            } => {
+                let source = DeliverySource {
+                    consumer_tag: "",
+                    group,
+                    kind,
+                    no_ack,
+                };
+                (delivery, source)
+            }
             Parcel::Reply(accepted) => {
                 let content = Content::read(&accepted.reply.payload, sent_ms).ok()?;
                 let written = write(&mut self.io.output, "", ledger.next_tag(), &content);
@@ -167,62 +194,52 @@ impl Session {
                 return Some(written);
             }
         };
-        let Delivery {
-            seq,
-            consumer,
-            redelivered,
-            ..
-        } = delivery;
+        let group = source.group;
+        let kind = source.kind;
+
         let content = match Content::of(&delivery, kind, sent_ms) {
             Ok(content) => content,
-            // Queues only store valid messages, so this is a bug of the node that wrote it.
             Err(error) => {
-                tracing::error!(message = seq, %error, "a stored message cannot be read");
-                self.queues
-                    .settle(Outcome::Discard, group, seq, consumer, self.now_ms);
-                if consumer == 0 {
-                    let empty = self.got_nothing(channel, group, kind);
-                    self.proceed(channel, empty);
-                }
+                // Queues only store valid messages, so this is a bug of the node that wrote it.
+                tracing::error!(message = delivery.seq, %error, "a stored message cannot be read");
+                self.discard_unreadable(channel, group, kind, &delivery);
                 return None;
             }
         };
         let tag = ledger.next_tag();
-        let written = write(&mut self.io.output, consumer_tag, tag, &content);
-        if !no_ack {
-            ledger.unacked.push(
-                tag,
-                UnackedMessage {
-                    group,
-                    seq,
-                    consumer,
-                    kind,
-                    is_timed_out: false,
-                },
-            );
-            ledger.prefetch.delivered(consumer);
-        }
-        let counted = ledger.tally.queue(&mut self.tally, group, kind);
-        counted.redeliver += u64::from(redelivered);
-        match (consumer, no_ack) {
-            (0, false) => counted.get += 1,
-            (0, true) => counted.get_no_ack += 1,
-            (_, false) => counted.deliver += 1,
-            (_, true) => counted.deliver_no_ack += 1,
-        }
-        if consumer > 0 {
-            let len = u32::try_from(delivery.payload.len()).unwrap_or(u32::MAX);
+        let written = write(&mut self.io.output, source.consumer_tag, tag, &content);
+        ledger.record_delivery(tag, &delivery, &source, &mut self.tally);
+
+        if delivery.consumer != NO_CONSUMER {
             self.track_delivery(SentDelivery {
-                consumer,
+                consumer: delivery.consumer,
                 group,
-                message: no_ack.then_some(seq),
-                len,
+                message: source.no_ack.then_some(delivery.seq),
+                len: u32::try_from(delivery.payload.len()).unwrap_or(u32::MAX),
             });
         }
         if self.is_traced {
-            self.trace_delivery(channel, group, &delivery.payload, redelivered);
+            self.trace_delivery(channel, group, &delivery.payload, delivery.redelivered);
         }
         Some(written)
+    }
+
+    /// Discards a message that cannot be decoded. A get that it was to answer finds nothing.
+    #[cold]
+    fn discard_unreadable(
+        &mut self,
+        channel: ChannelId,
+        group: GroupId,
+        kind: Kind,
+        delivery: &Delivery,
+    ) {
+        let Delivery { seq, consumer, .. } = *delivery;
+        self.queues
+            .settle(Outcome::Discard, group, seq, consumer, self.now_ms);
+        if consumer == NO_CONSUMER {
+            let step = self.answer_empty_get(channel, group, kind);
+            self.proceed(channel, step);
+        }
     }
 
     /// Records that the client gets a chunk of a stream, and calls `write` with its head and its
@@ -233,35 +250,33 @@ impl Session {
         chunk: &Delivery,
         write: impl FnOnce(&mut Output, ChunkHead, Bytes),
     ) {
-        let found = self
-            .ledgers
-            .get(channel)
-            .zip(self.consumers.get(&chunk.consumer));
-        let Some(((ledger, consumer), head)) = found.zip(ChunkHead::read(&chunk.payload)) else {
+        let Some(ledger) = self.ledgers.get_mut(channel) else {
             return;
         };
-        write(
-            &mut self.io.output,
-            head,
-            chunk.payload.slice(ChunkHead::LEN..),
-        );
+        let Some(consumer) = self.consumers.get(&chunk.consumer) else {
+            return;
+        };
+        let Some(head) = ChunkHead::read(&chunk.payload) else {
+            return;
+        };
+        let entries = chunk.payload.slice(ChunkHead::LEN..);
+        write(&mut self.io.output, head, entries);
+
         let group = consumer.group;
-        let len = u32::try_from(chunk.payload.len()).unwrap_or(u32::MAX);
-        ledger
-            .tally
-            .queue(&mut self.tally, group, Kind::Stream)
-            .deliver_no_ack += u64::from(head.messages);
+        let counters = ledger.tally.queue(&mut self.tally, group, Kind::Stream);
+        counters.deliver_no_ack += u64::from(head.messages);
         self.track_delivery(SentDelivery {
             consumer: chunk.consumer,
             group,
             message: None,
-            len,
+            len: u32::try_from(chunk.payload.len()).unwrap_or(u32::MAX),
         });
     }
 
-    /// Assigns the next delivery tag to a message that the protocol has made itself.
+    /// Assigns the next delivery tag to a message that the protocol has made itself. Returns 0 if
+    /// the channel was dropped.
     pub fn next_tag(&mut self, channel: ChannelId) -> u64 {
-        self.ledgers.get(channel).map_or(0, Ledger::next_tag)
+        self.ledgers.get_mut(channel).map_or(0, Ledger::next_tag)
     }
 
     /// Records one queue's outcome for the publishes with these sequence numbers.
@@ -271,86 +286,106 @@ impl Session {
         range: NumberRange,
         mut outcome: PublishOutcome,
     ) {
-        let Some(Ledger {
-            confirms: Some(confirms),
-            ..
-        }) = self.ledgers.get(channel)
-        else {
-            return self.on_committed(channel, range, outcome);
+        let ledger = self.ledgers.get_mut(channel);
+        let Some(confirms) = ledger.and_then(|ledger| ledger.confirms.as_mut()) else {
+            // Without confirm mode, only a transaction's commit asks for outcomes.
+            self.on_commit_outcome(channel, range, outcome);
+            return;
         };
-        if let (Some(misses), PublishOutcome::Refused(cause)) = (&mut self.misses, outcome) {
+
+        // A client that forwards messages learns of a refusal separately, and gets a confirm.
+        if let Some(misses) = &mut self.misses
+            && let PublishOutcome::Refused(cause) = outcome
+        {
             misses.extend(range.numbers().map(|number| (number, cause)));
             outcome = PublishOutcome::Stored;
         }
         for number in range.numbers() {
             match outcome {
-                PublishOutcome::Stored => confirms.confirmed(number),
-                PublishOutcome::Refused(cause) => confirms.refused(number, cause),
-                PublishOutcome::Lost => confirms.lost(number),
+                PublishOutcome::Stored => confirms.on_confirmed(number),
+                PublishOutcome::Refused(cause) => confirms.on_refused(number, cause),
+                PublishOutcome::Lost => confirms.on_lost(number),
             }
         }
     }
 
     /// Appends the confirms that have become due to `out`. The client must get them in this order.
     pub fn take_confirms(&mut self, channel: ChannelId, out: &mut Vec<Confirm>) {
-        if let Some(Ledger {
-            confirms: Some(confirms),
-            tally,
-            ..
-        }) = self.ledgers.get(channel)
-            && confirms.is_ready()
-        {
-            if self.permissions.device.is_some() {
-                // A protocol may route a message after its store has confirmed it, which needs all
-                // bindings so far.
-                self.io.required = self.view.required();
-            }
-            tally.confirm(&mut self.tally, confirms.acked(), confirms.lowest());
-            confirms.drain(out);
+        let Some(ledger) = self.ledgers.get_mut(channel) else {
+            return;
+        };
+        let Some(confirms) = &mut ledger.confirms else {
+            return;
+        };
+        if !confirms.is_ready() {
+            return;
         }
+
+        if self.permissions.device.is_some() {
+            // A protocol may route a message after its store has confirmed it, which needs all
+            // bindings so far.
+            self.io.required = self.view.required();
+        }
+        ledger
+            .tally
+            .confirm(&mut self.tally, confirms.acked(), confirms.lowest());
+        confirms.drain(out);
     }
 
     /// Does once for each changed channel what would be too costly for each message: counts its
     /// memory, announces its confirms, and divides its prefetch limit again.
     pub(super) fn finish_channels(&mut self) {
         let mut touched = std::mem::take(&mut self.ledgers.touched);
-        touched.retain(|&channel| {
-            self.rebalance(channel);
-            let Some(ledger) = self.ledgers.get(channel) else {
-                return false;
-            };
-            if ledger.confirms.as_ref().is_some_and(Confirms::is_ready) {
-                self.events.push_back(Event::ConfirmsDue(channel));
-            }
-            let is_in_force = matches!(self.operations.get(&channel), Some(Operation::Prefetch))
-                && !ledger.prefetch.is_lowering();
-            // A queue does not report that it has become empty, so every turn rebalances while a
-            // consumer has a backlog.
-            let stays = ledger.prefetch.may_rebalance();
-            ledger.is_touched = stays;
-            let bytes = ledger.unacked.bytes()
-                + ledger
-                    .transaction
-                    .as_ref()
-                    .map_or(0, Transaction::settled_bytes);
-            let before = std::mem::replace(&mut ledger.counted_bytes, bytes);
-            self.ledgers.unsettled_bytes = self.ledgers.unsettled_bytes + bytes - before;
-            if is_in_force {
-                self.resume(channel, |_, _| DONE);
-            }
-            stays
+        for &channel in &touched {
+            self.finish_channel(channel);
+        }
+
+        touched.retain(|channel| {
+            let ledger = self.ledgers.by_number.get(&channel.number);
+            ledger.is_some_and(|ledger| ledger.channel == *channel && ledger.is_touched)
         });
         touched.shrink_to(KEPT_SLOTS);
         self.ledgers.touched = touched;
+    }
+
+    /// Ends the turn for one changed channel.
+    fn finish_channel(&mut self, channel: ChannelId) {
+        self.rebalance_prefetch(channel);
+        let Some(ledger) = self.ledgers.get_mut(channel) else {
+            return;
+        };
+        if ledger.confirms.as_ref().is_some_and(Confirms::is_ready) {
+            self.events.push_back(Event::ConfirmsDue(channel));
+        }
+        let awaits_prefetch = matches!(self.operations.get(&channel), Some(Operation::Prefetch));
+        let is_prefetch_in_force = awaits_prefetch && !ledger.prefetch.is_lowering();
+
+        // A queue does not report that it has become empty, so every turn rebalances while a
+        // consumer has a backlog.
+        ledger.is_touched = ledger.prefetch.may_rebalance();
+
+        let uncommitted_bytes = ledger
+            .transaction
+            .as_ref()
+            .map_or(0, Transaction::settlement_bytes);
+        let bytes = ledger.unacked.bytes() + uncommitted_bytes;
+        let bytes_before = std::mem::replace(&mut ledger.counted_bytes, bytes);
+        self.ledgers.unsettled_bytes = self.ledgers.unsettled_bytes + bytes - bytes_before;
+
+        if is_prefetch_in_force {
+            self.resume(channel, |_, _| DONE);
+        }
     }
 
     /// Ends the channel's consumers, rolls its transaction back, settles its unsettled deliveries
     /// with `outcome`, and forgets its publishes and its request. The channel counts for the limits
     /// until it is dropped.
     pub fn close_channel(&mut self, channel: ChannelId, outcome: Outcome) {
-        self.undo_transaction(channel);
+        if let Some(transaction) = self.take_transaction(channel) {
+            self.undo_transaction(channel, transaction);
+        }
         self.operations.remove(&channel);
-        let Some(ledger) = self.ledgers.get(channel) else {
+        let Some(ledger) = self.ledgers.get_mut(channel) else {
             return;
         };
         ledger.confirms = None;
@@ -358,45 +393,41 @@ impl Session {
         ledger.prefetch = SharedPrefetch::default();
         let consumers = ledger.consumers.clone();
         let mut unacked = std::mem::take(&mut ledger.unacked);
+
         if unacked.len() > 0 {
-            // The consumers are stopped first, or the queues would deliver requeued messages to
-            // them again.
+            // The consumers are paused first, or the queues would deliver requeued messages to them
+            // again.
             for consumer in &consumers {
                 self.set_allowance(*consumer, Some(0));
             }
             unacked.take(Tags::All, |_, message| {
                 if !message.is_timed_out {
-                    self.queues.settle(
-                        outcome,
-                        message.group,
-                        message.seq,
-                        message.consumer,
-                        self.now_ms,
-                    );
+                    self.queues.settle_unacked(outcome, &message, self.now_ms);
                 }
             });
         }
+
         // Messages that the client was not sent return to their queues with an unchanged delivery
         // count.
         for consumer in consumers {
-            self.stop_consumer(consumer, true);
+            self.stop_consumer(consumer, Unsettled::Requeue);
         }
         self.queues.hurry_settlements(self.now_ms);
     }
 
     /// Forgets a closed channel. The session drops all channels itself when it ends.
     pub fn drop_channel(&mut self, channel: ChannelId) {
-        let Some(ledger) = self.ledgers.get(channel) else {
+        let Some(ledger) = self.ledgers.get_mut(channel) else {
             return;
         };
         self.tally.end_channel(std::mem::take(&mut ledger.tally));
         self.ledgers.unsettled_bytes -= ledger.counted_bytes;
         self.ledgers.by_number.remove(&channel.number);
         self.note(|| Activity::ChannelClosed(channel.number));
+
         // Dropped channels are no longer counted, so their slots must not stay allocated.
-        self.ledgers
-            .by_number
-            .shrink_to(4 * self.ledgers.by_number.len());
+        let by_number = &mut self.ledgers.by_number;
+        by_number.shrink_to(4 * by_number.len());
         self.operations.remove(&channel);
         self.count_channels();
     }
@@ -408,22 +439,56 @@ impl Session {
 }
 
 impl Ledger {
+    /// Assigns the next delivery tag.
     fn next_tag(&mut self) -> u64 {
         self.last_tag += 1;
         self.last_tag
     }
 
-    /// Completes the gauges that only the protocol knows.
+    /// Counts a delivery for the statistics. Unless it is no-ack, it is kept under `tag` until the
+    /// client settles it.
+    #[inline]
+    fn record_delivery(
+        &mut self,
+        tag: u64,
+        delivery: &Delivery,
+        source: &DeliverySource<'_>,
+        session_tally: &mut SessionTally,
+    ) {
+        if !source.no_ack {
+            let message = UnackedMessage {
+                group: source.group,
+                seq: delivery.seq,
+                consumer: delivery.consumer,
+                kind: source.kind,
+                is_timed_out: false,
+            };
+            self.unacked.push(tag, message);
+            self.prefetch.on_delivered(delivery.consumer);
+        }
+
+        let counters = self.tally.queue(session_tally, source.group, source.kind);
+        if delivery.redelivered {
+            counters.redeliver += 1;
+        }
+        match (delivery.consumer, source.no_ack) {
+            (NO_CONSUMER, false) => counters.get += 1,
+            (NO_CONSUMER, true) => counters.get_no_ack += 1,
+            (_, false) => counters.deliver += 1,
+            (_, true) => counters.deliver_no_ack += 1,
+        }
+    }
+
+    /// The channel's gauges: those that only its protocol knows, completed from this ledger.
     pub(super) fn gauges(&self, of_protocol: ClientGauges) -> ClientGauges {
-        let (messages_uncommitted, acks_uncommitted) =
-            self.transaction.as_ref().map_or((0, 0), Transaction::len);
+        let transaction = self.transaction.as_ref();
         ClientGauges {
             channels: 1,
             publishers: self.tally.has_published.into(),
             messages_unacknowledged: self.unacked.len() as u64,
             messages_unconfirmed: self.confirms.as_ref().map_or(0, Confirms::unfinished_len) as u64,
-            messages_uncommitted,
-            acks_uncommitted,
+            messages_uncommitted: transaction.map_or(0, Transaction::message_count) as u64,
+            acks_uncommitted: transaction.map_or(0, Transaction::settlement_count) as u64,
             global_prefetch_count: self.prefetch.limit().into(),
             ..of_protocol
         }

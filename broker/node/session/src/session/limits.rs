@@ -29,6 +29,7 @@ pub(crate) const ADMISSION_WAIT_MS: u64 = 20_000;
 /// A large message's reservation in [`Limits::in_flight`] expires unless [`RESERVATION_BYTES_MIN`]
 /// of its body arrive within this time.
 pub(crate) const RESERVATION_MS: u64 = 250;
+/// How much of a large message's body must arrive within [`RESERVATION_MS`].
 pub(crate) const RESERVATION_BYTES_MIN: usize = 64 << 10;
 /// Publishes that have made no progress for this long no longer count for [`Limits::in_flight`].
 pub(crate) const STALLED_MS: u64 = 3_000;
@@ -84,6 +85,7 @@ pub struct Limits {
     /// Type of a new durable queue when neither its arguments nor its virtual host name one.
     /// Exclusive queues are always classic.
     pub default_queue_type: Kind,
+    /// The node's own rules for which queues may be declared.
     pub queue_rules: QueueRules,
     /// The prefetch limit of an AMQP 0-9-1 consumer whose channel has set none; 0: no limit.
     pub default_prefetch: u16,
@@ -91,13 +93,15 @@ pub struct Limits {
     pub global_prefetch: bool,
     /// Maximum number of messages in one transaction; 0: no limit.
     pub transaction_messages_max: usize,
+    /// What the broker adds to incoming and outgoing messages, such as timestamps.
     pub interceptors: Interceptors,
     /// Milliseconds since 1970, for interceptors and expiry. A session's own time counts from its
     /// start.
     pub wall_ms: fn() -> u64,
     /// Milliseconds since 1970 as a majority of the nodes has them; 0 while their clocks disagree.
     pub agreed_ms: fn() -> u64,
-    /// How many milliseconds have passed since such a time; 0 while the clocks disagree.
+    /// How many milliseconds have passed since a time from `agreed_ms`; 0 while the clocks
+    /// disagree.
     pub age_ms: fn(u64) -> u64,
     /// Whether the kernel sends TCP keepalive probes to idle clients.
     pub keepalive: bool,

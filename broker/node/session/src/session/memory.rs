@@ -21,17 +21,17 @@ pub struct Buffered {
 
 /// A session's parts of the node's budgets.
 pub(super) struct Memory {
-    /// Of [`Limits::buffers`].
+    /// The session's part of [`Limits::buffers`].
     pub(super) buffers: HeldMemory,
     pub(super) back_pressure: BackPressure,
-    /// Of [`Limits::declared`]: channels, consumers, unsettled deliveries, client properties, queue
-    /// clients, routes.
+    /// The session's part of [`Limits::declared`]: channels, consumers, unsettled deliveries,
+    /// client properties, queue clients, routes.
     pub(super) declared: HeldMemory,
-    /// Of [`Limits::unread`].
+    /// The session's part of [`Limits::unread`].
     pub(super) unread: HeldMemory,
-    /// When nothing was unread last.
+    /// The last time that the client had no unread output.
     unread_since_ms: u64,
-    /// See [`Session::count_untaken`].
+    /// The bytes of the deliveries that the protocol keeps until its client is ready for them.
     pub(super) untaken: usize,
     /// When `untaken` has last fallen, or risen from 0.
     taken_ms: u64,
@@ -40,9 +40,9 @@ pub(super) struct Memory {
     /// [`Buffered::held`] after the last turn.
     pub(super) held: usize,
     /// [`Buffered::declared`] after the last turn.
-    of_protocol: usize,
+    declared_in_protocol: usize,
     /// The memory of channels, consumers and unsettled deliveries after the last turn.
-    opened: usize,
+    opened_bytes: usize,
     /// The size of the largest large message that was announced in this turn.
     large_message: Option<usize>,
 }
@@ -59,21 +59,28 @@ impl Memory {
             taken_ms: 0,
             consumers: 0,
             held: 0,
-            of_protocol: 0,
-            opened: 0,
+            declared_in_protocol: 0,
+            opened_bytes: 0,
             large_message: None,
         }
     }
 }
 
 impl Session {
-    /// The client begins a message whose body has `size` bytes. If that is large, further input may
-    /// have to wait for room. Refuses a body that is larger than the configuration allows.
+    /// Records that the client begins a message whose body has `size` bytes. If that is large,
+    /// further input may have to wait for room.
+    ///
+    /// # Errors
+    ///
+    /// The body is larger than the configuration allows.
     #[inline]
     pub fn announce(&mut self, size: u64) -> Result<(), Refusal> {
-        self.check_body_size(size).map(|()| self.expect_body(size))
+        self.check_body_size(size)?;
+        self.expect_body(size);
+        Ok(())
     }
 
+    /// Notes the size of a large body, for which the turn's end reserves room.
     #[inline]
     pub(crate) fn expect_body(&mut self, size: u64) {
         if size > LARGE_MESSAGE_BYTES {
@@ -81,8 +88,8 @@ impl Session {
         }
     }
 
-    /// The protocol keeps deliveries outside the output until its client is ready for them, and
-    /// their size has changed.
+    /// Updates the count of the bytes of deliveries that the protocol keeps outside the output,
+    /// until its client is ready for them.
     pub fn count_untaken(&mut self, added: usize, removed: usize) {
         if removed > added || self.memory.untaken == 0 {
             self.memory.taken_ms = self.now_ms;
@@ -90,25 +97,27 @@ impl Session {
         self.memory.untaken = self.memory.untaken + added - removed;
     }
 
-    /// Whether so much waits for the client to be ready that the protocol must not add to it.
+    /// Whether the protocol keeps so many deliveries for its client that it must not add more.
     pub fn is_untaken_full(&self) -> bool {
         self.memory.untaken >= self.backlog().max
     }
 
-    /// Closes the connection if it holds too much, and slowing it down would not help.
+    /// Updates the session's parts of the node's budgets at the end of a turn. Closes the
+    /// connection if it holds too much, and slowing it down would not help.
     pub(super) fn count_memory(&mut self, buffered: Buffered) {
         self.count_unread();
         let buffers = self.count_buffers(buffered);
         let declared = self.count_declared();
-        if let Err(refusal) = buffers.and(declared)
-            && self.phase == Phase::Running
-            // The broker's own clients have bounds of their own, and must be able to end in order.
-            && !self.login.is_internal
-        {
+
+        // The broker's own clients have bounds of their own, and must be able to end in order.
+        let may_be_closed = self.phase == Phase::Running && !self.login.is_internal;
+        if may_be_closed && let Err(refusal) = buffers.and(declared) {
             self.fail(refusal);
         }
     }
 
+    /// Updates the counts of buffered input and of publishes in flight. Refuses if the session is
+    /// over its limit, mostly with memory that only further input can free.
     fn count_buffers(&mut self, buffered: Buffered) -> Result<(), Refusal> {
         let memory = &mut self.memory;
         let unapplied = self.queues.unapplied_bytes();
@@ -119,35 +128,45 @@ impl Session {
             .back_pressure
             .update(unapplied, buffered.unfinished, self.now_ms);
         memory.held = buffered.held;
-        memory.of_protocol = buffered.declared;
+        memory.declared_in_protocol = buffered.declared;
+
         // Only further input from the client frees these.
-        let needs_input = buffered.unfinished + self.ledgers.transaction_bytes;
+        let incomplete = buffered.unfinished + self.ledgers.transaction_bytes;
+        let answers = self.permissions.grants.answer_bytes;
         memory
             .buffers
-            .set(needs_input + buffered.held + unapplied + self.permissions.grants.answer_bytes);
-        match memory.buffers.exceeded_limit() {
-            Some(max) if needs_input > memory.buffers.bytes() / 2 => {
-                let text = format!(
-                    "unfinished messages and transactions hold {needs_input} bytes, and all \
-                     connections of the node together more than {max}"
-                );
-                Err(Refusal::new(Reason::Exhausted, text))
-            }
-            _ => Ok(()),
+            .set(incomplete + buffered.held + unapplied + answers);
+
+        if let Some(max) = memory.buffers.exceeded_limit()
+            && incomplete > memory.buffers.bytes() / 2
+        {
+            let text = format!(
+                "unfinished messages and transactions hold {incomplete} bytes, and all connections \
+                 of the node together more than {max}"
+            );
+            return Err(Refusal::new(Reason::Exhausted, text));
         }
+        Ok(())
     }
 
+    /// Updates the session's part of [`Limits::declared`]. Refuses if its channels, consumers and
+    /// unsettled deliveries have grown beyond its share.
     pub(super) fn count_declared(&mut self) -> Result<(), Refusal> {
         let memory = &mut self.memory;
         let channels = self.ledgers.by_number.len() * CHANNEL_BYTES + self.ledgers.unsettled_bytes;
-        let opened = channels + memory.consumers + memory.of_protocol;
-        let has_opened_more = opened > std::mem::replace(&mut memory.opened, opened);
-        let bytes = opened + self.login.client_properties.encoded_len() + self.queues.own_bytes();
-        let bytes = bytes + self.permissions.grants.grant_bytes;
+        let opened = channels + memory.consumers + memory.declared_in_protocol;
+        let has_opened_more = opened > memory.opened_bytes;
+        memory.opened_bytes = opened;
+
+        // The cache of routes only gets what the rest leaves of the share.
+        let essential = opened
+            + self.login.client_properties.encoded_len()
+            + self.queues.client_bytes()
+            + self.permissions.grants.grant_bytes;
         let mut share = memory.declared.share().unwrap_or(usize::MAX);
-        memory
-            .declared
-            .set(bytes + self.routes.trim(share.saturating_sub(bytes)));
+        let routes = self.routes.trim(share.saturating_sub(essential));
+        memory.declared.set(essential + routes);
+
         if !memory.declared.is_node_above(1) {
             share = share.max(MODEST_OPENED_BYTES);
         }
@@ -165,42 +184,52 @@ impl Session {
     /// does not read.
     pub(super) fn count_unread(&mut self) {
         let memory = &mut self.memory;
-        let bytes = self.io.output.len();
+        let output = self.io.output.len();
         if memory.unread.bytes() == 0 {
             memory.unread_since_ms = self.now_ms;
         }
-        memory.unread.set(bytes + memory.untaken);
-        let is_stalled =
-            self.now_ms >= memory.unread_since_ms.max(self.io.written_ms) + SEND_TIMEOUT_MS;
-        // A client that reads its socket may still never get ready for its deliveries.
-        // The broker's own clients take theirs at an operator's pace.
+        memory.unread.set(output + memory.untaken);
+
+        // The broker's own clients take their deliveries at an operator's pace.
         let untaken = if self.login.is_internal {
             0
         } else {
             memory.untaken
         };
-        let takes_nothing = self.now_ms >= memory.taken_ms + SEND_TIMEOUT_MS;
-        let stalled = usize::from(is_stalled) * bytes + usize::from(takes_nothing) * untaken;
-        let bytes = bytes + untaken;
+        let mut stalled = 0;
+        if self.now_ms >= memory.unread_since_ms.max(self.io.written_ms) + SEND_TIMEOUT_MS {
+            stalled += output;
+        }
+        // A client that reads its socket may still never get ready for its deliveries.
+        if self.now_ms >= memory.taken_ms + SEND_TIMEOUT_MS {
+            stalled += untaken;
+        }
+
         // Freeing memory is urgent when the node uses more than twice its limit. Answers to gets
         // can cause that: unlike deliveries, they cannot be skipped and read from the queue's log
         // later.
+        let bytes = output + untaken;
         let is_urgent =
             bytes > 0 && memory.unread.is_node_above(2) && memory.unread.exceeded_limit().is_some();
         if is_urgent || memory.unread.share().is_some_and(|share| stalled >= share) {
-            let peer = self.endpoints.peer;
-            let limit = "limits.client_memory_max";
-            tracing::warn!(%peer, bytes, limit, "connection closed: its client does not read, and the node needs the memory");
+            tracing::warn!(
+                peer = %self.endpoints.peer,
+                bytes,
+                limit = "limits.client_memory_max",
+                "connection closed: its client does not read, and the node needs the memory"
+            );
             memory.unread.set(0);
             self.end(End::HangUp);
         }
     }
 
+    /// The bytes that wait for the client: its output, and the deliveries that its protocol keeps.
     #[inline]
     pub(super) fn unread_bytes(&self) -> usize {
         self.io.output.len() + self.memory.untaken
     }
 
+    /// How much waits for the client, with the limits that decide whether it gets more deliveries.
     pub(super) fn backlog(&self) -> OutputBacklog {
         OutputBacklog {
             is_paused: self.is_lapsed(),
@@ -221,10 +250,14 @@ impl Session {
     /// How many requests that can take much memory, such as gets, the client may have in flight
     /// now.
     pub fn requests_max(&self) -> usize {
-        match self.memory.unread.share() {
-            _ if self.io.output.len() >= self.limits.output_bytes_max.min(self.backlog().max) => 0,
-            Some(_) => 1,
-            None => REQUESTS_MAX,
+        let output_max = self.limits.output_bytes_max.min(self.backlog().max);
+        let is_memory_rationed = self.memory.unread.share().is_some();
+        if self.io.output.len() >= output_max {
+            0
+        } else if is_memory_rationed {
+            1
+        } else {
+            REQUESTS_MAX
         }
     }
 }

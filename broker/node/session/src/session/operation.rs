@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use warren_cluster::GroupId;
 use warren_machines::client::{ChannelId, QueueNotice};
 use warren_machines::metadata::{self, Change, DeclareQueue, Kind, Outcome, Queue, Resource};
 use warren_model::name::QueueName;
@@ -9,7 +10,7 @@ use warren_proto::queue::reply::Kind as Reply;
 
 use super::history::History;
 use super::transaction::Commit;
-use super::undecided::Retry;
+use super::undecided::{METADATA_UNAVAILABLE, Retry};
 use super::{Answer, Effect, Event, Reason, Refusal, Session, precondition};
 
 /// What a request waits for.
@@ -21,7 +22,7 @@ pub(super) enum Operation {
     /// request.
     InForce(Box<Retry>),
     /// Waits for this queue's reply.
-    Queue(Arc<Queue>, Asked),
+    Queue(Arc<Queue>, QueueRequest),
     /// Waits until a queue has ended the consumer with this id.
     Cancel(u32),
     /// Waits until all queues have applied their lower shares of the channel's prefetch limit.
@@ -46,23 +47,24 @@ pub(super) enum Operation {
     FindRequester { name: QueueName, until_ms: u64 },
 }
 
-/// What a queue was asked for.
+/// What a queue was asked to do.
 #[derive(Debug)]
-pub(super) enum Asked {
-    /// Its message and consumer counts. A declaration that has asked is repeated if the queue turns
-    /// out to be deleted.
+pub(super) enum QueueRequest {
+    /// Report its message and consumer counts. A declaration that has asked is repeated if the
+    /// queue turns out to be deleted.
     Count(Option<Box<DeclareQueue>>),
-    /// To shut down, which it may refuse. [`Operation::Remove`] then removes it from the metadata.
+    /// Shut down, which it may refuse. [`Operation::Remove`] then removes it from the metadata.
     Delete { is_conditional: bool },
-    /// To drop its ready messages.
+    /// Drop its ready messages.
     Purge,
-    /// One message. `publish_count` is its [`PublishCounts`](super::catch_up::PublishCounts) value
-    /// before the get was sent; `None` for the second attempt, whose answer "empty" is final.
+    /// Send one message.
     Get {
         no_ack: bool,
+        /// The queue's [`PublishCounts`](super::catch_up::PublishCounts) value before the get was
+        /// sent; `None` for the second attempt, whose answer "empty" is final.
         publish_count: Option<u64>,
     },
-    /// To start the consumer with this id.
+    /// Start the consumer with this id.
     Attach(u32),
 }
 
@@ -73,53 +75,54 @@ pub(super) enum Progress {
     Done(Answer),
 }
 
-/// Where a request stands after one of its steps.
+/// The result of one step of a request: it is refused, it waits, or it is done.
 pub(super) type Step = Result<Progress, Refusal>;
 
+/// The last step of a request whose answer has no data.
 pub(super) const DONE: Step = Ok(Progress::Done(Answer::Done));
 
 impl Operation {
+    /// The step with which a request begins or continues to wait for this.
     pub(super) fn wait(self) -> Step {
         Ok(Progress::Pending(self))
     }
 }
 
 /// RabbitMQ's text for a queue whose process is gone.
-fn has_crashed(queue: &Resource) -> String {
+fn crashed_queue_text(queue: &Resource) -> String {
     format!("{queue} has crashed and failed to restart")
 }
 
-fn no_leader(request: &str) -> Step {
-    Err(Refusal::new(
-        Reason::InternalError,
-        format!("cannot {request}: the queue has no available leader"),
-    ))
+/// Refuses a request whose queue has not answered in time. `action` completes "cannot ...".
+fn no_leader(action: &str) -> Step {
+    let text = format!("cannot {action}: the queue has no available leader");
+    Err(Refusal::new(Reason::InternalError, text))
 }
 
 impl Session {
-    /// Continues the request that a channel waits for, if there is one.
+    /// Continues the request that a channel waits for, if there is one, with `next_step`.
     pub(super) fn resume(
         &mut self,
         channel: ChannelId,
-        step: impl FnOnce(&mut Self, Operation) -> Step,
+        next_step: impl FnOnce(&mut Self, Operation) -> Step,
     ) {
         if let Some(operation) = self.operations.remove(&channel) {
-            let step = step(self, operation);
+            let step = next_step(self, operation);
             self.proceed(channel, step);
         }
     }
 
-    /// Makes the channel wait, or answers it.
+    /// Acts on the result of a request's step: makes the channel wait, or answers it.
     pub(super) fn proceed(&mut self, channel: ChannelId, step: Step) {
-        match step {
-            Ok(Progress::Pending(operation)) => drop(self.operations.insert(channel, operation)),
-            Ok(Progress::Done(answer)) => {
-                self.events.push_back(Event::Answered(channel, Ok(answer)))
+        let result = match step {
+            Ok(Progress::Pending(operation)) => {
+                self.operations.insert(channel, operation);
+                return;
             }
-            Err(refusal) => self
-                .events
-                .push_back(Event::Answered(channel, Err(refusal))),
-        }
+            Ok(Progress::Done(answer)) => Ok(answer),
+            Err(refusal) => Err(refusal),
+        };
+        self.events.push_back(Event::Answered(channel, result));
     }
 
     /// The refusal for a queue that does not exist.
@@ -127,33 +130,34 @@ impl Session {
         metadata::Refusal::NoQueue(Resource::queue(&self.vhost, queue)).into()
     }
 
-    /// Why the session cannot go on after this queue has crashed.
-    pub(super) fn crashed_text(&self, group: u64) -> String {
-        let queue = self.view.queue_by_group(group);
-        queue.map_or_else(
-            || "a queue has crashed".to_owned(),
-            |queue| has_crashed(&queue.resource()),
-        )
+    /// The error with which the session ends because this queue has crashed.
+    pub(super) fn crash_refusal(&self, group: GroupId) -> Refusal {
+        let text = match self.view.queue_by_group(group) {
+            Some(queue) => crashed_queue_text(&queue.resource()),
+            None => "a queue has crashed".to_owned(),
+        };
+        Refusal::new(Reason::InternalError, text)
     }
 
-    pub(super) fn queue_found(&self, queue: &Queue, ready: u64, consumers: u64) -> Step {
-        let name = queue.name.clone();
-        let leader = self.queues.leader(queue.group);
+    /// Answers a request with a queue's name and its counts of ready messages and consumers.
+    pub(super) fn answer_with_queue(&self, queue: &Queue, ready: u64, consumers: u64) -> Step {
         Ok(Progress::Done(Answer::Queue {
-            name,
+            name: queue.name.clone(),
             ready,
             consumers,
-            leader,
+            leader: self.queues.leader(queue.group),
         }))
     }
 
     /// Answers and counts a get that has found its queue empty.
-    pub(super) fn got_nothing(&mut self, channel: ChannelId, group: u64, kind: Kind) -> Step {
-        self.ledgers
-            .requesting(channel)
-            .tally
-            .queue(&mut self.tally, group, kind)
-            .get_empty += 1;
+    pub(super) fn answer_empty_get(
+        &mut self,
+        channel: ChannelId,
+        group: GroupId,
+        kind: Kind,
+    ) -> Step {
+        let ledger = self.ledgers.expect_mut(channel);
+        ledger.tally.queue(&mut self.tally, group, kind).get_empty += 1;
         Ok(Progress::Done(Answer::Empty))
     }
 
@@ -165,158 +169,144 @@ impl Session {
         operation: Operation,
         notice: &QueueNotice,
     ) -> Step {
-        let reply = if let QueueNotice::Reply(_, _, reply) = notice {
-            Some(reply)
-        } else {
-            None
+        let reply = match notice {
+            QueueNotice::Reply(_, _, reply) => Some(reply),
+            _ => None,
         };
+        let has_timed_out = matches!(notice, QueueNotice::TimedOut(..));
+
         match operation {
-            Operation::Queue(queue, asked) => {
-                if let Asked::Attach(consumer) = asked
-                    && !matches!(
-                        notice,
-                        QueueNotice::Reply(_, _, Reply::Attached(_)) | QueueNotice::TimedOut(..)
-                    )
+            Operation::Queue(queue, request) => {
+                // After a timeout the queue may still start the consumer, so it is kept.
+                if let QueueRequest::Attach(consumer) = request
+                    && !matches!(reply, Some(Reply::Attached(_)))
+                    && !has_timed_out
                 {
                     self.remove_consumer(consumer);
                 }
                 match reply {
-                    Some(reply) => self.on_reply(channel, queue, asked, reply),
-                    None => self.on_no_reply(channel, &queue, asked, notice),
+                    Some(reply) => self.on_reply(channel, queue, request, reply),
+                    None => self.on_no_reply(channel, &queue, request, notice),
                 }
             }
-            Operation::Cancel(_) if matches!(notice, QueueNotice::TimedOut(..)) => {
-                no_leader("cancel")
-            }
+            Operation::Cancel(_) if has_timed_out => no_leader("cancel"),
             Operation::Cancel(consumer) => {
                 self.remove_consumer(consumer);
                 DONE
             }
             // The binding exists, so the bind succeeds even if part of the exchange's history was
             // not copied.
-            Operation::CopyHistory(history) => self.history_answered(channel, history, reply),
+            Operation::CopyHistory(history) => self.on_history_reply(channel, history, reply),
             other => other.wait(),
         }
     }
 
+    /// Continues a request with its queue's reply.
     fn on_reply(
         &mut self,
         channel: ChannelId,
         queue: Arc<Queue>,
-        asked: Asked,
+        request: QueueRequest,
         reply: &Reply,
     ) -> Step {
-        match (&asked, reply) {
-            (Asked::Count(_), Reply::Stats(stats)) => {
-                self.queue_found(&queue, stats.ready, stats.consumers)
+        match (&request, reply) {
+            (QueueRequest::Count(_), Reply::Stats(stats)) => {
+                self.answer_with_queue(&queue, stats.ready, stats.consumers)
             }
-            (Asked::Delete { .. }, Reply::Deleted(deleted)) => self.change(
-                channel,
-                Change::DeleteQueue { group: queue.group },
-                Operation::Remove {
-                    messages: deleted.count,
-                },
-            ),
-            (Asked::Delete { .. }, Reply::DeleteRefused(refused)) => precondition(format!(
-                "{} {}",
-                queue.resource(),
-                if refused.in_use {
+            (QueueRequest::Delete { .. }, Reply::Deleted(deleted)) => {
+                let change = Change::DeleteQueue { group: queue.group };
+                let messages = deleted.count;
+                self.propose(channel, change, Operation::Remove { messages })
+            }
+            (QueueRequest::Delete { .. }, Reply::DeleteRefused(refused)) => {
+                let state = if refused.in_use {
                     "in use"
                 } else {
                     "not empty"
-                }
-            )),
-            (Asked::Purge, Reply::Purged(purged)) => {
+                };
+                precondition(format!("{} {state}", queue.resource()))
+            }
+            (QueueRequest::Purge, Reply::Purged(purged)) => {
                 Ok(Progress::Done(Answer::Purged(purged.count)))
             }
-            (
-                Asked::Get {
-                    publish_count: Some(_),
-                    ..
-                },
-                Reply::GetEmpty(_),
-            ) => {
-                self.effects.push(Effect::CatchUp(channel));
-                Operation::Queue(queue, asked).wait()
+            (QueueRequest::Get { publish_count, .. }, Reply::GetEmpty(_)) => {
+                let is_first_attempt = publish_count.is_some();
+                if is_first_attempt {
+                    self.effects.push(Effect::CatchUp(channel));
+                    Operation::Queue(queue, request).wait()
+                } else {
+                    self.answer_empty_get(channel, queue.group, queue.kind)
+                }
             }
-            (Asked::Get { .. }, Reply::GetEmpty(_)) => {
-                self.got_nothing(channel, queue.group, queue.kind)
-            }
-            (Asked::Attach(consumer), Reply::Attached(_)) => {
+            (QueueRequest::Attach(consumer), Reply::Attached(_)) => {
                 self.note_consumer_start(*consumer);
                 DONE
             }
-            (Asked::Attach(_), Reply::Cancelled(_)) => Err(Refusal::new(
-                Reason::Forced,
-                format!(
+            (QueueRequest::Attach(_), Reply::Cancelled(_)) => {
+                let text = format!(
                     "the node was cut off from the leader of {}",
                     queue.resource()
-                ),
-            )),
+                );
+                Err(Refusal::new(Reason::Forced, text))
+            }
             // A queue refuses a consumer only for exclusive use, or because the queue is ending.
-            (Asked::Attach(_), Reply::AttachRefused(refused)) if !refused.exclusive => {
+            (QueueRequest::Attach(_), Reply::AttachRefused(refused)) if !refused.exclusive => {
                 Err(self.no_queue(&queue.name))
             }
-            (Asked::Attach(_), _) => Err(Refusal::new(
-                Reason::Forbidden,
-                format!("{} in exclusive use", queue.resource()),
-            )),
+            (QueueRequest::Attach(_), _) => {
+                let text = format!("{} in exclusive use", queue.resource());
+                Err(Refusal::new(Reason::Forbidden, text))
+            }
             // Ignore a late answer to an earlier operation of the channel.
-            _ => Operation::Queue(queue, asked).wait(),
+            _ => Operation::Queue(queue, request).wait(),
         }
     }
 
+    /// Continues a request whose queue was deleted, has crashed, or did not reply in time.
     fn on_no_reply(
         &mut self,
         channel: ChannelId,
         queue: &Queue,
-        asked: Asked,
+        request: QueueRequest,
         cause: &QueueNotice,
     ) -> Step {
-        match (cause, asked) {
+        match (cause, request) {
             // The queue was deleted after the declaration had found it, so it has to be created.
-            (QueueNotice::Ended(..), Asked::Count(Some(declare))) => {
-                self.declare(channel, *declare, true)
+            (QueueNotice::Ended(..), QueueRequest::Count(Some(declare))) => {
+                self.declare_named_queue(channel, *declare, true)
             }
-            (QueueNotice::Ended(..), Asked::Delete { .. }) => {
+            (QueueNotice::Ended(..), QueueRequest::Delete { .. }) => {
                 Ok(Progress::Done(Answer::Deleted(0)))
             }
             (QueueNotice::Ended(..), _) => Err(self.no_queue(&queue.name)),
+
             // A crashed queue stays down until an operator resumes it. Only its log could decide a
             // condition.
-            (
-                QueueNotice::Crashed(..),
-                Asked::Delete {
-                    is_conditional: false,
-                },
-            ) => self.change(
-                channel,
-                Change::DiscardQueue { group: queue.group },
-                Operation::Remove { messages: 0 },
-            ),
-            (
-                QueueNotice::Crashed(..),
-                Asked::Delete {
-                    is_conditional: true,
-                },
-            ) => precondition(format!(
-                "{} has crashed, and cannot tell whether it is empty or unused",
-                queue.resource()
-            )),
-            (QueueNotice::Crashed(..), _) => Err(Refusal::new(
-                Reason::NotFound,
-                has_crashed(&queue.resource()),
-            )),
+            (QueueNotice::Crashed(..), QueueRequest::Delete { is_conditional }) => {
+                if is_conditional {
+                    return precondition(format!(
+                        "{} has crashed, and cannot tell whether it is empty or unused",
+                        queue.resource()
+                    ));
+                }
+                let change = Change::DiscardQueue { group: queue.group };
+                self.propose(channel, change, Operation::Remove { messages: 0 })
+            }
+            (QueueNotice::Crashed(..), _) => {
+                let text = crashed_queue_text(&queue.resource());
+                Err(Refusal::new(Reason::NotFound, text))
+            }
+
             // The queue has no leader. It exists in the metadata, so a declaration succeeds. Only
             // its counts are unknown.
-            (_, Asked::Count(Some(_))) => self.queue_found(queue, 0, 0),
-            // Whoever only asks for the counts may act on them, as a shovel does that ends with its
-            // queue's backlog.
-            (_, Asked::Count(None)) => no_leader("count messages"),
-            (_, Asked::Get { .. }) => no_leader("get a message"),
-            (_, Asked::Purge) => no_leader("purge"),
-            (_, Asked::Delete { .. }) => no_leader("delete"),
-            (_, Asked::Attach(_)) => no_leader("consume"),
+            (_, QueueRequest::Count(Some(_))) => self.answer_with_queue(queue, 0, 0),
+            // A client that only asks for the counts may act on them, as a shovel does that ends
+            // with its queue's backlog. So it must not get zeros.
+            (_, QueueRequest::Count(None)) => no_leader("count messages"),
+            (_, QueueRequest::Get { .. }) => no_leader("get a message"),
+            (_, QueueRequest::Purge) => no_leader("purge"),
+            (_, QueueRequest::Delete { .. }) => no_leader("delete"),
+            (_, QueueRequest::Attach(_)) => no_leader("consume"),
         }
     }
 
@@ -328,16 +318,15 @@ impl Session {
         operation: Operation,
         outcome: Option<Outcome>,
     ) -> Step {
+        let Some(outcome) = outcome else {
+            return Err(Refusal::new(Reason::InternalError, METADATA_UNAVAILABLE));
+        };
         match (operation, outcome) {
-            (_, None) => Err(Refusal::new(
-                Reason::InternalError,
-                "the cluster's metadata are not available at present",
-            )),
-            (_, Some(Outcome::Refused(refusal))) => Err(refusal.into()),
-            (Operation::Declare, Some(Outcome::Queue(queue))) => self.queue_found(&queue, 0, 0),
+            (_, Outcome::Refused(refusal)) => Err(refusal.into()),
+            (Operation::Declare, Outcome::Queue(queue)) => self.answer_with_queue(&queue, 0, 0),
             (Operation::Remove { messages }, _) => Ok(Progress::Done(Answer::Deleted(messages))),
             (Operation::Change, _) => DONE,
-            (Operation::InForce(retry), _) => self.repeat(channel, *retry),
+            (Operation::InForce(retry), _) => self.repeat_request(channel, *retry),
             (Operation::Bind(history), _) => self.continue_history(channel, history),
             (other, _) => other.wait(),
         }
@@ -349,7 +338,7 @@ impl Session {
     pub(super) fn on_caught_up(&mut self, channel: ChannelId, operation: Operation) -> Step {
         let Operation::Queue(
             queue,
-            Asked::Get {
+            QueueRequest::Get {
                 no_ack,
                 publish_count,
             },
@@ -357,11 +346,12 @@ impl Session {
         else {
             return operation.wait();
         };
-        match publish_count
-            .is_some_and(|before| self.queues.publish_counts.count(queue.group) != before)
-        {
-            true => self.ask_for_one(channel, queue, no_ack, None),
-            false => self.got_nothing(channel, queue.group, queue.kind),
+        let has_new_publishes = publish_count
+            .is_some_and(|before| self.queues.publish_counts.count(queue.group) != before);
+        if has_new_publishes {
+            self.send_get(channel, queue, no_ack, None)
+        } else {
+            self.answer_empty_get(channel, queue.group, queue.kind)
         }
     }
 }

@@ -5,23 +5,26 @@
 //! takes nothing stops only its own publishers. Credit counts messages, so this relies on the next
 //! messages being no larger than the last ones.
 
+use warren_cluster::GroupId;
+
 use super::Session;
 use super::publish::Targets;
+use super::queues::Unapplied;
 
-/// What a publisher has sent lately.
+/// What a publisher with credit has sent lately.
 #[derive(Debug, Default)]
 pub struct Outflow {
     /// The group id of its queue with the most unapplied bytes.
-    slowest: Option<u64>,
-    /// The largest size of a message, and the highest number of queues for one. Both decay with
-    /// each grant.
+    slowest: Option<GroupId>,
+    /// The largest size of a message. It is halved with each grant of credit.
     size: usize,
+    /// The highest number of queues for one message. It is halved with each grant of credit.
     copies: usize,
 }
 
 impl Outflow {
     /// `queue` is the group id of the publisher's queue, if that is known before the first message.
-    pub fn new(queue: Option<u64>) -> Self {
+    pub fn new(queue: Option<GroupId>) -> Self {
         Self {
             slowest: queue,
             ..Self::default()
@@ -30,17 +33,19 @@ impl Outflow {
 
     /// Records that a message of `size` bytes was sent.
     #[inline]
-    pub(super) fn sent(&mut self, session: &Session, targets: &Targets, size: usize) {
+    pub(super) fn on_sent(&mut self, session: &Session, targets: &Targets, size: usize) {
         self.size = self.size.max(size);
         self.copies = self.copies.max(targets.groups.len());
-        if *targets.groups != *self.slowest.as_slice() {
-            let groups = targets.groups.iter().copied().chain(self.slowest);
-            self.slowest = groups.max_by_key(|group| session.queues.unapplied_in(*group));
+
+        let has_same_single_queue = *targets.groups == *self.slowest.as_slice();
+        if !has_same_single_queue {
+            let candidates = targets.groups.iter().copied().chain(self.slowest);
+            self.slowest = candidates.max_by_key(|group| session.queues.unapplied_in(*group));
         }
     }
 
     /// Records that the publisher has got new credit.
-    pub fn granted(&mut self) {
+    pub fn on_granted(&mut self) {
         self.size = self.size.div_ceil(2);
         self.copies = self.copies.div_ceil(2);
     }
@@ -50,27 +55,38 @@ impl Outflow {
     pub fn room(&self, session: &Session) -> usize {
         let queues = &session.queues;
         let limits = &session.limits;
-        let (bytes, commands) = self
-            .slowest
-            .map_or((0, 0), |group| queues.unapplied_in(group));
-        let room = |max: usize, all: usize, own: usize, each: usize| {
-            let share = max.saturating_sub(all.saturating_sub(own)) / 2;
-            share
-                .saturating_sub(own)
-                .div_ceil(each * self.copies.max(1))
+        let in_queue = match self.slowest {
+            Some(group) => queues.unapplied_in(group),
+            None => Unapplied::default(),
         };
-        let by_bytes = room(
+
+        let free_bytes = free_share(
             limits.unapplied_bytes_max,
             queues.unapplied_bytes(),
-            bytes,
-            self.size.max(1),
+            in_queue.bytes,
         );
-        let by_commands = room(
+        let free_commands = free_share(
             limits.unapplied_commands_max as usize,
             queues.unapplied_commands() as usize,
-            commands as usize,
-            1,
+            in_queue.commands as usize,
         );
-        by_bytes.min(by_commands).max((commands == 0).into())
+        let copies = self.copies.max(1);
+        let by_bytes = free_bytes.div_ceil(self.size.max(1) * copies);
+        let by_commands = free_commands.div_ceil(copies);
+
+        let room = by_bytes.min(by_commands);
+        if in_queue.commands == 0 {
+            room.max(1)
+        } else {
+            room
+        }
     }
+}
+
+/// How much of a session's limit one queue may still use: half of what the other queues leave, less
+/// what it uses already. `used_by_all` includes `used_by_queue`.
+fn free_share(limit: usize, used_by_all: usize, used_by_queue: usize) -> usize {
+    let used_by_others = used_by_all.saturating_sub(used_by_queue);
+    let share = limit.saturating_sub(used_by_others) / 2;
+    share.saturating_sub(used_by_queue)
 }

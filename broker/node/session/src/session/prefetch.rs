@@ -6,10 +6,14 @@
 //! one is idle.
 //!
 //! ```text
-//!   the limit ───▶ SharedPrefetch ──Grant──────▶ queue of each consumer: the new allowance
-//!   settlements ─▶                ◀──Granted────   the queue has applied it, and its earlier deliveries have arrived
-//!                                 ◀──MoreWaits──   the queue has more messages for this consumer than it allows
+//!   the limit ───▶ SharedPrefetch ──Grant──────▶ the queue of each consumer
+//!   settlements ─▶                ◀──Granted────
+//!                                 ◀──MoreWaits──
 //! ```
+//!
+//! - `Grant` carries the new allowance.
+//! - `Granted` says that the queue has applied it, and that its earlier deliveries have arrived.
+//! - `MoreWaits` says that the queue has more messages for this consumer than it allows.
 //!
 //! A single consumer gets the whole limit. With several, each is entitled to a fair share (limit /
 //! consumers), and consumers with a backlog also get what others do not use. If the limit is
@@ -17,10 +21,10 @@
 
 use std::collections::BTreeMap;
 
+use warren_cluster::GroupId;
 use warren_machines::client::ChannelId;
 
-use super::ledger::Ledger;
-use super::{DONE, Operation, Session, Step};
+use super::{DONE, NO_CONSUMER, Operation, Session, Step};
 
 /// The allowance of a consumer whose channel has no limit yet.
 const UNLIMITED: u32 = u32::MAX;
@@ -29,11 +33,11 @@ const UNLIMITED: u32 = u32::MAX;
 #[derive(Debug, Default)]
 struct Share {
     /// Group id of the consumer's queue.
-    group: u64,
+    group: GroupId,
     /// The last allowance that was sent to the queue.
     allowance: u32,
-    /// Until the queue has confirmed that: the highest of the earlier allowances, which may still
-    /// be in force.
+    /// Until the queue has confirmed `allowance`: the highest of the earlier allowances, which may
+    /// still be in force.
     replaced: Option<u32>,
     /// Number of the consumer's messages that the client has not settled.
     unacked: u32,
@@ -57,10 +61,12 @@ impl Share {
     /// most consumers need little. An allowance that is not confirmed yet has had no chance to be
     /// used.
     fn demand(&self, fair_share: u32) -> u32 {
-        match self.replaced {
-            _ if self.has_backlog => self.allowance.saturating_mul(2).max(fair_share),
-            Some(_) => self.allowance,
-            None => self.allowance.min(self.unacked),
+        if self.has_backlog {
+            self.allowance.saturating_mul(2).max(fair_share)
+        } else if self.replaced.is_some() {
+            self.allowance
+        } else {
+            self.allowance.min(self.unacked)
         }
     }
 }
@@ -80,48 +86,49 @@ pub(super) struct SharedPrefetch {
 }
 
 impl Session {
+    /// Sets the prefetch limit for all consumers of a channel together; 0 removes it. The request
+    /// waits until no queue enforces a higher allowance any more.
     pub(super) fn share_prefetch(&mut self, channel: ChannelId, limit: u16) -> Step {
-        let Ledger {
-            prefetch,
-            consumers,
-            unacked,
-            ..
-        } = self.ledgers.requesting(channel);
+        let ledger = self.ledgers.expect_mut(channel);
         // Setting the limit may visit every consumer and every unsettled delivery.
-        let steps = consumers.len() + unacked.len();
-        let all = consumers.iter().map(|id| (*id, &self.consumers[id]));
-        let limited = all
-            .filter(|(_, consumer)| consumer.is_limited())
-            .map(|(id, consumer)| (id, consumer.group));
-        for consumer in prefetch.set_limit(limit, limited, unacked.consumers()) {
+        let steps = ledger.consumers.len() + ledger.unacked.len();
+        let limited = ledger.consumers.iter().filter_map(|id| {
+            let consumer = &self.consumers[id];
+            consumer.is_limited().then_some((*id, consumer.group))
+        });
+        let no_longer_limited =
+            ledger
+                .prefetch
+                .set_limit(limit, limited, ledger.unacked.consumers());
+        for consumer in no_longer_limited {
             self.set_allowance(consumer, None);
         }
         self.add_work(steps);
+
         if limit > 0 {
             // A share only moves to another queue once its own has applied everything.
             self.queues.await_settlements(self.now_ms);
         }
-        self.rebalance(channel);
-        if self.ledgers.requesting(channel).prefetch.is_lowering() {
+        self.rebalance_prefetch(channel);
+        if self.ledgers.expect_mut(channel).prefetch.is_lowering() {
             Operation::Prefetch.wait()
         } else {
             DONE
         }
     }
 
-    /// Divides the channel's limit again, if it has one, and tells the queues.
-    pub(super) fn rebalance(&mut self, channel: ChannelId) {
-        let Some(ledger) = self
-            .ledgers
-            .get(channel)
-            .filter(|ledger| ledger.prefetch.may_rebalance())
-        else {
+    /// Divides the channel's prefetch limit again, if it has one, and tells the queues.
+    pub(super) fn rebalance_prefetch(&mut self, channel: ChannelId) {
+        let Some(ledger) = self.ledgers.get_mut(channel) else {
             return;
         };
-        for (consumer, allowance) in ledger
+        if !ledger.prefetch.may_rebalance() {
+            return;
+        }
+        let changes = ledger
             .prefetch
-            .rebalance(|group| self.queues.has_applied_all(group))
-        {
+            .rebalance(|group| self.queues.has_applied_all(group));
+        for (consumer, allowance) in changes {
             self.set_allowance(consumer, Some(allowance));
         }
     }
@@ -139,27 +146,29 @@ impl SharedPrefetch {
     fn set_limit(
         &mut self,
         limit: u16,
-        consumers: impl Iterator<Item = (u32, u64)>,
+        consumers: impl Iterator<Item = (u32, GroupId)>,
         unacked: impl Iterator<Item = u32>,
     ) -> Vec<u32> {
         if limit == 0 {
-            return std::mem::take(self).shares.into_keys().collect();
+            let removed = std::mem::take(self);
+            return removed.shares.into_keys().collect();
         }
+
         if self.shares.is_empty() {
-            let unlimited = |group| Share {
-                group,
-                allowance: UNLIMITED,
-                ..Share::default()
-            };
-            self.shares = consumers
-                .map(|(id, group)| (id, unlimited(group)))
-                .collect();
+            for (id, group) in consumers {
+                let share = Share {
+                    group,
+                    allowance: UNLIMITED,
+                    ..Share::default()
+                };
+                self.shares.insert(id, share);
+            }
             self.unacked_of_ended = 0;
             for id in unacked {
-                *self
-                    .shares
-                    .get_mut(&id)
-                    .map_or(&mut self.unacked_of_ended, |share| &mut share.unacked) += 1;
+                match self.shares.get_mut(&id) {
+                    Some(share) => share.unacked += 1,
+                    None => self.unacked_of_ended += 1,
+                }
             }
         }
         self.limit = limit;
@@ -168,7 +177,8 @@ impl SharedPrefetch {
     }
 
     /// Adds a new consumer and returns its first allowance. The channel must have a limit.
-    pub(super) fn add_consumer(&mut self, id: u32, group: u64) -> u32 {
+    pub(super) fn add_consumer(&mut self, id: u32, group: GroupId) -> u32 {
+        assert!(self.limit > 0, "only a channel with a limit has shares");
         let allowance = if self.shares.is_empty() {
             self.capacity()
         } else {
@@ -177,15 +187,13 @@ impl SharedPrefetch {
         // Assume that the new consumer has a backlog, so that it gets its fair share before its
         // queue asks for more.
         let has_backlog = self.capacity() > self.shares.len() as u32;
-        self.shares.insert(
-            id,
-            Share {
-                group,
-                allowance,
-                has_backlog,
-                ..Share::default()
-            },
-        );
+        let share = Share {
+            group,
+            allowance,
+            has_backlog,
+            ..Share::default()
+        };
+        self.shares.insert(id, share);
         self.has_changed = true;
         allowance
     }
@@ -198,9 +206,9 @@ impl SharedPrefetch {
         }
     }
 
-    /// A message of this consumer was delivered.
+    /// Records that a message was delivered to this consumer.
     #[inline]
-    pub(super) fn delivered(&mut self, id: u32) {
+    pub(super) fn on_delivered(&mut self, id: u32) {
         if let Some(share) = self.shares.get_mut(&id) {
             self.delivered_count += 1;
             share.unacked += 1;
@@ -208,14 +216,15 @@ impl SharedPrefetch {
         }
     }
 
-    /// The client has settled a message of this consumer. Messages from a get (consumer 0) do not
+    /// Records that the client has settled a message of this consumer. Messages from a get do not
     /// count.
     #[inline]
-    pub(super) fn settled(&mut self, id: u32) {
-        match self.shares.get_mut(&id) {
-            Some(share) => share.unacked = share.unacked.saturating_sub(1),
-            None if id == 0 || self.unacked_of_ended == 0 => {}
-            None => (self.unacked_of_ended, self.has_changed) = (self.unacked_of_ended - 1, true),
+    pub(super) fn on_settled(&mut self, id: u32) {
+        if let Some(share) = self.shares.get_mut(&id) {
+            share.unacked = share.unacked.saturating_sub(1);
+        } else if id != NO_CONSUMER && self.unacked_of_ended > 0 {
+            self.unacked_of_ended -= 1;
+            self.has_changed = true;
         }
     }
 
@@ -227,7 +236,8 @@ impl SharedPrefetch {
         }
     }
 
-    /// The consumer's queue has applied the latest allowance, or did not answer in time.
+    /// Records that the consumer's queue has applied the latest allowance, or did not answer in
+    /// time.
     pub(super) fn on_applied(&mut self, id: u32) {
         if let Some(share) = self.shares.get_mut(&id) {
             share.replaced = None;
@@ -245,9 +255,11 @@ impl SharedPrefetch {
     /// Whether [`SharedPrefetch::rebalance`] may change something, now or after further
     /// settlements.
     pub(super) fn may_rebalance(&self) -> bool {
-        self.shares.values().any(|share| {
-            self.has_changed || (share.has_backlog && share.allowance < self.capacity())
-        })
+        if self.shares.is_empty() {
+            return false;
+        }
+        let could_grow = |share: &Share| share.has_backlog && share.allowance < self.capacity();
+        self.has_changed || self.shares.values().any(could_grow)
     }
 
     /// The part of the limit that running consumers can use.
@@ -255,102 +267,117 @@ impl SharedPrefetch {
         u32::from(self.limit).saturating_sub(self.unacked_of_ended)
     }
 
-    /// Divides the limit again, and returns the consumers that get a new allowance. `is_idle` says
-    /// whether a queue has applied everything that this session sent to it. If such a queue does
-    /// not use up an allowance, it has no more messages for the consumer.
-    fn rebalance(&mut self, is_idle: impl Fn(u64) -> bool) -> Vec<(u32, u32)> {
+    /// Divides the limit again, and returns the id and the new allowance of each consumer that gets
+    /// one.
+    ///
+    /// `is_idle` says whether a queue has applied everything that this session sent to it. If such
+    /// a queue does not use up an allowance, it has no more messages for the consumer.
+    fn rebalance(&mut self, is_idle: impl Fn(GroupId) -> bool) -> Vec<(u32, u32)> {
         self.has_changed = false;
         let capacity = self.capacity();
-        let count = self.shares.len() as u32;
-        let fair_share = (capacity / count.max(1)).max(1);
-        let mut unreserved = self
-            .shares
-            .values()
-            .map(Share::reserved)
-            .fold(capacity, u32::saturating_sub);
+        let consumer_count = self.shares.len() as u32;
+        let fair_share = (capacity / consumer_count.max(1)).max(1);
+        let mut unreserved = capacity;
+
         let mut plans = Vec::new();
         for (&id, share) in &mut self.shares {
-            let has_run_dry = count > 1
+            unreserved = unreserved.saturating_sub(share.reserved());
+            let has_run_dry = consumer_count > 1
                 && share.has_backlog
                 && share.unacked < share.allowance
                 && is_idle(share.group);
-            share.has_backlog &= !has_run_dry;
-            let demand = if count == 1 {
+            if has_run_dry {
+                share.has_backlog = false;
+            }
+            let demand = if consumer_count == 1 {
                 capacity
             } else {
                 share.demand(fair_share)
             };
-            // In this order, all consumers get their fair share, keep what they use, grow, and keep
-            // what nobody needs.
-            let demands = [
-                demand.min(fair_share),
-                demand.min(share.allowance),
-                demand,
-                share.unacked,
-                share.allowance,
-            ];
-            plans.push(Plan {
-                id,
-                most: demand.max(share.allowance),
-                share,
-                demands,
-                target: 0,
-                has_run_dry,
-            });
+            plans.push(SharePlan::new(id, share, demand, fair_share, has_run_dry));
         }
+
         // The consumer that has waited longest for a message comes first.
         plans.sort_by_key(|plan| plan.share.last_delivered);
-        let mut left = capacity;
-        for pass in 0..PASSES {
-            for plan in &mut plans {
-                let more = plan.demands[pass].saturating_sub(plan.target).min(left);
-                plan.target += more;
-                left -= more;
-            }
-        }
-        let mut changed = Vec::new();
-        for Plan {
-            id,
-            share,
-            target,
-            most,
-            has_run_dry,
-            ..
-        } in plans
-        {
+        divide(capacity, &mut plans);
+
+        let mut changes = Vec::new();
+        for plan in plans {
+            let share = plan.share;
             // An allowance falls at once, but rises only as others give up what they have reserved.
-            let allowance = target
-                .min(most)
-                .min(share.reserved().saturating_add(unreserved));
+            let available = share.reserved().saturating_add(unreserved);
+            let allowance = plan.target.min(plan.useful_max).min(available);
             unreserved -= allowance.saturating_sub(share.reserved());
+
             // A queue reports a backlog once for each allowance, so one that has run dry needs a
             // new one too.
-            if allowance != share.allowance || has_run_dry {
-                share.replaced = share
-                    .replaced
-                    .max(Some(std::mem::replace(&mut share.allowance, allowance)));
-                share.has_backlog &= allowance < fair_share;
-                changed.push((id, allowance));
+            if allowance != share.allowance || plan.has_run_dry {
+                share.replaced = share.replaced.max(Some(share.allowance));
+                share.allowance = allowance;
+                if allowance >= fair_share {
+                    share.has_backlog = false;
+                }
+                changes.push((plan.id, allowance));
             }
         }
-        changed
+        changes
     }
 }
 
+/// The number of passes over all consumers in which the limit is divided.
 const PASSES: usize = 5;
 
 /// One consumer while the limit is divided.
-struct Plan<'a> {
+struct SharePlan<'a> {
     id: u32,
     share: &'a mut Share,
-    /// What it asks for in each pass over all consumers, and what it has got so far.
+    /// The total that the consumer asks for in each pass.
     demands: [u32; PASSES],
+    /// What the passes have given to the consumer so far.
     target: u32,
-    /// The highest allowance that it has a use for. Unsettled messages beyond that only keep room
-    /// from others.
-    most: u32,
-    /// Its backlog has just ended.
+    /// The highest allowance that the consumer has a use for. Unsettled messages beyond that only
+    /// keep room from others.
+    useful_max: u32,
+    /// The consumer's backlog has just ended.
     has_run_dry: bool,
+}
+
+impl<'a> SharePlan<'a> {
+    /// The plan for a consumer that could use an allowance of `demand`.
+    fn new(id: u32, share: &'a mut Share, demand: u32, fair_share: u32, has_run_dry: bool) -> Self {
+        let demands = [
+            // First all consumers get their fair share,
+            demand.min(fair_share),
+            // then they keep what they use,
+            demand.min(share.allowance),
+            // then they grow,
+            demand,
+            // and at last they keep what nobody needs.
+            share.unacked,
+            share.allowance,
+        ];
+        Self {
+            id,
+            useful_max: demand.max(share.allowance),
+            share,
+            demands,
+            target: 0,
+            has_run_dry,
+        }
+    }
+}
+
+/// Divides `capacity` among the plans: each pass raises every target to its demand for that pass,
+/// as long as anything is left.
+fn divide(capacity: u32, plans: &mut [SharePlan<'_>]) {
+    let mut left = capacity;
+    for pass in 0..PASSES {
+        for plan in plans.iter_mut() {
+            let more = plan.demands[pass].saturating_sub(plan.target).min(left);
+            plan.target += more;
+            left -= more;
+        }
+    }
 }
 
 #[cfg(test)]

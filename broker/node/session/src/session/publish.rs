@@ -6,19 +6,20 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message as _;
+use warren_cluster::GroupId;
 use warren_directory::direct_reply::Token;
 use warren_directory::statistics::RoutingOutcome;
 use warren_machines::auth::{Question, Rights};
 use warren_machines::client::{ChannelId, NackCause};
 use warren_machines::metadata::{self, Access, Queue, Resource, Unroutable};
 use warren_model::exchange::{RoutingInput, Work};
+use warren_model::message::Copies;
 use warren_model::message::format::Head;
 use warren_proto::queue::{Annotations, DeduplicationKey};
 use warren_proto::record::Publish;
 
 use super::outflow::Outflow;
-use super::replies::Requester;
-use super::undecided::decided;
+use super::replies::{self, Requester};
 use super::{Reason, Refusal, Session, precondition};
 
 /// A message that a client publishes.
@@ -65,18 +66,20 @@ impl Message<'_> {
         }
     }
 
-    /// The same message, to publish it later. It shares its bytes with this one.
+    /// A copy of the message that borrows nothing, to publish it later. It shares its bytes with
+    /// this one.
     pub fn to_static(&self) -> Message<'static> {
-        self.with(self.head.clone(), self.body.to_vec())
+        self.with_content(self.head.clone(), self.body.to_vec())
     }
 
     /// Copies a routed message out of the read buffer, which slices would keep in memory as a
     /// whole.
     pub(super) fn detach(&self) -> Message<'static> {
-        self.with(self.head.detach(), vec![self.body.concat().into()])
+        self.with_content(self.head.detach(), vec![self.body.concat().into()])
     }
 
-    fn with(&self, head: Head, body: Vec<Bytes>) -> Message<'static> {
+    /// A message with this one's address and flags, and the given head and body.
+    fn with_content(&self, head: Head, body: Vec<Bytes>) -> Message<'static> {
         Message {
             exchange: self.exchange.to_string().into(),
             routing_key: self.routing_key.to_string().into(),
@@ -92,98 +95,126 @@ impl Message<'_> {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Targets {
     /// Group ids of the queues that the message is routed to.
-    pub(crate) groups: Arc<[u64]>,
+    pub(crate) groups: Arc<[GroupId]>,
     /// Whether a queue other than an exchange's history gets the message, at once or after a delay.
     pub(super) is_routed: bool,
     /// The message's TTL in each hidden queue of an exchange, after the queue's group id. A delayed
     /// exchange's queue keeps the message until it is due; an exchange's history queue keeps it
     /// without a time limit.
-    hidden_ttls: Vec<(u64, Option<u64>)>,
+    hidden_ttls: Vec<(GroupId, Option<u64>)>,
     /// The de-duplication keys that exchanges have for some of the queues, after the queue's group
     /// id. Ascending.
-    keys: Vec<(u64, DeduplicationKey)>,
+    deduplication_keys: Vec<(GroupId, DeduplicationKey)>,
     /// The clients that get the message, if it is a direct reply.
     pub(crate) requesters: Vec<Token>,
     /// The node's bindings may be outdated. The message goes nowhere, and is nacked.
     pub(crate) is_unknown: bool,
 }
 
+/// Those of a message's queues that get the same de-duplication key, or none.
+struct KeyedQueues {
+    key: Option<DeduplicationKey>,
+    groups: Vec<GroupId>,
+}
+
+/// What the exchanges may look at to route a message.
+#[derive(Clone, Copy)]
+enum RoutingBasis {
+    /// Only the routing keys matter, so the properties need not be decoded.
+    Keys,
+    KeysAndProperties,
+}
+
 impl Targets {
-    pub(crate) fn of(queues: &[Arc<Queue>], arrival: &RoutingInput<'_>) -> Self {
-        let hidden = queues
-            .iter()
-            .filter(|queue| queue.is_delay() || queue.is_history());
+    /// The targets of a message that `input` has routed to these queues.
+    pub(crate) fn from_queues(queues: &[Arc<Queue>], input: &RoutingInput<'_>) -> Self {
+        let mut hidden_ttls = Vec::new();
+        for queue in queues {
+            if queue.is_delay() {
+                hidden_ttls.push((queue.group, input.delay_ms()));
+            } else if queue.is_history() {
+                hidden_ttls.push((queue.group, None));
+            }
+        }
         Self {
             groups: queues.iter().map(|queue| queue.group).collect(),
             is_routed: queues.iter().any(|queue| !queue.is_history()),
-            hidden_ttls: hidden
-                .map(|queue| (queue.group, arrival.delay_ms().filter(|_| queue.is_delay())))
-                .collect(),
-            keys: Vec::new(),
+            hidden_ttls,
+            deduplication_keys: Vec::new(),
             requesters: Vec::new(),
             is_unknown: false,
         }
     }
 
-    /// The queues in parts that get the same de-duplication key, or none.
-    fn by_key(&self) -> impl Iterator<Item = (Option<DeduplicationKey>, Self)> {
-        let mut parts: BTreeMap<Option<u64>, (Option<DeduplicationKey>, Vec<u64>)> =
-            BTreeMap::new();
-        for group in self.groups.iter() {
-            let at = self.keys.partition_point(|(keyed, _)| keyed < group);
-            let key = self
-                .keys
-                .get(at)
-                .filter(|(keyed, _)| keyed == group)
-                .map(|(_, key)| *key);
-            parts
-                .entry(key.map(|key| key.cache))
-                .or_insert_with(|| (key, Vec::new()))
-                .1
-                .push(*group);
-        }
-        let part = |groups: Vec<u64>| Self {
-            groups: groups.into(),
-            hidden_ttls: self.hidden_ttls.clone(),
-            ..Self::default()
-        };
-        parts
-            .into_values()
-            .map(move |(key, groups)| (key, part(groups)))
+    /// The de-duplication key that the message has in this queue.
+    fn deduplication_key(&self, group: GroupId) -> Option<DeduplicationKey> {
+        let position = self
+            .deduplication_keys
+            .partition_point(|(other, _)| *other < group);
+        let (found, key) = self.deduplication_keys.get(position)?;
+        (*found == group).then_some(*key)
     }
 
-    /// The TTL of the message in that queue. `own_ms` is its own TTL, which applies in all queues
-    /// but those of exchanges.
-    pub(crate) fn ttl_ms(&self, group: u64, own_ms: Option<u64>) -> Option<u64> {
-        self.hidden_ttls
-            .iter()
-            .find(|(hidden, _)| *hidden == group)
-            .map_or(own_ms, |(_, ttl_ms)| *ttl_ms)
+    /// Splits the queues into parts that get the same de-duplication key, or none.
+    fn split_by_key(&self) -> impl Iterator<Item = (Option<DeduplicationKey>, Self)> {
+        let mut by_cache: BTreeMap<Option<u64>, KeyedQueues> = BTreeMap::new();
+        for &group in self.groups.iter() {
+            let key = self.deduplication_key(group);
+            let cache = key.map(|key| key.cache);
+            let part = by_cache.entry(cache).or_insert_with(|| KeyedQueues {
+                key,
+                groups: Vec::new(),
+            });
+            part.groups.push(group);
+        }
+
+        by_cache.into_values().map(|part| {
+            let targets = Self {
+                groups: part.groups.into(),
+                hidden_ttls: self.hidden_ttls.clone(),
+                ..Self::default()
+            };
+            (part.key, targets)
+        })
+    }
+
+    /// The TTL of the message in the queue with this group id. `message_ttl_ms` is the TTL that its
+    /// publisher has set, which applies in all queues but the hidden ones of exchanges.
+    pub(crate) fn ttl_ms(&self, group: GroupId, message_ttl_ms: Option<u64>) -> Option<u64> {
+        match self.hidden_ttls.iter().find(|(hidden, _)| *hidden == group) {
+            Some((_, ttl_ms)) => *ttl_ms,
+            None => message_ttl_ms,
+        }
     }
 }
 
 impl Session {
     /// Checks, routes and sends a message, or adds it to the open transaction. Returns false if it
-    /// has no route. A publisher with credit passes its `outflow`. After [`Reason::Undecided`], the
-    /// protocol keeps the message, and publishes it again at
-    /// [`Event::Decided`](super::Event::Decided).
+    /// has no route. A publisher with credit passes its `outflow`.
+    ///
+    /// # Errors
+    ///
+    /// The user lacks a permission, the exchange does not exist or cannot route the message, or the
+    /// transaction is full. After [`Reason::Undecided`], the protocol keeps the message, and
+    /// publishes it again at [`Event::Decided`](super::Event::Decided).
     pub fn publish(
         &mut self,
         channel: ChannelId,
         message: &Message<'_>,
         outflow: Option<&mut Outflow>,
     ) -> Result<bool, Refusal> {
-        let targets = self.route_on(channel, message)?;
-        if self
-            .ledgers
-            .get(channel)
-            .is_some_and(|ledger| ledger.transaction.is_some())
-        {
-            return self.hold_back(channel, message, targets).map(|()| true);
+        let targets = self.route_for_channel(channel, message)?;
+
+        let ledger = self.ledgers.get_mut(channel);
+        if ledger.is_some_and(|ledger| ledger.transaction.is_some()) {
+            self.add_to_transaction(channel, message, targets)?;
+            // An unroutable message is only returned at the commit.
+            return Ok(true);
         }
-        let is_routed = self.send(channel, message, &targets, None);
+
+        let is_routed = self.send_routed(channel, message, &targets, None);
         if let Some(outflow) = outflow {
-            outflow.sent(self, &targets, message.size());
+            outflow.on_sent(self, &targets, message.size());
         }
         Ok(is_routed)
     }
@@ -199,26 +230,23 @@ impl Session {
     ) -> Result<(), Refusal> {
         self.allow(Question::Exchange(Access::Write, ""))?;
         let group = self.catalog().expect_queue(&self.vhost, queue)?.group;
-        let ledger = self.ledgers.requesting(channel);
-        let number = ledger.confirms.as_mut().map(|confirms| confirms.publish(1));
+
+        let ledger = self.ledgers.expect_mut(channel);
+        let tag = ledger.confirms.as_mut().map(|confirms| confirms.publish(1));
         let size = message.body.iter().map(Bytes::len).sum();
-        ledger.tally.publish(
-            &mut self.tally,
-            "",
-            &[group].into(),
-            size,
-            RoutingOutcome::Routed(1),
-            number,
-        );
-        let message = Publish {
+        let outcome = RoutingOutcome::Routed(1);
+        ledger
+            .tally
+            .publish(&mut self.tally, "", &[group].into(), size, outcome, tag);
+
+        let moved = Publish {
             is_moved: true,
             ..message
         };
-        self.queues.client(group).publish(
-            &message,
-            number.map(|number| (channel, number)),
-            self.now_ms,
-        );
+        let confirm = tag.map(|tag| (channel, tag));
+        self.queues
+            .client(group)
+            .publish(&moved, confirm, self.now_ms);
         Ok(())
     }
 
@@ -234,7 +262,9 @@ impl Session {
         ))
     }
 
-    /// See [`Need::Publish`](super::Need::Publish).
+    /// Refuses unless the user may publish to this exchange, with this routing key if it is known.
+    /// The exchange must exist and not be internal. For the default exchange, the queue or the
+    /// requester that the key names must exist.
     pub(super) fn check_target(
         &mut self,
         exchange: &str,
@@ -243,29 +273,40 @@ impl Session {
         self.allow(Question::Exchange(Access::Write, exchange))?;
         if let Some(key) = routing_key {
             self.allow_topic(Access::Write, exchange, key)?;
-            let is_gone = |token| self.find_requester(&token) == Requester::Gone;
-            if exchange.is_empty() && Token::parse(key).is_none_or(is_gone) {
+        }
+
+        if exchange.is_empty() {
+            let Some(key) = routing_key else {
+                return Ok(());
+            };
+            let names_requester = match Token::parse(key) {
+                Some(token) => self.find_requester(&token) != Requester::Gone,
+                None => false,
+            };
+            if !names_requester {
                 self.catalog().expect_queue(&self.vhost, key)?;
             }
+            return Ok(());
         }
-        if !exchange.is_empty()
-            && self
-                .catalog()
-                .expect_exchange(&self.vhost, exchange)?
-                .internal
+
+        if self
+            .catalog()
+            .expect_exchange(&self.vhost, exchange)?
+            .internal
         {
-            let text = format!(
-                "forbidden to publish to internal {}",
-                Resource::exchange(&self.vhost, exchange)
-            );
+            let resource = Resource::exchange(&self.vhost, exchange);
+            let text = format!("forbidden to publish to internal {resource}");
             return Err(Refusal::new(Reason::Forbidden, text));
         }
         Ok(())
     }
 
-    /// Like [`Session::route`], but a message that is to be confirmed or committed is only routed
-    /// by current bindings.
-    pub(crate) fn route_on(
+    /// Checks the user's permissions and finds the queues of a message on this channel.
+    ///
+    /// A message that is to be confirmed or committed is only routed by current bindings. While the
+    /// node's may be outdated, it waits for them, and after a timeout it goes nowhere and is
+    /// nacked.
+    pub(crate) fn route_for_channel(
         &mut self,
         channel: ChannelId,
         message: &Message<'_>,
@@ -274,76 +315,100 @@ impl Session {
         if self.is_catalog_current() {
             return routed;
         }
+
         let is_certain = match &routed {
-            // A replicated queue that is addressed by its name answers for itself. A transient one
-            // does not learn that it was deleted while its node is cut off.
-            Ok(to) => {
-                let catalog = self.catalog();
-                let is_replicated = |group: &u64| {
-                    catalog
-                        .queue_by_group(*group)
-                        .is_some_and(|it| !it.is_transient())
-                };
-                let has_one_name =
-                    message.exchange.is_empty() && message.head.attributes.copies.is_none();
-                has_one_name && (to.groups.iter().any(is_replicated) || !to.requesters.is_empty())
-            }
+            Ok(targets) => self.is_route_independent_of_bindings(message, targets),
             Err(refusal) => refusal.reason != Reason::NotFound,
         };
-        let is_answered = self.ledgers.get(channel).is_some_and(|ledger| {
+        let needs_answer = self.ledgers.get_mut(channel).is_some_and(|ledger| {
             ledger.transaction.is_some() || (ledger.confirms.is_some() && !message.is_settled)
         });
-        if is_certain || !is_answered {
+        if is_certain || !needs_answer {
             return routed;
         }
-        match self.check_current() {
+
+        if let Err(refusal) = self.check_catalog_current() {
             // A client with an id repeats what has had no answer when its connection ends. No later
-            // message may pass that.
-            Err(refusal)
-                if refusal.reason == Reason::Undecided || self.permissions.device.is_some() =>
-            {
-                Err(refusal)
+            // message may overtake that, so such a client is refused instead of nacked.
+            let has_client_id = self.permissions.device.is_some();
+            if refusal.reason == Reason::Undecided || has_client_id {
+                return Err(refusal);
             }
-            _ => Ok(Targets {
-                groups: [].into(),
-                requesters: Vec::new(),
-                is_unknown: true,
-                ..routed.unwrap_or_default()
-            }),
         }
+        Ok(Targets {
+            groups: [].into(),
+            requesters: Vec::new(),
+            is_unknown: true,
+            ..routed.unwrap_or_default()
+        })
     }
 
-    /// Checks the user's permissions and finds the message's queues.
+    /// Whether a route is safe even if this node's metadata are outdated: the message names one
+    /// requester or one replicated queue, which answers for itself. A transient queue does not
+    /// learn that it was deleted while its node is cut off.
+    fn is_route_independent_of_bindings(
+        &mut self,
+        message: &Message<'_>,
+        targets: &Targets,
+    ) -> bool {
+        let catalog = self.catalog();
+        let is_replicated = |group: &GroupId| {
+            catalog
+                .queue_by_group(*group)
+                .is_some_and(|queue| !queue.is_transient())
+        };
+        let has_one_name = message.exchange.is_empty() && message.head.attributes.copies.is_none();
+        has_one_name && (targets.groups.iter().any(is_replicated) || !targets.requesters.is_empty())
+    }
+
+    /// Checks the user's permissions and finds the message's queues, by this turn's metadata.
     pub(super) fn route(&mut self, message: &Message<'_>) -> Result<Targets, Refusal> {
         let exchange = &*message.exchange;
         self.allow(Question::Exchange(Access::Write, exchange))?;
         if let Some(user_id) = &message.head.user_id {
             self.allow_user_id(user_id)?;
         }
-        let Some(copies) = &message.head.attributes.copies else {
-            let requesters = super::replies::requesters(exchange, &[&message.routing_key]);
-            if !requesters.is_empty() || super::replies::is_reply(exchange, &message.routing_key) {
-                return Ok(Targets {
-                    requesters,
-                    ..Targets::default()
-                });
-            }
-            return self.route_by_key(message);
-        };
-        // Each key of CC and BCC costs a permission check and a lookup.
+        if let Some(copies) = &message.head.attributes.copies {
+            return self.route_with_copies(message, copies);
+        }
+
+        let requesters = replies::requesters(exchange, &[&message.routing_key]);
+        if !requesters.is_empty() || replies::is_reply(exchange, &message.routing_key) {
+            return Ok(Targets {
+                requesters,
+                ..Targets::default()
+            });
+        }
+        self.route_by_key(message)
+    }
+
+    /// Routes a message that has further routing keys in its headers CC and BCC.
+    fn route_with_copies(
+        &mut self,
+        message: &Message<'_>,
+        copies: &Copies,
+    ) -> Result<Targets, Refusal> {
+        let exchange = &*message.exchange;
+        // Each key costs a permission check and a lookup.
         self.work += copies.routing_keys.len() as u32;
         let keys = copies.all_keys(&message.routing_key);
-        // A backend is asked for all keys in one wait.
-        let mut undecided = Ok(());
+
+        // The checks go on after an undecided one, so that a backend is asked for all keys in one
+        // wait.
+        let mut undecided = None;
         for key in &keys {
-            let result = self.allow_topic(Access::Write, exchange, key);
-            if decided(result.clone())?.is_none() {
-                undecided = result;
+            match self.allow_topic(Access::Write, exchange, key) {
+                Ok(()) => {}
+                Err(refusal) if refusal.reason == Reason::Undecided => undecided = Some(refusal),
+                Err(refusal) => return Err(refusal),
             }
         }
-        undecided?;
-        let targets = self.route_by(message, &keys, true)?;
-        let requesters = super::replies::requesters(exchange, &keys);
+        if let Some(refusal) = undecided {
+            return Err(refusal);
+        }
+
+        let targets = self.route_by_bindings(message, &keys, RoutingBasis::KeysAndProperties)?;
+        let requesters = replies::requesters(exchange, &keys);
         let len = message.head.stored_properties().len() + message.body_len();
         self.check_reply_copies(len, requesters.len())?;
         Ok(Targets {
@@ -353,15 +418,13 @@ impl Session {
     }
 
     /// Removes the queues that were deleted since a message was routed, which would never confirm
-    /// it. Returns whether there were any.
-    pub(crate) fn drop_deleted(&mut self, targets: &mut Targets) -> bool {
+    /// it.
+    pub(crate) fn drop_deleted_queues(&mut self, targets: &mut Targets) {
         let catalog = self.catalog();
-        let exists = |group: &u64| catalog.has_queue(*group);
-        let has_deleted = !targets.groups.iter().all(exists);
-        if has_deleted {
+        let exists = |group: &GroupId| catalog.has_queue(*group);
+        if !targets.groups.iter().all(exists) {
             targets.groups = targets.groups.iter().copied().filter(exists).collect();
         }
-        has_deleted
     }
 
     /// Routes a message with one routing key, from the cache if possible.
@@ -369,8 +432,11 @@ impl Session {
         let exchange = &*message.exchange;
         let routing_key = &*message.routing_key;
         let cached = self.routes.get(exchange, routing_key);
+
         // A token's scopes have allowed every cached route, because a new token clears the cache.
-        if cached.is_none() || !matches!(self.principal.rights, Rights::Scopes(_)) {
+        let is_allowed_by_token =
+            cached.is_some() && matches!(self.principal.rights, Rights::Scopes(_));
+        if !is_allowed_by_token {
             self.allow_topic(Access::Write, exchange, routing_key)?;
         }
         if let Some(groups) = cached {
@@ -380,60 +446,68 @@ impl Session {
                 ..Targets::default()
             });
         }
+
         let catalog = self.catalog();
-        let is_cacheable =
-            !self
-                .routes
-                .depends_on_more_than_key(&catalog, &self.vhost, exchange, &mut self.work);
-        let targets = self.route_by(message, &[routing_key], !is_cacheable)?;
-        if is_cacheable {
+        let needs_properties =
             self.routes
-                .insert(exchange, routing_key, Arc::clone(&targets.groups));
+                .depends_on_more_than_key(&catalog, &self.vhost, exchange, &mut self.work);
+        if needs_properties {
+            return self.route_by_bindings(
+                message,
+                &[routing_key],
+                RoutingBasis::KeysAndProperties,
+            );
         }
+        let targets = self.route_by_bindings(message, &[routing_key], RoutingBasis::Keys)?;
+        self.routes
+            .insert(exchange, routing_key, Arc::clone(&targets.groups));
         Ok(targets)
     }
 
-    /// Without `uses_properties`, only the keys matter.
-    fn route_by(
+    /// Finds a message's queues by following the bindings of its exchange, without the cache.
+    fn route_by_bindings(
         &mut self,
         message: &Message<'_>,
-        keys: &[&str],
-        uses_properties: bool,
+        routing_keys: &[&str],
+        basis: RoutingBasis,
     ) -> Result<Targets, Refusal> {
         let catalog = self.catalog();
         let exchange = &*message.exchange;
-        if catalog
+        let is_internal = catalog
             .exchange(&self.vhost, exchange)
-            .is_some_and(|exchange| exchange.internal)
-            && !self.is_event_source
-        {
+            .is_some_and(|exchange| exchange.internal);
+        if is_internal && !self.is_event_source {
             let resource = Resource::exchange(&self.vhost, exchange);
             let text = format!("cannot publish to internal {resource}");
             return Err(Refusal::new(Reason::Forbidden, text));
         }
-        let (properties, headers) = if uses_properties {
-            message.head.for_routing(&message.body, &mut self.work)
-        } else {
-            Default::default()
+
+        let (properties, headers) = match basis {
+            RoutingBasis::Keys => Default::default(),
+            RoutingBasis::KeysAndProperties => {
+                message.head.for_routing(&message.body, &mut self.work)
+            }
         };
-        let arrival = RoutingInput {
-            routing_keys: keys,
+        let input = RoutingInput {
+            routing_keys,
             headers: headers.as_ref(),
             properties: &properties,
             draw: self.random_number(),
             work: Work::default(),
             node: self.id.node,
         };
-        let mut keys = Vec::new();
-        let routed = catalog.route_with_keys(&self.vhost, exchange, &arrival, &mut keys);
-        self.work += arrival.work.steps();
+        let mut deduplication_keys = Vec::new();
+        let routed =
+            catalog.route_with_keys(&self.vhost, exchange, &input, &mut deduplication_keys);
+        self.work += input.work.steps();
+
         match routed {
             Ok(mut queues) => {
                 queues.retain(|queue| !self.ended_queues.contains(&queue.group));
-                keys.sort_by_key(|(group, key)| (*group, key.cache));
+                deduplication_keys.sort_by_key(|(group, key)| (*group, key.cache));
                 Ok(Targets {
-                    keys,
-                    ..Targets::of(&queues, &arrival)
+                    deduplication_keys,
+                    ..Targets::from_queues(&queues, &input)
                 })
             }
             Err(Unroutable::NoExchange) => {
@@ -449,35 +523,34 @@ impl Session {
         }
     }
 
-    /// What the broker adds to a message that arrives, encoded.
+    /// The encoded annotations that the broker adds to an incoming message.
     #[inline]
     pub(super) fn annotations(&self, message: &Message<'_>) -> Vec<u8> {
-        let mut annotations = self
-            .limits
+        let limits = &self.limits;
+        let mut encoded = limits
             .interceptors
-            .incoming(self.limits.wall_ms, &self.limits.node_name);
+            .incoming(limits.wall_ms, &limits.node_name);
         if let Some(note) = message.head.attributes.note.as_deref() {
-            // Encoded messages that follow each other are decoded as one.
-            annotations.extend(
-                Annotations {
-                    note: Some(note.clone()),
-                    ..Annotations::default()
-                }
-                .encode_to_vec(),
-            );
+            let with_note = Annotations {
+                note: Some(note.clone()),
+                ..Annotations::default()
+            };
+            // Protobuf decodes encoded messages that follow each other as one.
+            encoded.extend(with_note.encode_to_vec());
         }
-        annotations
+        encoded
     }
 
-    /// Sends a message to its queues and requesters, and returns false if it has no route. A commit
-    /// passes the `number` under which the queues confirm it. In confirm mode, that is the
-    /// channel's next sequence number.
-    pub(crate) fn send(
+    /// Sends a routed message to its queues and requesters. Returns whether it has a route.
+    ///
+    /// The queues confirm the message under `commit_number` if it is part of a transaction, and
+    /// under the channel's next sequence number in confirm mode.
+    pub(crate) fn send_routed(
         &mut self,
         channel: ChannelId,
         message: &Message<'_>,
         targets: &Targets,
-        number: Option<u64>,
+        commit_number: Option<u64>,
     ) -> bool {
         let groups = &targets.groups;
         if self.is_traced {
@@ -485,50 +558,53 @@ impl Session {
         }
         let annotations = self.annotations(message);
         let publish = message.to_publish(&annotations);
-        let is_routed = self.send_replies(&publish, &targets.requesters)
-            || targets.is_routed
-            || targets.is_unknown;
-        let outcome = match is_routed {
-            true => RoutingOutcome::Routed(groups.len()),
-            false if message.is_mandatory => RoutingOutcome::Returned,
-            false => RoutingOutcome::Dropped,
+
+        let has_requester = self.send_replies(&publish, &targets.requesters);
+        let is_routed = has_requester || targets.is_routed || targets.is_unknown;
+        let outcome = if is_routed {
+            RoutingOutcome::Routed(groups.len())
+        } else if message.is_mandatory {
+            RoutingOutcome::Returned
+        } else {
+            RoutingOutcome::Dropped
         };
-        let Some(ledger) = self.ledgers.get(channel) else {
+
+        let Some(ledger) = self.ledgers.get_mut(channel) else {
             return false;
         };
-        let confirms = ledger.confirms.as_mut().filter(|_| !message.is_settled);
-        let tag = confirms.map(|confirms| match targets.is_unknown {
-            true => confirms.publish_refused(NackCause::Unavailable(metadata::GROUP)),
-            false => confirms.publish(groups.len() as u32),
-        });
+        let tag = match &mut ledger.confirms {
+            None => None,
+            Some(_) if message.is_settled => None,
+            Some(confirms) if targets.is_unknown => {
+                Some(confirms.publish_refused(NackCause::Unavailable(metadata::GROUP)))
+            }
+            Some(confirms) => Some(confirms.publish(groups.len() as u32)),
+        };
+        let size = message.body_len();
         ledger.tally.publish(
             &mut self.tally,
             &message.exchange,
             groups,
-            message.body_len(),
+            size,
             outcome,
             tag,
         );
+
+        let confirm = commit_number.or(tag).map(|number| (channel, number));
         // The size of a socket read bounds the bytes that a turn sends to one queue. Copies for
         // several multiply them.
-        let confirm = number.or(tag).map(|number| (channel, number));
         let is_copied = groups.len() > 1;
-        if targets.keys.is_empty() {
+        if targets.deduplication_keys.is_empty() {
             self.send_to_queues(publish, targets, confirm, is_copied);
             return is_routed;
         }
-        for (deduplication, part) in targets.by_key() {
+        for (deduplication, part) in targets.split_by_key() {
             let key = Annotations {
                 deduplication,
                 ..Annotations::default()
-            }
-            .encode_to_vec();
-            self.send_to_queues(
-                message.to_publish(&[&annotations[..], &key].concat()),
-                &part,
-                confirm,
-                is_copied,
-            );
+            };
+            let with_key = [&annotations[..], &key.encode_to_vec()].concat();
+            self.send_to_queues(message.to_publish(&with_key), &part, confirm, is_copied);
         }
         is_routed
     }

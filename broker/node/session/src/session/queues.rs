@@ -1,47 +1,45 @@
 //! The queues that a session uses: a [`QueueClient`] for each, which of them have something to
-//! send, totals over all, and the way to their leaders.
+//! send, and totals over all.
 
-use std::collections::{VecDeque, hash_map};
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use rustc_hash::FxHashMap;
+use warren_cluster::{GroupId, NodeId};
 use warren_directory::budget::HeldMemory;
-use warren_directory::directory::{
-    Directory, FANOUT_WIDTH, Inbound, Leader, NotSent, SessionEvent,
-};
-use warren_directory::metrics::METRICS;
+use warren_directory::directory::{FANOUT_WIDTH, NotSent};
 use warren_machines::client::{QueueClient, QueueNotice, Share};
-use warren_machines::metadata::View;
 use warren_proto::queue::Resync;
 use warren_proto::record::{self, Delivery, Events, Outcome, Publish, SessionId};
 
 use super::Limits;
 use super::catch_up::PublishCounts;
+use super::unacked::UnackedMessage;
 
 /// Sends a session's batches to the queues' leaders.
 pub trait BatchSender {
     /// Sends a batch to the queue's leader. A batch that could not be sent is offered again:
     /// shortly after [`NotSent::Full`], otherwise when the queue has a leader or with the next
     /// tick.
-    fn send(&mut self, group: u64, batch: Bytes) -> Result<(), NotSent>;
+    fn send(&mut self, group: GroupId, batch: Bytes) -> Result<(), NotSent>;
 
     /// Asks the leader to repeat deliveries or tells it a stream consumer's credit. The request may
     /// be lost, then the caller repeats it.
-    fn resync(&mut self, group: u64, request: Resync);
+    fn resync(&mut self, group: GroupId, request: Resync);
 
     /// The node that the queue's batches go to, if that is known.
-    fn leader_node(&self, _group: u64) -> Option<u64> {
+    fn leader_node(&self, _group: GroupId) -> Option<NodeId> {
         None
     }
 
     /// Whether this node has a replica of the queue that is not known to lead.
-    fn has_follower(&self, _group: u64) -> bool {
+    fn has_follower(&self, _group: GroupId) -> bool {
         false
     }
 
     /// Whether too few of the queue's replicas can be reached for it to elect a leader.
-    fn is_down(&self, _group: u64) -> bool {
+    fn is_down(&self, _group: GroupId) -> bool {
         false
     }
 }
@@ -56,7 +54,7 @@ pub struct OutputBacklog {
     /// The node's memory limit for unread output is used up, so that even a single message must not
     /// exceed `max`.
     pub(crate) is_node_full: bool,
-    /// The user's lease has lapsed, so all deliveries are skipped.
+    /// The user's backend has confirmed no permission for too long, so all deliveries are skipped.
     pub(super) is_paused: bool,
 }
 
@@ -90,101 +88,208 @@ impl OutputBacklog {
         self.is_node_full && self.bytes >= self.max
     }
 
+    /// Whether the output is half full, or deliveries are paused.
     fn is_half_full(self) -> bool {
         self.bytes > self.max / 2 || self.is_paused
     }
+
+    /// Whether so much output waits that the consumers of streams must get no further credit.
+    fn blocks_stream_credit(self) -> bool {
+        Share::is_over(self.bytes) || self.bytes >= self.max
+    }
 }
 
-/// A queue that has not answered for this long leaves the [`Window`].
+/// A queue that has not answered for this long leaves the [`FanoutWindow`].
 const STALLED_MS: u64 = 1_000;
 
 /// Limits the number of queues that work for one session at a time to [`FANOUT_WIDTH`]. The others
-/// are served in turn.
+/// wait in line.
 #[derive(Default)]
-struct Window {
+struct FanoutWindow {
+    /// The number of queues that are [`WindowState::Inside`].
     len: usize,
-    line: VecDeque<u64>,
+    /// The waiting queues, oldest first. It may still name some that no longer wait.
+    line: VecDeque<GroupId>,
 }
 
-/// A queue's place in the [`Window`].
+/// Where a queue is with respect to the [`FanoutWindow`].
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Place {
+enum WindowState {
     Outside,
+    /// The queue's batches wait until the window has room.
     InLine,
-    /// Until the queue has applied more than `applied`.
+    /// The queue counts for the window until it has applied more than `applied` commands.
     Inside {
         applied: u64,
         since_ms: u64,
     },
-    /// The same for a queue that may be down. It must not keep the others waiting.
+    /// The queue may be down, and must not keep the others waiting. Its batches are sent without
+    /// counting for the window, until it has applied more than `applied` commands.
     Stalled {
         applied: u64,
     },
 }
 
-impl Window {
-    /// Moves a queue on. Returns whether its batches may be sent.
-    fn admits(&mut self, entry: &mut Entry, now_ms: u64) -> bool {
+impl FanoutWindow {
+    /// Updates a queue's state: it leaves the window once it has made progress or has stalled. With
+    /// batches to send, it enters the window or joins the line.
+    fn update(&mut self, entry: &mut QueueEntry, now_ms: u64) {
         let client = &entry.client;
-        let next = match entry.place {
-            Place::Inside { applied, .. } | Place::Stalled { applied }
+        match entry.window_state {
+            WindowState::Inside { applied, .. } | WindowState::Stalled { applied }
                 if client.applied() > applied || client.unapplied_bytes() == 0 =>
             {
-                Place::Outside
+                self.set_state(entry, WindowState::Outside);
             }
-            Place::Inside { applied, since_ms } if now_ms >= since_ms + STALLED_MS => {
-                Place::Stalled { applied }
+            WindowState::Inside { applied, since_ms } if now_ms >= since_ms + STALLED_MS => {
+                self.set_state(entry, WindowState::Stalled { applied });
             }
-            same => same,
-        };
-        self.put(entry, next);
-        if entry.place == Place::Outside && entry.client.has_unsent() {
+            _ => {}
+        }
+
+        if entry.window_state == WindowState::Outside && entry.client.has_unsent() {
             if self.len < FANOUT_WIDTH && self.line.is_empty() {
                 self.enter(entry, now_ms);
             } else {
                 self.line.push_back(entry.client.group());
-                entry.place = Place::InLine;
+                entry.window_state = WindowState::InLine;
             }
         }
-        entry.place != Place::InLine
     }
 
-    fn enter(&mut self, entry: &mut Entry, since_ms: u64) {
-        self.put(
-            entry,
-            Place::Inside {
-                applied: entry.client.applied(),
-                since_ms,
-            },
+    /// Lets a queue into the window, which must have room.
+    fn enter(&mut self, entry: &mut QueueEntry, now_ms: u64) {
+        assert!(
+            self.len < FANOUT_WIDTH,
+            "a queue only enters a window with room"
         );
+        let inside = WindowState::Inside {
+            applied: entry.client.applied(),
+            since_ms: now_ms,
+        };
+        self.set_state(entry, inside);
     }
 
-    fn put(&mut self, entry: &mut Entry, place: Place) {
-        let count = |place| usize::from(matches!(place, Place::Inside { .. }));
-        self.len = self.len + count(place) - count(std::mem::replace(&mut entry.place, place));
+    /// Changes a queue's state, and keeps the number of queues in the window up to date.
+    fn set_state(&mut self, entry: &mut QueueEntry, state: WindowState) {
+        if matches!(entry.window_state, WindowState::Inside { .. }) {
+            self.len -= 1;
+        }
+        if matches!(state, WindowState::Inside { .. }) {
+            self.len += 1;
+        }
+        entry.window_state = state;
     }
 }
 
-struct Entry {
+/// What a session keeps for one of its queues.
+struct QueueEntry {
     client: QueueClient,
-    place: Place,
+    window_state: WindowState,
     /// The queue client may have something to send, and its group id is in [`Queues::dirty`].
-    dirty: bool,
+    is_dirty: bool,
     /// This queue client's part of the totals in [`Queues`].
-    counted: Counted,
+    counts: ClientCounts,
     /// Whether the queue was sent anything.
     was_sent: bool,
     /// The node that the last batch went to.
-    leader: Option<u64>,
+    leader: Option<NodeId>,
 }
 
+impl QueueEntry {
+    fn new(session: SessionId, group: GroupId) -> Self {
+        Self {
+            client: QueueClient::new(session, group),
+            window_state: WindowState::Outside,
+            is_dirty: false,
+            counts: ClientCounts::default(),
+            was_sent: false,
+            leader: None,
+        }
+    }
+
+    /// Adds the queue to `dirty`, the list for the next flush, unless it is there already.
+    #[inline]
+    fn mark_dirty(&mut self, dirty: &mut Vec<GroupId>) {
+        if !self.is_dirty {
+            self.is_dirty = true;
+            dirty.push(self.client.group());
+        }
+    }
+
+    /// Sends as many batches as the queue's flow control allows, and stops at the first that cannot
+    /// be sent.
+    fn send_batches(
+        &mut self,
+        sender: &mut impl BatchSender,
+        publish_counts: &PublishCounts,
+    ) -> Result<(), NotSent> {
+        let group = self.client.group();
+        while let Some(batch) = self.client.next_send() {
+            let len = batch.len();
+            let (_, publishes) = record::peek(&batch);
+            if let Err(error) = sender.send(group, batch) {
+                self.client.not_sent(len);
+                return Err(error);
+            }
+            self.was_sent = true;
+            self.leader = sender.leader_node(group);
+            if publishes > 0 {
+                publish_counts.increment(group);
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends the waiting reads: requests that the leader may answer without a write.
+    fn send_reads(&mut self, sender: &mut impl BatchSender) -> Result<(), NotSent> {
+        let group = self.client.group();
+        self.client.send_reads(|read| {
+            sender.send(group, read)?;
+            self.leader = sender.leader_node(group);
+            Ok(())
+        })
+    }
+}
+
+/// The state of a queue client at its last flush, as far as [`Queues`] keeps totals or lists of it.
 #[derive(Clone, Copy, Default)]
-struct Counted {
+struct ClientCounts {
     unapplied_bytes: usize,
     unapplied_commands: u64,
     needs_tick: bool,
     stream_consumers: usize,
+    /// Deliveries were skipped, and have to be fetched again.
     is_behind: bool,
+}
+
+impl ClientCounts {
+    fn measure(client: &QueueClient) -> Self {
+        Self {
+            unapplied_bytes: client.unapplied_bytes(),
+            unapplied_commands: client.unapplied_commands(),
+            needs_tick: client.needs_tick(),
+            stream_consumers: client.readers(),
+            is_behind: client.is_behind(),
+        }
+    }
+}
+
+/// The commands that a session has sent to one queue, and that the queue has not applied yet.
+/// Ordered by bytes first.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Unapplied {
+    pub(super) bytes: usize,
+    pub(super) commands: u64,
+}
+
+/// What the crash of one of its queues means for a session.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CrashImpact {
+    SessionContinues,
+    /// The session has sent commands to the queue, and still uses it. Its command numbers allow no
+    /// gaps, so it would have to resend commands that may have caused the crash.
+    SessionMustEnd,
 }
 
 /// The queues that a session uses, with a [`QueueClient`] for each.
@@ -194,28 +299,29 @@ pub struct Queues {
     pub(super) publish_counts: Arc<PublishCounts>,
     /// The client of each queue, by group id. Boxed, because most sessions fill few of the table's
     /// slots.
-    entries: FxHashMap<u64, Box<Entry>>,
-    dirty: Vec<u64>,
-    window: Window,
+    entries: FxHashMap<GroupId, Box<QueueEntry>>,
+    /// The queues that the next flush has to look at.
+    dirty: Vec<GroupId>,
+    window: FanoutWindow,
     /// A batch could not be sent because its peer link or mailbox was full.
     has_unsent: bool,
     /// Streams whose consumers get no credit until the client has read more of its output.
-    held_back: Vec<u64>,
+    held_back: Vec<GroupId>,
     /// Queues whose deliveries were skipped. The session asks one queue after the other to resend
     /// them.
-    behind: VecDeque<u64>,
+    behind: VecDeque<GroupId>,
     /// The queue that was last asked to resend skipped deliveries.
-    fetching: Option<u64>,
+    fetching: Option<GroupId>,
     /// A delivery was skipped because the node's memory for unread output was used up
     /// ([`OutputBacklog::is_node_full`]), and it still is.
-    awaits_node: bool,
+    awaits_node_memory: bool,
     /// Whether classic queues may deliver this session's messages, and deliver to its new
     /// consumers, before the publishes are committed. A failure can then duplicate a message, so
     /// this is not for transactions or for moving messages.
     pub(super) speculates: bool,
     /// Whether the session needs its acknowledgements committed at once.
     awaits_settlements: bool,
-    /// The number of ticks since the session last heard of a queue.
+    /// The number of ticks since the session last got an event from the cluster.
     pub(super) silent_ticks: u8,
     unapplied_bytes: usize,
     unapplied_commands: u64,
@@ -224,7 +330,7 @@ pub struct Queues {
     /// Number of consumers of streams.
     stream_consumers: usize,
     /// The number of the session's latest broadcast.
-    broadcasts: u64,
+    last_broadcast: u64,
 }
 
 impl Queues {
@@ -235,37 +341,30 @@ impl Queues {
         }
     }
 
-    /// Numbers a message for this many queues as a broadcast, if they should share it.
-    pub fn next_broadcast(&mut self, message: &Publish<'_>, queues: usize) -> Option<u64> {
-        message.is_worth_sharing(queues).then(|| {
-            self.broadcasts += 1;
-            self.broadcasts
-        })
+    /// Assigns a broadcast number to a message for `queue_count` queues, so that a node can share
+    /// the copies. `None` if the message is too small for that.
+    pub fn next_broadcast(&mut self, message: &Publish<'_>, queue_count: usize) -> Option<u64> {
+        if !message.is_worth_sharing(queue_count) {
+            return None;
+        }
+        self.last_broadcast += 1;
+        Some(self.last_broadcast)
     }
 
-    /// The client of a queue, to send something to the queue. Created at first use.
-    pub fn client(&mut self, group: u64) -> &mut QueueClient {
-        let session = self.session;
-        let entry = self.entries.entry(group).or_insert_with(|| {
-            Box::new(Entry {
-                client: QueueClient::new(session, group),
-                place: Place::Outside,
-                dirty: false,
-                counted: Counted::default(),
-                was_sent: false,
-                leader: None,
-            })
-        });
-        if !entry.dirty {
-            entry.dirty = true;
-            self.dirty.push(group);
-        }
+    /// The client of a queue, to send something to the queue. It is created at first use, and the
+    /// next flush looks at it.
+    pub fn client(&mut self, group: GroupId) -> &mut QueueClient {
+        let entry = self
+            .entries
+            .entry(group)
+            .or_insert_with(|| Box::new(QueueEntry::new(self.session, group)));
+        entry.mark_dirty(&mut self.dirty);
         entry.client.speculates = self.speculates;
         &mut entry.client
     }
 
     /// The client of a queue that the session has used and that still exists.
-    pub fn known(&mut self, group: u64) -> Option<&mut QueueClient> {
+    pub fn existing_client(&mut self, group: GroupId) -> Option<&mut QueueClient> {
         if self.entries.contains_key(&group) {
             Some(self.client(group))
         } else {
@@ -278,75 +377,106 @@ impl Queues {
     pub(super) fn settle(
         &mut self,
         outcome: Outcome,
-        group: u64,
+        group: GroupId,
         message: u64,
         consumer: u32,
         now_ms: u64,
     ) -> bool {
-        self.known(group)
-            .is_some_and(|client| client.settle(outcome, message, consumer, now_ms))
+        match self.existing_client(group) {
+            Some(client) => client.settle(outcome, message, consumer, now_ms),
+            None => false,
+        }
     }
 
-    /// Has the leaders commit the acknowledgements so far at once.
+    /// Settles a message from a channel's ledger with its queue. Returns whether the queue will be
+    /// told.
+    #[inline]
+    pub(super) fn settle_unacked(
+        &mut self,
+        outcome: Outcome,
+        message: &UnackedMessage,
+        now_ms: u64,
+    ) -> bool {
+        self.settle(
+            outcome,
+            message.group,
+            message.seq,
+            message.consumer,
+            now_ms,
+        )
+    }
+
+    /// Has the leaders commit the acknowledgements so far at once, instead of collecting more.
     pub(super) fn hurry_settlements(&mut self, now_ms: u64) {
         if self.awaits_settlements {
             return;
         }
-        let unapplied = self
+        let busy_groups: Vec<GroupId> = self
             .entries
             .iter()
-            .filter(|(_, entry)| !entry.client.is_all_applied());
-        for group in unapplied.map(|(group, _)| *group).collect::<Vec<_>>() {
+            .filter(|(_, entry)| !entry.client.is_all_applied())
+            .map(|(group, _)| *group)
+            .collect();
+        for group in busy_groups {
             self.client(group).await_settlements(now_ms);
         }
     }
 
-    /// The same for all later ones too.
+    /// Has the leaders commit the session's acknowledgements at once: those so far, and all later
+    /// ones.
     pub(super) fn await_settlements(&mut self, now_ms: u64) {
         self.hurry_settlements(now_ms);
         self.awaits_settlements = true;
     }
 
     /// Removes a deleted queue. `out` gets the outcome of everything that waited for it.
-    pub fn remove(&mut self, group: u64, out: &mut Vec<QueueNotice>) {
-        self.end(group, false, out);
+    pub fn remove(&mut self, group: GroupId, out: &mut Vec<QueueNotice>) {
+        self.end_client(group, false, out);
     }
 
-    fn end(&mut self, group: u64, has_crashed: bool, out: &mut Vec<QueueNotice>) {
+    /// Removes the client of a queue that was deleted or has crashed. `out` gets the outcome of
+    /// everything that waited for it.
+    fn end_client(&mut self, group: GroupId, has_crashed: bool, out: &mut Vec<QueueNotice>) {
         if let Some(mut entry) = self.entries.remove(&group) {
-            self.window.put(&mut entry, Place::Outside);
-            self.count(entry.counted, Counted::default());
+            self.window.set_state(&mut entry, WindowState::Outside);
+            self.update_totals(entry.counts, ClientCounts::default());
             entry.client.end(has_crashed, out);
         }
     }
 
-    /// Handles a queue's crash, and returns whether the session must end. If the queue was never
-    /// sent anything, the requests that wait for it fail, and `out` gets their outcomes. Otherwise
-    /// a session that still uses the queue must end: its command numbers allow no gaps, so it would
-    /// have to resend commands that may have caused the crash.
-    pub fn crashed(&mut self, group: u64, out: &mut Vec<QueueNotice>) -> bool {
-        match self.entries.get(&group) {
-            Some(entry) if entry.was_sent => entry.client.is_in_use(),
-            Some(_) => {
-                self.end(group, true, out);
-                false
-            }
-            None => false,
+    /// Handles a queue's crash. If the queue was never sent anything, the requests that wait for it
+    /// fail, and `out` gets their outcomes.
+    pub fn on_crashed(&mut self, group: GroupId, out: &mut Vec<QueueNotice>) -> CrashImpact {
+        let Some(entry) = self.entries.get(&group) else {
+            return CrashImpact::SessionContinues;
+        };
+        if !entry.was_sent {
+            self.end_client(group, true, out);
+            return CrashImpact::SessionContinues;
+        }
+        if entry.client.is_in_use() {
+            CrashImpact::SessionMustEnd
+        } else {
+            CrashImpact::SessionContinues
         }
     }
 
-    pub(super) fn leader(&self, group: u64) -> Option<u64> {
+    /// The node that the queue's last batch went to.
+    pub(super) fn leader(&self, group: GroupId) -> Option<NodeId> {
         self.entries.get(&group)?.leader
     }
 
-    /// All queues. Those with consumers or unanswered commands come first.
-    pub(crate) fn groups(&self) -> impl Iterator<Item = u64> {
-        let part = |is_in_use| {
-            self.entries
-                .iter()
-                .filter(move |(_, entry)| entry.client.is_in_use() == is_in_use)
-        };
-        part(true).chain(part(false)).map(|(group, _)| *group)
+    /// The group ids of all queues. Those with consumers or unanswered commands come first.
+    pub(crate) fn groups(&self) -> impl Iterator<Item = GroupId> {
+        let in_use = self
+            .entries
+            .iter()
+            .filter(|(_, entry)| entry.client.is_in_use());
+        let unused = self
+            .entries
+            .iter()
+            .filter(|(_, entry)| !entry.client.is_in_use());
+        in_use.chain(unused).map(|(group, _)| *group)
     }
 
     /// Number of bytes sent to queues that have not applied them yet.
@@ -359,15 +489,15 @@ impl Queues {
         self.unapplied_commands
     }
 
-    /// The bytes and the number of the commands that one queue has not applied yet.
-    pub(super) fn unapplied_in(&self, group: u64) -> (usize, u64) {
-        let entry = self.entries.get(&group);
-        entry.map_or((0, 0), |entry| {
-            (
-                entry.client.unapplied_bytes(),
-                entry.client.unapplied_commands(),
-            )
-        })
+    /// What one queue has not applied yet.
+    pub(super) fn unapplied_in(&self, group: GroupId) -> Unapplied {
+        let Some(entry) = self.entries.get(&group) else {
+            return Unapplied::default();
+        };
+        Unapplied {
+            bytes: entry.client.unapplied_bytes(),
+            commands: entry.client.unapplied_commands(),
+        }
     }
 
     /// Whether a batch could not be sent in the last flush because its peer link or mailbox was
@@ -378,21 +508,22 @@ impl Queues {
 
     /// Whether [`Queues::tick`] has to be called.
     pub fn needs_tick(&self) -> bool {
-        self.needing_tick > 0 || self.awaits_node
+        self.needing_tick > 0 || self.awaits_node_memory
     }
 
     /// Whether a queue has applied everything that the session sent to it.
-    pub fn has_applied_all(&self, group: u64) -> bool {
+    pub fn has_applied_all(&self, group: GroupId) -> bool {
         let entry = self.entries.get(&group);
         entry.is_none_or(|entry| entry.client.is_all_applied())
     }
 
     /// Whether a request to the queue waits for its reply.
-    pub(crate) fn has_requests(&self, group: u64) -> bool {
+    pub(crate) fn has_requests(&self, group: GroupId) -> bool {
         let entry = self.entries.get(&group);
         entry.is_some_and(|entry| entry.client.has_requests())
     }
 
+    /// Whether all queues have applied all commands, and nothing waits for a flush.
     pub(crate) fn is_all_applied(&self) -> bool {
         self.unapplied_commands == 0 && self.dirty.is_empty()
     }
@@ -400,359 +531,218 @@ impl Queues {
     /// Handles timeouts: requests that waited longer than `timeout_ms` fail, and lost batches are
     /// sent again.
     pub fn tick(&mut self, now_ms: u64, timeout_ms: u64, out: &mut Vec<QueueNotice>) {
-        self.silent_ticks = self.silent_ticks.saturating_add(self.needs_tick().into());
-        for (&group, entry) in &mut self.entries {
+        if self.needs_tick() {
+            self.silent_ticks = self.silent_ticks.saturating_add(1);
+        }
+        for entry in self.entries.values_mut() {
             if entry.client.needs_tick() {
                 entry.client.tick(now_ms, timeout_ms, out);
-                if !entry.dirty {
-                    entry.dirty = true;
-                    self.dirty.push(group);
-                }
+                entry.mark_dirty(&mut self.dirty);
             }
         }
     }
 
+    /// Frees the buffers that only active queue clients need.
     pub(super) fn shrink(&mut self) {
-        self.entries
-            .values_mut()
-            .for_each(|entry| entry.client.shrink());
+        for entry in self.entries.values_mut() {
+            entry.client.shrink();
+        }
     }
 
-    /// The memory of the queue clients themselves.
-    pub(crate) fn own_bytes(&self) -> usize {
-        self.entries.len() * size_of::<Entry>()
+    /// The memory of the queue clients themselves, without their batches.
+    pub(crate) fn client_bytes(&self) -> usize {
+        self.entries.len() * size_of::<QueueEntry>()
     }
 
-    /// Skips a delivery if the output has no room for it, and returns whether it did.
-    pub(crate) fn skip(
+    /// Skips a delivery if the output has no room for it, and returns whether it did. A later flush
+    /// fetches it again.
+    pub(crate) fn skip_if_full(
         &mut self,
         events: &Events,
         delivery: &Delivery,
-        unwritten: OutputBacklog,
+        backlog: OutputBacklog,
     ) -> bool {
         let group = events.group;
-        let is_too_large = unwritten.is_node_full && delivery.payload.len() > unwritten.max;
-        self.awaits_node |= is_too_large;
+        let is_full = backlog.bytes >= backlog.max;
+        let is_too_large = backlog.is_node_full && delivery.payload.len() > backlog.max;
+        if is_too_large {
+            self.awaits_node_memory = true;
+        }
         // Reserve room in the output for queues whose deliveries were skipped, or the other queues
         // could starve them.
         let must_give_way =
-            !self.behind.is_empty() && self.fetching != Some(group) && unwritten.is_half_full();
-        (unwritten.bytes >= unwritten.max || must_give_way || is_too_large || unwritten.is_paused)
-            && self
-                .known(group)
-                .is_some_and(|client| client.skip(events, delivery))
+            !self.behind.is_empty() && self.fetching != Some(group) && backlog.is_half_full();
+
+        let must_skip = is_full || is_too_large || must_give_way || backlog.is_paused;
+        if !must_skip {
+            return false;
+        }
+        match self.existing_client(group) {
+            Some(client) => client.skip(events, delivery),
+            None => false,
+        }
     }
 
     /// Completes the open batches and sends as many as each queue's flow-control window allows.
     /// Asks the queues to resend skipped deliveries if the client's output has room.
-    pub fn flush(&mut self, unwritten: OutputBacklog, now_ms: u64, sender: &mut impl BatchSender) {
+    pub fn flush(&mut self, backlog: OutputBacklog, now_ms: u64, sender: &mut impl BatchSender) {
         self.has_unsent = false;
         // Deferred acknowledgements would keep their queues in the window.
         if self.entries.len() > FANOUT_WIDTH {
             self.await_settlements(now_ms);
         }
-        self.flush_dirty(unwritten, now_ms, sender);
-        while self.window.len < FANOUT_WIDTH
-            && let Some(group) = self.window.line.pop_front()
-        {
-            if let Some(entry) = self
-                .entries
-                .get_mut(&group)
-                .filter(|entry| entry.place == Place::InLine)
-            {
-                self.window.enter(entry, now_ms);
-                self.client(group);
-                self.flush_dirty(unwritten, now_ms, sender);
-            }
-        }
-        let is_fetching = |entry: &Entry| entry.client.is_fetching(now_ms);
-        self.fetching.take_if(|group| {
-            !self
-                .entries
-                .get(group)
-                .is_some_and(|entry| is_fetching(entry))
-        });
-        self.awaits_node &= unwritten.is_node_full;
-        while self.fetching.is_none()
-            && !self.awaits_node
-            && !unwritten.is_half_full()
-            && let Some(group) = self.behind.pop_front()
-        {
-            let share = Share::of(self.stream_consumers);
-            let bytes_max = unwritten.max as u64 / 2;
-            let client = self.known(group);
-            if let Some(request) =
-                client.and_then(|client| client.fetch_skipped(bytes_max, share, now_ms))
-            {
-                sender.resync(group, request);
-                self.fetching = Some(group);
-            }
-            self.flush_dirty(unwritten, now_ms, sender);
-        }
+        self.flush_dirty(backlog, now_ms, sender);
+        self.admit_from_line(backlog, now_ms, sender);
+        self.fetch_skipped(backlog, now_ms, sender);
     }
 
-    fn flush_dirty(
+    /// Lets waiting queues into the window while it has room, and sends their batches.
+    fn admit_from_line(
         &mut self,
-        unwritten: OutputBacklog,
+        backlog: OutputBacklog,
         now_ms: u64,
         sender: &mut impl BatchSender,
     ) {
-        let is_over = Share::is_over(unwritten.bytes) || unwritten.bytes >= unwritten.max;
-        let mut dirty = std::mem::take(&mut self.dirty);
-        if !is_over {
-            for group in self.held_back.drain(..) {
-                if let Some(entry) = self.entries.get_mut(&group)
-                    && !entry.dirty
-                {
-                    entry.dirty = true;
-                    dirty.push(group);
-                }
-            }
-        }
-        let share = Share::of(self.stream_consumers);
-        for group in dirty.drain(..) {
+        while self.window.len < FANOUT_WIDTH {
+            let Some(group) = self.window.line.pop_front() else {
+                break;
+            };
             let Some(entry) = self.entries.get_mut(&group) else {
                 continue;
             };
-            entry.dirty = false;
-            if self.awaits_settlements {
-                entry.client.await_settlements(now_ms);
+            if entry.window_state != WindowState::InLine {
+                continue;
             }
-            entry.client.seal(now_ms);
-            let is_admitted = self.window.admits(entry, now_ms);
-            let client = &mut entry.client;
-            let mut is_down = false;
-            while is_admitted && let Some(batch) = client.next_send() {
-                let len = batch.len();
-                let (_, publishes) = record::peek(&batch);
-                if let Err(error) = sender.send(group, batch) {
-                    client.not_sent(len);
-                    self.has_unsent |= error == NotSent::Full;
-                    is_down = error == NotSent::NoLeader && sender.is_down(group);
-                    break;
-                }
-                entry.was_sent = true;
-                entry.leader = sender.leader_node(group);
-                if publishes > 0 {
-                    self.publish_counts.increment(group);
-                }
-            }
-            let reads = client.send_reads(|read| {
-                sender
-                    .send(group, read)
-                    .map(|()| entry.leader = sender.leader_node(group))
-            });
-            self.has_unsent |= reads == Err(NotSent::Full);
-            client.place_readers(|| sender.has_follower(group));
-            if let Some(request) = client.take_resync(share, now_ms) {
-                sender.resync(group, request);
-            } else if is_over && client.readers() > 0 {
-                if !self.held_back.contains(&group) {
-                    self.held_back.push(group);
-                }
-            } else if let Some(request) = client.take_credit(share, now_ms) {
-                sender.resync(group, request);
-            }
-            let now = Counted {
-                unapplied_bytes: client.unapplied_bytes(),
-                unapplied_commands: client.unapplied_commands(),
-                needs_tick: client.needs_tick(),
-                stream_consumers: client.readers(),
-                is_behind: client.is_behind(),
-            };
-            if is_down {
-                self.window.put(
-                    entry,
-                    Place::Stalled {
-                        applied: entry.client.applied(),
-                    },
-                );
-            }
-            let before = std::mem::replace(&mut entry.counted, now);
-            if now.is_behind && !before.is_behind {
-                self.behind.push_back(group);
-            }
-            self.count(before, now);
+            self.window.enter(entry, now_ms);
+            entry.mark_dirty(&mut self.dirty);
+            entry.client.speculates = self.speculates;
+            self.flush_dirty(backlog, now_ms, sender);
         }
+    }
+
+    /// Asks the next queue whose deliveries were skipped to resend them, once the previous one has
+    /// done so and the output has room.
+    fn fetch_skipped(
+        &mut self,
+        backlog: OutputBacklog,
+        now_ms: u64,
+        sender: &mut impl BatchSender,
+    ) {
+        if let Some(group) = self.fetching {
+            let entry = self.entries.get(&group);
+            let is_still_fetching = entry.is_some_and(|entry| entry.client.is_fetching(now_ms));
+            if !is_still_fetching {
+                self.fetching = None;
+            }
+        }
+        if !backlog.is_node_full {
+            self.awaits_node_memory = false;
+        }
+        if self.awaits_node_memory || backlog.is_half_full() {
+            return;
+        }
+
+        let bytes_max = backlog.max as u64 / 2;
+        while self.fetching.is_none() {
+            let Some(group) = self.behind.pop_front() else {
+                break;
+            };
+            let share = Share::of(self.stream_consumers);
+            let client = self.existing_client(group);
+            let request = client.and_then(|client| client.fetch_skipped(bytes_max, share, now_ms));
+            if let Some(request) = request {
+                sender.resync(group, request);
+                self.fetching = Some(group);
+            }
+            self.flush_dirty(backlog, now_ms, sender);
+        }
+    }
+
+    /// Flushes each queue that may have something to send.
+    fn flush_dirty(&mut self, backlog: OutputBacklog, now_ms: u64, sender: &mut impl BatchSender) {
+        let mut dirty = std::mem::take(&mut self.dirty);
+        if !backlog.blocks_stream_credit() {
+            for group in self.held_back.drain(..) {
+                if let Some(entry) = self.entries.get_mut(&group) {
+                    entry.mark_dirty(&mut dirty);
+                }
+            }
+        }
+
+        let share = Share::of(self.stream_consumers);
+        for group in dirty.drain(..) {
+            self.flush_queue(group, backlog, share, now_ms, sender);
+        }
+        // The empty list keeps its capacity.
         self.dirty = dirty;
     }
 
-    fn count(&mut self, before: Counted, now: Counted) {
-        self.unapplied_bytes = self.unapplied_bytes + now.unapplied_bytes - before.unapplied_bytes;
-        self.unapplied_commands =
-            self.unapplied_commands + now.unapplied_commands - before.unapplied_commands;
-        self.needing_tick =
-            self.needing_tick + usize::from(now.needs_tick) - usize::from(before.needs_tick);
-        self.stream_consumers =
-            self.stream_consumers + now.stream_consumers - before.stream_consumers;
-    }
-}
-
-/// Minimum time between two requests to the other nodes for unknown leaders.
-const ASK_MS: u64 = 250;
-/// That time doubles with each request for the same queue, up to this many times its length.
-const ASK_PAUSE_MAX: u64 = 8;
-
-/// The leaders of the queues that a session uses, as far as this node knows them.
-pub struct Leaders {
-    directory: Arc<Directory>,
-    view: View,
-    session: SessionId,
-    /// The leaders by group id. The session watches each of these queues in the directory, which
-    /// reports leader changes.
-    known: FxHashMap<u64, Leader>,
-    /// Queues that were deleted before the session watched them. The directory does not report
-    /// those.
-    gone: Vec<u64>,
-    /// For each queue whose leader is missed: the round in which to ask for it again, and the pause
-    /// after that.
-    missed: FxHashMap<u64, (u64, u64)>,
-    /// A round lasts [`ASK_MS`], or until the next tick.
-    round: u64,
-    round_ms: u64,
-}
-
-impl Leaders {
-    /// Starts with no known leaders. A queue's leader is looked up when a batch is sent to the
-    /// queue.
-    pub fn new(directory: Arc<Directory>, view: View, session: SessionId) -> Self {
-        let (known, missed) = Default::default();
-        Self {
-            directory,
-            view,
-            session,
-            known,
-            gone: Vec::new(),
-            missed,
-            round: 0,
-            round_ms: 0,
+    /// Sends one queue's batches, reads and requests for deliveries, and updates the totals.
+    /// `share` is what each consumer of a stream may have in flight.
+    fn flush_queue(
+        &mut self,
+        group: GroupId,
+        backlog: OutputBacklog,
+        share: Share,
+        now_ms: u64,
+        sender: &mut impl BatchSender,
+    ) {
+        let Some(entry) = self.entries.get_mut(&group) else {
+            return;
+        };
+        entry.is_dirty = false;
+        if self.awaits_settlements {
+            entry.client.await_settlements(now_ms);
         }
-    }
+        entry.client.seal(now_ms);
 
-    /// To be called regularly: allows asking other nodes for unknown leaders again.
-    pub fn on_tick(&mut self, now_ms: u64) {
-        if now_ms >= self.round_ms + ASK_MS {
-            self.round += 1;
-            self.round_ms = now_ms;
-        }
-    }
-
-    /// Takes note of an event before the session gets it.
-    pub fn observe(&mut self, event: &SessionEvent) {
-        match event {
-            SessionEvent::Leader { group, leader } => self.moved(*group, leader.clone()),
-            SessionEvent::QueueGone { group } => self.forget(*group),
-            _ => {}
-        }
-    }
-
-    /// Records that a queue has a new leader, or none.
-    pub fn moved(&mut self, group: u64, leader: Leader) {
-        self.known.insert(group, leader);
-        self.missed.remove(&group);
-    }
-
-    /// Forgets the leader of a deleted queue.
-    pub fn forget(&mut self, group: u64) {
-        self.known.remove(&group);
-        self.missed.remove(&group);
-    }
-
-    /// Ends a turn. Returns the queues that were found to be deleted.
-    pub fn end_turn(&mut self) -> Vec<u64> {
-        let gone = std::mem::take(&mut self.gone);
-        for group in &gone {
-            self.forget(*group);
-            self.directory.unwatch(*group, self.session);
-        }
-        gone
-    }
-
-    fn leader(&mut self, group: u64) -> &Leader {
-        let Self {
-            directory,
-            view,
-            gone,
-            session,
-            missed,
-            round,
-            ..
-        } = self;
-        self.known.entry(group).or_insert_with(|| {
-            let leader = directory.watch(group, *session);
-            // The directory has asked.
-            missed.extend(matches!(leader, Leader::Unknown).then_some((group, (*round + 1, 1))));
-            if !view.catalog().has_queue(group) {
-                gone.push(group);
+        self.window.update(entry, now_ms);
+        if entry.window_state != WindowState::InLine {
+            let result = entry.send_batches(sender, &self.publish_counts);
+            if result == Err(NotSent::Full) {
+                self.has_unsent = true;
+            } else if result == Err(NotSent::NoLeader) && sender.is_down(group) {
+                let applied = entry.client.applied();
+                self.window
+                    .set_state(entry, WindowState::Stalled { applied });
             }
-            leader
-        })
-    }
-}
+        }
+        let result = entry.send_reads(sender);
+        if result == Err(NotSent::Full) {
+            self.has_unsent = true;
+        }
 
-impl BatchSender for Leaders {
-    fn send(&mut self, group: u64, batch: Bytes) -> Result<(), NotSent> {
-        let directory = Arc::clone(&self.directory);
-        let leader = self.leader(group);
-        if !matches!(leader, Leader::Unknown) {
-            return directory.send(group, leader, batch);
+        let client = &mut entry.client;
+        client.place_readers(|| sender.has_follower(group));
+        if let Some(request) = client.take_resync(share, now_ms) {
+            sender.resync(group, request);
+        } else if backlog.blocks_stream_credit() && client.readers() > 0 {
+            if !self.held_back.contains(&group) {
+                self.held_back.push(group);
+            }
+        } else if let Some(request) = client.take_credit(share, now_ms) {
+            sender.resync(group, request);
         }
-        // A dormant queue elects a leader only when it is asked for one.
-        let (due, pause) = self.missed.entry(group).or_insert((0, 1));
-        if *due <= self.round {
-            *due = self.round + *pause;
-            *pause = ASK_PAUSE_MAX.min(2 * *pause);
-            directory.ask(group, false);
-        }
-        Err(NotSent::NoLeader)
-    }
 
-    fn leader_node(&self, group: u64) -> Option<u64> {
-        match self.known.get(&group)? {
-            Leader::Unknown => None,
-            Leader::Local(_) => Some(self.session.node),
-            Leader::Remote(node) => Some(*node),
+        let new = ClientCounts::measure(client);
+        let old = std::mem::replace(&mut entry.counts, new);
+        if new.is_behind && !old.is_behind {
+            self.behind.push_back(group);
         }
+        self.update_totals(old, new);
     }
 
-    fn has_follower(&self, group: u64) -> bool {
-        let own = self.session.node;
-        self.leader_node(group) != Some(own)
-            && self
-                .view
-                .queue_by_group(group)
-                .is_some_and(|queue| queue.replicas().contains(&own))
-    }
-
-    fn is_down(&self, group: u64) -> bool {
-        let queue = self.view.queue_by_group(group);
-        let up = self.directory.reachable();
-        queue.is_some_and(|queue| {
-            2 * queue
-                .replicas()
-                .iter()
-                .filter(|node| up.contains(node))
-                .count()
-                <= queue.replicas().len()
-        })
-    }
-
-    fn resync(&mut self, group: u64, mut request: Resync) {
-        let directory = Arc::clone(&self.directory);
-        METRICS.local_deliveries.inc_by(request.delivered_locally);
-        if let Some(local) = request.take_local() {
-            directory.deliver(group, Inbound::Resync(local));
+    /// Replaces one queue client's part of the totals.
+    fn update_totals(&mut self, old: ClientCounts, new: ClientCounts) {
+        self.unapplied_bytes = self.unapplied_bytes + new.unapplied_bytes - old.unapplied_bytes;
+        self.unapplied_commands =
+            self.unapplied_commands + new.unapplied_commands - old.unapplied_commands;
+        self.stream_consumers = self.stream_consumers + new.stream_consumers - old.stream_consumers;
+        if new.needs_tick {
+            self.needing_tick += 1;
         }
-        let leader = self.leader(group);
-        if !matches!(leader, Leader::Unknown) {
-            return directory.resync(group, leader, request);
-        }
-        // A session that only consumes sends no batches, so nothing else would look for the leader.
-        // It waits until the request is repeated, because a queue that is awake announces its next
-        // leader.
-        match self.missed.entry(group) {
-            hash_map::Entry::Occupied(_) => directory.ask(group, true),
-            hash_map::Entry::Vacant(first) => _ = first.insert((0, 1)),
+        if old.needs_tick {
+            self.needing_tick -= 1;
         }
     }
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use warren_machines::auth::{BackendKind, BackendPair, Password, Principal, Question, Rights};
 use warren_machines::metadata::Access;
 
+use super::consume::Unsettled;
 use super::opening::printable;
 use super::undecided::decided;
 use super::{Effect, Event, Reason, Refusal, Session};
@@ -174,7 +175,10 @@ impl Session {
 
     /// Ends the consumers whose queue the user may no longer read.
     pub(super) fn end_unreadable_consumers(&mut self, recheck: Recheck) {
-        let is_review = recheck == Recheck::Review;
+        let unsettled = match recheck {
+            Recheck::Renewal => Unsettled::Keep,
+            Recheck::Review => Unsettled::Requeue,
+        };
         let catalog = self.catalog();
         self.add_work(self.consumers.len());
 
@@ -184,14 +188,14 @@ impl Session {
             let Some(queue) = catalog.queue_by_group(group) else {
                 continue;
             };
-            if !is_review && self.consumers[&id].is_link {
+            if recheck == Recheck::Renewal && self.consumers[&id].is_link {
                 continue;
             }
             let verdict = verdicts
                 .entry(group)
                 .or_insert_with(|| decided(self.allow(Question::Queue(Access::Read, &queue.name))));
             if let Err(refusal) = verdict {
-                self.end_consumer(id, refusal.clone(), is_review);
+                self.end_consumer(id, refusal.clone(), unsettled);
             }
         }
     }

@@ -41,7 +41,12 @@ impl RepliesInTransit {
         }
         if self.bytes.load(Ordering::Relaxed) <= REPLY_BYTES_MAX + unsent {
             self.paused_since_ms = None;
-        } else if now_ms >= *self.paused_since_ms.get_or_insert(now_ms) + REPLY_STALLED_MS {
+            return;
+        }
+
+        let paused_since_ms = *self.paused_since_ms.get_or_insert(now_ms);
+        if now_ms >= paused_since_ms + REPLY_STALLED_MS {
+            // A new counter leaves out the stalled replies, whose guards keep the old one.
             *self = Self::default();
         }
     }
@@ -114,89 +119,100 @@ impl Session {
         self.replies.register(token, self.vhost.clone(), channel)
     }
 
-    /// Answers like [`Session::inspect_queue`] for [`QUEUE`] or a reply-to name, if the requester
-    /// is still there.
+    /// Answers a passive declaration of [`QUEUE`] or of a reply-to name. Such a name counts as a
+    /// queue while its requester is still there.
     pub(super) fn inspect_requester(&mut self, channel: ChannelId, name: QueueName) -> Step {
         let Some(token) = Token::parse(&name) else {
-            return self.requester_found(&name, &*name == QUEUE);
+            return self.answer_for_requester(&name, &*name == QUEUE);
         };
         match self.find_requester(&token) {
+            Requester::Here => self.answer_for_requester(&name, true),
+            Requester::Gone => self.answer_for_requester(&name, false),
             Requester::Elsewhere => {
                 let until_ms = self.now_ms + REQUESTER_TIMEOUT_MS;
                 self.requester_deadline_ms.get_or_insert(until_ms);
                 self.effects.push(Effect::AskReply(channel, token));
                 Operation::FindRequester { name, until_ms }.wait()
             }
-            requester => self.requester_found(&name, requester == Requester::Here),
         }
     }
 
-    fn requester_found(&self, name: &QueueName, exists: bool) -> Step {
-        match exists {
-            true => Ok(Progress::Done(Answer::Queue {
-                name: name.clone(),
-                ready: 0,
-                consumers: 1,
-                leader: None,
-            })),
-            false => Err(self.no_queue(name)),
+    /// Answers for a requester that `exists` as for an empty queue with one consumer, and otherwise
+    /// as for a missing queue.
+    fn answer_for_requester(&self, name: &QueueName, exists: bool) -> Step {
+        if !exists {
+            return Err(self.no_queue(name));
         }
+        Ok(Progress::Done(Answer::Queue {
+            name: name.clone(),
+            ready: 0,
+            consumers: 1,
+            leader: None,
+        }))
     }
 
-    pub(super) fn on_requester(&mut self, channel: ChannelId, asked: &str, exists: bool) {
+    /// Continues the channel's request, now that it is known whether the requester with this
+    /// reply-to name exists.
+    pub(super) fn on_requester_status(&mut self, channel: ChannelId, reply_to: &str, exists: bool) {
         self.resume(channel, |session, operation| match operation {
-            Operation::FindRequester { name, .. } if *name == *asked => {
-                session.requester_found(&name, exists)
+            Operation::FindRequester { name, .. } if *name == *reply_to => {
+                session.answer_for_requester(&name, exists)
             }
             other => other.wait(),
         });
     }
 
+    /// Treats the requesters as gone whose node has not answered in time.
     pub(super) fn time_out_requesters(&mut self) {
         if self
             .requester_deadline_ms
-            .take_if(|until_ms| *until_ms <= self.now_ms)
-            .is_none()
+            .is_none_or(|deadline_ms| self.now_ms < deadline_ms)
         {
             return;
         }
-        let asked = self
-            .operations
-            .iter()
-            .filter_map(|(channel, operation)| match operation {
-                Operation::FindRequester { name, until_ms } => {
-                    Some((*until_ms, *channel, name.clone()))
-                }
-                _ => None,
-            });
-        let (late, waiting): (Vec<_>, Vec<_>) =
-            asked.partition(|(until_ms, ..)| *until_ms <= self.now_ms);
-        self.requester_deadline_ms = waiting.iter().map(|(until_ms, ..)| *until_ms).min();
-        for (_, channel, name) in late {
-            self.on_requester(channel, &name, false);
+
+        let mut overdue = Vec::new();
+        let mut later_deadlines = Vec::new();
+        for (channel, operation) in &self.operations {
+            let Operation::FindRequester { name, until_ms } = operation else {
+                continue;
+            };
+            if *until_ms <= self.now_ms {
+                overdue.push((*channel, name.clone()));
+            } else {
+                later_deadlines.push(*until_ms);
+            }
+        }
+
+        self.requester_deadline_ms = later_deadlines.into_iter().min();
+        for (channel, name) in overdue {
+            self.on_requester_status(channel, &name, false);
         }
     }
 
+    /// Finds out whether the requester with this token still consumes replies, as far as this node
+    /// can tell.
     pub(super) fn find_requester(&mut self, token: &Token) -> Requester {
-        let own = self.id;
-        let other = token.session;
-        if own.node == other.node {
+        let requester = token.session;
+        if requester.node == self.id.node {
             return if self.replies.contains(token, &self.vhost) {
                 Requester::Here
             } else {
                 Requester::Gone
             };
         }
+
         let catalog = self.catalog();
-        match catalog.nodes().find(|(id, _)| *id == other.node) {
-            None => Requester::Gone,
-            // The requester's node has restarted and this node does not know that yet: the request
-            // arrived before the metadata change.
-            Some((_, node)) if node.process.incarnation < other.incarnation => Requester::Elsewhere,
-            Some((_, node)) if node.process.incarnation == other.incarnation && node.live => {
-                Requester::Elsewhere
-            }
-            Some(_) => Requester::Gone,
+        let Some((_, node)) = catalog.nodes().find(|(id, _)| *id == requester.node) else {
+            return Requester::Gone;
+        };
+        // The request may arrive before the metadata change that says its node has restarted.
+        let is_newer_process = requester.incarnation > node.process.incarnation;
+        let is_live_process = requester.incarnation == node.process.incarnation && node.live;
+        if is_newer_process || is_live_process {
+            Requester::Elsewhere
+        } else {
+            Requester::Gone
         }
     }
 

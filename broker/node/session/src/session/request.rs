@@ -1,17 +1,18 @@
 //! What a channel can ask of its session, and the answers.
 
+use warren_cluster::{GroupId, NodeId};
 use warren_machines::client::ChannelId;
 use warren_machines::metadata::{Change, Destination, SuperStream};
 use warren_model::name::QueueName;
 use warren_model::types::Table;
 use warren_proto::queue::Delete;
 
-use super::topology::{NewExchange, NewQueue};
+use super::topology::{Inspection, NewExchange, NewQueue};
 use super::{Operation, Session};
 
 /// A request that may have to wait for a queue or for the metadata group.
 pub enum Request<'a> {
-    /// Is refused unless the exchange exists.
+    /// Checks that the exchange exists, and is refused otherwise.
     InspectExchange(&'a str),
     /// Declares an exchange, or checks that the existing one is the same.
     DeclareExchange(NewExchange<'a>),
@@ -25,24 +26,25 @@ pub enum Request<'a> {
         arguments: &'a Table,
         is_bound: bool,
     },
-    /// Is refused unless the queue exists. The answer has its message and consumer counts if
-    /// `is_counted`, otherwise zeros. A reply-to name counts as a queue while its requester is
-    /// there.
+    /// Checks that the queue exists, and is refused otherwise. The answer has its message and
+    /// consumer counts if `is_counted`, otherwise zeros. A reply-to name counts as a queue while
+    /// its requester is there.
     InspectQueue { name: &'a str, is_counted: bool },
     /// Asks for a queue's counts, even if it is exclusive to another session.
     ObserveQueue(&'a str),
-    /// Declares a queue, or checks that an existing one has the same settings. `is_counted` is as
-    /// for `InspectQueue`.
+    /// Declares a queue, or checks that an existing one has the same settings. The answer has its
+    /// message and consumer counts if `is_counted`, otherwise zeros.
     DeclareQueue { new: NewQueue<'a>, is_counted: bool },
     /// Deletes a queue, if it exists.
     DeleteQueue(&'a str, Delete),
     /// Makes a super stream in one change: see [`SuperStream::declaration`].
     DeclareSuperStream(SuperStream),
-    /// Deletes one with its partitions, in one change. Is refused unless it exists.
+    /// Deletes a super stream with its partitions, in one change. Is refused unless it exists.
     DeleteSuperStream(&'a str),
     /// Declares an exclusive queue with a generated name.
     DeclareTemporary,
-    /// Deletes such a queue. A channel that ends need not wait for that.
+    /// Deletes a queue that `DeclareTemporary` has made. A channel that ends need not wait for the
+    /// answer.
     DeleteTemporary(&'a str),
     /// Is answered when the catalog has all changes that were complete before, on any node.
     Barrier,
@@ -51,7 +53,7 @@ pub enum Request<'a> {
     /// Declares this node's [inbox](Session::inbox) with the machine of this name.
     DeclareInbox(&'a str),
     /// Deletes the queue with this group id, which a protocol's store has given up.
-    DeleteGroup(u64),
+    DeleteGroup(GroupId),
     /// Deletes a queue's ready messages.
     Purge(&'a str),
     /// Gets one message, if there is one. It arrives as [`Parcel::Got`](super::Parcel::Got), in
@@ -84,7 +86,7 @@ pub enum Answer {
         name: QueueName,
         ready: u64,
         consumers: u64,
-        leader: Option<u64>,
+        leader: Option<NodeId>,
     },
     /// The queue has dropped this many messages.
     Purged(u64),
@@ -100,10 +102,10 @@ impl Session {
     /// Starts a request. [`Event::Answered`](super::Event::Answered) follows, and the channel must
     /// make no other request until then.
     pub fn request(&mut self, channel: ChannelId, request: Request<'_>) {
-        if self.ledgers.get(channel).is_none() {
+        if self.ledgers.get_mut(channel).is_none() {
             return;
         }
-        let progress = match request {
+        let step = match request {
             Request::InspectExchange(name) => self.inspect_exchange(channel, name),
             Request::DeclareExchange(new) => self.declare_exchange(channel, &new),
             Request::DeleteExchange { name, if_unused } => {
@@ -115,11 +117,13 @@ impl Session {
                 key,
                 arguments,
                 is_bound,
-            } => self.bind(channel, source, destination, (key, arguments), is_bound),
+            } => self.bind(channel, source, destination, key, arguments, is_bound),
             Request::InspectQueue { name, is_counted } => {
-                self.inspect_queue(channel, name, is_counted, true)
+                self.inspect_queue(channel, name, Inspection::ForUse { is_counted })
             }
-            Request::ObserveQueue(name) => self.inspect_queue(channel, name, true, false),
+            Request::ObserveQueue(name) => {
+                self.inspect_queue(channel, name, Inspection::CountsOnly)
+            }
             Request::DeclareQueue { new, is_counted } => {
                 self.declare_queue(channel, &new, is_counted)
             }
@@ -128,11 +132,11 @@ impl Session {
             Request::DeleteSuperStream(name) => self.delete_super_stream(channel, name),
             Request::DeclareTemporary => self.declare_temporary(channel),
             Request::DeleteTemporary(name) => self.delete_temporary(channel, name),
-            Request::Barrier => self.change(channel, Change::NoOp, Operation::Change),
+            Request::Barrier => self.propose(channel, Change::NoOp, Operation::Change),
             Request::DeclareStore(name) => self.declare_store(channel, name),
             Request::DeclareInbox(machine) => self.declare_inbox(channel, machine),
             Request::DeleteGroup(group) => {
-                self.change(channel, Change::DeleteQueue { group }, Operation::Change)
+                self.propose(channel, Change::DeleteQueue { group }, Operation::Change)
             }
             Request::Purge(name) => self.purge(channel, name),
             Request::Get { queue, no_ack } => self.get(channel, queue, no_ack),
@@ -144,6 +148,6 @@ impl Session {
             Request::Commit => self.commit(channel),
             Request::RollBack => self.roll_back(channel),
         };
-        self.proceed(channel, progress);
+        self.proceed(channel, step);
     }
 }

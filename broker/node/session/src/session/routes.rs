@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use rustc_hash::{FxHashMap, FxHashSet};
+use warren_cluster::GroupId;
 use warren_machines::metadata::Catalog;
 use warren_model::name::ExchangeName;
 
@@ -23,7 +24,7 @@ pub(crate) struct Routes {
     /// The metadata's routing version that the entries are valid for.
     version: u64,
     /// Group ids by encoded exchange and routing key.
-    entries: FxHashMap<Box<[u8]>, Arc<[u64]>>,
+    entries: FxHashMap<Box<[u8]>, Arc<[GroupId]>>,
     /// The memory of `entries` and `uncacheable`.
     bytes: usize,
     /// Buffer for the encoded key, to save allocations.
@@ -43,12 +44,12 @@ impl Routes {
 
     /// The group ids of the queues that a message with this exchange and routing key goes to, if
     /// cached.
-    pub(crate) fn get(&mut self, exchange: &str, routing_key: &str) -> Option<Arc<[u64]>> {
+    pub(crate) fn get(&mut self, exchange: &str, routing_key: &str) -> Option<Arc<[GroupId]>> {
         self.set_key(exchange, routing_key);
         self.entries.get(&self.key[..]).cloned()
     }
 
-    /// Clears the cache if it is larger than `bytes_max`. Returns its size.
+    /// Clears the cache if it is larger than `bytes_max`. Returns its size in bytes after that.
     pub(crate) fn trim(&mut self, bytes_max: usize) -> usize {
         if self.bytes > bytes_max {
             self.entries = FxHashMap::default();
@@ -59,7 +60,7 @@ impl Routes {
     }
 
     /// Caches a route.
-    pub(crate) fn insert(&mut self, exchange: &str, routing_key: &str, groups: Arc<[u64]>) {
+    pub(crate) fn insert(&mut self, exchange: &str, routing_key: &str, groups: Arc<[GroupId]>) {
         self.trim(ROUTE_CACHE_BYTES_MAX);
         self.set_key(exchange, routing_key);
         self.bytes += ENTRY_BYTES + self.key.len() + size_of_val(&*groups);
@@ -80,18 +81,21 @@ impl Routes {
         if exchange.is_empty() {
             return false;
         }
-        if let Some(known) = self.uncacheable.get(exchange) {
-            return *known;
+        if let Some(is_uncacheable) = self.uncacheable.get(exchange) {
+            return *is_uncacheable;
         }
-        let (is_uncacheable, steps) = search_uncacheable(catalog, vhost, exchange);
-        *work += steps;
+
+        let search = search_exchanges(catalog, vhost, exchange);
+        *work += search.steps;
+
         self.trim(ROUTE_CACHE_BYTES_MAX);
         self.bytes += ENTRY_BYTES + exchange.len();
         self.uncacheable
-            .insert(ExchangeName::from(exchange), is_uncacheable);
-        is_uncacheable
+            .insert(ExchangeName::from(exchange), search.is_uncacheable);
+        search.is_uncacheable
     }
 
+    /// Encodes an exchange and a routing key into `self.key`.
     fn set_key(&mut self, exchange: &str, routing_key: &str) {
         self.key.clear();
         // The length prefix separates the exchange's name from the routing key. The name has at
@@ -102,10 +106,22 @@ impl Routes {
     }
 }
 
-/// Follows bindings and alternate exchanges from the exchange `first`. Returns whether one of the
-/// exchanges routes by more than the routing key or the search was given up, and the number of
-/// steps.
-fn search_uncacheable(catalog: &Catalog, vhost: &str, first: &str) -> (bool, u32) {
+/// The result of [`search_exchanges`].
+struct ExchangeSearch {
+    /// One of the exchanges routes by more than the routing key, or the search was given up.
+    is_uncacheable: bool,
+    /// How many bindings and alternate exchanges were followed.
+    steps: u32,
+}
+
+/// Follows bindings and alternate exchanges from the exchange `first`, to find out whether its
+/// routes can be cached.
+fn search_exchanges(catalog: &Catalog, vhost: &str, first: &str) -> ExchangeSearch {
+    let uncacheable = |steps| ExchangeSearch {
+        is_uncacheable: true,
+        steps,
+    };
+
     let mut seen = FxHashSet::default();
     seen.insert(first);
     let mut pending = vec![first];
@@ -115,19 +131,23 @@ fn search_uncacheable(catalog: &Catalog, vhost: &str, first: &str) -> (bool, u32
             continue;
         };
         if exchange.uses_more_than_the_key() {
-            return (true, steps);
+            return uncacheable(steps);
         }
+
         let bindings = catalog.exchange_bindings_from(vhost, name);
         let destinations = bindings.map(|binding| binding.destination.name());
         for next in destinations.chain(exchange.alternate.as_deref()) {
             steps += 1;
             if steps > SEARCH_STEPS_MAX {
-                return (true, steps);
+                return uncacheable(steps);
             }
             if seen.insert(next) {
                 pending.push(next);
             }
         }
     }
-    (false, steps)
+    ExchangeSearch {
+        is_uncacheable: false,
+        steps,
+    }
 }

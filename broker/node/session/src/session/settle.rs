@@ -3,13 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use warren_cluster::GroupId;
 use warren_machines::base::Modified;
 use warren_machines::client::{BATCH_BYTES_MAX, ChannelId};
 use warren_machines::metadata::Kind;
 use warren_proto::queue::Modify;
 use warren_proto::record::Outcome;
 
-use super::ledger::Ledger;
+use super::consume::Unsettled;
 use super::{DONE, Event, Refusal, Session, Step, Tags, precondition};
 
 /// Visiting this many unsettled deliveries counts as one step of [`Session::work`].
@@ -26,9 +27,12 @@ pub struct Modification<'a> {
 }
 
 impl Session {
-    /// Settles deliveries with their queues, or adds that to the open transaction, which takes no
-    /// `modification`. Refuses an unknown delivery tag and annotations that are too large, and then
-    /// settles nothing.
+    /// Settles deliveries with their queues, or adds that to the open transaction, which ignores
+    /// `modification`.
+    ///
+    /// # Errors
+    ///
+    /// A delivery tag is unknown, or the annotations are too large. Nothing is settled then.
     pub fn settle(
         &mut self,
         channel: ChannelId,
@@ -44,80 +48,78 @@ impl Session {
             );
             return precondition(text);
         }
-        let Some(Ledger {
-            unacked,
-            transaction,
-            prefetch,
-            tally,
-            ..
-        }) = self.ledgers.get(channel)
-        else {
+        let Some(ledger) = self.ledgers.get_mut(channel) else {
             return Ok(());
         };
         if let Tags::One(tag) | Tags::Through(tag) | Tags::OfConsumer(_, tag) = tags
-            && !unacked.contains(tag)
+            && !ledger.unacked.contains(tag)
         {
             return precondition(format!("unknown delivery tag {tag}"));
         }
-        let (mut modified, mut timed_out) = (None::<BTreeMap<u64, Vec<u64>>>, Vec::new());
-        let visited = unacked.take(tags, |tag, message| {
-            if let Some(transaction) = transaction {
-                return transaction.settlements.push((outcome, tag, message));
-            }
-            prefetch.settled(message.consumer);
+
+        if let Some(transaction) = &mut ledger.transaction {
+            let visited = ledger.unacked.take(tags, |tag, message| {
+                transaction.add_settlement(outcome, tag, message);
+            });
+            self.add_work(visited / ENTRIES_PER_STEP);
+            return Ok(());
+        }
+
+        // The consumer of each delivery that has timed out, and the messages to modify by queue.
+        let mut timed_out_consumers = Vec::new();
+        let mut to_modify: BTreeMap<GroupId, Vec<u64>> = BTreeMap::new();
+        let visited = ledger.unacked.take(tags, |_, message| {
+            ledger.prefetch.on_settled(message.consumer);
             if message.is_timed_out {
-                timed_out.push(message.consumer);
+                timed_out_consumers.push(message.consumer);
             } else if modification.is_some() && message.kind == Kind::Quorum {
-                modified
-                    .get_or_insert_default()
+                to_modify
                     .entry(message.group)
                     .or_default()
                     .push(message.seq);
             } else {
                 if outcome == Outcome::Ack {
-                    tally
+                    ledger
+                        .tally
                         .queue(&mut self.tally, message.group, message.kind)
                         .ack += 1;
                 }
-                self.queues.settle(
-                    outcome,
-                    message.group,
-                    message.seq,
-                    message.consumer,
-                    self.now_ms,
-                );
+                self.queues.settle_unacked(outcome, &message, self.now_ms);
             }
         });
         self.add_work(visited / ENTRIES_PER_STEP);
-        timed_out
-            .into_iter()
-            .for_each(|consumer| self.settle_timed_out(consumer));
-        if let Some((by_queue, modification)) = modified.zip(modification) {
-            by_queue
-                .iter()
-                .for_each(|(group, messages)| self.modify(*group, messages, outcome, modification));
+
+        for consumer in timed_out_consumers {
+            self.settle_timed_out(consumer);
+        }
+        if let Some(modification) = modification {
+            for (group, messages) in to_modify {
+                self.send_modification(group, &messages, outcome, modification);
+            }
         }
         Ok(())
     }
 
-    fn modify(
+    /// Gives up the messages with these numbers in a quorum queue, and has the queue modify them.
+    fn send_modification(
         &mut self,
-        group: u64,
+        group: GroupId,
         messages: &[u64],
         outcome: Outcome,
         modification: Modification<'_>,
     ) {
         let sent_ms = if modification.delivery_time_ms.is_some() {
-            (self.limits().wall_ms)()
+            (self.limits.wall_ms)()
         } else {
             0
         };
-        let Some(queue) = self.queues.known(group) else {
+        let Some(queue) = self.queues.existing_client(group) else {
             return;
         };
-        for messages in messages.chunks(BATCH_BYTES_MAX / size_of::<u64>()) {
+        // Each command must fit into a batch.
+        for chunk in messages.chunks(BATCH_BYTES_MAX / size_of::<u64>()) {
             let modify = Modify {
-                messages: messages.to_vec(),
+                messages: chunk.to_vec(),
                 is_failed: matches!(outcome, Outcome::Discard | Outcome::Reject),
                 is_undeliverable: matches!(outcome, Outcome::Discard | Outcome::Decline),
                 annotations: Bytes::copy_from_slice(modification.annotations),
@@ -129,37 +131,39 @@ impl Session {
         self.add_work(messages.len());
     }
 
+    /// Returns all of a channel's unsettled messages to their queues.
     pub(super) fn recover(&mut self, channel: ChannelId) -> Step {
-        let transaction = self.ledgers.requesting(channel).transaction.take();
-        let settled = self.settle(channel, Tags::All, Outcome::Release, None);
-        self.ledgers.requesting(channel).transaction = transaction;
-        settled.and(DONE)
+        // A transaction is put aside, because the messages must not wait for its commit.
+        let transaction = self.ledgers.expect_mut(channel).transaction.take();
+        let result = self.settle(channel, Tags::All, Outcome::Release, None);
+        self.ledgers.expect_mut(channel).transaction = transaction;
+        result?;
+        DONE
     }
 
-    /// Releases a link's messages with the numbers `seqs`. Its consumer is paused until the client
-    /// has settled them, with whatever outcome.
-    pub(super) fn time_out(&mut self, id: u32, seqs: &[u64]) -> Option<Event> {
+    /// Requeues the messages with the numbers `seqs`, which the link consumer `id` has held for too
+    /// long. The consumer is paused until the client has settled them, with whatever outcome.
+    /// Returns the event that tells the protocol.
+    pub(super) fn time_out_deliveries(&mut self, id: u32, seqs: &[u64]) -> Option<Event> {
         let consumer = self.consumers.get_mut(&id)?;
         let channel = consumer.channel;
-        let queue = self.queues.known(consumer.group)?;
-        let seqs = BTreeSet::from_iter(seqs);
+        let queue = self.queues.existing_client(consumer.group)?;
+        let ledger = self.ledgers.get_mut(channel)?;
+
+        let overdue: BTreeSet<u64> = seqs.iter().copied().collect();
         let mut tags = Vec::new();
-        let visited = self
-            .ledgers
-            .get(channel)?
-            .unacked
-            .take_if(0, u64::MAX, |tag, message| {
-                if message.consumer == id && !message.is_timed_out && seqs.contains(&message.seq) {
-                    message.is_timed_out = true;
-                    consumer.timed_out += 1;
-                    if consumer.timed_out == 1 {
-                        queue.set_allowance(id, Some(0), self.now_ms);
-                    }
-                    queue.settle(Outcome::Release, message.seq, id, self.now_ms);
-                    tags.push(tag);
-                }
-                false
-            });
+        let visited = ledger.unacked.visit_all(|tag, message| {
+            if message.consumer != id || message.is_timed_out || !overdue.contains(&message.seq) {
+                return;
+            }
+            message.is_timed_out = true;
+            consumer.timed_out += 1;
+            if consumer.timed_out == 1 {
+                queue.set_allowance(id, Some(0), self.now_ms);
+            }
+            queue.settle(Outcome::Release, message.seq, id, self.now_ms);
+            tags.push(tag);
+        });
         self.add_work(visited / ENTRIES_PER_STEP);
         Some(Event::TimedOut(channel, tags))
     }
@@ -179,13 +183,13 @@ impl Session {
     /// Ends a consumer, unless it has ended already, without waiting for its queue. The queue
     /// requeues all that the consumer holds, and does not count these deliveries as failed.
     pub fn detach(&mut self, channel: ChannelId, consumer: u32) {
-        let Some(ledger) = self.ledgers.get(channel) else {
+        let Some(ledger) = self.ledgers.get_mut(channel) else {
             return;
         };
         let visited = ledger
             .unacked
             .take_if(0, u64::MAX, |_, message| message.consumer == consumer);
         self.add_work(visited / ENTRIES_PER_STEP);
-        self.stop_consumer(consumer, true);
+        self.stop_consumer(consumer, Unsettled::Requeue);
     }
 }

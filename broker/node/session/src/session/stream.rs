@@ -21,8 +21,10 @@ pub struct StreamOptions {
     pub filter: Vec<String>,
     /// Messages without a filter value are delivered as well.
     pub match_unfiltered: bool,
-    /// These two are as in [`Attach`](warren_proto::queue::Attach). No argument sets them.
+    /// Unless it is 0, each delivery is a chunk of messages, of at most this size unless it has
+    /// only one entry. No argument sets it.
     pub chunk_bytes: u32,
+    /// The consumer group that the consumer joins. No argument sets it.
     pub member: Option<Member>,
 }
 
@@ -30,39 +32,30 @@ impl StreamOptions {
     /// Reads a consumer's arguments. Refuses arguments that the queue's type does not support and
     /// an invalid offset. Refuses a stream's consumer without a prefetch limit or with automatic
     /// acknowledgement, unless it has link credit.
-    pub(super) fn of(queue: &Queue, consume: &Consume) -> Result<Self, Refusal> {
-        if let Some(chunks) = &consume.chunks {
-            let no_stream = || {
-                Refusal::new(
-                    Reason::NotFound,
-                    format!("{} is not a stream", queue.resource()),
-                )
-            };
-            return (queue.kind == Kind::Stream)
-                .then(|| Self::clone(chunks))
-                .ok_or_else(no_stream);
+    pub(super) fn for_consumer(queue: &Queue, consume: &Consume) -> Result<Self, Refusal> {
+        if let Some(options) = &consume.chunks {
+            if queue.kind != Kind::Stream {
+                let text = format!("{} is not a stream", queue.resource());
+                return Err(Refusal::new(Reason::NotFound, text));
+            }
+            return Ok(Self::clone(options));
         }
+
         let arguments = &consume.arguments;
-        let unknown: &[&str] = match queue.kind {
+        let unsupported: &[&str] = match queue.kind {
             Kind::Classic | Kind::Quorum => &[OFFSET, FILTER, MATCH_UNFILTERED],
             Kind::Stream => &["x-priority", "x-consumer-timeout"],
         };
-        if let Some(key) = unknown.iter().find(|key| arguments.contains(key)) {
+        if let Some(key) = unsupported.iter().find(|key| arguments.contains(key)) {
             return refuse_argument(key, queue);
         }
         if queue.kind != Kind::Stream {
             return Ok(Self::default());
         }
+
         let at = match arguments.get(OFFSET) {
             None => At::Next(true),
-            Some(value) => start(value).ok_or_else(|| {
-                let resource = queue.resource();
-                let kind = value.type_name();
-                let value = term::print(value);
-                let term = format!("{{invalid_stream_offset_arg,{{{kind},{value}}}}}");
-                let text = format!("invalid arg '{OFFSET}' for {resource}: {term}");
-                Refusal::new(Reason::PreconditionFailed, text)
-            })?,
+            Some(value) => parse_offset(value).ok_or_else(|| invalid_offset(queue, value))?,
         };
         if consume.prefetch == 0 && !consume.has_link_credit {
             return precondition(format!(
@@ -77,27 +70,45 @@ impl StreamOptions {
             );
             return Err(Refusal::new(Reason::NotSupported, text));
         }
-        let text = |value: &Value| value.as_str().map(str::to_owned);
-        let filter = match arguments.get(FILTER) {
-            Some(Value::Array(values)) => values.iter().filter_map(text).collect(),
-            Some(value) => text(value).into_iter().collect(),
-            None => Vec::new(),
-        };
+
         Ok(Self {
             from: Some(StreamFrom {
                 at: Some(at),
                 not_before_ms: 0,
             }),
-            filter,
+            filter: arguments.get(FILTER).map(filter_values).unwrap_or_default(),
             match_unfiltered: matches!(arguments.get(MATCH_UNFILTERED), Some(Value::Bool(true))),
             ..Self::default()
         })
     }
 }
 
+/// The strings in a value of `x-stream-filter`, which is one string or an array of them.
+fn filter_values(argument: &Value) -> Vec<String> {
+    let values = match argument {
+        Value::Array(values) => &values[..],
+        single => std::slice::from_ref(single),
+    };
+    values
+        .iter()
+        .filter_map(Value::as_str)
+        .map(str::to_owned)
+        .collect()
+}
+
+/// The refusal for an invalid value of `x-stream-offset`. It shows the value as an Erlang term.
+fn invalid_offset(queue: &Queue, value: &Value) -> Refusal {
+    let resource = queue.resource();
+    let kind = value.type_name();
+    let printed = term::print(value);
+    let term = format!("{{invalid_stream_offset_arg,{{{kind},{printed}}}}}");
+    let text = format!("invalid arg '{OFFSET}' for {resource}: {term}");
+    Refusal::new(Reason::PreconditionFailed, text)
+}
+
 /// Converts a value of `x-stream-offset`: "first", "last" or "next", an age such as "1h", a
 /// timestamp or an offset.
-fn start(value: &Value) -> Option<At> {
+fn parse_offset(value: &Value) -> Option<At> {
     if let Value::Timestamp(seconds) = value {
         return Some(At::TimeMs(seconds.saturating_mul(1_000)));
     }

@@ -4,20 +4,20 @@ use warren_machines::auth::Question;
 use warren_machines::client::ChannelId;
 use warren_machines::metadata::{Access, Change, SuperStream};
 
-use super::undecided::{Retry, decided};
-use super::{Operation, Refusal, Session, Step};
+use super::undecided::{Retry, must_wait};
+use super::{Operation, Reason, Refusal, Session, Step};
 
 /// The cost of planning one partition, in steps of a turn's work.
 const PARTITION_STEPS: usize = 100;
 
 impl Session {
+    /// Declares a super stream's exchange, streams and bindings in one change.
     pub(super) fn declare_super_stream(&mut self, channel: ChannelId, new: SuperStream) -> Step {
-        if !self.may_manage(
-            &new.name,
-            new.partitions.iter().map(|(name, _)| name.as_str()),
-        )? {
+        let partition_names = new.partitions.iter().map(|(name, _)| name.as_str());
+        if must_wait(self.allow_super_stream(&new.name, partition_names))? {
             return Retry::DeclareSuperStream(new).wait();
         }
+
         let catalog = self.catalog();
         let limits = &self.limits;
         let nodes = (self.id.node, &limits.members[..], limits.group_size);
@@ -33,45 +33,50 @@ impl Session {
         {
             catalog.check_exchanges_max(exchange, limits.exchanges_max)?;
         }
+
+        // Each partition is a stream and a binding.
         self.declarations += 2 * new.partitions.len();
         self.count_declaration(&new.arguments)?;
-        self.change(channel, change, Operation::Change)
+        self.propose(channel, change, Operation::Change)
     }
 
+    /// Deletes a super stream's exchange and streams in one change.
     pub(super) fn delete_super_stream(&mut self, channel: ChannelId, name: &str) -> Step {
         let catalog = self.catalog();
         let partitions = catalog.partitions(&self.vhost, name).unwrap_or_default();
-        if !self.may_manage(
-            name,
-            partitions.iter().map(|(queue, _)| queue.name.as_str()),
-        )? {
+        let partition_names = partitions.iter().map(|(queue, _)| queue.name.as_str());
+        if must_wait(self.allow_super_stream(name, partition_names))? {
             return Retry::DeleteSuperStream(name.into()).wait();
         }
-        self.change(
-            channel,
-            catalog.super_stream_deletion(&self.vhost, name)?,
-            Operation::Change,
-        )
+        let change = catalog.super_stream_deletion(&self.vhost, name)?;
+        self.propose(channel, change, Operation::Change)
     }
 
-    /// Returns whether the permissions are decided. A backend is asked for all of them in one wait.
-    fn may_manage<'a>(
+    /// Refuses unless the user may declare or delete a super stream's exchange and partitions, and
+    /// bind them.
+    fn allow_super_stream<'a>(
         &mut self,
-        name: &'a str,
+        exchange: &'a str,
         partitions: impl Iterator<Item = &'a str>,
-    ) -> Result<bool, Refusal> {
-        let of_streams = partitions.flat_map(|name| {
+    ) -> Result<(), Refusal> {
+        let for_exchange =
+            [Access::Configure, Access::Read].map(|access| Question::Exchange(access, exchange));
+        let for_partitions = partitions.flat_map(|name| {
             [Access::Configure, Access::Write].map(|access| Question::Queue(access, name))
         });
-        let mut is_decided = true;
-        for question in [Access::Configure, Access::Read]
-            .map(|access| Question::Exchange(access, name))
-            .into_iter()
-            .chain(of_streams)
-        {
+
+        // The checks go on after an undecided one, so that a backend is asked for all permissions
+        // in one wait.
+        let mut result = Ok(());
+        for question in for_exchange.into_iter().chain(for_partitions) {
+            // A partition has two questions.
             self.add_work(PARTITION_STEPS / 2);
-            is_decided &= decided(self.allow(question))?.is_some();
+            match self.allow(question) {
+                Ok(()) => {}
+                Err(refusal) if refusal.reason == Reason::Undecided => result = Err(refusal),
+                Err(refusal) => return Err(refusal),
+            }
         }
-        Ok(is_decided)
+        result
     }
 }

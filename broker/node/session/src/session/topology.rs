@@ -12,9 +12,9 @@ use warren_machines::auth::Question;
 use warren_machines::client::{ChannelId, RequestKind};
 use warren_machines::metadata::arguments::validate_key_cache;
 use warren_machines::metadata::{
-    Access, Bind, Change, DeclareExchange, DeclareQueue, DeleteExchange, Destination,
-    NodeIncarnation, Placement, Queue, check_exchange_name, check_new_queue, check_queue_name,
-    check_server_named, fill_in_type, place_hidden_queue, place_replicas,
+    Access, Bind, Catalog, Change, DeclareExchange, DeclareQueue, DeleteExchange, Destination,
+    Placement, Queue, check_exchange_name, check_new_queue, check_queue_name, check_server_named,
+    fill_in_type, place_hidden_queue, place_replicas,
 };
 use warren_model::exchange::Kind;
 use warren_model::name::{ExchangeName, QueueName, RoutingKey};
@@ -26,14 +26,25 @@ use warren_proto::record::Command;
 use super::consume::refuse_stream;
 use super::history::History;
 use super::limits::FEW_DECLARATIONS;
-use super::operation::Asked;
-use super::undecided::{Retry, decided};
-use super::{
-    Answer, DONE, Effect, Operation, Progress, Reason, Refusal, Session, Step, precondition,
-};
+use super::operation::QueueRequest;
+use super::undecided::{Retry, decided, must_wait};
+use super::{Answer, DONE, Effect, Operation, Progress, Refusal, Session, Step, precondition};
 
 /// The start of the names from [`Request::DeclareTemporary`](super::Request).
 pub const TEMPORARY_PREFIX: &str = "amq.dyn-";
+
+/// A declaration counts once more for each this many bytes of its arguments.
+const ARGUMENT_BYTES_PER_DECLARATION: usize = 1_024;
+
+/// Why a client asks for a queue that it does not declare.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Inspection {
+    /// The client is going to use the queue, so one that is exclusive to another session is
+    /// refused. The answer has the queue's counts only if `is_counted`.
+    ForUse { is_counted: bool },
+    /// The client only wants the queue's counts.
+    CountsOnly,
+}
 
 /// An exchange as a client declares it.
 pub struct NewExchange<'a> {
@@ -64,6 +75,7 @@ pub fn without_line_breaks(name: &str) -> Cow<'_, str> {
     }
 }
 
+/// Refuses an arguments table with too many values.
 pub(super) fn check_arguments(arguments: &Table) -> Result<(), Refusal> {
     let count = arguments.count_values();
     if count <= VALUES_MAX {
@@ -75,16 +87,18 @@ pub(super) fn check_arguments(arguments: &Table) -> Result<(), Refusal> {
 }
 
 impl Session {
+    /// Checks that an exchange exists. Any permission for it is enough.
     pub(super) fn inspect_exchange(&mut self, channel: ChannelId, name: &str) -> Step {
         let name = without_line_breaks(name);
         check_exchange_name(&name)?;
-        if decided(self.allow_any(|access| Question::Exchange(access, &name)))?.is_none() {
+        if must_wait(self.allow_any(|access| Question::Exchange(access, &name)))? {
             return Retry::InspectExchange(name.into()).wait();
         }
         let id = self.catalog().expect_exchange(&self.vhost, &name)?.id;
-        self.found(channel, id)
+        self.answer_when_in_force(channel, id)
     }
 
+    /// Declares an exchange, or checks that the existing one is the same.
     pub(super) fn declare_exchange(&mut self, channel: ChannelId, new: &NewExchange<'_>) -> Step {
         check_arguments(new.arguments)?;
         let declare = DeclareExchange {
@@ -101,46 +115,53 @@ impl Session {
         self.declare_named_exchange(channel, declare)
     }
 
+    /// Declares an exchange whose name was checked.
     pub(super) fn declare_named_exchange(
         &mut self,
         channel: ChannelId,
         mut declare: DeclareExchange,
     ) -> Step {
-        if decided(self.allow(Question::Exchange(Access::Configure, &declare.name)))?.is_none() {
+        if must_wait(self.allow(Question::Exchange(Access::Configure, &declare.name)))? {
             return Retry::DeclareExchange(declare).wait();
         }
         let catalog = self.catalog();
         if let Some(existing) = catalog.check_exchange_declare(&declare)? {
-            return self.found(channel, existing.id);
+            return self.answer_when_in_force(channel, existing.id);
         }
+
         if let Ok(kind) = declare.kind.parse() {
             validate_key_cache(kind, &declare.name, &declare.vhost, &declare.arguments)?;
         }
-        if let Some(Value::LongStr(alternate)) = declare.arguments.get("alternate-exchange")
-            && !self.allow_forwarding(
-                Question::Exchange(Access::Read, &declare.name),
-                &String::from_utf8_lossy(alternate),
-                None,
-            )?
-        {
-            return Retry::DeclareExchange(declare).wait();
+        if let Some(Value::LongStr(alternate)) = declare.arguments.get("alternate-exchange") {
+            let source = Question::Exchange(Access::Read, declare.name.as_str());
+            let allowed = self.allow_forwarding(source, &String::from_utf8_lossy(alternate), None);
+            if must_wait(allowed)? {
+                return Retry::DeclareExchange(declare).wait();
+            }
         }
         catalog.check_exchanges_max(&declare, self.limits.exchanges_max)?;
         self.count_declaration(&declare.arguments)?;
+
         if declare.kind.parse().is_ok_and(Kind::keeps_messages) {
-            let limits = &self.limits;
-            let lagging = self.view.lagging_peers();
-            declare.delays = Some(place_hidden_queue(
-                &catalog,
-                self.id.node,
-                &limits.members,
-                &lagging,
-                limits.group_size,
-            ));
+            declare.delays = Some(self.hidden_queue_placement(&catalog));
         }
-        self.change(channel, Change::DeclareExchange(declare), Operation::Change)
+        self.propose(channel, Change::DeclareExchange(declare), Operation::Change)
     }
 
+    /// Chooses the nodes for the replicas of a new hidden queue.
+    pub(super) fn hidden_queue_placement(&self, catalog: &Catalog) -> Placement {
+        let limits = &self.limits;
+        let lagging = self.view.lagging_peers();
+        place_hidden_queue(
+            catalog,
+            self.id.node,
+            &limits.members,
+            &lagging,
+            limits.group_size,
+        )
+    }
+
+    /// Deletes an exchange, if it exists.
     pub(super) fn delete_exchange(
         &mut self,
         channel: ChannelId,
@@ -153,51 +174,39 @@ impl Session {
             if_unused,
         };
         check_exchange_name(&delete.name)?;
-        if decided(self.allow(Question::Exchange(Access::Configure, &delete.name)))?.is_none() {
-            return Retry::DeleteExchange {
-                name: name.into(),
-                if_unused,
-            }
-            .wait();
+        if must_wait(self.allow(Question::Exchange(Access::Configure, &delete.name)))? {
+            let name = name.into();
+            return Retry::DeleteExchange { name, if_unused }.wait();
         }
         if self.catalog().check_exchange_delete(&delete)?.is_none() {
             return DONE;
         }
-        self.change(channel, Change::DeleteExchange(delete), Operation::Change)
+        self.propose(channel, Change::DeleteExchange(delete), Operation::Change)
     }
 
+    /// Adds a binding if `is_bound`, and otherwise removes it. Succeeds if nothing needs to change.
     pub(super) fn bind(
         &mut self,
         channel: ChannelId,
         source: &str,
         destination: Destination,
-        (routing_key, arguments): (&str, &Table),
+        routing_key: &str,
+        arguments: &Table,
         is_bound: bool,
     ) -> Step {
         check_arguments(arguments)?;
         let source = without_line_breaks(source);
-        let allowed = self
-            .allow_binding(&source, &destination, routing_key)
-            .and_then(|()| match &destination {
-                // A message may match the binding by one of its keys, and is routed on by all.
-                Destination::Exchange(exchange) if is_bound => {
-                    self.allow_forwarded_key(exchange, None)
-                }
-                _ => Ok(()),
-            });
-        if decided(allowed.and_then(|()| self.check_current()))?.is_none() {
-            let source = source.into();
-            let key = routing_key.into();
-            let arguments = arguments.detach();
-            return Retry::Bind {
-                source,
+        if must_wait(self.check_binding_change(&source, &destination, routing_key, is_bound))? {
+            let retry = Retry::Bind {
+                source: source.into(),
                 destination,
-                key,
-                arguments,
+                key: routing_key.into(),
+                arguments: arguments.detach(),
                 is_bound,
-            }
-            .wait();
+            };
+            return retry.wait();
         }
+
         let bind = Bind {
             vhost: self.vhost.clone(),
             source: ExchangeName::from(&*source),
@@ -206,58 +215,89 @@ impl Session {
             arguments: arguments.detach(),
             session: self.id,
         };
-        let catalog = self.catalog();
-        let existing = if is_bound {
-            catalog.check_bind(&bind)?
+        if is_bound {
+            self.add_binding(channel, bind)
         } else {
-            catalog.check_unbind(&bind)?
-        };
-        if existing.is_some() == is_bound {
-            return self.found(channel, catalog.routing_version());
+            self.remove_binding(channel, bind)
         }
-        if !is_bound {
-            return self.change(channel, Change::Unbind(bind), Operation::Change);
-        }
-        self.count_declaration(arguments)?;
-        let operation = History::of(self, &bind).map_or(Operation::Change, Operation::Bind);
-        self.change(channel, Change::Bind(bind), operation)
     }
 
-    /// `is_to_use`: a queue that is exclusive to another session is refused.
+    /// Refuses unless the user may add (`is_bound`) or remove a binding, and this node knows all
+    /// current bindings.
+    fn check_binding_change(
+        &mut self,
+        source: &str,
+        destination: &Destination,
+        routing_key: &str,
+        is_bound: bool,
+    ) -> Result<(), Refusal> {
+        self.allow_binding(source, destination, routing_key)?;
+        if is_bound && let Destination::Exchange(exchange) = destination {
+            // A message may match the binding by one of its keys, and is routed on by all.
+            self.allow_forwarded_key(exchange, None)?;
+        }
+        self.check_catalog_current()
+    }
+
+    /// Adds a binding unless it exists. If its source keeps a history, that is copied afterwards.
+    fn add_binding(&mut self, channel: ChannelId, bind: Bind) -> Step {
+        let catalog = self.catalog();
+        if catalog.check_bind(&bind)?.is_some() {
+            return self.answer_when_in_force(channel, catalog.routing_version());
+        }
+        self.count_declaration(&bind.arguments)?;
+
+        let operation = match History::for_binding(&catalog, &bind) {
+            Some(history) => Operation::Bind(history),
+            None => Operation::Change,
+        };
+        self.propose(channel, Change::Bind(bind), operation)
+    }
+
+    /// Removes a binding, if it exists.
+    fn remove_binding(&mut self, channel: ChannelId, bind: Bind) -> Step {
+        let catalog = self.catalog();
+        if catalog.check_unbind(&bind)?.is_none() {
+            return self.answer_when_in_force(channel, catalog.routing_version());
+        }
+        self.propose(channel, Change::Unbind(bind), Operation::Change)
+    }
+
+    /// Checks that a queue exists. Any permission for it is enough.
     pub(super) fn inspect_queue(
         &mut self,
         channel: ChannelId,
         name: &str,
-        is_counted: bool,
-        is_to_use: bool,
+        inspection: Inspection,
     ) -> Step {
-        if (is_reply_name(name) || (is_to_use && name == QUEUE)) && !self.login.is_internal {
+        let is_for_use = matches!(inspection, Inspection::ForUse { .. });
+        let is_for_replies = is_reply_name(name) || (is_for_use && name == QUEUE);
+        if is_for_replies && !self.login.is_internal {
             return self.inspect_requester(channel, name.into());
         }
-        if decided(self.allow_any(|access| Question::Queue(access, name)))?.is_none() {
-            return Retry::InspectQueue {
-                name: name.into(),
-                is_counted,
-                is_to_use,
-            }
-            .wait();
+        if must_wait(self.allow_any(|access| Question::Queue(access, name)))? {
+            return Retry::InspectQueue(name.into(), inspection).wait();
         }
+
         let catalog = self.catalog();
         let queue = catalog.expect_queue(&self.vhost, name)?;
-        if is_to_use {
-            queue.check_access(self.id)?;
-        }
-        if is_to_use && !self.is_in_force(queue.group) {
-            let retry = Retry::InspectQueue {
-                name: name.into(),
-                is_counted,
-                is_to_use,
-            };
+        let Inspection::ForUse { is_counted } = inspection else {
+            return self.request_counts(channel, queue, None);
+        };
+        queue.check_access(self.id)?;
+        if !self.is_in_force(queue.group) {
+            let retry = Retry::InspectQueue(name.into(), inspection);
             return self.put_in_force(channel, Operation::InForce(Box::new(retry)));
         }
-        self.count_queue(channel, queue, None, is_counted)
+        if is_counted {
+            self.request_counts(channel, queue, None)
+        } else {
+            self.answer_without_counts(channel, queue)
+        }
     }
 
+    /// Declares a queue, or checks that the existing one has the same settings. The answer has its
+    /// counts only if `is_counted`.
     pub(super) fn declare_queue(
         &mut self,
         channel: ChannelId,
@@ -274,9 +314,11 @@ impl Session {
             check_queue_name(&name)?;
             QueueName::from(&*name)
         };
-        self.declare_as(channel, name, new, is_counted)
+        let declare = self.queue_declaration(name, new);
+        self.declare_named_queue(channel, declare, is_counted)
     }
 
+    /// Declares an exclusive queue with a generated name.
     pub(super) fn declare_temporary(&mut self, channel: ChannelId) -> Step {
         self.tally.report().churn.queue_declared += 1;
         let name = QueueName::from(self.random_name(TEMPORARY_PREFIX));
@@ -287,53 +329,42 @@ impl Session {
             auto_delete: false,
             arguments: &Table::new(),
         };
-        self.declare_as(channel, name, &new, false)
+        let declare = self.queue_declaration(name, &new);
+        self.declare_named_queue(channel, declare, false)
     }
 
+    /// Deletes a queue that [`Session::declare_temporary`] has made, if it still exists.
     pub(super) fn delete_temporary(&mut self, channel: ChannelId, name: &str) -> Step {
-        let Some(group) = self
-            .catalog()
-            .queue(&self.vhost, name)
-            .map(|queue| queue.group)
-        else {
+        let catalog = self.catalog();
+        let Some(queue) = catalog.queue(&self.vhost, name) else {
             return DONE;
         };
-        self.change(channel, Change::DeleteQueue { group }, Operation::Change)
+        let change = Change::DeleteQueue { group: queue.group };
+        self.propose(channel, change, Operation::Change)
     }
 
-    fn declare_as(
-        &mut self,
-        channel: ChannelId,
-        name: QueueName,
-        new: &NewQueue<'_>,
-        is_counted: bool,
-    ) -> Step {
-        let declare = DeclareQueue {
+    /// The declaration of `new` under this name. It is placed on this node until it turns out to
+    /// need replicas.
+    fn queue_declaration(&self, name: QueueName, new: &NewQueue<'_>) -> DeclareQueue {
+        DeclareQueue {
             vhost: self.vhost.clone(),
             name,
             durable: new.durable,
             auto_delete: new.auto_delete,
             exclusive_owner: new.exclusive.then_some(self.id),
             arguments: new.arguments.detach(),
-            placement: Placement::Transient {
-                home: NodeIncarnation {
-                    node: self.id.node,
-                    incarnation: self.id.incarnation,
-                },
-            },
-        };
-        self.declare(channel, declare, is_counted)
+            placement: Placement::Transient { home: self.home() },
+        }
     }
 
-    /// Declares a queue whose name was checked. The nodes for the replicas of a durable queue are
-    /// chosen here.
-    pub(super) fn declare(
+    /// Declares a queue whose name was checked. The answer has its counts only if `is_counted`.
+    pub(super) fn declare_named_queue(
         &mut self,
         channel: ChannelId,
         mut declare: DeclareQueue,
         is_counted: bool,
     ) -> Step {
-        if decided(self.allow(Question::Queue(Access::Configure, &declare.name)))?.is_none() {
+        if must_wait(self.allow(Question::Queue(Access::Configure, &declare.name)))? {
             return Retry::DeclareQueue {
                 declare,
                 is_counted,
@@ -342,143 +373,168 @@ impl Session {
         }
         let catalog = self.catalog();
         if let Some(vhost) = catalog.vhost(&declare.vhost) {
-            fill_in_type(
-                &vhost.default_queue_type,
-                self.limits.default_queue_type,
-                &mut declare,
-            );
+            let node_default = self.limits.default_queue_type;
+            fill_in_type(&vhost.default_queue_type, node_default, &mut declare);
         }
-        let rules = &self.limits.queue_rules;
+
+        // The node's rules may tolerate some differences from an existing queue.
         let relaxed = catalog
             .queue(&declare.vhost, &declare.name)
-            .and_then(|existing| rules.relax(existing, &declare));
-        if let Some(existing) = catalog.check_queue_declare(relaxed.as_ref().unwrap_or(&declare))? {
-            let is_own = existing
-                .home()
-                .is_some_and(|home| home.node == self.id.node);
-            // Another node may have deleted it. Publishes would then be confirmed as unroutable.
-            if !is_own && decided(self.check_current())?.is_none() {
-                return Retry::DeclareQueue {
-                    declare,
-                    is_counted,
-                }
-                .wait();
-            }
-            if !self.is_in_force(existing.group) {
-                let retry = Retry::DeclareQueue {
-                    declare,
-                    is_counted,
-                };
-                return self.put_in_force(channel, Operation::InForce(Box::new(retry)));
-            }
-            return self.count_queue(channel, &existing, Some(Box::new(declare)), is_counted);
+            .and_then(|existing| self.limits.queue_rules.relax(existing, &declare));
+        match catalog.check_queue_declare(relaxed.as_ref().unwrap_or(&declare))? {
+            Some(existing) => self.redeclare_queue(channel, &existing, declare, is_counted),
+            None => self.create_queue(channel, declare, is_counted),
         }
-        rules
-            .check_new(&declare)
-            .map_err(|text| Refusal::new(Reason::PreconditionFailed, text))?;
-        catalog.check_queues_max(&declare, self.limits.queues_max)?;
-        let settings = check_new_queue(&declare)?;
-        if let (Some(exchange), key) = (
-            &settings.dead_letter_exchange,
-            settings.dead_letter_routing_key.as_deref(),
-        ) && !self.allow_forwarding(
-            Question::Queue(Access::Read, &declare.name),
-            exchange,
-            key,
-        )? {
+    }
+
+    /// Answers the declaration of a queue that exists with the same settings.
+    fn redeclare_queue(
+        &mut self,
+        channel: ChannelId,
+        existing: &Arc<Queue>,
+        declare: DeclareQueue,
+        is_counted: bool,
+    ) -> Step {
+        // Another node may have deleted the queue. Publishes would then be confirmed as unroutable.
+        let lives_on_this_node = existing
+            .home()
+            .is_some_and(|home| home.node == self.id.node);
+        if !lives_on_this_node && must_wait(self.check_catalog_current())? {
             return Retry::DeclareQueue {
                 declare,
                 is_counted,
             }
             .wait();
         }
+        if !self.is_in_force(existing.group) {
+            let retry = Retry::DeclareQueue {
+                declare,
+                is_counted,
+            };
+            return self.put_in_force(channel, Operation::InForce(Box::new(retry)));
+        }
+        if is_counted {
+            self.request_counts(channel, existing, Some(Box::new(declare)))
+        } else {
+            self.answer_without_counts(channel, existing)
+        }
+    }
+
+    /// Checks a new queue's settings and the limits, chooses the nodes for its replicas, and
+    /// proposes it to the metadata group.
+    fn create_queue(
+        &mut self,
+        channel: ChannelId,
+        mut declare: DeclareQueue,
+        is_counted: bool,
+    ) -> Step {
+        let catalog = self.catalog();
+        if let Err(error) = self.limits.queue_rules.check_new(&declare) {
+            return precondition(error);
+        }
+        catalog.check_queues_max(&declare, self.limits.queues_max)?;
+        let settings = check_new_queue(&declare)?;
+        if let Some(exchange) = &settings.dead_letter_exchange {
+            let source = Question::Queue(Access::Read, declare.name.as_str());
+            let key = settings.dead_letter_routing_key.as_deref();
+            if must_wait(self.allow_forwarding(source, exchange, key))? {
+                return Retry::DeclareQueue {
+                    declare,
+                    is_counted,
+                }
+                .wait();
+            }
+        }
         self.count_declaration(&declare.arguments)?;
+
         if !declare.is_transient() {
-            let local = self.id.node;
-            let limits = &self.limits;
-            let lagging = self.view.lagging_peers();
-            let size = limits.group_size;
-            let locator = limits.leader_locator;
             declare.placement = place_replicas(
                 &catalog,
-                local,
-                &limits.members,
-                &lagging,
-                size,
-                locator,
+                self.id.node,
+                &self.limits.members,
+                &self.view.lagging_peers(),
+                self.limits.group_size,
+                self.limits.leader_locator,
                 &declare,
             );
         }
-        self.owns_exclusive |= declare.exclusive_owner.is_some();
-        self.change(channel, Change::DeclareQueue(declare), Operation::Declare)
+        if declare.exclusive_owner.is_some() {
+            self.owns_exclusive = true;
+        }
+        self.propose(channel, Change::DeclareQueue(declare), Operation::Declare)
     }
 
-    /// Checks the permissions for an alternate or dead-letter exchange. Returns whether they are
-    /// decided.
+    /// Checks the permissions for an alternate or dead-letter exchange: reading from `source`, and
+    /// publishing to `exchange` with this key, or else with any.
     fn allow_forwarding(
         &mut self,
         source: Question<&str>,
         exchange: &str,
         key: Option<&str>,
-    ) -> Result<bool, Refusal> {
-        let allowed = self
-            .allow(source)
-            .and_then(|()| self.allow(Question::Exchange(Access::Write, exchange)));
-        Ok(decided(allowed.and_then(|()| self.allow_forwarded_key(exchange, key)))?.is_some())
+    ) -> Result<(), Refusal> {
+        self.allow(source)?;
+        self.allow(Question::Exchange(Access::Write, exchange))?;
+        self.allow_forwarded_key(exchange, key)
     }
 
-    /// Refuses a new queue, exchange or binding if those that exist take too much memory.
-    /// Connections with many declarations are refused first. A virtual host that uses less than an
-    /// equal share is never refused.
+    /// Counts a new queue, exchange or binding, and refuses it if those that exist take too much
+    /// memory. Connections with many declarations are refused first. A virtual host that uses less
+    /// than an equal share is never refused.
     pub(super) fn count_declaration(&mut self, arguments: &Table) -> Result<(), Refusal> {
-        self.declarations += 1 + arguments.to_bytes().len() / 1_024;
+        self.declarations += 1 + arguments.to_bytes().len() / ARGUMENT_BYTES_PER_DECLARATION;
         let limit = self.limits.topology_bytes_max;
         let max = if self.declarations > FEW_DECLARATIONS {
             limit / 4 * 3
         } else {
             limit
         };
+
         let memory = self.catalog().topology_memory(&self.vhost);
         if memory.has_room(max) {
             return Ok(());
         }
-        let text = format!(
+        precondition(format!(
             "queues, exchanges and bindings take {} bytes, and limits.client_memory_max lets this \
              connection declare up to {max}",
             memory.total
-        );
-        precondition(text)
+        ))
     }
 
-    fn count_queue(
+    /// Asks a queue for its message and consumer counts. `declare` is repeated if the queue turns
+    /// out to be deleted.
+    fn request_counts(
         &mut self,
         channel: ChannelId,
-        existing: &Arc<Queue>,
+        queue: &Arc<Queue>,
         declare: Option<Box<DeclareQueue>>,
-        is_counted: bool,
     ) -> Step {
-        if is_counted {
-            self.read(existing, channel, None);
-            return Operation::Queue(Arc::clone(existing), Asked::Count(declare)).wait();
-        }
-        // A declaration counts as use of the queue and restarts its expiry (`x-expires`).
-        if existing.settings.expires_ms.is_some() {
-            self.ask(existing.group, channel, RequestKind::Use, &Command::Stat);
-        }
-        self.queue_found(existing, 0, 0)
+        self.read_queue(queue, channel, None);
+        Operation::Queue(Arc::clone(queue), QueueRequest::Count(declare)).wait()
     }
 
+    /// Answers at once that a queue exists, with zeros for its counts.
+    fn answer_without_counts(&mut self, channel: ChannelId, queue: &Queue) -> Step {
+        // A declaration counts as use of the queue and restarts its expiry (`x-expires`).
+        if queue.settings.expires_ms.is_some() {
+            self.ask_queue(queue.group, channel, RequestKind::Use, &Command::Stat);
+        }
+        self.answer_with_queue(queue, 0, 0)
+    }
+
+    /// Asks a queue to drop its ready messages.
     pub(super) fn purge(&mut self, channel: ChannelId, name: &str) -> Step {
-        let Some(queue) = decided(self.readable(name))? else {
+        let Some(queue) = decided(self.readable_queue(name))? else {
             return Retry::Purge(name.into()).wait();
         };
         refuse_stream("queue.purge", &queue)?;
-        self.ask(queue.group, channel, RequestKind::Purge, &Command::Purge);
-        Operation::Queue(queue, Asked::Purge).wait()
+        self.ask_queue(queue.group, channel, RequestKind::Purge, &Command::Purge);
+        Operation::Queue(queue, QueueRequest::Purge).wait()
     }
 
+    /// Deletes a queue, if it exists. The queue itself is asked first, because only it can check
+    /// the conditions in `delete`.
     pub(super) fn delete_queue(&mut self, channel: ChannelId, name: &str, delete: Delete) -> Step {
-        if decided(self.allow(Question::Queue(Access::Configure, name)))?.is_none() {
+        if must_wait(self.allow(Question::Queue(Access::Configure, name)))? {
             return Retry::DeleteQueue(name.into(), delete).wait();
         }
         let catalog = self.catalog();
@@ -486,41 +542,45 @@ impl Session {
             return Ok(Progress::Done(Answer::Deleted(0)));
         };
         queue.check_access(self.id)?;
+
         let is_conditional = delete.if_empty || delete.if_unused;
-        let delete = Command::Delete(Delete {
+        let command = Command::Delete(Delete {
             user: self.user.to_string(),
             ..delete
         });
-        self.ask(queue.group, channel, RequestKind::Delete, &delete);
-        Operation::Queue(Arc::clone(queue), Asked::Delete { is_conditional }).wait()
+        self.ask_queue(queue.group, channel, RequestKind::Delete, &command);
+        Operation::Queue(Arc::clone(queue), QueueRequest::Delete { is_conditional }).wait()
     }
 
     /// Whether all nodes route by the catalog's changes up to the one with this id.
-    fn is_in_force(&mut self, id: u64) -> bool {
+    fn is_in_force(&mut self, change_id: u64) -> bool {
         // The predeclared exchanges have higher ids than the change that has made them.
-        let routing_version = id.min(self.catalog().routing_version());
+        let routing_version = change_id.min(self.catalog().routing_version());
         self.view.lease().is_in_force(routing_version)
     }
 
-    /// Answers a request that has found its exchange or binding as the change with this id has left
-    /// it. A node without a lease says at once that an exchange exists: a node that lacks the
-    /// exchange refuses publishes, so none is lost.
-    fn found(&mut self, channel: ChannelId, id: u64) -> Step {
-        if !self.io.has_lease || self.is_in_force(id) {
+    /// Answers a request for an exchange or binding that needs no change, once all nodes have the
+    /// change with this id.
+    ///
+    /// A node without a lease says at once that an exchange exists: a node that lacks the exchange
+    /// refuses publishes, so none is lost.
+    fn answer_when_in_force(&mut self, channel: ChannelId, change_id: u64) -> Step {
+        if !self.io.has_lease || self.is_in_force(change_id) {
             DONE
         } else {
             self.put_in_force(channel, Operation::Change)
         }
     }
 
+    /// Makes `operation` wait until all nodes route by what this node's catalog has.
     fn put_in_force(&mut self, channel: ChannelId, operation: Operation) -> Step {
         self.submitted += 1;
         self.effects.push(Effect::PutInForce(channel));
         operation.wait()
     }
 
-    /// Proposes a change to the metadata group. The operation gets its outcome.
-    pub(super) fn change(
+    /// Proposes a change to the metadata group, and makes `operation` wait for its outcome.
+    pub(super) fn propose(
         &mut self,
         channel: ChannelId,
         change: Change,
@@ -535,6 +595,7 @@ impl Session {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::session::Reason;
 
     #[test]
     fn arguments_have_a_bounded_number_of_values() {

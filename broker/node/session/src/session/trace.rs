@@ -5,10 +5,12 @@
 //! message and one atomic load per socket read.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
 
 use bytes::Bytes;
+use parking_lot::RwLock;
+use warren_cluster::GroupId;
 use warren_machines::client::ChannelId;
 use warren_model::exchange::RoutingInput;
 use warren_model::message::{CONVERTED_LEN_MAX, Message, format};
@@ -25,51 +27,50 @@ const EXCHANGE: &str = "amq.rabbitmq.trace";
 /// The virtual hosts for which this node's firehose is on. Clones share the same state. It is not
 /// persistent: tracing is off after a restart.
 #[derive(Clone, Debug, Default)]
-pub struct Traces(Arc<State>);
+pub struct Traces(Arc<TracedVhosts>);
 
 #[derive(Debug, Default)]
-struct State {
-    /// Whether any vhost is traced; readable without locking `vhosts`.
-    any: AtomicBool,
-    vhosts: RwLock<BTreeSet<VhostName>>,
+struct TracedVhosts {
+    /// Whether any vhost is traced; readable without locking `names`.
+    is_any_traced: AtomicBool,
+    names: RwLock<BTreeSet<VhostName>>,
 }
 
 impl Traces {
     /// Turns the firehose on or off for a virtual host. A connection notices at its next socket
     /// read.
     pub fn set(&self, vhost: VhostName, is_traced: bool) {
-        let mut vhosts = self
-            .0
-            .vhosts
-            .write()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut names = self.0.names.write();
         if is_traced {
-            vhosts.insert(vhost);
+            names.insert(vhost);
         } else {
-            vhosts.remove(&vhost);
+            names.remove(&vhost);
         }
-        self.0.any.store(!vhosts.is_empty(), Ordering::Relaxed);
+        self.0
+            .is_any_traced
+            .store(!names.is_empty(), Ordering::Relaxed);
     }
 
     /// Whether the virtual host is traced.
     #[inline]
     pub fn contains(&self, vhost: &VhostName) -> bool {
-        self.0.any.load(Ordering::Relaxed) && self.is_listed(vhost)
+        self.0.is_any_traced.load(Ordering::Relaxed) && self.is_listed(vhost)
     }
 
     #[cold]
     fn is_listed(&self, vhost: &VhostName) -> bool {
-        let vhosts = self.0.vhosts.read().unwrap_or_else(PoisonError::into_inner);
-        vhosts.contains(vhost)
+        self.0.names.read().contains(vhost)
     }
 }
 
 /// A message to copy to the firehose.
-struct Traced<'a> {
+struct TracedMessage<'a> {
     exchange: &'a str,
     routing_keys: Vec<Value>,
     properties: Properties,
     body: &'a [Bytes],
+    /// The name and the value of the header that only publishes, or only deliveries, have.
+    extra_header: (&'static str, Value),
 }
 
 impl Session {
@@ -80,42 +81,34 @@ impl Session {
         &mut self,
         channel: ChannelId,
         message: &publish::Message<'_>,
-        groups: &[u64],
+        groups: &[GroupId],
     ) {
         let catalog = self.catalog();
-        let names = groups
+        let queues = groups
             .iter()
             .filter_map(|group| catalog.queue_by_group(*group));
-        let names = names.map(|queue| text(&queue.name)).collect();
-        let exchange = &*message.exchange;
+        let queue_names = queues.map(|queue| long_str(&queue.name)).collect();
+
         let head = &message.head;
-        let copied = head
-            .attributes
-            .copies
-            .iter()
-            .flat_map(|copies| &copies.routing_keys)
-            .map(String::as_str);
-        let routing_keys = std::iter::once(&*message.routing_key)
-            .chain(copied)
-            .map(text)
-            .collect();
+        let mut routing_keys = vec![long_str(&message.routing_key)];
+        if let Some(copies) = &head.attributes.copies {
+            routing_keys.extend(copies.routing_keys.iter().map(|key| long_str(key)));
+        }
         let body: Vec<Bytes> = message
             .body
             .iter()
             .map(|part| format::body(head.format, part.clone()))
             .collect();
-        let traced = Traced {
+
+        let exchange = &*message.exchange;
+        let traced = TracedMessage {
             exchange,
             routing_keys,
             properties: head.decode(&message.body),
             body: &body,
+            extra_header: ("routed_queues", Value::Array(queue_names)),
         };
-        self.trace(
-            &format!("publish.{exchange}"),
-            channel,
-            &traced,
-            ("routed_queues", Value::Array(names)),
-        );
+        self.publish_trace(&format!("publish.{exchange}"), channel, traced);
     }
 
     /// Copies a message that a client receives from the queue with group id `group`.
@@ -123,7 +116,7 @@ impl Session {
     pub(crate) fn trace_delivery(
         &mut self,
         channel: ChannelId,
-        group: u64,
+        group: GroupId,
         payload: &Bytes,
         redelivered: bool,
     ) {
@@ -136,9 +129,7 @@ impl Session {
             return;
         };
         let stored = message.stored;
-        let name = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        let exchange = name(stored.exchange);
-        let routing_key = name(stored.routing_key);
+        let exchange = String::from_utf8_lossy(stored.exchange);
         if exchange == EXCHANGE {
             return;
         }
@@ -146,119 +137,117 @@ impl Session {
         let Some(queue) = catalog.queue_by_group(group) else {
             return;
         };
+
+        // The message's own routing key, then those of its headers CC and BCC.
         let properties = message.properties().unwrap_or_default();
-        let mut routing_keys = vec![text(&routing_key)];
-        let copied = properties
-            .headers
-            .as_ref()
-            .and_then(|headers| headers.get("CC")?.as_array());
-        routing_keys.extend(
-            copied
-                .into_iter()
-                .flatten()
-                .filter_map(Value::as_str)
-                .map(text),
-        );
-        routing_keys.extend(
-            short_strings(stored.bcc).map(|key| Value::LongStr(Bytes::copy_from_slice(key))),
-        );
-        let traced = Traced {
+        let mut routing_keys = vec![long_str(&String::from_utf8_lossy(stored.routing_key))];
+        if let Some(headers) = &properties.headers
+            && let Some(cc_keys) = headers.get("CC").and_then(Value::as_array)
+        {
+            routing_keys.extend(cc_keys.iter().filter_map(Value::as_str).map(long_str));
+        }
+        for key in short_strings(stored.bcc) {
+            routing_keys.push(Value::LongStr(Bytes::copy_from_slice(key)));
+        }
+
+        let traced = TracedMessage {
             exchange: &exchange,
             routing_keys,
             properties,
             body: &[message.body(payload)],
+            extra_header: ("redelivered", Value::I32(i32::from(redelivered))),
         };
-        let redelivered = ("redelivered", Value::I32(i32::from(redelivered)));
-        self.trace(
-            &format!("deliver.{}", queue.name),
-            channel,
-            &traced,
-            redelivered,
-        );
+        self.publish_trace(&format!("deliver.{}", queue.name), channel, traced);
     }
 
-    fn trace(
-        &mut self,
-        key: &str,
-        channel: ChannelId,
-        traced: &Traced<'_>,
-        (name, value): (&'static str, Value),
-    ) {
+    /// Publishes the copy of a message to the firehose's exchange, with this routing key. Its
+    /// headers describe the original and the client.
+    fn publish_trace(&mut self, key: &str, channel: ChannelId, traced: TracedMessage<'_>) {
         // A key above 255 bytes cannot be published, and no binding could match it.
         let Ok(routing_key) = ShortStr::new(key) else {
             return;
         };
+
         let mut headers = Table::new();
-        headers.insert("exchange_name", text(traced.exchange));
-        headers.insert("routing_keys", Value::Array(traced.routing_keys.clone()));
-        headers.insert("properties", Value::Table(as_table(&traced.properties)));
-        headers.insert("node", text(&self.limits.node_name));
-        headers.insert("vhost", text(&self.vhost));
-        headers.insert("connection", text(&self.endpoints.to_string()));
+        headers.insert("exchange_name", long_str(traced.exchange));
+        headers.insert("routing_keys", Value::Array(traced.routing_keys));
+        headers.insert(
+            "properties",
+            Value::Table(properties_table(&traced.properties)),
+        );
+        headers.insert("node", long_str(&self.limits.node_name));
+        headers.insert("vhost", long_str(&self.vhost));
+        headers.insert("connection", long_str(&self.endpoints.to_string()));
         headers.insert("channel", Value::I32(i32::from(channel.number)));
-        headers.insert("user", text(&self.user));
+        headers.insert("user", long_str(&self.user));
+        let (name, value) = traced.extra_header;
         headers.insert(name, value);
+
         let mut properties = Properties {
             headers: Some(headers),
             ..Properties::default()
         };
         // The properties of a converted message can be much larger than a frame.
         properties.shrink_to(CONVERTED_LEN_MAX.max(self.limits.frame_max as usize));
-        let properties = properties.to_bytes();
+        let encoded_properties = properties.to_bytes();
+
         let routing_keys = [&*routing_key];
-        let arrival = RoutingInput {
-            properties: &properties,
+        let input = RoutingInput {
+            properties: &encoded_properties,
             draw: self.random_number(),
             node: self.id.node,
             ..RoutingInput::by_key(&routing_keys)
         };
         let catalog = self.catalog();
-        let Ok(queues) = catalog.route(&self.vhost, EXCHANGE, &arrival) else {
+        let Ok(queues) = catalog.route(&self.vhost, EXCHANGE, &input) else {
             return;
         };
         let publish = Publish {
             exchange: EXCHANGE.as_bytes(),
             routing_key: routing_key.as_bytes(),
-            properties: &properties,
+            properties: &encoded_properties,
             body: traced.body,
             ..Publish::default()
         };
-        self.send_copies(publish, &Targets::of(&queues, &arrival));
+        self.send_copies(publish, &Targets::from_queues(&queues, &input));
     }
 }
 
-fn text(text: &str) -> Value {
+/// A text as a table's value of the type long string.
+fn long_str(text: &str) -> Value {
     Value::LongStr(Bytes::copy_from_slice(text.as_bytes()))
 }
 
+/// A number as a table's value: with 32 bits if it fits, otherwise with 64.
+fn integer(number: impl Into<u64>) -> Value {
+    let number = number.into();
+    match i32::try_from(number) {
+        Ok(small) => Value::I32(small),
+        Err(_) => Value::I64(number.cast_signed()),
+    }
+}
+
 /// A message's properties by name, with the types that RabbitMQ uses in trace messages.
-fn as_table(properties: &Properties) -> Table {
-    let mut table = Table::new();
-    let number =
-        |number: u64| i32::try_from(number).map_or(Value::I64(number.cast_signed()), Value::I32);
-    let string = |string: &Option<ShortStr>| string.as_ref().map(|string| text(string));
+fn properties_table(properties: &Properties) -> Table {
+    let string = |property: &Option<ShortStr>| property.as_ref().map(|text| long_str(text));
     let fields = [
         ("content_type", string(&properties.content_type)),
         ("content_encoding", string(&properties.content_encoding)),
         ("headers", properties.headers.clone().map(Value::Table)),
-        (
-            "delivery_mode",
-            properties.delivery_mode.map(|mode| number(mode.into())),
-        ),
-        (
-            "priority",
-            properties.priority.map(|priority| number(priority.into())),
-        ),
+        ("delivery_mode", properties.delivery_mode.map(integer)),
+        ("priority", properties.priority.map(integer)),
         ("correlation_id", string(&properties.correlation_id)),
         ("reply_to", string(&properties.reply_to)),
         ("expiration", string(&properties.expiration)),
         ("message_id", string(&properties.message_id)),
-        ("timestamp", properties.timestamp.map(number)),
+        ("timestamp", properties.timestamp.map(integer)),
         ("type", string(&properties.kind)),
         ("user_id", string(&properties.user_id)),
         ("app_id", string(&properties.app_id)),
         ("cluster_id", string(&properties.cluster_id)),
     ];
+
+    let mut table = Table::new();
     for (name, value) in fields {
         if let Some(value) = value {
             table.insert(name, value);

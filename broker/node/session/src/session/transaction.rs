@@ -23,24 +23,32 @@ use super::unacked::UnackedMessage;
 use super::{DONE, Event, Operation, Refusal, Session, Step, precondition};
 
 /// Memory that a held message takes up in addition to its bytes.
-const OVERHEAD: usize = 256;
+const MESSAGE_OVERHEAD_BYTES: usize = 256;
 const NOT_TRANSACTIONAL: &str = "channel is not transactional";
 
 /// The open transaction of a channel in transaction mode.
 #[derive(Debug, Default)]
 pub(super) struct Transaction {
     messages: Vec<(Message<'static>, Targets)>,
-    /// The uncommitted settlements with their delivery tags, in order of arrival.
-    pub(super) settlements: Vec<(Outcome, u64, UnackedMessage)>,
+    /// The uncommitted settlements, in order of arrival.
+    settlements: Vec<HeldSettlement>,
     /// The bytes that the messages add to the session's total.
     bytes: usize,
+}
+
+/// A settlement that waits for the commit.
+#[derive(Debug)]
+struct HeldSettlement {
+    outcome: Outcome,
+    delivery_tag: u64,
+    message: UnackedMessage,
 }
 
 /// A commit that queues have not confirmed yet.
 #[derive(Debug, Default)]
 pub(super) struct Commit {
-    /// Number of answers that queues still owe.
-    missing: usize,
+    /// Number of answers of queues that are outstanding.
+    missing_answers: usize,
     /// A queue has refused its part of the commit, or all queues of a message ended before they
     /// accepted it.
     is_refused: bool,
@@ -51,29 +59,85 @@ pub(super) struct Commit {
 }
 
 impl Transaction {
-    /// Number of messages and of settlements in the transaction.
-    pub(super) fn len(&self) -> (u64, u64) {
-        (self.messages.len() as u64, self.settlements.len() as u64)
+    pub(super) fn message_count(&self) -> usize {
+        self.messages.len()
     }
 
-    pub(super) fn settled_bytes(&self) -> usize {
+    pub(super) fn settlement_count(&self) -> usize {
+        self.settlements.len()
+    }
+
+    /// The memory of the uncommitted settlements.
+    pub(super) fn settlement_bytes(&self) -> usize {
         size_of_val(&*self.settlements)
+    }
+
+    /// Holds the settlement of a delivery until the commit.
+    pub(super) fn add_settlement(
+        &mut self,
+        outcome: Outcome,
+        delivery_tag: u64,
+        message: UnackedMessage,
+    ) {
+        self.settlements.push(HeldSettlement {
+            outcome,
+            delivery_tag,
+            message,
+        });
     }
 }
 
 impl Commit {
-    fn progress(self) -> Step {
-        match (self.missing, self.is_refused) {
-            (0, false) => DONE,
-            (0, true) => precondition("partial tx completion"),
-            _ => Operation::Commit(self).wait(),
+    /// Records one queue's outcome for the parts of the commit with these numbers. The settlements
+    /// of a queue that has ended no longer matter.
+    fn record_outcome(&mut self, range: NumberRange, outcome: PublishOutcome) {
+        let first = range.first as usize;
+        let len = range.len as usize;
+        self.missing_answers = self.missing_answers.saturating_sub(len);
+        match outcome {
+            PublishOutcome::Stored => {}
+            PublishOutcome::Refused(_) => self.is_refused = true,
+            PublishOutcome::Lost => {
+                for holders in self.holders.iter_mut().skip(first).take(len) {
+                    *holders = holders.saturating_sub(1);
+                    if *holders == 0 {
+                        self.is_refused = true;
+                    }
+                }
+            }
+        }
+    }
+
+    /// Answers the client once all queues have answered, and otherwise keeps waiting.
+    fn finish_or_wait(self) -> Step {
+        if self.missing_answers > 0 {
+            Operation::Commit(self).wait()
+        } else if self.is_refused {
+            precondition("partial tx completion")
+        } else {
+            DONE
         }
     }
 }
 
+/// The memory that a message counts for while a transaction holds it.
+fn held_bytes(message: &Message<'_>, targets: &Targets) -> usize {
+    // At the commit, each requester gets a copy at once.
+    let copy_count = targets.requesters.len().max(1);
+    let message_bytes = (MESSAGE_OVERHEAD_BYTES + message.size()) * copy_count;
+    let key_bytes = message
+        .head
+        .attributes
+        .copies
+        .as_ref()
+        .map_or(0, Copies::bytes);
+    message_bytes + size_of_val(&*targets.groups) + key_bytes
+}
+
 impl Session {
+    /// Puts a channel into confirm mode, unless it is in transaction mode.
     pub(super) fn use_confirms(&mut self, channel: ChannelId) -> Step {
-        let ledger = self.ledgers.requesting(channel);
+        let ledger = self.ledgers.expect_mut(channel);
         if ledger.transaction.is_some() {
             return precondition("cannot switch from tx to confirm mode");
         }
@@ -81,8 +145,9 @@ impl Session {
         DONE
     }
 
+    /// Puts a channel into transaction mode, unless it is in confirm mode.
     pub(super) fn use_transactions(&mut self, channel: ChannelId) -> Step {
-        let ledger = self.ledgers.requesting(channel);
+        let ledger = self.ledgers.expect_mut(channel);
         if ledger.confirms.is_some() {
             return precondition("cannot switch from confirm to tx mode");
         }
@@ -93,111 +158,126 @@ impl Session {
 
     /// Adds a message to the channel's transaction, unless there are too many, or the session's
     /// transactions hold too many bytes.
-    pub(super) fn hold_back(
+    pub(super) fn add_to_transaction(
         &mut self,
         channel: ChannelId,
         message: &Message<'_>,
-        to: Targets,
+        targets: Targets,
     ) -> Result<(), Refusal> {
-        // Each requester gets a copy at once.
-        let len = (OVERHEAD + message.head.properties.len() + message.body_len())
-            * to.requesters.len().max(1);
-        let cost = len
-            + size_of_val(&*to.groups)
-            + message
-                .head
-                .attributes
-                .copies
-                .as_ref()
-                .map_or(0, Copies::bytes);
+        let bytes = held_bytes(message, &targets);
+        let total_bytes = self.ledgers.transaction_bytes.saturating_add(bytes);
+        let ledger = self.ledgers.expect_mut(channel);
+        let transaction = ledger.transaction.get_or_insert_default();
+
         let count_max = self.limits.transaction_messages_max;
-        let max = self.limits.transaction_bytes_max;
-        let size = self.ledgers.transaction_bytes.saturating_add(cost);
-        let transaction = self
-            .ledgers
-            .requesting(channel)
-            .transaction
-            .get_or_insert_default();
         if count_max > 0 && transaction.messages.len() >= count_max {
             return precondition(format!(
                 "a transaction may have at most {count_max} messages"
             ));
         }
-        if size > max {
+        let bytes_max = self.limits.transaction_bytes_max;
+        if total_bytes > bytes_max {
             return precondition(format!(
-                "open transactions of {size} bytes exceed the maximum of {max}"
+                "open transactions of {total_bytes} bytes exceed the maximum of {bytes_max}"
             ));
         }
-        transaction.bytes += cost;
-        transaction.messages.push((message.detach(), to));
-        self.ledgers.transaction_bytes = size;
+
+        transaction.bytes += bytes;
+        transaction.messages.push((message.detach(), targets));
+        self.ledgers.transaction_bytes = total_bytes;
         Ok(())
     }
 
     /// Takes the open transaction, and begins the next. `None` unless the channel is in transaction
     /// mode.
-    fn take_transaction(&mut self, channel: ChannelId) -> Option<Transaction> {
-        let transaction = std::mem::take(self.ledgers.get(channel)?.transaction.as_mut()?);
+    pub(super) fn take_transaction(&mut self, channel: ChannelId) -> Option<Transaction> {
+        let open = self.ledgers.get_mut(channel)?.transaction.as_mut()?;
+        let transaction = std::mem::take(open);
         self.ledgers.transaction_bytes -= transaction.bytes;
         Some(transaction)
     }
 
+    /// Sends the channel's transaction to the queues, publishes before settlements.
     pub(super) fn commit(&mut self, channel: ChannelId) -> Step {
         let Some(transaction) = self.take_transaction(channel) else {
             return precondition(NOT_TRANSACTIONAL);
         };
         let mut commit = Commit::default();
-        for (number, (mut message, mut targets)) in (0..).zip(transaction.messages) {
-            // A message that has lost all its queues is not returned to the publisher, because it
-            // was routed.
-            if self.drop_deleted(&mut targets) {
-                message.is_mandatory = false;
-                commit.is_refused |= targets.groups.is_empty();
-            }
-            commit.is_refused |= targets.is_unknown;
-            commit.holders.push(targets.groups.len());
-            commit.missing += targets.groups.len();
-            if !self.send(channel, &message, &targets, Some(number)) && message.is_mandatory {
-                self.events
-                    .push_back(Event::Returned(channel, Box::new(message)));
+        for (message, targets) in transaction.messages {
+            self.commit_message(channel, message, targets, &mut commit);
+        }
+        self.commit_settlements(channel, transaction.settlements, &mut commit);
+        commit.finish_or_wait()
+    }
+
+    /// Sends the next message of a commit to those of its queues that still exist.
+    fn commit_message(
+        &mut self,
+        channel: ChannelId,
+        mut message: Message<'static>,
+        mut targets: Targets,
+        commit: &mut Commit,
+    ) {
+        let routed_count = targets.groups.len();
+        self.drop_deleted_queues(&mut targets);
+        if targets.groups.len() < routed_count {
+            // The message was routed, so it is not returned even if it has lost all its queues.
+            message.is_mandatory = false;
+            if targets.groups.is_empty() {
+                commit.is_refused = true;
             }
         }
-        let ledger = self.ledgers.requesting(channel);
+        if targets.is_unknown {
+            commit.is_refused = true;
+        }
+
+        let number = commit.holders.len() as u64;
+        commit.holders.push(targets.groups.len());
+        commit.missing_answers += targets.groups.len();
+        let is_routed = self.send_routed(channel, &message, &targets, Some(number));
+        if !is_routed && message.is_mandatory {
+            self.events
+                .push_back(Event::Returned(channel, Box::new(message)));
+        }
+    }
+
+    /// Sends the settlements of a commit, and asks each of their queues for one confirm.
+    fn commit_settlements(
+        &mut self,
+        channel: ChannelId,
+        settlements: Vec<HeldSettlement>,
+        commit: &mut Commit,
+    ) {
+        let ledger = self.ledgers.expect_mut(channel);
         let mut groups = BTreeSet::new();
-        for (
-            outcome,
-            _,
-            UnackedMessage {
-                group,
-                seq,
-                consumer,
-                kind,
-                ..
-            },
-        ) in transaction.settlements
+        for HeldSettlement {
+            outcome, message, ..
+        } in settlements
         {
-            ledger.prefetch.settled(consumer);
+            ledger.prefetch.on_settled(message.consumer);
             if outcome == Outcome::Ack {
-                ledger.tally.queue(&mut self.tally, group, kind).ack += 1;
+                ledger
+                    .tally
+                    .queue(&mut self.tally, message.group, message.kind)
+                    .ack += 1;
             }
-            groups.extend(
-                self.queues
-                    .settle(outcome, group, seq, consumer, self.now_ms)
-                    .then_some(group),
-            );
+            let is_sent = self.queues.settle_unacked(outcome, &message, self.now_ms);
+            if is_sent {
+                groups.insert(message.group);
+            }
         }
+
+        let number = commit.holders.len() as u64;
         for group in groups {
             self.queues
                 .client(group)
-                .confirm_settled((channel, commit.holders.len() as u64), self.now_ms);
-            commit.missing += 1;
+                .confirm_settled((channel, number), self.now_ms);
+            commit.missing_answers += 1;
         }
-        commit.progress()
     }
 
-    /// Records one queue's outcome for parts of a commit. The settlements of a queue that has ended
-    /// no longer matter.
-    pub(super) fn on_committed(
+    /// Passes one queue's outcome for parts of a commit to the commit that the channel waits for.
+    pub(super) fn on_commit_outcome(
         &mut self,
         channel: ChannelId,
         range: NumberRange,
@@ -207,42 +287,27 @@ impl Session {
             let Operation::Commit(mut commit) = operation else {
                 return operation.wait();
             };
-            commit.missing = commit.missing.saturating_sub(range.len as usize);
-            commit.is_refused |= matches!(outcome, PublishOutcome::Refused(_));
-            if outcome == PublishOutcome::Lost {
-                for holders in commit
-                    .holders
-                    .iter_mut()
-                    .skip(range.first as usize)
-                    .take(range.len as usize)
-                {
-                    *holders = holders.saturating_sub(1);
-                    commit.is_refused |= *holders == 0;
-                }
-            }
-            commit.progress()
+            commit.record_outcome(range, outcome);
+            commit.finish_or_wait()
         });
     }
 
+    /// Rolls the channel's open transaction back, and begins the next.
     pub(super) fn roll_back(&mut self, channel: ChannelId) -> Step {
-        if self.undo_transaction(channel) {
-            DONE
-        } else {
-            precondition(NOT_TRANSACTIONAL)
-        }
+        let Some(transaction) = self.take_transaction(channel) else {
+            return precondition(NOT_TRANSACTIONAL);
+        };
+        self.undo_transaction(channel, transaction);
+        DONE
     }
 
-    /// Drops the held publishes and makes the settled deliveries unsettled again. Returns whether
-    /// there was a transaction.
-    pub(super) fn undo_transaction(&mut self, channel: ChannelId) -> bool {
-        let Some(Transaction { settlements, .. }) = self.take_transaction(channel) else {
-            return false;
-        };
-        self.add_work(settlements.len());
-        self.ledgers
-            .requesting(channel)
-            .unacked
-            .restore(settlements.into_iter().map(|(_, tag, taken)| (tag, taken)));
-        true
+    /// Drops a transaction's publishes, and makes its settled deliveries unsettled again.
+    pub(super) fn undo_transaction(&mut self, channel: ChannelId, transaction: Transaction) {
+        self.add_work(transaction.settlements.len());
+        let deliveries = transaction
+            .settlements
+            .into_iter()
+            .map(|settlement| (settlement.delivery_tag, settlement.message));
+        self.ledgers.expect_mut(channel).unacked.restore(deliveries);
     }
 }

@@ -6,9 +6,12 @@
 
 use std::collections::VecDeque;
 
+use warren_cluster::GroupId;
 use warren_machines::metadata::Kind;
 
-/// The gaps that out-of-order settlements leave are only compacted if there are more than this.
+use super::NO_CONSUMER;
+
+/// The holes that out-of-order settlements leave are only compacted if there are more than this.
 const HOLES_MIN: usize = 64;
 /// The deque does not shrink below this many entries, so that a consumer with a usual prefetch
 /// limit never reallocates.
@@ -33,7 +36,7 @@ pub enum Tags {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct UnackedMessage {
     /// Group id of the message's queue.
-    pub(super) group: u64,
+    pub(super) group: GroupId,
     /// The message's number in the queue.
     pub(super) seq: u64,
     /// The consumer's id; 0 for a get.
@@ -45,11 +48,18 @@ pub(super) struct UnackedMessage {
     pub(super) is_timed_out: bool,
 }
 
+/// A delivery tag with its message.
+#[derive(Debug)]
+struct TaggedSlot {
+    tag: u64,
+    /// `None` for a hole: the delivery is settled.
+    message: Option<UnackedMessage>,
+}
+
 /// A channel's unsettled deliveries, ordered by delivery tag.
 #[derive(Debug, Default)]
 pub(super) struct Unacked {
-    /// Delivery tags and messages; `None`: a hole.
-    entries: VecDeque<(u64, Option<UnackedMessage>)>,
+    entries: VecDeque<TaggedSlot>,
     /// Number of holes in `entries`.
     holes: usize,
 }
@@ -62,40 +72,45 @@ impl Unacked {
 
     /// The allocated memory, including holes and unused capacity.
     pub(super) fn bytes(&self) -> usize {
-        self.entries.capacity() * size_of::<(u64, Option<UnackedMessage>)>()
+        self.entries.capacity() * size_of::<TaggedSlot>()
+    }
+
+    fn messages(&self) -> impl Iterator<Item = &UnackedMessage> {
+        self.entries
+            .iter()
+            .filter_map(|entry| entry.message.as_ref())
     }
 
     /// The consumer id of each unsettled message, without those from a get.
     pub(super) fn consumers(&self) -> impl Iterator<Item = u32> {
-        let message = self.entries.iter().filter_map(|(_, message)| *message);
-        message
+        self.messages()
             .map(|message| message.consumer)
-            .filter(|consumer| *consumer > 0)
+            .filter(|consumer| *consumer != NO_CONSUMER)
     }
 
     /// The group id of the queue of each unsettled message that has not gone back to it.
-    pub(super) fn groups(&self) -> impl Iterator<Item = u64> {
-        self.entries
-            .iter()
-            .filter_map(|(_, message)| message.filter(|it| !it.is_timed_out))
-            .map(|it| it.group)
+    pub(super) fn groups(&self) -> impl Iterator<Item = GroupId> {
+        self.messages()
+            .filter(|message| !message.is_timed_out)
+            .map(|message| message.group)
     }
 
     /// Adds a delivery. `tag` must be higher than all earlier ones.
     pub(super) fn push(&mut self, tag: u64, message: UnackedMessage) {
         assert!(
-            self.entries.back().is_none_or(|(last, _)| *last < tag),
+            self.entries.back().is_none_or(|last| last.tag < tag),
             "delivery tags ascend"
         );
-        self.entries.push_back((tag, Some(message)));
+        let message = Some(message);
+        self.entries.push_back(TaggedSlot { tag, message });
     }
 
-    /// Where the entries from this delivery tag on begin. Most clients settle in order, which needs
-    /// no search.
-    fn start(&self, first: u64) -> usize {
+    /// The position of the first entry with this delivery tag or a higher one. Most clients settle
+    /// in order, which needs no search.
+    fn position(&self, tag: u64) -> usize {
         match self.entries.front() {
-            Some((tag, _)) if *tag >= first => 0,
-            _ => self.entries.partition_point(|(tag, _)| *tag < first),
+            Some(first) if first.tag >= tag => 0,
+            _ => self.entries.partition_point(|entry| entry.tag < tag),
         }
     }
 
@@ -105,92 +120,130 @@ impl Unacked {
     }
 
     fn get(&self, tag: u64) -> Option<&UnackedMessage> {
-        self.entries
-            .get(self.start(tag))
-            .filter(|(found, _)| *found == tag)?
-            .1
-            .as_ref()
+        let entry = self.entries.get(self.position(tag))?;
+        if entry.tag != tag {
+            return None;
+        }
+        entry.message.as_ref()
     }
 
-    /// Removes messages, oldest first. Returns how many entries it has visited, holes included.
-    pub(super) fn take(&mut self, tags: Tags, mut each: impl FnMut(u64, UnackedMessage)) -> usize {
-        let (first, last, consumer) = match tags {
-            Tags::One(tag) => (tag, tag, None),
-            Tags::Through(last) => (0, last, None),
-            Tags::Range(first, last) => (first, last, None),
-            Tags::OfConsumer(first, last) => match self.get(last) {
-                Some(message) => (first.min(last), last, Some(message.consumer)),
-                None => return 0,
-            },
-            Tags::All => (0, u64::MAX, None),
+    /// Removes the messages that `tags` selects, oldest first, and passes each to `on_taken` with
+    /// its tag. Returns how many entries it has visited, holes included.
+    pub(super) fn take(
+        &mut self,
+        tags: Tags,
+        mut on_taken: impl FnMut(u64, UnackedMessage),
+    ) -> usize {
+        let (first, last) = match tags {
+            Tags::One(tag) => (tag, tag),
+            Tags::Through(last) => (0, last),
+            Tags::Range(first, last) => (first, last),
+            Tags::OfConsumer(first, last) => (first.min(last), last),
+            Tags::All => (0, u64::MAX),
         };
+        let mut only_consumer = None;
+        if let Tags::OfConsumer(..) = tags {
+            let Some(message) = self.get(last) else {
+                return 0;
+            };
+            only_consumer = Some(message.consumer);
+        }
+
         self.take_if(first, last, |tag, message| {
-            let is_selected = consumer.is_none_or(|consumer| consumer == message.consumer);
+            let is_selected = only_consumer.is_none_or(|consumer| consumer == message.consumer);
             if is_selected {
-                each(tag, *message);
+                on_taken(tag, *message);
             }
             is_selected
         })
     }
 
-    /// Removes those messages with tags in `first..=last` for which `take` returns true. Returns
-    /// how many entries it has visited, holes included.
+    /// Passes each message to `visit` with its tag, oldest first, and removes none. Returns how
+    /// many entries it has visited, holes included.
+    pub(super) fn visit_all(&mut self, mut visit: impl FnMut(u64, &mut UnackedMessage)) -> usize {
+        self.take_if(0, u64::MAX, |tag, message| {
+            visit(tag, message);
+            false
+        })
+    }
+
+    /// Removes those messages with tags in `first..=last` for which `should_take` returns true.
+    /// Returns how many entries it has visited, holes included.
     pub(super) fn take_if(
         &mut self,
         first: u64,
         last: u64,
-        mut take: impl FnMut(u64, &mut UnackedMessage) -> bool,
+        mut should_take: impl FnMut(u64, &mut UnackedMessage) -> bool,
     ) -> usize {
-        let start = self.start(first);
+        let start = self.position(first);
         let mut visited = 0;
-        for (tag, message) in self
-            .entries
-            .range_mut(start..)
-            .take_while(|(tag, _)| *tag <= last)
-        {
-            self.holes += usize::from(message.take_if(|message| take(*tag, message)).is_some());
+        for entry in self.entries.range_mut(start..) {
+            if entry.tag > last {
+                break;
+            }
             visited += 1;
+            if let Some(message) = &mut entry.message
+                && should_take(entry.tag, message)
+            {
+                entry.message = None;
+                self.holes += 1;
+            }
         }
-        self.trim();
+        self.compact();
         visited
     }
 
-    /// Puts removed messages back, in any order. The other messages are only visited if holes were
-    /// compacted meanwhile.
+    /// Puts removed messages back under their tags, in any order. The other messages are only
+    /// visited if holes were compacted meanwhile.
     pub(super) fn restore(&mut self, taken: impl Iterator<Item = (u64, UnackedMessage)>) {
         let mut taken: Vec<_> = taken.collect();
         taken.sort_unstable_by_key(|(tag, _)| *tag);
-        let mut compacted = Vec::new();
+
+        let mut without_hole = Vec::new();
         for (tag, message) in taken.into_iter().rev() {
-            if self.entries.front().is_none_or(|(first, _)| tag < *first) {
-                self.entries.push_front((tag, Some(message)));
-            } else if let Ok(at) = self.entries.binary_search_by_key(&tag, |(tag, _)| *tag) {
-                self.entries[at].1 = Some(message);
+            let message = Some(message);
+            let restored = TaggedSlot { tag, message };
+            if self.entries.front().is_none_or(|first| tag < first.tag) {
+                self.entries.push_front(restored);
+            } else if let Ok(hole) = self.entries.binary_search_by_key(&tag, |entry| entry.tag) {
+                assert!(
+                    self.entries[hole].message.is_none(),
+                    "only a removed message is restored"
+                );
+                self.entries[hole] = restored;
                 self.holes -= 1;
             } else {
-                compacted.push((tag, Some(message)));
+                without_hole.push(restored);
             }
         }
-        if !compacted.is_empty() {
-            self.entries.extend(compacted);
+
+        if !without_hole.is_empty() {
+            self.entries.extend(without_hole);
             self.entries
                 .make_contiguous()
-                .sort_unstable_by_key(|(tag, _)| *tag);
+                .sort_unstable_by_key(|entry| entry.tag);
         }
     }
 
-    fn trim(&mut self) {
-        while let Some((_, None)) = self.entries.front() {
+    /// Removes the holes at the front, and all holes once they outnumber the messages. Frees
+    /// capacity that is mostly unused.
+    fn compact(&mut self) {
+        while self
+            .entries
+            .front()
+            .is_some_and(|first| first.message.is_none())
+        {
             self.entries.pop_front();
             self.holes -= 1;
         }
         if self.holes > HOLES_MIN && self.holes > self.entries.len() / 2 {
-            self.entries.retain(|(_, message)| message.is_some());
+            self.entries.retain(|entry| entry.message.is_some());
             self.holes = 0;
         }
-        if self.entries.capacity() > CAPACITY_KEPT.max(4 * self.entries.len()) {
-            self.entries
-                .shrink_to(CAPACITY_KEPT.max(2 * self.entries.len()));
+
+        let len = self.entries.len();
+        if self.entries.capacity() > CAPACITY_KEPT.max(4 * len) {
+            self.entries.shrink_to(CAPACITY_KEPT.max(2 * len));
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Waiting for the user's backend, or for the node's lease on the metadata.
 //!
 //! ```text
-//!  a check ── Reason::Undecided ──▶ all input waits ── the answers ──▶ the step is repeated ──▶ input goes on
+//!  check ── Undecided ──▶ all input waits ── answers ──▶ the step is repeated ──▶ input goes on
 //! ```
 //!
 //! A step changes nothing before its last check, so it can be repeated. The session repeats an
@@ -9,7 +9,7 @@
 //! a [`Session::check`], at [`Event::Decided`]. Nothing can overtake the step, not even a close.
 //! Deliveries, confirms and heartbeats go on.
 
-use super::grants::Purpose;
+use warren_cluster::GroupId;
 use warren_directory::metadata::LAG_POLL_MS;
 use warren_machines::auth::Denial;
 use warren_machines::client::ChannelId;
@@ -18,8 +18,13 @@ use warren_model::types::Table;
 use warren_proto::queue::Delete;
 
 use super::consume::Consume;
+use super::grants::Purpose;
 use super::life::Ending;
+use super::topology::Inspection;
 use super::{Asking, Event, Operation, Phase, Reason, Refusal, Session, Step};
+
+/// The text of a refusal because the node has no lease, or the metadata group does not answer.
+pub(super) const METADATA_UNAVAILABLE: &str = "the cluster's metadata are not available at present";
 
 /// A request that waits for a permission or for other nodes, with the arguments of the method that
 /// repeats it.
@@ -38,11 +43,7 @@ pub(super) enum Retry {
         arguments: Table,
         is_bound: bool,
     },
-    InspectQueue {
-        name: String,
-        is_counted: bool,
-        is_to_use: bool,
-    },
+    InspectQueue(String, Inspection),
     DeclareQueue {
         declare: DeclareQueue,
         is_counted: bool,
@@ -59,25 +60,33 @@ pub(super) enum Retry {
     Consume {
         id: u32,
         queue: String,
-        group: Option<u64>,
+        group: Option<GroupId>,
         tag: String,
         consume: Consume,
     },
 }
 
 impl Retry {
+    /// Makes the request wait, to be repeated once its checks are decided.
     pub(super) fn wait(self) -> Step {
         Operation::Permission(Box::new(self)).wait()
     }
 }
 
-/// The result of a check; `None` if it is undecided.
+/// Turns the refusal [`Reason::Undecided`] into `Ok(None)`, so that `?` passes only real refusals
+/// on.
 #[inline]
 pub fn decided<T>(result: Result<T, Refusal>) -> Result<Option<T>, Refusal> {
     match result {
         Err(refusal) if refusal.reason == Reason::Undecided => Ok(None),
         result => result.map(Some),
     }
+}
+
+/// Whether a check is undecided, so that its step must wait and be repeated. A real refusal stays
+/// an error.
+pub(super) fn must_wait(check: Result<(), Refusal>) -> Result<bool, Refusal> {
+    Ok(decided(check)?.is_none())
 }
 
 impl Session {
@@ -87,6 +96,7 @@ impl Session {
         self.permissions.grants.is_awaiting() || self.renewal.is_some()
     }
 
+    /// Whether a step waits for the user's backend or for the node's lease.
     #[inline]
     pub(super) fn is_undecided(&self) -> bool {
         self.awaits_backend() || self.io.awaits_lease
@@ -103,41 +113,47 @@ impl Session {
         (self.view.lease().lost_for_ms() / 8).clamp(LAG_POLL_MS, 10 * LAG_POLL_MS)
     }
 
-    /// Refuses unless the catalog has every change that was answered on any node. Undecided while
-    /// that may still come.
-    pub(super) fn check_current(&mut self) -> Result<(), Refusal> {
-        self.io.awaits_lease |= self.must_await_lease();
+    /// Refuses unless the catalog has every change that was answered on any node. The reason is
+    /// [`Reason::Undecided`] while the node may still get its lease back in time.
+    pub(super) fn check_catalog_current(&mut self) -> Result<(), Refusal> {
+        if self.must_await_lease() {
+            self.io.awaits_lease = true;
+        }
+        if self.is_catalog_current() {
+            return Ok(());
+        }
         let reason = if self.io.awaits_lease {
             Reason::Undecided
         } else {
             Reason::InternalError
         };
-        match self.is_catalog_current() {
-            true => Ok(()),
-            false => Err(Refusal::new(
-                reason,
-                "the cluster's metadata are not available at present",
-            )),
-        }
+        Err(Refusal::new(reason, METADATA_UNAVAILABLE))
     }
 
+    /// Whether this turn's catalog is known to have every change that was answered on any node.
     #[inline]
     pub(super) fn is_catalog_current(&self) -> bool {
         self.io.has_lease && !self.io.has_given_up
     }
 
-    pub(super) fn on_asked(&mut self, asking: Asking, answer: Result<(), Denial>, ttl_ms: u64) {
+    /// Handles the backend's answer to a question about a permission. It may be used for `ttl_ms`.
+    pub(super) fn on_backend_answer(
+        &mut self,
+        asking: Asking,
+        answer: Result<(), Denial>,
+        ttl_ms: u64,
+    ) {
         if self.ending != Ending::No {
             return;
         }
         if asking.purpose == Purpose::Review {
-            self.on_reviewed(asking.question, answer);
-        } else if self.permissions.grants.on_answer(
-            asking,
-            (answer, ttl_ms),
-            self.now_ms,
-            &mut self.effects,
-        ) {
+            self.on_review_answer(asking.question, answer);
+            return;
+        }
+        let grants = &mut self.permissions.grants;
+        grants.on_answer(&asking, answer, ttl_ms, self.now_ms, &mut self.effects);
+        // No step waits for a refresh.
+        if asking.purpose != Purpose::Refresh {
             self.repeat_undecided();
         }
     }
@@ -148,23 +164,28 @@ impl Session {
             return;
         }
         if matches!(self.phase, Phase::Opening | Phase::Switching) {
-            return self.try_open(&self.vhost.clone());
+            self.try_open(&self.vhost.clone());
+            return;
         }
         self.continue_renewal();
-        let waiting = self
+
+        let waiting_channels: Vec<ChannelId> = self
             .operations
             .iter()
-            .filter(|(_, operation)| matches!(operation, Operation::Permission(_)));
-        for channel in waiting.map(|(channel, _)| *channel).collect::<Vec<_>>() {
+            .filter(|(_, operation)| matches!(operation, Operation::Permission(_)))
+            .map(|(channel, _)| *channel)
+            .collect();
+        for channel in waiting_channels {
             self.resume(channel, |session, operation| match operation {
-                Operation::Permission(retry) => session.repeat(channel, *retry),
+                Operation::Permission(retry) => session.repeat_request(channel, *retry),
                 other => other.wait(),
             });
         }
         self.events.push_back(Event::Decided);
     }
 
-    pub(super) fn repeat(&mut self, channel: ChannelId, retry: Retry) -> Step {
+    /// Runs a request that has had to wait once more, from its first check.
+    pub(super) fn repeat_request(&mut self, channel: ChannelId, retry: Retry) -> Step {
         match retry {
             Retry::InspectExchange(name) => self.inspect_exchange(channel, &name),
             Retry::DeclareExchange(declare) => self.declare_named_exchange(channel, declare),
@@ -177,16 +198,12 @@ impl Session {
                 key,
                 arguments,
                 is_bound,
-            } => self.bind(channel, &source, destination, (&key, &arguments), is_bound),
-            Retry::InspectQueue {
-                name,
-                is_counted,
-                is_to_use,
-            } => self.inspect_queue(channel, &name, is_counted, is_to_use),
+            } => self.bind(channel, &source, destination, &key, &arguments, is_bound),
+            Retry::InspectQueue(name, inspection) => self.inspect_queue(channel, &name, inspection),
             Retry::DeclareQueue {
                 declare,
                 is_counted,
-            } => self.declare(channel, declare, is_counted),
+            } => self.declare_named_queue(channel, declare, is_counted),
             Retry::DeleteQueue(name, delete) => self.delete_queue(channel, &name, delete),
             Retry::DeclareSuperStream(new) => self.declare_super_stream(channel, new),
             Retry::DeleteSuperStream(name) => self.delete_super_stream(channel, &name),
@@ -198,7 +215,7 @@ impl Session {
                 group,
                 tag,
                 consume,
-            } => self.attach(channel, id, (&queue, group), &tag, consume),
+            } => self.attach(channel, id, &queue, group, &tag, consume),
         }
     }
 }

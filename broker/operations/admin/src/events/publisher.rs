@@ -290,7 +290,7 @@ impl Publisher {
                 self.close();
                 self.open().await;
             } else {
-                self.client.as_ref()?.turned().await;
+                self.client.as_ref()?.next_turn().await;
                 self.take_confirms();
             }
         }

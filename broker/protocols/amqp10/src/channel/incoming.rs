@@ -197,7 +197,7 @@ impl IncomingLink {
             return;
         }
         (self.credit, self.granted) = (credit, credit);
-        self.outflow.granted();
+        self.outflow.on_granted();
         self.send_flow(client, windows);
     }
 

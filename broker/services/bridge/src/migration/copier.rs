@@ -258,7 +258,7 @@ impl Task {
             let next_round = self.round.err();
             let turned = async {
                 match &self.destination {
-                    Some((client, _)) => client.turned().await,
+                    Some((client, _)) => client.next_turn().await,
                     None => std::future::pending().await,
                 }
             };

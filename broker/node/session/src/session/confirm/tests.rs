@@ -17,7 +17,7 @@ fn one_ack_covers_contiguous_numbers() {
         confirms.publish(1);
     }
     for tag in [3, 1, 2, 5] {
-        confirms.confirmed(tag);
+        confirms.on_confirmed(tag);
     }
     assert_eq!(
         drained(&mut confirms),
@@ -32,7 +32,7 @@ fn one_ack_covers_contiguous_numbers() {
             }
         ]
     );
-    confirms.confirmed(4);
+    confirms.on_confirmed(4);
     assert_eq!(
         drained(&mut confirms),
         [Confirm::Ack {
@@ -49,10 +49,10 @@ fn a_nack_is_sent_once_and_before_the_ack_that_covers_its_number() {
     for _ in 0..3 {
         confirms.publish(2);
     }
-    confirms.refused(2, NackCause::Full(7));
-    confirms.refused(2, NackCause::Unavailable(8));
+    confirms.on_refused(2, NackCause::Full(7));
+    confirms.on_refused(2, NackCause::Unavailable(8));
     for tag in [1, 1, 2, 2, 3, 3] {
-        confirms.confirmed(tag);
+        confirms.on_confirmed(tag);
     }
     assert_eq!(
         drained(&mut confirms),
@@ -77,9 +77,9 @@ fn a_publish_is_nacked_if_all_its_queues_ended_without_an_answer() {
         confirms.publish(2);
     }
     for tag in [1, 1, 2, 3] {
-        confirms.lost(tag);
+        confirms.on_lost(tag);
     }
-    confirms.confirmed(2);
+    confirms.on_confirmed(2);
     assert_eq!(
         drained(&mut confirms),
         [
@@ -93,7 +93,7 @@ fn a_publish_is_nacked_if_all_its_queues_ended_without_an_answer() {
             }
         ]
     );
-    confirms.confirmed(3);
+    confirms.on_confirmed(3);
     assert_eq!(
         drained(&mut confirms),
         [Confirm::Ack {
@@ -186,7 +186,7 @@ proptest! {
                     if queues == 0 { acked.insert(published); } else { waiting.insert(published, queues); }
                 }
                 Step::Confirmed(tag) => {
-                    confirms.confirmed(tag);
+                    confirms.on_confirmed(tag);
                     if let Some(queues) = waiting.get_mut(&tag) {
                         *queues -= 1;
                         if *queues == 0 {
@@ -196,7 +196,7 @@ proptest! {
                     }
                 }
                 Step::Refused(tag) => {
-                    confirms.refused(tag, NackCause::Full(7));
+                    confirms.on_refused(tag, NackCause::Full(7));
                     if waiting.remove(&tag).is_some() {
                         nacked.insert(tag);
                     }

@@ -99,7 +99,7 @@ impl World {
         let id = queue as u32 + 1;
         match self.queues[queue].events.pop_front() {
             Some(Event::Delivered) => {
-                self.prefetch.delivered(id);
+                self.prefetch.on_delivered(id);
                 self.held.push(queue);
             }
             Some(Event::Granted) => {
@@ -119,7 +119,7 @@ impl World {
     fn settle(&mut self, at: usize) {
         let queue = self.held.remove(at);
         self.done[queue] += 1;
-        self.prefetch.settled(queue as u32 + 1);
+        self.prefetch.on_settled(queue as u32 + 1);
         self.queues[queue].commands.push_back(None);
         self.balance();
     }
@@ -207,7 +207,9 @@ fn unused_allowance_goes_to_other_consumers() {
 #[test]
 fn consumers_take_turns_if_the_limit_is_smaller_than_their_number() {
     let mut world = World::new(1, 4);
-    (0..4).for_each(|queue| world.publish(queue, 25));
+    for queue in 0..4 {
+        world.publish(queue, 25);
+    }
     world.run_until_idle();
     for settled in 1..=100_u32 {
         assert_eq!(world.held.len(), 1, "after {settled}");

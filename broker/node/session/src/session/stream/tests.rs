@@ -4,7 +4,7 @@ use super::*;
 
 fn check(value: impl Into<Value>, expected: Option<At>) {
     let value = value.into();
-    assert_eq!(start(&value), expected, "{value:?}");
+    assert_eq!(parse_offset(&value), expected, "{value:?}");
 }
 
 #[test]

@@ -100,7 +100,7 @@ proptest! {
             prop_assert_eq!(unacked.len(), model.len());
             let consumed = model.values().filter(|message| message.consumer > 0).count();
             prop_assert_eq!(unacked.consumers().count(), consumed);
-            let message = unacked.entries.iter().filter_map(|(_, message)| message.as_ref());
+            let message = unacked.entries.iter().filter_map(|entry| entry.message.as_ref());
             prop_assert!(message.eq(model.values()));
         }
     }
@@ -116,9 +116,9 @@ fn a_range_skips_what_is_settled_and_visits_only_what_is_there() {
         is_timed_out: false,
     };
     let mut unacked = Unacked::default();
-    [1, 2, 4, 5, 7]
-        .into_iter()
-        .for_each(|tag| unacked.push(tag, message));
+    for tag in [1, 2, 4, 5, 7] {
+        unacked.push(tag, message);
+    }
     let cases: [(u64, u64, &[u64], usize); 4] = [
         (3, 5, &[4, 5], 2),
         (7, 1, &[], 0),

@@ -1,0 +1,206 @@
+//! Finds the leaders of the queues that a session uses, and sends the session's batches to them.
+
+use std::collections::hash_map::Entry;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use rustc_hash::FxHashMap;
+use warren_cluster::{GroupId, NodeId};
+use warren_directory::directory::{Directory, Inbound, Leader, NotSent, SessionEvent};
+use warren_directory::metrics::METRICS;
+use warren_machines::metadata::View;
+use warren_proto::queue::Resync;
+use warren_proto::record::SessionId;
+
+use super::BatchSender;
+
+/// The length of a round: the minimum time between two requests to the other nodes for a queue's
+/// unknown leader.
+const ROUND_MS: u64 = 250;
+/// The pause between those requests doubles each time, up to this many rounds.
+const PAUSE_ROUNDS_MAX: u64 = 8;
+
+/// The leaders of the queues that a session uses, as far as this node knows them.
+pub struct Leaders {
+    directory: Arc<Directory>,
+    view: View,
+    session: SessionId,
+    /// The leaders by group id. The session watches each of these queues in the directory, which
+    /// reports leader changes.
+    known: FxHashMap<GroupId, Leader>,
+    /// Queues that were deleted before the session watched them. The directory does not report
+    /// those.
+    deleted: Vec<GroupId>,
+    /// The queues whose leader is needed but unknown.
+    searches: FxHashMap<GroupId, LeaderSearch>,
+    /// The number of the current round. It ends with the first tick after [`ROUND_MS`].
+    round: u64,
+    round_started_ms: u64,
+}
+
+/// The back-off for asking the other nodes for one queue's leader.
+struct LeaderSearch {
+    /// The first round in which they may be asked again.
+    due_round: u64,
+    /// How many rounds to pause after that request.
+    pause_rounds: u64,
+}
+
+impl LeaderSearch {
+    fn due_in(due_round: u64) -> Self {
+        Self {
+            due_round,
+            pause_rounds: 1,
+        }
+    }
+}
+
+impl Leaders {
+    /// Starts with no known leaders. A queue's leader is looked up when a batch is sent to the
+    /// queue.
+    pub fn new(directory: Arc<Directory>, view: View, session: SessionId) -> Self {
+        Self {
+            directory,
+            view,
+            session,
+            known: FxHashMap::default(),
+            deleted: Vec::new(),
+            searches: FxHashMap::default(),
+            round: 0,
+            round_started_ms: 0,
+        }
+    }
+
+    /// To be called regularly: allows asking other nodes for unknown leaders again.
+    pub fn on_tick(&mut self, now_ms: u64) {
+        if now_ms >= self.round_started_ms + ROUND_MS {
+            self.round += 1;
+            self.round_started_ms = now_ms;
+        }
+    }
+
+    /// Updates the known leaders from an event, before the session gets it.
+    pub fn observe(&mut self, event: &SessionEvent) {
+        match event {
+            SessionEvent::Leader { group, leader } => self.set_leader(*group, leader.clone()),
+            SessionEvent::QueueGone { group } => self.forget(*group),
+            _ => {}
+        }
+    }
+
+    /// Records that a queue has a new leader, or none.
+    pub fn set_leader(&mut self, group: GroupId, leader: Leader) {
+        self.known.insert(group, leader);
+        self.searches.remove(&group);
+    }
+
+    /// Forgets the leader of a deleted queue.
+    pub fn forget(&mut self, group: GroupId) {
+        self.known.remove(&group);
+        self.searches.remove(&group);
+    }
+
+    /// Ends a turn. Returns the queues that were found to be deleted.
+    pub fn end_turn(&mut self) -> Vec<GroupId> {
+        let deleted = std::mem::take(&mut self.deleted);
+        for group in &deleted {
+            self.forget(*group);
+            self.directory.unwatch(*group, self.session);
+        }
+        deleted
+    }
+
+    /// The leader of a queue. At the first use, the session begins to watch the queue.
+    fn watched_leader(&mut self, group: GroupId) -> &Leader {
+        let vacant = match self.known.entry(group) {
+            Entry::Occupied(known) => return known.into_mut(),
+            Entry::Vacant(vacant) => vacant,
+        };
+        let leader = self.directory.watch(group, self.session);
+        if matches!(leader, Leader::Unknown) {
+            // The directory has just asked the other nodes, so this round needs no further request.
+            self.searches
+                .insert(group, LeaderSearch::due_in(self.round + 1));
+        }
+        if !self.view.catalog().has_queue(group) {
+            self.deleted.push(group);
+        }
+        vacant.insert(leader)
+    }
+}
+
+impl BatchSender for Leaders {
+    fn send(&mut self, group: GroupId, batch: Bytes) -> Result<(), NotSent> {
+        let directory = Arc::clone(&self.directory);
+        let leader = self.watched_leader(group);
+        if !matches!(leader, Leader::Unknown) {
+            return directory.send(group, leader, batch);
+        }
+
+        // A dormant queue elects a leader only when it is asked for one.
+        let search = self
+            .searches
+            .entry(group)
+            .or_insert_with(|| LeaderSearch::due_in(0));
+        if search.due_round <= self.round {
+            search.due_round = self.round + search.pause_rounds;
+            search.pause_rounds = PAUSE_ROUNDS_MAX.min(2 * search.pause_rounds);
+            directory.ask(group, false);
+        }
+        Err(NotSent::NoLeader)
+    }
+
+    fn leader_node(&self, group: GroupId) -> Option<NodeId> {
+        match self.known.get(&group)? {
+            Leader::Unknown => None,
+            Leader::Local(_) => Some(self.session.node),
+            Leader::Remote(node) => Some(*node),
+        }
+    }
+
+    fn has_follower(&self, group: GroupId) -> bool {
+        let this_node = self.session.node;
+        if self.leader_node(group) == Some(this_node) {
+            return false;
+        }
+        let queue = self.view.queue_by_group(group);
+        queue.is_some_and(|queue| queue.replicas().contains(&this_node))
+    }
+
+    fn is_down(&self, group: GroupId) -> bool {
+        let Some(queue) = self.view.queue_by_group(group) else {
+            return false;
+        };
+        let replicas = queue.replicas();
+        let reachable = self.directory.reachable();
+        let reachable_count = replicas
+            .iter()
+            .filter(|node| reachable.contains(node))
+            .count();
+        let has_majority = 2 * reachable_count > replicas.len();
+        !has_majority
+    }
+
+    fn resync(&mut self, group: GroupId, mut request: Resync) {
+        let directory = Arc::clone(&self.directory);
+        METRICS.local_deliveries.inc_by(request.delivered_locally);
+        if let Some(local) = request.take_local() {
+            directory.deliver(group, Inbound::Resync(local));
+        }
+        let leader = self.watched_leader(group);
+        if !matches!(leader, Leader::Unknown) {
+            directory.resync(group, leader, request);
+            return;
+        }
+
+        // A session that only consumes sends no batches, so nothing else would look for the leader.
+        // It waits until the request is repeated, because a queue that is awake announces its next
+        // leader.
+        match self.searches.entry(group) {
+            Entry::Occupied(_) => directory.ask(group, true),
+            Entry::Vacant(vacant) => {
+                vacant.insert(LeaderSearch::due_in(0));
+            }
+        }
+    }
+}
